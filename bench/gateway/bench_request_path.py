@@ -58,6 +58,7 @@ class Workload:
     stream: bool = False
     per_token: bool = False
     ttft: bool = False
+    key: str = ""
 
 
 WORKLOADS = (
@@ -148,6 +149,7 @@ async def run_load(port: int, load: Workload, seconds: float) -> list[float]:
     messages = [{"role": "user", "content": "word " * (load.prompt_bytes // 5)}]
     body = json.dumps({"model": "m", "messages": messages, "max_tokens": load.tokens, "stream": load.stream}).encode()
     request = b"POST /v1/chat/completions HTTP/1.1\r\nhost: localhost\r\ncontent-type: application/json\r\ncontent-length: %d\r\n\r\n%s"
+    request = request.replace(b"host:", f"authorization: Bearer {load.key}\r\nhost:".encode()) if load.key else request
     until, times = time.monotonic() + seconds, list[float]()
 
     async def loop(number: int) -> None:
@@ -217,11 +219,11 @@ def start_routers(stack: ExitStack, folder: Path, server: int, options: argparse
     return routers
 
 
-async def wait_ready(name: str, port: int) -> None:
+async def wait_ready(name: str, port: int, load: Workload = WORKLOADS[0]) -> None:
     until = time.monotonic() + START_S
     while True:
         with suppress(OSError):
-            await run_load(port, WORKLOADS[0], 0.5)
+            await run_load(port, load, 0.5)
             return
         if time.monotonic() > until:
             sys.exit(f"{name} did not respond within {START_S:g} s")

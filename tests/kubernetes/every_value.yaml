@@ -5,6 +5,8 @@ tenants: |
   weight = 3
 coordinator:
   replicas: 2
+  storage: 1Gi
+  databaseSecret: roost-database
   env: [{name: ROOST_COORDINATOR_LOG_FORMAT, value: console}]
   envFrom: [{configMapRef: {name: telemetry}}]
 workers:
@@ -26,6 +28,7 @@ workers:
 sidecars:
   env: [{name: SITE, value: "east-$(POD_NAME)"}]
 gateway:
+  requireKeys: true
   service: LoadBalancer
   serviceAnnotations: {example.com/internal: "true"}
   preStopSeconds: 20

@@ -118,7 +118,14 @@ def test_a_storage_change_upgrades_and_the_printed_commands_apply_it(namespace, 
         },
         {"apiVersion": "v1", "kind": "PersistentVolume", "metadata": name, "spec": {**volume, "storageClassName": namespace.name}},
     )
-    namespace.run(helm, "install", "roost", CHART, "--set", f"workers.count=1,workers.storage=5Gi,workers.storageClass={namespace.name}")
+    namespace.run(
+        helm,
+        "install",
+        "roost",
+        CHART,
+        "--set",
+        f"coordinator.storage=,workers.count=1,workers.storage=5Gi,workers.storageClass={namespace.name}",
+    )
     eventually(lambda: [claim["status"]["phase"] for claim in namespace.items("pvc")] == ["Bound"])
     pod = eventually(lambda: namespace.get("pod", "roost-worker-0"))
 

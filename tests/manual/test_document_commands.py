@@ -18,6 +18,7 @@ import pytest
 from _pytest.mark import ParameterSet
 from hang_timeout import HANG_TIMEOUT_S
 from local_cluster import LocalCluster, clean_environment
+from tiny_gguf import write_tiny_gguf
 from unique_ports import free_port, free_ports
 
 pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("document commands")]
@@ -154,7 +155,8 @@ def workspace(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Workspace]:
     (folder / "arena27_trace.csv").write_text(TRACE)
     (folder / "gossip.key").write_text("MDEyMzQ1Njc4OWFiY2RlZjAxMjM0NTY3ODlhYmNkZWY=\n")
     (folder / "gossip.key").chmod(0o600)
-    cluster = LocalCluster(folder, models)
+    write_tiny_gguf(folder / "mine.gguf")
+    cluster = LocalCluster(folder, models, coordinator_args=("--database", str(folder / "roost.db")))
     addresses: list[str] = []
     try:
         cluster.start_coordinator()

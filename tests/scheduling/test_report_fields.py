@@ -9,6 +9,7 @@ from dataclasses import replace
 import pytest
 
 from roost.cluster.memory.pools import Footprint, MemoryPool
+from roost.cluster.models.groups import ModelGroup
 from roost.cluster.models.tiers import FetchRates, StorageTier, StoredModel
 from roost.cluster.worker_state import (
     PRIORITIES,
@@ -50,10 +51,13 @@ FULL = WorkerState(
     slots=2,
     busy_slots=2,
     queue_by_priority=(1, *[0] * (PRIORITIES - 1)),
-    timings={"ready": ModelTiming(1.0, 2.0, 0.25, 5, 3.0, 4.0)},
+    timings={"ready": ModelTiming(1.0, 2.0, 0.25, 5, 3.0, 4.0, 64)},
     is_draining=True,
     gpu_source=GpuSource.NVML,
-    catalogue=(CatalogueModel("ready", "command", 12, True, 4096, 2.0, ("alias",), 1, 2, 60.0, Footprint(1, 10, 2), 11, "base", True),),
+    catalogue=(
+        CatalogueModel("ready", "command", 12, True, 4096, 2.0, ("alias",), 1, 2, 60.0, Footprint(1, 10, 2), 11, "base", True),
+        CatalogueModel("some", "group", 0, group=ModelGroup(("a", "b"), 2.0, (3.0, 1.0))),
+    ),
     outcomes=(DecisionOutcome("decision", CacheResult.JOIN),),
     cache=CacheCounters(1, 2, 3, 4, 5),
     failing={"broken": ModelFailure(1, 2, "why", True)},

@@ -1,4 +1,4 @@
-"""Follow docs/cluster.md word for word on 3 machines, from an installed wheel, with a real model.
+"""Follow docs/cluster.md word for word on 4 machines, from an installed wheel, with a real model.
 
 Each machine is a network namespace with its own host name and home folder. A bridge joins them, and none reaches any other network.
 """
@@ -18,19 +18,21 @@ from dataclasses import dataclass
 from pathlib import Path
 
 import pytest
-from foreground import Foreground
+from foreground import Foreground, eventually
 from hang_timeout import HANG_TIMEOUT_S
 from local_cluster import clean_environment
 
 ROOT = Path(__file__).parents[2]
 INSTALL_S = 900.0
 MODEL = "smollm2-135m"
-INIT, JOIN, USE, MANAGE, _SYSTEMD = re.findall(
+CACHE = Path.home() / ".cache/roost/models"
+INIT, JOIN, USE, CERTIFY, ADD, MANAGE, _SYSTEMD = re.findall(
     r"^```sh\n(.*?)^```", (ROOT / "docs/cluster.md").read_text("utf-8"), re.DOTALL | re.MULTILINE
 )
 JOIN_LINE = r"roost join (\S+) (roost-join-(\w+)\S+)\n"
 pytestmark = [
     pytest.mark.slow,
+    pytest.mark.xdist_group("namespaces"),
     pytest.mark.timeout(2 * INSTALL_S),
     pytest.mark.skipif(os.geteuid() != 0 or not all(map(shutil.which, ("ip", "unshare", "curl"))), reason="needs root, iproute2 and curl"),
 ]
@@ -69,8 +71,8 @@ class Machine:
 
 @pytest.fixture
 def namespaces():
-    """Yield 3 namespaces at 10.77.0.1 to 10.77.0.3. The bridge is in a fourth, so this machine's own network is untouched."""
-    switch, *names = (f"roost-test-{secrets.token_hex(4)}" for _ in range(4))
+    """Yield 4 namespaces at 10.77.0.1 to 10.77.0.4. The bridge is in a fifth, so this machine's own network is untouched."""
+    switch, *names = (f"roost-test-{secrets.token_hex(4)}" for _ in range(5))
     with ExitStack() as cleanup:
         if subprocess.run(["ip", "netns", "add", switch], capture_output=True, check=False).returncode:
             pytest.skip("needs the right to create network namespaces")
@@ -86,9 +88,10 @@ def namespaces():
         yield names
 
 
-@pytest.fixture
-def machines(namespaces, tmp_path):
-    """Install the wheel, and give each machine the model that it would otherwise download."""
+@pytest.fixture(scope="module")
+def programs(tmp_path_factory):
+    """Install the wheel, and return the folder of its programs."""
+    tmp_path = tmp_path_factory.mktemp("installation")
     if subprocess.run([sys.executable, "-m", "roost.worker", "prepare", MODEL], env=clean_environment(), check=False).returncode:
         pytest.skip(f"needs the model {MODEL}")
     environment = tmp_path / "venv"
@@ -97,10 +100,14 @@ def machines(namespaces, tmp_path):
     check(sys.executable, "-m", "venv", "--without-pip", environment)
     wanted = f"{wheel}[cli,coordinator,gateway,llamacpp]"
     check(ROOT / "scripts/install.sh", environment, "--constraint", ROOT / "constraints.txt", wanted, timeout_s=INSTALL_S)
-    made = [Machine(f"gpu-{number}", name, tmp_path / f"gpu-{number}", environment / "bin") for number, name in enumerate(namespaces)]
+    return environment / "bin"
+
+
+@pytest.fixture
+def machines(namespaces, programs, tmp_path):
+    made = [Machine(f"gpu-{number}", name, tmp_path / f"gpu-{number}", programs) for number, name in enumerate(namespaces)]
     for machine in made:
         (machine.home / ".cache/roost").mkdir(parents=True)
-        (machine.home / ".cache/roost/models").symlink_to(Path.home() / ".cache/roost/models")
     return made
 
 
@@ -110,7 +117,9 @@ def join_with(line):
 
 
 def test_three_commands_make_a_secure_cluster(machines):
-    first, second, third = machines
+    first, second, third, _ = machines
+    for machine in machines:  # they have the model that they would otherwise download
+        (machine.home / ".cache/roost/models").symlink_to(CACHE)
     create, list_tokens, revoke, list_nodes, remove = MANAGE.splitlines()
     operator, _, *chat = USE.splitlines()
     with ExitStack() as running:
@@ -154,3 +163,47 @@ def test_three_commands_make_a_secure_cluster(machines):
         assert [terminal.stop() for terminal in (joined[1], init)] == [0, 0]
     for machine in machines:
         assert not subprocess.run(["ip", "netns", "pids", machine.namespace], capture_output=True, check=True).stdout
+
+
+def test_one_command_on_another_machine_adds_a_model_to_every_worker(machines):
+    first, second, third, laptop = machines
+    operator, _, *chat = USE.splitlines()
+    credentials, add, create_key, remove = ADD.replace("FIRST_MACHINE", "10.77.0.1").splitlines()
+    state = first.home / ".local/state/roost/cluster"
+    [weights] = CACHE.glob("fetched-*/SmolLM2-135M-Instruct.gguf")
+    (laptop.home / "mine.gguf").symlink_to(weights)
+
+    def answer(key):
+        request = "\n".join([operator, f"ROOST_API_KEY={key}", *chat]).replace(MODEL, "mine")
+        return json.loads(first.run(request))
+
+    def assert_served_by(*workers):
+        for worker in workers:
+            laptop.run(f"{credentials}\nroost load mine --worker {worker.name}")
+        assert answer(key)["choices"][0]["message"]["content"].split()
+
+    def start(running, *lines):
+        for terminal in [running.enter_context(machine.start(line)) for machine, line in lines]:
+            terminal.printed("Ready")
+
+    with ExitStack() as running:
+        line = running.enter_context(first.start(INIT)).printed(JOIN_LINE)
+        start(running, (second, join_with(line)), (third, join_with(line)))
+        first.run(f"{operator}\n{CERTIFY}")
+        for name in ("ada.pem", "ada.key", "authority.pem"):
+            shutil.copy(state / name, laptop.home)
+        assert f"{second.name}, {third.name}" in laptop.run(f"{credentials}\n{add}")
+        key = laptop.run(f"{credentials}\n{create_key}").strip()
+        assert_served_by(second, third)
+        start(running, (laptop, join_with(line)))
+        eventually(lambda: laptop.name in laptop.run(f"{credentials}\nroost models show mine").partition("Can serve it")[2].splitlines()[0])
+        assert_served_by(laptop)
+
+    with ExitStack() as running:
+        start(running, (first, INIT))
+        start(running, *((machine, "roost join") for machine in machines[1:]))
+        assert_served_by(second, third, laptop)
+        laptop.run(f"{credentials}\n{remove}")
+        eventually(lambda: "mine" not in laptop.run(f"{credentials}\nroost models"))
+        assert answer(key)["error"]["code"] == "model_not_found"
+        assert not list((state / "uploads").iterdir())

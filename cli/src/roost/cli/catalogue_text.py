@@ -21,21 +21,21 @@ def with_model(text: str, origin: str, name: str, entry: Mapping[str, object]) -
     return with_models(text, origin, {name: entry})
 
 
-def with_models(text: str, origin: str, entries: Mapping[str, Mapping[str, object]]) -> str:
+def with_models(text: str, origin: str, entries: Mapping[str, Mapping[str, object]], section: str = "models") -> str:
     """Return the text of models.toml with `entries` (settings by model name) appended. Raises InvalidField if the result is invalid."""
     known = catalogue_of(text, origin)
     for name in entries:
         if name in known:
             raise InvalidField("name", f"{name!r} is already listed in {origin}; remove it first, or edit it there")
-    added = entries_text(entries)
+    added = entries_text(entries, section)
     whole = f"{text.rstrip()}\n\n{added}" if text.strip() else added
     catalogue_of(whole, origin)
     return whole
 
 
-def entries_text(entries: Mapping[str, Mapping[str, object]]) -> str:
+def entries_text(entries: Mapping[str, Mapping[str, object]], section: str = "models") -> str:
     """Format model settings, keyed by model name, as TOML tables for models.toml."""
-    return "\n".join(tomlkit.dumps({"models": {name: entry}}) for name, entry in entries.items())
+    return "\n".join(tomlkit.dumps({section: {name: entry}}) for name, entry in entries.items())
 
 
 def without_model(text: str, origin: str, name: str) -> str:
@@ -89,6 +89,12 @@ def build_entry(
     entry: dict[str, object] = {key: value for key, value in given.items() if value}
     if aliases := list(aliases):
         entry["aliases"] = aliases
+    apply_settings(entry, settings)
+    return entry
+
+
+def apply_settings(entry: dict[str, object], settings: Iterable[str], *, removes_empty: bool = False) -> None:
+    """Set KEY=VALUE strings in an entry. With `removes_empty`, KEY= removes the key. Raises InvalidField."""
     for setting in settings:
         key, equals, value = setting.partition("=")
         *tables, last = key.strip().split(".")
@@ -100,8 +106,10 @@ def build_entry(
             if not isinstance(inner, dict):
                 raise InvalidField("set", f"{key!r} cannot be set: {each!r} already has a value and is not a table")
             table = inner
-        table[last] = _parse_value(value.strip())
-    return entry
+        if value.strip() or not removes_empty:
+            table[last] = _parse_value(value.strip())
+        elif table.pop(last, None) is None:
+            raise InvalidField("set", f"{key!r} is not set, so it cannot be removed")
 
 
 def _parse_value(text: str) -> object:

@@ -9,10 +9,12 @@ import grpc
 from roost.client.errors import ClusterUnreachable, NotRecorded, NoWorkerTookIt
 from roost.cluster.errors import (
     CommandFailed,
+    DatabaseUnavailable,
     InvalidField,
     NoCapacity,
     NoWorkers,
     RoostError,
+    UnknownEntry,
     UnknownModel,
     UnknownRequest,
     UnknownWorker,
@@ -47,8 +49,8 @@ MEANINGS = {
 
 _BY_ERROR: tuple[tuple[tuple[type[RoostError], ...], ExitCode], ...] = (
     ((InvalidField,), ExitCode.USAGE),
-    ((ClusterUnreachable,), ExitCode.UNREACHABLE),
-    ((UnknownModel, UnknownWorker, UnknownRequest, NotRecorded), ExitCode.UNKNOWN_NAME),
+    ((ClusterUnreachable, DatabaseUnavailable), ExitCode.UNREACHABLE),
+    ((UnknownEntry, UnknownModel, UnknownWorker, UnknownRequest, NotRecorded), ExitCode.UNKNOWN_NAME),
     ((NoCapacity, NoWorkers, WorkerDraining, NoWorkerTookIt), ExitCode.NO_CAPACITY),
 )
 

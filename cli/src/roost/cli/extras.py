@@ -12,7 +12,7 @@ _SERVICE: Final = ("grpc_health", "grpc_reflection", "grpc_status", "prometheus_
 _REQUIREMENTS: Final[Mapping[str, tuple[str, tuple[str, ...]]]] = MappingProxyType(
     {
         "roost.cli.app": ("cli", ("cryptography", "grpc_health", "rich", "tomlkit", "typer", "yaml")),
-        "roost.coordinator": ("coordinator", _SERVICE),
+        "roost.coordinator": ("coordinator", (*_SERVICE, "psycopg", "sqlalchemy")),
         "roost.gossip": ("gossip", (*_SERVICE, "cryptography")),
         "roost.gateway": ("gateway", (*_SERVICE, "httptools", "msgspec", "starlette", "uvicorn", "uvloop")),
         "roost.worker": ("worker", (*_SERVICE, "httptools", "httpx", "msgspec", "pynvml", "uvloop")),

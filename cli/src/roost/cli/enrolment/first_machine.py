@@ -47,7 +47,7 @@ CLUSTER_FILE: Final = "cluster.json"
 API_KEY_FILE: Final = "api.token"
 ENVIRONMENT_FILE: Final = "operator.env"
 FIRST_TOKEN_TTL_S: Final = 86400.0
-CONSOLE_PORTS: Final = {"COORDINATOR": "9100", "GATEWAY": "9180"}  # the defaults of their --metrics-port
+CONSOLE_PORT: Final = "9180"  # the default of the gateway's --metrics-port
 
 
 def saved_config(folder: StateFolder) -> FirstMachineConfig:
@@ -196,14 +196,12 @@ async def _announce(folder: StateFolder, config: FirstMachineConfig) -> None:
 
 
 def _console_lines(folder: StateFolder, config: FirstMachineConfig) -> list[str]:
-    """Return the lines that say how to open the consoles of the coordinator and the gateway, which serve only this machine."""
-    ports = [os.environ.get(f"ROOST_{service}_METRICS_PORT", port) for service, port in CONSOLE_PORTS.items()]
-    cluster, gateway = (f"http://127.0.0.1:{port}/console/" for port in ports)
-    tunnel = " ".join(f"-L {port}:127.0.0.1:{port}" for port in ports)
+    """Return the lines that say how to open the gateway's console, which serves only this machine."""
+    port = os.environ.get("ROOST_GATEWAY_METRICS_PORT", CONSOLE_PORT)
     return [
         f"Open the console, and sign in with the token in {folder.path / OPERATOR}.token:",
-        f"  {cluster} (workers and models), {gateway} (errors and playground)",
-        f"  From another machine, first run: ssh {tunnel} {config.hosts[0]}",
+        f"  http://127.0.0.1:{port}/console/",
+        f"  From another machine, first run: ssh -L {port}:127.0.0.1:{port} {config.hosts[0]}",
     ]
 
 

@@ -11,7 +11,7 @@ from typing import Final
 
 from roost.cli.enrolment.hosts import bind_address
 from roost.cli.enrolment.state import AUDIT_FILE, AUTHORITY_FILE, GOSSIP_KEYS_FILE, FirstMachineConfig, JoinedMachineConfig, WorkerFlags
-from roost.cli.local.plan import GATEWAY_GRPC_OFFSET, WILDCARDS, WORKER_MODULE, PlannedPort, ProcessPlan, flags_of
+from roost.cli.local.plan import GATEWAY_GRPC_OFFSET, WILDCARDS, WORKER_MODULE, PlannedPort, ProcessPlan, database_in, flags_of
 from roost.cli.subcommands.credentials import TOKENS
 from roost.client.transport.targets import SCHEME
 from roost.cluster.errors import InvalidField
@@ -80,7 +80,7 @@ def plan_first_machine(folder: Path, config: FirstMachineConfig) -> list[Process
     machine = _Machine(folder, config.name, config.hosts)
     shared = flags_of(host=bind_address(config.hosts), tokens=str(folder / TOKENS), audit_log=str(folder / AUDIT_FILE))
     coordinator = [*shared, *flags_of(port=config.coordinator_port, models=config.models), *machine.tls_flags("coordinator")]
-    coordinator += _tenants_flag(config, "COORDINATOR")
+    coordinator += [*_tenants_flag(config, "COORDINATOR"), *flags_of(database=database_in(str(folder)), state_dir=str(folder))]
     cluster = join(local_host(config), config.coordinator_port)
     sidecar = join(config.hosts[0], config.sidecar_port) if config.has_sidecars else ""
     files, grpc_port = tls_files(folder, "gateway"), config.gateway_port + GATEWAY_GRPC_OFFSET
@@ -89,6 +89,7 @@ def plan_first_machine(folder: Path, config: FirstMachineConfig) -> list[Process
         *flags_of(http_port=config.gateway_port, port=grpc_port, cluster=f"{SCHEME}{cluster}/{sidecar}" if sidecar else cluster),
         *flags_of(tls_certificate=str(files.certificate), tls_key=str(files.key), cluster_authority=str(files.authority)),
         *_tenants_flag(config, "GATEWAY"),
+        *flags_of(state_dir=str(folder / "gateway")),
         "--drain-timeout=8",  # ends open requests with an error before the supervisor kills the process
     ]
     gateway_ports = tuple(PlannedPort(port, "--gateway-port") for port in (config.gateway_port, grpc_port))
@@ -128,7 +129,7 @@ def plan_joined_machine(folder: Path, config: JoinedMachineConfig) -> list[Proce
 def _worker(machine: _Machine, coordinator_host: str, coordinator_port: int, own: Sequence[str]) -> ProcessPlan:
     arguments = [
         *flags_of(node_id=machine.name, host=bind_address(machine.hosts)),
-        *flags_of(coordinator_host=coordinator_host, coordinator_port=coordinator_port),
+        *flags_of(coordinator_host=coordinator_host, coordinator_port=coordinator_port, state_dir=str(machine.folder / "worker")),
         *machine.tls_flags("worker"),
         *own,
     ]

@@ -158,7 +158,7 @@ class ClusterLifecycle:
         return f"http://{host}:{first_port + 1}/metrics (worker-1) and up{sidecars}"
 
     def _console_url(self, first_port: int) -> str:
-        """Return the web console's URL. The coordinator serves the console or, in gossip mode, the first gossip sidecar does."""
+        """Return the URL of the coordinator's console or, in gossip mode, the first sidecar's. A gateway's console has more."""
         port = first_port if self._cluster.mode.has_coordinator else first_port + SIDECAR_METRICS_OFFSET + 1
         return f"http://{join(self._cluster.dialled_host, port)}/console/"
 
@@ -211,9 +211,7 @@ class ClusterLifecycle:
         if self._cluster.gateway_port:
             self._print_line(f"OpenAI API: http://{self._cluster.gateway_address}/v1")
         if self._cluster.metrics_port is not None:
-            self._print_line(f"Web console: {self._console_url(self._cluster.metrics_port)}")
-            if self._cluster.gateway_console:
-                self._print_line(f"Playground: {self._cluster.gateway_console}#playground")
+            self._print_line(f"Web console: {self._cluster.gateway_console or self._console_url(self._cluster.metrics_port)}")
             self._print_line(f"Metrics: {self._metrics_urls(self._cluster.metrics_port)}")
         if not self._options.model:
             self._print_line(f"Try: {self.command_line('generate', example_model(state), 'Once upon a time')}")

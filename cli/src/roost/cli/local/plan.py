@@ -93,12 +93,16 @@ class ClusterOptions:
     adopt: str = ""  # URLs of running model servers for the first worker to manage
     host_memory: str = ""
     gpus: tuple[WorkerGpus, ...] = ()  # one entry per worker, or none
+    state_dir: str = ""  # for the database and each process's state; empty for no database
+    requires_keys: bool = False
 
     def __post_init__(self) -> None:
         if not 1 <= self.coordinators <= MAX_COORDINATORS:
             raise InvalidField("coordinators", f"must be 1-{MAX_COORDINATORS} (got {self.coordinators})")
         if self.coordinators > 1 and not self.mode.has_coordinator:
             raise InvalidField("coordinators", "--mode gossip has no coordinator; omit this option, or choose central or hybrid")
+        if self.requires_keys and not self.mode.has_coordinator:
+            raise InvalidField("require-keys", "--mode gossip has no coordinator to keep the keys; choose central or hybrid")
         if not 1 <= self.workers <= MAX_WORKERS:
             raise InvalidField("workers", f"must be 1-{MAX_WORKERS} (got {self.workers})")
         if self.adopt and self.workers > 1 and not self.models:
@@ -227,6 +231,11 @@ def flags_of(**values: str | float | None) -> list[str]:
     return [text for name, value in values.items() if value not in {"", None} for text in (f"--{name.replace('_', '-')}", str(value))]
 
 
+def database_in(folder: str) -> str:
+    """Return the coordinator's --database for a state folder, or "" if there is no folder or the variable names a database."""
+    return str(PurePath(folder, "roost.db")) if folder and not os.environ.get("ROOST_COORDINATOR_DATABASE") else ""
+
+
 def _shared_flags(options: ClusterOptions, number: int) -> tuple[list[str], tuple[PlannedPort, ...]]:
     verbose = ["--verbose"] if options.is_verbose else []
     if options.metrics_port is None:
@@ -265,6 +274,7 @@ def _coordinator(options: ClusterOptions, number: int) -> ProcessPlan:
     arguments = [
         *flags_of(host=options.host, port=port, policy=options.policy, models=options.scheduler_models, aging=options.aging_s),
         *flags_of(etcd=",".join(servers), gateway_console=options.gateway_console),
+        *flags_of(database=database_in(options.state_dir), state_dir=options.state_dir),
         *_recording(options, name),
         *shared,
     ]
@@ -281,6 +291,7 @@ def _worker(options: ClusterOptions, number: int) -> ProcessPlan:
         *_report_target_flags(options, number),
         *flags_of(memory=options.memory, slots=options.slots, models=options.models, aging=options.aging_s),
         *flags_of(host_memory=options.host_memory, gpu_share=gpus.share, adopt=options.adopt if number == 1 else ""),
+        *flags_of(state_dir=options.state_dir and str(PurePath(options.state_dir, name))),
         *shared,
     ]
     return ProcessPlan(name, WORKER_MODULE, tuple(arguments), (PlannedPort(port, "--base-worker-port"), *metrics_ports), gpus.environment)
@@ -303,6 +314,8 @@ def _gateway(options: ClusterOptions) -> ProcessPlan:
     arguments = [
         *flags_of(host=options.host, http_port=port, port=grpc_port, cluster=",".join(options.targets)),
         "--drain-timeout=0",  # the whole cluster stops with it, so there is nothing to wait for
+        *flags_of(state_dir=options.state_dir and str(PurePath(options.state_dir, "gateway"))),
+        *["--require-keys"] * options.requires_keys,
         *shared,
     ]
     ports = (PlannedPort(port, "--gateway-port"), PlannedPort(grpc_port, "--gateway-port"), *metrics_ports)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from contextlib import aclosing
+from contextlib import aclosing, suppress
 from typing import Annotated
 
 import typer
@@ -21,8 +21,11 @@ from roost.cli.storage.fetch_progress import with_fetch_progress
 from roost.client.client import RoostClient
 from roost.client.errors import ClusterUnreachable
 from roost.client.results import ClusterState, WorkerOutcome
+from roost.cluster.errors import RoostError
 from roost.flow.config import DEFAULT_TIMEOUT_S, MAX_FETCH_S
+from roost.service.catalogue_file import truncate_names
 
+STATUS_TIMEOUT_S = 2.0
 Worker = Annotated[
     str, typer.Option("--worker", metavar="WORKER", help="Only this worker.", show_default=False, autocompletion=completion.workers)
 ]
@@ -56,8 +59,20 @@ def state(
                 await _watch(client, interval, as_json=as_json)
             else:
                 _show(await client.state(), as_json=as_json)
+                await _warn_of_outdated(client)
 
     run(main, as_json=as_json)
+
+
+async def _warn_of_outdated(client: RoostClient) -> None:
+    """Name the workers and gateways that lack a change of the configuration. A sidecar or an older coordinator cannot tell."""
+    with suppress(RoostError, TimeoutError):
+        async with asyncio.timeout(STATUS_TIMEOUT_S):
+            status = await client.admin.status()
+        if status.problem:
+            print_stderr(f"warning: {status.problem}")
+        if behind := [f"{each.subscriber.role} {each.subscriber.name} ({each.revision})" for each in status.subscribers if each.is_behind]:
+            print_stderr(f"warning: behind revision {status.revision} of the configuration: {', '.join(truncate_names(behind))}")
 
 
 def _show(cluster: ClusterState, *, as_json: bool) -> None:

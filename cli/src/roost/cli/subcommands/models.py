@@ -1,4 +1,4 @@
-"""`roost models`: list the cluster's models, and edit the model catalogue file (models.toml)."""
+"""`roost models`: list the cluster's models, and add and remove them in its database or in a catalogue file (models.toml)."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from typing import Annotated
 
 import typer
 
-from roost.cli.catalogue_text import build_entry, catalogue_of, entries_text, with_model, with_models, without_model
+from roost.cli.catalogue_text import apply_settings, build_entry, catalogue_of, entries_text, with_models, without_model
 from roost.cli.connection import Connection, calls_cluster
 from roost.cli.exits import ExitCode
 from roost.cli.llama_swap.convert import ImportedConfig, ImportHost, convert
@@ -21,6 +21,8 @@ from roost.cli.output.json_views import model_json
 from roost.cli.output.tables import console_for_stdout, models_table
 from roost.cli.runner import print_json, print_stderr, run
 from roost.cli.storage.model_files import files, prune
+from roost.cli.subcommands.cluster_models import add_to_cluster, remove_from_cluster, set_, show
+from roost.cluster.config_entries import GROUP, MODEL
 from roost.cluster.encodings import decoded
 from roost.cluster.errors import InvalidField
 from roost.cluster.names import printable
@@ -30,12 +32,21 @@ from roost.worker.engines.command.presets import PRESETS
 
 Source = Annotated[
     str,
-    typer.Option("--source", metavar="SOURCE", help="Such as hf:ORG/REPO, hf:ORG/REPO/FILE.gguf or path:FILE.gguf.", show_default=False),
+    typer.Option(
+        "--source",
+        metavar="SOURCE",
+        help="Such as hf:ORG/REPO, hf:ORG/REPO/FILE.gguf or path:FILE.gguf. With --cluster, a plain path is uploaded.",
+        show_default=False,
+    ),
 ]
 File = Annotated[
     Path,
     typer.Option("--models", metavar="FILE", help="Catalogue file to edit. Running services reload it within 2 s."),
 ]
+InCluster = Annotated[
+    bool, typer.Option("--cluster", metavar="", help="Change the running cluster's database, for all workers, instead of a file.")
+]
+DEFAULT_FILE = Path("models.toml")
 Name = Annotated[str, typer.Argument(metavar="NAME", help="Model name used in requests.", show_default=False)]
 
 
@@ -44,6 +55,9 @@ def register(app: typer.Typer) -> None:
     group.callback()(models)
     adding = "roost models add chat --source hf:Qwen/Qwen3-4B-GGUF/Qwen3-4B-Q4_K_M.gguf --alias gpt-4o-mini --set size=2.5GB"
     add_examples = examples(
+        "roost models add chat --cluster --source hf:Qwen/Qwen3-4B-GGUF/Qwen3-4B-Q4_K_M.gguf",
+        "roost models add mine --cluster --source ./mine.gguf",
+        "roost models add any --cluster --member chat --member mine",
         adding,
         "roost models add mine --source path:/models/mine.gguf --set idle_unload_s=300",
         "roost models add qwen --preset vllm --source hf:Qwen/Qwen3-8B --set size=20GB -- --enforce-eager",
@@ -51,7 +65,11 @@ def register(app: typer.Typer) -> None:
     )
     group.command(name="add", epilog=add_examples)(add)
     group.command(name="import", epilog=examples("roost models import config.yaml --dry-run", "roost models import config.yaml"))(import_)
-    group.command(name="remove", epilog=examples("roost models remove chat"))(remove)
+    group.command(name="remove", epilog=examples("roost models remove chat --cluster", "roost models remove chat"))(remove)
+    group.command(name="set", epilog=examples("roost models set chat limits.parallel=8 min_copies=1", "roost models set chat min_copies="))(
+        set_
+    )
+    group.command(name="show", epilog=examples("roost models show", "roost models show chat"))(show)
     group.command(name="files", epilog=examples("roost models files", "roost models files --json"))(files)
     group.command(name="prune", epilog=examples("roost models prune --dry-run", "roost models prune --keep 50GB"))(prune)
     app.add_typer(group, name="models", rich_help_panel=USE)
@@ -74,6 +92,7 @@ def models(context: typer.Context, *, connection: Connection, timeout: Timeout =
     run(main, as_json=as_json)
 
 
+@calls_cluster
 def add(
     name: Name,
     words: Annotated[
@@ -96,22 +115,44 @@ def add(
         list[str] | None,
         typer.Option("--set", metavar="KEY=VALUE", help="Any other catalogue field, such as limits.parallel=8.", show_default=False),
     ] = None,
-    file: File = Path("models.toml"),
+    base: Annotated[str, typer.Option("--base", metavar="MODEL", help="Add a LoRA adapter of this model.", show_default=False)] = "",
+    member: Annotated[
+        list[str] | None,
+        typer.Option("--member", metavar="MODEL", help="Add a group of these models, best first; repeatable.", show_default=False),
+    ] = None,
+    file: File = DEFAULT_FILE,
+    cluster: InCluster = False,
+    connection: Connection,
+    as_json: Annotated[bool, typer.Option("--json", metavar="", help="With --cluster, print the entry as JSON.")] = False,
 ) -> None:
-    """Add a model to a catalogue file, creating the file if needed."""
+    """Add a model, an adapter or a group: to the whole cluster with --cluster, or else to a catalogue file, which is created if needed."""
 
     async def main() -> None:
+        if member and (source or preset or words or alias or base):
+            raise InvalidField("member", "makes a group, which has no source, server, alias or base")
+        entry: dict[str, object] = {"models": member} if member else build_entry(source, alias or (), (), preset=preset, words=words or ())
+        apply_settings(entry := entry | ({"base": base} if base else {}), settings or ())
+        if _is_for_cluster(cluster, file):
+            await add_to_cluster(connection, GROUP if member else MODEL, name, entry, as_json=as_json)
+            return
         text = _read(file) if _resolve(file).exists() else ""
-        _write(file, with_model(text, str(file), name, build_entry(source, alias or (), settings or (), preset=preset, words=words or ())))
+        _write(file, with_models(text, str(file), {name: entry}, "groups" if member else "models"))
         print(f"{file} lists {name}." if text else f"{file} is new and lists {name}. Run a cluster with it: roost up --models {file}")
+        print("Only processes that read this file serve it. To add a model to all workers of a running cluster, use --cluster.")
 
-    run(main)
+    run(main, as_json=as_json)
+
+
+def _is_for_cluster(cluster: bool, file: Path) -> bool:
+    if cluster and file != DEFAULT_FILE:
+        raise InvalidField("models", "names a file to edit, so it cannot be combined with --cluster")
+    return cluster
 
 
 def import_(
     config: Annotated[Path, typer.Argument(metavar="FILE", help="llama-swap's YAML configuration.", show_default=False)],
     *,
-    file: File = Path("models.toml"),
+    file: File = DEFAULT_FILE,
     dry_run: Annotated[bool, typer.Option("--dry-run", metavar="", help="Print the new entries instead of writing them.")] = False,
 ) -> None:
     """Append the models of a llama-swap configuration to a catalogue file, and list what has no equivalent.
@@ -157,10 +198,16 @@ def _import_report(imported: ImportedConfig, config: Path, file: Path, *, dry_ru
     yield f"{summary} Run a cluster with it: roost up --workers 1 --models {file}" if count and not dry_run else summary
 
 
-def remove(name: Name, *, file: File = Path("models.toml")) -> None:
-    """Remove a model from a catalogue file. Workers unload it once it is idle; its weights stay on disk."""
+@calls_cluster
+def remove(name: Name, *, file: File = DEFAULT_FILE, cluster: InCluster = False, connection: Connection) -> None:
+    """Remove a model from the cluster (--cluster) or a catalogue file. Workers unload it once it is idle; its weights stay on disk."""
 
     async def main() -> None:
+        if _is_for_cluster(cluster, file):
+            await remove_from_cluster(connection, name)
+            return
+        if not _resolve(file).exists():
+            raise InvalidField("models", f"{file} cannot be read: there is no such file. To remove a model of the cluster, use --cluster")
         _write(file, without_model(_read(file), str(file), name))
         print(f"{file} no longer lists {name}.")
 

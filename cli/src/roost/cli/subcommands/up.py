@@ -18,6 +18,7 @@ from roost.cli.options import START, examples, not_negative, positive
 from roost.cli.runner import print_stderr, run
 from roost.cluster.models.builtin_models import builtin_catalogue
 from roost.service.catalogue_file import read_catalogue
+from roost.service.files import state_home
 from roost.service.model_folder import is_model_path
 from roost.service.process.addresses import reachable_host
 from roost.service.process.memory_limit import model_memory_bytes
@@ -146,6 +147,20 @@ def up(
             show_default=False,
         ),
     ] = None,
+    state_dir: Annotated[
+        Path | None,
+        typer.Option(
+            "--state-dir",
+            metavar="DIR",
+            file_okay=False,
+            resolve_path=True,
+            help="Folder for the database of added models and keys, which later runs keep. Default: ~/.local/state/roost/up-PORT.",
+            show_default=False,
+        ),
+    ] = None,
+    require_keys: Annotated[
+        bool, typer.Option("--require-keys", metavar="", help="Make the gateway reject callers without a key from `roost api-keys`.")
+    ] = False,
     record: Annotated[
         Path | None,
         typer.Option(
@@ -273,6 +288,8 @@ def up(
             base_etcd_port=base_etcd_port,
             record_dir=str(record or ""),
             aging_s=aging,
+            state_dir=str(state_dir or state_home() / f"up-{coordinator_port}") if mode.has_coordinator else "",
+            requires_keys=require_keys,
             adopt=",".join(adopt or ()),
             gateway_port=http_port if missing_extra("roost.gateway") is None else 0,
         )

@@ -1,0 +1,211 @@
+"""`roost api-keys` and `roost tenants`: manage the keys and tenants in the cluster's database."""
+
+from __future__ import annotations
+
+import datetime as dt
+import re
+import time
+from typing import Annotated, Any, Final
+
+import typer
+
+from roost.cli.connection import Connection, calls_cluster
+from roost.cli.options import OPERATE, AsJson, examples
+from roost.cli.output.tables import console_for_stdout, table
+from roost.cli.runner import print_json, print_secret, print_stderr, run
+from roost.cli.subcommands.cluster_entries import Assignments, assigned, show_warnings, show_written, time_text
+from roost.cluster.config_entries import KEY, TENANT, ConfigEntry
+from roost.cluster.errors import InvalidField, UnknownEntry
+from roost.cluster.names import printable
+from roost.service.auth.api_keys import parse_time
+from roost.service.auth.tenants import TenantLimits, parse_limits
+from roost.service.config.codec import entry_json
+
+_UNIT_S: Final = {"s": 1, "m": 60, "h": 3600, "d": 86_400}
+
+
+def _option(flag: str, metavar: str, text: str) -> Any:
+    return typer.Option(flag, metavar=metavar, help=text, show_default=False)
+
+
+KeyName = Annotated[str, typer.Argument(metavar="NAME", help="Name of the key, such as its holder's.", show_default=False)]
+TenantName = Annotated[str, typer.Argument(metavar="NAME", help="Name of the tenant, or `others`.", show_default=False)]
+Models = Annotated[list[str] | None, _option("--model", "NAME", "Limit the key to this model, alias or group; repeatable. '*' allows all.")]
+Tenant = Annotated[str | None, _option("--tenant", "NAME", "Tenant that owns its requests; '' for none.")]
+Expires = Annotated[str | None, _option("--expires", "WHEN", "A date or time in UTC, a duration such as 30d or 12h, or never.")]
+KeyRole = Annotated[str | None, _option("--role", "ROLE", "client (the default), or operator to manage the cluster through a gateway.")]
+
+
+def register(app: typer.Typer) -> None:
+    keys = typer.Typer(no_args_is_help=True, help="Create, limit and revoke the keys with which clients call the gateways.")
+    keys.command(epilog=examples("roost api-keys create ada", "roost api-keys create ci --model small --expires 30d"))(create)
+    keys.command(name="list", epilog=examples("roost api-keys list"))(list_keys)
+    keys.command(name="set", epilog=examples("roost api-keys set ci --model small --model large --expires never"))(set_key)
+    keys.command(epilog=examples("roost api-keys revoke ada"))(revoke)
+    app.add_typer(keys, name="api-keys", rich_help_panel=OPERATE)
+    tenants = typer.Typer(no_args_is_help=True, help="Set the fair shares and limits of the teams that share the cluster.")
+    tenants.command(name="set", epilog=examples("roost tenants set research weight=3 at_once=64"))(set_tenant)
+    tenants.command(name="list", epilog=examples("roost tenants list"))(list_tenants)
+    tenants.command(name="remove", epilog=examples("roost tenants remove research"))(remove_tenant)
+    app.add_typer(tenants, name="tenants", rich_help_panel=OPERATE)
+
+
+@calls_cluster
+def create(
+    name: KeyName,
+    *,
+    connection: Connection,
+    model: Models = None,
+    tenant: Tenant = None,
+    expires: Expires = None,
+    role: KeyRole = None,
+    as_json: AsJson = False,
+) -> None:
+    """Create a key and print it, once. It is valid at every gateway."""
+
+    async def main() -> None:
+        settings = _changed({}, models=model, tenant=tenant, expires=expires, role=role)
+        async with connection.client() as client:
+            result = await client.admin.put(KEY, name, settings)
+        if as_json:
+            show_written(result, (), as_json=True)
+        else:
+            print_secret(result.secret)
+            print_stderr(f"Created the key {name}. It cannot be shown again.")
+            show_warnings(result.warnings)
+
+    run(main, as_json=as_json)
+
+
+@calls_cluster
+def set_key(
+    name: KeyName,
+    *,
+    connection: Connection,
+    model: Models = None,
+    tenant: Tenant = None,
+    expires: Expires = None,
+    role: KeyRole = None,
+    as_json: AsJson = False,
+) -> None:
+    """Change a key's limits. The key itself stays the same."""
+
+    async def main() -> None:
+        async with connection.client() as client:
+            entry = await client.admin.get(KEY, name)
+            settings = _changed(entry.settings, models=model, tenant=tenant, expires=expires, role=role)
+            result = await client.admin.put(KEY, name, settings, revision=entry.revision)
+        show_written(result, [f"Changed the key {name}."], as_json=as_json)
+
+    run(main, as_json=as_json)
+
+
+def _changed(settings: dict[str, Any], **given: Any) -> dict[str, Any]:
+    """Apply the options that were given to a key's settings."""
+    for key, value in given.items():
+        if value in ("", "never" if key == "expires" else "", ["*"]):
+            settings.pop(key, None)
+        elif value is not None and value != []:
+            settings[key] = _expiry(value) if key == "expires" else value
+    return settings
+
+
+def _expiry(text: str) -> str:
+    found = re.fullmatch(r"(\d{1,6}(?:\.\d+)?) ?([smhd])", text.strip())
+    try:
+        unix_s = time.time() + float(found[1]) * _UNIT_S[found[2]] if found else parse_time(text.strip(), "expires")
+        return dt.datetime.fromtimestamp(unix_s, dt.UTC).isoformat(timespec="seconds")
+    except (InvalidField, ValueError, OverflowError):
+        raise InvalidField("expires", f"must be such as 30d, 12h, 2030-01-31, 2030-01-31T12:00 or never (got {text[:80]!r})") from None
+
+
+@calls_cluster
+def list_keys(*, connection: Connection, as_json: AsJson = False) -> None:
+    """List the keys. Tokens in a gateway's --tokens file are not among them."""
+
+    async def main() -> None:
+        async with connection.client() as client:
+            keys = await client.admin.entries(KEY)
+        if as_json:
+            print_json({"keys": [entry_json(key) for key in keys]})
+            return
+        rows = table("NAME", "STARTS WITH", "ROLE", "TENANT", "MODELS", "EXPIRES (UTC)")
+        for key in keys:
+            settings = key.settings
+            models = ", ".join(settings.get("models", ["all"]))
+            rows.add_row(
+                key.name,
+                key.details["starts_with"],
+                settings.get("role", "client"),
+                settings.get("tenant") or "-",
+                models,
+                _expiry_text(key),
+            )
+        console_for_stdout().print(rows)
+
+    run(main, as_json=as_json)
+
+
+def _expiry_text(key: ConfigEntry) -> str:
+    unix_s = parse_time(key.settings["expires"], "expires") if "expires" in key.settings else 0.0
+    return time_text(unix_s) + " (expired)" * (0 < unix_s < time.time())
+
+
+@calls_cluster
+def revoke(name: KeyName, *, connection: Connection) -> None:
+    """Revoke a key. Connected gateways reject it at once, and end its running requests within 5 s."""
+
+    async def main() -> None:
+        async with connection.client() as client:
+            warnings = await client.admin.delete(KEY, name)
+        print(printable(f"Revoked the key {name}."))
+        show_warnings(warnings)
+
+    run(main)
+
+
+@calls_cluster
+def set_tenant(name: TenantName, assignments: Assignments = None, *, connection: Connection, as_json: AsJson = False) -> None:
+    """Create or change a tenant. Its settings are weight, priority, requests_per_s, at_once and waiting."""
+
+    async def main() -> None:
+        async with connection.client() as client:
+            try:
+                entry = await client.admin.get(TENANT, name)
+            except UnknownEntry:
+                entry = ConfigEntry(TENANT, name)
+            result = await client.admin.put(TENANT, name, assigned(entry, assignments), revision=entry.revision)
+        show_written(result, [f"{'Changed' if entry.revision else 'Created'} the tenant {name}."], as_json=as_json)
+
+    run(main, as_json=as_json)
+
+
+@calls_cluster
+def list_tenants(*, connection: Connection, as_json: AsJson = False) -> None:
+    """List the tenants and their limits, where 0 means none."""
+
+    async def main() -> None:
+        async with connection.client() as client:
+            tenants = await client.admin.entries(TENANT)
+        if as_json:
+            print_json({"tenants": [entry_json(tenant) for tenant in tenants]})
+            return
+        rows = table("NAME", "ORIGIN", *map(str.upper, TenantLimits._fields))
+        for tenant in tenants:
+            rows.add_row(tenant.name, tenant.origin, *(f"{value:g}" for value in parse_limits(tenant.name, tenant.settings)))
+        console_for_stdout().print(rows)
+
+    run(main, as_json=as_json)
+
+
+@calls_cluster
+def remove_tenant(name: TenantName, *, connection: Connection) -> None:
+    """Remove a tenant's settings. Its keys stay valid, with the limits of `others`."""
+
+    async def main() -> None:
+        async with connection.client() as client:
+            warnings = await client.admin.delete(TENANT, name)
+        print(printable(f"Removed the tenant {name}."))
+        show_warnings(warnings)
+
+    run(main)

@@ -1,0 +1,53 @@
+"""What the subcommands that manage models, keys and tenants share: editing an entry, and printing the result."""
+
+from __future__ import annotations
+
+import datetime as dt
+from collections.abc import Iterable, Sequence
+from typing import Annotated, Any
+
+import typer
+
+from roost.cli.catalogue_text import apply_settings
+from roost.cli.runner import print_json, print_stderr
+from roost.client.admin import WriteResult
+from roost.cluster.config_entries import API, ConfigEntry
+from roost.cluster.errors import InvalidField
+from roost.cluster.names import printable
+from roost.service.config.codec import entry_json
+
+Assignments = Annotated[
+    list[str] | None, typer.Argument(metavar="[KEY=VALUE]...", help="Settings to change; KEY= removes one.", show_default=False)
+]
+
+
+def assigned(entry: ConfigEntry, assignments: Sequence[str] | None) -> dict[str, Any]:
+    """Return an entry's settings with KEY=VALUE arguments applied. Raises InvalidField, also for a read-only entry."""
+    if entry.origin != API:
+        raise InvalidField(
+            "name", f"{entry.name!r} is not in the cluster's database, so it cannot be changed here (origin: {entry.origin})"
+        )
+    if entry.revision and not assignments:
+        raise InvalidField("settings", "are missing; give at least one KEY=VALUE")
+    apply_settings(settings := entry.settings, assignments or (), removes_empty=True)
+    return settings
+
+
+def show_written(result: WriteResult, lines: Iterable[str], *, as_json: bool) -> None:
+    """Print the result of a write, and its warnings on stderr."""
+    if as_json:
+        print_json({**entry_json(result.entry), "warnings": list(result.warnings), **({"secret": result.secret} if result.secret else {})})
+    else:
+        print(printable("\n".join(lines)))
+    show_warnings(result.warnings)
+
+
+def show_warnings(warnings: Iterable[str]) -> None:
+    """Print a write's warnings on stderr."""
+    for warning in warnings:
+        print_stderr(f"warning: {warning}")
+
+
+def time_text(unix_s: float) -> str:
+    """Format a time in UTC, to the minute, or "-" for 0."""
+    return dt.datetime.fromtimestamp(unix_s, dt.UTC).strftime("%Y-%m-%d %H:%M") if unix_s else "-"

@@ -1,0 +1,161 @@
+"""`roost models add --cluster`, `set`, `show` and `remove --cluster`: manage the models in the cluster's database."""
+
+from __future__ import annotations
+
+import os
+import time
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Annotated, Any, Final
+
+import typer
+
+from roost.cli.catalogue_text import entries_text
+from roost.cli.connection import Connection, calls_cluster
+from roost.cli.options import AsJson, Timeout
+from roost.cli.output.tables import console_for_stdout, size_text, table
+from roost.cli.runner import print_json, print_stderr, run
+from roost.cli.subcommands.cluster_entries import Assignments, assigned, show_warnings, show_written, time_text
+from roost.client.admin import AdminClient, uploaded_name
+from roost.cluster.config_entries import API, GROUP, MODEL, ConfigEntry
+from roost.cluster.errors import EditConflict, InvalidField, UnknownEntry
+from roost.cluster.names import printable
+from roost.service.catalogue_file import truncate_names
+from roost.service.config.codec import entry_json
+from roost.worker.engines.gguf.header import BadGguf, first_shard_of, read_header, shards_of
+
+PROGRESS_S: Final = 5.0
+_SCHEMES: Final = ("hf:", "http:", "https:", "path:", "upload:", "package:", "quantize:")
+
+Name = Annotated[str, typer.Argument(metavar="NAME", help="Name of a model or group.", show_default=False)]
+
+
+async def add_to_cluster(connection: Connection, kind: str, name: str, settings: dict[str, Any], *, as_json: bool) -> None:
+    """Add a model or group for all workers, after uploading its file if that is on this machine."""
+    async with connection.client() as client:
+        try:
+            if (existing := await client.admin.get(kind, name)).origin == API:  # before a long upload
+                raise EditConflict(f"the {kind} {name!r} exists already; change it with `roost models set`", existing.revision)
+        except UnknownEntry:
+            pass
+        await _upload_source(client.admin, settings)
+        result = await client.admin.put(kind, name, settings)
+    show_written(result, _report("Added", result.entry), as_json=as_json)
+
+
+async def remove_from_cluster(connection: Connection, name: str) -> None:
+    """Remove a model or group from all workers."""
+    async with connection.client() as client:
+        entry = await _find(client.admin, name)
+        warnings = await client.admin.delete(entry.kind, name, revision=entry.revision)
+    print(printable(f"Removed {name}. Its running requests finish; `roost models prune` frees a worker's disk."))
+    show_warnings(warnings)
+
+
+@calls_cluster
+def set_(name: Name, assignments: Assignments = None, *, connection: Connection, as_json: AsJson = False) -> None:
+    """Change a model or group of the cluster. Running requests finish as they began, and the model restarts if it must."""
+
+    async def main() -> None:
+        async with connection.client() as client:
+            entry = await _find(client.admin, name)
+            await _upload_source(client.admin, settings := assigned(entry, assignments))
+            result = await client.admin.put(entry.kind, name, settings, revision=entry.revision)
+        show_written(result, _report("Changed", result.entry), as_json=as_json)
+
+    run(main, as_json=as_json)
+
+
+@calls_cluster
+def show(
+    name: Annotated[str, typer.Argument(metavar="[NAME]", help="Show this entry's settings.", show_default=False)] = "",
+    *,
+    connection: Connection,
+    timeout: Timeout = 10.0,
+    as_json: AsJson = False,
+) -> None:
+    """Show where each model and group is defined, and which workers can serve it."""
+
+    async def main() -> None:
+        async with connection.client(timeout_s=timeout) as client:
+            admin = client.admin
+            entries = [await _find(admin, name)] if name else [*await admin.entries(MODEL), *await admin.entries(GROUP)]
+        if as_json:
+            print_json(entry_json(entries[0]) if name else {"entries": [entry_json(entry) for entry in entries]})
+        elif name:
+            entry = entries[0]
+            changed = f", changed {time_text(entry.updated_at)} UTC by {entry.updated_by or 'an operator'}" * bool(entry.updated_at)
+            text = entries_text({name: entry.settings}, f"{entry.kind}s") if entry.settings else ""
+            print(printable("\n".join([f"# origin: {entry.origin}{changed}", text, *_verdicts(entry)]).strip()))
+        else:
+            rows = table("NAME", "ORIGIN", "SOURCE", "SIZE", "CAN SERVE", "CANNOT")
+            for entry in entries:
+                source = ", ".join(entry.settings.get("models", ())) if entry.kind == GROUP else str(entry.settings.get("source", ""))
+                counts = (str(len(each)) if entry.workers or entry.refusals else "-" for each in (entry.workers, entry.refusals))
+                rows.add_row(entry.name, entry.origin, source, size_text(entry.details.get("size_bytes", 0)), *counts)
+            console_for_stdout().print(rows)
+
+    run(main, as_json=as_json)
+
+
+async def _find(admin: AdminClient, name: str) -> ConfigEntry:
+    try:
+        return await admin.get(GROUP, name)
+    except UnknownEntry:
+        return await admin.get(MODEL, name)
+
+
+async def _upload_source(admin: AdminClient, settings: dict[str, Any]) -> None:
+    """If `source` is a plain path, upload that file with its shards and projector, and name the upload instead."""
+    source = settings.get("source")
+    if not isinstance(source, str) or source.startswith(_SCHEMES) or source == "published":
+        return
+    paths = _local_files(source, settings)
+    total_bytes, printed_at = sum(path.stat().st_size for path in paths), time.monotonic()
+
+    def on_progress(sent_bytes: int) -> None:
+        nonlocal printed_at
+        if time.monotonic() - printed_at >= PROGRESS_S:
+            printed_at = time.monotonic()
+            print_stderr(f"roost: {size_text(sent_bytes)} of {size_text(total_bytes)} uploaded")
+
+    print_stderr(f"roost: uploading {paths[0].name} ({size_text(total_bytes)})")
+    settings["source"] = await admin.upload(paths, on_progress)
+
+
+def _local_files(source: str, settings: dict[str, Any]) -> list[Path]:
+    """Return the checked files of a model on this machine, and point `options.mmproj` at the projector's uploaded name."""
+    first = first_shard_of(Path(os.path.expanduser(source.removeprefix("file://"))))  # noqa: PTH111  # Path's raises for an unknown user
+    paths, options = list(shards_of(first)), settings.get("options")
+    if isinstance(options, dict) and isinstance(projector := options.get("mmproj"), str):
+        paths.append(Path(projector) if Path(projector).is_file() else first.parent / projector)
+        options["mmproj"] = uploaded_name(paths[-1])
+    for path in paths:
+        if not path.is_file():
+            why = "is a folder, and only files are uploaded" if path.is_dir() else "is not a file on this machine"
+            raise InvalidField("source", f"{path} {why}; write hf:ORG/REPO for the hub, or path:PATH for one that the workers have")
+        try:
+            if path.suffix == ".gguf" and path.stat().st_size < read_header(path).needed_bytes:
+                raise BadGguf("it is truncated")  # noqa: TRY301
+        except (BadGguf, OSError) as error:
+            raise InvalidField("source", f"{path}: {error}") from error
+    return paths
+
+
+def _report(verb: str, entry: ConfigEntry) -> Iterator[str]:
+    size_bytes, tokens = entry.details.get("size_bytes", 0), entry.details.get("context_tokens", 0)
+    facts = ", ".join([size_text(size_bytes)] * bool(size_bytes) + [f"trained for {tokens:,} tokens of context"] * bool(tokens))
+    yield f"{verb} {entry.name}{f': {facts}' if facts else ''}."
+    yield from _verdicts(entry)
+    if entry.kind == MODEL and not entry.workers:
+        yield "No connected worker can serve it. Workers that join later get it too."
+
+
+def _verdicts(entry: ConfigEntry) -> Iterator[str]:
+    if entry.workers:
+        yield f"Can serve it: {', '.join(truncate_names(entry.workers))}"
+    by_reason: dict[str, list[str]] = {}
+    for worker, why in sorted(entry.refusals.items()):
+        by_reason.setdefault(why, []).append(worker)
+    for why, workers in by_reason.items():
+        yield f"Cannot: {', '.join(truncate_names(workers))} ({why})"

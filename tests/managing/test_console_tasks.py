@@ -1,0 +1,101 @@
+"""An operator's tasks in the console, in a real Chromium."""
+
+import asyncio
+import json
+
+import pytest
+from browsers import IN_BROWSER, MARKUP, complaints, keep, open_page
+from engine_subjects import needs_xllamacpp
+from managed_cluster import SIMULATED, managed_cluster
+from tiny_gguf import write_tiny_gguf
+
+pytestmark = [pytest.mark.slow, needs_xllamacpp, *IN_BROWSER]
+
+
+@pytest.fixture(scope="module")
+def cluster(tmp_path_factory):
+    with managed_cluster(tmp_path_factory.mktemp("cluster")) as cluster:
+        (cluster.folder / "w").mkdir()
+        write_tiny_gguf(cluster.folder / "w/tiny.gguf")
+        cluster.start_worker("w")
+        cluster.gateway = cluster.start_gateway("--require-keys")
+        cluster.await_subscribers(2)
+        yield cluster
+
+
+async def fill(page, form, button, **values):
+    for name, value in values.items():
+        await page.locator(f"#{form} [name={name}]").fill(value)
+    await page.locator(f"#{form}").get_by_role("button", name=button).click()
+
+
+async def press(page, label, subject):
+    await page.get_by_role("button", name=f"{label} {subject}", exact=True).click()
+
+
+async def test_a_model_is_added_loaded_pinned_read_changed_and_removed(cluster, tmp_path):
+    name = f"a/{MARKUP}"
+    async with open_page(cluster.gateway.console, is_refused=True) as page:
+        page.on("dialog", lambda dialog: dialog.accept() if dialog.type == "confirm" else pytest.fail("a script ran"))
+        await page.get_by_role("link", name="Models").click()
+        await fill(page, "model-form", "Add", name=name, source="path:tiny.gguf", more='{"limits": {"parallel": 0}}')
+        await page.locator("#model-result.bad").get_by_text("limits.parallel").wait_for()
+        await fill(page, "model-form", "Add", more="")
+        await page.locator("#model-result").get_by_text("Can serve it: w.").wait_for()
+        row = page.locator("#model-table tr").filter(has=page.get_by_role("rowheader", name=name, exact=True))
+        for label in ("Load", "Pin"):
+            await press(page, label, name)
+        await row.get_by_text("w (pinned)").wait_for()
+        assert await complaints(page) == []
+        for label in ("Unpin", "Logs"):
+            await press(page, label, name)
+        await page.locator("#explanation pre").wait_for()
+        await page.get_by_role("button", name="Close").click()
+
+        await press(page, "Edit", name)
+        await asyncio.to_thread(cluster.roost, "models", "set", name, "idle_unload_s=500")
+        await page.locator("#editor-text").fill(json.dumps(SIMULATED))
+        await page.get_by_role("button", name="Save").click()
+        await page.locator("#editor-result.bad").wait_for()
+        assert (await asyncio.to_thread(cluster.admin, "get", "model", name)).settings["idle_unload_s"] == 500
+        await page.reload()
+        await press(page, "Edit", name)
+        await page.locator("#editor-text").fill(json.dumps(SIMULATED))
+        await page.get_by_role("button", name="Save").click()
+        await row.get_by_text("published").wait_for()
+        await press(page, "Remove", name)
+        await row.wait_for(state="detached")
+        assert await page.locator("img").count() == 0
+
+
+async def test_the_models_page_shows_where_each_model_is_defined_and_loaded(cluster, tmp_path):
+    for words in (
+        ("models", "add", "chat", "--cluster", "--source", cluster.folder / "w/tiny.gguf"),
+        ("models", "add", "any", "--cluster", "--member", "chat", "--member", "smollm2-135m-instruct"),
+        ("load", "chat", "--pin"),
+    ):
+        await asyncio.to_thread(cluster.roost, *words)
+    async with open_page(f"{cluster.gateway.console}#models") as page:
+        await page.locator("#model-table tr").filter(has_text="uploaded tiny.gguf").get_by_text("w (pinned)").wait_for()
+        await keep(page, "console-models", tmp_path)
+        await page.get_by_role("searchbox", name="Filter models").fill("ANY")
+        await page.get_by_role("rowheader", name="chat", exact=True).wait_for(state="detached")
+        assert await page.locator("#model-table tbody th").all_inner_texts() == ["any"]
+
+
+async def test_a_key_is_created_used_and_revoked(cluster):
+    await asyncio.to_thread(cluster.admin, "put", "model", "m", SIMULATED)
+    async with open_page(f"{cluster.gateway.console}#keys", {"viewport": {"width": 390, "height": 800}}, is_refused=True) as page:
+        page.on("dialog", lambda dialog: dialog.accept())
+        await fill(page, "tenant-form", "Add", name="shop", weight="2")
+        await page.locator("#tenant-table").get_by_text("weight 2").wait_for()
+        await fill(page, "key-form", "Create", name=MARKUP, tenant="shop", models="m", expires="2999-01-01")
+        key = await page.locator("#secret").inner_text()
+        assert [cluster.gateway.chat(model, key).status_code for model in ("m", "opt-1.3b")] == [200, 403]
+        await page.get_by_role("rowheader", name=MARKUP).wait_for()
+        assert await complaints(page) == []
+        assert await page.evaluate("document.documentElement.scrollWidth <= innerWidth")
+        await press(page, "Revoke", MARKUP)
+        await page.get_by_role("rowheader", name=MARKUP).wait_for(state="detached")
+        assert cluster.gateway.chat("m", key).status_code == 401
+        assert await page.locator("img").count() == 0

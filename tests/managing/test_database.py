@@ -1,0 +1,229 @@
+"""The database's promises, on SQLite and on a real PostgreSQL."""
+
+import asyncio
+import gzip
+import json
+import random
+import shutil
+import subprocess
+from contextlib import ExitStack
+
+import pytest
+import sqlalchemy
+from foreground import eventually
+from fork_server import run
+from hang_timeout import HANG_TIMEOUT_S
+from local_cluster import LocalCluster, await_port, clean_environment
+from managed_cluster import SIMULATED, managed_cluster
+from postgres import NEEDS_POSTGRES
+from unique_ports import free_port
+
+from roost.client import ClusterUnreachable, RoostClient
+from roost.cluster.errors import DatabaseUnavailable, EditConflict, InvalidField, NotServedHere, RoostError, UnknownEntry
+
+pytestmark = pytest.mark.slow
+
+
+def contents(cluster):
+    entries = (entry for kind in ("model", "group", "key", "tenant") for entry in cluster.admin("entries", kind))
+    return {(entry.kind, entry.name): (entry.settings, entry.details, entry.revision) for entry in entries if entry.origin == "api"}
+
+
+def test_of_concurrent_edits_of_one_entry_exactly_one_is_stored(tmp_path, database):
+    async def race(cluster, revision):
+        async with RoostClient(cluster.address) as client:
+            writes = (client.admin.put("tenant", "shop", {"weight": weight}, revision=revision) for weight in range(1, 9))
+            return await asyncio.gather(*writes, return_exceptions=True)
+
+    with managed_cluster(tmp_path, database=database) as cluster:
+        revision = 0
+        for _ in ("create", "change"):
+            results = asyncio.run(race(cluster, revision))
+            [stored] = [result.entry for result in results if not isinstance(result, EditConflict)]
+            assert cluster.admin("get", "tenant", "shop") == stored
+            before, revision = revision, stored.revision
+        with pytest.raises(EditConflict):
+            cluster.admin("delete", "tenant", "shop", revision=before)
+        cluster.admin("delete", "tenant", "shop", revision=revision)
+        with pytest.raises(EditConflict):
+            cluster.admin("put", "tenant", "shop", {}, revision=revision)
+        with pytest.raises(UnknownEntry):
+            cluster.admin("delete", "tenant", "shop")
+
+
+async def write_through_kills(addresses, kill_leader, seed):
+    """Keep 4 writers busy while the leader is killed at seeded moments. Return the acknowledged writes and removals."""
+    rng, written, removed, is_done = random.Random(seed), {}, set(), False
+
+    async def write(client, writer):
+        for number in range(10**6):
+            name = f"t{writer}-{number}"
+            try:
+                entry = (await client.admin.put("tenant", name, {"at_once": number})).entry
+                if number % 3:
+                    written[name] = entry.revision, number
+                else:
+                    await client.admin.delete("tenant", name)
+                    removed.add(name)
+            except RoostError:
+                await asyncio.sleep(0.05)
+            if is_done:
+                return
+
+    async with RoostClient(addresses) as client, asyncio.timeout(HANG_TIMEOUT_S), asyncio.TaskGroup() as tasks:
+        for writer in range(4):
+            tasks.create_task(write(client, writer))
+        for is_last in (False, False, False, True):
+            wanted = len(written) + rng.randrange(5, 30)
+            while len(written) < wanted:  # noqa: ASYNC110 - a kill must not be tied to the end of a write
+                await asyncio.sleep(rng.uniform(0, 0.01))
+            if not is_last:
+                await asyncio.to_thread(kill_leader)
+        is_done = True
+    async with RoostClient(addresses) as client:
+        found = {entry.name: (entry.revision, entry.settings["at_once"]) for entry in await client.admin.entries("tenant")}
+    assert written.items() <= found.items()
+    assert removed
+    assert removed.isdisjoint(found)
+    assert len({revision for revision, _ in found.values()}) == len(found)
+
+
+def test_no_acknowledged_write_is_lost_when_the_coordinator_is_killed(tmp_path, database):
+    with managed_cluster(tmp_path, database=database) as cluster:
+
+        def restart():
+            cluster.processes.kill("coordinator")
+            cluster.processes.start_coordinator()
+
+        asyncio.run(write_through_kills(cluster.address, restart, seed=1))
+
+
+@NEEDS_POSTGRES
+@pytest.mark.skipif(shutil.which("etcd") is None, reason="etcd is not installed (Debian: apt install etcd-server)")
+def test_no_acknowledged_write_is_lost_when_the_leader_changes(tmp_path, postgres):
+    client, peer = (f"http://127.0.0.1:{free_port()}" for _ in range(2))
+    flags = [
+        f"--data-dir={tmp_path / 'etcd'}",
+        f"--listen-client-urls={client}",
+        f"--advertise-client-urls={client}",
+        f"--listen-peer-urls={peer}",
+    ]
+    with ExitStack() as cleanup:
+        etcd = cleanup.enter_context(subprocess.Popen(["etcd", *flags], stderr=subprocess.DEVNULL))
+        cleanup.callback(etcd.kill)
+        await_port(int(client.rpartition(":")[2]), etcd)
+        url, replicas = postgres.new_database(), []
+        for name in "ab":
+            (tmp_path / name).mkdir()
+            replicas.append(
+                cleanup.enter_context(managed_cluster(tmp_path / name, f"--etcd={client.removeprefix('http://')}", database=url))
+            )
+        leaders = []
+
+        def leader():
+            for replica in replicas:
+                try:
+                    replica.admin("status")
+                except ClusterUnreachable:
+                    continue
+                return replica
+            return None
+
+        def kill_leader():
+            leaders.append(eventually(leader))
+            leaders[-1].processes.kill("coordinator")
+            eventually(leader)
+            leaders[-1].processes.start_coordinator()
+
+        asyncio.run(write_through_kills([replica.address for replica in replicas], kill_leader, seed=2))
+        assert set(leaders) == set(replicas)
+
+
+def test_a_backup_restores_into_any_database_and_reaches_the_gateways(tmp_path, database):
+    (tmp_path / "old").mkdir()
+    with managed_cluster(tmp_path / "old") as old:
+        old.admin("put", "model", "<m>é", SIMULATED)
+        old.admin("put", "group", "g", {"models": ["<m>é"]})
+        key = old.admin("put", "key", "ada", {"models": ["g"], "tenant": "shop"}).secret
+        old.admin("put", "tenant", "shop", {"weight": 2})
+        old.roost("database", "backup", backup := tmp_path / "backup")
+        saved = contents(old)
+    assert key.encode() not in gzip.decompress(backup.read_bytes())
+    assert backup.stat().st_mode & 0o077 == 0
+    with managed_cluster(tmp_path, database=database) as cluster:
+        cluster.start_worker("w")
+        gateway = cluster.start_gateway()
+        cluster.await_subscribers(2)
+        later = [cluster.admin("put", "key", f"later-{number}", {}).secret for number in range(6)]
+        before, whole = contents(cluster), backup.read_bytes()
+        lines = gzip.decompress(whole).splitlines(keepends=True)
+        newer = json.dumps(json.loads(lines[0]) | {"version": 99}).encode() + b"\n"
+        damaged = [
+            b"",
+            b"text",
+            whole[:-6],
+            *(gzip.compress(b"".join(each)) for each in (lines[:-1], [newer, *lines[1:]], [*lines[:2], *lines[1:]])),
+        ]
+        for content in damaged:
+            (tmp_path / "bad").write_bytes(content)
+            with pytest.raises(InvalidField):
+                cluster.admin("restore", tmp_path / "bad")
+        cluster.roost("database", "restore", backup, code=2)
+        assert contents(cluster) == before
+
+        cluster.roost("database", "restore", backup, "--yes")
+        assert contents(cluster) == saved
+        eventually(lambda: gateway.chat("g", key).status_code == 200)
+        assert gateway.chat("g", later[0]).status_code == 401
+        cluster.roost("database", "backup", tmp_path / "again")
+        assert cluster.admin("restore", tmp_path / "again") == len(saved)
+
+
+def test_a_replaced_database_is_followed_although_its_revision_is_lower(tmp_path):
+    with managed_cluster(tmp_path) as cluster:
+        gateway = cluster.start_gateway()
+        cluster.await_subscribers(1)
+        keys = [cluster.admin("put", "key", name, {}).secret for name in "abc"]
+        cluster.processes.kill("coordinator")
+        shutil.rmtree(tmp_path / "state")
+        cluster.processes.start_coordinator()
+        new = cluster.admin("put", "key", "new", {}).secret
+        cluster.await_subscribers(1)
+        assert [gateway.request("GET", "/v1/models", key).status_code for key in (keys[0], new)] == [401, 200]
+
+
+def start_fails(*flags):
+    done = run("roost.coordinator", "--port=0", "--metrics-port=0", *flags, environment=clean_environment())
+    assert (done.returncode, "--database" in done.stderr) == (2, True), done.stderr
+    return done.stderr
+
+
+def test_a_newer_schema_is_refused(tmp_path, database):
+    with managed_cluster(tmp_path, database=database) as cluster:
+        cluster.admin("put", "tenant", "shop", {})
+        url = database.replace("postgresql", "postgresql+psycopg") if "://" in database else f"sqlite:///{database}"
+        with sqlalchemy.create_engine(url, poolclass=sqlalchemy.NullPool).begin() as connection:
+            connection.exec_driver_sql("UPDATE roost_meta SET version = version + 1")
+        with pytest.raises(DatabaseUnavailable):
+            cluster.admin("delete", "tenant", "shop")
+    start_fails(f"--database={database}")
+
+
+def test_an_unusable_location_stops_the_start_and_shows_no_password(tmp_path):
+    (tmp_path / "text").write_text("not a database, and it stays as it is" * 100)
+    for location in (tmp_path, tmp_path / "text", "mysql://ada:hunter2@127.0.0.1/roost", "postgresql://ada:hunter2@127.0.0.1:port/x"):
+        assert "hunter2" not in start_fails(f"--database={location}")
+    assert (tmp_path / "text").read_text().startswith("not a database")
+    start_fails(f"--database={tmp_path / 'roost.db'}", "--kubernetes-lease=roost")
+
+
+async def test_without_a_database_a_write_is_rejected_and_the_flag_is_named(tmp_path):
+    cluster = LocalCluster(tmp_path)
+    cluster.start_coordinator()
+    try:
+        async with RoostClient(cluster.address) as client:
+            with pytest.raises(NotServedHere, match="--database"):
+                await client.admin.put("key", "ada", {})
+            assert await client.admin.entries("key") == ()
+    finally:
+        cluster.stop()
