@@ -66,7 +66,7 @@ RUN tools/bin/uv pip install --quiet --python /opt/roost/bin/python --no-cache -
 # ---- runtime image ----
 FROM python:3.13-slim-trixie AS runtime
 RUN groupadd --gid 10001 roost && useradd --uid 10001 --gid roost --no-create-home --home-dir /tmp --shell /usr/sbin/nologin roost && \
-    install --directory --owner roost --group roost /var/lib/roost/models
+    install --directory --owner roost --group roost /var/lib/roost/models /var/lib/roost/state
 COPY --from=builder /opt/roost /opt/roost
 ENV PATH=/opt/roost/bin:$PATH \
     PYTHONDONTWRITEBYTECODE=1 \

@@ -20,6 +20,9 @@ x-worker-environment: &worker-environment
   ROOST_WORKER_COORDINATOR_HOST: coordinator
   ROOST_WORKER_INSECURE: "true" # lets other workers fetch the KV cache of migrated requests; see docs/security.md
   ROOST_WORKER_MEMORY: ${ROOST_WORKER_MEMORY:-500MB} # fits the first model, or 2 of the load generator's 4; 250MB forces evictions
+  ROOST_WORKER_STATE_DIR: /var/lib/roost/models/.state
+  HF_ENDPOINT: # passed through from your shell, for the models that you add
+  HF_TOKEN:
 
 x-worker: &worker
   <<: *hardened
@@ -28,7 +31,7 @@ x-worker: &worker
   depends_on:
     prepare-models: {condition: service_completed_successfully}
     coordinator: {condition: service_healthy}
-  volumes: ["models:/var/lib/roost/models:ro"]
+  volumes: ["models:/var/lib/roost/models"]
   init: true # reaps the children of killed engine processes
   restart: unless-stopped
   stop_grace_period: 40s # 30 s to drain, plus time to shut down
@@ -51,7 +54,7 @@ x-sidecar-environment: &sidecar-environment
   ROOST_GOSSIP_SEEDS: sidecar-1:7946,sidecar-2:7946
 
 services:
-  # Downloads the demo model from Hugging Face, derives 3 smaller ones, and writes them to a volume that workers mount read-only.
+  # Downloads the demo model from Hugging Face, derives 3 smaller ones, and writes them to the workers' volume.
   prepare-models:
     <<: *hardened
     image: roost-worker:${ROOST_TAG:-local}
@@ -75,6 +78,9 @@ services:
     environment:
       ROOST_COORDINATOR_INSECURE: "true" # trusts this private network and this machine; see docs/security.md
       ROOST_COORDINATOR_GATEWAY_CONSOLE: http://127.0.0.1:9180/console/ # the first gateway's console, which has the playground
+      ROOST_COORDINATOR_DATABASE: ${ROOST_DATABASE:-/var/lib/roost/state/roost.db} # or a postgresql:// URL
+      ROOST_COORDINATOR_STATE_DIR: /var/lib/roost/state
+    volumes: ["database:/var/lib/roost/state"]
     restart: unless-stopped
     stop_grace_period: 10s
     mem_limit: 256m
@@ -173,10 +179,13 @@ services:
       ROOST_GATEWAY_HOST: 127.0.0.1
       ROOST_GATEWAY_METRICS_HOST: 127.0.0.1
       ROOST_GATEWAY_SHARE_PORTS: "true"
+      ROOST_GATEWAY_STATE_DIR: /var/lib/roost/state
+      ROOST_GATEWAY_REQUIRE_KEYS: ${ROOST_REQUIRE_KEYS:-false}
       ROOST_GATEWAY_HTTP_PORT: ${ROOST_HTTP_PORT:-8080}
       ROOST_GATEWAY_PORT: ${ROOST_GRPC_PORT:-9080}
       ROOST_GATEWAY_CLUSTER: "roost://127.0.0.1:${ROOST_PORT:-9000}/127.0.0.1:${ROOST_SIDECAR_1_PORT:-7846},127.0.0.1:${ROOST_SIDECAR_2_PORT:-7847},127.0.0.1:${ROOST_SIDECAR_3_PORT:-7848}"
     healthcheck: {test: [CMD, python, -m, roost.service.healthcheck, "127.0.0.1:${ROOST_GRPC_PORT:-9080}"]}
+    volumes: ["gateways:/var/lib/roost/state"]
     depends_on:
       coordinator: {condition: service_healthy}
     restart: unless-stopped
@@ -325,6 +334,8 @@ services:
 
 volumes:
   models:
+  database:
+  gateways:
   prometheus:
   grafana:
   alertmanager:

@@ -41,6 +41,9 @@ x-coordinator: &coordinator
   environment: &coordinator-environment
     ROOST_COORDINATOR_INSECURE: "true" # trusts this private network and this machine; see docs/security.md
     ROOST_COORDINATOR_ETCD: etcd-1:2379,etcd-2:2379,etcd-3:2379
+    ROOST_COORDINATOR_DATABASE: ${ROOST_DATABASE:-} # a postgresql:// URL; without one, models and keys cannot be added through the API
+    ROOST_COORDINATOR_STATE_DIR: /var/lib/roost/state
+  volumes: ["database:/var/lib/roost/state"] # uploaded model files
   depends_on: &etcd-first
     etcd-1: {condition: service_healthy}
     etcd-2: {condition: service_healthy}

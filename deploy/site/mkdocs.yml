@@ -38,6 +38,7 @@ nav:
       - Failover: docs/failover.md
   - Operate:
       - Several machines: docs/cluster.md
+      - Models and keys: docs/managing.md
       - Deployment: docs/deployment.md
       - Operations: docs/operations.md
       - Security: docs/security.md

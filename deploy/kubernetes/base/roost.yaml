@@ -93,6 +93,20 @@ data:
 ---
 # Source: roost/templates/coordinator.yaml
 apiVersion: v1
+kind: PersistentVolumeClaim
+metadata:
+  name: roost-coordinator
+  labels:
+    app.kubernetes.io/name: roost
+    app.kubernetes.io/instance: roost
+    app.kubernetes.io/component: coordinator
+  annotations: {helm.sh/resource-policy: keep}
+spec:
+  accessModes: [ReadWriteOnce]
+  resources: {requests: {storage: "20Gi"}}
+---
+# Source: roost/templates/coordinator.yaml
+apiVersion: v1
 kind: Service
 metadata:
   name: roost-coordinator
@@ -200,6 +214,8 @@ spec:
               value: "1200"
             - name: ROOST_GATEWAY_LOG_FORMAT
               value: json
+            - name: ROOST_GATEWAY_STATE_DIR
+              value: /var/lib/roost/state
             - name: ROOST_GATEWAY_INSECURE
               value: "true"
           ports: [{name: http, containerPort: 8080}, {name: grpc, containerPort: 9080}, {name: metrics, containerPort: 9180}]
@@ -223,8 +239,10 @@ spec:
               memory: 256Mi
           volumeMounts:
             - {name: tmp, mountPath: /tmp}
+            - {name: state, mountPath: /var/lib/roost/state}
       volumes:
         - {name: tmp, emptyDir: {sizeLimit: 64Mi}}
+        - {name: state, emptyDir: {sizeLimit: 512Mi}} # survives a restart of the container, but not of the pod
 ---
 # Source: roost/templates/coordinator.yaml
 apiVersion: apps/v1
@@ -270,6 +288,10 @@ spec:
             readOnlyRootFilesystem: true
             capabilities: {drop: [ALL]}
           env:
+            - name: ROOST_COORDINATOR_STATE_DIR
+              value: /var/lib/roost/state
+            - name: ROOST_COORDINATOR_DATABASE
+              value: /var/lib/roost/state/roost.db
             - name: ROOST_COORDINATOR_MODELS
               value: /etc/roost/models.toml
             - name: ROOST_COORDINATOR_LOG_FORMAT
@@ -296,9 +318,11 @@ spec:
           volumeMounts:
             - {name: models, mountPath: /etc/roost, readOnly: true}
             - {name: tmp, mountPath: /tmp}
+            - {name: state, mountPath: /var/lib/roost/state}
       volumes:
         - {name: models, configMap: {name: roost-models}}
-        - {name: tmp, emptyDir: {sizeLimit: 64Mi}}
+        - {name: tmp, emptyDir: {sizeLimit: 64Mi}} # a backup may pass through
+        - {name: state, persistentVolumeClaim: {claimName: roost-coordinator}}
 
 ---
 # Source: roost/templates/workers.yaml
@@ -424,6 +448,8 @@ spec:
               value: 127.0.0.1:7846
             - name: ROOST_WORKER_MODELS
               value: /etc/roost/models.toml
+            - name: ROOST_WORKER_STATE_DIR
+              value: /var/lib/roost/models/.state
             - name: ROOST_WORKER_SLOTS
               value: "0"
             - name: ROOST_WORKER_THREADS

@@ -7,7 +7,7 @@ images:
   pullPolicy: IfNotPresent
   pullSecrets: [] # names of Secrets with registry credentials
 
-# The model catalogue (models.toml) for all processes; see docs/models.md. Changing it causes a rolling restart of the workers.
+# The model catalogue (models.toml) for all processes, beside the models in the database; see docs/models.md. A change restarts the workers.
 models: |
   [models.qwen-small]
   source = "hf:Qwen/Qwen2.5-0.5B-Instruct-GGUF/qwen2.5-0.5b-instruct-q4_k_m.gguf"
@@ -20,6 +20,8 @@ tenants: ""
 coordinator:
   enabled: true # if false, the sidecars schedule requests
   replicas: 1 # several replicas elect a leader through a Lease; without a leader, the sidecars schedule requests
+  storage: 20Gi # a single coordinator's volume, of workers.storageClass, for its SQLite database and uploads; empty for none. To grow it, edit the claim
+  databaseSecret: "" # Secret whose key `url` is a postgresql:// URL; without it, several replicas have no database (docs/managing.md)
   resources:
     requests: {cpu: 500m, memory: 256Mi}
     limits: {memory: 512Mi}
@@ -62,6 +64,7 @@ gateway:
   serviceAnnotations: {}
   preStopSeconds: 5 # delay before a terminating gateway starts to drain, while load balancers remove it; 0 for no delay
   drainSeconds: 1200 # time for requests to finish on shutdown; the pod ends as soon as they have
+  requireKeys: false # reject clients without a key from `roost api-keys`; without tls.enabled, end TLS at your Ingress
   tokens: "" # Secret with the clients' API keys: key `tokens` is a file written by `roost token`, and key `prometheus` is the podMonitors' token; needs tls.enabled
   resources:
     requests: {cpu: 500m, memory: 256Mi}

@@ -3,11 +3,11 @@
 .: [images, models, tenants, coordinator, workers, sidecars, gateway, ingress, tls, networkPolicy, podMonitors, clusterDomain, dnsCacheSeconds,
   global, enabled]
 .images.: [registry, tag, pullPolicy, pullSecrets]
-.coordinator.: [enabled, replicas, resources, env, envFrom]
+.coordinator.: [enabled, replicas, storage, databaseSecret, resources, env, envFrom]
 .workers.: [image, count, slots, threads, memory, storage, storageClass, runtimeClassName, nodeSelector, tolerations, drainSeconds, tmpSize,
   sharedMemory, volumes, volumeMounts, resources, env, envFrom]
 .sidecars.: [resources, env, envFrom]
-.gateway.: [replicas, mostReplicas, service, serviceAnnotations, preStopSeconds, drainSeconds, tokens, resources, env, envFrom]
+.gateway.: [replicas, mostReplicas, service, serviceAnnotations, preStopSeconds, drainSeconds, requireKeys, tokens, resources, env, envFrom]
 .ingress.: [hosts, className, tlsSecret, annotations]
 .tls.: [enabled, issuer, trustDomain, gatewayNames]
 .tls.issuer.: [name, kind, group]

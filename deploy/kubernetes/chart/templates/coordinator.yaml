@@ -3,6 +3,25 @@
 {{- $name := printf "%s-coordinator" .Release.Name }}
 {{- $domain := printf "%s.%s" $name (include "roost.domain" .) }}
 {{- $several := gt (int .Values.coordinator.replicas) 1 }}
+{{- $storage := include "roost.coordinator-storage" . }}
+{{- if $storage }}
+{{- /* Not a volumeClaimTemplate, which an existing StatefulSet cannot gain. An existing claim keeps its class and size. */}}
+{{- $live := (lookup "v1" "PersistentVolumeClaim" .Release.Namespace $name).spec | default dict }}
+{{- $liveSize := dig "resources" "requests" "storage" $storage $live }}
+apiVersion: v1
+kind: PersistentVolumeClaim
+metadata:
+  name: {{ $name }}
+  labels: {{- include "roost.labels" $labels | nindent 4 }}
+  annotations: {helm.sh/resource-policy: keep}
+spec:
+  accessModes: [ReadWriteOnce]
+  {{- with ternary $live.storageClassName .Values.workers.storageClass (not (empty $live)) }}
+  storageClassName: {{ quote . }}
+  {{- end }}
+  resources: {requests: {storage: {{ quote $liveSize }}}}
+---
+{{- end }}
 apiVersion: v1
 kind: Service
 metadata:
@@ -51,6 +70,9 @@ spec:
           volumeMounts:
             - {name: models, mountPath: /etc/roost, readOnly: true}
             - {name: tmp, mountPath: /tmp}
+            {{- if $storage }}
+            - {name: state, mountPath: /var/lib/roost/state}
+            {{- end }}
             {{- if .Values.tenants }}
             - {name: tenants, mountPath: /tenants, readOnly: true}
             {{- end }}
@@ -62,7 +84,10 @@ spec:
             {{- end }}
       volumes:
         - {name: models, configMap: {name: {{ .Release.Name }}-models}}
-        - {name: tmp, emptyDir: {sizeLimit: 64Mi}}
+        - {name: tmp, emptyDir: {sizeLimit: {{ ternary "64Mi" "4Gi" (empty .Values.coordinator.databaseSecret) }}}} # a backup may pass through
+        {{- if $storage }}
+        - {name: state, persistentVolumeClaim: {claimName: {{ $name }}}}
+        {{- end }}
         {{- if .Values.tenants }}
         - {name: tenants, configMap: {name: {{ .Release.Name }}-tenants}}
         {{- end }}
@@ -116,7 +141,20 @@ subjects: [{kind: ServiceAccount, name: {{ $name }}}]
 {{- end }}
 {{- end }}
 
+{{- /* The size of the coordinator's volume, or nothing. The default also applies with --reuse-values from a chart without the key. */}}
+{{- define "roost.coordinator-storage" }}
+{{- if eq (int .Values.coordinator.replicas) 1 }}{{ dig "storage" "20Gi" .Values.coordinator }}{{ end }}
+{{- end }}
+
 {{- define "roost.coordinator-env" }}
+{{- if include "roost.coordinator-storage" . }}
+- {name: ROOST_COORDINATOR_STATE_DIR, value: /var/lib/roost/state}
+{{- end }}
+{{- if .Values.coordinator.databaseSecret }}
+- {name: ROOST_COORDINATOR_DATABASE, valueFrom: {secretKeyRef: {name: {{ quote .Values.coordinator.databaseSecret }}, key: url}}}
+{{- else if include "roost.coordinator-storage" . }}
+- {name: ROOST_COORDINATOR_DATABASE, value: /var/lib/roost/state/roost.db}
+{{- end }}
 - {name: ROOST_COORDINATOR_MODELS, value: /etc/roost/models.toml}
 - {name: ROOST_COORDINATOR_LOG_FORMAT, value: json}
 {{- if .Values.tenants }}

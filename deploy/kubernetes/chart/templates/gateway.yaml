@@ -53,6 +53,7 @@ spec:
           resources: {{- toYaml .Values.gateway.resources | nindent 12 }}
           volumeMounts:
             - {name: tmp, mountPath: /tmp}
+            - {name: state, mountPath: /var/lib/roost/state}
             {{- if .Values.tenants }}
             - {name: tenants, mountPath: /tenants, readOnly: true}
             {{- end }}
@@ -64,6 +65,7 @@ spec:
             {{- end }}
       volumes:
         - {name: tmp, emptyDir: {sizeLimit: 64Mi}}
+        - {name: state, emptyDir: {sizeLimit: 512Mi}} # survives a restart of the container, but not of the pod
         {{- if .Values.tenants }}
         - {name: tenants, configMap: {name: {{ .Release.Name }}-tenants}}
         {{- end }}
@@ -114,6 +116,10 @@ spec:
   value: "roost://{{ $coordinators }}/{{ include "roost.first-sidecars" . | replace "," ":7846," }}:7846"
 - {name: ROOST_GATEWAY_DRAIN_TIMEOUT_S, value: {{ include "roost.gateway-drain" . | quote }}}
 - {name: ROOST_GATEWAY_LOG_FORMAT, value: json}
+- {name: ROOST_GATEWAY_STATE_DIR, value: /var/lib/roost/state}
+{{- if .Values.gateway.requireKeys }}
+- {name: ROOST_GATEWAY_REQUIRE_KEYS, value: "true"}
+{{- end }}
 {{- if .Values.tenants }}
 - {name: ROOST_GATEWAY_TENANTS, value: /tenants/tenants.toml}
 {{- end }}

@@ -147,6 +147,7 @@ spec:
 {{- end }}
 - {name: ROOST_WORKER_SIDECAR, value: "127.0.0.1:7846"}
 - {name: ROOST_WORKER_MODELS, value: /etc/roost/models.toml}
+- {name: ROOST_WORKER_STATE_DIR, value: /var/lib/roost/models/.state}
 - {name: ROOST_WORKER_SLOTS, value: {{ .Values.workers.slots | quote }}}
 - {name: ROOST_WORKER_THREADS, value: {{ .Values.workers.threads | quote }}}
 - {name: ROOST_WORKER_DRAIN_TIMEOUT_S, value: {{ .Values.workers.drainSeconds | quote }}}
