@@ -142,6 +142,15 @@ MEMORY: Final = Row(
             (Query(nonzero_rate("roost_evictions_total", "model", filters=MODEL_FILTERS), "{{model}}"),),
             is_stacked=True,
         ),
+        Panel(
+            "Unloads by reason",
+            "Unloads per second. `roost models history` lists each one, with the model that it made room for.",
+            "ops",
+            (Query(nonzero_rate("roost_model_unloads_total", "reason", filters=MODEL_FILTERS), "{{reason}}"),),
+            is_stacked=True,
+            no_data_text="no unloads",
+            width=24,
+        ),
     ),
 )
 _ON_GPU: Final = 'pool!="host"'

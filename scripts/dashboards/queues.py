@@ -83,6 +83,21 @@ LATENCY: Final = Row(
         ),
     ),
 )
+USAGE: Final = Row(
+    "Usage",
+    tuple(
+        Panel(
+            f"Tokens by {label}",
+            "Prompt and output tokens per second, counted when their request ends. `roost usage` has the totals by key.",
+            "short",
+            (Query(rate("roost_gateway_usage_tokens_total", label, where='kind!="cached"', filters=MODEL_FILTERS), f"{{{{{label}}}}}"),),
+            is_stacked=True,
+            no_data_text="no requests, or no gateway",
+            width=12,
+        )
+        for label in ("tenant", "model")
+    ),
+)
 QUEUES: Final = Row(
     "Queues",
     (
@@ -202,7 +217,7 @@ DASHBOARD: Final = Dashboard(
     "queues",
     "Roost queues and latency",
     "Where a request spends its time, from arrival to the last token.",
-    (LATENCY, QUEUES, TOKENS, MIGRATIONS),
+    (LATENCY, QUEUES, TOKENS, USAGE, MIGRATIONS),
     (*PROCESSES, MODEL),
     ANNOTATIONS,
 )

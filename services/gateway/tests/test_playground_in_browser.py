@@ -120,11 +120,9 @@ async def test_the_console_that_roost_up_prints_leads_to_a_working_playground(tm
     ]
     up = await asyncio.create_subprocess_exec(sys.executable, *command, stdout=asyncio.subprocess.PIPE)
     try:
-        printed = await asyncio.wait_for(up.stdout.readuntil(b"#playground"), HANG_TIMEOUT_S)
-        console, playground = re.findall(r"http://\S+/console/\S*", printed.decode())
+        printed = await asyncio.wait_for(up.stdout.readuntil(b"/console/"), HANG_TIMEOUT_S)
+        [console] = re.findall(r"http://\S+/console/\S*", printed.decode())
         async with open_page(console, {"viewport": {"width": 1280, "height": 760}}) as page:
-            await page.get_by_role("link", name="Playground").click()
-            await page.wait_for_url(playground)
             await page.get_by_label("Max tokens").fill("32")
             for action in ("cold start", "warm"):
                 await send(page, "opt-1.3b", "Why is the sky blue?")

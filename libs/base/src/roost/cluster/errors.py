@@ -181,6 +181,17 @@ class TenantLimit(RoostError):
         self.retry_after_s = retry_after_s
 
 
+class QuotaExceeded(RoostError):
+    """An API key has used its tokens for the day or month. `resets_at` is the start of the next one, in ISO 8601."""
+
+    reason = "QUOTA_EXCEEDED"
+
+    def __init__(self, key: str, quota: str, resets_at: str, retry_after_s: float) -> None:
+        super().__init__(f"the key {key} has used its quota of {quota}; it resets at {resets_at}, or an operator can raise it")
+        self.resets_at = resets_at
+        self.retry_after_s = retry_after_s
+
+
 class NoWorkers(RoostError):
     """No worker can take the request: none is known, or all are unresponsive, dead, draining or excluded by the request.
 

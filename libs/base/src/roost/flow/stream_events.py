@@ -6,7 +6,7 @@
 from __future__ import annotations
 
 import enum
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 from roost.cluster.values import value
 from roost.cluster.worker_state import CacheResult
@@ -120,10 +120,15 @@ class Token:
 
 @dataclass(frozen=True, slots=True)
 class Usage:
-    """The prompt and completion token counts."""
+    """The prompt and completion token counts.
+
+    `cached_tokens` of the prompt came from the server's cache. `is_estimate`: the server gave no counts, and `prompt_tokens` may be 0.
+    """
 
     prompt_tokens: int = 0
     completion_tokens: int = 0
+    cached_tokens: int = field(default=0, compare=False)
+    is_estimate: bool = field(default=False, compare=False)
 
 
 @dataclass(frozen=True, slots=True)

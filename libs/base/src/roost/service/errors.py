@@ -111,6 +111,12 @@ STATUS: Final[Mapping[type[RoostError], StatusMapping]] = {
     errors.NoCapacity: StatusMapping(
         _CODE.RESOURCE_EXHAUSTED, _RETRY, "A bounded queue or table is full; RetryInfo gives the retry delay.", {"retry_after_s": float}
     ),
+    errors.QuotaExceeded: StatusMapping(
+        _CODE.RESOURCE_EXHAUSTED,
+        _RETRY,
+        "The caller's API key has used its tokens for the day or month. The error gives the time at which they reset.",
+        {"resets_at": str, "retry_after_s": float},
+    ),
     errors.TenantLimit: StatusMapping(
         _CODE.RESOURCE_EXHAUSTED,
         _RETRY,

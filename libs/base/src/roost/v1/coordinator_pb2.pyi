@@ -223,6 +223,7 @@ class LoadModelCommand(_message.Message):
     IN_PLACE_OF_FIELD_NUMBER: _builtins.int
     EVICTS_NO_OTHER_FIELD_NUMBER: _builtins.int
     SPARE_COPIES_FIELD_NUMBER: _builtins.int
+    OPERATOR_FIELD_NUMBER: _builtins.int
     model: _builtins.str
     """Catalogue name, 1-128 characters."""
     pin: _builtins.bool
@@ -231,6 +232,8 @@ class LoadModelCommand(_message.Message):
     """True to evict only the models named here. If that frees too little memory, counting other waiting loads, the command fails with
     NO_CAPACITY and changes nothing. This guards against a race with another scheduler.
     """
+    operator: _builtins.str
+    """Who asked, for the model's history. Empty: the scheduler decided it."""
     @_builtins.property
     def in_place_of(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """Up to 16 models to evict first if memory is short, each once its requests end. Empty: the worker's eviction policy decides."""
@@ -247,10 +250,11 @@ class LoadModelCommand(_message.Message):
         in_place_of: _abc.Iterable[_builtins.str] | None = ...,
         evicts_no_other: _builtins.bool = ...,
         spare_copies: _abc.Iterable[_builtins.str] | None = ...,
+        operator: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["evicts_no_other", b"evicts_no_other", "in_place_of", b"in_place_of", "model", b"model", "pin", b"pin", "spare_copies", b"spare_copies"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["evicts_no_other", b"evicts_no_other", "in_place_of", b"in_place_of", "model", b"model", "operator", b"operator", "pin", b"pin", "spare_copies", b"spare_copies"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -265,22 +269,26 @@ class UnloadModelCommand(_message.Message):
     MODEL_FIELD_NUMBER: _builtins.int
     WHEN_FREE_FIELD_NUMBER: _builtins.int
     HAND_OVER_FIELD_NUMBER: _builtins.int
+    OPERATOR_FIELD_NUMBER: _builtins.int
     model: _builtins.str
     """Catalogue name, 1-128 characters."""
     when_free: _builtins.bool
     """True: wait until the model is idle. False: fail if it is in use."""
     hand_over: _builtins.bool
     """True: migrate resumable requests immediately (they end with HANDED_OVER) and wait for the others."""
+    operator: _builtins.str
+    """As in LoadModelCommand."""
     def __init__(
         self,
         *,
         model: _builtins.str = ...,
         when_free: _builtins.bool = ...,
         hand_over: _builtins.bool = ...,
+        operator: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["hand_over", b"hand_over", "model", b"model", "when_free", b"when_free"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["hand_over", b"hand_over", "model", b"model", "operator", b"operator", "when_free", b"when_free"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -22,6 +22,7 @@ from roost.client.errors import ClusterUnreachable, Failure
 from roost.client.explain import ExplainedDecision, explained_from_wire
 from roost.client.forwarding import Forward
 from roost.client.generation import GenerationRun
+from roost.client.records import RecordsClient
 from roost.client.requests import MAX_INT32, GenerateOptions, generate_request
 from roost.client.results import (
     ClusterState,
@@ -102,7 +103,8 @@ class RoostClient:
         self._stream_channels = self._channels if dial_decider is None else ChannelCache(dial_decider, tls=tls)
         self._schedule_streams = ScheduleStreams(self._stream_channels, self._add_sidecars)
         coordinators = self._schedulers.coordinators
-        self.admin = AdminClient(ClusterCaller(SchedulerPool(coordinators), self._channels) if coordinators else None, timeout_s)
+        to_coordinators = ClusterCaller(SchedulerPool(coordinators), self._channels) if coordinators else None
+        self.admin, self.records = AdminClient(to_coordinators, timeout_s), RecordsClient(to_coordinators, timeout_s)
         self._run_times = RunTimes()
         self._known_workers: KnownWorkers[Decision] = KnownWorkers()
 

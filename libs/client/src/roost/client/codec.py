@@ -129,7 +129,7 @@ def token_from_wire(wire: worker_pb2.Token) -> Token:
 def completed_from_wire(wire: worker_pb2.Completion) -> Completed:
     return Completed(
         finish_reason=FINISH_REASONS.get(wire.finish_reason, FinishReason.UNKNOWN),
-        usage=Usage(wire.usage.prompt_tokens, wire.usage.completion_tokens),
+        usage=Usage(wire.usage.prompt_tokens, wire.usage.completion_tokens, wire.usage.cached_tokens, wire.usage.is_estimate),
         timings=Timings(wire.timings.queued_s, wire.timings.load_s, wire.timings.prefill_s, wire.timings.decode_s),
         cache=_CACHE_RESULTS.get(wire.cache_result),
         resumes=wire.resumes,

@@ -17,6 +17,7 @@ from prometheus_client import CollectorRegistry
 from roost.cluster.errors import NotLeading
 from roost.cluster.view import ClusterView
 from roost.coordinator.admin.config import ClusterConfig
+from roost.coordinator.admin.records_servicer import RecordsServicer
 from roost.coordinator.admin.servicer import ConfigServicer
 from roost.coordinator.connections import Connections, Welcome
 from roost.coordinator.lease.election import Election
@@ -53,7 +54,7 @@ from roost.service.telemetry.exposition import serve_metrics
 from roost.service.telemetry.logs import get_logger
 from roost.service.telemetry.metrics import GAUGES_EVERY_S, ServiceMetrics
 from roost.service.telemetry.tracing import Spans, export_spans
-from roost.v1 import admin_pb2_grpc, coordinator_pb2_grpc, scheduler_pb2, scheduler_pb2_grpc
+from roost.v1 import admin_pb2_grpc, coordinator_pb2_grpc, records_pb2_grpc, scheduler_pb2, scheduler_pb2_grpc
 
 if TYPE_CHECKING:
     from roost.coordinator.database.connection import Database
@@ -113,6 +114,7 @@ async def coordinator(settings: CoordinatorSettings) -> AsyncIterator[RunningCoo
                     _update_health(server, stop, parts),
                     parts.shadow_decisions.run(),
                     parts.config.run(),
+                    parts.records.run(),
                     *(election.run() for election in elections),
                     service_metrics.measure_event_loop_lag(),
                 )
@@ -157,6 +159,7 @@ class _Parts:
     console_source: SchedulerConsoleSource
     shadow_decisions: ShadowDecisions
     config: ClusterConfig
+    records: RecordsServicer
 
 
 def _build(
@@ -206,6 +209,7 @@ def _build(
     cluster_config = ClusterConfig(database, catalogue, tenants, view, leadership)
     state_dir = None if database is None else settings.state_dir or (database.path and database.path.parent)
     admin = ConfigServicer(cluster_config, state_dir, leadership.check, stop)
+    records = RecordsServicer(cluster_config, view, leadership, settings.keep_records_days)
     api = SchedulerApi(
         shell,
         stop=stop,
@@ -219,10 +223,11 @@ def _build(
         ServiceBinding(SCHEDULER, lambda server: scheduler_pb2_grpc.add_SchedulerServicer_to_server(scheduler, server)),
         ServiceBinding("roost.v1.Coordinator", lambda server: coordinator_pb2_grpc.add_CoordinatorServicer_to_server(operator, server)),
         ServiceBinding("roost.v1.Admin", lambda server: admin_pb2_grpc.add_AdminServicer_to_server(admin, server)),
+        ServiceBinding("roost.v1.Records", lambda server: records_pb2_grpc.add_RecordsServicer_to_server(records, server)),
     )
     console_source = SchedulerConsoleSource(shell, "coordinator", scheduler_pb2.PLANE_CENTRAL, metrics)
     shadow_decisions = ShadowDecisions(shell, sidecars, metrics, tls=settings.tls)
-    return _Parts(events, streams, dispatcher, services, catalogue, leadership, console_source, shadow_decisions, cluster_config)
+    return _Parts(events, streams, dispatcher, services, catalogue, leadership, console_source, shadow_decisions, cluster_config, records)
 
 
 def _elections(settings: CoordinatorSettings, leadership: Leadership, port: int) -> Sequence[Election | LeaseElection]:

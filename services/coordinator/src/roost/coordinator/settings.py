@@ -63,6 +63,9 @@ class CoordinatorSettings(SchedulerSettings):
         description="where models, keys and tenants that are added through the API are kept: the path of a SQLite file, or "
         "postgresql://USER:PASSWORD@HOST/NAME, which several coordinators need; empty to reject such writes",
     )
+    keep_records_days: float = Field(
+        default=30.0, gt=0, le=36_500, description="how long the database keeps each request, load and unload; daily totals stay"
+    )
     state_dir: Path | None = Field(default=None, description="folder for uploaded model files; default: that of the SQLite file")
 
     @property

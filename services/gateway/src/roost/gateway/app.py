@@ -28,6 +28,7 @@ from roost.gateway.http.server import http_server
 from roost.gateway.metrics import GatewayMetrics
 from roost.gateway.open_requests import OpenRequests, TrackingInterceptor
 from roost.gateway.playground import GatewayPlayground
+from roost.gateway.records.recorder import RequestRecorder
 from roost.gateway.servicers.endpoint_picker import EndpointPicker
 from roost.gateway.servicers.inference import InferenceServicer
 from roost.gateway.servicers.open_inference import OpenInferenceServicer
@@ -84,6 +85,9 @@ async def gateway(settings: GatewaySettings, *, stop_grace_s: float | None = Non
             client, GatewayMetrics(registry), limits, clock=time.monotonic, tenants=cluster_access.tenants, spans=spans
         )
         generations.model_limits = ModelLimits(cluster_access.keys, models)
+        recorder = RequestRecorder(cluster_access.coordinators, settings.cluster_tls, cluster_access.folder, registry, cluster_access.keys)
+        await stack.enter_async_context(recorder.running())
+        generations.recorder = recorder
         requests, origins = OpenRequests(), AllowedOrigins(settings.origins)
         admin = AdminRoutes(client, Audit(settings.audit_log, get_logger()))
         backend = Backend(generations, models, settings.forward_headers.lower().replace(",", " ").split())

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import random
+import time
 from collections import deque
 from collections.abc import AsyncGenerator, Callable
 from contextlib import aclosing, nullcontext
@@ -32,16 +33,21 @@ from roost.cluster.values import value
 from roost.flow.config import MAX_ADMISSION_S
 from roost.flow.flow import MIN_TIMEOUT_S
 from roost.gateway.admin.model_limits import ModelLimits
+from roost.gateway.forwarding.failover import StreamComplete
 from roost.gateway.forwarding.model_directory import ModelDirectory
 from roost.gateway.inference_span import InferenceSpan, begin_inference_span
 from roost.gateway.metrics import Exemplar, GatewayMetrics
+from roost.gateway.records.meter import Meter
+from roost.gateway.records.recorder import EndedRun, RequestRecorder, runs_of_call
 from roost.relay.messages import HttpChunk
 from roost.service.auth.api_keys import KeyRing
+from roost.service.auth.callers import caller
 from roost.service.auth.tenants import Tenants, tenant_of_caller
 from roost.service.console.snapshots import LAST_DECISIONS
 from roost.service.console.traffic import TrafficWindow
 from roost.service.errors import status_of
 from roost.service.process.request_memory import RequestMemory
+from roost.service.records.queries import NOT_FAILED
 from roost.service.telemetry.logs import get_logger
 from roost.service.telemetry.tracing import OpenSpan, Spans, trace_id, traceparent
 
@@ -99,6 +105,9 @@ class ServedRequest:
         self.tenant = tenant
         self.began_at = self.retrying_since = now
         self.queued_at = now  # the last time that a scheduler or worker reported it as waiting
+        self.caller = caller.get()
+        self.meter = Meter(now)
+        self.runs_of_call = runs_of_call.get()
         self.first_token_s = -1.0
         self.tokens = 0
         self.resumes = 0
@@ -141,6 +150,7 @@ class ServedRequest:
 
     def add(self, event: GatewayEvent, now: float) -> None:
         """Update the request's statistics, such as its worker and its retry and failover counts, from one event of its response stream."""
+        self.meter.add(event, now)
         if isinstance(event, HttpChunk):
             self.is_rejected = event.status >= 400
             self.resumes += event.is_stream and self.tokens > 0
@@ -181,25 +191,21 @@ class Generations:
         self.latest: deque[ServedRequest] = deque(maxlen=LAST_DECISIONS)  # by start time, newest last
         self.traffic = TrafficWindow()
         self.is_stopping = False
+        self.recorder: RequestRecorder | None = None
         self.model_limits = ModelLimits(KeyRing(), ModelDirectory(client, clock))  # replaced if the gateway has keys
 
-    async def run(self, request: GatewayRequest) -> AsyncGenerator[GatewayEvent, None]:
+    async def run(self, request: GatewayRequest) -> AsyncGenerator[GatewayEvent, None]:  # noqa: C901 - one generator for every token
         """Run a generation and yield the events of `RoostClient.generate`. Close the generator to cancel it.
 
-        Raises that method's errors, and the gateway's own NoCapacity, NotAllowed and TenantLimit.
+        Raises that method's errors, and the gateway's own NoCapacity, NotAllowed, QuotaExceeded and TenantLimit.
         """
-        if self._running >= self._limits.max_requests:
-            self._count_rejection(NoCapacity)
-            raise NoCapacity(f"{NAME} is at its limit of {self._running} concurrent requests", RETRY_S)
-        served = ServedRequest(request, tenant_of_caller(), self._clock())
-        served.begin_span(self._spans)
-        self.latest.append(served)
-        self._running += 1
-        self._metrics.record_start()
+        served = self._admit(request)
         result, falls_back = "cancelled", False
         try:
             if is_limited := self.model_limits.listed() is not None:
                 await self.model_limits.check(request.model)
+            if served.caller is not None and self.recorder is not None:
+                await self.recorder.check_quota(served.caller)
             tenant_slot = self._tenants.serving(served.tenant) if self._tenants.is_enabled else nullcontext()
             with tenant_slot:
                 async with aclosing(self._events(served)) as events:
@@ -222,9 +228,26 @@ class Generations:
             result = (CallTimedOut if isinstance(error, GenerationInterrupted) and error.is_timeout else error).reason.lower()
             falls_back = request.has_fallback and status_of(error) is grpc.StatusCode.UNIMPLEMENTED
             raise
+        except StreamComplete:
+            result = "ok"
+            raise
         finally:
             self._running -= 1
             self._record_end(served, result, falls_back=falls_back)
+
+    def _admit(self, request: GatewayRequest) -> ServedRequest:
+        served = ServedRequest(request, tenant_of_caller(), self._clock())
+        if served.runs_of_call:  # this one replaces an attempt that has failed
+            served.runs_of_call[:] = [run for run in served.runs_of_call if run.outcome == "ok"]
+        if self._running >= self._limits.max_requests:
+            self._count_rejection(NoCapacity)
+            self._write_record(served, NoCapacity.reason.lower())
+            raise NoCapacity(f"{NAME} is at its limit of {self._running} concurrent requests", RETRY_S)
+        served.begin_span(self._spans)
+        self.latest.append(served)
+        self._running += 1
+        self._metrics.record_start()
+        return served
 
     def generate(self, request: GatewayRequest) -> AsyncGenerator[Event, None]:
         """Run a text generation and yield its events. This is `run()` with a narrower return type, which excludes raw HTTP chunks."""
@@ -280,7 +303,20 @@ class Generations:
             return self._client.forward(request.model, request.prompt, **options)
         return self._client.generate(request.model, request.prompt, **options)
 
+    def _write_record(self, served: ServedRequest, outcome: str) -> None:
+        if self.recorder is None:
+            return
+        request, now = served.request, self._clock()
+        used = served.meter.used(request.prompt, served.tokens, served.first_token_s, now, has_failed=outcome not in NOT_FAILED)
+        at, models = time.time() - (now - served.began_at), (request.model, served.model)
+        run = EndedRun(at, served.caller, request.request_id, request.protocol, *models, served.worker_id, outcome, used)
+        if served.runs_of_call is None:
+            self.recorder.record((run,))
+        else:
+            served.runs_of_call.append(run)
+
     def _record_end(self, served: ServedRequest, result: str, *, falls_back: bool) -> None:
+        self._write_record(served, "model_server_error" if served.is_rejected else result)
         served.end(result)
         if falls_back:  # the next attempt is counted instead
             self._metrics.withdraw_start()

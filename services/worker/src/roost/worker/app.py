@@ -20,6 +20,7 @@ from roost.cluster.model_spec import COMMAND, LLAMA_SERVER
 from roost.cluster.sizes import format_size
 from roost.service.auth.tenants import Tenants
 from roost.service.catalogue_file import CatalogueFile
+from roost.service.records.sender import RecordSender
 from roost.service.rpc.channels import MAX_FORWARD_BYTES
 from roost.service.rpc.server import RpcServer, ServiceBinding, rpc_server
 from roost.service.telemetry.exposition import serve_metrics
@@ -27,6 +28,7 @@ from roost.service.telemetry.logs import get_logger
 from roost.service.telemetry.metrics import ServiceMetrics
 from roost.service.telemetry.tracing import export_spans
 from roost.v1 import coordinator_pb2, gossip_pb2, worker_pb2, worker_pb2_grpc
+from roost.v1.records_pb2 import ModelEvent
 from roost.worker.control.advertised_address import advertised_address
 from roost.worker.control.catalogue_reload import CatalogueReload
 from roost.worker.control.cluster_models import ClusterModels
@@ -138,6 +140,8 @@ async def _worker(settings: WorkerSettings, sources: ModelSources, monitor: GpuM
     store.fetch = conversations.fetch
     metrics.watch_conversations(store)
     deliveries = Deliveries(runtime, kv_transfer, metrics, clock=time.monotonic, reader_timeout_s=settings.reader_timeout_s)
+    records = RecordSender(settings.coordinators, settings.coordinator_tls, sources.state_dir, service_metrics.registry)
+    runtime.host.history.on_event = partial(_add_record, records, settings)
     with (
         export_spans("worker") as spans,
         serve_metrics(service_metrics.registry, settings.metrics_endpoint) as metrics_server,
@@ -155,7 +159,14 @@ async def _worker(settings: WorkerSettings, sources: ModelSources, monitor: GpuM
             tenants=TenantResolver(None if settings.tenants is None else Tenants(settings.tenants), is_insecure=settings.insecure),
         )
         listening = _build_server(settings, servicer, service_metrics)
-        async with _closing(sources.engines), runtime.host.running(), _saving(store), listening as server, task_scope() as tasks:
+        async with (
+            records.running(),
+            _closing(sources.engines),
+            runtime.host.running(),
+            _saving(store),
+            listening as server,
+            task_scope() as tasks,
+        ):
             reporter.address = await asyncio.to_thread(advertised_address, settings, server.port)
             source_tasks = await sources.start(tasks, reporter.address)
             link_tasks = [(link, tasks.create_task(link.run(), name="scheduler link")) for link in links]
@@ -172,6 +183,11 @@ async def _worker(settings: WorkerSettings, sources: ModelSources, monitor: GpuM
             await _shut_down(server, runtime, kv_transfer, conversations, link_tasks, settings.drain_timeout_s)
             for task in background:
                 task.cancel()
+
+
+def _add_record(records: RecordSender, settings: WorkerSettings, event: ModelEvent) -> None:
+    event.worker, event.worker_slots = settings.name, settings.slots
+    records.batch().events.append(event)
 
 
 def _build_server(settings: WorkerSettings, servicer: WorkerServicer, metrics: ServiceMetrics) -> AbstractAsyncContextManager[RpcServer]:

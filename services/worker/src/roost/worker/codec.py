@@ -238,7 +238,12 @@ def _accepted_to_wire(accepted: AcceptedEvent) -> worker_pb2.GenerationAccepted:
 def _completion_to_wire(completed: CompletedEvent) -> worker_pb2.Completion:
     return worker_pb2.Completion(
         finish_reason=FINISH_REASONS[completed.reason],
-        usage=worker_pb2.Usage(prompt_tokens=completed.prompt_tokens, completion_tokens=completed.completion_tokens),
+        usage=worker_pb2.Usage(
+            prompt_tokens=completed.prompt_tokens,
+            completion_tokens=completed.completion_tokens,
+            cached_tokens=completed.cached_tokens,
+            is_estimate=completed.is_estimate,
+        ),
         timings=_times_to_wire(completed.times),
         cache_result=CACHE_RESULTS[completed.cache_result],
         resumes=completed.resumes,

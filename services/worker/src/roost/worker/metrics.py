@@ -89,6 +89,7 @@ class WorkerMetrics:
         self._loads = counter("model_loads_total", "Finished model loads, by result.", "model", "result")
         self._load_seconds = histogram("model_load_seconds", "Time to load a model.", "model")
         self._evictions = counter("evictions_total", "Models evicted to free memory.", "model")
+        self._unloads = counter("model_unloads_total", "Models that were unloaded or put to sleep, by reason.", "model", "reason")
         self._cache_bytes = gauge("cache_bytes", "Bytes held by resident models.")
         self._cache_capacity = gauge("cache_capacity_bytes", "Memory budget for models.")
         self._resident = gauge("resident_models", "Resident models.", "phase")
@@ -173,6 +174,8 @@ class WorkerMetrics:
             self._first_token.labels(label, found)
             self._load_seconds.labels(label)
             self._evictions.labels(label)
+            for reason in ("evicted", "idle", "crashed"):
+                self._unloads.labels(label, reason)
 
     def load_ended(self, model: str, *, is_ok: bool, seconds: float) -> None:
         """Count a finished load. Record its duration only if it succeeded."""
@@ -184,6 +187,9 @@ class WorkerMetrics:
         """Update the queue wait histogram when a request leaves the queue to run. Ignore all other events."""
         if type(effect) is Grant and (job := effect.job).granted_at is not None:
             self._queue_wait.labels(str(job.priority)).observe(job.granted_at - job.accepted_at)
+
+    def unloaded(self, model: str, reason: str) -> None:
+        self._unloads.labels(self._labels.label_for(model), reason).inc()
 
     def evicted(self, model: str) -> None:
         self._evictions.labels(self._labels.label_for(model)).inc()

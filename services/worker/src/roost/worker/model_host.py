@@ -14,7 +14,7 @@ from roost.cluster.memory.pools import Holding, MemoryPool
 from roost.cluster.model_spec import COMMAND, LLAMA_SERVER, engine_kind
 from roost.cluster.worker_state import CacheResult
 from roost.service.telemetry.logs import get_logger
-from roost.worker.core.cache.residency import Residency, Stage
+from roost.worker.core.cache.residency import Cause, Residency, Stage
 from roost.worker.core.effects import Close, Effect, StartLoad
 from roost.worker.core.jobs import Job
 from roost.worker.driver import EffectDriver
@@ -26,6 +26,7 @@ from roost.worker.gpu.loads import GpuLoads, WrongMemoryEstimate
 from roost.worker.gpu.shares import on_unified_memory
 from roost.worker.gpu.turns import GpuTurns
 from roost.worker.metrics import WorkerMetrics
+from roost.worker.model_history import ModelHistory
 from roost.worker.model_sleep import ModelSleep, SleepSignals
 from roost.worker.tasks import task_scope, until
 
@@ -69,6 +70,7 @@ class ModelHost:
         self.hides_gpus = False  # set on a worker that must leave the machine's GPUs alone
         self.unified_bytes: Callable[[ModelSpec], int] | None = None  # set if the GPU shares RAM: how much a server may take
         self.on_load_timed: Callable[[ModelSpec], None] = lambda _: None
+        self.history = ModelHistory(metrics, clock)
         self._turns = GpuTurns()
         self._driver = driver
         self._core = driver.core
@@ -124,9 +126,9 @@ class ModelHost:
         """Return each loaded model's fingerprint (the string that identifies its engine, weights and settings), by model name."""
         return {hosted.spec.name: hosted.model.fingerprint for hosted in self._hosted.values() if hosted.model is not None}
 
-    def mark_lost(self, residency: Residency, why: str) -> None:
+    def mark_lost(self, residency: Residency, why: str, reason: str = "crashed") -> None:
         """Mark a loaded model as unusable, for example after its server crashed, so that the model is unloaded. Idempotent."""
-        if self._core.lifecycle.lost(residency, self._clock()):
+        if self._core.lifecycle.lost(residency, self._clock(), Cause(reason, why)):
             log.warning("model_lost", model=residency.name, why=why)
         self._driver.dispatch()
 
@@ -148,7 +150,7 @@ class ModelHost:
         if residency.is_in_use or self._core.cache.find(name) is not CacheResult.HIT:
             self._core.lifecycle.restart_when_free(residency, self._clock())
         else:
-            self._core.commands.unload(name, self._clock())
+            self._core.commands.unload(name, self._clock(), Cause("low_memory"))
         self._driver.dispatch()
 
     def discount_download(self, name: str, seconds: float) -> None:
@@ -194,6 +196,7 @@ class ModelHost:
         except ModelLoadFailed as error:
             self._metrics.load_ended(residency.name, is_ok=False, seconds=0.0)
             log.warning("model_load_failed", model=residency.name, why=error.why)
+            self.history.load_failed(residency, error.why)
             self._remove(residency, hosted)
             self._core.lifecycle.failed(residency, error, self._clock())
             self._ended(residency)
@@ -202,6 +205,7 @@ class ModelHost:
             is_timed = not (isinstance(model, Adoptable) and model.was_resident)
             can_sleep = isinstance(model, Sleepable) and model.can_sleep
             asleep = self.gpus.asleep_estimate(residency, hosted.spec) if self.gpus is not None and can_sleep else None
+            self.history.loaded(residency, model.max_parallel)
             self._core.lifecycle.loaded(residency, model.max_parallel, self._clock(), is_timed=is_timed, asleep=asleep)
             if is_timed:
                 self.on_load_timed(hosted.spec)
@@ -212,14 +216,10 @@ class ModelHost:
             spec = self._core.catalogue.get(residency.name)
             self._core.lifecycle.requeue(residency, Holding(spec.memory_bytes, spec.footprint), self._clock(), is_retry=False)
         else:
-            self._count_eviction(residency)
+            if model is not None or residency.is_evicted:
+                self.history.unloaded(residency)
             self._core.lifecycle.closed(residency, self._clock())
         self._ended(residency)
-
-    def _count_eviction(self, residency: Residency) -> None:
-        if residency.is_evicted:
-            self._metrics.evicted(residency.name)
-            log.info("model_evicted", model=residency.name, size_bytes=residency.size_bytes)
 
     def _ended(self, residency: Residency) -> None:
         if self.gpus is not None:
@@ -291,7 +291,7 @@ class ModelHost:
         hosted.sleep = SleepSignals(hosted.end)
         turn = partial(self._turn, residency, hosted.spec)
         sleep = ModelSleep(self._driver, self.gpus, clock=self._clock, timeout_s=self._load_timeout_s, turn=turn)
-        return await sleep.sleep_then_wake(residency, model, hosted.sleep, partial(self._count_eviction, residency))
+        return await sleep.sleep_then_wake(residency, model, hosted.sleep, self.history)
 
     async def _close(self, residency: Residency, spec: ModelSpec, model: LoadedModel) -> UnloadFailed | None:
         try:

@@ -11,11 +11,12 @@ from typing import TypeVar
 
 from roost.cluster.errors import EngineFailed
 from roost.service.telemetry.logs import get_logger
-from roost.worker.core.cache.residency import Residency
+from roost.worker.core.cache.residency import Cause, Residency
 from roost.worker.driver import EffectDriver
 from roost.worker.engines import boundary
 from roost.worker.engines.interface import LoadedModel, Sleepable
 from roost.worker.gpu.loads import GpuLoads
+from roost.worker.model_history import ModelHistory
 from roost.worker.tasks import until
 
 T = TypeVar("T")
@@ -52,7 +53,7 @@ class ModelSleep:
         self._clock = clock
         self._timeout_s = timeout_s
 
-    async def sleep_then_wake(self, residency: Residency, model: LoadedModel, signals: SleepSignals, on_asleep: Callable[[], None]) -> bool:
+    async def sleep_then_wake(self, residency: Residency, model: LoadedModel, signals: SleepSignals, history: ModelHistory) -> bool:
         """Put a model to sleep, and wake it when needed. Return True once it serves again, or False if its server must be stopped."""
         core, expected = self._driver.core, residency.asleep
         if expected is None or not isinstance(model, Sleepable):
@@ -61,13 +62,13 @@ class ModelSleep:
         kept = await until(signals.stop, self._attempt("model_sleep_failed", residency, sleep, is_start=False))
         if kept is None:
             return False
-        on_asleep()
+        history.unloaded(residency, is_asleep=True)
         log.info("model_asleep", model=residency.name, size_bytes=kept.size_bytes)
         core.lifecycle.slept(residency, kept, self._clock())
         self._driver.dispatch()
         if (why := await until(signals.interrupt, boundary.wait_lost(model, residency.name))) is not None:
             log.warning("model_lost", model=residency.name, why=why)
-            core.lifecycle.lost(residency, self._clock())
+            core.lifecycle.lost(residency, self._clock(), Cause("crashed", why))
             self._driver.dispatch()
             return False
         if signals.stop.is_set():
@@ -76,6 +77,7 @@ class ModelSleep:
         if not has_woken or signals.stop.is_set():
             return False
         log.info("model_woke", model=residency.name, elapsed_s=round(self._clock() - residency.load_started_at, 3))
+        history.loaded(residency, model.max_parallel, has_slept=True)
         core.lifecycle.loaded(residency, model.max_parallel, self._clock())
         self._driver.dispatch()
         return True

@@ -15,6 +15,7 @@ from roost.cluster.memory.victims import NO_PREFERRED_VICTIMS, Victims
 from roost.cluster.worker_state import CacheResult
 from roost.worker.adapters.manager import AdapterManager
 from roost.worker.control.restart import Restart
+from roost.worker.core.cache.residency import Cause
 from roost.worker.core.effects import Effect, ReportChange
 from roost.worker.core.jobs import Preload
 from roost.worker.driver import EffectDriver
@@ -33,6 +34,9 @@ class LoadResult:
 
     cache_result: CacheResult
     elapsed_s: float
+
+
+_UNNAMED = Cause("operator")
 
 
 class Runtime:
@@ -68,13 +72,16 @@ class Runtime:
         """Enable the LoRA adapters configured in `catalogue`, with files from the model store `files`. Call before the first request."""
         self.preparation.adapters = AdapterManager(self._driver, self.host, catalogue, files)
 
-    async def load(self, name: str, *, is_pinned: bool = False, leaving: Victims = NO_PREFERRED_VICTIMS) -> LoadResult:
+    async def load(
+        self, name: str, *, is_pinned: bool = False, leaving: Victims = NO_PREFERRED_VICTIMS, cause: Cause = _UNNAMED
+    ) -> LoadResult:
         """Load a model and wait until it is ready. Raises UnknownModel, ModelTooLarge, NoCapacity, ModelLoadFailed, WorkerDraining."""
         started = self._clock()
         spec = self.core.catalogue.get(name)
         await self.preparation.preflight(spec)
         lacks_adapter = bool(spec.base) and not self.preparation.adapters_for(spec).is_loaded(spec)
-        result = await self._wait_loaded(self.core.commands.preload(name, started, is_pinned=is_pinned, leaving=leaving))
+        with self.host.history.loading(spec.base or spec.name, cause):
+            result = await self._wait_loaded(self.core.commands.preload(name, started, is_pinned=is_pinned, leaving=leaving))
         if spec.base:
             while (adapter := await self.preparation.adapters_for(spec).acquire(self.core.catalogue.get(name))) is None:
                 await self._wait_loaded(self.core.commands.preload(name, self._clock(), restarts=True))
@@ -91,21 +98,21 @@ class Runtime:
             self._waiters.release(preload)
         return preload.cache_result
 
-    async def unload(self, name: str, *, when_free: bool = False, migrates: bool = False) -> bool:
+    async def unload(self, name: str, *, when_free: bool = False, migrates: bool = False, cause: Cause = _UNNAMED) -> bool:
         """Unload a model. Return False if it was not resident. Raises UnknownModel, or ModelInUse unless an option below is set.
 
         `when_free` waits until no request uses the model. `migrates` also waits, and migrates resumable streams to other workers.
         """
         if not migrates:
-            return await self._unload(name, when_free=when_free)
+            return await self._unload(name, cause, when_free=when_free)
         with self.core.migrating(name):
-            return await self._unload(name, when_free=True)
+            return await self._unload(name, cause, when_free=True)
 
-    async def _unload(self, name: str, *, when_free: bool) -> bool:
+    async def _unload(self, name: str, cause: Cause, *, when_free: bool) -> bool:
         while True:
             self._changed.clear()
             try:
-                closing = self.core.commands.unload(name, self._clock())
+                closing = self.core.commands.unload(name, self._clock(), cause)
             except ModelInUse:
                 if not when_free:
                     raise

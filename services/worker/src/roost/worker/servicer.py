@@ -11,6 +11,7 @@ import grpc
 from roost.cluster.errors import InvalidField
 from roost.cluster.names import check_model_name
 from roost.service.admin.codec import grace_from_wire
+from roost.service.auth.callers import caller_name
 from roost.service.codec.workers import catalogue_model_to_wire, model_to_wire, state_to_wire
 from roost.service.process.request_memory import RequestMemory
 from roost.service.telemetry.tracing import Spans
@@ -20,6 +21,7 @@ from roost.worker.control.log_reader import LogReader
 from roost.worker.control.reporter import Reporter
 from roost.worker.conversations.transfer import ConversationTransfer
 from roost.worker.model_files.peers.file_server import FileServer
+from roost.worker.model_history import commanded_by
 from roost.worker.requests.delivery import Deliveries, Write
 from roost.worker.requests.generation import GenerationRequest
 from roost.worker.requests.kv_transfer import KvTransfer
@@ -93,7 +95,7 @@ class WorkerServicer(worker_pb2_grpc.WorkerServicer):
     ) -> worker_pb2.WorkerLoadModelResponse:
         name = check_model_name(request.model)
         try:
-            result = await self._runtime.load(name, is_pinned=request.pin)
+            result = await self._runtime.load(name, is_pinned=request.pin, cause=commanded_by(caller_name()))
         except asyncio.CancelledError:  # the caller disconnected
             self._runtime.cancel_load(name)
             raise
@@ -102,7 +104,9 @@ class WorkerServicer(worker_pb2_grpc.WorkerServicer):
     async def UnloadModel(
         self, request: worker_pb2.WorkerUnloadModelRequest, context: grpc.ServicerContext
     ) -> worker_pb2.WorkerUnloadModelResponse:
-        was_resident = await self._runtime.unload(check_model_name(request.model), when_free=request.when_free)
+        was_resident = await self._runtime.unload(
+            check_model_name(request.model), when_free=request.when_free, cause=commanded_by(caller_name())
+        )
         return worker_pb2.WorkerUnloadModelResponse(was_resident=was_resident)
 
     async def ListModels(self, request: worker_pb2.ListModelsRequest, context: grpc.ServicerContext) -> worker_pb2.ListModelsResponse:

@@ -54,10 +54,12 @@ def command_to_wire(command: Command) -> coordinator_pb2.Command:
     wire = coordinator_pb2.Command(command_id=command.command_id, term=command.term)
     action = command.action
     match action:
-        case LoadModel(model, is_pinned, victims):
-            wire.load_model.CopyFrom(coordinator_pb2.LoadModelCommand(model=model, pin=is_pinned, **victims._asdict()))
-        case UnloadModel(model, when_free, migrates):
-            wire.unload_model.CopyFrom(coordinator_pb2.UnloadModelCommand(model=model, when_free=when_free, hand_over=migrates))
+        case LoadModel(model, is_pinned, victims, operator):
+            wire.load_model.CopyFrom(coordinator_pb2.LoadModelCommand(model=model, pin=is_pinned, operator=operator, **victims._asdict()))
+        case UnloadModel(model, when_free, migrates, operator):
+            wire.unload_model.CopyFrom(
+                coordinator_pb2.UnloadModelCommand(model=model, when_free=when_free, hand_over=migrates, operator=operator)
+            )
         case RerouteRequests(model, requests):
             wire.hand_on.CopyFrom(coordinator_pb2.HandOnCommand(model=model, requests=requests))
         case UnpinModel(model):
@@ -79,10 +81,12 @@ def _action_from_wire(command: coordinator_pb2.Command) -> Action:
         case "load_model":
             load = command.load_model
             named, spare = check_victims(load.in_place_of, "in_place_of"), check_victims(load.spare_copies, "spare_copies")
-            return LoadModel(check_model_name(load.model), load.pin, Victims(named, spare, load.evicts_no_other))
+            return LoadModel(check_model_name(load.model), load.pin, Victims(named, spare, load.evicts_no_other), load.operator)
         case "unload_model":
             unload = command.unload_model
-            return UnloadModel(check_model_name(unload.model), when_free=unload.when_free, migrates=unload.hand_over)
+            return UnloadModel(
+                check_model_name(unload.model), when_free=unload.when_free, migrates=unload.hand_over, operator=unload.operator
+            )
         case "hand_on":
             return RerouteRequests(check_model_name(command.hand_on.model), command.hand_on.requests)
         case "unpin_model":

@@ -2,18 +2,19 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 from roost.cluster.memory.victims import NO_PREFERRED_VICTIMS, Victims
 
 
 @dataclass(frozen=True, slots=True)
 class LoadModel:
-    """Load a model. A pinned model is never evicted."""
+    """Load a model. A pinned model is never evicted. `operator` is who asked, or empty if the scheduler decided it."""
 
     model: str
     is_pinned: bool = False
     victims: Victims = NO_PREFERRED_VICTIMS
+    operator: str = field(default="", compare=False)
     kind = "load_model"
 
 
@@ -27,6 +28,7 @@ class UnloadModel:
     model: str
     when_free: bool = False
     migrates: bool = False
+    operator: str = field(default="", compare=False)
     kind = "unload_model"
 
 

@@ -22,6 +22,7 @@ from roost.placement.plans.background import COOLDOWN_S, MAX_PER_MINUTE, Proposa
 from roost.placement.plans.plan import PlannedAction, PlannedLoad
 from roost.placement.plans.registry import plan_factory
 from roost.service.admin.commands import Action, CommandResult, Drain, LoadModel, UnloadModel, UnpinModel
+from roost.service.auth.callers import caller_name
 from roost.service.errors import status_of
 from roost.service.scheduler.metrics import CommandMetrics
 from roost.service.scheduler.shell import DeciderShell
@@ -73,12 +74,12 @@ class Operations:
         """Load a model and wait until it is ready on all target workers. Raises an error if no suitable workers can be chosen."""
         request = replace(request, model=self._resolve(request.model))
         targets = load_targets(self._scheduler.view, request, self._scheduler.placer.reserved, self._router.__contains__)
-        done = await self._command(targets.to_load, LoadModel(request.model, request.is_pinned), timeout_s)
+        done = await self._command(targets.to_load, LoadModel(request.model, request.is_pinned, operator=caller_name()), timeout_s)
         return _sort_by_worker([*done, *(OperationResult(worker_id, is_unchanged=True) for worker_id in targets.unchanged)])
 
     async def unload(self, model: str, worker_id: str, timeout_s: float, *, when_free: bool = False) -> list[OperationResult]:
         """Unload a model from one worker, or from all live workers if `worker_id` is empty. Raises UnknownModel, UnknownWorker."""
-        return await self._command_replicas(UnloadModel(model, when_free), worker_id, timeout_s)
+        return await self._command_replicas(UnloadModel(model, when_free, operator=caller_name()), worker_id, timeout_s)
 
     async def unpin(self, model: str, worker_id: str, timeout_s: float) -> list[OperationResult]:
         """Let one worker evict a pinned model again, or all live workers if `worker_id` is empty. Raises UnknownModel, UnknownWorker."""

@@ -22,15 +22,17 @@ from roost.service.telemetry.logs import get_logger
 
 KEY_PREFIX: Final = "roost-key-"
 MAX_KEY_MODELS: Final = 1000
-_SETTINGS: Final = ("role", "tenant", "models", "expires")
+QUOTAS: Final = ("tokens_per_day", "tokens_per_month")
+_SETTINGS: Final = ("role", "tenant", "models", "expires", *QUOTAS)
 
 
 class ApiKey(NamedTuple):
-    """A key's settings. `models` is None if the key may use all, and `expires_at` is Unix time."""
+    """A key's settings. `models` is None if the key may use all, `expires_at` is Unix time, and `quotas` has QUOTAS, 0 for none."""
 
     caller: Caller
     models: frozenset[str] | None = None
     expires_at: float = math.inf
+    quotas: tuple[int, ...] = (0, 0)
 
 
 def new_key() -> tuple[str, str]:
@@ -59,7 +61,14 @@ def read_key(name: str, settings: Table) -> ApiKey:
             raise InvalidField("models", "cannot limit an operator's key, which could lift the limit")
         allowed = frozenset(check_model_name(each, "models") for each in models)
     identity = Caller(Role(role), name, tenant=tenant and check_worker_name(tenant, "tenant"), is_key=True)
-    return ApiKey(identity, allowed, parse_time(settings["expires"], "expires") if "expires" in settings else math.inf)
+    expires_at = parse_time(settings["expires"], "expires") if "expires" in settings else math.inf
+    return ApiKey(identity, allowed, expires_at, tuple(_quota(settings[field], field) if field in settings else 0 for field in QUOTAS))
+
+
+def _quota(tokens: object, field: str) -> int:
+    if type(tokens) is not int or not 0 < tokens < 2**53:
+        raise InvalidField(field, f"must be a whole number of tokens above 0; leave it out for no quota (got {tokens!r:.80})")
+    return tokens
 
 
 def parse_time(text: object, field: str) -> float:
@@ -78,6 +87,7 @@ class KeyRing:
         self._wall = wall
         self._by_hash: dict[str, ApiKey] | None = None  # None until a first snapshot
         self._by_name: dict[str, ApiKey] = {}
+        self.with_quota: frozenset[str] = frozenset()  # names
         self._by_header: dict[str | bytes, ApiKey] = {}  # saves hashing
         self._parsed: dict[tuple[str, str, str], tuple[str, ApiKey]] = {}  # saves parsing the keys that a change leaves alone
 
@@ -94,6 +104,7 @@ class KeyRing:
             except InvalidField as error:
                 get_logger().warning("key_ignored", key=name, why=str(error))
         self._parsed, self._by_name = parsed, {key.caller.name: key for _, key in parsed.values()}
+        self.with_quota = frozenset(name for name, key in self._by_name.items() if any(key.quotas))
         self._by_hash, self._by_header = dict(parsed.values()), {}
 
     def caller(self, authorization: str | bytes) -> Caller | None:

@@ -39,6 +39,12 @@ class Caller(NamedTuple):
 caller: ContextVar[Caller | None] = ContextVar("caller", default=None)  # of the call being handled
 
 
+def caller_name() -> str:
+    """Return the name of the current call's caller, which is never empty."""
+    identity = caller.get()
+    return (identity.name if identity is not None else "") or "unnamed"
+
+
 def check_worker_identity(node_id: str) -> None:
     """Raise NotAllowed if the caller is authenticated as a worker other than `node_id`."""
     identity = caller.get()

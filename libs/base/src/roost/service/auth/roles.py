@@ -60,6 +60,12 @@ _BY_SERVICE: Final[Mapping[str, Mapping[str, frozenset[Role]]]] = {
         "BackUp": _OPERATING,
         "Restore": _OPERATING,
     },
+    "roost.v1.Records": {
+        "AddRecords": _REPORTING | {Role.GATEWAY},
+        "GetUsage": _READING | {Role.CLIENT},  # a client gets only its own
+        "ListRequests": _READING | {Role.CLIENT},
+        "ListModelEvents": _READING,
+    },
     "roost.v1.Worker": {
         "Generate": _REQUESTING,
         "Forward": _REQUESTING,

@@ -87,6 +87,8 @@ class ConfigFollower:
                         refused_until[address] = now + REFUSED_RETRY_S
                         if error.code() is not grpc.StatusCode.UNIMPLEMENTED:  # a sidecar, or an older coordinator
                             self._warn("cluster_config_denied", f"{address}: {error.details()}")
+                if (task := asyncio.current_task()) is not None and task.cancelling():  # a call that fails meanwhile hides that
+                    raise asyncio.CancelledError
             if at % len(self._coordinators) == 0:
                 await asyncio.sleep(RETRY_S * random.uniform(0.5, 1.5))  # noqa: S311 - spreads reconnects
 

@@ -26,8 +26,15 @@ class AdminCall(NamedTuple):
     body: bytes
 
 
-Respond = Callable[[AdminCall], Coroutine[object, object, tuple[int, bytes]]]
-"""Returns the HTTP status and the JSON body."""
+class AdminReply(NamedTuple):
+    """The HTTP response of a management route."""
+
+    status: int
+    body: bytes
+    content_type: str = "application/json"
+
+
+Respond = Callable[[AdminCall], Coroutine[object, object, AdminReply]]
 
 
 class AdminRelay:
@@ -38,7 +45,7 @@ class AdminRelay:
         self._loop = asyncio.get_running_loop()
         self._slots = threading.BoundedSemaphore(MAX_RUNNING)
 
-    def __call__(self, call: AdminCall) -> tuple[int, bytes]:
+    def __call__(self, call: AdminCall) -> AdminReply:
         """Run the request. Raises NoCapacity or ServerStopping."""
         if not self._slots.acquire(blocking=False):
             raise NoCapacity(f"the console is already running {MAX_RUNNING} commands", 1.0)

@@ -137,10 +137,10 @@ class Console:
                     "a browser without a token", "manage the cluster from another machine; open the console at 127.0.0.1 (ssh -L)"
                 )
             query = dict(parse_qsl(environ.get("QUERY_STRING", "")))
-            status, content = admin(AdminCall(caller, method, path.encode("latin-1").decode("utf-8", "replace"), query, body))
+            status, content, content_type = admin(AdminCall(caller, method, path.encode("latin-1").decode("utf-8", "replace"), query, body))
         except RoostError as error:
             return self._reject(start_response, error)
-        return self._respond(start_response, f"{status} {HTTPStatus(status).phrase}", "application/json", content)
+        return self._respond(start_response, f"{status} {HTTPStatus(status).phrase}", content_type, content)
 
     def _check_may_run(self, caller: Caller, browser: HttpCaller) -> None:
         """Raise NotAllowed if the caller may not run prompts in the playground."""

@@ -3,9 +3,24 @@
 from __future__ import annotations
 
 import secrets
-from typing import Final
+from typing import Any, Final
 
-from sqlalchemy import BigInteger, Column, Connection, Double, Integer, MetaData, Table, Text, inspect, select
+from sqlalchemy import (
+    BigInteger,
+    Boolean,
+    Column,
+    Connection,
+    Double,
+    Index,
+    Integer,
+    MetaData,
+    Table,
+    Text,
+    inspect,
+    literal_column,
+    select,
+)
+from sqlalchemy.types import TypeEngine
 
 from roost.cluster.errors import DatabaseUnavailable
 
@@ -30,6 +45,62 @@ ENTRIES: Final = Table(
     Column("revision", BigInteger, nullable=False),
     Column("updated_at", Double, nullable=False),
     Column("updated_by", Text, nullable=False),
+)
+
+COUNTS: Final = ("requests", "failed", "estimated", "prompt_tokens", "cached_tokens", "output_tokens")
+
+
+def _columns(kind: type[TypeEngine[Any]], *names: str, primary_key: bool = False) -> list[Column[Any]]:
+    return [Column(name, kind, nullable=False, primary_key=primary_key, autoincrement=False) for name in names]
+
+
+def _log(name: str, *parts: Column[Any] | Index) -> Table:
+    """Declare a table that is sorted by time. `serial` is a random number, which keeps records of one instant apart."""
+    order = (*_columns(Double, "at", primary_key=True), *_columns(BigInteger, "serial", primary_key=True))
+    return Table(name, TABLES, *order, *parts, sqlite_with_rowid=False)
+
+
+# These two have the fields of RecordedRequest and ModelEvent.
+REQUESTS: Final = _log(
+    "roost_requests",
+    *_columns(Text, "request_id", "key", "tenant", "route", "asked_model", "model", "worker", "outcome"),
+    *_columns(BigInteger, "prompt_tokens", "cached_tokens", "output_tokens"),
+    *_columns(Boolean, "is_estimate"),
+    *_columns(Double, "queued_s", "load_s", "prefill_s", "decode_s"),
+    *(Index(f"roost_requests_by_{name}", name, "at") for name in ("key", "tenant", "model")),
+)
+IS_NOT_OK: Final = REQUESTS.c.outcome != literal_column("'ok'")  # a query must have this very term to use the next index
+HAS_WAITED: Final = REQUESTS.c.queued_s + REQUESTS.c.load_s >= literal_column("1")
+Index("roost_requests_not_ok", REQUESTS.c.at, REQUESTS.c.outcome, sqlite_where=IS_NOT_OK, postgresql_where=IS_NOT_OK)
+Index("roost_requests_waited", REQUESTS.c.at, REQUESTS.c.queued_s, REQUESTS.c.load_s, sqlite_where=HAS_WAITED, postgresql_where=HAS_WAITED)
+MODEL_EVENTS: Final = _log(
+    "roost_model_events",
+    *_columns(Text, "worker", "model", "event", "reason", "detail"),
+    *_columns(Double, "seconds"),
+    *_columns(BigInteger, "size_bytes", "max_parallel", "worker_slots"),
+    Index("roost_model_events_by_model", "model", "at"),
+    Index("roost_model_events_by_worker", "worker", "model", "at"),
+)
+# The daily totals, which are never removed.
+USAGE: Final = Table(
+    "roost_usage",
+    TABLES,
+    *_columns(Text, "day", "key", "tenant", "model", primary_key=True),
+    *_columns(BigInteger, *COUNTS),
+    *_columns(Double, "busy_s"),
+    sqlite_with_rowid=False,
+)
+KEY_TOKENS: Final = Table(
+    "roost_key_tokens",
+    TABLES,
+    *_columns(Text, "period", "key", primary_key=True),
+    *_columns(BigInteger, "tokens"),
+    *_columns(Double, "changed_at"),
+    Index("roost_key_tokens_by_change", "period", "changed_at"),
+)
+# The last stored batch of each run of a gateway or worker.
+SOURCES: Final = Table(
+    "roost_sources", TABLES, *_columns(Text, "source", primary_key=True), *_columns(BigInteger, "sequence"), *_columns(Double, "seen_at")
 )
 
 

@@ -21,6 +21,7 @@ class ClusterAccess:
     def __init__(self, settings: GatewaySettings) -> None:
         self.keys, self.tenants = KeyRing(), Tenants(settings.tenants)
         coordinators = [str(target) for target in parse_schedulers(settings.cluster).coordinators]
+        self.coordinators = coordinators
         self.folder = settings.state_dir or default_state_dir("gateway", coordinators, settings.http_port)
         self._follower = ConfigFollower(coordinators, settings.cluster_tls, self.folder)
         self._is_open = not settings.access.authenticates

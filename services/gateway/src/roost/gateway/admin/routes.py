@@ -15,11 +15,12 @@ from roost.cluster.config_entries import KINDS, parse_settings
 from roost.cluster.errors import InvalidField, NotAllowed, RoostError
 from roost.cluster.models.toml_entries import check_keys
 from roost.cluster.worker_state import Liveness, ModelPhase
+from roost.gateway.admin.record_routes import OWN_RECORDS, RecordRoutes
 from roost.gateway.http.errors import ApiError, api_error_of
 from roost.service.auth.audit import Audit
 from roost.service.auth.roles import Role
 from roost.service.config.codec import entry_json
-from roost.service.console.admin_relay import AdminCall
+from roost.service.console.admin_relay import AdminCall, AdminReply
 
 _KINDS: Final = {f"{kind}s": kind for kind in KINDS}
 
@@ -32,23 +33,30 @@ class AdminRoutes:
     def __init__(self, client: RoostClient, audit: Audit) -> None:
         self._client = client
         self._audit = audit
-        self._routes: Mapping[tuple[str, str], Callable[[AdminCall], Awaitable[Json]]] = {
+        records = RecordRoutes(client)
+        self._routes: Mapping[tuple[str, str], Callable[[AdminCall], Awaitable[Json | str]]] = {
+            **{("GET", route.__name__): route for route in (records.usage, records.requests, records.history, records.timeline)},
             ("GET", "status"): self._status,
             ("GET", "logs"): self._logs,
             ("GET", "replicas"): self._replicas,
             **dict.fromkeys((("POST", "load"), ("POST", "unload"), ("POST", "unpin")), self._change_replicas),
         }
 
-    async def respond(self, call: AdminCall) -> tuple[int, bytes]:
-        """Return the HTTP status and JSON body for a request, also for an error."""
+    async def respond(self, call: AdminCall) -> AdminReply:
+        """Return the response to a request, also for an error."""
         try:
-            return 200, json.dumps(await self._route(call)).encode()
+            body = await self._route(call)
+            return (
+                AdminReply(200, body.encode(), "text/csv; charset=utf-8")
+                if isinstance(body, str)
+                else AdminReply(200, json.dumps(body).encode())
+            )
         except (RoostError, ApiError) as error:
             failure = error if isinstance(error, ApiError) else api_error_of(error)
-            return failure.status, failure.body()
+            return AdminReply(failure.status, failure.body())
 
-    async def _route(self, call: AdminCall) -> Json:
-        if call.caller.role is not Role.OPERATOR:
+    async def _route(self, call: AdminCall) -> Json | str:
+        if call.caller.role is not Role.OPERATOR and not (call.method == "GET" and call.path in OWN_RECORDS):
             self._audit.record(f"{call.method} /admin/v1/{call.path}"[:200], call.caller, None, "refused")
             raise NotAllowed(str(call.caller), "manage the cluster: that needs an operator's key or token")
         collection, _, name = call.path.partition("/")

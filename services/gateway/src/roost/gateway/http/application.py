@@ -135,8 +135,8 @@ async def _manage(respond: Respond, query: bytes, call: HttpCall) -> Reply:
     if call.header(b"origin"):  # a browser would add a client certificate by itself
         raise NotAllowed("a web page", "manage the cluster through this port; use the console")
     parameters = dict(parse_qsl(query.decode("latin-1")))
-    status, body = await respond(AdminCall(identity, call.method, call.path.removeprefix(ADMIN_PATH), parameters, call.body))
-    yield FullResponse(status, [JSON, (b"cache-control", b"no-store")], [body])
+    status, body, content_type = await respond(AdminCall(identity, call.method, call.path.removeprefix(ADMIN_PATH), parameters, call.body))
+    yield FullResponse(status, [(b"content-type", content_type.encode()), (b"cache-control", b"no-store")], [body])
 
 
 def _json(value: object, status: int = 200) -> FullResponse:

@@ -19,6 +19,7 @@ from roost.gateway.http.decompression import BodyTooLarge, decompressed
 from roost.gateway.http.errors import ApiError, ErrorStyle, api_error_of
 from roost.gateway.http.request_ids import header, request_id_of
 from roost.gateway.http.server import DISCONNECT_CALLBACKS
+from roost.gateway.records.recorder import EndedRun, runs_of_call
 from roost.service.process.request_memory import clear_tracebacks
 from roost.service.telemetry.logs import get_logger
 
@@ -45,7 +46,8 @@ class HttpEndpoint:
         writer = _ReplyWriter(send, request_id_of(scope))
         task, callbacks = asyncio.current_task(), scope[DISCONNECT_CALLBACKS]
         assert task is not None  # noqa: S101  # called by the server's task
-        cancel = task.cancel
+        cancel, runs = task.cancel, list[EndedRun]()
+        outside = runs_of_call.set(runs)
         try:
             with ExitStack() as reservations:
                 body = await self._read_body(scope, receive, reservations)
@@ -68,6 +70,9 @@ class HttpEndpoint:
             await writer.fail(ApiError(500, "server_error", "internal", f"internal error, logged as request {writer.request_id}"), style)
         finally:
             callbacks.discard(cancel)
+            runs_of_call.reset(outside)
+            if runs and self._generations.recorder is not None:
+                self._generations.recorder.record(runs, scope["path"], writer.request_id)
 
     async def _read_body(self, scope: Scope, receive: Receive, reservations: ExitStack) -> bytes:
         """Read and decompress the body, charging it to the gateway's memory limit. Raises BodyTooLarge, InvalidField, NoCapacity."""

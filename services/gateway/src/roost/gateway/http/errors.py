@@ -18,6 +18,7 @@ from roost.cluster.errors import (
     ModelLoadFailed,
     ModelTooLarge,
     NotIdentified,
+    QuotaExceeded,
     RoostError,
     UnknownModel,
 )
@@ -29,6 +30,7 @@ CONTEXT_EXCEEDED: Final = "context_length_exceeded"
 _INVALID: Final = "invalid_request_error"
 _SERVER: Final = "server_error"
 _BUSY: Final = "rate_limit_error"
+_NO_QUOTA: Final = "insufficient_quota"
 # These errors are mapped by class, and all others by their gRPC status.
 _BY_KIND: Final[Mapping[type[RoostError], tuple[int, str]]] = {
     CallTimedOut: (504, _SERVER),
@@ -39,6 +41,7 @@ _BY_KIND: Final[Mapping[type[RoostError], tuple[int, str]]] = {
     ModelInUse: (409, _INVALID),
     ModelLoadFailed: (500, _SERVER),
     ModelTooLarge: (500, _SERVER),
+    QuotaExceeded: (429, _NO_QUOTA),
 }
 _BY_STATUS: Final[Mapping[grpc.StatusCode, tuple[int, str]]] = {
     grpc.StatusCode.INVALID_ARGUMENT: (400, _INVALID),
@@ -55,6 +58,7 @@ _CODES: Final[Mapping[type[RoostError], str]] = {
     NotIdentified: "invalid_api_key",
     UnknownModel: "model_not_found",
     InvalidField: "invalid_value",
+    QuotaExceeded: _NO_QUOTA,
 }
 _TOO_LONG: Final = "context"  # occurs in the message of every built-in engine for a prompt that does not fit
 _RETRIED: Final = frozenset({429, 502, 503, 504})
@@ -82,7 +86,7 @@ class ApiError(Exception):
 
     def headers(self) -> list[tuple[bytes, bytes]]:
         """Return the headers that tell OpenAI's and Anthropic's SDKs whether and when to retry."""
-        headers = [(b"x-should-retry", b"true" if self.status in _RETRIED else b"false")]
+        headers = [(b"x-should-retry", b"true" if self.status in _RETRIED and self.code != _NO_QUOTA else b"false")]
         if self.retry_s > 0:
             headers.append((b"retry-after-ms", str(math.ceil(self.retry_s * 1000)).encode()))
             headers.append((b"retry-after", str(math.ceil(self.retry_s)).encode()))

@@ -9,6 +9,7 @@ from roost.cluster.errors import EngineFailed, ModelInUse
 from roost.service.catalogue_file import CatalogueFile, truncate_names
 from roost.service.process.startup import CannotStart
 from roost.service.telemetry.logs import get_logger
+from roost.worker.core.cache.residency import Cause
 from roost.worker.runtime import Runtime
 
 log = get_logger()
@@ -46,7 +47,11 @@ class CatalogueReload:
         except CannotStart as error:
             log.error("catalogue_not_reloaded", why=str(error))  # noqa: TRY400  # a config error needs no traceback
             return
-        busy = [name for name in changes.outdated if not await self._try_unload(name)]
+        busy = [
+            name
+            for name in changes.outdated
+            if not await self._try_unload(name, Cause("removed" if name in changes.removed else "changed"))
+        ]
         self._file.apply(found, keep=self._resident(changes.removed))
         for name in set(busy).difference(changes.removed):
             self._on_outdated(name)
@@ -61,9 +66,9 @@ class CatalogueReload:
             busy=truncate_names(busy),
         )
 
-    async def _try_unload(self, name: str) -> bool:
+    async def _try_unload(self, name: str, cause: Cause) -> bool:
         try:
-            await self._runtime.unload(name)
+            await self._runtime.unload(name, cause=cause)
         except (ModelInUse, EngineFailed):
             return False
         return True

@@ -40,7 +40,7 @@ class ClusterModels:
 
     def __init__(self, settings: WorkerSettings, file: CatalogueFile) -> None:
         self.uploads = UploadReader(settings.coordinators, settings.coordinator_tls)
-        folder = settings.state_dir or default_state_dir("worker", settings.coordinators, settings.port)
+        self.folder = folder = settings.state_dir or default_state_dir("worker", settings.coordinators, settings.port)
         self.follower = ConfigFollower(settings.coordinators, settings.coordinator_tls, folder)
         self._settings = settings
         self._file = file

@@ -15,6 +15,7 @@ from roost.service.admin.streams import MAX_COMMANDS
 from roost.service.errors import to_refusal
 from roost.service.telemetry.logs import get_logger
 from roost.v1 import coordinator_pb2
+from roost.worker.model_history import commanded_by
 from roost.worker.runtime import Runtime
 from roost.worker.tasks import until
 
@@ -74,10 +75,10 @@ class CommandHandler:
     async def _run_action(self, action: Action) -> int | None:
         """Perform a scheduler's command, such as a model load. For a drain, return the number of unfinished requests; otherwise None."""
         match action:
-            case LoadModel(model, is_pinned, leaving):
-                await self._runtime.load(model, is_pinned=is_pinned, leaving=leaving)
-            case UnloadModel(model, when_free, migrates):
-                await self._runtime.unload(model, when_free=when_free, migrates=migrates)
+            case LoadModel(model, is_pinned, leaving, operator):
+                await self._runtime.load(model, is_pinned=is_pinned, leaving=leaving, cause=commanded_by(operator))
+            case UnloadModel(model, when_free, migrates, operator):
+                await self._runtime.unload(model, when_free=when_free, migrates=migrates, cause=commanded_by(operator))
             case RerouteRequests(model, requests):
                 self._runtime.reroute(model, requests)
             case UnpinModel(model):

@@ -67,6 +67,7 @@ class ModelSources:
     ) -> None:
         self._file = file
         self._cluster = cluster
+        self.state_dir = cluster.folder
         self._monitor = monitor
         self._hides_gpus = not settings.gpu_share
         self.catalogue = file.catalogue
@@ -190,7 +191,7 @@ class ModelSources:
             self._contexts.files_arrived(name)
 
     def _mark_lost(self, residency: Residency, why: str) -> None:
-        self._runtime.host.mark_lost(residency, why)
+        self._runtime.host.mark_lost(residency, why, "changed")
 
     def _files_replaced(self, name: str) -> None:
         if self._planner is not None:

@@ -9,12 +9,14 @@ from roost.cluster.errors import HandedOver, RoostError
 from roost.cluster.memory.pools import Holding
 from roost.worker.core.admission.deadlines import DeadlineAdmission
 from roost.worker.core.cache.model_cache import ModelCache
-from roost.worker.core.cache.residency import CacheEffect, Lease, RejectLeases, Residency, Stage
+from roost.worker.core.cache.residency import CacheEffect, Cause, Lease, RejectLeases, Residency, Stage
 from roost.worker.core.concurrency import concurrency_of
 from roost.worker.core.effects import Grant, Ready, Reject
 from roost.worker.core.jobs import Holder, Job, Preload
 from roost.worker.core.outbox import CoreOutbox
 from roost.worker.core.slots import Slots
+
+_RESTARTED = Cause("restarted", "for new settings, an adapter or another context length")
 
 
 class JobDispatcher:
@@ -111,7 +113,7 @@ class JobDispatcher:
             residency.is_outdated = False
             if residency.stage is Stage.READY and residency.leases:
                 spec, lease, was_pinned = self._catalogue.get(residency.name), next(iter(residency.leases)), residency.is_pinned
-                self.apply_cache_effects(self._cache.lost(residency, now))
+                self.apply_cache_effects(self._cache.lost(residency, now, _RESTARTED))
                 self.apply_cache_effects(self._cache.resize(spec.name, Holding(spec.memory_bytes, spec.footprint), now))
                 if was_pinned:
                     self.apply_cache_effects(self._cache.pin(lease, now))

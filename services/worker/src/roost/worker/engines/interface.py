@@ -179,6 +179,7 @@ class Finished:
     - `prompt_tokens`, `completion_tokens`: the server's token counts, or -1 to use the counts from earlier events.
     - `prompt_token_s`: prefill seconds per token if the engine has a prefix cache and reports timings, else 0.0.
     - `reuse`: what a model server said about its prefix cache. None for an engine that has no such cache.
+    - `is_estimate`: a model server gave no counts.
     """
 
     reason: FinishReason
@@ -186,6 +187,7 @@ class Finished:
     completion_tokens: int = -1
     prompt_token_s: float = 0.0
     reuse: PromptReuse | None = field(default=None, compare=False)  # a cache does not change the result
+    is_estimate: bool = field(default=False, compare=False)
 
 
 @dataclass(frozen=True, slots=True)

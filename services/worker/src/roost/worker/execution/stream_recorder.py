@@ -70,6 +70,7 @@ class StreamRecorder:
                     return StartedEvent(fingerprint, progress.approximate_because)
             case Finished(reason, prompt_tokens, completion_tokens, prompt_token_s, reuse):
                 progress.finished(reason, prompt_tokens, completion_tokens)
+                progress.cached_tokens, progress.is_estimate = 0 if reuse is None else max(0, reuse.reused), event.is_estimate
                 if prompt_token_s and progress.job is not None:
                     self._core.times.record_prefill(progress.job.model, prompt_token_s)
                 progress.untimed_reuse = None if prompt_token_s else reuse
@@ -148,6 +149,8 @@ class StreamRecorder:
             job.cache_result,
             resumes=request.generated.resumes + (request.resume is not None),
             approximate_because=progress.approximate_because,
+            cached_tokens=min(progress.cached_tokens, progress.prompt_tokens),
+            is_estimate=progress.is_estimate,
         )
         self._metrics.completed(job.model, completed, progress.tokens_here)
         return completed

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from dataclasses import KW_ONLY, dataclass, fields
+from dataclasses import KW_ONLY, dataclass, field, fields
 
 from roost.cluster.catalogue import ModelSpec
 from roost.cluster.chat import Chat
@@ -241,6 +241,8 @@ class CompletedEvent:
     cache_result: CacheResult
     resumes: int = 0
     approximate_because: str = ""
+    cached_tokens: int = field(default=0, compare=False)
+    is_estimate: bool = field(default=False, compare=False)
 
 
 GenerationEvent = AcceptedEvent | StartedEvent | NumberedToken | HttpChunk | CompletedEvent

@@ -17,6 +17,8 @@ class RequestProgress:
     def __init__(self) -> None:
         self.job: Job | None = None
         self.prompt_tokens = 0
+        self.cached_tokens = 0
+        self.is_estimate = False  # the model server gave no counts
         self.tokens = 0
         self.approximate_because = ""
         self.used_kv_cache = False

@@ -12,6 +12,9 @@ export function make(tag, attributes = {}, ...children) {
   return element;
 }
 
+/** Set an element's styles and return it. The page's security policy forbids a style attribute. */
+export const styled = (element, styles) => (Object.assign(element.style, styles), element);
+
 /**
  * Render one child per value, in order. Unchanged children stay in place, because a detached element loses its focus and any
  * pending key press or click.

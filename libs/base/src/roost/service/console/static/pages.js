@@ -1,12 +1,14 @@
 // Switches between the console's pages by the URL's fragment, and keeps the open one current.
 
 import { $ } from "./dom.js";
+import { drawHistory } from "./history.js";
 import { drawKeys } from "./keys.js";
 import { report } from "./manage.js";
 import { drawModels } from "./models.js";
+import { drawUsage } from "./usage.js";
 
 const REFRESH_MS = 3000;
-const PAGES = { models: [drawModels, "model-result"], keys: [drawKeys, "key-result"] };
+const PAGES = { models: [drawModels, "model-result"], keys: [drawKeys, "key-result"], usage: [drawUsage, "usage-result"], history: [drawHistory, "history-result"] };
 
 const state = { isEnabled: false, drawnAt: 0, isDrawing: false };
 

@@ -7,7 +7,7 @@ from collections.abc import Callable
 
 from roost.cluster.memory.pools import Holding
 from roost.placement.queueing.fairness import Tenant
-from roost.worker.core.cache.residency import CacheEffect, Residency, Stage
+from roost.worker.core.cache.residency import CacheEffect, Cause, Residency, Stage
 from roost.worker.core.cache.sleep import begin_sleep, may_sleep
 from roost.worker.core.cache.table import ResidencyTable, move_leases
 from roost.worker.core.cache.victims import VictimOrder
@@ -52,7 +52,9 @@ class Evictor:
                 draining.add(victim.name)
             else:
                 sleeps = self._max_sleepers > 0 and victim is not holder and may_sleep(self._budget, victim, wanted, [*closing, *victims])
-                effects.append(self._table.close(victim, is_eviction=True))
+                effects.append(
+                    self._table.close(victim, is_eviction=True, cause=Cause("low_memory") if head is None else Cause("evicted", head.name))
+                )
                 victim.closing_since = now
                 if sleeps:
                     self._go_to_sleep(victim, effects)
@@ -84,7 +86,9 @@ class Evictor:
         if len(sleepers) >= self._max_sleepers:
             if not (asleep := [each for each in sleepers if each.stage is Stage.ASLEEP and each.name not in self._table.waiting]):
                 return
-            effects.append(self._table.close(min(asleep, key=lambda each: each.last_use), is_eviction=False))
+            effects.append(
+                self._table.close(min(asleep, key=lambda each: each.last_use), is_eviction=False, cause=Cause("evicted", victim.name))
+            )
         begin_sleep(self._budget, victim)
 
     def _victims(self, now: float) -> list[Residency]:

@@ -12,7 +12,7 @@ from roost.cluster.errors import ModelTooLarge, NoCapacity
 from roost.cluster.memory.pools import Holding
 from roost.placement.queueing.fairness import Tenant
 from roost.worker.core.cache.evictor import Evictor
-from roost.worker.core.cache.residency import CacheEffect, Residency, Stage, StartLoad
+from roost.worker.core.cache.residency import CacheEffect, Cause, Residency, Stage, StartLoad
 from roost.worker.core.cache.sleep import larger, needs_of
 from roost.worker.core.cache.table import ResidencyTable, move_leases, reject_leases
 from roost.worker.core.fair.loads import FairLoads
@@ -107,7 +107,7 @@ class LoadPlanner:
         """
         needs = needs_of(head, sleeper)
         if not self._budget.fits_beside(needs, [each for each in self._table.resident.values() if each.is_fixed or each is sleeper]):
-            effects.append(self._table.close(sleeper, is_eviction=False))
+            effects.append(self._table.close(sleeper, is_eviction=False, cause=Cause("restarted", "to load it on other GPUs")))
             return False
         if sleeper.awake is None or self._budget.gpus_for(needs) is None:
             return False

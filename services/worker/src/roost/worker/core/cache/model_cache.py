@@ -27,7 +27,7 @@ from roost.placement.queueing.fairness import Tenant
 from roost.worker.core.cache.budget import MemoryBudget
 from roost.worker.core.cache.evictor import Evictor
 from roost.worker.core.cache.load_planner import LoadPlanner
-from roost.worker.core.cache.residency import CacheEffect, Lease, Residency, Stage
+from roost.worker.core.cache.residency import CacheEffect, Cause, Lease, Residency, Stage
 from roost.worker.core.cache.sleep import on_gpus_of
 from roost.worker.core.cache.table import ResidencyTable, move_leases, reject_leases
 from roost.worker.core.cache.victims import LeastRecentlyUsed, VictimOrder
@@ -248,7 +248,7 @@ class ModelCache:
             return ()
         return (self._table.close(resident, is_eviction=False), *self._planner.plan(now))
 
-    def unload(self, name: str, now: float) -> Unloaded:
+    def unload(self, name: str, now: float, cause: Cause | None = None) -> Unloaded:
         """Unload an idle model, even if pinned. Raises ModelInUse."""
         holders = [residency for residency in (self._table.resident.get(name), self._table.waiting.get(name)) if residency is not None]
         in_use = sum(len(residency.leases) for residency in holders)
@@ -260,7 +260,7 @@ class ModelCache:
         if resident.stage is Stage.CLOSING:
             resident.asleep = None  # if it is going to sleep, it is closed afterwards
             return Unloaded(resident, ())
-        return Unloaded(resident, (self._table.close(resident, is_eviction=False), *self._planner.plan(now)))
+        return Unloaded(resident, (self._table.close(resident, is_eviction=False, cause=cause), *self._planner.plan(now)))
 
     # --- results of effects ---
 
@@ -296,11 +296,11 @@ class ModelCache:
         self._table.drop(residency)
         return (rejection, *self._planner.plan(now)) if rejection.leases else self._planner.plan(now)
 
-    def lost(self, residency: Residency, now: float) -> tuple[CacheEffect, ...]:
+    def lost(self, residency: Residency, now: float, cause: Cause | None = None) -> tuple[CacheEffect, ...]:
         """Unload a model that has crashed or hung. The model's queued requests wait for it to load again."""
         if residency.stage not in (Stage.READY, Stage.ASLEEP):
             return ()
-        close = self._table.close(residency, is_eviction=False)
+        close = self._table.close(residency, is_eviction=False, cause=cause)
         stranded = [lease for lease in residency.leases if not lease.is_running]
         if stranded:
             move_leases(stranded, residency, self._table.queue_reload(residency))
@@ -314,7 +314,7 @@ class ModelCache:
     def slept(self, residency: Residency, holding: Holding, now: float) -> tuple[CacheEffect, ...]:
         """Record that an evicted model has moved its weights to host RAM. `holding` is the memory that the sleeping model still uses."""
         if residency.asleep is None:  # it was unloaded meanwhile
-            return (self._table.close(residency, is_eviction=False),)
+            return (self._table.close(residency, is_eviction=False, cause=residency.unload_cause),)
         residency.stage, residency.is_evicted, residency.asleep = Stage.ASLEEP, False, on_gpus_of(residency.holding, holding)
         self.budget.change(residency, residency.asleep)
         self._table.changed[residency.name] = None

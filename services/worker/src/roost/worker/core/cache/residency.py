@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import enum
 from dataclasses import dataclass, field
+from typing import NamedTuple
 
 from roost.cluster.errors import RoostError
 from roost.cluster.memory.pools import Footprint, Holding
@@ -26,6 +27,13 @@ class Stage(enum.Enum):
 _LOADING, _READY, _CLOSING = Stage.LOADING, Stage.READY, Stage.CLOSING
 
 
+class Cause(NamedTuple):
+    """Why a model is loaded or unloaded: the `reason` and `detail` of a ModelEvent."""
+
+    reason: str
+    detail: str = ""
+
+
 @dataclass(eq=False, slots=True)
 class Residency:
     """A model's entry in the worker's model cache, from load to unload. Only `ModelCache` modifies it. Unset timestamps are 0.0."""
@@ -40,6 +48,7 @@ class Residency:
     is_pinned: bool = False
     is_draining: bool = False  # it accepts no new requests, and is evicted once the current ones have ended
     is_evicted: bool = False  # it is closing because another model needs its memory
+    unload_cause: Cause | None = None  # why it is closing or going to sleep
     footprint: Footprint | None = None
     is_retry: bool = False  # an earlier attempt at this load ran out of GPU memory
     asleep: Holding | None = None  # what it would keep while asleep; None if it cannot sleep

@@ -8,7 +8,7 @@ from collections.abc import Callable
 from roost.cluster.errors import RoostError
 from roost.cluster.memory.pools import Footprint
 from roost.worker.core.cache.budget import MemoryBudget
-from roost.worker.core.cache.residency import Close, Lease, RejectLeases, Residency, Stage, StartLoad
+from roost.worker.core.cache.residency import Cause, Close, Lease, RejectLeases, Residency, Stage, StartLoad
 
 
 class ResidencyTable:
@@ -66,9 +66,9 @@ class ResidencyTable:
             else:
                 del self.draining[residency.name]
 
-    def close(self, residency: Residency, *, is_eviction: bool) -> Close:
+    def close(self, residency: Residency, *, is_eviction: bool, cause: Cause | None = None) -> Close:
         """Return the action that unloads the model. Its memory stays charged until `drop`."""
-        residency.stage, residency.awake = Stage.CLOSING, None
+        residency.stage, residency.awake, residency.unload_cause = Stage.CLOSING, None, cause
         self.changed[residency.name] = None
         residency.is_pinned, residency.is_stuck, residency.is_evicted = False, False, is_eviction
         self.set_draining(residency, is_draining=False)

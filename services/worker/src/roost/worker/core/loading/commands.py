@@ -7,7 +7,7 @@ from roost.cluster.errors import ModelInUse, ModelLoadFailed, NoCapacity, Worker
 from roost.cluster.memory.victims import NO_PREFERRED_VICTIMS, Victims
 from roost.cluster.worker_state import CacheResult
 from roost.worker.core.cache.model_cache import ModelCache
-from roost.worker.core.cache.residency import Residency, Stage
+from roost.worker.core.cache.residency import Cause, Residency, Stage
 from roost.worker.core.dispatcher import JobDispatcher
 from roost.worker.core.jobs import Job, Preload
 from roost.worker.core.loading.fetches import ModelFetches
@@ -63,7 +63,7 @@ class LoadCommands:
         self._dispatcher.advance(now)
         return preload
 
-    def unload(self, name: str, now: float) -> Residency | None:
+    def unload(self, name: str, now: float, cause: Cause | None = None) -> Residency | None:
         """Start unloading an idle model, even if pinned. Return its model cache entry, or None if the model was not in memory.
 
         If the model is loading only because of load commands, cancel the load and reject them. Raises UnknownModel, ModelInUse.
@@ -75,7 +75,7 @@ class LoadCommands:
         if (fetch := self._tiers.fetches.get(name)) is not None and fetch.residency.is_in_use:
             raise ModelInUse(name, len(fetch.residency.leases))
         self._fetches.stop_fetch(name)
-        unloaded = self._cache.unload(name, now)
+        unloaded = self._cache.unload(name, now, cause)
         self._dispatcher.apply_cache_effects(unloaded.effects)
         self._dispatcher.advance(now)
         return unloaded.residency
@@ -85,7 +85,7 @@ class LoadCommands:
         for residency in [*self._cache.idle(), *(each for each in self._cache.resident if each.stage is Stage.ASLEEP)]:
             timeout_s = self._catalogue.get(residency.name).idle_unload_s
             if timeout_s and now - residency.idle_since >= timeout_s and self._cache.find(residency.name) is not CacheResult.JOIN:
-                self.unload(residency.name, now)
+                self.unload(residency.name, now, Cause("idle", f"for {timeout_s:g} s (idle_unload_s)"))
 
     def cancel_load(self, name: str, now: float) -> None:
         """Cancel a model's load after its load command was withdrawn, unless a request or another load command is waiting for it."""

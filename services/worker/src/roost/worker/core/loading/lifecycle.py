@@ -5,7 +5,7 @@ from __future__ import annotations
 from roost.cluster.errors import RoostError
 from roost.cluster.memory.pools import Holding, MemoryPool
 from roost.worker.core.cache.model_cache import ModelCache
-from roost.worker.core.cache.residency import Residency, Stage
+from roost.worker.core.cache.residency import Cause, Residency, Stage
 from roost.worker.core.dispatcher import JobDispatcher
 from roost.worker.core.reporting.failures import ModelFailures
 from roost.worker.core.timings import MeasuredTimes
@@ -46,12 +46,12 @@ class ModelLifecycle:
         self._dispatcher.apply_cache_effects(self._cache.load_failed(residency, error, now))
         self._dispatcher.advance(now)
 
-    def lost(self, residency: Residency, now: float) -> bool:
+    def lost(self, residency: Residency, now: float, cause: Cause | None = None) -> bool:
         """Mark a loaded model as unusable, for example because its server crashed. Return False if it was already marked.
 
         The caller must `release` the model's running requests. Its queued requests wait for it to load again.
         """
-        effects = self._cache.lost(residency, now)
+        effects = self._cache.lost(residency, now, cause)
         self._dispatcher.apply_cache_effects(effects)
         self._dispatcher.advance(now)
         return bool(effects)

@@ -3,24 +3,29 @@
 from __future__ import annotations
 
 import math
+import re
 from collections.abc import AsyncGenerator
+from contextlib import aclosing
 from typing import Final
 
 from roost.cluster.errors import EngineFailed, InvalidField, NotServedHere
 from roost.cluster.model_spec import ModelSpec
+from roost.cluster.values import table
 from roost.relay.messages import PRIVATE_RESPONSE_HEADERS, Headers, HttpChunk, HttpRequest, header_of
 from roost.relay.routes import CHAT, COMPLETIONS, MESSAGES, ModelIn, StreamFormat, Task
 from roost.relay.stream_rules import server_continues
 from roost.worker.engines.forward.response_relay import ResponseRelay, packed_embeddings
-from roost.worker.engines.forward.server_quirks import quirk_fields, relay_for
+from roost.worker.engines.forward.server_quirks import is_llama_cpp, quirk_fields, relay_for
 from roost.worker.engines.interface import NO_CHAT_TEMPLATE, Finished, FinishReason, GenerationEvent, PrefillDone, Resume
 from roost.worker.engines.server_request import ServerRequest, ServerTraits, stalled
 from roost.worker.engines.upstream.client import Call, UpstreamClient
 from roost.worker.engines.upstream.errors import relayed_error
 from roost.worker.engines.upstream.request_body import UpstreamBody
-from roost.worker.engines.upstream.sse import StreamBroken, prompt_reuse, prompt_token_s
+from roost.worker.engines.upstream.sse import StreamBroken, prompt_reuse, prompt_token_s, token_count
 
 CHUNK_BYTES: Final = 1024 * 1024  # of a message to the gateway
+_USAGE_OPTION: Final = re.compile(rb"stream_options|include_usage")
+_COUNTED: Final = (Task.GENERATE, Task.EMBED, Task.RERANK)
 _FINISH_REASONS: Final = {reason.value: reason for reason in FinishReason}
 
 
@@ -32,6 +37,7 @@ class Forwarder:
         self._client = client
         self._server = client.server
         self._traits = traits
+        self._asks_usage = not is_llama_cpp(spec, client.server.owner)  # llama.cpp ends every stream with its timings
 
     async def forward(self, request: UpstreamBody, request_id: str, resume: Resume | None) -> AsyncGenerator[GenerationEvent, None]:
         """Proxy a request. See `Forwarding.forward`."""
@@ -62,9 +68,15 @@ class Forwarder:
                     yield await running.export(len(request.http.body) // 4 + relay.events)
                     return
                 rest = await self._final_chunks(request, call)
+            if relay.hides_usage and rest and rest[0].status in (400, 422) and _USAGE_OPTION.search(rest[0].body):
+                self._asks_usage = False
+                async with aclosing(self.forward(request, request_id, resume)) as again:
+                    async for event in again:
+                        yield event
+                return
             for chunk in rest:
                 yield chunk
-        yield _finished(relay, resume)
+        yield _finished(request, relay, resume)
 
     async def _start(self, request: UpstreamBody, request_id: str, resume: Resume | None, running: ServerRequest) -> Call[ResponseRelay]:
         """Send the request, or find the call that its earlier attempt left."""
@@ -73,6 +85,8 @@ class Forwarder:
             raise InvalidField("messages", NO_CHAT_TEMPLATE)
         quirks = quirk_fields(request, self._spec.preset, server.owner)
         relay = relay_for(request, self._spec, server.owner)
+        if self._asks_usage and (usage_fields := request.usage_fields()):
+            quirks, relay.hides_usage = {**quirks, **usage_fields}, True
         if (slots := self._traits.slots) is not None and route.task is not Task.TOKENIZE:
             if route is MESSAGES and slots.saves:  # the gateway then sends a chat
                 raise NotServedHere(f"llama.cpp cannot select a slot on {MESSAGES.path}", f"forward to {CHAT.path}")
@@ -118,13 +132,19 @@ def _public_headers(headers: Headers) -> Headers:
     return tuple([one for one in headers if one[0] not in PRIVATE_RESPONSE_HEADERS and not one[0].startswith("access-control-")])
 
 
-def _finished(relay: ResponseRelay, resume: Resume | None) -> Finished:
+def _finished(request: UpstreamBody, relay: ResponseRelay, resume: Resume | None) -> Finished:
     """Build the final event with token usage. After a failover, count the earlier output as completion tokens, not as prompt tokens."""
-    earlier = 0 if resume is None else resume.first_index
+    earlier, reuse = 0 if resume is None else resume.first_index, prompt_reuse(relay.usage, relay.timings)
+    prompt_tokens, output_tokens = relay.prompt_tokens, relay.completion_tokens
+    if reuse.reused >= 0 and (prompt_tokens < 0 or request.route is MESSAGES):  # Anthropic's input_tokens leave out the cached ones
+        prompt_tokens = reuse.reused + reuse.recomputed
+    if output_tokens < 0 and relay.timings and request.is_one_generation:
+        output_tokens = token_count(table(relay.timings).get("predicted_n"))
     return Finished(
         _FINISH_REASONS.get(relay.finish_reason, FinishReason.STOP),
-        max(0, relay.prompt_tokens - earlier),
-        earlier + (relay.events if relay.completion_tokens < 0 else relay.completion_tokens),
+        max(0, prompt_tokens - earlier),
+        earlier + (relay.events if output_tokens < 0 else output_tokens),
         prompt_token_s(relay.timings),
-        prompt_reuse(relay.usage, relay.timings),
+        reuse,
+        request.route.task in _COUNTED and (prompt_tokens < 0 or (output_tokens < 0 and request.route.task is Task.GENERATE)),
     )

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import re
 import struct
+from typing import Final
 
 import msgspec
 from msgspec import Raw
@@ -12,13 +14,19 @@ from roost.relay.json_fields import join_object, raw, split_object, value_of
 from roost.relay.routes import StreamFormat
 from roost.worker.engines.upstream.sse import Event, StreamParser
 
+_NO_USAGE: Final = re.compile(rb', ?"usage": ?null(?=[,}])')  # a quote inside a JSON string is escaped, so text cannot match
+
 
 class ResponseRelay(StreamParser):
-    """Parses one response, and replaces the server's name for the model with `model`."""
+    """Parses one response, and replaces the server's name for the model with `model`.
+
+    Set `hides_usage` if the worker has asked for a stream's token counts and the client has not.
+    """
 
     def __init__(self, model: str, stream_format: StreamFormat) -> None:
         super().__init__(stream_format)
         self._model = raw(model)
+        self.hides_usage = False
 
     def whole_body(self, body: bytes, model_field: str) -> bytes:
         """Rewrite a response that was not streamed. Return a non-JSON body unchanged. Raises StreamBroken if it is a failure."""
@@ -28,7 +36,12 @@ class ResponseRelay(StreamParser):
         fields[model_field] = self._model
         return join_object(fields)
 
-    def _output(self, event: Event, data: bytes) -> bytes:
+    def _output(self, event: Event, data: bytes) -> bytes:  # noqa: C901 - runs for every token
+        if self.hides_usage:
+            if event.usage and not event.choices:
+                return b""
+            if event.object != "text_completion":  # which has the field either way
+                data = _NO_USAGE.sub(b"", data, 1)
         if event.model == self._model and not (event.message or event.response):
             return data
         if event.model and data.count(event.model) == 1:

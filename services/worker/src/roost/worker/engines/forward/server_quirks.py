@@ -24,6 +24,11 @@ def quirk_fields(request: UpstreamBody, preset: str, owner: str) -> Mapping[str,
     return lowest_first_fields(request.priority) if "vllm" in (preset, owner) else {}
 
 
+def is_llama_cpp(spec: ModelSpec, owner: str) -> bool:
+    """Return whether the model's server is llama.cpp's."""
+    return spec.engine == LLAMA_SERVER or spec.preset == "llama.cpp" or owner == "llamacpp"
+
+
 def relay_for(request: UpstreamBody, spec: ModelSpec, owner: str) -> ResponseRelay:
     """Return the relay for the response of the model that was loaded as `spec`.
 
@@ -32,6 +37,6 @@ def relay_for(request: UpstreamBody, spec: ModelSpec, owner: str) -> ResponseRel
     route = request.route
     if spec.engine == LLAMA_SERVER and route in (CHAT, COMPLETIONS) and request.choices > spec.max_parallel:
         raise NotServedHere(f"{spec.name} generates at most {spec.max_parallel} choices at a time", "call Generate for each")
-    if route in (CHAT, MESSAGES) and (spec.engine == LLAMA_SERVER or spec.preset == "llama.cpp" or owner == "llamacpp"):
+    if route in (CHAT, MESSAGES) and is_llama_cpp(spec, owner):
         return (LlamaChatRelay if route is CHAT else LlamaMessagesRelay)(request)
     return ResponseRelay(request.client_model, route.stream)

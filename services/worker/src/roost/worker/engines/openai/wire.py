@@ -245,7 +245,9 @@ class ResponseParser:
         reason = self._reason or FinishReason.STOP
         if self._calls and reason is FinishReason.STOP:  # some servers report "stop" after tool calls, but clients rely on the reason
             reason = FinishReason.TOOL_CALLS
-        return Finished(reason, self._prompt_tokens, self._completion_tokens, self._prompt_token_s, self._reuse)
+        return Finished(
+            reason, self._prompt_tokens, self._completion_tokens, self._prompt_token_s, self._reuse, self._completion_tokens < 0
+        )
 
 
 def usage_after_resume(finished: Finished, resume: Resume | None) -> Finished:

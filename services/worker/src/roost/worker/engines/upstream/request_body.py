@@ -113,6 +113,15 @@ class UpstreamBody:
         """The request's `n` field, or 1."""
         return (value_of(self._fields, "n", float) or 1) if "n" in self._fields else 1
 
+    def usage_fields(self) -> Mapping[str, object]:
+        """Return the fields that make a stream end with its token counts, or {} if it has them anyway."""
+        if not self.http.is_stream or self.route not in (CHAT, COMPLETIONS):
+            return {}
+        options = value_of(self._fields, "stream_options", dict) if is_set(self._fields, "stream_options") else {}
+        if options is None or options.get("include_usage") not in (None, False):  # the server rejects a value of another type
+            return {}
+        return {"stream_options": {**options, "include_usage": True, **dict.fromkeys(options.keys() & {"continuous_usage_stats"}, False)}}
+
     def assistant_prefill(self) -> dict[str, Any]:
         """Return the chat's last message if it is the assistant's and the response must not `echo` it, else {}."""
         messages = value_of(self._fields, "messages", list[Raw])

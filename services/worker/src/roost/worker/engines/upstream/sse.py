@@ -182,13 +182,14 @@ class StreamParser:
         head, self._head, self._data, self._pending_bytes = self._head, b"", b"", 0
         if event is not None:
             self._inspect(event, data, head)
-            data = self._output(event, data)
+            if not (data := self._output(event, data)):
+                return b""
         elif self._format is not StreamFormat.OTHER and (b"event:" not in head or any(name in head for name in _TEXT_EVENTS)):
             raise StreamBroken(f"an event is not a JSON object: {data[:200].decode('utf-8', 'replace')}")
         return b"%sdata: %s\n\n" % (head, data)
 
     def _output(self, event: Event, data: bytes) -> bytes:  # noqa: ARG002
-        """Return the JSON to pass on for an event that is no error."""
+        """Return the JSON to pass on for an event that is no error, or b"" to leave the event out."""
         return data
 
     def _inspect(self, event: Event, data: bytes, head: bytes) -> None:
@@ -237,7 +238,7 @@ class StreamParser:
     def _count(self, usage: object) -> None:
         if isinstance(usage, dict):
             if "prompt_tokens" in usage or "input_tokens" in usage:
-                self.usage = usage
+                self.usage = usage if self.usage is None else self.usage | usage  # Anthropic's last one may lack the cached tokens
             self.prompt_tokens = token_count(usage.get("prompt_tokens", usage.get("input_tokens")), self.prompt_tokens)
             self.completion_tokens = token_count(usage.get("completion_tokens", usage.get("output_tokens")), self.completion_tokens)
 

@@ -1,0 +1,115 @@
+"""`RoostClient.records`: read who used what, past requests, and the loads and unloads of models."""
+
+from __future__ import annotations
+
+import csv
+import io
+from collections.abc import AsyncIterator, Iterable, Mapping, Sequence
+from typing import Any, Final, NamedTuple
+
+from google.protobuf.message import Message
+
+from roost.client.results import ClusterState
+from roost.client.transport.cluster_caller import ClusterCaller
+from roost.cluster.errors import NotServedHere
+from roost.cluster.worker_state import Liveness
+from roost.service.records.queries import GROUPS
+from roost.v1 import records_pb2 as wire
+from roost.v1.records_pb2_grpc import RecordsStub
+
+READ_TIMEOUT_S: Final = 60.0
+LOADS: Final = ("loaded", "woke")
+_FORMULA_STARTS: Final = ("=", "+", "-", "@", "\t", "\r", "\n")
+
+
+class RecordsClient:
+    """Calls the coordinator's Records service.
+
+    All methods raise ClusterUnreachable, NotAllowed, InvalidField, DatabaseUnavailable, and NotServedHere without a database.
+    """
+
+    def __init__(self, caller: ClusterCaller | None, timeout_s: float) -> None:
+        self._caller, self._timeout_s = caller, timeout_s
+
+    async def call(self, method: str, request: Message) -> Any:
+        """Call a method of `roost.v1.Records`, which returns one page."""
+        if self._caller is None:
+            raise NotServedHere("a cluster without a coordinator keeps no records", "read the gateways' logs and metrics")
+        timeout_s = max(READ_TIMEOUT_S, self._timeout_s)
+        return await self._caller.call(
+            lambda channel: getattr(RecordsStub(channel), method), request, timeout_s=timeout_s, attempt_timeout_s=self._timeout_s
+        )
+
+    async def _all(self, method: str, request: Any, field: str, limit: int = 0) -> AsyncIterator[Any]:
+        count = 0
+        while True:
+            if limit:
+                request.limit = min(limit - count, 2**31)
+            page = await self.call(method, request)
+            for record in getattr(page, field):
+                count += 1
+                yield record
+            if not page.next or 0 < limit <= count:
+                return
+            request.page = page.next
+
+    async def usage(self, chosen: wire.RecordFilter, by: Sequence[str] = ()) -> list[wire.UsageTotal]:
+        """Return the totals of the days that `chosen` overlaps, grouped by any of "day", "key", "tenant" and "model"."""
+        return [total async for total in self._all("GetUsage", wire.GetUsageRequest(filter=chosen, by=by), "totals")]
+
+    def requests(
+        self, chosen: wire.RecordFilter, *, outcome: str = "", min_wait_s: float = 0.0, limit: int = 0
+    ) -> AsyncIterator[wire.RecordedRequest]:
+        """Yield past requests, newest first. A `limit` of 0 yields all."""
+        return self._all("ListRequests", wire.ListRequestsRequest(filter=chosen, outcome=outcome, min_wait_s=min_wait_s), "requests", limit)
+
+    def model_events(self, chosen: wire.RecordFilter, *, limit: int = 0) -> AsyncIterator[wire.ModelEvent]:
+        """Yield loads and unloads, newest first. A `limit` of 0 yields all."""
+        return self._all("ListModelEvents", wire.ListModelEventsRequest(filter=chosen), "events", limit)
+
+
+class Stay(NamedTuple):
+    """The time for which a model was ready on a worker. `load_s` is 0.0 if its load is not known, and `reason` empty while it lasts."""
+
+    worker: str
+    model: str
+    since: float
+    until: float
+    load_s: float = 0.0
+    reason: str = ""
+    detail: str = ""
+
+
+def stays(events: Iterable[wire.ModelEvent], state: ClusterState, since: float, now: float) -> list[Stay]:
+    """Return the stays that reach into the time from `since`, given all events of that time and the cluster's present state."""
+    found, loads = [], dict[tuple[str, str], wire.ModelEvent]()
+    for event in sorted(events, key=lambda each: each.at):
+        if event.event in LOADS:
+            loads[event.worker, event.model] = event
+        elif event.event != "load_failed" and event.seconds:
+            load_s = loads.pop((event.worker, event.model), wire.ModelEvent()).seconds
+            found.append(
+                Stay(event.worker, event.model, max(since, event.at - event.seconds), event.at, load_s, event.reason, event.detail)
+            )
+    for worker in state.workers:
+        for model in worker.state.ready_models if worker.liveness is not Liveness.DEAD else ():
+            load = loads.get((worker.state.node_id, model), wire.ModelEvent(at=since))
+            found.append(Stay(worker.state.node_id, model, load.at, now, load.seconds))
+    return found
+
+
+def fields_of(record: Message, by: Sequence[str] = GROUPS) -> dict[str, Any]:
+    """Return a record's fields, with times to the millisecond. A total lacks the groups that are not in `by`."""
+    names = [name for name in record.DESCRIPTOR.fields_by_name if name in by or name not in GROUPS]
+    return {name: round(value, 3) if isinstance(value := getattr(record, name), float) else value for name in names}
+
+
+def csv_text(columns: Sequence[str], rows: Iterable[Mapping[str, object]]) -> str:
+    """Format rows as CSV. Text that a spreadsheet would run as a formula gets a leading apostrophe."""
+    text = io.StringIO()
+    writer = csv.writer(text, lineterminator="\n")
+    writer.writerow(columns)
+    for row in rows:
+        cells = [row[name] for name in columns]
+        writer.writerow([f"'{cell}" if isinstance(cell, str) and cell.lstrip(" ").startswith(_FORMULA_STARTS) else cell for cell in cells])
+    return text.getvalue()

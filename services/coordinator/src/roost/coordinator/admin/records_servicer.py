@@ -1,0 +1,142 @@
+"""gRPC handlers of `roost.v1.Records`, and the upkeep of the records."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Callable
+from contextlib import suppress
+from functools import partial
+from typing import TYPE_CHECKING, Final, TypeVar
+
+from roost.cluster.errors import DatabaseUnavailable, InvalidField, NotAllowed
+from roost.cluster.view import ClusterView
+from roost.cluster.worker_state import Liveness
+from roost.coordinator.admin.config import ClusterConfig
+from roost.coordinator.admin.servicer import Context
+from roost.coordinator.lease.leadership import Leadership
+from roost.service.auth.callers import caller, check_worker_identity
+from roost.service.auth.roles import Role
+from roost.service.records.queries import DAY_S, LAST_TIME_S, restrict
+from roost.v1 import records_pb2 as wire
+from roost.v1 import records_pb2_grpc
+
+if TYPE_CHECKING:
+    from sqlalchemy import Connection
+
+UPKEEP_S: Final = 2.0  # also the time that a restarted worker has to send the last events of its previous run
+REMOVE_EVERY_S: Final = 60.0
+REMOVE_PAUSE_S: Final = 0.05  # lets other writers in
+MAX_READS: Final = 2  # leaves threads for writes
+
+T = TypeVar("T")
+
+
+class RecordsServicer(records_pb2_grpc.RecordsServicer):
+    """Serves the Records RPCs from the database of `config`, which keeps single records for `keep_days`."""
+
+    def __init__(self, config: ClusterConfig, view: ClusterView, leadership: Leadership, keep_days: float) -> None:
+        self._config, self._view, self._leadership, self._keep_s = config, view, leadership, keep_days * DAY_S
+        self._reads = asyncio.Semaphore(MAX_READS)
+        self._writing = asyncio.Lock()
+
+    async def AddRecords(self, request: wire.AddRecordsRequest, context: Context) -> wire.AddRecordsResponse:
+        self._leadership.check()
+        if (database := self._config.optional_database) is None:
+            return wire.AddRecordsResponse()
+        from roost.coordinator.database import record_reads, record_writes  # noqa: PLC0415 - SQLAlchemy takes 0.2 s to import
+
+        _check_batches(request)
+        names = {record.model for batch in request.batches for record in batch.requests}
+        models, known = {name: self._view.resolve_alias(name) for name in names}, self._view.catalogue() if names else {}
+        listed = {name for name in names if models[name] in known}
+
+        def add(connection: Connection) -> wire.AddRecordsResponse:
+            now = time.time()
+            # Totals stay for ever, so a name that a client has made up must not get one.
+            record_writes.store(
+                connection, request.batches, now, lambda name, worker: models.get(name, name) if worker or name in listed else ""
+            )
+            totals = record_reads.key_tokens(connection, request.totals_since, now) if request.HasField("totals_since") else ()
+            return wire.AddRecordsResponse(totals=totals, as_of=now)
+
+        async with self._writing:
+            return await database.run(add, writes=bool(request.batches))
+
+    async def GetUsage(self, request: wire.GetUsageRequest, context: Context) -> wire.GetUsageResponse:
+        self._check(request.filter)
+        from roost.coordinator.database.record_reads import usage  # noqa: PLC0415
+
+        return await self._read(partial(usage, request=request))
+
+    async def ListRequests(self, request: wire.ListRequestsRequest, context: Context) -> wire.ListRequestsResponse:
+        self._check(request.filter)
+        from roost.coordinator.database.record_reads import requests  # noqa: PLC0415
+
+        if not request.outcome.isprintable():
+            raise InvalidField("outcome", "has characters that cannot be printed")
+        if not 0 <= request.min_wait_s <= LAST_TIME_S:
+            raise InvalidField("min_wait_s", "must be a number of seconds, 0 or more")
+        return await self._read(partial(requests, request=request))
+
+    async def ListModelEvents(self, request: wire.ListModelEventsRequest, context: Context) -> wire.ListModelEventsResponse:
+        self._check(request.filter)
+        from roost.coordinator.database.record_reads import model_events  # noqa: PLC0415
+
+        return await self._read(partial(model_events, request=request))
+
+    def _check(self, chosen: wire.RecordFilter) -> None:
+        """Validate a filter, narrow it to what the caller may read, and resolve its model."""
+        self._leadership.check()
+        _ = self._config.database
+        if (identity := caller.get()) is not None:
+            restrict(chosen, identity)
+        for field in ("since", "until"):
+            if not 0 <= getattr(chosen, field) <= LAST_TIME_S:
+                raise InvalidField(field, "must be a Unix time in seconds, or 0")
+        if 0 < chosen.until <= chosen.since:
+            raise InvalidField("until", "must be later than since")
+        for field in ("key", "tenant", "model"):
+            if not getattr(chosen, field).isprintable():
+                raise InvalidField(field, "has characters that cannot be printed")
+        chosen.model = chosen.model and self._view.resolve_alias(chosen.model)
+
+    async def _read(self, query: Callable[[Connection], T]) -> T:
+        async with self._reads:
+            return await self._config.database.run(query)
+
+    async def run(self) -> None:
+        """Record the unloads of workers that were lost, and remove old records, until cancelled."""
+        if (database := self._config.optional_database) is None:
+            return
+        from roost.coordinator.database.record_writes import record_lost, remove_old  # noqa: PLC0415
+
+        handled: dict[str, tuple[int, bool]] = {}
+        remove_at = 0.0
+        while True:
+            runs = {name: (entry.state.epoch, entry.liveness is Liveness.DEAD) for name, entry in self._view.entries.items()}
+            now = time.time()
+            await asyncio.sleep(UPKEEP_S)
+            # A worker's epoch is its start, by which its previous run was over.
+            lost_at = {name: now if run[1] else run[0] / 1e9 for name, run in runs.items() if handled.get(name) != run}
+            with suppress(DatabaseUnavailable):  # ClusterConfig logs that
+                if self._leadership.is_leading and lost_at:
+                    await database.run(partial(record_lost, lost_at=lost_at), writes=True)
+                    handled = runs
+                if self._leadership.is_leading and now >= remove_at:
+                    while await database.run(partial(remove_old, before=now - self._keep_s, now=now), writes=True):  # noqa: ASYNC110
+                        await asyncio.sleep(REMOVE_PAUSE_S)
+                    remove_at = now + min(REMOVE_EVERY_S, self._keep_s)
+
+
+def _check_batches(request: wire.AddRecordsRequest) -> None:
+    """Raise InvalidField for a batch without an identity, and NotAllowed if a worker sends anything but its own events."""
+    identity = caller.get()
+    is_worker = identity is not None and identity.role is Role.WORKER
+    if is_worker and (request.HasField("totals_since") or any(batch.requests for batch in request.batches)):
+        raise NotAllowed(str(identity), "add or read the records of requests")
+    for batch in request.batches:
+        if not (0 < len(batch.source) <= 64 and batch.source.isprintable() and 0 < batch.sequence < 2**63):
+            raise InvalidField("batches", "must each have a source of 1-64 printable characters and a sequence number from 1")
+        for worker in {event.worker for event in batch.events}:
+            check_worker_identity(worker)

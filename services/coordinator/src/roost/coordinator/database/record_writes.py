@@ -1,0 +1,126 @@
+"""Store records and their totals, and remove old ones. Each function runs within a transaction."""
+
+from __future__ import annotations
+
+import math
+import random
+from collections import Counter, defaultdict
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from operator import attrgetter
+from typing import Any, Final
+
+from google.protobuf.message import Message
+from sqlalchemy import Connection, Table, Text, func, select
+from sqlalchemy.dialects import postgresql, sqlite
+
+from roost.coordinator.database.schema import COUNTS, KEY_TOKENS, MODEL_EVENTS, REQUESTS, SOURCES, USAGE
+from roost.service.records.queries import DAY_S, GROUPS, NOT_FAILED, periods_of
+from roost.v1.records_pb2 import ModelEvent, RecordBatch
+
+MAX_TEXT: Final = 300
+MAX_NUMBER: Final = 2**40  # sums of millions still fit a column
+REMOVED_AT_ONCE: Final = 5000  # keeps a transaction short
+SOURCES_KEPT_S: Final = 400 * DAY_S  # a spool that is older may count twice
+
+Row = dict[str, Any]
+
+
+def store(connection: Connection, batches: Iterable[RecordBatch], now: float, model_of: Callable[[str, str], str]) -> None:
+    """Store the batches that are new. `model_of` gets a request's model and worker, and returns the model to count it for."""
+    requests: list[Row] = []
+    events: list[Row] = []
+    for batch in batches:
+        if _is_new(connection, batch, now):
+            requests += _rows(REQUESTS, batch.requests, now)
+            events += _rows(MODEL_EVENTS, batch.events, now)
+    for request in requests:
+        request["model"] = model_of(request["model"], request["worker"])
+    if requests:
+        connection.execute(REQUESTS.insert(), requests)
+        _add_totals(connection, requests, now)
+    if events:
+        connection.execute(MODEL_EVENTS.insert(), events)
+
+
+def _insert(connection: Connection, table: Table) -> postgresql.Insert | sqlite.Insert:
+    return sqlite.insert(table) if connection.dialect.name == "sqlite" else postgresql.insert(table)
+
+
+def _is_new(connection: Connection, batch: RecordBatch, now: float) -> bool:
+    seen = {"sequence": batch.sequence, "seen_at": now}
+    insert = _insert(connection, SOURCES).values(source=batch.source, **seen)
+    advance = insert.on_conflict_do_update(index_elements=["source"], set_=seen, where=SOURCES.c.sequence < batch.sequence)
+    return connection.execute(advance.returning(SOURCES.c.sequence)).first() is not None
+
+
+def _rows(table: Table, records: Iterable[Message], now: float) -> list[Row]:
+    """Convert records to rows. Values that a database would reject are replaced, so that one record cannot block a spool."""
+    names = [column.name for column in table.columns if column.name != "serial"]
+    texts = [column.name for column in table.columns if isinstance(column.type, Text)]
+    numbers, values_of, rows = [name for name in names if name not in texts], attrgetter(*names), []
+    for record in records:
+        row = dict(zip(names, values_of(record), strict=True), serial=random.getrandbits(63))
+        for name in texts:
+            if len(text := row[name]) > MAX_TEXT or "\0" in text:
+                row[name] = text[:MAX_TEXT].replace("\0", "\ufffd")
+        for name in numbers:
+            if not 0 <= row[name] <= MAX_NUMBER:
+                row[name] = 0
+        if not 0 < row["at"] <= now + DAY_S:  # the sender's clock is wrong
+            row["at"] = now
+        rows.append(row)
+    return rows
+
+
+def _add_totals(connection: Connection, requests: Iterable[Row], now: float) -> None:
+    groups: defaultdict[tuple[str, ...], list[Row]] = defaultdict(list)
+    for row in requests:
+        groups[periods_of(row["at"])[0], row["key"], row["tenant"], row["model"]].append(row)
+    totals, tokens = [], Counter[tuple[str, str]]()
+    for group, rows in sorted(groups.items()):  # one order of locks for all coordinators
+        total: Row = dict(zip(GROUPS, group, strict=True), requests=len(rows), estimated=sum([row["is_estimate"] for row in rows]))
+        total["failed"] = sum([row["outcome"] not in NOT_FAILED for row in rows])
+        total["busy_s"] = math.fsum([row["prefill_s"] + row["decode_s"] for row in rows])
+        total |= {name: sum([row[name] for row in rows]) for name in ("prompt_tokens", "cached_tokens", "output_tokens")}
+        totals.append(total)
+        for period in (total["day"], total["day"][:7]) if total["key"] else ():
+            tokens[period, total["key"]] += total["prompt_tokens"] + total["output_tokens"]
+    _add(connection, USAGE, totals, (*COUNTS, "busy_s"))
+    by_key = [{"period": period, "key": key, "tokens": count, "changed_at": now} for (period, key), count in sorted(tokens.items())]
+    _add(connection, KEY_TOKENS, by_key, ("tokens",), changed_at=now)
+
+
+def _add(connection: Connection, table: Table, rows: Sequence[Row], summed: Iterable[str], **replaced: float) -> None:
+    if rows:
+        insert = _insert(connection, table)
+        sums = {name: table.c[name] + insert.excluded[name] for name in summed}
+        connection.execute(insert.on_conflict_do_update(index_elements=list(table.primary_key), set_={**sums, **replaced}), rows)
+
+
+def record_lost(connection: Connection, lost_at: Mapping[str, float]) -> None:
+    """Record an unload for each model that a worker still had when it was lost. `lost_at` has that time, by worker."""
+    events, lost = MODEL_EVENTS.c, []
+    for worker, at in lost_at.items():
+        last = select(events.model, func.max(events.at).label("at")).where(events.worker == worker, events.at <= at).group_by(events.model)
+        latest = last.subquery()
+        joined = MODEL_EVENTS.join(latest, (events.model == latest.c.model) & (events.at == latest.c.at))
+        held = select(MODEL_EVENTS).select_from(joined).where(events.worker == worker, events.event.in_(("loaded", "woke")))
+        lost += [
+            ModelEvent(at=at, worker=worker, model=row.model, event="unloaded", reason="worker_lost", seconds=at - row.at)
+            for row in connection.execute(held)
+        ]
+    if lost:
+        connection.execute(MODEL_EVENTS.insert(), _rows(MODEL_EVENTS, lost, max(lost_at.values())))
+
+
+def remove_old(connection: Connection, before: float, now: float) -> bool:
+    """Remove some of the single records from before a time, and return whether there are more. The daily totals stay."""
+    has_more = False
+    for table in (REQUESTS, MODEL_EVENTS):
+        last = connection.scalar(select(table.c.at).where(table.c.at < before).order_by(table.c.at).offset(REMOVED_AT_ONCE).limit(1))
+        connection.execute(table.delete().where(table.c.at < before if last is None else table.c.at <= last))
+        has_more |= last is not None
+    if not has_more:
+        connection.execute(KEY_TOKENS.delete().where(KEY_TOKENS.c.period < periods_of(now - DAY_S)[1]))
+        connection.execute(SOURCES.delete().where(SOURCES.c.seen_at < now - SOURCES_KEPT_S))
+    return has_more

@@ -1,0 +1,1 @@
+"""The record of each request, and the token quotas that rest on those records."""

@@ -1,0 +1,147 @@
+"""Write one record for each request, and keep the keys' totals in step with the coordinator's."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Sequence
+from contextlib import suppress
+from contextvars import ContextVar
+from pathlib import Path
+from typing import Final, NamedTuple
+
+from google.protobuf.message import DecodeError
+from prometheus_client import CollectorRegistry, Counter
+
+from roost.gateway.records.meter import Used, combined
+from roost.gateway.records.quotas import Period, TokenTotals
+from roost.service.auth.api_keys import KeyRing
+from roost.service.auth.callers import Caller
+from roost.service.auth.tenants import OTHERS
+from roost.service.files import PRIVATE_FOLDER, make_folder, replace_private
+from roost.service.records.queries import holder_of
+from roost.service.records.sender import RecordSender
+from roost.service.telemetry.labels import BoundedLabels, cache_children
+from roost.service.telemetry.logs import get_logger
+from roost.service.tls import TlsFiles
+from roost.v1.records_pb2 import AddRecordsRequest, AddRecordsResponse, KeyTokens
+
+HEADER: Final = b"roost key totals 1\n"  # a serialized AddRecordsResponse follows
+REFRESH_S: Final = 60.0  # of all totals, which a restore of the database may have lowered
+FIRST_ANSWER_S: Final = 3.0  # how long a new gateway holds a request with a quota for the coordinator's totals
+
+
+class EndedRun(NamedTuple):
+    """A generation that has ended. `at` is its start in Unix time."""
+
+    at: float
+    caller: Caller | None
+    request_id: str
+    route: str
+    asked_model: str
+    model: str
+    worker: str
+    outcome: str
+    used: Used
+
+
+runs_of_call: ContextVar[list[EndedRun] | None] = ContextVar("runs_of_call", default=None)
+"""Set during an HTTP request, whose generations make one record: it may have several choices, or be translated and sent again."""
+
+
+class RequestRecorder(RecordSender):
+    """Sends the gateway's records, and checks quotas. It starts with the totals and the spool in `folder`."""
+
+    def __init__(self, coordinators: Sequence[str], tls: TlsFiles | None, folder: Path, registry: CollectorRegistry, keys: KeyRing) -> None:
+        super().__init__(coordinators, tls, folder, registry)
+        self._keys, self._file = keys, folder / "key-totals"
+        self._totals = TokenTotals()
+        self._saved: dict[Period, int] = {}
+        self._as_of = self._refresh_at = 0.0
+        self._has_asked = asyncio.Event()
+        self._tenants, self._models = BoundedLabels(), BoundedLabels()
+        text = "Tokens of finished requests, by kind: prompt, cached (a part of the prompt) or output."
+        self._tokens = Counter("roost_gateway_usage_tokens", text, ["tenant", "model", "kind"], registry=registry)
+        cache_children(self._tokens)
+        with suppress(OSError, DecodeError):  # the coordinator has them too
+            if (content := self._file.read_bytes()).startswith(HEADER):
+                self._totals.stored = _by_period(AddRecordsResponse.FromString(content[len(HEADER) :]))
+        for batch in filter(None, map(self.spool.read, self.spool.waiting)):
+            self._totals.add(batch.requests)
+
+    async def check_quota(self, identity: Caller) -> None:
+        """Raise QuotaExceeded if the caller's key has used its tokens."""
+        if identity.is_key and identity.name in self._keys.with_quota and (key := self._keys.get(identity.name)) is not None:
+            if not self._has_asked.is_set():
+                with suppress(TimeoutError):
+                    await asyncio.wait_for(self._has_asked.wait(), FIRST_ANSWER_S)
+            self._totals.check(key, time.time())
+
+    def record(self, runs: Sequence[EndedRun], route: str = "", request_id: str = "") -> None:
+        """Write the record of a request that consisted of these generations."""
+        run, used = runs[-1], runs[-1].used
+        if len(runs) > 1:  # the first error cancels the other choices
+            run = max(runs, key=lambda each: (each.outcome != "ok", each.outcome != "cancelled"))._replace(at=min(each.at for each in runs))
+            used = combined([each.used for each in runs])
+        tenant = "" if run.caller is None else run.caller.tenant
+        record = self.batch().requests.add(
+            at=run.at,
+            request_id=_text(request_id or run.request_id),
+            key=holder_of(run.caller),
+            tenant=tenant,
+            route=_text(route or run.route),
+            asked_model=_text(run.asked_model),
+            model=_text(run.model),
+            worker=run.worker,
+            outcome=run.outcome,
+            **used._asdict(),
+        )
+        if run.caller is not None:
+            self._totals.add((record,))
+        for kind, tokens in zip(("prompt", "cached", "output"), used, strict=False):
+            if tokens:
+                self._tokens.labels(self._tenants.label_for(tenant or OTHERS), self._models.label_for(run.model), kind).inc(tokens)
+
+    def new_request(self) -> AddRecordsRequest:
+        if not self._keys.with_quota:
+            self._has_asked.clear()
+            self._refresh_at = 0.0
+            return AddRecordsRequest()
+        return AddRecordsRequest(totals_since=self._as_of if time.monotonic() < self._refresh_at else 0.0)
+
+    async def answered(self, request: AddRecordsRequest, response: AddRecordsResponse | None) -> None:
+        if response is not None:
+            for batch in request.batches:
+                self._totals.add(batch.requests, -1)
+        self._totals.tidy(time.time())
+        if not request.HasField("totals_since"):
+            return
+        self._has_asked.set()
+        if response is None:
+            return
+        if not request.totals_since:
+            self._totals.stored, self._refresh_at = {}, time.monotonic() + REFRESH_S
+        self._totals.stored |= _by_period(response)
+        self._as_of = response.as_of
+        if (
+            limited := {which: tokens for which, tokens in self._totals.stored.items() if which[0] in self._keys.with_quota}
+        ) != self._saved:
+            self._saved = limited
+            await asyncio.to_thread(self._save, limited)
+
+    def _save(self, totals: dict[Period, int]) -> None:
+        content = AddRecordsResponse(totals=[KeyTokens(key=key, period=period, tokens=tokens) for (key, period), tokens in totals.items()])
+        try:
+            make_folder(self._file.parent, PRIVATE_FOLDER)
+            replace_private(self._file, HEADER + content.SerializeToString())
+        except OSError as error:  # the keys' snapshot fails too, with a warning
+            get_logger().debug("key_totals_not_saved", why=str(error))
+
+
+def _by_period(response: AddRecordsResponse) -> dict[Period, int]:
+    return {(total.key, total.period): total.tokens for total in response.totals}
+
+
+def _text(text: str) -> str:
+    """Return a client's text as a record can hold it."""
+    return text[:128] if text.isascii() else text[:128].encode("utf-8", "replace").decode()

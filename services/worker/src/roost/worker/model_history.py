@@ -1,0 +1,70 @@
+"""Record each load and unload with its reason: in the log, the metrics and the cluster's records."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from typing import Final
+
+from roost.service.telemetry.logs import get_logger
+from roost.v1.records_pb2 import ModelEvent
+from roost.worker.core.cache.residency import Cause, Residency
+from roost.worker.metrics import WorkerMetrics
+
+REQUEST: Final = Cause("request")
+STOPPED: Final = Cause("worker_stopped")
+
+
+def commanded_by(operator: str) -> Cause:
+    """Return the cause of a command, which is the scheduler's own if it names no operator."""
+    return Cause("operator", operator) if operator else Cause("scheduler")
+
+
+class ModelHistory:
+    """Passes each event to `on_event`, which fills in the worker's own fields. `clock` is that of the residencies' times."""
+
+    def __init__(self, metrics: WorkerMetrics, clock: Callable[[], float]) -> None:
+        self.on_event: Callable[[ModelEvent], None] = lambda _: None
+        self._metrics = metrics
+        self._clock = clock
+        self._asked: list[tuple[str, Cause]] = []
+        self._ready: set[Residency] = set()
+
+    @contextmanager
+    def loading(self, model: str, cause: Cause) -> Iterator[None]:
+        """Give a load of the model that ends during the block this cause. Any other load is a request's."""
+        self._asked.append((model, cause))
+        try:
+            yield
+        finally:
+            self._asked.remove((model, cause))
+
+    def loaded(self, residency: Residency, max_parallel: int, *, has_slept: bool = False) -> None:
+        """Record a load, before the cache is told of it."""
+        self._ready.add(residency)
+        cause = next((cause for model, cause in self._asked if model == residency.name), REQUEST)
+        self._emit(residency, "woke" if has_slept else "loaded", cause, self._clock() - residency.load_started_at, max_parallel)
+
+    def load_failed(self, residency: Residency, why: str) -> None:
+        """Record a load that has failed."""
+        cause = next((cause for model, cause in self._asked if model == residency.name), REQUEST)
+        self._emit(residency, "load_failed", Cause(cause.reason, why), self._clock() - residency.load_started_at)
+
+    def unloaded(self, residency: Residency, *, is_asleep: bool = False) -> None:
+        """Record that a model which was loaded has freed its memory, or gone to sleep."""
+        cause, ready_s = residency.unload_cause or STOPPED, self._clock() - residency.ready_at if residency in self._ready else 0.0
+        self._ready.discard(residency)
+        self._metrics.unloaded(residency.name, cause.reason)
+        if residency.is_evicted:
+            self._metrics.evicted(residency.name)
+            get_logger().info("model_evicted", model=residency.name, size_bytes=residency.size_bytes, to_load=cause.detail)
+        else:
+            get_logger().info("model_unloaded", model=residency.name, reason=cause.reason, detail=cause.detail)
+        self._emit(residency, "slept" if is_asleep else "unloaded", cause, ready_s)
+
+    def _emit(self, residency: Residency, event: str, cause: Cause, seconds: float, max_parallel: int = 0) -> None:
+        detail = cause.detail[:300].encode("utf-8", "replace").decode()
+        record = ModelEvent(at=time.time(), model=residency.name, event=event, reason=cause.reason, detail=detail, seconds=seconds)
+        record.size_bytes, record.max_parallel = residency.size_bytes, max_parallel
+        self.on_event(record)
