@@ -52,7 +52,7 @@ async def seed(file: Path, models: int, keys: int) -> None:
         await database.run(lambda connection: connection.execute(ENTRIES.insert(), values), writes=True)
 
 
-def start(stack: ExitStack, folder: Path, server: int) -> tuple[str, int, list[int]]:
+def start(stack: ExitStack, folder: Path, server: int, python: str = sys.executable) -> tuple[str, int, list[int]]:
     """Return the coordinator's address, the gateway's HTTP port and the process ids."""
     models, port, coordinator, database = folder / "models.toml", free_port(), free_port(), folder / "roost.db"
     models.write_text(f'[models.m]\nsource = "http://{path.HOST}:{server}/v1#m"\nlimits = {{ parallel = 1024 }}\n')
@@ -62,9 +62,7 @@ def start(stack: ExitStack, folder: Path, server: int) -> tuple[str, int, list[i
         ("coordinator", "--port", coordinator, *(("--database", database) if database.exists() else ())),
         ("worker", "--port", free_port(), "--coordinator-port", coordinator, *own),
     ]
-    started = (
-        path.process(folder / "log", sys.executable, "-m", f"roost.{name}", *flags, "--metrics-port", 0) for name, *flags in commands
-    )
+    started = (path.process(folder / "log", python, "-m", f"roost.{name}", *flags, "--metrics-port", 0) for name, *flags in commands)
     return f"{path.HOST}:{coordinator}", port, [stack.enter_context(each) for each in started]
 
 

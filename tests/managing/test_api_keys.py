@@ -70,6 +70,7 @@ def test_a_limited_key_reaches_only_its_model_over_http(cluster, path):
     assert [status(model) for model in ("mine", "mine-alias", "own")] == [200] * 3
 
 
+@pytest.mark.e2e
 def test_no_other_field_or_listing_leads_to_another_model(cluster):
     gateway, key = cluster.gateway, cluster.key
     assert gateway.chat("mine", key, lora=[{"id": 0, "scale": 1}]).status_code == 400

@@ -33,6 +33,7 @@ def fetches(cluster, worker):
 
 
 @needs_xllamacpp
+@pytest.mark.e2e
 def test_a_local_file_is_uploaded_once_and_then_copied_between_workers(cluster):
     builtin, file = cluster.gateway.models(), write_tiny_gguf(cluster.folder / "my model.gguf", trained=4096)
     added = cluster.roost_json("models", "add", "mine", "--cluster", "--source", file)

@@ -99,3 +99,34 @@ async def test_a_key_is_created_used_and_revoked(cluster):
         await page.get_by_role("rowheader", name=MARKUP).wait_for(state="detached")
         assert cluster.gateway.chat("m", key).status_code == 401
         assert await page.locator("img").count() == 0
+
+
+async def test_usage_and_history_show_who_used_what(cluster, tmp_path):
+    def use():
+        for name in ("coder", "writer"):
+            cluster.admin("put", "model", name, SIMULATED)
+        for number, name in enumerate(("ci", "shop", MARKUP[:40] + "<b>")):
+            key = cluster.admin("put", "key", name, {}).secret
+            for model in ("coder", "writer")[: number + 1]:
+                assert cluster.gateway.chat(model, key, max_tokens=40 - 9 * number).status_code == 200
+        cluster.roost("unload", "writer")
+
+    await asyncio.to_thread(use)
+    async with open_page(f"{cluster.gateway.console}#usage") as page:
+        await page.get_by_role("rowheader", name="<b>").wait_for()
+        assert await page.locator("#usage-chart i").count() >= 3
+        assert await complaints(page) == []
+        await page.screenshot(path=tmp_path / "usage.png", full_page=True)
+        async with page.expect_download() as download:
+            await page.get_by_role("button", name="Download CSV").click()
+        assert ",ci,,coder,1," in (await (await download.value).path()).read_text()
+
+        await page.get_by_role("link", name="History").click()
+        await page.locator("#event-table").get_by_text("by the operator").first.wait_for()
+        await page.locator("#timeline").get_by_text("w · writer").wait_for()
+        await page.screenshot(path=tmp_path / "history.png", full_page=True)
+        await fill(page, "past-form", "Show", key="shop", model="writer")
+        await page.locator("#past-table tbody tr").nth(1).wait_for(state="detached")
+        assert "31" in await page.locator("#past-table tbody").inner_text()
+        assert await complaints(page) == []
+        assert await page.locator("main img, main td b, main th b").count() == 0

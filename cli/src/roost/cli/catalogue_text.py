@@ -16,11 +16,6 @@ from roost.cluster.errors import InvalidField, UnknownModel
 NO_MODELS: Final = "# Model catalogue: one entry per served model.\n"
 
 
-def with_model(text: str, origin: str, name: str, entry: Mapping[str, object]) -> str:
-    """Return the text of models.toml with one model added. Raises InvalidField, naming the file `origin`, if the result is invalid."""
-    return with_models(text, origin, {name: entry})
-
-
 def with_models(text: str, origin: str, entries: Mapping[str, Mapping[str, object]], section: str = "models") -> str:
     """Return the text of models.toml with `entries` (settings by model name) appended. Raises InvalidField if the result is invalid."""
     known = catalogue_of(text, origin)

@@ -30,9 +30,9 @@ from roost.sim.seeds import rng_for
 from roost.sim.workers.durations import SampledTiming, TimingModel, TokenTiming
 from roost.sim.workers.fault_injection import FaultInjector, WorkerSampler, inject_load_failures
 from roost.sim.workers.gpus import GPU_BYTES, SimGpus
-from roost.sim.workers.models import equal_models, speeds_of, worker_config_of
+from roost.sim.workers.models import catalogue_for, equal_models, speeds_of, worker_config_of
 from roost.sim.workers.storage import SimDisk, Storage
-from roost.sim.workers.worker import NO_TIERS, UNBOUNDED, SimWorker, Tier
+from roost.sim.workers.worker import NO_TIERS, UNBOUNDED, SimWorker, SimWorkerConfig, Tier
 from roost.sim.workload import Ask, RequestSampler, Tokens, sampled_requests, with_service
 
 DRAIN_S = 600.0  # time allowed after a timed run's last arrival; requests still open by then are stuck
@@ -61,7 +61,8 @@ class Simulation:
     Workers:
     - `workers`, `slots`, `queue_capacity`: the cluster size, and each worker's running and queued requests.
     - `cache_models` or `memory_bytes`: memory per worker. By default all models fit, and start loaded (`warm`) unless there are GPUs.
-    - `load`: the model load time; by default computed from the model's size. `time_scale` multiplies computed times.
+    - `configs`: each worker's memory, slots and first models, in place of the arguments above and below.
+    - `load`: the model load time, or each model's by name; by default computed from its size. `time_scale` multiplies computed times.
     - `gpus`, `gpu_bytes`, `host_bytes`: each worker's GPUs and RAM. A model takes `ModelSpec.gpus` GPUs, or the fewest that hold it.
     - `tiers` makes workers differ in load time and memory. `storage` adds sleep mode, a disk budget and downloads.
     - `faults`: `kill_coordinator`, `restart_coordinator`, `kill_worker`, `restart_worker` and `partition`, joined with `+`.
@@ -79,7 +80,7 @@ class Simulation:
     - `granted`: what sidecars know instantly, to measure the cost of gossip delay: "demand", "reservations", "loads" or "news" (reports).
     """
 
-    def __init__(  # noqa: PLR0913  # one call describes the whole experiment
+    def __init__(  # noqa: PLR0913, PLR0915  # one call describes the whole experiment
         self,
         *,
         workers: int = 1,
@@ -96,7 +97,7 @@ class Simulation:
         popularity: Popularity | None = None,
         cache_models: int | None = None,
         memory_bytes: int | None = None,
-        load: Distribution | float | None = None,
+        load: Distribution | float | Mapping[str, float] | None = None,
         tiers: Sequence[Tier] = (),
         time_scale: float = 1.0,
         warm: bool | None = None,
@@ -123,6 +124,7 @@ class Simulation:
         storage: Storage = NO_TIERS,
         tuning: Tuning = DEFAULT_TUNING,
         groups: Mapping[str, ModelGroup] | None = None,
+        configs: Sequence[SimWorkerConfig] = (),
     ) -> None:
         check(
             workers=workers,
@@ -177,7 +179,7 @@ class Simulation:
             storage=storage,
         )
         speeds = speeds_of(specs, time_scale)
-        loads, load_rng = None if load is None else as_duration("load", load), rng_for(seed, "loads")
+        loads, load_rng = load if load is None or isinstance(load, Mapping) else as_duration("load", load), rng_for(seed, "loads")
         timing: TimingModel = (
             TokenTiming(self.agenda, loads, load_rng, speeds)
             if self.is_served_by_tokens
@@ -185,10 +187,11 @@ class Simulation:
         )
         hardware = SimGpus(gpus, gpu_bytes, host_bytes, limits_total=cache_models is not None or memory_bytes is not None)
         equipped = {tier: hardware.equip(worker_config, tier, specs, groups or {}) for tier in dict.fromkeys(tiers or (Tier(),))}
+        setups = [(config, catalogue_for(config, specs)) for config in configs] or [equipped[tier] for tier in tiers or (Tier(),) * workers]
         disks: list[SimDisk] = []
         self.machines = [
-            SimWorker(f"worker-{number:0{len(str(workers - 1))}}", number, *equipped[tier], timing, self.agenda, disks=disks)
-            for number, tier in zip(range(workers), tiers or (Tier(),) * workers, strict=True)
+            SimWorker(f"worker-{number:0{len(str(workers - 1))}}", number, *setup, timing, self.agenda, disks=disks)
+            for number, setup in zip(range(workers), setups, strict=True)
         ]
         inject_load_failures(self.machines, failing_loads, [spec.name for spec in specs])
         self.ledger = RequestLog([*(spec.name for spec in specs), *(groups or ())], [worker.node_id for worker in self.machines])

@@ -38,7 +38,7 @@ def generation_json(generation: Generation) -> dict[str, Json]:
         "reason": last.reason,
         "cache": cache_json(generation.cache),
         "attempts": generation.attempts,
-        "usage": asdict(generation.usage),
+        "usage": {"prompt_tokens": generation.usage.prompt_tokens, "completion_tokens": generation.usage.completion_tokens},
         "timings": asdict(generation.timings),
         "request_id": generation.request_id,
         "finish_reason": generation.finish_reason.value,

@@ -5,7 +5,7 @@ from __future__ import annotations
 import datetime as dt
 import re
 import time
-from typing import Annotated, Any, Final
+from typing import Annotated, Any
 
 import typer
 
@@ -17,11 +17,10 @@ from roost.cli.subcommands.cluster_entries import Assignments, assigned, show_wa
 from roost.cluster.config_entries import KEY, TENANT, ConfigEntry
 from roost.cluster.errors import InvalidField, UnknownEntry
 from roost.cluster.names import printable
-from roost.service.auth.api_keys import parse_time
+from roost.service.auth.api_keys import QUOTAS
 from roost.service.auth.tenants import TenantLimits, parse_limits
 from roost.service.config.codec import entry_json
-
-_UNIT_S: Final = {"s": 1, "m": 60, "h": 3600, "d": 86_400}
+from roost.service.times import duration_s, parse_time
 
 
 def _option(flag: str, metavar: str, text: str) -> Any:
@@ -34,6 +33,8 @@ Models = Annotated[list[str] | None, _option("--model", "NAME", "Limit the key t
 Tenant = Annotated[str | None, _option("--tenant", "NAME", "Tenant that owns its requests; '' for none.")]
 Expires = Annotated[str | None, _option("--expires", "WHEN", "A date or time in UTC, a duration such as 30d or 12h, or never.")]
 KeyRole = Annotated[str | None, _option("--role", "ROLE", "client (the default), or operator to manage the cluster through a gateway.")]
+PerDay = Annotated[str | None, _option("--tokens-per-day", "N", "Quota of prompt and output tokens per day in UTC, such as 2M, or none.")]
+PerMonth = Annotated[str | None, _option("--tokens-per-month", "N", "The same per calendar month.")]
 
 
 def register(app: typer.Typer) -> None:
@@ -59,12 +60,16 @@ def create(
     tenant: Tenant = None,
     expires: Expires = None,
     role: KeyRole = None,
+    tokens_per_day: PerDay = None,
+    tokens_per_month: PerMonth = None,
     as_json: AsJson = False,
 ) -> None:
     """Create a key and print it, once. It is valid at every gateway."""
 
     async def main() -> None:
-        settings = _changed({}, models=model, tenant=tenant, expires=expires, role=role)
+        settings = _changed(
+            {}, models=model, tenant=tenant, expires=expires, role=role, tokens_per_day=tokens_per_day, tokens_per_month=tokens_per_month
+        )
         async with connection.client() as client:
             result = await client.admin.put(KEY, name, settings)
         if as_json:
@@ -86,6 +91,8 @@ def set_key(
     tenant: Tenant = None,
     expires: Expires = None,
     role: KeyRole = None,
+    tokens_per_day: PerDay = None,
+    tokens_per_month: PerMonth = None,
     as_json: AsJson = False,
 ) -> None:
     """Change a key's limits. The key itself stays the same."""
@@ -93,7 +100,15 @@ def set_key(
     async def main() -> None:
         async with connection.client() as client:
             entry = await client.admin.get(KEY, name)
-            settings = _changed(entry.settings, models=model, tenant=tenant, expires=expires, role=role)
+            settings = _changed(
+                entry.settings,
+                models=model,
+                tenant=tenant,
+                expires=expires,
+                role=role,
+                tokens_per_day=tokens_per_day,
+                tokens_per_month=tokens_per_month,
+            )
             result = await client.admin.put(KEY, name, settings, revision=entry.revision)
         show_written(result, [f"Changed the key {name}."], as_json=as_json)
 
@@ -103,17 +118,22 @@ def set_key(
 def _changed(settings: dict[str, Any], **given: Any) -> dict[str, Any]:
     """Apply the options that were given to a key's settings."""
     for key, value in given.items():
-        if value in ("", "never" if key == "expires" else "", ["*"]):
+        if value in ("", "never" if key == "expires" else "none" if key in QUOTAS else "", ["*"]):
             settings.pop(key, None)
         elif value is not None and value != []:
-            settings[key] = _expiry(value) if key == "expires" else value
+            settings[key] = _expiry(value) if key == "expires" else _tokens(value, key) if key in QUOTAS else value
     return settings
 
 
+def _tokens(text: str, field: str) -> int:
+    if not (found := re.fullmatch(r"([0-9]{1,15})|([0-9]{1,6}(?:\.[0-9]{1,3})?) ?([kmb])", text.strip().lower().replace("_", ""))):
+        raise InvalidField(field, f"must be a number of tokens such as 50000, 500k, 2.5M or 1B, or none (got {text[:80]!r})")
+    return int(found[1]) if found[1] else round(float(found[2]) * 1000 ** ("kmb".index(found[3]) + 1))
+
+
 def _expiry(text: str) -> str:
-    found = re.fullmatch(r"(\d{1,6}(?:\.\d+)?) ?([smhd])", text.strip())
     try:
-        unix_s = time.time() + float(found[1]) * _UNIT_S[found[2]] if found else parse_time(text.strip(), "expires")
+        unix_s = parse_time(text.strip(), "expires") if (left_s := duration_s(text)) is None else time.time() + left_s
         return dt.datetime.fromtimestamp(unix_s, dt.UTC).isoformat(timespec="seconds")
     except (InvalidField, ValueError, OverflowError):
         raise InvalidField("expires", f"must be such as 30d, 12h, 2030-01-31, 2030-01-31T12:00 or never (got {text[:80]!r})") from None
@@ -129,7 +149,7 @@ def list_keys(*, connection: Connection, as_json: AsJson = False) -> None:
         if as_json:
             print_json({"keys": [entry_json(key) for key in keys]})
             return
-        rows = table("NAME", "STARTS WITH", "ROLE", "TENANT", "MODELS", "EXPIRES (UTC)")
+        rows = table("NAME", "STARTS WITH", "ROLE", "TENANT", "MODELS", "EXPIRES (UTC)", "QUOTA")
         for key in keys:
             settings = key.settings
             models = ", ".join(settings.get("models", ["all"]))
@@ -140,6 +160,7 @@ def list_keys(*, connection: Connection, as_json: AsJson = False) -> None:
                 settings.get("tenant") or "-",
                 models,
                 _expiry_text(key),
+                ", ".join(f"{settings[field]:,}/{field.rpartition('_')[2]}" for field in QUOTAS if field in settings) or "-",
             )
         console_for_stdout().print(rows)
 

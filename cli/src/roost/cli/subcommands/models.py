@@ -22,6 +22,7 @@ from roost.cli.output.tables import console_for_stdout, models_table
 from roost.cli.runner import print_json, print_stderr, run
 from roost.cli.storage.model_files import files, prune
 from roost.cli.subcommands.cluster_models import add_to_cluster, remove_from_cluster, set_, show
+from roost.cli.subcommands.records import history
 from roost.cluster.config_entries import GROUP, MODEL
 from roost.cluster.encodings import decoded
 from roost.cluster.errors import InvalidField
@@ -70,6 +71,7 @@ def register(app: typer.Typer) -> None:
         set_
     )
     group.command(name="show", epilog=examples("roost models show", "roost models show chat"))(show)
+    group.command(name="history", epilog=examples("roost models history", "roost models history chat --since 2h"))(history)
     group.command(name="files", epilog=examples("roost models files", "roost models files --json"))(files)
     group.command(name="prune", epilog=examples("roost models prune --dry-run", "roost models prune --keep 50GB"))(prune)
     app.add_typer(group, name="models", rich_help_panel=USE)

@@ -43,13 +43,17 @@ class TimingModel(Protocol):
         """Drop all running requests of a restarted worker."""
 
 
-class LoadTimes:
-    """Gives the duration of each simulated model load: sampled, or computed from the model's size and where its weights are."""
+Loads = Distribution | Mapping[str, float] | None
 
-    def __init__(self, distribution: Distribution | None, rng: Random, speeds: Mapping[str, SimulatedSpeed]) -> None:
-        self._distribution = distribution
+
+class LoadTimes:
+    """Gives the duration of each simulated model load: sampled, given by model, or computed from the model's size and storage."""
+
+    def __init__(self, distribution: Loads, rng: Random, speeds: Mapping[str, SimulatedSpeed]) -> None:
+        given = distribution if isinstance(distribution, Mapping) else {}
+        self._distribution = None if isinstance(distribution, Mapping) else distribution
         self._rng = rng
-        self._load_s = {name: speed.load_s() for name, speed in speeds.items()}
+        self._load_s = {name: given.get(name, speed.load_s()) for name, speed in speeds.items()}
 
     def load_s(self, spec: ModelSpec) -> float:
         return self._load_s[spec.name] if self._distribution is None else self._distribution.sample(self._rng)
@@ -62,7 +66,7 @@ class SampledTiming(LoadTimes, TimingModel):
     """Gives each simulated request a randomly sampled duration. The first token comes after the fraction `first_share` of it."""
 
     def __init__(
-        self, event_queue: EventQueue, loads: Distribution | None, rng: Random, speeds: Mapping[str, SimulatedSpeed], *, first_share: float
+        self, event_queue: EventQueue, loads: Loads, rng: Random, speeds: Mapping[str, SimulatedSpeed], *, first_share: float
     ) -> None:
         super().__init__(loads, rng, speeds)
         self._event_queue = event_queue
@@ -91,7 +95,7 @@ class SampledTiming(LoadTimes, TimingModel):
 class TokenTiming(LoadTimes, TimingModel):
     """Computes simulated request durations from token counts. Decoding slows as a worker runs more requests for the same model."""
 
-    def __init__(self, event_queue: EventQueue, loads: Distribution | None, rng: Random, speeds: Mapping[str, SimulatedSpeed]) -> None:
+    def __init__(self, event_queue: EventQueue, loads: Loads, rng: Random, speeds: Mapping[str, SimulatedSpeed]) -> None:
         super().__init__(loads, rng, speeds)
         self._event_queue = event_queue
         self._speeds = speeds

@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from dataclasses import replace
 
-from roost.cluster.catalogue import ModelSpec
+from roost.cluster.catalogue import Catalogue, ModelSpec
 from roost.sim.workers.storage import Storage
 from roost.sim.workers.worker import NO_TIERS, SimWorkerConfig
 from roost.worker.core.published_speeds import SimulatedSpeed, speed_of
@@ -26,6 +27,11 @@ def named_models(names: Sequence[str], slots: int, size_bytes: int = MODEL_BYTES
     """Return one simulated model spec per name. All have the same size and can run up to `slots` requests at once."""
     parallel = min(slots, MAX_PARALLEL)
     return tuple(ModelSpec(name, "simulated", "published", size_bytes=size_bytes, max_parallel=parallel) for name in names)
+
+
+def catalogue_for(config: SimWorkerConfig, specs: Sequence[ModelSpec]) -> Catalogue:
+    """Return the models as a worker with this configuration has them. Without GPUs, it keeps them in RAM."""
+    return Catalogue(specs if config.capacity.pools else [replace(spec, footprint=None) for spec in specs])
 
 
 def speeds_of(specs: Sequence[ModelSpec], time_scale: float) -> dict[str, SimulatedSpeed]:

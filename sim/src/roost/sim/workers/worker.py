@@ -47,12 +47,13 @@ class Tier:
 
 @dataclass(frozen=True, slots=True)
 class SimWorkerConfig:
-    """A simulated worker's configuration. `warm` names the models that are resident at startup."""
+    """A simulated worker's configuration. `warm` names the models that are resident at startup, and `pinned` those of them that stay."""
 
     capacity: Capacity
     warm: tuple[str, ...] = ()
     load_factor: float = 1.0
     storage: Storage = NO_TIERS
+    pinned: frozenset[str] = frozenset()
 
     def for_tier(self, tier: Tier) -> SimWorkerConfig:
         """Return this configuration with the memory and load time multipliers of `tier`, to simulate a worker with different hardware."""
@@ -358,6 +359,8 @@ class SimWorker:
                 if isinstance(effect, StartLoad):
                     effect.residency.asleep = self._config.storage.asleep(spec)
                     cache.loaded(effect.residency, spec.max_parallel, now)
+            if spec.name in self._config.pinned:
+                cache.pin(acquired.lease, now)
             cache.release(acquired.lease, now)
 
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 from roost.cluster.errors import InvalidField
 from roost.cluster.names import nearest_names
@@ -20,6 +20,7 @@ class OptionRule:
     is_whole: bool = True
     choices: tuple[str, ...] = ()
     is_any: bool = False  # accepts every value, as for an environment variable
+    meaning: str = field(default="", compare=False)  # for the reference, with the default
 
     def check(self, key: str, value: Option) -> None:
         """Raise InvalidField for `key` if the value is not valid."""

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import datetime as dt
 import hashlib
 import json
 import math
@@ -19,6 +18,7 @@ from roost.cluster.values import Table
 from roost.service.auth.callers import Caller, parse_bearer_token
 from roost.service.auth.roles import Role
 from roost.service.telemetry.logs import get_logger
+from roost.service.times import parse_time
 
 KEY_PREFIX: Final = "roost-key-"
 MAX_KEY_MODELS: Final = 1000
@@ -69,15 +69,6 @@ def _quota(tokens: object, field: str) -> int:
     if type(tokens) is not int or not 0 < tokens < 2**53:
         raise InvalidField(field, f"must be a whole number of tokens above 0; leave it out for no quota (got {tokens!r:.80})")
     return tokens
-
-
-def parse_time(text: object, field: str) -> float:
-    """Convert an ISO 8601 date or time, in UTC unless it names a zone, to Unix time. Raises InvalidField."""
-    try:
-        moment = dt.datetime.fromisoformat(text if isinstance(text, str) else "")
-        return (moment if moment.tzinfo else moment.replace(tzinfo=dt.UTC)).timestamp()
-    except (ValueError, OverflowError):
-        raise InvalidField(field, f"must be a date or time, such as 2030-01-31 or 2030-01-31T12:00Z (got {text!r:.80})") from None
 
 
 class KeyRing:

@@ -17,7 +17,8 @@ from roost.coordinator.admin.servicer import Context
 from roost.coordinator.lease.leadership import Leadership
 from roost.service.auth.callers import caller, check_worker_identity
 from roost.service.auth.roles import Role
-from roost.service.records.queries import DAY_S, LAST_TIME_S, restrict
+from roost.service.records.queries import restrict
+from roost.service.times import DAY_S, LAST_TIME_S
 from roost.v1 import records_pb2 as wire
 from roost.v1 import records_pb2_grpc
 

@@ -12,8 +12,9 @@ from roost.cluster.errors import EditConflict, InvalidField, UnknownEntry
 from roost.cluster.models.distribution import Overlay, check_is_data
 from roost.cluster.names import check_model_name, check_worker_name, nearest_names
 from roost.coordinator.admin.stored import EntryId, Stored
-from roost.service.auth.api_keys import parse_time, read_key
+from roost.service.auth.api_keys import read_key
 from roost.service.auth.tenants import MAX_TENANTS, parse_limits
+from roost.service.times import parse_time
 
 MAX_KEYS: Final = 50_000
 MAX_ROLE_BYTES: Final = 14_000_000  # of the entries that a worker or a gateway receives in one message

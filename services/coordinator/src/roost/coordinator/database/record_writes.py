@@ -14,7 +14,8 @@ from sqlalchemy import Connection, Table, Text, func, select
 from sqlalchemy.dialects import postgresql, sqlite
 
 from roost.coordinator.database.schema import COUNTS, KEY_TOKENS, MODEL_EVENTS, REQUESTS, SOURCES, USAGE
-from roost.service.records.queries import DAY_S, GROUPS, NOT_FAILED, periods_of
+from roost.service.records.queries import GROUPS, NOT_FAILED, periods_of
+from roost.service.times import DAY_S
 from roost.v1.records_pb2 import ModelEvent, RecordBatch
 
 MAX_TEXT: Final = 300

@@ -12,7 +12,8 @@ from roost.client.records import csv_text, fields_of, stays
 from roost.cluster.errors import InvalidField
 from roost.cluster.models.toml_entries import check_keys
 from roost.service.console.admin_relay import AdminCall
-from roost.service.records.queries import past_time, restrict
+from roost.service.records.queries import restrict
+from roost.service.times import past_time
 from roost.v1 import records_pb2 as wire
 
 OWN_RECORDS: Final = ("usage", "requests")

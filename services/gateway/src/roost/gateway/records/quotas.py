@@ -8,7 +8,8 @@ from collections.abc import Iterable
 
 from roost.cluster.errors import QuotaExceeded
 from roost.service.auth.api_keys import ApiKey
-from roost.service.records.queries import DAY_S, periods_of
+from roost.service.records.queries import periods_of
+from roost.service.times import DAY_S
 from roost.v1.records_pb2 import RecordedRequest
 
 Period = tuple[str, str]  # a key, and a day or month

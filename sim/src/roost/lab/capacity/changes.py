@@ -1,0 +1,158 @@
+"""Describe a change to a cluster, and replay a history with it. No IO."""
+
+from __future__ import annotations
+
+import itertools
+import math
+import re
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
+from typing import Final
+
+from roost.cluster.errors import InvalidField
+from roost.cluster.memory.pools import FreeMemory, Holding
+from roost.cluster.model_spec import ModelSpec
+from roost.lab.capacity.history import SLEEPERS, History, Outcome
+from roost.placement.registry import DEFAULT_POLICY, policy_names
+from roost.sim.load.clients import Delays
+from roost.sim.planes.report_links import Reports
+from roost.sim.seeds import rng_for
+from roost.sim.simulation import Progress, Simulation
+from roost.sim.workers.worker import SimWorkerConfig
+from roost.sim.workload import Ask
+
+FORMS: Final = "workers=N, workers=+N, workers=-N, memory=2x, traffic=2x, pin=MODEL or sleep"
+MAX_WORKERS: Final = 1000
+MAX_FACTOR: Final = 20.0
+RUNS: Final = 5  # of a short history, in which one swap more or less decides the result
+SHORT_REQUESTS: Final = 5000
+SHORT_S: Final = 3600.0
+JITTER_S: Final = 0.02  # between those runs
+EXTRA_SPREAD_S: Final = 60.0  # an added request comes at most this long after the one that it copies
+_DELAYS: Final = Delays(ask_s=0.001, send_s=0.0005, reply_s=0.0005)
+
+
+@dataclass(frozen=True, slots=True)
+class ClusterChange:
+    """A variant of the cluster. `workers` is 0 to keep their number, and `memory` and `traffic` are factors."""
+
+    name: str
+    workers: int = 0
+    memory: float = 1.0
+    traffic: float = 1.0
+    pinned: tuple[str, ...] = ()
+    sleeps: bool = False
+
+
+def parse_change(text: str, history: History) -> ClusterChange:
+    """Parse one or more of FORMS, separated by commas. Raises InvalidField."""
+    change = ClusterChange(text)
+    for part in text.split(","):
+        key, _, given = (word.strip() for word in part.partition("="))
+        if key == "workers" and re.fullmatch(r"[+-]?[0-9]{1,6}", given):
+            change = replace(change, workers=int(given) + len(history.workers) * (given[0] in "+-"))
+            if not 1 <= change.workers <= MAX_WORKERS:
+                raise InvalidField("try", f"{part} makes {change.workers} workers; 1-{MAX_WORKERS} can be simulated")
+        elif key in ("memory", "traffic") and (factor := re.fullmatch(r"([0-9]{1,6}(?:\.[0-9]+)?) ?[xX]", given)):
+            if not 1 / MAX_FACTOR <= (times := float(factor[1])) <= MAX_FACTOR:
+                raise InvalidField("try", f"{part} must be {1 / MAX_FACTOR:g}x to {MAX_FACTOR:g}x")
+            change = replace(change, memory=times) if key == "memory" else replace(change, traffic=times)
+        elif key == "pin" and given:
+            if given not in history.load_s:
+                raise InvalidField(
+                    "try", f"{given[:128]!r} had no request in this period; these had: {', '.join(list(history.load_s)[:20])}"
+                )
+            change = replace(change, pinned=(*change.pinned, given))
+        elif part.strip() == "sleep":
+            if not _has_gpus(history):
+                raise InvalidField("try", "sleep moves a model from a GPU to RAM, but no worker has a GPU")
+            change = replace(change, sleeps=True)
+        else:
+            raise InvalidField("try", f"must be {FORMS}, or several with commas (got {part[:80]!r})")
+    workers_with(change, history)
+    return change
+
+
+def usual_changes(history: History) -> list[ClusterChange]:
+    """Return the changes to show if the user names none."""
+    can_sleep = _has_gpus(history) and not any(worker.storage.sleepers for worker in history.workers)
+    texts = [*["workers=-1"] * (len(history.workers) > 1), "workers=+1", "memory=2x", *["sleep"] * can_sleep, "traffic=2x"]
+    return [parse_change(text, history) for text in texts]
+
+
+def _has_gpus(history: History) -> bool:
+    return any(worker.capacity.pools for worker in history.workers)
+
+
+def workers_with(change: ClusterChange, history: History) -> list[SimWorkerConfig]:
+    """Return the changed workers. Added ones are like the largest, and the smallest go first. Raises InvalidField if a pin does not fit."""
+    by_size = sorted(history.workers, key=lambda worker: -worker.capacity.memory_bytes)
+    added = itertools.repeat(replace(by_size[0], warm=(), pinned=frozenset()))
+    workers = [_changed(worker, change) for worker in itertools.islice(itertools.chain(by_size, added), change.workers or len(by_size))]
+    specs = {spec.name: spec for spec in history.specs}
+    for name in change.pinned:
+        if any(name in worker.pinned for worker in workers):
+            continue
+        for at in sorted(range(len(workers)), key=lambda at: (len(workers[at].pinned), name not in workers[at].warm)):
+            if name in _fitting(workers[at], [specs[each] for each in (*sorted(workers[at].pinned), name)]):
+                workers[at] = replace(workers[at], pinned=workers[at].pinned | {name})
+                break
+        else:
+            raise InvalidField("try", f"no worker has the memory to pin {name}")
+    return [
+        replace(each, warm=_fitting(each, [specs[name] for name in dict.fromkeys((*sorted(each.pinned), *each.warm))])) for each in workers
+    ]
+
+
+def _changed(worker: SimWorkerConfig, change: ClusterChange) -> SimWorkerConfig:
+    capacity, storage = worker.capacity, replace(worker.storage, sleepers=SLEEPERS) if change.sleeps else worker.storage
+    pools = tuple(
+        pool._replace(capacity_bytes=round(pool.capacity_bytes * change.memory), total_bytes=round(pool.total_bytes * change.memory))
+        for pool in capacity.pools
+    )
+    capacity = replace(capacity, memory_bytes=round(capacity.memory_bytes * change.memory), pools=pools, max_sleepers=storage.sleepers)
+    return replace(worker, capacity=capacity, storage=storage)
+
+
+def _fitting(worker: SimWorkerConfig, specs: Sequence[ModelSpec]) -> tuple[str, ...]:
+    """Return the names of the models that fit on the worker together, preferring the first."""
+    total_bytes, pools, names = worker.capacity.memory_bytes, [pool.capacity_bytes for pool in worker.capacity.pools], []
+    free = FreeMemory(total_bytes, pools[0] if pools else total_bytes, pools[1:])
+    for spec in specs:
+        if free.has_space_for(wanted := Holding(spec.memory_bytes, spec.footprint if pools else None)):
+            free.claim(wanted)
+            names.append(spec.name)
+    return tuple(names)
+
+
+def replay(history: History, change: ClusterChange, progress: Progress | None = None) -> Outcome:
+    """Simulate the history's requests on the changed cluster. A short history runs several times, and its counts are means."""
+    is_short = len(history.asks) <= SHORT_REQUESTS and history.asks[-1].at_s <= SHORT_S
+    workers, waits, runs, requests, loads = workers_with(change, history), list[float](), RUNS if is_short else 1, 0, 0.0
+    for seed in range(1, runs + 1):
+        run = Simulation(
+            workers=len(workers),
+            configs=workers,
+            models=history.specs,
+            trace=_traffic(history.asks, change.traffic, seed),
+            service="trace",
+            load=history.load_s,
+            warm=False,
+            policy=history.policy if history.policy in policy_names() else DEFAULT_POLICY,
+            seed=seed,
+            reports=Reports(),
+            delays=_DELAYS,
+            may_queue=True,
+        ).run(progress=progress)
+        waits += run.waits
+        requests, loads = requests + len(run.ledger), loads + run.totals["loads"]
+    return Outcome(sorted(waits), round(requests / runs), math.ceil((requests - len(waits)) / runs), round(loads / runs))
+
+
+def _traffic(asks: Sequence[Ask], factor: float, seed: int) -> list[Ask]:
+    """Thin out or repeat the requests. Added ones keep the period's busy hours and mix of models."""
+    rng, spread_s, scaled = rng_for(seed, "traffic"), min(EXTRA_SPREAD_S, asks[-1].at_s / 10), []
+    for ask in asks:
+        for copy in range(int(factor) + (rng.random() < factor % 1)):
+            scaled.append(ask._replace(at_s=ask.at_s + rng.random() * (spread_s if copy else JITTER_S)))  # noqa: PERF401
+    return sorted(scaled, key=lambda ask: ask.at_s) or [asks[0]]

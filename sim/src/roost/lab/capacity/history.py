@@ -1,0 +1,147 @@
+"""Turn a cluster's records and present state into the inputs of a simulation. No IO."""
+
+from __future__ import annotations
+
+import statistics
+from collections import defaultdict
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass, replace
+from typing import Final, NamedTuple
+
+from roost.client.records import stays
+from roost.client.results import ClusterState
+from roost.cluster.errors import InvalidField
+from roost.cluster.model_spec import COMMAND, GGUF_ENGINES, SIMULATED, ModelSpec
+from roost.cluster.worker_state import CatalogueModel, Liveness, WorkerState
+from roost.sim.workers.storage import Storage
+from roost.sim.workers.worker import SimWorkerConfig
+from roost.sim.workload import Ask
+from roost.v1.records_pb2 import ModelEvent, RecordedRequest
+from roost.worker.core.worker_core import Capacity
+
+MIN_REQUESTS: Final = 50  # with fewer, a p95 rests on 2 requests
+MAX_GAP_S: Final = 900.0  # a longer pause is shortened, which saves simulating idle nights
+QUEUE_CAPACITY: Final = 256  # a worker's default, which it does not report
+SLEEPERS: Final = 4
+# The outcomes that more capacity could have prevented.
+REJECTED: Final = frozenset({"no_capacity", "no_workers", "no_worker_took_it", "deadline_impossible", "call_timed_out"})
+
+
+class Outcome(NamedTuple):
+    """What a cluster made of a period's requests. `waits` are those of the served ones, sorted."""
+
+    waits: Sequence[float]
+    requests: int
+    rejected: int
+    loads: int
+
+    def wait_s(self, share: float) -> float:
+        """Return a quantile of the waits."""
+        return self.waits[min(len(self.waits) - 1, int(share * len(self.waits)))] if self.waits else 0.0
+
+    @property
+    def mean_wait_s(self) -> float:
+        return statistics.fmean(self.waits) if self.waits else 0.0
+
+
+@dataclass(frozen=True, slots=True)
+class History:
+    """A period's requests, and the models and workers to replay them on. `notes` say where that departs from the records."""
+
+    asks: Sequence[Ask]
+    specs: Sequence[ModelSpec]
+    load_s: Mapping[str, float]
+    workers: Sequence[SimWorkerConfig]
+    policy: str
+    real: Outcome
+    notes: Sequence[str]
+
+
+def history_of(requests: Iterable[RecordedRequest], events: Sequence[ModelEvent], state: ClusterState, now: float) -> History:
+    """Build the history of a period. `events` are all from its start until `now`. Raises InvalidField if it has too few requests."""
+    workers = [each.state for each in state.workers if each.liveness is not Liveness.DEAD]
+    if not workers:
+        raise InvalidField("cluster", "has no live worker, so there is no memory or load time to simulate with")
+    catalogue = {each.model.name: each.model for each in state.models}
+    bases = {name: model.base or name for name, model in catalogue.items() if model.group is None}
+    sizes = {name: model.size_bytes for name, model in catalogue.items()}
+    sizes |= {event.model: event.size_bytes for event in sorted(events, key=lambda each: each.at) if event.event == "loaded"}
+    wanted = sorted(
+        (each for each in requests if each.outcome in REJECTED or (each.outcome in ("ok", "cancelled") and each.worker)), key=_at
+    )
+    kept = [each for each in wanted if sizes.get(bases.get(each.model, ""))]
+    if (served := sum(each.outcome == "ok" for each in kept)) < MIN_REQUESTS:
+        why = f"covers {served} served requests for the workers' models, but a replay needs at least {MIN_REQUESTS}"
+        raise InvalidField("since", f"{why}; choose a longer period, or come back when the gateways have served more")
+    first, last = kept[0].at, max(each.at + each.queued_s + each.load_s for each in kept)
+    pinned = {name for worker in workers for name, status in worker.models.items() if status.is_pinned and sizes.get(name)}
+    names = sorted({bases[each.model] for each in kept} | pinned)
+    loads = [event for event in events if event.event == "loaded"]
+    load_s = {name: _load_s(catalogue[name], loads, workers) for name in names}
+    at_start = {(stay.worker, stay.model) for stay in stays(events, state, 0.0, now) if stay.since <= first <= stay.until}
+    notes = []
+    if len(kept) < len(wanted):
+        notes.append(f"{len(wanted) - len(kept)} requests are left out: their models are remote, or no longer in the catalogue.")
+    if gone := {each.worker for each in kept if each.worker} - {worker.node_id for worker in workers}:
+        notes.append(f"The period's requests also ran on {len(gone)} workers that are gone. Only today's are simulated.")
+    real = Outcome(
+        sorted(each.queued_s + each.load_s for each in kept if each.outcome == "ok"),
+        len(kept),
+        sum(each.outcome in REJECTED for each in kept),
+        sum(event.event in ("loaded", "woke") and first <= event.at <= last and event.model in load_s for event in events),
+    )
+    specs = [_spec(catalogue[name], sizes[name], loads, workers) for name in names]
+    configs = [_config(worker, names, at_start, events) for worker in workers]
+    return History(_asks(kept, bases, names), specs, load_s, configs, state.policy, real, notes)
+
+
+def _at(request: RecordedRequest) -> float:
+    return request.at
+
+
+def _asks(requests: Sequence[RecordedRequest], bases: Mapping[str, str], names: Sequence[str]) -> list[Ask]:
+    """Give each request its measured service time. One that never ran gets its model's median."""
+    times = defaultdict[str, list[float]](list)
+    for each in requests:
+        if each.outcome == "ok":
+            times[bases[each.model]].append(each.prefill_s + each.decode_s)
+    usual = statistics.median([seconds for of_model in times.values() for seconds in of_model])
+    medians, numbers = {name: statistics.median(times.get(name, [usual])) for name in names}, {name: at for at, name in enumerate(names)}
+    asks, at_s, before = [], 0.0, requests[0].at
+    for each in requests:
+        at_s, before, name = at_s + min(each.at - before, MAX_GAP_S), each.at, bases[each.model]
+        asks.append(Ask(at_s, numbers[name], each.prompt_tokens, each.output_tokens, each.prefill_s + each.decode_s or medians[name]))
+    return asks
+
+
+def _load_s(model: CatalogueModel, loads: Sequence[ModelEvent], workers: Sequence[WorkerState]) -> float:
+    """Return the time of a swap: the model's measured load, else the expected one, and an unload, which is instant in the simulator."""
+    timings = [worker.timings[model.name] for worker in workers if model.name in worker.timings]
+    measured = [each.seconds for each in loads if each.model == model.name] or [each.load_time_s for each in timings if each.load_time_s]
+    unloads = [each.unload_time_s for each in timings if each.unload_time_s and not each.wake_time_s]
+    return statistics.fmean(measured or [model.load_time_s]) + statistics.fmean(unloads or [0.0])
+
+
+def _spec(model: CatalogueModel, size_bytes: int, loads: Sequence[ModelEvent], workers: Sequence[WorkerState]) -> ModelSpec:
+    resident = [worker.models[model.name] for worker in workers if model.name in worker.models]
+    parallel = max([1, *(each.max_parallel for each in resident), *(each.max_parallel for each in loads if each.model == model.name)])
+    footprint = next((each.footprint._replace(cards=()) for each in resident if each.footprint), model.footprint)
+    if model.engine in (SIMULATED, *GGUF_ENGINES):  # these share a CPU's slots, whereas a server has its own
+        spec = ModelSpec(model.name, SIMULATED, "published", size_bytes, max_parallel=parallel)
+    else:
+        spec = ModelSpec(model.name, COMMAND, "", size_bytes, max_parallel=parallel, command=("server", "{port}"))
+    return replace(spec, footprint=footprint)
+
+
+def _config(worker: WorkerState, names: Sequence[str], at_start: set[tuple[str, str]], events: Sequence[ModelEvent]) -> SimWorkerConfig:
+    own = [event for event in events if event.worker == worker.node_id]
+    slots = max(own, key=lambda event: event.at).worker_slots if own else 0
+    pools = tuple(pool._replace(used_bytes=0, utilization=None) for pool in worker.pools)
+    pinned = frozenset(name for name, status in worker.models.items() if status.is_pinned and name in names)
+    storage = Storage()
+    if wakes := [event.seconds for event in own if event.event == "woke"]:
+        sleeps = [timing.unload_time_s for timing in worker.timings.values() if timing.wake_time_s and timing.unload_time_s]
+        storage = Storage(sleepers=SLEEPERS, wake_s=statistics.fmean(wakes), sleep_s=statistics.fmean(sleeps or [storage.sleep_s]))
+    capacity = Capacity(worker.memory_capacity_bytes, slots, QUEUE_CAPACITY, pools=pools, max_sleepers=storage.sleepers)
+    warm = tuple(name for name in names if name in pinned or (worker.node_id, name) in at_start)
+    return SimWorkerConfig(capacity, warm, storage=storage, pinned=pinned)
