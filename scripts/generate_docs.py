@@ -13,19 +13,23 @@ from command_pages import commands_markdown, manual_page
 from prometheus_client import CollectorRegistry
 from prometheus_client.metrics import MetricWrapperBase
 
+from roost.cluster.model_spec import engine_kind, engine_names
 from roost.coordinator.metrics import CoordinatorMetrics
 from roost.coordinator.settings import CoordinatorSettings
 from roost.flow.transitions import diagram, markdown_table
 from roost.gateway.metrics import GatewayMetrics
+from roost.gateway.records.recorder import RequestRecorder
 from roost.gateway.settings import GatewaySettings
 from roost.gossip.metrics import GossipMetrics
 from roost.gossip.settings import GossipSettings
 from roost.placement.tuning.rules import RULES
+from roost.service.auth.api_keys import KeyRing
 from roost.service.auth.roles import roles_table
 from roost.service.errors import status_table
+from roost.service.records.spool import Spool
 from roost.service.settings import settings_table
 from roost.service.telemetry.metrics import ServiceMetrics
-from roost.v1 import coordinator_pb2, gossip_pb2, inference_pb2, scheduler_pb2, worker_pb2
+from roost.v1 import admin_pb2, coordinator_pb2, gossip_pb2, inference_pb2, records_pb2, scheduler_pb2, worker_pb2
 from roost.worker.metrics import WorkerMetrics
 from roost.worker.settings import WorkerSettings
 
@@ -49,10 +53,21 @@ def metrics_table(registry: CollectorRegistry) -> str:
     return "\n".join(rows)
 
 
+def options_table(engine: str) -> str:
+    """Render a Markdown table of an engine's options, or raise LookupError if one has no meaning."""
+    rows = ["| Option | Values | Meaning |", "| --- | --- | --- |"]
+    for name, rule in sorted(engine_kind(engine).options.items()):
+        if not rule.meaning:
+            raise LookupError(f"the option {name} of {engine} has no meaning")
+        choices = ", ".join(f"`{choice}`" for choice in rule.choices) or ("" if rule.is_any else "text")
+        rows.append(f"| `{name}` | {choices if rule.lowest is None else f'{rule.lowest:,.12g} to {rule.highest:,.12g}'} | {rule.meaning} |")
+    return "\n".join(rows)
+
+
 def services_table() -> str:
     """Render a Markdown table of every RPC with its comment from the .proto file."""
     rows = ["| RPC | Request | Response | Meaning |", "| --- | --- | --- | --- |"]
-    for module in (inference_pb2, scheduler_pb2, coordinator_pb2, worker_pb2, gossip_pb2):
+    for module in (inference_pb2, scheduler_pb2, coordinator_pb2, admin_pb2, records_pb2, worker_pb2, gossip_pb2):
         text = (PROTO / module.DESCRIPTOR.name).read_text("utf-8")
         for service in module.DESCRIPTOR.services_by_name.values():
             for method in service.methods:
@@ -79,11 +94,14 @@ def parts() -> dict[str, str]:
     WorkerMetrics(worker)
     GossipMetrics(gossip, "weighted-score")
     GatewayMetrics(gateway)
+    RequestRecorder((), None, DOCS, gateway, KeyRing())
+    Spool(DOCS, worker)
     return {
         "coordinator-settings": settings_table(CoordinatorSettings),
         "worker-settings": settings_table(WorkerSettings),
         "gossip-settings": settings_table(GossipSettings),
         "gateway-settings": settings_table(GatewaySettings),
+        **{f"{engine}-options": options_table(engine) for engine in engine_names()},
         "commands": commands_markdown(),
         "services": services_table(),
         "rules": "\n".join(["| Rule | Action |", "| --- | --- |", *(f"| `{name}` | {action} |" for name, action in RULES.items())]),

@@ -22,10 +22,21 @@ validation:
   links: {anchors: warn, unrecognized_links: warn}
 nav:
   - Roost: README.md
-  - Use:
+  - Guides:
       - Install: docs/install.md
       - Quickstart: docs/quickstart.md
-      - Concepts: docs/concepts.md
+      - A folder of GGUF files: docs/guides/gguf.md
+      - vLLM on GPUs: docs/guides/vllm.md
+      - Coding agents and Open WebUI: docs/guides/agents.md
+      - A cluster for a team: docs/cluster.md
+      - From Ollama or llama-swap: docs/guides/moving.md
+      - Slow requests: docs/guides/slow-requests.md
+      - Clients: docs/clients.md
+      - Compose and Kubernetes: docs/deployment.md
+      - Operations: docs/operations.md
+      - Upgrading: docs/upgrading.md
+  - Concepts:
+      - Overview: docs/concepts.md
       - Scheduling: docs/scheduling.md
       - Models and engines: docs/models.md
       - Model servers: docs/servers.md
@@ -33,25 +44,20 @@ nav:
       - Model files: docs/storage.md
       - LoRA adapters: docs/adapters.md
       - Conversations: docs/conversations.md
-      - Clients: docs/clients.md
-      - HTTP API: docs/http-api.md
+      - Managing models and keys: docs/managing.md
+      - Usage and history: docs/usage.md
       - Failover: docs/failover.md
-  - Operate:
-      - Several machines: docs/cluster.md
-      - Models and keys: docs/managing.md
-      - Deployment: docs/deployment.md
-      - Operations: docs/operations.md
       - Security: docs/security.md
       - Gossip: docs/gossip.md
-      - Upgrading: docs/upgrading.md
-  - Internals:
       - Simulator and experiments: docs/simulator.md
-      - Benchmarks: docs/benchmarks.md
       - Architecture: docs/architecture.md
   - Reference:
       - Commands: docs/commands.md
       - Configuration: docs/configuration.md
-      - API: docs/api.md
+      - Engine options: docs/options.md
+      - HTTP API: docs/http-api.md
+      - gRPC API: docs/api.md
       - Metrics: docs/metrics.md
+      - Benchmarks: docs/benchmarks.md
   - Changelog: CHANGELOG.md
   - Contributing: CONTRIBUTING.md

@@ -45,6 +45,7 @@ REPLICATED = "needs etcd and several machines: test_replicated runs these flags"
 KUBERNETES = "needs Kubernetes: tests/kubernetes installs the manifests on an API server without nodes"
 GPU = "needs a GPU: cli/tests/test_gpus.py runs it on stand-in GPUs"
 SECURED = "needs a cluster that requires certificates: test_security"
+RECORDED = "needs a gateway's records: tests/managing/test_usage.py"
 SKIPPED = {
     "docker compose --profile observe up --build --detach --wait": DOCKER,
     "docker compose up --detach --no-recreate --scale worker=5": DOCKER,
@@ -79,6 +80,8 @@ SKIPPED = {
     "roost load smollm2-135m --tls-certificate certs/operator.pem --tls-key certs/operator.key "
     "--tls-authority certs/authority.pem": SECURED,
     "roost load smollm2-135m --tls-authority certs/authority.pem --token-file ada.token": SECURED,
+    "roost capacity --since 7d --try workers=+1 --try memory=2x,traffic=2x --plot capacity.png": RECORDED,
+    "roost capacity --export trace.csv": RECORDED,
     "roost experiment all": "takes minutes",
     "roost experiment all --live": "takes an hour",
     "roost experiment 5 --seeds 3": "takes minutes: sim/tests/experiments runs part of it",
@@ -151,7 +154,6 @@ def workspace(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Workspace]:
     folder = tmp_path_factory.mktemp("documents")
     models = folder / "models.toml"
     models.write_text(CATALOGUE)
-    (folder / "config.yaml").write_text("models:\n  swapped:\n    cmd: llama-server --port ${PORT} --model swapped.gguf\n")
     (folder / "arena27_trace.csv").write_text(TRACE)
     (folder / "gossip.key").write_text("MDEyMzQ1Njc4OWFiY2RlZjAxMjM0NTY3ODlhYmNkZWY=\n")
     (folder / "gossip.key").chmod(0o600)

@@ -10,7 +10,7 @@ import pytest
 from roost.cluster.catalogue import parse_catalogue
 
 ROOT = Path(__file__).parents[2]
-DOCUMENTS = [ROOT / "README.md", *sorted((ROOT / "docs").glob("*.md"))]
+DOCUMENTS = [ROOT / "README.md", *sorted((ROOT / "docs").rglob("*.md"))]
 BLOCKS = [
     (path, block)
     for path in DOCUMENTS

@@ -96,6 +96,7 @@ def running(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Running]:
 @pytest.mark.xdist_group("make run")
 @needs_real_model
 @pytest.mark.timeout(900)
+@pytest.mark.e2e
 def test_make_run_prints_the_chosen_worker_and_a_real_completion(
     running: Running,
 ) -> None:
@@ -138,6 +139,7 @@ def test_a_quickstart_command_succeeds(command: str, running: Running) -> None:
 @needs_real_model
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize("command", CURL)
+@pytest.mark.e2e
 def test_the_readme_curl_request_returns_a_completion(command: str, running: Running) -> None:
     if not has_model():
         pytest.skip("needs the default model, because the offline model cannot chat")
@@ -179,7 +181,7 @@ def succeeds(command: str, environment: dict[str, str]) -> str:
 @pytest.fixture(scope="module")
 def first_sidecar(tmp_path_factory: pytest.TempPathFactory) -> Iterator[int]:
     """Start the quickstart's gossip cluster and yield its first sidecar's gRPC port."""
-    ports = {name: free_ports(6) for name in ("worker", "metrics", "gossip", "sidecar")}
+    ports = {name: free_ports(110 if name == "metrics" else 6) for name in ("worker", "metrics", "gossip", "sidecar")}
     flags = " ".join(f"--base-{name}-port {port}" for name, port in ports.items())
     command = ["bash", "-c", f"exec {local(UP_GOSSIP)} {flags} --gateway-port 0 --log-dir {tmp_path_factory.mktemp('logs')}"]
     process = subprocess.Popen(command, cwd=ROOT, env=clean_environment(), stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True)

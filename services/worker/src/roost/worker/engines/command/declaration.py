@@ -149,19 +149,27 @@ KIND: Final = EngineKind(
     keys=(*COMMAND_KEYS, "gpus"),
     options={
         **SERVER_OPTIONS,
-        "env.*": OptionRule(is_any=True),
-        "host": OptionRule(),
-        "max_adapters": OptionRule(1, 1024),
-        "max_lora_rank": OptionRule(1, 512),
-        "port": OptionRule(1, 65535),
-        "prefetch": OptionRule(is_any=True),
-        "program": OptionRule(),
-        "ready_path": OptionRule(),
-        "ready_timeout_s": OptionRule(0.1, 86_400, is_whole=False),
-        "served_name": OptionRule(),
-        "sleep": OptionRule(is_any=True),
-        "stop_timeout_s": OptionRule(0.0, 600, is_whole=False),
-        "threads": OptionRule(1, 256),
+        "env.*": OptionRule(is_any=True, meaning="Environment variables for the server."),
+        "host": OptionRule(
+            meaning="Where the server listens. Whoever reaches another address can bypass Roost, unless the command uses `{key}`. "
+            "Default: 127.0.0.1."
+        ),
+        "max_adapters": OptionRule(1, 1024, meaning="The most LoRA adapters in memory."),
+        "max_lora_rank": OptionRule(1, 512, meaning="The highest rank of a LoRA adapter."),
+        "port": OptionRule(
+            1,
+            65535,
+            meaning="A fixed port, for a command without `{port}`. Loading a model evicts another with the same port, once its "
+            "requests have ended.",
+        ),
+        "prefetch": OptionRule(is_any=True, meaning="`false` leaves the download of a repository to the server."),
+        "program": OptionRule(meaning="The preset's program, if it is not on `PATH`. Its folder joins the server's `PATH`."),
+        "ready_path": OptionRule(meaning='The readiness probe; with "none", an open port is enough. Default: `/health`.'),
+        "ready_timeout_s": OptionRule(0.1, 86_400, is_whole=False, meaning="How long a start may take. Default: `--load-timeout`."),
+        "served_name": OptionRule(meaning="The model name to send to the server. Default: the entry's."),
+        "sleep": OptionRule(is_any=True, meaning="`true`, or the RAM to reserve: an evicted vLLM or SGLang sleeps."),
+        "stop_timeout_s": OptionRule(0.0, 600, is_whole=False, meaning="Seconds between SIGTERM and SIGKILL. Default: 10."),
+        "threads": OptionRule(1, 256, meaning="The value of `{threads}`. Default: the worker's `--threads`."),
     },
     data_options=frozenset(
         {

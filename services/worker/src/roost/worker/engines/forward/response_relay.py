@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-import re
 import struct
-from typing import Final
+from contextlib import suppress
 
 import msgspec
 from msgspec import Raw
@@ -13,8 +12,6 @@ from roost.cluster.errors import InvalidField
 from roost.relay.json_fields import join_object, raw, split_object, value_of
 from roost.relay.routes import StreamFormat
 from roost.worker.engines.upstream.sse import Event, StreamParser
-
-_NO_USAGE: Final = re.compile(rb', ?"usage": ?null(?=[,}])')  # a quote inside a JSON string is escaped, so text cannot match
 
 
 class ResponseRelay(StreamParser):
@@ -40,8 +37,9 @@ class ResponseRelay(StreamParser):
         if self.hides_usage:
             if event.usage and not event.choices:
                 return b""
-            if event.object != "text_completion":  # which has the field either way
-                data = _NO_USAGE.sub(b"", data, 1)
+            if event.usage is None and event.object != "text_completion" and b'"usage"' in data:  # a completion has the field either way
+                with suppress(InvalidField):
+                    data = join_object({name: value for name, value in split_object(data).items() if name != "usage"})
         if event.model == self._model and not (event.message or event.response):
             return data
         if event.model and data.count(event.model) == 1:

@@ -60,17 +60,29 @@ KIND: Final = EngineKind(
     check_adapter=_check_adapter,
     keys=("gpus",),
     options={
-        "threads": OptionRule(1, 256),
-        "batch_tokens": OptionRule(1, 8192),
-        "chat_template": OptionRule(),
-        "n_gpu_layers": OptionRule(0, 10_000),
-        "flash_attn": OptionRule(choices=("auto", "on", "off")),
-        "cache_type_k": OptionRule(choices=CACHE_TYPES),
-        "cache_type_v": OptionRule(choices=CACHE_TYPES),
-        "pooling": OptionRule(choices=POOLINGS),
-        "mmproj": OptionRule(),
-        "max_adapters": OptionRule(1, 1024),
-        "routes": OptionRule(),
+        "threads": OptionRule(1, 256, meaning="CPU threads. Default: the worker's `--threads`."),
+        "batch_tokens": OptionRule(
+            1,
+            8192,
+            meaning="Prefill chunk size; smaller chunks stall other streams for less time. Default: 64 on a CPU; 512 on a GPU, for "
+            "encoders, or with `pooling` or `mmproj`.",
+        ),
+        "chat_template": OptionRule(meaning="A Jinja chat template, without `tojson(sort_keys=true)`. Default: the file's."),
+        "n_gpu_layers": OptionRule(0, 10_000, meaning="Layers to run on GPUs. Default: as many as fit."),
+        "flash_attn": OptionRule(choices=("auto", "on", "off"), meaning="Flash attention. Default: `auto`."),
+        "cache_type_k": OptionRule(choices=CACHE_TYPES, meaning="KV cache type; `q8_0` halves its memory. Default: `f16`."),
+        "cache_type_v": OptionRule(choices=CACHE_TYPES, meaning="As `cache_type_k`."),
+        "pooling": OptionRule(
+            choices=POOLINGS,
+            meaning="For embeddings; `rank` makes a reranker without chat or embeddings. If it is set, inputs must fit in "
+            "`batch_tokens`, and KV caches cannot migrate. Default: the file's, else the last token.",
+        ),
+        "mmproj": OptionRule(
+            meaning="The projector for image input, relative to the model's folder. For a downloaded model it may lie anywhere in the "
+            "repository, is also looked for in the folders above, and has no checksum."
+        ),
+        "max_adapters": OptionRule(1, 1024, meaning="The most LoRA adapters in memory."),
+        "routes": OptionRule(meaning='Further POST paths to forward, such as "/classify, /pooling". The JSON body must name the `model`.'),
     },
     routes=_routes,
     default_limits=lambda _: (DEFAULT_CONTEXT_TOKENS, 4),

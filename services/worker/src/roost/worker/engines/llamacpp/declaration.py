@@ -12,5 +12,9 @@ KIND: Final = EngineKind(
     factory="roost.worker.engines.llamacpp.engine:create",
     check=lambda spec: check_file_source(spec.source, spec.engine),
     data_options=frozenset({"threads", "batch_tokens", "chat_template"}),
-    options={"threads": OptionRule(1, 256), "batch_tokens": OptionRule(1, 8192), "chat_template": OptionRule()},
+    options={
+        "threads": OptionRule(1, 256, meaning="CPU threads. Default: the worker's `--threads`."),
+        "batch_tokens": OptionRule(1, 8192, meaning="Prefill chunk size."),
+        "chat_template": OptionRule(meaning="A Jinja chat template. Default: the file's."),
+    },
 )

@@ -11,10 +11,21 @@ from roost.cluster.models.sources import bad_source
 from roost.worker.engines.managed.endpoints import SERVER_ENDPOINTS
 
 SERVER_OPTIONS: Final = {
-    "api_key_env": OptionRule(),
-    "timeout_s": OptionRule(0.1, 3600, is_whole=False),
-    "check_timeout_s": OptionRule(0.01, 600, is_whole=False),
-    "routes": OptionRule(),
+    "api_key_env": OptionRule(meaning="The environment variable that holds the server's API key."),
+    "timeout_s": OptionRule(
+        0.1,
+        3600,
+        is_whole=False,
+        meaning="The longest wait for output. Default: 600 within a stream; 3,600 for its first token or an unstreamed response.",
+    ),
+    "check_timeout_s": OptionRule(
+        0.01,
+        600,
+        is_whole=False,
+        meaning="How long a silent server has to show that it works. Default: 30 if the worker started it, which then restarts "
+        "it; otherwise 5.",
+    ),
+    "routes": OptionRule(meaning='Further POST paths to forward, such as "/classify, /pooling". The JSON body must name the `model`.'),
 }
 
 
@@ -40,8 +51,12 @@ KIND: Final = EngineKind(
     data_options=frozenset({"timeout_s", "check_timeout_s", "listing"}),
     options={
         **SERVER_OPTIONS,
-        "listing": OptionRule(choices=("complete", "incomplete")),  # whether the server's model list has everything that it serves
-        "residency": OptionRule(choices=("none", *SERVER_ENDPOINTS)),
+        "listing": OptionRule(
+            choices=("complete", "incomplete"), meaning="`incomplete` if the server also serves models that `/v1/models` omits."
+        ),
+        "residency": OptionRule(
+            choices=("none", *SERVER_ENDPOINTS), meaning="The kind of running server in which the worker loads and unloads the model."
+        ),
     },
     routes=lambda _: None,
     default_limits=lambda _: (0, 64),

@@ -21,9 +21,9 @@ KIND: Final = EngineKind(
     keys=("gpus",),
     data_options=frozenset({"tier", "profile", "seed", "time_scale"}),
     options={
-        "tier": OptionRule(choices=tuple(BANDWIDTH_BY_TIER)),
-        "profile": OptionRule(choices=tuple(TIMES_BY_PROFILE)),
-        "seed": OptionRule(0, 2**32 - 1),
-        "time_scale": OptionRule(0.0, 1000.0, is_whole=False),
+        "tier": OptionRule(choices=tuple(BANDWIDTH_BY_TIER), meaning="The storage that it loads from."),
+        "profile": OptionRule(choices=tuple(TIMES_BY_PROFILE), meaning="The published token timings to follow."),
+        "seed": OptionRule(0, 2**32 - 1, meaning="Varies its placeholder text."),
+        "time_scale": OptionRule(0.0, 1000.0, is_whole=False, meaning="Multiplies all its times."),
     },
 )
