@@ -19,8 +19,9 @@ ARGS ?=
 # pytest exits with 5 if ARGS selects no long tests, which is not a failure.
 NO_TESTS := $(if $(strip $(ARGS)),5,0)
 FAST := -m "not slow and not containers" --numprocesses 5
+QUICK := (not slow and not containers and not theory) or (e2e and not theory)
 # More workers than cores, because half of the tests mostly wait. Tests that share a cluster share a pytest.mark.xdist_group.
-ALL := -m "not theory" --numprocesses 5 --dist loadgroup
+PARALLEL := --numprocesses 5 --dist loadgroup
 LONG := -m theory --marked --numprocesses 4 --dist loadgroup
 UP_ARGS ?=
 SERVICES ?=
@@ -59,8 +60,13 @@ run: $(RUNNABLE) $(if $(filter gemma-3-270m%,$(MODEL)),$(DEMO)) ## start a local
 	@exec $(BIN)/roost up --mode hybrid --workers $(WORKERS) --model "$(MODEL)" --prompt "$(PROMPT)" $(UP_ARGS)
 
 .PHONY: test
-test: $(STAMP) ## run the fast, slow and container tests, without `theory` (select with ARGS="libs/base/tests/flow -k name")
-	$(BIN)/pytest $(ALL) $(PYTEST_ARGS) $(ARGS)
+test: $(STAMP) ## run the fast tests and one end-to-end test of each feature (ARGS="libs/base/tests/flow -k name" selects slow ones too)
+	$(BIN)/pytest -m "$(if $(strip $(ARGS)),not theory,$(QUICK))" $(PARALLEL) $(PYTEST_ARGS) $(ARGS)
+
+.PHONY: test-long
+test-long: $(STAMP) ## run all tests that `make test` leaves out: real processes, servers and containers, then `make theory`
+	$(BIN)/pytest -m "not theory and not ($(QUICK))" $(PARALLEL) $(PYTEST_ARGS) $(ARGS) || [ $$? -eq $(NO_TESTS) ]
+	@$(MAKE) --no-print-directory theory
 
 .PHONY: coverage
 coverage: $(STAMP) ## run the fast tests with line and branch coverage; fails below 90%

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 from client_peers import Roost
 
-from roost.cli.catalogue_text import build_entry, with_model, without_model
+from roost.cli.catalogue_text import build_entry, with_models, without_model
 from roost.cluster.catalogue import default_catalogue_text, parse_catalogue
 from roost.cluster.errors import InvalidField, UnknownModel
 
@@ -23,7 +23,7 @@ def names_in(folder: Path) -> list[str]:
 
 @pytest.mark.parametrize("text", TEXTS.values(), ids=TEXTS)
 def test_adding_and_removing_preserves_all_other_text(text: str) -> None:
-    more = with_model(text, "m", "mine.2", MINE)
+    more = with_models(text, "m", {"mine.2": MINE})
     assert more.startswith(text.rstrip())
     assert without_model(more, "m", "mine.2").rstrip() == text.rstrip()
     last = parse_catalogue(text, "m").names[-1]
@@ -48,9 +48,9 @@ def test_command_line_values_are_parsed_as_toml() -> None:
 @pytest.mark.parametrize(
     ("change", "expected"),
     [
-        (lambda text: with_model(text, "m.toml", "base", MINE), "name: 'base'"),
-        (lambda text: with_model(text, "m.toml", "new", {**MINE, "aliases": ["base"]}), "'base'"),
-        (lambda text: with_model("[models", "m.toml", "new", MINE), "models: m.toml line 1:"),
+        (lambda text: with_models(text, "m.toml", {"base": MINE}), "name: 'base'"),
+        (lambda text: with_models(text, "m.toml", {"new": {**MINE, "aliases": ["base"]}}), "'base'"),
+        (lambda text: with_models("[models", "m.toml", {"new": MINE}), "models: m.toml line 1:"),
         (lambda text: without_model(text, "m.toml", "base"), "small.source: "),
         (lambda text: build_entry("path:x.gguf", (), ["limits"]), "must be KEY=VALUE"),
         (lambda text: build_entry("path:x.gguf", (), ["source.x=1"]), "set: 'source.x'"),
@@ -66,7 +66,7 @@ def test_an_edit_that_would_break_the_catalogue_is_rejected(change: object, expe
 
 def test_removing_an_unknown_model_is_rejected() -> None:
     with pytest.raises(UnknownModel) as rejection:
-        without_model(with_model("", "m", "mine", MINE), "m", "min")
+        without_model(with_models("", "m", {"mine": MINE}), "m", "min")
     assert rejection.value.nearest == ("mine",)
 
 
@@ -86,9 +86,9 @@ async def test_models_are_added_and_removed_through_a_symlink(tmp_path: Path, ro
 
 
 def test_removing_the_last_model_leaves_a_file_that_does_not_look_truncated() -> None:
-    left = without_model(with_model("", "m", "mine", MINE), "m", "mine")
+    left = without_model(with_models("", "m", {"mine": MINE}), "m", "mine")
     assert left.startswith("#")
-    assert with_model(left, "m", "mine", MINE).startswith(left)
+    assert with_models(left, "m", {"mine": MINE}).startswith(left)
 
 
 @pytest.mark.parametrize("subcommand", [("add", "mine", "--source", "path:x.gguf"), ("remove", "mine")], ids=["add", "remove"])

@@ -36,7 +36,6 @@ from roost.cli.enrolment.state import StateFolder, WorkerFlags
 from roost.cli.enrolment.systemd import systemd_unit
 from roost.client.transport.channels import ChannelCache
 from roost.cluster.errors import InvalidField
-from roost.coordinator.settings import CoordinatorSettings
 from roost.gateway.settings import GatewaySettings
 from roost.service.rpc.channels import open_channel
 from roost.service.rpc.server_tls import server_context
@@ -367,9 +366,8 @@ def test_a_unit_keeps_the_services_variables_and_survives_a_killed_model():
     assert {"OOMPolicy=continue", "ExecStartPre=-+/usr/bin/nvidia-modprobe -c 0 -u"} <= set(unit.splitlines())
 
 
-def test_the_printed_console_ports_are_the_services_defaults():
-    settings = {"COORDINATOR": CoordinatorSettings, "GATEWAY": GatewaySettings}
-    assert {name: str(kind.model_fields["metrics_port"].default) for name, kind in settings.items()} == first_machine.CONSOLE_PORTS
+def test_the_printed_console_port_is_the_gateways_default():
+    assert str(GatewaySettings.model_fields["metrics_port"].default) == first_machine.CONSOLE_PORT
 
 
 def test_the_first_machine_cannot_take_an_address_of_a_joined_machine(first):
@@ -410,6 +408,7 @@ async def test_the_token_may_come_from_stdin_or_a_variable(first, roost, tmp_pat
         "join-token create",
     ],
 )
+@pytest.mark.slow
 async def test_bad_usage_exits_with_2_and_never_repeats_the_secret(first, roost, tmp_path, line):
     token = first.token()
     done = await roost(*line.replace("ADDRESS", str(first.client)).replace("TOKEN", token.text).split(), f"--dir={tmp_path}/new")

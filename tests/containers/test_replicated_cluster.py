@@ -9,7 +9,7 @@ from tests.containers.stack_client import MODEL, all_live, generate
 
 pytestmark = [
     pytest.mark.containers,
-    pytest.mark.theory,  # several coordinators as processes are part of every `make test`
+    pytest.mark.theory,  # several coordinators as processes are among the slow tests
     pytest.mark.timeout(STACK_DEADLINE_S),
     pytest.mark.xdist_group("other stacks"),
 ]  # the first test builds and starts the stack

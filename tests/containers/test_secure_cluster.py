@@ -20,7 +20,7 @@ from tests.containers.stack_client import MODEL, drain, load_on
 
 pytestmark = [
     pytest.mark.containers,
-    pytest.mark.theory,  # processes with certificates and tokens are part of every `make test`
+    pytest.mark.theory,  # processes with certificates and tokens are among the slow tests
     pytest.mark.timeout(STACK_DEADLINE_S),
     pytest.mark.xdist_group("other stacks"),
 ]  # the first test builds and starts the stack

@@ -68,6 +68,7 @@ async def all_completions(port: int, kill: object = None) -> list[str | BaseExce
         return await asyncio.gather(*streams, return_exceptions=True)
 
 
+@pytest.mark.e2e
 async def test_a_dead_worker_or_coordinator_loses_no_token_and_a_dead_gateway_loses_only_its_own_streams(cluster: LocalCluster) -> None:
     http_port, port = free_port(), free_port()
     with ExitStack() as running:

@@ -92,6 +92,7 @@ def replicated(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Replicated]
         made.stop()
 
 
+@pytest.mark.e2e
 def test_one_coordinator_leads_and_another_takes_over_when_it_dies_or_pauses(replicated: Replicated) -> None:
     replicated.assert_serves()
     first = replicated.leader()

@@ -57,6 +57,7 @@ async def send_requests(cluster: LocalCluster, count: int) -> None:
         await asyncio.gather(*requests)
 
 
+@pytest.mark.e2e
 async def test_a_coordinators_recording_replays_the_same_and_explains(cluster: LocalCluster) -> None:
     start(cluster)
     await send_requests(cluster, 60)

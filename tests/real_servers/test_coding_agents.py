@@ -63,6 +63,7 @@ def assert_each_prompt_extends_the_last(server):
 
 
 @needs("codex")
+@pytest.mark.e2e
 def test_codex_completes_a_turn_with_a_command_and_a_tool_of_a_namespace(running, note):
     server, url = running
     script_calls(

@@ -30,6 +30,7 @@ def test_no_server_survives_kill_9_of_the_worker(roost):
     ok(roost.chat("smollm2"))
 
 
+@pytest.mark.e2e
 def test_a_killed_server_leaves_the_report_and_is_started_again(roost):
     [first] = servers(roost)
     first.kill()

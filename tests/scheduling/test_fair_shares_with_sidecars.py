@@ -36,6 +36,7 @@ def cluster(tmp_path):
         yield cluster
 
 
+@pytest.mark.e2e
 async def test_a_flood_that_fills_the_queue_neither_locks_out_nor_delays_another_tenant(cluster):
     accepted, rejected, started = asyncio.Queue(), asyncio.Queue(), asyncio.Queue()
 

@@ -98,6 +98,7 @@ async def test_the_highest_priority_bypasses_a_queue_of_the_lowest_which_is_stil
     assert last_high < 200, "after what ran and was on its way by then, not after the queue"
 
 
+@pytest.mark.e2e
 async def test_a_model_that_fits_nowhere_moves_two_streams_onto_one_worker_without_waiting_for_them(cluster: LocalCluster) -> None:
     """Each worker runs one small model, and the big one needs a whole worker. Uses `--plans` with `defragment`."""
     cluster.coordinator_args = ("--plans", "drain,migration,defragment")

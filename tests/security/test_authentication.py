@@ -92,6 +92,7 @@ def secured(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Secured]:
             process.wait()
 
 
+@pytest.mark.e2e
 def test_a_certificates_role_applies_across_the_whole_cluster(secured: Secured) -> None:
     response = secured.roost(
         "generate", "small", "Once upon a time", "--max-tokens", "4", "--timeout", "60", shows="client"

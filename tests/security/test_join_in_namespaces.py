@@ -190,11 +190,15 @@ def test_one_command_on_another_machine_adds_a_model_to_every_worker(machines):
         line = running.enter_context(first.start(INIT)).printed(JOIN_LINE)
         start(running, (second, join_with(line)), (third, join_with(line)))
         first.run(f"{operator}\n{CERTIFY}")
-        for name in ("ada.pem", "ada.key", "authority.pem"):
+        for name in ("operator-ada.pem", "operator-ada.key", "authority.pem"):
             shutil.copy(state / name, laptop.home)
         assert f"{second.name}, {third.name}" in laptop.run(f"{credentials}\n{add}")
         key = laptop.run(f"{credentials}\n{create_key}").strip()
         assert_served_by(second, third)
+        limit, usage = re.findall(r"^\$ (.*)", (ROOT / "docs/cluster.md").read_text("utf-8"), re.MULTILINE)
+        laptop.run(f"{credentials}\n{limit}")
+        eventually(lambda: "grace" in laptop.run(f"{credentials}\n{usage}"))
+        print(laptop.run(f"{credentials}\n{usage}"))
         start(running, (laptop, join_with(line)))
         eventually(lambda: laptop.name in laptop.run(f"{credentials}\nroost models show mine").partition("Can serve it")[2].splitlines()[0])
         assert_served_by(laptop)

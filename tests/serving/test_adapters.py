@@ -39,6 +39,7 @@ def await_listed(http, holds):
     return listed
 
 
+@pytest.mark.e2e
 def test_an_adapter_added_to_a_running_cluster_is_listed_and_served(tmp_path):
     base, file, port = write_tiny_gguf(tmp_path / "base.gguf"), tmp_path / "models.toml", free_port()
     write_adapters(base, [tmp_path / "first.gguf", tmp_path / "second.gguf"])

@@ -39,6 +39,7 @@ def worker_for(http, text, headers=None, **fields):
     return http.post("/v1/chat/completions", json=body, headers=headers).raise_for_status().headers["x-roost-worker"]
 
 
+@pytest.mark.e2e
 def test_a_session_stays_on_one_replica_and_sessions_spread(running):
     _, http = running
     by_header = [worker_for(http, "Hello", {"x-session-id": f"chat-{number}"}) for number in range(12)]

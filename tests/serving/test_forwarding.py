@@ -94,9 +94,10 @@ def test_any_json_body_arrives_unchanged_in_both_directions(running, request, re
 def test_any_events_arrive_unchanged_however_they_are_framed(running, extras, line_end, cut):
     server, http = running
     events = [{**extra, "model": "upstream", "choices": [{"delta": {"content": "a"}, "finish_reason": "stop"}]} for extra in extras]
+    body = {"model": "m", "stream": True, "stream_options": {"include_usage": True}}
     wire = "".join(f"data: {data}{line_end}" for data in (*map(json.dumps, events), "[DONE]")).encode()
     server.script = lambda call: call.stream(wire[at : at + cut] for at in range(0, len(wire), cut))
-    *received, last = (event[6:] for event in http.post(CHAT, json={"model": "m", "stream": True}).content.split(b"\n\n")[:-1])
+    *received, last = (event[6:] for event in http.post(CHAT, json=body).content.split(b"\n\n")[:-1])
     assert list(map(json.loads, received)) == [{**event, "model": "m"} for event in events]
     assert last == b"[DONE]"
 

@@ -49,7 +49,7 @@ def running(tmp_path_factory):
         server.script, url = respond, f"http://127.0.0.1:{server.server_port}/v1"
         text = "".join(f'[models.{name}]\nsource = "{url}#{name}"\noptions.listing = "incomplete"\n' for name in (*FAILURES, "cut", "good"))
         text += "".join(f'[groups.{name}-first]\nmodels = ["{name}", "good"]\n' for name in (*FAILURES, "cut"))
-        text += '[groups.hopeless]\nmodels = ["broken", "short"]\n[groups.fake]\nmodels = ["simulated", "good"]\n'
+        text += '[groups.hopeless]\nmodels = ["broken", "short"]\n[groups.fake]\nmodels = ["simulated", "good"]\nmax_wait_s = 100\n'
         (folder / "models.toml").write_text(text + '[models.simulated]\nengine = "simulated"\nsource = "published"\nsize = "1MB"\n')
         cluster = LocalCluster(folder, policy="expected-wait")  # only the worker's file has the groups
         try:
@@ -72,6 +72,7 @@ def models_named(value):
 
 @pytest.mark.parametrize("is_stream", [False, True])
 @pytest.mark.parametrize("path", ["/v1/chat/completions", "/v1/messages", "/v1/responses", "/api/chat"])
+@pytest.mark.e2e
 def test_every_api_falls_back_and_names_the_model_that_answered(running, path, is_stream):
     fields = {"input": "Hi"} if "responses" in path else {"messages": MESSAGES, "max_tokens": 9}
     response = running[1].post(path, json={"model": "short-first", "stream": is_stream, **fields})

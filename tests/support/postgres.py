@@ -36,12 +36,16 @@ class Postgres:
         return f"postgresql://roost@127.0.0.1:{self.port}/{name}"
 
     def start(self):
-        flags = ["-D", self._folder / "data", "-p", str(self.port), "-h", "127.0.0.1", "-k", ""]
-        self._process = subprocess.Popen([POSTGRES, *flags], cwd=self._folder, stderr=subprocess.DEVNULL, **self._user)
+        self._spawn()
         eventually(self._answers)
 
+    def _spawn(self):
+        flags = ["-D", self._folder / "data", "-p", str(self.port), "-h", "127.0.0.1", "-k", ""]
+        self._process = subprocess.Popen([POSTGRES, *flags], cwd=self._folder, stderr=subprocess.DEVNULL, **self._user)
+
     def _answers(self):
-        assert self._process.poll() is None
+        if self._process.poll() is not None:  # a process of the crashed server still held its port or memory
+            self._spawn()
         try:
             psycopg.connect(self.url("postgres")).close()
         except psycopg.OperationalError:

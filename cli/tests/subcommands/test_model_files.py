@@ -69,6 +69,7 @@ async def test_prune_takes_model_names_and_removes_nothing_on_bad_input(roost, f
 
 
 @pytest.mark.parametrize("words", [("load", "m"), ("generate", "m", "hello")])
+@pytest.mark.slow
 async def test_a_command_that_waits_for_a_download_shows_its_bytes_and_unload_ends_it(roost, words, tmp_path):
     writers = []
 

@@ -47,7 +47,6 @@ from roost.cluster.errors import (
     ModelLoadFailed,
     NoCapacity,
     NoWorkers,
-    RoostError,
     ServerStopping,
     UnknownModel,
     WorkerDraining,
@@ -233,12 +232,15 @@ async def test_a_stream_with_resume_disabled_fails_with_the_text_so_far(cluster:
     assert len(cluster.scheduler.requests) == 1
 
 
-@pytest.mark.parametrize(
-    "rejection",
-    [InvalidField("temperature", "is too high"), UnknownModel("x")],
-    ids=["invalid", "unknown"],
-)
-async def test_an_error_that_any_worker_would_return_is_not_retried(cluster: StandInCluster, rejection: RoostError) -> None:
+async def test_a_worker_that_lacks_a_new_model_is_passed_over(cluster: StandInCluster) -> None:
+    await cluster.add_worker("worker-1", WorkerScript(rejection=UnknownModel("llama-7b")))
+    await cluster.add_worker("worker-2")
+    async with client_of(cluster) as client:
+        assert (await client.generate_text("llama-7b", "Say hello")).decisions[-1].worker_id == "worker-2"
+
+
+async def test_an_error_that_any_worker_would_return_is_not_retried(cluster: StandInCluster) -> None:
+    rejection = InvalidField("temperature", "is too high")
     await cluster.add_worker("worker-1", WorkerScript(rejection=rejection))
     await cluster.add_worker("worker-2")
     async with client_of(cluster) as client:

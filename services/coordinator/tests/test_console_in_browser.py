@@ -117,6 +117,7 @@ async def test_the_page_is_accessible_and_no_text_is_interpreted_as_markup(name:
         assert await complaints(page) == []
 
 
+@pytest.mark.e2e
 async def test_a_request_is_explained_by_keyboard_alone(tmp_path: Path) -> None:
     async with scene() as played, open_page(console_of(played.cluster)) as page:
         await page.get_by_role("button", name="Pause").press("Enter")

@@ -42,6 +42,9 @@ roost_model_load_seconds_count{model="a"} 1.0
 roost_model_load_seconds_sum{model="a"} 0.3
 roost_model_loads_total{model="a",result="failed"} 1.0
 roost_model_loads_total{model="a",result="ok"} 1.0
+roost_model_unloads_total{model="a",reason="crashed"} 0.0
+roost_model_unloads_total{model="a",reason="evicted"} 0.0
+roost_model_unloads_total{model="a",reason="idle"} 0.0
 roost_prefill_seconds_count{model="a"} 1.0
 roost_prefill_seconds_sum{model="a"} 0.5
 roost_prompt_tokens_count{model="a"} 1.0

@@ -44,6 +44,7 @@ def served(arrivals: list[tuple[float, int]], priority: int, policy: str, report
 @for_each_queue
 @settings(max_examples=10)
 @given(highest=st.lists(st.floats(0.05, 3.0), min_size=1, max_size=40), lowest=st.integers(150, 300))
+@pytest.mark.slow
 def test_the_highest_priority_waits_only_for_running_requests_and_equal_priorities(
     policy: str, reports: Reports | None, highest: list[float], lowest: int
 ) -> None:

@@ -48,6 +48,7 @@ def alone_s(plane):
 
 @pytest.mark.parametrize("flood", FLOODS)
 @pytest.mark.parametrize("plane", ["central", "gossip", pytest.param("hybrid", marks=[pytest.mark.slow, pytest.mark.theory])])
+@pytest.mark.slow
 def test_a_quiet_tenants_p95_beside_a_flood_is_within_two_cold_starts_of_its_p95_alone(plane, flood):
     assert quiet_p95_s(plane, FLOODS[flood]) <= alone_s(plane) + 2 * LOAD_S
 
@@ -61,6 +62,7 @@ def test_a_quiet_tenant_stays_isolated_when_the_coordinator_dies_before_the_floo
 
 
 @pytest.mark.parametrize("plane", ["central", "gossip"])
+@pytest.mark.slow
 def test_with_memory_for_one_model_a_quiet_tenant_waits_for_a_few_loads_and_not_for_the_backlog(plane):
     """The flood evicts the quiet tenant's model, and leaves a backlog of 60 s."""
     assert quiet_p95_s(plane, FLOODS["12 other models"], cache_models=1) <= 5 * LOAD_S

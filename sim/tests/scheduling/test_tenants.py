@@ -155,6 +155,7 @@ class Neighbours(NamedTuple):
         pytest.param(Neighbours(3, 2, 3, 0.2, 0.5, 3, 1), id="all workers have the noisy one's model"),
     ],
 )
+@pytest.mark.slow
 def test_a_quiet_tenant_waits_for_a_few_loads_and_not_for_anothers_burst(neighbours: Neighbours) -> None:
     assert neighbours.longest_wait(seed=1) < 5.0
 

@@ -116,6 +116,7 @@ def test_another_seed_gives_another_run() -> None:
     crashes=st.lists(st.tuples(st.floats(0.5, 6.0), st.integers(0, 4)), max_size=2),
     others=st.sampled_from([(), partition(3.0, 4.0, (0, 1)), kill_coordinator(2.0) + restart_coordinator(5.0)]),
 )
+@pytest.mark.slow
 def test_every_request_ends_once_and_its_times_add_up(
     plane: str, model: str, policy: str, seed: int, crashes: list[tuple[float, int]], others: tuple[Fault, ...]
 ) -> None:

@@ -181,6 +181,7 @@ def che(shares: tuple[float, ...], places: int) -> float:
 
 
 @pytest.mark.parametrize(("alpha", "places"), [pytest.param(0.0, 10, marks=long), (0.8, 5), pytest.param(1.2, 10, marks=long)])
+@pytest.mark.slow
 def test_a_cache_of_k_equal_models_hits_as_che_says(alpha: float, places: int) -> None:
     popularity = zipf(50, alpha)
     simulation = Simulation(

@@ -148,6 +148,7 @@ def test_with_memory_for_all_models_a_burst_at_the_first_load_waits_barely_longe
     assert sum(ours) <= 1.1 * sum(everywhere)
 
 
+@pytest.mark.slow
 def test_slots_serving_short_requests_do_not_idle_while_requests_wait_in_the_scheduler() -> None:
     regime = Regime(workers=3, slots=1, spaces=4, models=2, skew=0.0, service_s=0.2, load_s=3.0, busy=0.85)
     ours, at_once = (

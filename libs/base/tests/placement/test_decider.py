@@ -114,6 +114,7 @@ def test_the_configured_aging_orders_the_queue() -> None:
 @pytest.mark.parametrize("policy", policy_names())
 @settings(max_examples=15)
 @given(seed=st.integers(0, 2**32))
+@pytest.mark.slow
 def test_every_ticket_is_resolved_or_cancelled_once_and_within_the_maximum_wait(policy: str, seed: int) -> None:
     """The history removes each ticket when it is resolved, and fails if that ticket is not queued."""
     history = History(policy, seed)

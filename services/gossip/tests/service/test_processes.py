@@ -144,6 +144,7 @@ async def holders(client: RoostClient) -> list[str]:
     return [name for model in await client.models() if model.model.name == "sim-a" for name in model.ready_on]
 
 
+@pytest.mark.e2e
 async def test_admin_commands_work_through_a_sidecar(tmp_path: Path) -> None:
     async with cluster(tmp_path, 2) as made:
         assert (await roost(made, "worker-1", "load", "sim-a", "--replicas", "2"))[0] == 0

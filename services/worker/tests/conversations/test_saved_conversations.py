@@ -79,6 +79,7 @@ async def undisturbed(running, turns=2):
 
 
 @pytest.mark.parametrize("keys", ENGINES)
+@pytest.mark.e2e
 async def test_a_conversation_survives_an_unload_and_gives_the_same_answer(tmp_path, keys):
     async with serving(tmp_path, keys) as running:
         talk = Talk()

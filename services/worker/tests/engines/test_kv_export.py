@@ -69,6 +69,7 @@ def read(events: list[GenerationEvent]) -> PrefillDone:
 
 
 @pytest.mark.parametrize("sampling", SETTINGS.values(), ids=SETTINGS)
+@pytest.mark.slow
 async def test_a_generation_resumes_exactly_from_its_exported_kv_cache(engine: Engine, subject: Subject, sampling: Sampling) -> None:
     sampling = replace(sampling, max_tokens=120)  # a fast model emits more tokens before the export request arrives
     model, second = await engine.load(subject.spec), await engine.load(subject.spec)

@@ -23,6 +23,7 @@ async def generate(running, model):
     assert [event async for event in events if isinstance(event, NumberedToken)]
 
 
+@pytest.mark.e2e
 async def test_two_models_that_do_not_fit_together_swap(tmp_path, install_gpus):
     gpus = install_gpus(SMALL_CARD, context_bytes=2 * MB)
     async with gpu_worker(tmp_path, llama("a", tmp_path, 18) + llama("b", tmp_path, 18)) as running:

@@ -68,6 +68,7 @@ async def test_a_restarted_worker_reports_the_load_time_that_it_measured(tmp_pat
 
 @pytest.mark.parametrize("change", ["source", "command", "args", "preset", "weights"])
 @pytest.mark.parametrize("when", ["restart", "reload"])
+@pytest.mark.slow
 async def test_a_load_time_is_dropped_when_what_determines_it_changes(tmp_path, first_s, change, when):
     def changed():
         if change == "weights":
@@ -95,13 +96,15 @@ async def test_a_load_that_began_before_a_change_is_not_the_changed_models_load_
         await eventually(lambda: running.runtime.host.is_changing)
         (tmp_path / "models.toml").write_text(entry(tmp_path, 'args = ["mb=1"]'))
         await running.reload()
-        await request
+        request.cancel()  # else the model would restart for it, and that load would count
+        await eventually(lambda: running.runtime.core.lifecycle.loads == 1)
         assert not measured_s(running)
 
 
 @pytest.mark.parametrize(
     "damage", [b"", b"\xff{", b"[]", b"[" * 100_000, -1, float("nan"), 1e300, "9", None], ids=lambda each: repr(each)[:9]
 )
+@pytest.mark.slow
 async def test_a_corrupt_file_costs_only_the_measurement_and_is_replaced(tmp_path, first_s, damage):
     [file] = saved_files(tmp_path)
     content = damage if isinstance(damage, bytes) else json.dumps({**json.loads(file.read_text()), "load_s": damage}).encode()

@@ -380,6 +380,7 @@ def raw_client(run: Run) -> BidiCall[T]:
     return open_bidi
 
 
+@pytest.mark.slow
 async def test_a_message_that_decompresses_past_the_limit_is_rejected_and_others_are_served(run: Run) -> None:
     async with run() as (channel, _):
         ask = unary(channel, "ModelInfer")

@@ -44,6 +44,7 @@ def fetched(source: str, **changes: str) -> ModelSpec:
 def ignore(_: str) -> None: ...
 
 
+@pytest.mark.e2e
 def test_a_file_of_the_hub_is_fetched_once(hub: StubHub, content: bytes, tmp_path: Path) -> None:
     output: list[str] = []
     path = store(hub, tmp_path).prepare(fetched(SOURCE), output.append)
