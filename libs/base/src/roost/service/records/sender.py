@@ -63,8 +63,8 @@ class RecordSender:
         """Return a request to which the batches are added. It is not sent if it stays empty."""
         return AddRecordsRequest()
 
-    async def answered(self, request: AddRecordsRequest, response: AddRecordsResponse | None) -> None:
-        """Take the result of a call, which is None if no coordinator has stored the batches."""
+    async def answered(self, request: AddRecordsRequest, response: AddRecordsResponse | None, *, is_last: bool) -> None:
+        """Take the result of a call, which is None if no coordinator has stored the batches. `is_last`: no other batch waits."""
 
     @asynccontextmanager
     async def running(self) -> AsyncIterator[None]:
@@ -108,7 +108,7 @@ class RecordSender:
         if not (count or request.ListFields()):
             return False
         response = await self._call(request)
-        await self.answered(request, response)
+        await self.answered(request, response, is_last=count == len(self.spool.waiting))
         if response is not None:
             self.spool.remove_oldest(count)
         return response is not None

@@ -67,7 +67,10 @@ REQUESTS: Final = _log(
     *_columns(BigInteger, "prompt_tokens", "cached_tokens", "output_tokens"),
     *_columns(Boolean, "is_estimate"),
     *_columns(Double, "queued_s", "load_s", "prefill_s", "decode_s"),
-    *(Index(f"roost_requests_by_{name}", name, "at") for name in ("key", "tenant", "model")),
+    # The last columns answer a further filter without reading the records, which lie scattered.
+    Index("roost_requests_by_key", "key", "at", "serial", "model", "outcome", "tenant"),
+    Index("roost_requests_by_tenant", "tenant", "at", "serial", "model", "outcome", "key"),
+    Index("roost_requests_by_model", "model", "at", "serial", "key", "outcome", "tenant"),
 )
 IS_NOT_OK: Final = REQUESTS.c.outcome != literal_column("'ok'")  # a query must have this very term to use the next index
 HAS_WAITED: Final = REQUESTS.c.queued_s + REQUESTS.c.load_s >= literal_column("1")

@@ -16,28 +16,23 @@ Period = tuple[str, str]  # a key, and a day or month
 
 
 class TokenTotals:
-    """The totals that the database has `stored`, and this gateway's tokens that it lacks."""
+    """The totals that the database has `stored`, and this gateway's tokens that are still `unsent`."""
 
     def __init__(self) -> None:
         self.stored: dict[Period, int] = {}
-        self._unsent: Counter[Period] = Counter()
+        self.unsent: Counter[Period] = Counter()
 
     def add(self, records: Iterable[RecordedRequest], sign: int = 1) -> None:
         """Count records that the database lacks, or with a `sign` of -1 stop counting them."""
         for record in records:
             if record.key:
                 for period in periods_of(record.at):
-                    self._unsent[record.key, period] += sign * (record.prompt_tokens + record.output_tokens)
-
-    def tidy(self, now: float) -> None:
-        """Forget what no check needs."""
-        current = periods_of(now)
-        self._unsent = Counter({which: tokens for which, tokens in self._unsent.items() if tokens > 0 and which[1] in current})
+                    self.unsent[record.key, period] += sign * (record.prompt_tokens + record.output_tokens)
 
     def check(self, key: ApiKey, now: float) -> None:
         """Raise QuotaExceeded if the key has used a quota."""
         name, today = key.caller.name, dt.datetime.fromtimestamp(now // DAY_S * DAY_S, dt.UTC)
         for unit, period, quota in reversed(list(zip(("day", "month"), periods_of(now), key.quotas, strict=True))):
-            if quota and self.stored.get((name, period), 0) + max(0, self._unsent[name, period]) >= quota:
+            if quota and self.stored.get((name, period), 0) + max(0, self.unsent[name, period]) >= quota:
                 resets = today + dt.timedelta(1) if unit == "day" else (today.replace(day=1) + dt.timedelta(32)).replace(day=1)
                 raise QuotaExceeded(name, f"{quota} tokens per {unit}", f"{resets:%Y-%m-%dT%H:%M:%SZ}", resets.timestamp() - now)

@@ -109,11 +109,13 @@ class RequestRecorder(RecordSender):
             return AddRecordsRequest()
         return AddRecordsRequest(totals_since=self._as_of if time.monotonic() < self._refresh_at else 0.0)
 
-    async def answered(self, request: AddRecordsRequest, response: AddRecordsResponse | None) -> None:
-        if response is not None:
+    async def answered(self, request: AddRecordsRequest, response: AddRecordsResponse | None, *, is_last: bool) -> None:
+        if response is not None and is_last:  # also forgets the batches that another gateway has sent from a shared spool
+            self._totals.unsent.clear()
+            self._totals.add(self._batch.requests)
+        elif response is not None:
             for batch in request.batches:
                 self._totals.add(batch.requests, -1)
-        self._totals.tidy(time.time())
         if not request.HasField("totals_since"):
             return
         self._has_asked.set()
