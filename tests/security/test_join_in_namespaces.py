@@ -170,7 +170,7 @@ def test_one_command_on_another_machine_adds_a_model_to_every_worker(machines):
     operator, _, *chat = USE.splitlines()
     credentials, add, create_key, remove = ADD.replace("FIRST_MACHINE", "10.77.0.1").splitlines()
     state = first.home / ".local/state/roost/cluster"
-    [weights] = CACHE.glob("fetched-*/SmolLM2-135M-Instruct.gguf")
+    weights = min(CACHE.glob("fetched-*/SmolLM2-135M-Instruct.gguf"))
     (laptop.home / "mine.gguf").symlink_to(weights)
 
     def answer(key):
@@ -198,7 +198,6 @@ def test_one_command_on_another_machine_adds_a_model_to_every_worker(machines):
         limit, usage = re.findall(r"^\$ (.*)", (ROOT / "docs/cluster.md").read_text("utf-8"), re.MULTILINE)
         laptop.run(f"{credentials}\n{limit}")
         eventually(lambda: "grace" in laptop.run(f"{credentials}\n{usage}"))
-        print(laptop.run(f"{credentials}\n{usage}"))
         start(running, (laptop, join_with(line)))
         eventually(lambda: laptop.name in laptop.run(f"{credentials}\nroost models show mine").partition("Can serve it")[2].splitlines()[0])
         assert_served_by(laptop)
