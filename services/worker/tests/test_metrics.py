@@ -176,7 +176,7 @@ def test_requested_models_get_the_labels_when_models_exceed_the_label_limit() ->
     assert shown == [f'roost_cache_lookups_total{{model="m{MAX_LABELS}",result="hit"}} 1.0']
 
 
-def test_beyond_sixty_four_models_the_rest_are_other() -> None:
+def test_models_beyond_the_label_limit_count_as_other() -> None:
     registry = CollectorRegistry()
     metrics = WorkerMetrics(registry)
     for number in range(MAX_LABELS + 10):

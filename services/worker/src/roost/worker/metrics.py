@@ -1,4 +1,4 @@
-"""The worker's Prometheus metrics. To bound cardinality, only 64 models get their own label value; all further ones share `other`."""
+"""The worker's Prometheus metrics. To bound cardinality, only 256 models get their own label value; all further ones share `other`."""
 
 from __future__ import annotations
 

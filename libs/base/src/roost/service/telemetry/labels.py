@@ -7,7 +7,7 @@ from typing import Final
 
 from prometheus_client.metrics import MetricWrapperBase
 
-MAX_LABELS: Final = 64
+MAX_LABELS: Final = 256
 OTHER: Final = "other"
 
 
