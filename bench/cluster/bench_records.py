@@ -98,6 +98,7 @@ def queries(start_s: float) -> dict[str, Callable[[Connection], object]]:
         "failed requests of the busiest key": page("failed", key="key-0"),
         "requests that waited 10 s": page(min_wait_s=10),
         "no match: an outcome of the busiest key": page("cancelled", key="key-0"),
+        "no match: a long wait of the busiest key": page(min_wait_s=100, key="key-0"),
         "no match: a model of the busiest key": page(key="key-0", model="model-1"),
     }
 

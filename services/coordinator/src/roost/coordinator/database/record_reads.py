@@ -75,7 +75,9 @@ def _page(
     if request.page:
         last_at, last_serial = _position(request.page, 2)
         terms += [at <= last_at, (at < last_at) | (serial < last_serial)]
-    found = connection.execute(select(table).where(*terms).order_by(at.desc(), serial.desc()).limit(limit + 1))
+    # SQLite filters within an index only if that holds all selected columns, so the records are read in a second step.
+    keys = select(at, serial).where(*terms).order_by(at.desc(), serial.desc()).limit(limit + 1).subquery()
+    found = connection.execute(select(table).join(keys, (at == keys.c.at) & (serial == keys.c.serial)).order_by(at.desc(), serial.desc()))
     rows = [dict(row) for row in found.mappings()]
     more = f"{rows[limit - 1]['at']!r}_{rows[limit - 1]['serial']}" if len(rows) > limit else ""
     for row in rows:

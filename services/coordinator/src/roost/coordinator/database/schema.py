@@ -48,6 +48,7 @@ ENTRIES: Final = Table(
 )
 
 COUNTS: Final = ("requests", "failed", "estimated", "prompt_tokens", "cached_tokens", "output_tokens")
+_FILTERED: Final = ("outcome", "queued_s", "load_s")
 
 
 def _columns(kind: type[TypeEngine[Any]], *names: str, primary_key: bool = False) -> list[Column[Any]]:
@@ -68,9 +69,9 @@ REQUESTS: Final = _log(
     *_columns(Boolean, "is_estimate"),
     *_columns(Double, "queued_s", "load_s", "prefill_s", "decode_s"),
     # The last columns answer a further filter without reading the records, which lie scattered.
-    Index("roost_requests_by_key", "key", "at", "serial", "model", "outcome", "tenant"),
-    Index("roost_requests_by_tenant", "tenant", "at", "serial", "model", "outcome", "key"),
-    Index("roost_requests_by_model", "model", "at", "serial", "key", "outcome", "tenant"),
+    Index("roost_requests_by_key", "key", "at", "serial", "model", "tenant", *_FILTERED),
+    Index("roost_requests_by_tenant", "tenant", "at", "serial", "model", "key", *_FILTERED),
+    Index("roost_requests_by_model", "model", "at", "serial", "key", "tenant", *_FILTERED),
 )
 IS_NOT_OK: Final = REQUESTS.c.outcome != literal_column("'ok'")  # a query must have this very term to use the next index
 HAS_WAITED: Final = REQUESTS.c.queued_s + REQUESTS.c.load_s >= literal_column("1")
