@@ -274,11 +274,10 @@ async def _shut_down(
         log.warning("drain_timed_out", unfinished=runtime.core.slots.unfinished)
     await wait_at_most(MIGRATION_TIMEOUT_S, kv_transfer.wait_fetched())
     await wait_at_most(min(HAND_OVER_S, until - time.monotonic()), conversations.hand_over())
-    connected = {task for link, task in link_tasks if link.is_connected}
     for link, _ in link_tasks:
         link.close()
-    if connected:
-        await asyncio.wait(connected, timeout=LINK_CLOSE_TIMEOUT_S)
+    if link_tasks:  # also those that await a welcome, because their scheduler may already route here
+        await asyncio.wait([task for _, task in link_tasks], timeout=LINK_CLOSE_TIMEOUT_S)
     for _, task in link_tasks:
         task.cancel()
 
