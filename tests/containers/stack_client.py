@@ -32,7 +32,7 @@ MAY_BE_EMPTY_WITHOUT_COORDINATOR = {
     *MAY_BE_EMPTY,
     *("Commands to workers", "Regret of sidecar decisions", "Decisions compared with a sidecar"),
     *("Migrations by result", "Migration pause", "Resumes by exactness"),
-    *("Gateway TTFT", "Gateway requests", "Gateway stream failovers"),
+    *("Gateway TTFT", "Gateway requests", "Gateway stream failovers", "Tokens by tenant", "Tokens by model"),
 }
 
 

@@ -170,6 +170,13 @@ def test_with_a_migration_a_crash_and_load_every_panel_and_rule_has_data_and_not
         all_have_data()
         return "Migration pause" not in missing.values() or None
 
+    def saves_a_conversation() -> bool | None:
+        generate(stack, FIRST_MODEL, "The capital of France is Paris. " * 50, 1)
+        assert stack.roost("unload", FIRST_MODEL).returncode == 0
+        all_have_data()
+        return {"Prompt reuse by model", "Conversation saves and restores"}.isdisjoint(missing.values()) or None
+
+    eventually(saves_a_conversation, what="a saved conversation")
     eventually(migrates, what="a migrated stream")
     eventually(shows_migration_pause, what="the migration pause")  # killing the worker would reset this metric
     eventually(survives_a_crash, what="a stream that survives a crash")
@@ -227,9 +234,9 @@ def test_alerts_are_about_metrics_that_exist(stack: Stack) -> None:
 
 @pytest.mark.parametrize("service", LONG_RUNNING)
 def test_a_container_cannot_write_to_its_own_files(stack: Stack, service: str) -> None:
-    tried = run(
-        "docker", "exec", stack.container(service), "sh", "-c", "id -u; touch /opt/roost/x || touch /etc/x || touch /var/lib/roost/models/x"
-    )
+    not_its_volume = "models" if service == "coordinator" else "state"
+    touches = f"id -u; touch /opt/roost/x || touch /etc/x || touch /var/lib/roost/{not_its_volume}/x"
+    tried = run("docker", "exec", stack.container(service), "sh", "-c", touches)
     assert tried.returncode != 0
     assert tried.stdout.split() == ["10001"]
     assert tried.stderr.count("Read-only file system") == 3

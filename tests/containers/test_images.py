@@ -53,9 +53,9 @@ def test_an_image_holds_its_services_packages_and_no_others(stack: Stack, image:
 
 
 @pytest.mark.parametrize("image", PACKAGES)
-def test_an_image_runs_as_a_fixed_user_who_owns_only_the_models_folder(stack: Stack, image: str) -> None:
+def test_an_image_runs_as_a_fixed_user_who_owns_only_the_folders_for_volumes(stack: Stack, image: str) -> None:
     owned = "find / -xdev -user 10001 -not -path '/proc/*' -not -path '/issued/*' 2>/dev/null; id -u; id -g"
-    assert in_image(stack, image, "sh", "-c", owned).split() == ["/var/lib/roost/models", "10001", "10001"]
+    assert sorted(in_image(stack, image, "sh", "-c", owned).split()) == ["/var/lib/roost/models", "/var/lib/roost/state", "10001", "10001"]
 
 
 def test_packages_come_from_wheels_and_not_from_a_checkout(stack: Stack) -> None:

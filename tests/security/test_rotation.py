@@ -15,6 +15,7 @@ from typing import cast
 
 import grpc
 import pytest
+from foreground import eventually
 from fork_server import Program, run, start
 from hang_timeout import HANG_TIMEOUT_S
 from local_cluster import clean_environment
@@ -109,6 +110,7 @@ def encrypted(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Encrypted]:
             peers = ("--coordinator-host=localhost", f"--coordinator-port={made.coordinator}", f"--sidecar=localhost:{grpc_port}")
             processes.append(made.start("roost.worker", name, name, f"--node-id={name}", f"--port={worker_port}", *peers))
         made.await_listening()
+        eventually(lambda: len(json.loads(made.operate("members", "--json"))["members"]) == len(WORKERS))  # `roost keys` calls these
         yield made
     finally:
         for process in processes:
