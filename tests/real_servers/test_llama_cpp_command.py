@@ -38,3 +38,7 @@ def test_a_killed_server_leaves_the_report_and_is_started_again(roost):
     eventually(lambda: roost.chat("smollm2").is_success)
     [second] = servers(roost)
     assert second.pid != first.pid
+
+
+def test_a_stream_without_usage_is_counted(roost):
+    roost.assert_stream_is_counted("smollm2")

@@ -53,6 +53,9 @@ class TestOneWorker:
         assert 0 < in_memory(server)[CHAT]["size"] <= counted < roost.report().memory_capacity_bytes / 4
         assert roost.report().memory_used_bytes >= pss_bytes(descendants(server.pid))
 
+    def test_a_stream_without_usage_is_counted(self, roost):
+        roost.assert_stream_is_counted("chat")
+
     @pytest.mark.e2e
     def test_a_model_that_ollama_drops_leaves_the_report_and_loads_again(self, roost, server):
         ok(roost.chat("chat"))

@@ -90,6 +90,10 @@ async def test_32_streams_run_together(http):
     await asyncio.gather(*map(read_until_all_began, range(STREAMS)))
 
 
+def test_a_stream_without_usage_is_counted(roost):
+    roost.assert_stream_is_counted("smol")
+
+
 def test_the_server_stays_within_its_size_and_serves_the_models_whole_context(roost):
     assert SIZE_BYTES / 2 < pss_bytes(descendants(roost.worker_pid)) <= SIZE_BYTES
     response = roost.chat("smol", "word " * 9000)

@@ -2,21 +2,23 @@
 
 from __future__ import annotations
 
+import json
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+import grpc
 import httpx
 import pytest
 from gateway_process import gateway
 from hang_timeout import HANG_TIMEOUT_S
-from installed_servers import missing
+from installed_servers import eventually, missing
 from local_cluster import LocalCluster
 from unique_ports import free_port
 
-from roost.v1 import messages_pb2, worker_pb2
+from roost.v1 import messages_pb2, records_pb2, records_pb2_grpc, worker_pb2
 
 EXAMPLES = Path(__file__).parents[2] / "examples/servers"
 WORKER = "worker-1"
@@ -89,6 +91,20 @@ class ExampleCluster:
         body = {"model": model, "messages": [{"role": "user", "content": text}], "max_tokens": max_tokens, "temperature": 0}
         return self.http.post("/v1/chat/completions", json=body)
 
+    def assert_stream_is_counted(self, model: str) -> None:
+        """Check that a stream whose client asks for no usage shows none, and that its record still has the server's counts."""
+        usage = ok(self.chat(model))["usage"]
+        body = {"model": model, "messages": [{"role": "user", "content": "hello"}], "max_tokens": 4, "temperature": 0, "stream": True}
+        lines = self.http.post("/v1/chat/completions", json=body, headers={"x-request-id": "counted"}).text.splitlines()
+        events = [json.loads(line.removeprefix("data: ")) for line in lines if line.startswith("data: {")]
+        assert events
+        assert [event for event in events if "usage" in event or not event["choices"]] == []
+        with grpc.insecure_channel(self.cluster.address) as channel:
+            stub, query = records_pb2_grpc.RecordsStub(channel), records_pb2.ListRequestsRequest()
+            [record] = eventually(lambda: [each for each in stub.ListRequests(query).requests if each.request_id == "counted"])
+        assert not record.is_estimate
+        assert (record.prompt_tokens, record.output_tokens) == (usage["prompt_tokens"], usage["completion_tokens"])
+
 
 def ok(response: httpx.Response) -> Any:
     assert response.status_code == 200, response.text
@@ -102,7 +118,7 @@ def example_cluster(folder: Path, catalogue: str, *flags: str) -> Iterator[Examp
     if catalogue:
         (folder / "models.toml").write_text(catalogue)
         worker_args += ("--models", str(folder / "models.toml"))
-    cluster, port = LocalCluster(folder, worker_args=worker_args), free_port()
+    cluster, port = LocalCluster(folder, coordinator_args=("--database", str(folder / "roost.db")), worker_args=worker_args), free_port()
     try:
         cluster.start_coordinator()
         with (
