@@ -113,7 +113,7 @@ class _Connection(asyncio.Protocol):
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self.transport = cast("asyncio.Transport", transport)
-        self._pool.connections += 1
+        self._pool.connections.add(self)
 
     def data_received(self, data: bytes) -> None:
         exchange, self._resend = self.exchange, None
@@ -139,7 +139,6 @@ class _Connection(asyncio.Protocol):
             exchange.wake()
 
     def connection_lost(self, exc: Exception | None) -> None:
-        self._pool.connections -= 1
         self._pool.forget(self)
         exchange, resend, self.exchange, self._resend = self.exchange, self._resend, None, None
         if exchange is None:
@@ -189,11 +188,11 @@ class ConnectionPool:
         self._loop = asyncio.get_running_loop()
         self._idle: list[_Connection] = []
         self._batch: list[Exchange] = []
-        self.connections = 0  # open ones, idle or not
+        self.connections: set[_Connection] = set()  # open ones, idle or not
 
     def wake_in_batch(self, exchange: Exchange) -> None:
         """Wake the task that reads this HTTP response. Under load, group such wake-ups for up to BATCH_S seconds to save CPU."""
-        if self.connections - len(self._idle) < BATCH_MIN_RESPONSES:
+        if len(self.connections) - len(self._idle) < BATCH_MIN_RESPONSES:
             exchange.wake()
             return
         if not self._batch:
@@ -238,13 +237,17 @@ class ConnectionPool:
 
     def forget(self, connection: _Connection) -> None:
         """Drop a connection that has closed."""
+        self.connections.discard(connection)
         if connection in self._idle:
             self._idle.remove(connection)
 
     def close(self) -> None:
-        """Close the idle connections. Busy ones close when their responses end."""
-        while self._idle:
-            self._idle.pop().transport.abort()
+        """Close all connections. Responses that are still arriving fail."""
+        for connection in list(self.connections):
+            if (exchange := connection.exchange) is not None:
+                exchange.fail(ResponseFailed("the model was unloaded"))
+                connection.abort(exchange)
+            connection.transport.abort()
 
 
 def _header_lines(headers: Headers) -> str:
