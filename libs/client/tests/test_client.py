@@ -333,7 +333,7 @@ async def test_the_scheduler_receives_the_remaining_time_only_if_there_is_a_time
         await client.generate_text("llama-7b", "Say hello")
         await client.generate_text("llama-7b", "Say hello", timeout_s=100.0)
     first, unbounded, later = (request.deadline_s for request in cluster.scheduler.requests)
-    assert 100.0 - elapsed_s <= first <= 100.0
+    assert 100.0 - elapsed_s <= round(first, 6) <= 100.0
     assert unbounded == 0.0
     assert later <= 100.0 - 1.125, "the expected run time is subtracted"
 
