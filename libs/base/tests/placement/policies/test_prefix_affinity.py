@@ -233,6 +233,15 @@ def test_the_prefix_index_is_bounded_and_keeps_the_newest_entries() -> None:
     assert prefixes.lookup(request(1)).holders, "what all prompts share is forgotten last"
 
 
+@pytest.mark.parametrize(("workers", "blocks"), [(1, 16_384), (2, 32_768), (9, 65_536)])
+def test_the_index_grows_with_the_workers_up_to_a_limit(workers, blocks):
+    prefixes = PrefixIndex()
+    for number in range(1100):
+        prefix = tuple(range(number * 64, number * 64 + 64))
+        prefixes.record(PlacementRequest("r", MODEL, prefix=prefix), f"w{number % workers}", Visit(0.0, 0.0))
+    assert len(prefixes) == blocks
+
+
 def test_a_recording_keeps_prefixes_and_prefill_times() -> None:
     request = PlacementRequest("r", MODEL, prefix=CHAT[:4], prefix_bytes=4 * BLOCK_BYTES, session=2**64 - 1)
     assert request_from_wire(request_to_wire(request)) == request

@@ -9,7 +9,8 @@ from roost.cluster.prefix import BLOCK_BYTES, TOKEN_BYTES, block_ends
 from roost.cluster.values import value
 from roost.placement.request import PlacementRequest
 
-MAX_BLOCKS_TRACKED: Final = 65_536  # about 400 bytes each: 26 MB, or thousands of long conversations
+BLOCKS_PER_WORKER: Final = 16_384  # about 1,000 conversations of 5,000 tokens, which is more than a worker keeps
+MAX_BLOCKS_TRACKED: Final = 65_536  # about 400 bytes each: 26 MB
 MAX_SESSIONS_TRACKED: Final = 16_384
 MAX_HOLDERS: Final = 8  # a prefix cached on more workers needs no special routing
 
@@ -54,6 +55,7 @@ class PrefixIndex:
     def __init__(self) -> None:
         self._blocks: OrderedDict[Key, _Block] = OrderedDict()
         self._sessions: OrderedDict[Key, str] = OrderedDict()
+        self._workers: set[str] = set()  # those that have raised the limit on blocks
 
     def record(self, request: PlacementRequest, node_id: str, visit: Visit, *, is_crowded: bool = False) -> None:
         """Record that the request was sent to the worker. If it `is_crowded`, even an unchanged prompt counts as a branch."""
@@ -75,7 +77,9 @@ class PrefixIndex:
             visits[node_id] = visit
             if len(visits) > MAX_HOLDERS:
                 del visits[next(iter(visits))]
-        while len(table) > MAX_BLOCKS_TRACKED:
+        if len(self._workers) * BLOCKS_PER_WORKER < MAX_BLOCKS_TRACKED:
+            self._workers.add(node_id)
+        while len(table) > len(self._workers) * BLOCKS_PER_WORKER:
             table.popitem(last=False)
         if request.session:
             self._sessions[scope, request.session] = node_id
