@@ -76,8 +76,10 @@ class RunningCoordinator:
 
 
 @contextlib.asynccontextmanager
-async def coordinator(settings: CoordinatorSettings) -> AsyncIterator[RunningCoordinator]:
+async def coordinator(settings: CoordinatorSettings, *, warmup_s: float | None = None) -> AsyncIterator[RunningCoordinator]:
     """Run a coordinator for the duration of the block. On exit: fail health checks, end streams, finish calls, close ports.
+
+    For `warmup_s` (default: WARMUP_S), while running workers reconnect, the Scheduler service reports itself unhealthy.
 
     Raises CannotStart if the catalogue is unreadable, the decision log is unwritable or a port is in use.
     """
@@ -111,9 +113,9 @@ async def coordinator(settings: CoordinatorSettings) -> AsyncIterator[RunningCoo
                     _tick_loop(events, settings.dead_after_s),
                     _gauge_loop(events),
                     parts.dispatcher.run(parts.streams),
-                    _update_health(server, stop, parts),
+                    _update_health(server, stop, parts, WARMUP_S if warmup_s is None else warmup_s, is_alone=settings.is_alone),
                     parts.shadow_decisions.run(),
-                    parts.config.run(),
+                    parts.config.run(is_alone=settings.is_alone),
                     parts.records.run(),
                     *(election.run() for election in elections),
                     service_metrics.measure_event_loop_lag(),
@@ -240,12 +242,12 @@ def _elections(settings: CoordinatorSettings, leadership: Leadership, port: int)
     return (Election(settings.etcd_servers, leadership, name, tls=settings.etcd_tls, clock=time.monotonic, key=settings.etcd_key.encode()),)
 
 
-async def _update_health(server: RpcServer, stop: StopSignal, parts: _Parts) -> None:
+async def _update_health(server: RpcServer, stop: StopSignal, parts: _Parts, warmup_s: float, *, is_alone: bool) -> None:
     """Report the Scheduler service as healthy only while this coordinator is the leader and workers have had time to connect.
 
     Clients use another scheduler until then. Queued requests are rejected when leadership is lost.
     """
-    await asyncio.sleep(WARMUP_S)
+    await asyncio.sleep(warmup_s)
     is_serving = False
     while not stop.is_set:
         if parts.leadership.is_leading is not is_serving:
@@ -253,6 +255,8 @@ async def _update_health(server: RpcServer, stop: StopSignal, parts: _Parts) -> 
             await server.set_serving(is_serving, SCHEDULER)
             if not is_serving:
                 parts.events.shell.reject_queued(NotLeading(""))
+        if is_alone:  # it leads until it stops
+            return
         await asyncio.sleep(LEADER_CHECK_INTERVAL_S)
 
 

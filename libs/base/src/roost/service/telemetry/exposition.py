@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import copy
+import selectors
 import socket
 import ssl
 import sys
@@ -59,8 +60,18 @@ class MetricsServer:
 
     def __init__(self, server: WSGIServer) -> None:
         self._server = server
-        self._thread = threading.Thread(target=server.serve_forever, kwargs={"poll_interval": 0.1}, name="metrics", daemon=True)
+        self._closed, self._closer = socket.socketpair()
+        self._thread = threading.Thread(target=self._accept, name="metrics", daemon=True)
         self._thread.start()
+
+    def _accept(self) -> None:
+        """Accept connections until `close`. Unlike `serve_forever`, this does not poll."""
+        self._server.timeout = 0  # a client may have left since it connected
+        with selectors.DefaultSelector() as selector:
+            selector.register(self._server, selectors.EVENT_READ)
+            selector.register(self._closed, selectors.EVENT_READ)
+            while all(key.fileobj is not self._closed for key, _ in selector.select()):
+                self._server.handle_request()
 
     @property
     def port(self) -> int:
@@ -68,9 +79,10 @@ class MetricsServer:
 
     def close(self) -> None:
         """Stop listening. Idempotent."""
-        self._server.shutdown()
-        self._server.server_close()
+        self._closer.close()
         self._thread.join()
+        self._server.server_close()
+        self._closed.close()
 
 
 @contextmanager

@@ -93,8 +93,9 @@ class ServiceMetrics:
         gc.callbacks.append(self._pauses)
         try:
             while True:
-                due = loop.time() + interval_s
-                await asyncio.sleep(interval_s)
+                # Multiples of the interval, so that services on one event loop wake it together.
+                due = (round(loop.time() / interval_s) + 1) * interval_s
+                await asyncio.sleep(due - loop.time())
                 self._lag.observe(max(0.0, loop.time() - due))
         finally:
             gc.callbacks.remove(self._pauses)

@@ -27,6 +27,7 @@ if TYPE_CHECKING:
     from roost.coordinator.database.connection import Database
 
 POLL_S: Final = 0.5  # for the writes of other coordinators, and the database's return
+ALONE_POLL_S: Final = 5.0  # only for a database that is restored, or fails
 REPORT_S: Final = 0.5
 _EMPTY: Final = Stored(0, "", {})
 
@@ -64,11 +65,11 @@ class ClusterConfig:
         """Return whether the entries may be sent. Without the database's, subscribers are better off with their last snapshot."""
         return self._is_current
 
-    async def run(self) -> None:
-        """Keep reading the database's changes, until cancelled."""
+    async def run(self, *, is_alone: bool = False) -> None:
+        """Keep reading the database's changes, until cancelled. `is_alone`: no other coordinator writes to it."""
         while self.optional_database is not None:
             await self.refresh()
-            await asyncio.sleep(POLL_S)
+            await asyncio.sleep(ALONE_POLL_S if is_alone and not self.problem else POLL_S)
 
     async def refresh(self) -> str:
         """Read the database if it has changed. Return the `problem`, if there is one. Raises NotServedHere."""

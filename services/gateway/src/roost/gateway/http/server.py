@@ -144,7 +144,17 @@ class _Http11(HttpToolsProtocol):
 
 
 class _Server(uvicorn.Server):
-    grace_s = FLUSH_S
+    def __init__(self, config: uvicorn.Config) -> None:
+        super().__init__(config)
+        self.grace_s = FLUSH_S
+        self.exiting = asyncio.Event()
+
+    async def main_loop(self) -> None:
+        """Update the Date header once per second until `exiting`. uvicorn's own loop wakes 10 times as often."""
+        while not await self.on_tick(0):
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(1):
+                    await self.exiting.wait()
 
     @contextlib.contextmanager
     def capture_signals(self) -> Iterator[None]:
@@ -199,7 +209,8 @@ class HttpServer:
         if not self._server.should_exit:
             self._server.grace_s = max(grace_s, FLUSH_S)
             self._server.should_exit = True
-            for connection in list(self._server.server_state.connections):  # uvicorn would accept their requests for up to 0.1 s more
+            self._server.exiting.set()
+            for connection in list(self._server.server_state.connections):  # they must not start another request meanwhile
                 connection.shutdown()
 
 
