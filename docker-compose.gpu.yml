@@ -26,7 +26,6 @@ services:
     environment:
       ROOST_WORKER_MODELS: /etc/roost/models.toml
       ROOST_WORKER_MEMORY: "0" # no total limit: models get the GPUs and 60% of mem_limit
-      ROOST_WORKER_THREADS: "4" # for layers that do not fit on the GPUs
       ROOST_WORKER_LOAD_TIMEOUT_S: "1800" # a first load includes the download
       HF_ENDPOINT: # passed through from your shell
       HF_TOKEN:

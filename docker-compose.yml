@@ -36,7 +36,7 @@ x-worker: &worker
   restart: unless-stopped
   stop_grace_period: 40s # 30 s to drain, plus time to shut down
   mem_limit: 1g # the model memory budget, and Python processes for the worker and its models
-  cpus: 1.0
+  cpus: 1.0 # also each model's number of threads
   pids_limit: 256
 
 x-sidecar: &sidecar

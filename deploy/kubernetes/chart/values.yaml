@@ -32,7 +32,7 @@ workers:
   image: "" # full name of another worker image, such as one that contains the servers of `command` and `preset` models
   count: 3
   slots: 0 # the most concurrent requests per worker; 0 for as many as its loaded models batch
-  threads: 2 # per llama.cpp model
+  threads: 2 # per model, to match requests.cpu; 0 for limits.cpu or, without one, all the node's physical cores
   memory: "" # total memory for models, GPUs included, such as "6GB"; empty for 60% of the container's limit plus the GPUs
   resources:
     requests: {cpu: "2", memory: 4Gi}
