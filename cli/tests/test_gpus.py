@@ -129,6 +129,7 @@ async def test_one_worker_is_the_default_only_for_models_that_run_on_a_gpu(model
 
     assert await divided(models) == (1, ())
     assert await divided(None) == (3, (WorkerGpus(share=0),) * 3)
+    assert (await divide_gpus(None, 1, 3, is_simulated=False, adopts=False)).gpus == ()  # a lone worker keeps them all
     models.write_text(f"{models.read_text()}gpus = 0\n")
     assert (await divided(models))[0] == 3
     monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "")

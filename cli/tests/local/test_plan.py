@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import ipaddress
 from dataclasses import replace
+from itertools import pairwise
 
 import pytest
 
@@ -21,6 +22,17 @@ def test_worker_i_listens_on_the_base_port_plus_i() -> None:
         ("worker-1", [8001, 9101]),
         ("worker-2", [8002, 9102]),
     ]
+
+
+@pytest.mark.parametrize(
+    ("workers", "flag", "variable", "threads"),
+    [(1, None, "", "8"), (3, None, "", "2"), (3, None, "0", "2"), (9, None, "", "1"), (3, 5, "7", "5"), (3, None, "7", None)],
+)
+def test_workers_divide_the_cores_unless_the_flag_or_the_variable_sets_the_threads(workers, flag, variable, threads, monkeypatch) -> None:
+    monkeypatch.setattr("roost.service.process.cpu_limit.usable_cores", lambda: 8)
+    monkeypatch.setenv("ROOST_WORKER_THREADS", variable)
+    plans = [plan for plan in plan_cluster(replace(OPTIONS, workers=workers, threads=flag)) if plan.is_worker]
+    assert [dict(pairwise(plan.arguments)).get("--threads") for plan in plans] == [threads] * workers
 
 
 def test_a_gateway_has_http_and_grpc_ports_a_thousand_apart_and_knows_every_scheduler() -> None:

@@ -19,7 +19,7 @@ from roost.service.process.early_signals import freeze_and_enable_gc
 
 SUBCOMMAND_GROUP = "roost.verbs"  # entry-point group: maps a subcommand's name to the function that registers its module's subcommands
 START_HERE = """Start here:
-  roost up --model smollm2-135m-instruct                        a cluster, until Ctrl-C
+  roost serve                                                   or: roost serve FOLDER_OF_GGUF_FILES
   roost generate smollm2-135m-instruct "Who are you?" --chat    in another terminal"""
 
 

@@ -27,7 +27,7 @@ from roost.service.process.standard_streams import reopen_closed_streams
 Json = None | bool | int | float | str | list["Json"] | dict[str, "Json"]
 
 _DISK_ERRNOS = (errno.ENOSPC, errno.EDQUOT, errno.EFBIG, errno.EIO)  # errors from writing to a full or failing disk
-HINT_UNREACHABLE = 'Is the cluster up? Start one with "roost up", or set its address with --coordinator HOST:PORT or ROOST_COORDINATOR.'
+HINT_UNREACHABLE = 'Is Roost running? Start "roost serve" or "roost up", or set --coordinator HOST:PORT or ROOST_COORDINATOR.'
 
 
 def run(main: Callable[[], Coroutine[None, None, ExitCode | None]], *, as_json: bool = False) -> None:

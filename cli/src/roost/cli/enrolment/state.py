@@ -8,7 +8,7 @@ import json
 import os
 import stat
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Final, TypeVar
@@ -21,7 +21,7 @@ from roost.cli.enrolment.join_token import pin_of
 from roost.cli.enrolment.messages import EnrolmentGrant, JsonRecord
 from roost.cli.enrolment.registry import NodeRegistry
 from roost.cluster.errors import InvalidField
-from roost.service.files import PRIVATE, PRIVATE_FOLDER, make_folder, open_file
+from roost.service.files import PRIVATE, PRIVATE_FOLDER, locked, make_folder, open_file
 
 AUTHORITY_FILE: Final = f"{AUTHORITY}.pem"
 GOSSIP_KEYS_FILE: Final = "gossip.keys"
@@ -85,9 +85,9 @@ class StateFolder:
         make_folder(self.path, PRIVATE_FOLDER)
         if self.path.stat().st_mode & (stat.S_IWGRP | stat.S_IWOTH):
             raise InvalidField("dir", f"{self.path} will hold private keys, but others can write to it; run chmod 700 on it")
-        with os.fdopen(open_file(self.path / "running.lock", os.O_WRONLY, SECRET_MODE), "w") as lock:
+        with ExitStack() as stack:
             try:
-                fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+                stack.enter_context(locked(self.path / "running.lock"))
             except BlockingIOError:
                 raise InvalidField("dir", f"another roost process is running from {self.path}; stop it, or choose another --dir") from None
             yield

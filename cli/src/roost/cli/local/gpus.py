@@ -41,9 +41,9 @@ async def divide_gpus(models: Path | None, workers: int | None, default_workers:
     found = await find_gpus(os.environ, always_probes=any(spec.engine in (LLAMA_SERVER, COMMAND) for spec in specs))
     if found.reader is not None:
         await found.reader.close()
-    if models is None:
+    if models is None and count > 1:
         has_gpu = found.reader is not None or found.has_unified_memory
-        notes = ["GPUs: not used, because the built-in models run on the CPU; see docs/gpus.md"] if has_gpu else []
+        notes = ["GPUs: not used, because several workers run the built-in models on the CPU; see docs/gpus.md"] if has_gpu else []
         return GpuDivision(count, (_NO_GPU,) * count, notes)
     notes = [f"warning: {found.problem}"] if found.problem else []
     on_gpus = _gpu_models(specs, found)

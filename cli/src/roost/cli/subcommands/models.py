@@ -139,7 +139,7 @@ def add(
             return
         text = _read(file) if _resolve(file).exists() else ""
         _write(file, with_models(text, str(file), {name: entry}, "groups" if member else "models"))
-        print(f"{file} lists {name}." if text else f"{file} is new and lists {name}. Run a cluster with it: roost up --models {file}")
+        print(f"{file} lists {name}." if text else f"{file} is new and lists {name}. Serve it with: roost serve {file}")
         print("Only processes that read this file serve it. To add a model to all workers of a running cluster, use --cluster.")
 
     run(main, as_json=as_json)
@@ -197,7 +197,7 @@ def _import_report(imported: ImportedConfig, config: Path, file: Path, *, dry_ru
         yield from (f"  {note}" for note in imported.notes)
     count = sum(bool(model.entry) for model in imported.models)
     summary = f"{count} of {len(imported.models)} models {'would be ' * dry_run}added to {file}."
-    yield f"{summary} Run a cluster with it: roost up --workers 1 --models {file}" if count and not dry_run else summary
+    yield f"{summary} Serve it with: roost serve {file}" if count and not dry_run else summary
 
 
 @calls_cluster

@@ -9,20 +9,18 @@ from typing import Annotated
 import typer
 
 from roost.cli.exits import ExitCode
-from roost.cli.extras import missing_extra, missing_extras_message
+from roost.cli.extras import missing_extra
 from roost.cli.local import etcd
 from roost.cli.local.gateway_ports import with_free_gateway_ports
 from roost.cli.local.lifecycle import ClusterLifecycle, UpOptions
 from roost.cli.local.plan import BASE_ETCD_PORT, BASE_GOSSIP_PORT, BASE_SIDECAR_PORT, ClusterOptions, Mode, plan_cluster
+from roost.cli.local.preconditions import check_installed, checked_models
 from roost.cli.options import START, examples, not_negative, positive
 from roost.cli.runner import print_stderr, run
 from roost.cluster.models.builtin_models import builtin_catalogue
-from roost.service.catalogue_file import read_catalogue
 from roost.service.files import state_home
-from roost.service.model_folder import is_model_path
 from roost.service.process.addresses import reachable_host
 from roost.service.process.memory_limit import model_memory_bytes
-from roost.service.process.startup import CannotStart
 
 WORKERS = 3
 COORDINATOR_PORT = 9000
@@ -43,8 +41,7 @@ def register(app: typer.Typer) -> None:
             "roost up",
             'roost up --model smollm2-135m-instruct --prompt "The capital of France is the city of"',
             "roost up --workers 2 --memory 300MB --duration 30",
-            "roost up --models ~/.lmstudio/models",
-            "roost up --adopt http://127.0.0.1:11434",
+            "roost up --models ~/.lmstudio/models --threads 4",
             "roost up --simulated --workers 8",
             "roost up --coordinators 3 --mode hybrid",
         )
@@ -121,6 +118,17 @@ def up(
             show_default=False,
         ),
     ] = "",
+    threads: Annotated[
+        int | None,
+        typer.Option(
+            "--threads",
+            metavar="N",
+            min=1,
+            max=256,
+            help="CPU threads per model. By default the workers share the usable physical cores.",
+            show_default=False,
+        ),
+    ] = None,
     slots: Annotated[
         int | None,
         typer.Option(
@@ -252,12 +260,19 @@ def up(
         bool, typer.Option("--json", metavar="", help="Print one JSON object at the end on stdout; the rest goes to stderr.")
     ] = False,
 ) -> None:
-    """Run a local cluster of real processes and show its status until Ctrl-C."""
+    """Run a local cluster of real processes and show its status until Ctrl-C.
+
+    Its workers divide the machine's memory and cores. To give a model all of them, use `roost serve`.
+    """
     runs_builtin_gguf = models is None and not (simulated or adopt or _is_builtin_simulated(model))
-    _check_installed(mode, coordinators, runs_builtin_gguf=runs_builtin_gguf)
+    if coordinators > 1 and not etcd.is_installed():
+        print_stderr(f"roost: {etcd.INSTALL_HINT}")
+        raise typer.Exit(ExitCode.FAILED)
+    packages = ["roost.worker", *["roost.coordinator"] * mode.has_coordinator, *["roost.gossip"] * mode.has_sidecars]
+    check_installed(packages, models, has_builtin_gguf=runs_builtin_gguf)
     if simulated and models is not None:
         raise typer.BadParameter("give --simulated or --models, not both")
-    catalogue = "" if models is None else _checked_models(models)
+    catalogue = "" if models is None else checked_models(models, "--models")
 
     async def main() -> ExitCode:
         from roost.cli.local.gpus import divide_gpus  # noqa: PLC0415 - needs the worker extra
@@ -279,6 +294,7 @@ def up(
             host_memory="" if memory or simulated else str(model_memory_bytes(sharing)),
             gpus=gpus,
             slots=slots,
+            threads=threads,
             advertised_host=advertise or reachable_host(host),
             is_verbose=verbose,
             mode=mode,
@@ -304,31 +320,5 @@ def up(
     run(main, as_json=as_json)
 
 
-def _checked_models(path: Path) -> str:
-    """Return the absolute path for --models, after checking that a folder has models."""
-    if not is_model_path(path):
-        return str(path.resolve())
-    try:
-        read_catalogue(path, "roost up")
-    except CannotStart as error:
-        raise typer.BadParameter(str(error).partition("): ")[2] or str(error), param_hint="--models") from error
-    return str(path.absolute())  # a symlink keeps its name, which is the model's name
-
-
 def _is_builtin_simulated(model: str) -> bool:
     return model in builtin_catalogue() and builtin_catalogue().get(model).is_simulated
-
-
-def _check_installed(mode: Mode, coordinators: int, *, runs_builtin_gguf: bool) -> None:
-    """Exit if a dependency of `roost up` is missing. If only llama.cpp is missing, print a warning instead."""
-    if coordinators > 1 and not etcd.is_installed():
-        print_stderr(f"roost: {etcd.INSTALL_HINT}")
-        raise typer.Exit(ExitCode.FAILED)
-    packages = ["roost.worker", *["roost.coordinator"] * mode.has_coordinator, *["roost.gossip"] * mode.has_sidecars]
-    missing = {extra for package in packages if (extra := missing_extra(package))}
-    engine = missing_extra("roost.worker.engines.llama_server") if runs_builtin_gguf else None
-    if missing:
-        print_stderr(missing_extras_message(missing | {engine} if engine else missing))
-        raise typer.Exit(ExitCode.FAILED)
-    if engine:
-        print_stderr(f"warning: only the simulated models can run.\n{missing_extras_message({engine})}")

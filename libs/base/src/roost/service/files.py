@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+import fcntl
 import os
 import stat
 import tempfile
+from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Final, NamedTuple
 
@@ -60,6 +63,14 @@ def replace_private(path: Path, content: bytes) -> None:
         except BaseException:
             Path(file.name).unlink()
             raise
+
+
+@contextmanager
+def locked(path: Path) -> Iterator[None]:
+    """Lock a file until the block or the process ends. Raises BlockingIOError if another process holds the lock, or OSError."""
+    with os.fdopen(open_file(path, os.O_WRONLY, 0o600), "w") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        yield
 
 
 def state_home() -> Path:

@@ -60,11 +60,11 @@ class RunningGateway:
 
 
 @contextlib.asynccontextmanager
-async def gateway(settings: GatewaySettings, *, stop_grace_s: float | None = None) -> AsyncIterator[RunningGateway]:
+async def gateway(settings: GatewaySettings, *, stop_grace_s: float | None = None, grpc_host: str = "") -> AsyncIterator[RunningGateway]:
     """Run a gateway for the duration of the block, then drain its requests and close the ports.
 
     HTTP and gRPC requests share one grace period: `stop_grace_s`, or else `settings.drain_timeout_s`. Those still open after it end with
-    ServerStopping.
+    ServerStopping. With `grpc_host`, gRPC listens there and only HTTP on `settings.host`.
 
     Raises CannotStart if a port is taken or a TLS file cannot be read. The cluster need not be reachable at startup.
     """
@@ -100,7 +100,7 @@ async def gateway(settings: GatewaySettings, *, stop_grace_s: float | None = Non
         )
         rpc = await stack.enter_async_context(
             rpc_server(
-                host=settings.host,
+                host=grpc_host or settings.host,
                 port=settings.port,
                 services=_services(client, generations, settings),
                 metrics=service_metrics.grpc,

@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 import re
 import sys
+from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any, Final, cast
 
@@ -22,8 +23,11 @@ _NEEDS_QUOTES: Final = re.compile(r"[ \t=\r\n\"']")
 _CHATTY: Final = ("grpc", "asyncio", "httpx", "httpcore", "hpack")  # libraries with noisy debug logs
 
 
-def configure(service: str, *, verbose: bool, log_format: str, log_file: Path | None) -> None:
-    """Set up logging, adding `service` to every line. Exits 2 if `log_file` cannot be opened."""
+def configure(service: str, *, verbose: bool, log_format: str, log_file: Path | None, echo_level: int | None = None) -> None:
+    """Set up logging, adding `service` to every line. Exits 2 if `log_file` cannot be opened.
+
+    Lines of `echo_level` or above go to stderr as well as to `log_file`.
+    """
     reopen_closed_streams()
     try:
         sink = LogSink(log_file)
@@ -32,17 +36,19 @@ def configure(service: str, *, verbose: bool, log_format: str, log_file: Path | 
             [f"log_file: {log_file} cannot be written: {error.strerror}; choose a file in a folder that this user may write to"]
         )
     shared = _shared_processors(service)
-    handler = _SinkHandler(sink)
+    handlers = [_SinkHandler(sink)]
+    if echo_level is not None:
+        handlers.append(_SinkHandler(LogSink(), echo_level))
     renderers = _renderers(log_format, is_file=log_file is not None)
-    handler.setFormatter(
-        structlog.stdlib.ProcessorFormatter(
-            foreign_pre_chain=[*shared, structlog.stdlib.add_logger_name, structlog.stdlib.ExtraAdder()],
-            processors=[structlog.stdlib.ProcessorFormatter.remove_processors_meta, *renderers],
-        )
+    formatter = structlog.stdlib.ProcessorFormatter(
+        foreign_pre_chain=[*shared, structlog.stdlib.add_logger_name, structlog.stdlib.ExtraAdder()],
+        processors=[structlog.stdlib.ProcessorFormatter.remove_processors_meta, *renderers],
     )
-    output = _SinkOutput(sink)
+    for handler in handlers:
+        handler.setFormatter(formatter)
+    output = _SinkOutput(handlers)
     root = logging.getLogger()
-    root.handlers[:] = [handler]
+    root.handlers[:] = handlers
     root.setLevel(logging.DEBUG if verbose else logging.INFO)
     for name in _CHATTY:
         logging.getLogger(name).setLevel(logging.WARNING)
@@ -91,8 +97,8 @@ def _sinks() -> list[LogSink]:
 
 
 class _SinkHandler(logging.Handler):
-    def __init__(self, sink: LogSink) -> None:
-        super().__init__()
+    def __init__(self, sink: LogSink, level: int = logging.NOTSET) -> None:
+        super().__init__(level)
         self.sink = sink
 
     def emit(self, record: logging.LogRecord) -> None:
@@ -104,10 +110,21 @@ class _SinkHandler(logging.Handler):
 
 
 class _SinkOutput:
-    """Writes structlog's rendered lines directly to a `LogSink`. Going through the `logging` module would triple the cost of a line."""
+    """Writes structlog's rendered lines directly to the handlers' sinks. Going through `logging` would triple the cost of a line."""
 
-    def __init__(self, sink: LogSink) -> None:
-        self.debug = self.info = self.warning = self.error = self.critical = self.exception = self.msg = sink.write
+    def __init__(self, handlers: Sequence[_SinkHandler]) -> None:
+        def writer(level: int) -> Callable[[str], None]:
+            sinks = [handler.sink for handler in handlers if level >= handler.level]
+
+            def write(line: str) -> None:
+                for sink in sinks:
+                    sink.write(line)
+
+            return write
+
+        self.debug, self.warning = writer(logging.DEBUG), writer(logging.WARNING)
+        self.info = self.msg = writer(logging.INFO)
+        self.error = self.critical = self.exception = writer(logging.ERROR)
 
 
 def _guarded(renderers: list[Processor]) -> Processor:

@@ -1,0 +1,160 @@
+"""Run the coordinator, the worker and the gateway of `roost serve` on one event loop. They call each other over loopback, as in a cluster.
+
+They start in that order, so the API's port opens only when requests can be served. They stop in reverse, so the last records are stored.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import os
+import shlex
+import signal
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager, suppress
+from functools import partial
+from pathlib import Path
+from typing import Final
+
+import uvloop
+
+from roost.cli.local.cluster import state_or_none
+from roost.cli.local.lifecycle import example_model
+from roost.cli.local.plan import LOOPBACK, WILDCARDS
+from roost.cli.local.serve_settings import ServeOptions, ServeSettings, serve_settings
+from roost.cli.runner import print_stderr
+from roost.client.client import RoostClient
+from roost.client.results import ClusterState
+from roost.client.transport.targets import DEFAULT_TARGET
+from roost.cluster.names import printable
+from roost.cluster.worker_state import Liveness
+from roost.coordinator.app import coordinator
+from roost.gateway.app import RunningGateway, gateway
+from roost.gateway.settings import GatewaySettings
+from roost.service.catalogue_file import truncate_names
+from roost.service.files import PRIVATE_FOLDER, locked, make_folder
+from roost.service.process.addresses import is_loopback_host, join, reachable_host
+from roost.service.process.lifecycle import Signals, freeze_after_start, reloading, run
+from roost.service.process.startup import EXIT_CANNOT_START, CannotStart
+from roost.service.settings import warn_of_misspelt
+from roost.service.telemetry.logs import configure, get_logger
+from roost.worker.app import worker
+from roost.worker.settings import WorkerSettings
+from roost.worker.tasks import until
+
+LOG_FILE: Final = "serve.log"
+MAX_LOG_BYTES: Final = 20_000_000  # about 80,000 requests
+LOG_CHECK_S: Final = 60.0
+READY_POLL_S: Final = 0.02
+MODELS_SHOWN: Final = 5
+
+
+def run_services(options: ServeOptions) -> int:
+    """Serve until SIGINT, SIGTERM or SIGHUP, and return the exit code. A problem that prevents the start prints one line."""
+    log_file = options.folder / LOG_FILE
+    stops_on_hangup = signal.getsignal(signal.SIGHUP) is not signal.SIG_IGN  # as it is under `nohup`
+    try:
+        with _owning(options.folder):
+            settings = serve_settings(options)
+            echo_level = logging.DEBUG if options.is_verbose else logging.WARNING
+            configure("serve", verbose=options.is_verbose, log_format=settings.gateway.log_format, log_file=log_file, echo_level=echo_level)
+            for each in settings:
+                warn_of_misspelt(type(each), os.environ)
+            return run(partial(_serve, settings, log_file, stops_on_hangup=stops_on_hangup), loop_factory=uvloop.new_event_loop)
+    except CannotStart as error:
+        print_stderr(f"roost: {error}")
+        return EXIT_CANNOT_START
+
+
+@contextmanager
+def _owning(folder: Path) -> Iterator[None]:
+    """Create the state folder, and keep a second `roost serve` out of it. Raises CannotStart."""
+    with ExitStack() as stack:
+        try:
+            make_folder(folder, PRIVATE_FOLDER)
+            stack.enter_context(locked(folder / "running.lock"))
+        except BlockingIOError:
+            fix = "stop it, or give this one its own --state-dir and --port"
+            raise CannotStart(f"another `roost serve` is running from {folder}; {fix}") from None
+        except OSError as error:
+            raise CannotStart(f"the folder {folder} cannot be used: {error.strerror}; choose another with --state-dir") from error
+        yield
+
+
+async def _serve(settings: ServeSettings, log_file: Path, signals: Signals, *, stops_on_hangup: bool) -> None:
+    stop_worker = asyncio.Event()
+    async with (
+        coordinator(settings.coordinator, warmup_s=0) as scheduler,
+        reloading(asyncio.Event(), scheduler.reload, scheduler.reload.is_due),
+        asyncio.TaskGroup() as tasks,
+    ):
+        settings = settings.connected_to(scheduler.port)
+        background = [tasks.create_task(_rotate(log_file))]
+        if stops_on_hangup:
+            background.append(tasks.create_task(_stop_on_hangup(signals)))
+        working = tasks.create_task(_run_worker(settings.worker, stop_worker))
+        state = await until(signals.stop, _wait_for_worker(settings.worker))
+        if state is None:
+            working.cancel()
+        else:
+            async with gateway(settings.gateway, grpc_host=LOOPBACK) as running:
+                freeze_after_start()
+                get_logger().info("serve_started", http_port=running.http_port, grpc_port=running.port, coordinator_port=scheduler.port)
+                with suppress(OSError):  # serving does not depend on a reader of stdout
+                    print(printable("\n".join(_summary(settings.gateway, running, state, log_file))), flush=True)
+                await signals.stop.wait()
+        stop_worker.set()
+        for task in background:
+            task.cancel()
+    get_logger().info("serve_stopped")
+
+
+async def _run_worker(settings: WorkerSettings, stop: asyncio.Event) -> None:
+    """Run the worker until `stop`. After `roost restart`, replace it with a new one, while the gateway holds the arriving requests."""
+    while not stop.is_set():
+        async with worker(settings) as running, reloading(asyncio.Event(), running.reload, running.reload.is_due):
+            runtime = running.runtime
+            get_logger().info("worker_started", node_id=running.node_id, memory_bytes=runtime.core.cache.budget_bytes)
+            await until(stop, runtime.restart.wait_until_due(runtime.wait_idle))
+
+
+async def _wait_for_worker(settings: WorkerSettings) -> ClusterState:
+    async with RoostClient(settings.coordinator, tls=settings.coordinator_tls) as client:
+        while True:
+            state = await state_or_none(client)
+            if state is not None and any(each.liveness is Liveness.LIVE for each in state.workers):
+                return state
+            await asyncio.sleep(READY_POLL_S)
+
+
+async def _stop_on_hangup(signals: Signals) -> None:
+    await signals.hangup.wait()
+    signals.stop.set()
+
+
+async def _rotate(log_file: Path) -> None:
+    """Move a full log to FILE.1. The log's writer then starts a new file."""
+    while True:
+        with suppress(OSError):
+            if log_file.stat().st_size > MAX_LOG_BYTES:  # noqa: ASYNC240 - a local file, once a minute
+                log_file.replace(f"{log_file}.1")  # noqa: ASYNC240
+        await asyncio.sleep(LOG_CHECK_S)
+
+
+def _summary(settings: GatewaySettings, running: RunningGateway, state: ClusterState, log_file: Path) -> Iterator[str]:
+    def url(host: str, port: int, *, has_tls: bool) -> str:
+        return f"http{'s' * has_tls}://{join(host, port)}"
+
+    names = sorted(each.model.name for each in state.models)
+    yield f"Models:   {', '.join(truncate_names(names, MODELS_SHOWN)) or 'none yet'}"
+    yield f"API:      {url(reachable_host(settings.host), running.http_port, has_tls=settings.tls is not None)}/v1"
+    console_host = WILDCARDS.get(settings.metrics_host, settings.metrics_host)
+    yield f"Console:  {url(console_host, running.metrics_port, has_tls=settings.metrics_tls)}/console/"
+    yield f"Log:      {log_file}"
+    if settings.cluster != DEFAULT_TARGET:
+        yield f"For other `roost` commands: export ROOST_COORDINATOR={settings.cluster}"
+    if settings.require_keys:
+        yield "Callers need a key: roost api-keys create NAME"
+    elif not (is_loopback_host(settings.host) or settings.access.authenticates):
+        yield "Anyone who can reach the API can use the models; --require-keys prevents that."
+    yield f"Ready. Try: {shlex.join(['roost', 'generate', example_model(state), 'Once upon a time'])}" if names else "Ready."

@@ -1,0 +1,114 @@
+"""Build the settings of the three services of `roost serve`.
+
+A flag overrides the service's environment variable, which overrides the defaults here. The addresses that connect the services are fixed.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Mapping
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Final, NamedTuple
+
+from roost.cli.local.plan import GATEWAY_GRPC_OFFSET, LOOPBACK, database_in
+from roost.coordinator.settings import CoordinatorSettings
+from roost.gateway.settings import GatewaySettings
+from roost.service.files import state_home
+from roost.service.process.addresses import check_free, join
+from roost.service.process.startup import PortTaken
+from roost.service.settings import S, parse_settings
+from roost.worker.settings import WorkerSettings
+
+WORKER: Final = "worker-1"  # as in `roost up`, so that either command can use the other's state folder
+MAX_PORT: Final = 65535
+
+
+@dataclass(frozen=True, slots=True)
+class ServeOptions:
+    """The arguments of `roost serve`. None means that one was not given."""
+
+    models: Path | None = None
+    adopt: str | None = None
+    memory: str | None = None
+    threads: int | None = None
+    requires_keys: bool = False
+    state_dir: Path | None = None
+    is_verbose: bool = False
+    host: str | None = None
+    port: int | None = None
+    console_port: int | None = None
+    coordinator_port: int | None = None
+
+    @property
+    def folder(self) -> Path:
+        return self.state_dir or state_home() / "serve"
+
+
+class ServeSettings(NamedTuple):
+    """The settings of the services. The worker and the gateway learn the coordinator's port from `connected_to`."""
+
+    coordinator: CoordinatorSettings
+    worker: WorkerSettings
+    gateway: GatewaySettings
+
+    def connected_to(self, coordinator_port: int) -> ServeSettings:
+        """Return the settings for a coordinator that has bound `coordinator_port`."""
+        return self._replace(
+            worker=self.worker.model_copy(update={"coordinator_port": coordinator_port}),
+            gateway=self.gateway.model_copy(update={"cluster": join(LOOPBACK, coordinator_port)}),
+        )
+
+
+def serve_settings(options: ServeOptions) -> ServeSettings:
+    """Build the settings, and check their ports. Raises BadSettings, or PortTaken for the API's port and for any that the user chose."""
+    folder = options.folder
+    worker = _parse(
+        WorkerSettings,
+        {"models": options.models, "adopt": options.adopt, "memory": options.memory, "threads": options.threads}
+        | {"host": LOOPBACK, "advertise": "", "coordinator_host": LOOPBACK, "further_coordinators": "", "sidecar": ""}
+        | {"state_dir": folder / WORKER},
+        defaults={"node_id": WORKER, "port": 0, "metrics_port": 0, "drain_timeout_s": 0},
+    )
+    gateway = _parse(
+        GatewaySettings,
+        {"host": options.host, "http_port": options.port, "metrics_port": options.console_port}
+        | {"require_keys": options.requires_keys or None, "state_dir": folder / "gateway"},
+        defaults={"drain_timeout_s": 0},
+    )
+    no_models = Path(os.devnull) if worker.adopt else None  # adopted servers replace the built-in models
+    coordinator = _parse(
+        CoordinatorSettings,
+        {"host": LOOPBACK, "port": options.coordinator_port, "models": worker.models or no_models}
+        | {"database": database_in(str(folder)) or None, "state_dir": folder},
+        defaults={"metrics_port": 0},
+    )
+    check_free(gateway.host, gateway.http_port)
+    taken = {gateway.http_port}
+
+    def choose(settings: S, field: str, host: str, flag: str, default: int) -> S:
+        """Keep a port that the user chose. Otherwise take `default` if it is free, or else any port."""
+        is_chosen = field in settings.model_fields_set
+        port = getattr(settings, field) if is_chosen else default
+        try:
+            if port and port in taken:
+                raise PortTaken(join(host, port), f"it is given twice; choose another port with {flag}")  # noqa: TRY301
+            check_free(host, port, flag=flag)
+        except PortTaken:
+            if is_chosen:
+                raise
+            port = 0
+        taken.add(port)
+        return settings.model_copy(update={field: port})
+
+    grpc_port = gateway.http_port + GATEWAY_GRPC_OFFSET if 0 < gateway.http_port <= MAX_PORT - GATEWAY_GRPC_OFFSET else 0
+    coordinator = choose(coordinator, "port", LOOPBACK, "--coordinator-port", coordinator.port)
+    gateway = choose(gateway, "metrics_port", gateway.metrics_host, "--console-port", gateway.metrics_port)
+    gateway = choose(gateway, "port", LOOPBACK, "ROOST_GATEWAY_PORT", grpc_port)
+    return ServeSettings(coordinator, worker, gateway)
+
+
+def _parse(kind: type[S], values: Mapping[str, object], *, defaults: Mapping[str, object]) -> S:
+    given = {name: value for name, value in values.items() if value is not None}
+    settings = parse_settings(kind, given)
+    return settings.model_copy(update={name: value for name, value in defaults.items() if name not in settings.model_fields_set})

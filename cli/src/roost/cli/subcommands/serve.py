@@ -1,0 +1,127 @@
+"""`roost serve`: serve models from this machine, in one process."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Annotated
+
+import typer
+
+from roost.cli.local.preconditions import check_installed, checked_models
+from roost.cli.options import START, examples
+
+PORTS_PANEL = "Addresses and ports"
+
+
+def register(app: typer.Typer) -> None:
+    app.command(
+        rich_help_panel=START,
+        epilog=examples(
+            "roost serve",
+            "roost serve Qwen3-8B-Q4_K_M.gguf",
+            "roost serve ~/.lmstudio/models --memory 12GB",
+            "roost serve models.toml --host 0.0.0.0 --require-keys",
+            "roost serve --adopt http://127.0.0.1:11434",
+        ),
+    )(serve)
+
+
+def _port(flag: str, text: str) -> object:
+    return typer.Option(flag, metavar="PORT", min=0, max=65535, help=text, show_default=False, rich_help_panel=PORTS_PANEL)
+
+
+def serve(
+    models: Annotated[
+        Path | None,
+        typer.Argument(
+            metavar="MODELS",
+            exists=True,
+            readable=True,
+            help="A GGUF file, a folder of them or a catalogue (models.toml); reloaded when it changes. Default: the built-in models.",
+            show_default=False,
+        ),
+    ] = None,
+    *,
+    adopt: Annotated[
+        list[str] | None,
+        typer.Option(
+            "--adopt",
+            metavar="URL",
+            help="A running server, such as Ollama, whose models to serve instead of the built-in ones; repeatable.",
+            show_default=False,
+        ),
+    ] = None,
+    memory: Annotated[
+        str | None,
+        typer.Option(
+            "--memory",
+            metavar="SIZE",
+            help="Memory for models, GPUs included, such as 12GB. Default: the GPUs and 60% of the RAM.",
+            show_default=False,
+        ),
+    ] = None,
+    threads: Annotated[
+        int | None,
+        typer.Option(
+            "--threads", metavar="N", min=1, max=256, help="CPU threads per model. Default: the usable physical cores.", show_default=False
+        ),
+    ] = None,
+    require_keys: Annotated[
+        bool, typer.Option("--require-keys", metavar="", help="Reject API callers without a key from `roost api-keys`.")
+    ] = False,
+    state_dir: Annotated[
+        Path | None,
+        typer.Option(
+            "--state-dir",
+            metavar="DIR",
+            file_okay=False,
+            resolve_path=True,
+            help="Folder for the log and the database of added models, keys and usage. Default: ~/.local/state/roost/serve.",
+            show_default=False,
+        ),
+    ] = None,
+    verbose: Annotated[bool, typer.Option("--verbose", "-v", metavar="", help="Log at debug level, and also to the terminal.")] = False,
+    host: Annotated[
+        str | None,
+        typer.Option(
+            "--host",
+            metavar="ADDRESS",
+            help="Bind address of the HTTP API; 0.0.0.0 admits other machines. Default: 127.0.0.1, where all other ports stay.",
+            show_default=False,
+            rich_help_panel=PORTS_PANEL,
+        ),
+    ] = None,
+    port: Annotated[int | None, _port("--port", "Port of the HTTP API; 0: any free port. Default: 8080.")] = None,
+    console_port: Annotated[
+        int | None, _port("--console-port", "Port of the web console and /metrics. Default: 9180, or a free port if that is in use.")
+    ] = None,
+    coordinator_port: Annotated[
+        int | None, _port("--coordinator-port", "Port that other `roost` commands call. Default: 9000, or a free port if that is in use.")
+    ] = None,
+) -> None:
+    """Serve models from this machine, with all its memory, cores and GPUs, until Ctrl-C.
+
+    One process runs the HTTP API, the web console, the scheduler, the database and one worker. A model loads at its first request, and idle
+    ones are evicted when it needs their memory. The services' variables (`ROOST_WORKER_*`, `ROOST_GATEWAY_*`, `ROOST_COORDINATOR_*`) set
+    what has no flag here.
+    """
+    check_installed(("roost.coordinator", "roost.gateway", "roost.worker"), models, has_builtin_gguf=not (models or adopt))
+    from roost.cli.local.one_process import run_services  # noqa: PLC0415 - needs the services' extras
+    from roost.cli.local.serve_settings import ServeOptions  # noqa: PLC0415
+
+    if models is not None and models.is_fifo():
+        raise typer.BadParameter("is a pipe, which can be read only once; give a regular file", param_hint="MODELS")
+    options = ServeOptions(
+        models=None if models is None else checked_models(models, "MODELS"),
+        adopt=",".join(adopt or ()) or None,
+        memory=memory,
+        threads=threads,
+        requires_keys=require_keys,
+        state_dir=state_dir,
+        is_verbose=verbose,
+        host=host,
+        port=port,
+        console_port=console_port,
+        coordinator_port=coordinator_port,
+    )
+    raise typer.Exit(run_services(options))

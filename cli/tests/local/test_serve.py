@@ -1,0 +1,239 @@
+"""`roost serve` as a real process, with the real llama.cpp and tiny models."""
+
+import json
+import os
+import re
+import signal
+import socket
+import subprocess
+import sys
+from contextlib import contextmanager, suppress
+
+import httpx
+import psutil
+import pytest
+from foreground import Foreground, eventually
+from hang_timeout import HANG_TIMEOUT_S
+from local_cluster import clean_environment
+from tiny_gguf import write_tiny_gguf
+from unique_ports import free_gateway_port, free_port, free_ports
+
+from roost.cli.local.serve_settings import ServeOptions, serve_settings
+from roost.service.process.memory_limit import machine_memory_bytes
+from roost.worker.model_files.store.validation import MIN_HOLE_BYTES
+
+ROOST = (sys.executable, "-m", "roost.cli")
+SLOW_MODEL = '[models.slow]\nengine = "simulated"\nsource = "published"\nsize = "10MB"\noptions = { profile = "small-l40s" }\n'
+
+
+class Served:
+    """A running `roost serve`, or `roost up`."""
+
+    def __init__(self, server, http, environment):
+        self.server, self.http, self._environment = server, http, environment
+        self.process = psutil.Process(server.process.pid)
+
+    def complete(self, model, **headers):
+        return self.http.post("/completions", json={"model": model, "prompt": "ba be", "max_tokens": 4}, headers=headers)
+
+    def models(self):
+        return {each["id"] for each in self.http.get("/models").json()["data"]}
+
+    def roost(self, *words):
+        done = subprocess.run([*ROOST, *words], env=self._environment, capture_output=True, text=True, timeout=HANG_TIMEOUT_S, check=False)
+        assert done.returncode == 0, done.stdout + done.stderr
+        return done.stdout
+
+
+def flags(folder):
+    return ["--port=0", "--console-port=0", "--coordinator-port=0", f"--state-dir={folder / 'state'}"]
+
+
+@contextmanager
+def running(folder, command, **variables):
+    port, coordinator = free_gateway_port(), free_port()
+    environment = clean_environment() | {"ROOST_MODELS_DIR": str(folder / "store"), "ROOST_COORDINATOR": f"127.0.0.1:{coordinator}"}
+    words = [*map(str, command), f"--coordinator-port={coordinator}", f"--{'gateway-' * ('up' in command)}port={port}"]
+    with (
+        Foreground(words, folder / "output", environment | variables) as server,
+        httpx.Client(base_url=f"http://127.0.0.1:{port}/v1", timeout=HANG_TIMEOUT_S, trust_env=False) as http,
+    ):
+        server.printed("Ready")
+        yield Served(server, http, environment)
+
+
+def serving(folder, *words, **variables):
+    return running(folder, [*ROOST, "serve", *words, *flags(folder)], **variables)
+
+
+def has_ended(process):
+    with suppress(psutil.NoSuchProcess):
+        return process.status() == psutil.STATUS_ZOMBIE
+    return True
+
+
+@pytest.fixture
+def models(tmp_path):
+    pytest.importorskip("xllamacpp")
+    (tmp_path / "models").mkdir()
+    write_tiny_gguf(tmp_path / "models/tiny.gguf")
+    return tmp_path / "models"
+
+
+@pytest.fixture
+def busy_port():
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        yield listener.getsockname()[1]
+
+
+@pytest.mark.slow
+@pytest.mark.e2e
+def test_one_process_serves_a_folder_and_its_console_and_follows_new_files(models, tmp_path):
+    with serving(tmp_path, models) as served:
+        assert served.process.children() == []
+        assert served.complete("tiny").json()["usage"]["completion_tokens"] == 4
+        assert len(served.process.children(recursive=True)) == 1
+        assert httpx.get(served.server.printed(r"http://\S+/console/")[0], trust_env=False).status_code == 200
+        write_tiny_gguf(models / "later.gguf")
+        eventually(lambda: served.models() == {"tiny", "later"})
+        eventually(lambda: served.complete("later").is_success)
+        assert served.server.stop() == 0
+    assert len(served.server.output.read_text().splitlines()) < 10
+    assert "later" in (tmp_path / "state/serve.log").read_text()
+
+
+@pytest.mark.slow
+def test_other_commands_work_against_it_and_a_restart_keeps_the_api_up(models, tmp_path):
+    with serving(tmp_path, models / "tiny.gguf") as served:
+        for command in ("generate tiny ba --max-tokens 2", "state", "models", "usage", "logs tiny", "doctor", "restart worker-1"):
+            served.roost(*command.split())
+        assert served.process.children() == []
+        assert served.complete("tiny").is_success
+
+
+@pytest.mark.slow
+def test_keys_and_usage_survive_a_stop(models, tmp_path):
+    with serving(tmp_path, models, "--require-keys") as served:
+        key = f"Bearer {served.roost('api-keys', 'create', 'ada').strip()}"
+        assert served.complete("tiny", authorization=key).is_success
+    with serving(tmp_path, models, "--require-keys") as served:
+        assert "ada" in served.roost("usage")
+        assert [served.complete("tiny").status_code, served.complete("tiny", authorization=key).status_code] == [401, 200]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGKILL], ids=lambda number: number.name)
+def test_no_model_outlives_it_and_no_stream_delays_its_end(number, models, tmp_path):
+    server = [sys.executable, "-m", "http.server", "--bind", "127.0.0.1", "{port}"]
+    tables = f'[models.tiny]\nsource = "path:{models / "tiny.gguf"}"\n[models.own]\ncommand = {json.dumps(server)}\nsize = "50MB"\n'
+    (tmp_path / "health").touch()
+    (tmp_path / "models.toml").write_text(tables + SLOW_MODEL)
+    with serving(tmp_path, "models.toml") as served:
+        served.roost("load", "tiny")
+        served.roost("load", "own")
+        children = served.process.children(recursive=True)
+        assert len(children) >= 2
+        body = {"model": "slow", "prompt": "ba", "max_tokens": 2000, "stream": True}
+        with served.http.stream("POST", "/completions", json=body) as response:
+            next(lines := response.iter_lines())
+            served.process.send_signal(number)
+            assert served.server.process.wait(HANG_TIMEOUT_S) == (-number if number is signal.SIGKILL else 0)
+            if number is not signal.SIGKILL:
+                assert any('"error"' in line for line in lines)
+        eventually(lambda: all(map(has_ended, children)))
+    assert "Traceback" not in served.server.output.read_text()
+
+
+@pytest.mark.slow
+def test_under_nohup_it_survives_a_hangup(models, tmp_path):
+    with running(tmp_path, ["nohup", *ROOST, "serve", models, *flags(tmp_path)]) as served:
+        served.process.send_signal(signal.SIGHUP)
+        assert served.complete("tiny").is_success
+        assert served.server.process.poll() is None
+
+
+@pytest.mark.slow
+def test_only_the_http_api_listens_on_the_given_host(models, tmp_path):
+    with serving(tmp_path, models, "--host=0.0.0.0", ROOST_WORKER_HOST="0.0.0.0", ROOST_COORDINATOR_HOST="0.0.0.0") as served:
+        listening = [each.laddr for each in served.process.net_connections() if each.status == psutil.CONN_LISTEN]
+        assert [each.port for each in listening if each.ip != "127.0.0.1"] == [served.http.base_url.port]
+        served.server.printed("--require-keys")
+
+
+@pytest.mark.slow
+def test_a_bad_edit_is_shown_on_the_terminal_and_changes_nothing(tmp_path):
+    (tmp_path / "models.toml").write_text(SLOW_MODEL)
+    with serving(tmp_path, "models.toml") as served:
+        (tmp_path / "models.toml").write_text("[models")
+        served.server.printed(r"models\.toml.*line 1")
+        assert served.models() == {"slow"}
+
+
+@pytest.fixture
+def large_models(models):
+    """Pad the model to 40% of the RAM."""
+    with (models / "tiny.gguf").open("r+b") as file:  # sparse, but larger holes would count as an unfinished download
+        for offset in range(machine_memory_bytes() * 4 // 10, file.seek(0, os.SEEK_END), -MIN_HOLE_BYTES):
+            os.pwrite(file.fileno(), b"x", offset)
+    yield models
+    (models / "tiny.gguf").unlink()
+
+
+@pytest.mark.slow
+@pytest.mark.theory  # llama.cpp reads the whole file
+def test_it_answers_from_a_file_of_40_percent_of_the_ram(large_models, tmp_path):
+    with serving(tmp_path, large_models) as served:
+        assert served.complete("tiny").is_success
+
+
+@pytest.mark.slow
+def test_a_model_too_large_for_a_local_cluster_gets_an_error_whose_remedy_works(large_models, tmp_path):
+    with serving(tmp_path, large_models) as served:
+        assert "worker-1" in served.roost("schedule", "tiny")
+    up = ["up", "--models", large_models, f"--base-worker-port={free_ports(4)}", "--no-metrics", "--log-dir=logs", "--state-dir=up"]
+    with running(tmp_path, [*ROOST, *up]) as cluster:
+        chat = {"model": "tiny", "max_tokens": 4, "messages": [{"role": "user", "content": "ba"}]}
+        for route in ("v1/chat/completions", "v1/messages", "api/chat"):
+            error = cluster.http.post(cluster.http.base_url.join(f"/{route}"), json=chat).text
+            assert all(remedy in error for remedy in ("roost serve", "--workers 1", "--memory")), error
+
+
+@pytest.mark.slow
+async def test_a_second_one_is_refused_and_told_how_to_run_beside_the_first(roost, models, tmp_path):
+    with serving(tmp_path, models) as served:
+        second = await roost("serve", *flags(tmp_path))
+        assert (second.code, "--state-dir" in second.err) == (2, True)
+        assert served.complete("tiny").is_success
+
+
+@pytest.mark.parametrize("flag", ["--port", "--console-port", "--coordinator-port"])
+async def test_a_chosen_port_that_is_in_use_is_an_error_that_names_its_flag(flag, roost, busy_port, tmp_path):
+    done = await roost("serve", *flags(tmp_path), f"{flag}={busy_port}")
+    assert (done.code, re.findall(r"--[a-z-]+", done.err)) == (2, [flag])
+
+
+@pytest.mark.parametrize("name", ["absent", "empty", "broken.toml", "broken.gguf", "model.bin"])
+async def test_unusable_models_are_an_error_that_names_them(name, roost, tmp_path):
+    (tmp_path / "empty").mkdir()
+    (tmp_path / "model.bin").write_bytes(b"GGUF\3\0\0\0")
+    for each in ("broken.toml", "broken.gguf"):
+        (tmp_path / each).write_text("<html>Not found</html>")
+    done = await roost("serve", str(tmp_path / name), *flags(tmp_path))
+    assert (done.code, done.out) == (2, "")
+    assert name in done.err
+    assert "Traceback" not in done.err
+
+
+def test_a_flag_overrides_a_variable_which_overrides_the_default(monkeypatch, tmp_path):
+    for name, value in {"WORKER_THREADS": "3", "WORKER_MEMORY": "1GB", "GATEWAY_DRAIN_TIMEOUT_S": "9"}.items():
+        monkeypatch.setenv(f"ROOST_{name}", value)
+    _, worker, gateway = serve_settings(ServeOptions(memory="2GB", state_dir=tmp_path, port=0, console_port=0, coordinator_port=0))
+    assert (worker.threads, worker.memory, worker.drain_timeout_s, gateway.drain_timeout_s) == (3, 2_000_000_000, 0, 9)
+
+
+def test_a_default_port_that_is_in_use_gives_way_to_a_free_one(tmp_path):
+    port = free_gateway_port()
+    options = ServeOptions(state_dir=tmp_path, port=port, console_port=0, coordinator_port=0)
+    assert serve_settings(options).gateway.port == port + 1000
+    with socket.create_server(("127.0.0.1", port + 1000)):
+        assert serve_settings(options).gateway.port == 0
