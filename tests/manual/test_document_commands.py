@@ -54,7 +54,7 @@ SKIPPED = {
     "docker compose -f docker-compose.yml -f docker-compose.gpu.yml up --build --detach --wait": DOCKER,
     "roost doctor --gpu": GPU,
     "roost doctor --gpu --models models.toml --model chat": GPU,
-    "roost up --models examples/gpu.toml": GPU,
+    "roost serve examples/gpu.toml": GPU,
     "docker compose --profile load up --detach load": DOCKER,
     "docker compose --profile observe --profile load down": DOCKER,
     "docker compose -f docker-compose.secure.yml up --build --detach --wait": DOCKER,
@@ -99,7 +99,7 @@ def commands_of(text: str) -> list[str]:
 COMMANDS = [(path.name, command) for path in DOCUMENTS for command in commands_of(path.read_text("utf-8"))]
 RUNNABLE = [(name, command) for name, command in COMMANDS if command not in SKIPPED]
 LONG = "simulator.md"  # its simulations are slow
-SERVERS = [command for _, command in RUNNABLE if re.match(r"(\.venv/bin/)?roost (up|gossip|worker|coordinator)\b", command)]
+SERVERS = [command for _, command in RUNNABLE if re.match(r"(\.venv/bin/)?roost (serve|up|gossip|worker|coordinator)\b", command)]
 ONCE = [(name, command) for name, command in RUNNABLE if command not in SERVERS]
 
 
@@ -200,8 +200,9 @@ class serving:  # noqa: N801  # used as a context manager
 
     def __init__(self, workspace: Workspace, command: str) -> None:
         self._port = free_port()
-        subcommand = next(word for word in command.split() if word in ("up", "gossip", "worker", "coordinator"))
+        subcommand = next(word for word in command.split() if word in ("serve", "up", "gossip", "worker", "coordinator"))
         flags = {
+            "serve": f"--coordinator-port {self._port} --port 0 --console-port 0 --state-dir state-{self._port}",
             "up": f"--coordinator-port {self._port} --base-worker-port {free_ports(4)} --base-metrics-port {free_ports(4)} "
             f"--gateway-port 0 --log-dir logs --models models.toml",
             "gossip": f"--port {free_port()} --grpc-port {self._port} --metrics-port 0",

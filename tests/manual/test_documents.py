@@ -17,8 +17,10 @@ from typing import TypeAlias
 
 import httpx
 import pytest
+from foreground import Foreground
 from hang_timeout import HANG_TIMEOUT_S
 from local_cluster import clean_environment
+from tiny_gguf import write_tiny_gguf
 from unique_ports import free_gateway_port, free_port, free_ports
 
 pytestmark = pytest.mark.slow
@@ -28,8 +30,9 @@ COMMANDS = [line for block in re.findall(r"^```sh\n(.*?)^```", PAGES, re.DOTALL 
 INSTALL = 'uv tool install ".[all]"'  # test_distribution.py installs Roost as a uv tool
 UP = "roost up --model smollm2-135m-instruct"  # `make run` calls it
 UP_GOSSIP = "roost up --mode gossip --workers 5"
+SERVE = [command for command in COMMANDS if command.startswith("roost serve")]
 WITHOUT_COORDINATOR = [command for command in COMMANDS if "--coordinator 127.0.0.1:78" in command]
-WITH_COORDINATOR = [command for command in COMMANDS if re.match("roost (?!up )", command) and "--coordinator" not in command]
+WITH_COORDINATOR = [command for command in COMMANDS if re.match("roost (?!up |serve)", command) and "--coordinator" not in command]
 CURL = [command for command in COMMANDS if command.startswith("curl ")]
 Running: TypeAlias = tuple[subprocess.Popen[str], dict[str, str], list[str]]  # process, client environment, output lines
 FIRST_ANSWER_S = 300.0  # the first run prepares the model
@@ -207,8 +210,17 @@ def test_a_quickstart_command_succeeds_without_a_coordinator(command: str, first
     succeeds(command, clean_environment())
 
 
+@pytest.mark.parametrize("command", SERVE)
+def test_a_documented_roost_serve_starts_and_stops(command: str, tmp_path: Path) -> None:
+    command = re.sub(r"^roost serve [^-#]\S*", f"roost serve {write_tiny_gguf(tmp_path / 'tiny.gguf')}", command.partition("  #")[0])
+    words = [*command.split()[1:], "--port=0", "--console-port=0", "--coordinator-port=0", f"--state-dir={tmp_path}"]
+    with Foreground([sys.executable, "-m", "roost.cli", *words], tmp_path / "output", clean_environment()) as server:
+        server.printed("Ready")
+        assert server.stop() == 0
+
+
 def test_every_command_on_these_pages_is_covered() -> None:
-    assert set(COMMANDS) == {*WITH_COORDINATOR, *WITHOUT_COORDINATOR, *CURL, INSTALL, UP, UP_GOSSIP, "make run", "make test"}
+    assert set(COMMANDS) == {*WITH_COORDINATOR, *WITHOUT_COORDINATOR, *CURL, *SERVE, INSTALL, UP, UP_GOSSIP, "make run", "make test"}
 
 
 @pytest.mark.xdist_group("make run")

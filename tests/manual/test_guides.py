@@ -14,7 +14,7 @@ from foreground import eventually
 from hang_timeout import HANG_TIMEOUT_S
 from installed_servers import SEARCH_PATH, create_in_ollama, ollama
 from local_cluster import clean_environment
-from unique_ports import free_gateway_port, free_port, free_ports
+from unique_ports import free_gateway_port, free_port
 
 pytestmark = pytest.mark.slow
 GUIDES = Path(__file__).parents[2] / "docs/guides"
@@ -66,7 +66,7 @@ class Reader:
     def run(self, command):
         """Run a command, and return the lines that it prints, without blank ones."""
         command = command.replace(":8080", f":{self._gateway}").replace(":11434", f":{self._ollama}")
-        if command.startswith(("roost up", "roost worker")):
+        if command.startswith(("roost serve", "roost worker")):
             self._serve(command)
             return []
         if command.startswith(("roost requests", "roost models history")):  # records take a second, as does typing
@@ -86,8 +86,8 @@ class Reader:
         return [line.rstrip() for line in done.stdout.splitlines() if line.strip()]
 
     def _serve(self, command):
-        up = f"--gateway-port {self._gateway} --base-worker-port {free_ports(4)} --base-metrics-port {free_ports(90)} --log-dir logs"
-        flags = f"--coordinator-port {self._coordinator} " + (up if "roost up" in command else f"--port {free_port()} --metrics-port 0")
+        serve = f"--port {self._gateway} --console-port 0 --state-dir state"
+        flags = f"--coordinator-port {self._coordinator} " + (serve if "roost serve" in command else "--port 0 --metrics-port 0")
         process, log = self._servers.enter_context(in_background(f"{command} {flags}", self._folder, self._environment))
         eventually(lambda: re.search("Ready|worker_started", log.read_text()) or process.poll() is not None)
         assert process.poll() is None, log.read_text()
