@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 import random
+from dataclasses import replace
 
 import pytest
+from placement_cases import running, worker
 
 from roost.cluster.catalogue import MAX_MODELS
+from roost.cluster.worker_state import WorkerState
 from roost.placement.cost.demand import Demand, eviction_delay_s, swap_delay_s
 
 
@@ -73,6 +76,68 @@ def test_a_snapshot_restores_demand_including_other_schedulers_reports() -> None
     again.restore(demand.snapshot())
     assert (again.rate("m", 5.0), again.rate("n", 5.0)) == (demand.rate("m", 5.0), demand.rate("n", 5.0))
     assert again.snapshot() == demand.snapshot()
+
+
+@pytest.mark.parametrize(
+    ("report", "has_others"),
+    [
+        pytest.param(running(m=1, n=0), False, id="one request"),
+        pytest.param(running(m=2), True, id="two requests"),
+        pytest.param(running(m=1, n=3), False, id="one request beside another model's"),
+        pytest.param(running(m=0, n=3), False, id="only another model's requests"),
+        pytest.param(replace(running(m=1), queue_depth=1), True, id="one request and a queued one"),
+        pytest.param(worker("w", "m", slots=8, busy_slots=2), True, id="two requests whose model is not gossiped"),
+    ],
+)
+def test_only_overlapping_requests_show_other_users(report: WorkerState, *, has_others: bool) -> None:
+    demand = Demand()
+    for second in range(50):
+        demand.record_arrival("m", float(second))
+        demand.record_report(report, float(second))
+    assert demand.others_share("m", 49.0, service_s=0.5) == float(has_others)
+
+
+def test_a_request_that_arrives_while_another_is_queued_is_from_another_user() -> None:
+    demand = Demand()
+    demand.add_queued("n", since=0.0)
+    demand.record_arrival("m", 1.0)
+    assert demand.others_share("m", 1.0, service_s=0.5) == 1.0
+
+
+@pytest.mark.parametrize(("written_at", "share"), [(9.5, 0.0), (10.01, 0.0), (11.0, 1.0)])
+def test_a_report_shows_an_overlap_only_if_it_is_clearly_newer_than_the_queued_request(written_at: float, share: float) -> None:
+    demand = Demand()
+    demand.record_arrival("m", 0.0)
+    demand.add_queued("n", since=10.0)
+    demand.record_report(running(m=1), written_at)
+    assert demand.others_share("m", 11.0, service_s=20.0) == share
+
+
+@pytest.mark.parametrize("gap_s", [1.0, 30.0])
+def test_other_users_are_forgotten_while_requests_arrive_alone(gap_s: float) -> None:
+    demand = Demand()
+    demand.record_report(running(m=2), 0.0)
+    for number in range(20):
+        demand.record_arrival("m", number * gap_s)
+    assert demand.others_share("m", 19 * gap_s, service_s=1.0) < 0.01
+
+
+def test_a_snapshot_restores_the_evidence_of_other_users() -> None:
+    demand, again = Demand(), Demand()
+    demand.record_arrival("m", 0.0)
+    demand.record_report(running(m=2), 0.0)
+    again.restore(demand.snapshot())
+    assert again.others_share("m", 1.0, service_s=1.0) == 1.0
+
+
+def test_the_evidence_of_other_users_is_bounded_and_keeps_the_newest() -> None:
+    demand = Demand()
+    demand.add_queued("n")
+    for number in range(MAX_MODELS + 1):
+        demand.record_arrival(f"m{number}", number * 1e-6)
+    overlaps = dict(demand.snapshot().overlaps)
+    assert len(overlaps) <= MAX_MODELS
+    assert f"m{MAX_MODELS}" in overlaps
 
 
 def demand_after(*spans: tuple[float, dict[str, float]], follows_shifts: bool = True) -> Demand:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 
 import pytest
-from placement_cases import GB, Case
+from placement_cases import GB, Case, running
 
 from roost.cluster.errors import ModelTooLarge, NoWorkers
 from roost.cluster.memory.pools import HOST, Footprint, MemoryPool
@@ -90,6 +90,7 @@ def test_only_models_on_the_chosen_gpu_are_evicted_and_priced():
     eviction, candidate = costs_on(case)
     assert [each.model for each in eviction.victims(candidate)] == ["a", "cpu", "large-2", "b"]
     assert evicted_for(case, "large") == {"large-2"}
+    case.placer.demand.record_report(running(**{"large-2": 2}), eviction.now)
     assert eviction.plan_for(candidate, "large").eviction_s == eviction.eviction_cost_s(candidate, "large-2") > 0
     assert eviction.plan_for(candidate, "c").eviction_s == 0
     assert eviction.fits_at_no_cost(candidate, "c")

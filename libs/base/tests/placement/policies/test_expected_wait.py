@@ -97,6 +97,7 @@ def test_cost_components_are_reported_separately() -> None:
         case.decide("phi-2", now=0.1 * number)
     placer = case.placer
     placer.record_arrival(PlacementRequest("r", "llama-7b"), 2.0)
+    case.record_overlap("phi-2", 2.0)
     candidate = placer._fleet.get("w")
     assert candidate is not None
     cost, _ = placer._costs.of(candidate, PlacementRequest("r", "llama-7b"))
@@ -338,13 +339,14 @@ def test_a_load_into_full_memory_is_given_the_list_of_spare_replicas(elsewhere: 
 
 @pytest.mark.parametrize(
     ("for_victim", "requested", "waits"),
-    [(60, 1, False), (150, 30, True), (150, 240, False)],
-    ids=["a cheap eviction and no batch to expect", "a busier victim", "a batch that the load itself gathers"],
+    [(20, 1, False), (150, 30, True), (150, 240, False)],
+    ids=["a cheap eviction", "a busier victim", "a batch that the load itself gathers"],
 )
 def test_a_load_is_deferred_only_while_that_saves_time(for_victim: int, requested: int, *, waits: bool) -> None:
     case = Case("expected-wait", [worker("a", "phi-2", timings=MEASURED, memory_capacity_bytes=14 * GB, memory_used_bytes=5 * GB)])
     for model, now in (("phi-2", 0.0), *[("phi-2", 100.0)] * for_victim, *[("llama-7b", 100.0)] * requested):
         case.placer.record_arrival(PlacementRequest("r", model), now)
+    case.record_overlap("phi-2", 100.0)
     assert isinstance(case.placer.choose(PlacementRequest("r", "llama-7b"), QueueState()), Deferral) == waits
 
 
@@ -353,6 +355,7 @@ def test_requests_at_other_schedulers_count_as_waiting_for_the_load(elsewhere_pe
     case = Case("expected-wait", [worker("a", "phi-2", timings=MEASURED, memory_capacity_bytes=14 * GB, memory_used_bytes=5 * GB)])
     for now in (0.0, *[100.0] * 150):
         case.placer.record_arrival(PlacementRequest("r", "phi-2"), now)
+    case.record_overlap("phi-2", 100.0)
     case.placer.demand.set_remote_rates("another sidecar", (("llama-7b", elsewhere_per_s),))
     assert isinstance(case.placer.choose(PlacementRequest("r", "llama-7b"), QueueState(waited_s=1.0)), Deferral) == waits
 

@@ -157,6 +157,7 @@ def test_a_load_that_would_evict_a_model_in_demand_waits_until_it_pays_off() -> 
     for number in range(50):
         assert harness.submit(f"phi-{number}", "phi-2", now=0.02 * number)
         harness.report(holding("w", "phi-2", slots=8, sequence=2 + number, outcomes=harness.outcomes("w")), 0.02 * number)
+    harness.case.record_overlap("phi-2", 1.0)
     assert not harness.submit("waits", now=1.0)
     assert harness.bind(1.1) == []
     for _ in range(50):  # the demand goes on
@@ -172,6 +173,7 @@ def test_a_queue_is_served_before_its_requests_time_out_however_long_loads_take(
     harness = Harness(holding("w", "phi-2", slots=8, timings=timings(llama_7b=(0.1, 40.0), phi_2=(0.1, 40.0))))
     harness.dispatcher = Dispatcher(harness.case.placer, longest_wait_s=30.0)
     harness.case.placer.demand.set_remote_rates("another sidecar", (("phi-2", 1.0),))
+    harness.case.record_overlap("phi-2", 0.0)
     assert not harness.submit("waits")
     assert harness.bind(20.0) == []
     assert harness.bind(29.0) == ["waits"]
@@ -205,6 +207,7 @@ def test_a_longer_queue_is_deferred_for_less_time() -> None:
         harness.report(holding("w", "phi-2", slots=8, sequence=2, outcomes=harness.outcomes("w")), 0.5)
         for _ in range(100):  # the loaded model is in demand
             harness.case.placer.demand.record_arrival("phi-2", 1.0)
+        harness.case.record_overlap("phi-2", 1.0)
         for number in range(burst):
             assert not harness.submit(f"r{number}", now=1.0)
         now = 1.0

@@ -25,6 +25,12 @@ def worker(node_id: str, *ready: str, **fields: object) -> WorkerState:
     return WorkerState(node_id, **{"models": models, "epoch": 1, "sequence": 1, "catalogue": MODELS} | fields)  # type: ignore[arg-type]
 
 
+def running(**requests: int) -> WorkerState:
+    """Build the report of a worker that is running this many requests for each model."""
+    models = {name: ModelStatus(name, ModelPhase.READY, 5 * GB, in_flight=count) for name, count in requests.items()}
+    return worker("w", models=models, slots=8, busy_slots=sum(requests.values()))
+
+
 def timings(**seconds: tuple[float, float]) -> dict[str, ModelTiming]:
     """Service and load times by model; underscores stand for dashes."""
     return {name.replace("_", "-"): ModelTiming(*pair) for name, pair in seconds.items()}
@@ -43,6 +49,10 @@ class Case:
         self, model: str = "llama-7b", *, now: float = 0.0, excluded: Iterable[str] = (), priority: int = 0, deadline_s: float = 0.0
     ) -> Decision:
         return self.placer.decide(PlacementRequest("r", model, priority, deadline_s=deadline_s, excluded=frozenset(excluded)), now)
+
+    def record_overlap(self, model: str, now: float) -> None:
+        """Show the placer that the model has several users, by a report of 2 running requests."""
+        self.placer.demand.record_report(running(**{model: 2}), now)
 
     def burst(self, count: int, model: str = "llama-7b", excluded: Iterable[str] = ()) -> Counter[str]:
         """Count the requests that each worker gets out of `count` between two reports."""

@@ -2,16 +2,22 @@
 
 A rate is the count of arrivals, each weighted by `exp(-age / window)`, divided by the part of the window observed so far. Rates reported by
 other schedulers are added. When a model's popularity shifts, its history is rescaled at once.
+
+A rate does not say who sends the requests. A user who waits for one model sends nothing to another, so only other users' requests can
+suffer from the eviction. Requests name no user, but those of one user follow each other. The evidence of a second user is thus an overlap:
+a request for the model is open together with another request for it, or with a request that is queued.
 """
 
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from math import exp
+from operator import itemgetter
 from typing import NamedTuple
 
 from roost.cluster.catalogue import MAX_MODELS
+from roost.cluster.worker_state import WorkerState
 from roost.placement.tuning.values import DEFAULT_TUNING, Tuning
 
 # Popularity shifts are checked after this many requests (plus 1 per model), and at most once per this many seconds.
@@ -45,12 +51,13 @@ class DemandSnapshot(NamedTuple):
     """A snapshot of the scheduler's estimate of each model's request rate.
 
     `since` is when counting began. Each item of `recent` holds a model, its exponentially decayed request count, and when that count was
-    updated. `remote` holds the rates that other schedulers reported.
+    updated. `remote` holds the rates that other schedulers reported. `overlaps` holds when each model's requests last overlapped.
     """
 
     since: float | None
     recent: tuple[tuple[str, float, float], ...]
     remote: tuple[tuple[str, Rates], ...] = ()
+    overlaps: tuple[tuple[str, float], ...] = ()
 
 
 class Demand:
@@ -69,6 +76,8 @@ class Demand:
         self._remote_totals: dict[str, float] = {}  # their sums, by model
         self._waiting: dict[str, int] = {}
         self.total_queued = 0  # the sum of `queued_by_model`; read-only
+        self._queued_since = math.inf  # since when the queues have not been empty
+        self._overlapped_at: dict[str, float] = {}
         self._since: float | None = None
         self._divisor: tuple[float, float] = (-math.inf, 1.0)  # cached (as of, observed part of the window)
 
@@ -76,6 +85,8 @@ class Demand:
         """Count one request for the model."""
         if self._since is None:
             self._since = now
+        if self.total_queued:
+            self._record_overlap((model,), now)
         self._until_check -= 1
         if not self._until_check:
             self._check_shifts(now, self._since)
@@ -88,6 +99,43 @@ class Demand:
             self._drop_decayed(now)
         if len(self._recent) < MAX_MODELS:
             self._recent[model] = (1.0, now)
+
+    def record_report(self, state: WorkerState, written_at: float) -> None:
+        """Note the models whose requests overlap, on the reporting worker or in this scheduler's queues.
+
+        Requests that run beside those of another loaded model do not count: each model may have just one user.
+        """
+        # A report that is barely newer than a queued request may still show its user's previous one.
+        queued = self.total_queued if written_at > self._queued_since + self._tuning.lookahead_s else 0
+        requests = state.busy_slots + state.queue_depth + queued
+        if requests < 2:
+            return
+        statuses = state.models.values()
+        running = sum([each.in_flight for each in statuses])
+        is_vague = running < state.busy_slots  # gossip does not say how many requests each model has
+        in_use = [each for each in statuses if each.in_flight or each.queued or is_vague]
+        self._record_overlap([each.name for each in in_use if requests - (running - each.in_flight) > 1], written_at)
+        if queued:
+            self._record_overlap(self._waiting, written_at)
+
+    def _record_overlap(self, models: Iterable[str], at: float) -> None:
+        self._overlapped_at.update(dict.fromkeys(models, at))
+        if len(self._overlapped_at) > MAX_MODELS:
+            self._overlapped_at = dict(sorted(self._overlapped_at.items(), key=itemgetter(1))[-MAX_MODELS // 2 :])
+
+    def others_share(self, model: str, now: float, service_s: float) -> float:
+        """Return the share of the model's rate that is likely to come from users other than the waiting one, from 0 to 1.
+
+        It is 0 until the model's requests overlap. It then fades as later requests arrive alone, and sooner if independent users at this
+        rate would have overlapped many times.
+        """
+        at = now if model in self._waiting else self._overlapped_at.get(model)
+        if at is None:
+            return 0.0
+        known, rate = self._recent.get(model), self.rate(model, now)
+        alone_s = (now if known is None else known[1]) - at
+        missing = rate * min(1.0, rate * service_s) * (now - at) - self._tuning.silence_requests
+        return exp(-max(0.0, alone_s) / self.window_s - max(0.0, missing))
 
     def set_window(self, window_s: float) -> None:
         """Change the averaging window. Counts are rescaled, so that each model keeps the rate that it had at its last request."""
@@ -158,8 +206,9 @@ class Demand:
         """Return the number of requests for the model queued in this scheduler."""
         return self._waiting.get(model, 0)
 
-    def add_queued(self, model: str, by: int = 1) -> None:
-        """Add `by` (may be negative) to the model's count of queued requests. The count is not saved in snapshots."""
+    def add_queued(self, model: str, by: int = 1, *, since: float = -math.inf) -> None:
+        """Add `by` (may be negative) to the model's count of queued requests, which arrived at `since`. Snapshots omit the count."""
+        self._queued_since = min(self._queued_since, since) if self.total_queued else since
         self.total_queued += by
         queued = self._waiting.get(model, 0) + by
         if queued:
@@ -207,12 +256,14 @@ class Demand:
 
     def snapshot(self) -> DemandSnapshot:
         recent = tuple((model, decayed, as_of) for model, (decayed, as_of) in self._recent.items())
-        return DemandSnapshot(self._since, recent, tuple((source, tuple(rates.items())) for source, rates in self._remote.items()))
+        remote = tuple((source, tuple(rates.items())) for source, rates in self._remote.items())
+        return DemandSnapshot(self._since, recent, remote, tuple(self._overlapped_at.items()))
 
     def restore(self, snapshot: DemandSnapshot) -> None:
         """Replace the rates with those of a snapshot."""
         self._since = snapshot.since
         self._recent = {model: (decayed, as_of) for model, decayed, as_of in snapshot.recent}
+        self._overlapped_at = dict(snapshot.overlaps)
         self._remote, self._remote_totals = {}, {}
         for source, rates in snapshot.remote:
             self.set_remote_rates(source, rates)

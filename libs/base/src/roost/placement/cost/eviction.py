@@ -145,7 +145,7 @@ class EvictionCosts:
         # Both the number of delayed requests and their wait shrink with the downtime, so the share is squared. A load from disk gets no
         # such discount, because it occupies the GPUs on which the evicted model must wake.
         share = max([self.estimates.downtime_share(candidate, victim.model, model) for victim in victims])
-        return EvictionPlan(plan.memory_s, plan.eviction_s * share * share, plan.freed_slots, plan.unload_s)
+        return EvictionPlan(plan.memory_s, plan.eviction_s * share * share, plan.freed_slots, plan.unload_s, plan.own_s * share * share)
 
     def _pooled_plan_for(self, candidate: Candidate, model: str) -> EvictionPlan:
         """Estimate the delay caused by evicting models so that `model` fits on a GPU worker, allowing for loads already assigned there."""
@@ -199,16 +199,30 @@ class EvictionCosts:
 
     def _plan_eviction(self, candidate: Candidate, victims: Iterable[Victim], missing_bytes: float, *, is_replica: bool) -> EvictionPlan:
         """Return the cost of evicting `victims` from the worker, in order, until `missing_bytes` more bytes are free."""
-        memory_s = eviction_s = freed_slots = unload_s = 0.0
+        memory_s = eviction_s = freed_slots = unload_s = own_s = 0.0
         for victim in victims:
             missing_bytes -= victim.size_bytes
-            eviction_s += self._replacement_cost_s(candidate, victim.model) if is_replica else victim.cost_s
+            if is_replica:
+                eviction_s += self._replacement_cost_s(candidate, victim.model)
+            elif victim.cost_s:
+                to_others_s, to_self_s = self._delays_s(candidate, victim)
+                eviction_s, own_s = eviction_s + to_others_s + to_self_s, own_s + to_self_s
             memory_s = max(memory_s, victim.evictable_in_s)
             freed_slots += victim.busy_slots
             unload_s = max(unload_s, self.estimates.unload_s(candidate, victim.model))  # victims unload in parallel
             if missing_bytes <= 0:
                 break
-        return EvictionPlan(memory_s, eviction_s, freed_slots, unload_s)
+        return EvictionPlan(memory_s, eviction_s, freed_slots, unload_s, own_s)
+
+    def _delays_s(self, candidate: Candidate, victim: Victim) -> tuple[float, float]:
+        """Split an eviction's cost into the delay to other users, and the delay to the user who waits for the load.
+
+        That user sends nothing meanwhile, and later waits for at most one reload. The bound is smooth, so that the model with the least
+        demand is still the cheapest.
+        """
+        share = self.demand.others_share(victim.model, self.now, self.estimates.model_service_s(candidate, victim.model))
+        unbounded_s, load_s = (1.0 - share) * victim.cost_s, self.estimates.disk_load_s(candidate, victim.model)
+        return share * victim.cost_s, unbounded_s and unbounded_s * load_s / (unbounded_s + load_s)
 
     def _eviction_order(self, candidate: Candidate, pending: Sequence[str] | None = None) -> Iterator[Victim]:
         """Yield the worker's models in the order in which it would evict them.

@@ -35,13 +35,15 @@ class Residents:
 class EvictionPlan(NamedTuple):
     """The predicted effect of evicting models for a load: the wait for memory, the delay to other requests, and the slots freed.
 
-    `unload_s` is how long the evicted models then take to release their memory, for example by going to sleep.
+    `unload_s` is how long the evicted models then take to release their memory, for example by going to sleep. `own_s` is the part of
+    `eviction_s` that falls on the waiting user's own later requests.
     """
 
     memory_s: float
     eviction_s: float
     freed_slots: float
     unload_s: float = 0.0
+    own_s: float = 0.0
 
 
 class EvictionCache:

@@ -125,7 +125,7 @@ class Dispatcher:
         self.last_ticket += 1
         ticket = Ticket(self.last_ticket, request, now, found_ready=self._placer.fleet.has_ready(request.model))
         queue.add(ticket)
-        self._placer.demand.add_queued(request.model)
+        self._placer.demand.add_queued(request.model, since=now)
         self.count += 1
         return ticket
 
@@ -156,16 +156,21 @@ class Dispatcher:
         """Assign workers to the queued requests that can be placed now.
 
         Every queue that is due for a retry is tried. `changed` names a worker whose state just changed; the queues of its loaded models are
-        tried too. Set `gained_capability` if that worker became available or can load more models, to also try queues that no worker could
-        serve.
+        tried too, and the only queue if the worker is idle. Set `gained_capability` if that worker became available or can load more
+        models, to also try queues that no worker could serve.
         """
         if not self._queues:
             return []
-        ready = self._placer.fleet.ready_models_on(changed)
+        ready, worker = self._placer.fleet.ready_models_on(changed), self._placer.fleet.get(changed)
+        # A queue that needs a load waits for a common tick only to be ranked against other queues.
+        skips_tick = len(self._queues) == 1 and worker is not None and not worker.outstanding
         tried = [
             queue
             for key, queue in self._queues.items()
-            if queue.retry_at <= now or key[0] in ready or (gained_capability and queue.is_stuck and self._placer.may_take(changed, *key))
+            if queue.retry_at <= now
+            or key[0] in ready
+            or (skips_tick and not queue.is_stuck and not self._placer.fleet.has_ready(key[0]))
+            or (gained_capability and queue.is_stuck and self._placer.may_take(changed, *key))
         ]
         bound: list[Binding] = []
         if self._shares.is_contended:
@@ -229,7 +234,7 @@ class Dispatcher:
             queue.stuck_since = tickets[0].since if is_stuck else math.inf
             for ticket in tickets:
                 queue.add(ticket)
-            self._placer.demand.add_queued(request.model, len(tickets))
+            self._placer.demand.add_queued(request.model, len(tickets), since=tickets[0].since)
         self.count = sum(len(queue.tickets) for queue in self._queues.values())
 
     def _serving_order(self, queues: list[ModelQueue], now: float) -> list[ModelQueue]:

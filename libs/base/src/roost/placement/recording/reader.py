@@ -230,6 +230,7 @@ def _placer(fields: Fields) -> PlacerSnapshot:
                 None if since is None else number(since),
                 tuple((model, decayed, as_of) for model, decayed, as_of in demand),
                 tuple((source, pairs_from_json(rates)) for source, rates in remote),
+                pairs_from_json(fields.get("demand_overlaps", ())),
             ),
         ),
         tuple((name, pairs_from_json(rows)) for name, rows in cast("Sequence[tuple[str, object]]", fields["ready_since"])),

@@ -50,6 +50,7 @@ class StateTracker:
         if before is None or before.state is not after.state:
             self.reservations.apply_report(before, after, is_whole=delta is None)
             self.estimates.learn(before, after, delta)
+            self.estimates.demand.record_report(after.state, after.received_at)
             if after.state.failing is not (NOTHING_FAILS if before is None else before.state.failing):
                 self.failures.apply_report(after.state, after.received_at, self._rng)
         self.fleet.entry_changed(before, after, delta)

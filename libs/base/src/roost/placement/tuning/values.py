@@ -63,9 +63,9 @@ class Tuning:
     prefetch_queued_deviations: float = 2.0  # the same if the queue can supply all workers; a slot idles 10 ms per request otherwise
     prefetch_max_s: float = 0.3  # a longer queue at the worker gives up too much of late binding
     deferral_factor: float = 1.0  # total wait per second of eviction cost; 1 is the ski rental rule, within twice the optimum
-    negligible_eviction_loads: float = 0.1  # a smaller eviction cost does not justify a deferral
-    cheap_eviction_loads: float = 2.0  # below this eviction cost, a load is deferred only if a batch is expected meanwhile
-    min_batch_requests: float = 2.0  # with fewer arrivals, deferring doubles the cold start and rarely saves a load
+    negligible_eviction_loads: float = 0.1  # has no effect; accepted for compatibility
+    cheap_eviction_loads: float = 2.0  # the same
+    min_batch_requests: float = 2.0  # the same
     tenant_batch_loads: float = 0.5  # a tenant's work sent to wait for a load; at 0, models are evicted before their queue is served
 
     # --- Replicate ---

@@ -102,7 +102,7 @@ class LateBinding:
         """Decide whether a request should stay queued instead of causing a cold start on this worker. Return None to send it now.
 
         It stays queued if the worker has no free memory yet, or if an extra replica can load in the background. It also stays queued while
-        the eviction needed for the load would cause more delay than the model's requests have had so far.
+        the eviction needed for the load would delay other users more than the model's requests have waited so far.
         """
         is_replica = self._is_ready_for(request)
         lacks_memory = cost.memory_s > self._tuning.lookahead_s
@@ -112,11 +112,8 @@ class LateBinding:
             return Deferral(self._tuning.lookahead_s, cost, candidate.node_id, rule="queue-replica")
         if lacks_memory and (is_replica or not self._may_drain(request.model, queue_state, candidate, cost)):
             return Deferral(cost.memory_s - self._tuning.lookahead_s, cost)
-        break_even_s = self._break_even_s(request.model, queue_state, cost)
-        if break_even_s <= max(queue_state.waited_s, self._tuning.negligible_eviction_loads * cost.load_s) or is_replica:
-            return None
-        is_cheap = break_even_s < self._tuning.cheap_eviction_loads * cost.load_s
-        if is_cheap and self._costs.demand.rate(request.model, self._costs.now) * break_even_s < self._tuning.min_batch_requests:
+        break_even_s = self._break_even_s(request.model, queue_state, candidate, cost)
+        if break_even_s <= queue_state.waited_s or is_replica:
             return None
         retry_in_s = (break_even_s - queue_state.waited_s) / max(1.0, queue_state.weight)
         return Deferral(retry_in_s, cost, rule="load-deferral") if self._fleet.rules.apply("load-deferral") else None
@@ -128,21 +125,22 @@ class LateBinding:
         queues, because a swap that leaves requests behind has to be repeated for them. A drain also ties the requests to this worker,
         so they first wait as long as it would take, in case some worker's model falls idle.
         """
-        if candidate.queue_depth or _has_loads(candidate) or queue_state.waited_s < self._break_even_s(model, queue_state, cost):
+        if candidate.queue_depth or _has_loads(candidate) or queue_state.waited_s < self._break_even_s(model, queue_state, candidate, cost):
             return False
         if queue_state.waited_s < queue_state.weight * cost.memory_s:
             return False
         return not self._costs.other_queues_s(candidate, model)
 
-    def _break_even_s(self, model: str, queue_state: QueueState, cost: Cost) -> float:
+    def _break_even_s(self, model: str, queue_state: QueueState, candidate: Candidate, cost: Cost) -> float:
         """Return the total wait of the model's queued requests at which a swap pays off.
 
         The mean wait is lowest if both models' requests lose the same time per swap. This model's requests, and those still to arrive, also
-        wait for the drain and the load, so that time counts as already waited.
+        wait for the drain and the load, so that time counts as already waited. Waiting spares only other users, so only their delay counts.
         """
         ready_in_s = cost.memory_s + cost.load_s
         ahead_s = (queue_state.weight + self._costs.demand.rate(model, self._costs.now) * ready_in_s / 2.0) * ready_in_s
-        return self._tuning.deferral_factor * cost.eviction_s - ahead_s - self._remote_wait_s(model, queue_state)
+        others_s = cost.eviction_s - self._costs.eviction.plan_for(candidate, model).own_s
+        return self._tuning.deferral_factor * others_s - ahead_s - self._remote_wait_s(model, queue_state)
 
     def _remote_wait_s(self, model: str, queue_state: QueueState) -> float:
         """Estimate the total wait of the requests for this model that are queued in other schedulers, waiting for it to be loaded."""
