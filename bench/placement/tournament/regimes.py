@@ -1,6 +1,7 @@
 """Generate random combinations of cluster and workload, called regimes, on which to compare placement policies.
 
-Requests are sampled from the regime and a seed, so every policy gets the same ones.
+Requests are sampled from the regime and a seed, so every policy gets the same ones. In a regime with `users`, each request follows a
+response, so only their distribution is the same.
 """
 
 from __future__ import annotations
@@ -13,6 +14,7 @@ from statistics import fmean
 
 from roost.cluster.catalogue import ModelSpec
 from roost.placement.tuning.values import DEFAULT_TUNING, Tuning
+from roost.sim.load.arrivals import closed_loop
 from roost.sim.load.clients import Delays
 from roost.sim.load.distributions import drifting, exponential, gamma_time, zipf
 from roost.sim.planes.report_links import Reports
@@ -39,6 +41,7 @@ SHORT, LONG = "short", "long"  # the scale of load times
 LONGEST_SHORT_LOAD_S = 10.0
 LONG_TARGET_REQUESTS, LONG_SHORTEST_S, LONG_LONGEST_S = 2_500, 1200.0, 3600.0  # the same for long loads
 LONG_HIGHEST_RATE_PER_S = 4.0
+USER_TURNS = 150  # a run lasts this many turns of a user, if a quarter of them wait for a load
 DELAYS = Delays(ask_s=0.001, send_s=0.0005, reply_s=0.0005, spread=0.5)
 REPORTS = Reports()
 
@@ -52,6 +55,8 @@ class Regime:
     - `answers`: whether the models have the same mean response length or different ones.
     - `service_s`: the mean time that a request holds a slot.
     - `speedup`: divides every time of the workload and the models, but not of the network. The other fields hold the undivided times.
+    - `users`: if above 0, this many users replace the open loop and `busy`. Each waits for its response, thinks for a mean of `think_s`,
+      and then keeps its model with probability `stickiness`.
     """
 
     workers: int
@@ -67,6 +72,9 @@ class Regime:
     popularity: str = STEADY
     answers: str = ALIKE
     speedup: float = 1.0
+    users: int = 0
+    think_s: float = 0.0
+    stickiness: float = 0.0
 
     @property
     def is_overcommitted(self) -> bool:
@@ -80,6 +88,8 @@ class Regime:
     @property
     def duration_s(self) -> float:
         """The seconds of traffic to simulate, from 40 to 300, or 1,200 to 3,600 with long loads. Higher rates get shorter runs."""
+        if self.users:
+            return USER_TURNS * (self.think_s + self.service_s + self.load_s / 4.0)
         rate = self.rate_per_s
         if self.load_s > LONGEST_SHORT_LOAD_S:
             return min(LONG_LONGEST_S, max(LONG_SHORTEST_S, LONG_TARGET_REQUESTS / rate))
@@ -91,9 +101,10 @@ class Regime:
         """A short description of this cluster and workload configuration, for result tables."""
         words = (self.arrivals, self.sizes, self.popularity, self.answers)
         extras = "".join(f" {word}" for word in words if word not in {POISSON, EQUAL, STEADY, ALIKE})
+        traffic = f"{self.users} users, {self.think_s:g} s think, {self.stickiness:g} sticky" if self.users else f"{self.busy:g} busy"
         return (
             f"{self.workers}×{self.slots}×{self.spaces}, {self.models} models z{self.skew:g}, {self.service_s:g} s service, "
-            f"{self.load_s:g} s loads, {self.busy:g} busy{extras}"
+            f"{self.load_s:g} s loads, {traffic}{extras}"
         )
 
     def requests(self, seed: int) -> Iterator[Ask]:
@@ -141,11 +152,15 @@ class Regime:
         specs = self.specs()
         mean_bytes = equal_models(1, self.slots)[0].size_bytes
         memory_bytes = max(self.spaces * mean_bytes, *(spec.size_bytes for spec in specs))
+        is_closed = self.users > 0 and requests is None
+        think = exponential(self.think_s / self.speedup) if self.think_s else 0.0
         return Simulation(
             workers=self.workers,
             slots=self.slots,
-            trace=self.requests(seed) if requests is None else requests,
-            service="trace",
+            arrivals=closed_loop(self.users, think, ramp_s=self.think_s / self.speedup, stickiness=self.stickiness) if is_closed else None,
+            popularity=zipf(self.models, self.skew),
+            trace=None if is_closed else self.requests(seed) if requests is None else requests,
+            service=exponential(self.service_s / self.speedup) if is_closed else "trace",
             models=specs,
             memory_bytes=memory_bytes,
             warm=False,
@@ -176,6 +191,29 @@ def long_load_regimes(number: int, seed: int) -> list[Regime]:
     rng = rng_for(seed, "long-load regimes")
     drawn = iter(lambda: _long_load_regime(rng), None)
     return list(islice((each for each in drawn if each.is_overcommitted and each.rate_per_s <= LONG_HIGHEST_RATE_PER_S), number))
+
+
+def few_user_regimes(number: int, seed: int) -> list[Regime]:
+    """Return `number` small overcommitted clusters with 1 to 5 users, in rotation. A think time of 0 is an agent's back-to-back calls."""
+    rng = rng_for(seed, "few-user regimes")
+    return [_few_user_regime(rng, users=1 + index % 5) for index in range(number)]
+
+
+def _few_user_regime(rng: Random, users: int) -> Regime:
+    workers, spaces = rng.choice([1, 1, 1, 2, 3]), rng.choice([1, 1, 2])
+    return Regime(
+        workers=workers,
+        slots=rng.choice([1, 4, 16]),
+        spaces=spaces,
+        models=workers * spaces + rng.choice([1, 2, 4]),
+        skew=rng.choice([0.0, 1.0]),
+        service_s=rng.choice([0.5, 3.0, 20.0]),
+        load_s=rng.choice([0.3, 3.0, 15.0, 60.0]),
+        busy=0.0,
+        users=users,
+        think_s=rng.choice([0.0, 2.0, 10.0, 60.0]),
+        stickiness=rng.choice([0.5, 0.8, 0.95]),
+    )
 
 
 def _long_load_regime(rng: Random) -> Regime:

@@ -7,7 +7,17 @@ from itertools import pairwise
 from statistics import fmean
 
 import pytest
-from tournament.regimes import BURST, DRIFTING, HIGHEST_RATE_PER_S, UNEQUAL, UNLIKE, Regime, long_load_regimes, random_regimes
+from tournament.regimes import (
+    BURST,
+    DRIFTING,
+    HIGHEST_RATE_PER_S,
+    UNEQUAL,
+    UNLIKE,
+    Regime,
+    few_user_regimes,
+    long_load_regimes,
+    random_regimes,
+)
 from tournament.scoring import (
     Comparison,
     PolicyRun,
@@ -37,6 +47,20 @@ def test_long_load_regimes_are_overcommitted_and_last_many_loads() -> None:
     regimes = long_load_regimes(50, 7)
     assert regimes == long_load_regimes(50, 7)
     assert all(regime.is_overcommitted and regime.duration_s >= 10 * regime.load_s >= 150 for regime in regimes)
+
+
+def test_few_user_regimes_are_overcommitted_and_have_1_to_5_users() -> None:
+    regimes = few_user_regimes(50, 7)
+    assert regimes == few_user_regimes(50, 7)
+    assert all(regime.is_overcommitted for regime in regimes)
+    assert {regime.users for regime in regimes} == {1, 2, 3, 4, 5}
+
+
+@pytest.mark.parametrize(("users", "at_most"), [(1, 1.01), (3, 0.9)])
+def test_a_few_users_wait_no_longer_than_under_affinity(users: int, at_most: float) -> None:
+    regime = replace(SMALL, workers=1, spaces=1, load_s=3.0, users=users, think_s=0.5, stickiness=0.8)
+    ours, affinity = (simulate_policy(PolicyRun(regime, policy, 1)) for policy in ("expected-wait", "affinity"))
+    assert ours.mean <= at_most * affinity.mean
 
 
 def test_a_faster_regime_is_scored_in_the_original_time() -> None:

@@ -73,11 +73,15 @@ class VaryingPoisson:
 
 @dataclass(frozen=True, slots=True)
 class ClosedLoop:
-    """A fixed number of clients that each send a request, wait for the response, pause and repeat. Starts are spread over `ramp_s`."""
+    """A fixed number of clients that each send a request, wait for the response, pause and repeat. Starts are spread over `ramp_s`.
+
+    A client keeps its model for the next request with probability `stickiness`, and otherwise draws one by popularity.
+    """
 
     clients: int
     think: Distribution
     ramp_s: float = 0.0
+    stickiness: float = 0.0
 
 
 def poisson(rate_per_s: float) -> Renewal:
@@ -117,8 +121,13 @@ def flash_crowd(base_per_s: float, crowd_per_s: float, *, at_s: float, for_s: fl
     )
 
 
-def closed_loop(clients: int, think: Distribution | float = 0.0, *, ramp_s: float = 0.0) -> ClosedLoop:
-    """Return a closed loop of `clients` that each send their next request `think` seconds after a response."""
+def closed_loop(clients: int, think: Distribution | float = 0.0, *, ramp_s: float = 0.0, stickiness: float = 0.0) -> ClosedLoop:
+    """Return a closed loop of `clients` that each send their next request `think` seconds after a response.
+
+    A client keeps its model with probability `stickiness` (0.0-1.0), and otherwise draws one by popularity.
+    """
     if clients < 1:
         raise ValueError(f"clients must be 1 or more (got {clients})")
-    return ClosedLoop(clients, as_distribution(think), ramp_s)
+    if not 0.0 <= stickiness <= 1.0:
+        raise ValueError(f"stickiness must be 0.0-1.0 (got {stickiness})")
+    return ClosedLoop(clients, as_distribution(think), ramp_s, stickiness)

@@ -94,6 +94,7 @@ class ClosedSource(TrafficSource):
         self._loop = loop
         self._sampler = sampler
         self._rng = rng
+        self._kept_models: dict[int, int] = {}  # by client, for its next request
         clients.ended = self._think
 
     def begin(self, requests: int | None, duration_s: float | None) -> None:
@@ -105,7 +106,10 @@ class ClosedSource(TrafficSource):
         if self._remaining <= 0 or self._event_queue.now >= self.last_s:
             self.is_generating = False
         else:
-            self._start(self._sampler.sample(self._event_queue.now), client)
+            request = self._sampler.sample(self._event_queue.now, self._kept_models.pop(client, None))
+            if self._loop.stickiness and self._rng.random() < self._loop.stickiness:
+                self._kept_models[client] = request.model
+            self._start(request, client)
 
     def _think(self, req: SimRequest) -> None:
         self._event_queue.at(self._event_queue.now + self._loop.think.sample(self._rng), self._send_next, req.client)
