@@ -56,7 +56,7 @@ def subcommands_of(app: typer.Typer) -> set[str]:
 
 
 def test_the_help_lists_the_first_steps_first() -> None:
-    assert help_order(build_app())[:3] == ["up", "generate", "schedule"]
+    assert help_order(build_app())[:4] == ["serve", "up", "generate", "schedule"]
 
 
 def test_every_subcommand_is_declared_as_an_entry_point_and_loads_without_the_others() -> None:

@@ -12,6 +12,7 @@ from contextlib import contextmanager, suppress
 import httpx
 import psutil
 import pytest
+import typer
 from foreground import Foreground, eventually
 from hang_timeout import HANG_TIMEOUT_S
 from local_cluster import clean_environment
@@ -19,6 +20,7 @@ from tiny_gguf import write_tiny_gguf
 from unique_ports import free_gateway_port, free_port, free_ports
 
 from roost.cli.local.serve_settings import ServeOptions, serve_settings
+from roost.cli.subcommands.serve import serve
 from roost.service.process.memory_limit import machine_memory_bytes
 from roost.worker.model_files.store.validation import MIN_HOLE_BYTES
 
@@ -237,3 +239,12 @@ def test_a_default_port_that_is_in_use_gives_way_to_a_free_one(tmp_path):
     assert serve_settings(options).gateway.port == port + 1000
     with socket.create_server(("127.0.0.1", port + 1000)):
         assert serve_settings(options).gateway.port == 0
+
+
+@pytest.mark.parametrize("package", ["uvicorn", "xllamacpp"])
+def test_a_missing_extra_is_an_error_with_its_install_command(package, monkeypatch, capsys, tmp_path):
+    monkeypatch.setitem(sys.modules, package, None)
+    with pytest.raises(typer.Exit) as ended:
+        serve(tmp_path)
+    assert ended.value.exit_code == 1
+    assert re.search(r"install.*(gateway|llamacpp)", capsys.readouterr().err)
