@@ -73,3 +73,65 @@ def test_every_choice_has_logprobs_which_are_null_unless_requested(roost, stream
         assert {choice["logprobs"] for choice in choices(roost, body, path, stream=stream, max_tokens=4)} == {None}
     requested = [choice["logprobs"] for choice in choices(roost, TRAILING, stream=stream, logprobs=True, top_logprobs=1)]
     assert sum(len(each["content"]) for each in requested if each) == 4
+
+
+def texts_by_index(found):
+    return ["".join(choice["text"] for choice in found if choice["index"] == index) for index in sorted({one["index"] for one in found})]
+
+
+@STREAMED_OR_NOT
+@pytest.mark.parametrize(
+    ("prompt", "n", "echoed"),
+    [
+        ("the cat", 1, ["the cat"]),
+        (["a", 'é "b"'], 2, ["a", "a", 'é "b"', 'é "b"']),
+        ([264, 265], 1, [" ba be"]),
+        ([[264], "x"], 1, [" ba", "x"]),
+    ],
+)
+def test_echo_puts_each_prompt_before_its_completions(roost, prompt, n, echoed, stream):
+    body = {"model": "fast", "prompt": prompt, "n": n, "max_tokens": 3, "temperature": 0, "stream": stream}
+    plain, with_echo = (texts_by_index(choices(roost, body, "/v1/completions", stream=stream, echo=echo)) for echo in (False, True))
+    assert with_echo == [start + rest for start, rest in zip(echoed, plain, strict=True)]
+
+
+@pytest.mark.parametrize(("fields", "param"), [({"logprobs": 0}, "echo"), ({"logprobs": 2}, "echo"), ({"prompt": [10**8]}, "prompt")])
+def test_an_echo_that_llama_cpp_cannot_give_is_refused_by_name(roost, fields, param):
+    response = roost.http.post("/v1/completions", json={"model": "fast", "prompt": "a", "max_tokens": 1, "echo": True} | fields)
+    assert (response.status_code, response.json()["error"]["param"]) == (400, param)
+
+
+@STREAMED_OR_NOT
+@pytest.mark.parametrize("alternatives", [0, 3])
+def test_a_completions_logprobs_have_openais_format_with_any_other_field(roost, alternatives, stream):
+    body = {"model": "fast", "prompt": [300, 301], "max_tokens": 4, "temperature": 0, "min_p": 0.1, "logit_bias": {"5": -100}}
+    found = choices(roost, body, "/v1/completions", stream=stream, logprobs=alternatives)
+    parts = [choice["logprobs"] for choice in found if choice["logprobs"]]
+    tokens, logprobs, tops, offsets = (
+        [each for part in parts for each in part[name]] for name in ("tokens", "token_logprobs", "top_logprobs", "text_offset")
+    )
+    assert ["".join(tokens)] == texts_by_index(found)
+    assert [len(top) for top in tops] == [max(1, alternatives)] * 4
+    assert [top[token] for top, token in zip(tops, tokens, strict=True)] == logprobs
+    assert offsets == [len("".join(tokens[:at])) for at in range(4)]
+
+
+@STREAMED_OR_NOT
+@pytest.mark.parametrize(
+    ("fields", "prompt_tokens", "output_tokens"),
+    [({}, 3, 5), ({"response_fields": ["content"]}, 3, 5), ({"prompt": [[300, 301], [302, 303, 304]]}, 5, 10), ({"n_cmpl": 2}, 3, 10)],
+)
+def test_llama_cpps_own_completion_route_is_counted(roost, fields, prompt_tokens, output_tokens, stream):
+    body = {"model": "fast", "prompt": [300, 301, 302], "n_predict": 5, "temperature": 0, "stream": stream} | fields
+    response = roost.http.post("/completion", json=body)
+    assert response.status_code == 200
+    assert ".gguf" not in response.text
+    assert ("timings" in response.text) == ("response_fields" not in fields)
+    record = roost.record(response.headers["x-request-id"])
+    assert (record.prompt_tokens, record.output_tokens, record.is_estimate) == (prompt_tokens, output_tokens, False)
+
+
+def test_an_infill_that_the_model_cannot_do_gets_llama_cpps_reason(roost):
+    response = roost.http.post("/infill", json={"model": "narrow", "input_prefix": "a", "input_suffix": "b"})
+    assert response.status_code == 501
+    assert "token" in response.json()["error"]["message"]

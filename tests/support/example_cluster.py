@@ -91,6 +91,13 @@ class ExampleCluster:
         body = {"model": model, "messages": [{"role": "user", "content": text}], "max_tokens": max_tokens, "temperature": 0}
         return self.http.post("/v1/chat/completions", json=body)
 
+    def record(self, request_id: str) -> records_pb2.RecordedRequest:
+        """Wait for a request's record to reach the database."""
+        with grpc.insecure_channel(self.cluster.address) as channel:
+            stub, query = records_pb2_grpc.RecordsStub(channel), records_pb2.ListRequestsRequest()
+            [record] = eventually(lambda: [each for each in stub.ListRequests(query).requests if each.request_id == request_id])
+        return record
+
     def assert_stream_is_counted(self, model: str) -> None:
         """Check that a stream whose client asks for no usage shows none, and that its record still has the server's counts."""
         usage = ok(self.chat(model))["usage"]
@@ -99,9 +106,7 @@ class ExampleCluster:
         events = [json.loads(line.removeprefix("data: ")) for line in lines if line.startswith("data: {")]
         assert events
         assert [event for event in events if "usage" in event or not event["choices"]] == []
-        with grpc.insecure_channel(self.cluster.address) as channel:
-            stub, query = records_pb2_grpc.RecordsStub(channel), records_pb2.ListRequestsRequest()
-            [record] = eventually(lambda: [each for each in stub.ListRequests(query).requests if each.request_id == "counted"])
+        record = self.record("counted")
         assert not record.is_estimate
         assert (record.prompt_tokens, record.output_tokens) == (usage["prompt_tokens"], usage["completion_tokens"])
 

@@ -61,6 +61,13 @@ RESPONSES: Final = Route("/v1/responses", Task.GENERATE, StreamFormat.RESPONSES,
 MESSAGES: Final = Route("/v1/messages", Task.GENERATE, StreamFormat.ANTHROPIC, ("tools", "system", "messages"), ("max_tokens",))
 COUNT_TOKENS: Final = Route("/v1/messages/count_tokens", Task.TOKENIZE)
 TOKENIZE: Final = Route("/tokenize", Task.TOKENIZE)
+_LLAMA_LIMITS: Final = ("n_predict", "max_tokens", "max_completion_tokens")
+LLAMA_COMPLETION: Final = Route("/completion", Task.GENERATE, StreamFormat.OTHER, ("prompt",), _LLAMA_LIMITS)
+INFILL: Final = Route(
+    "/infill", Task.GENERATE, StreamFormat.OTHER, ("input_extra", "input_prefix", "input_suffix", "prompt"), _LLAMA_LIMITS
+)
+DETOKENIZE: Final = Route("/detokenize", Task.TOKENIZE)
+APPLY_TEMPLATE: Final = Route("/apply-template", Task.TOKENIZE)
 
 ROUTES: Final = (
     CHAT,
@@ -70,7 +77,10 @@ ROUTES: Final = (
     MESSAGES,
     COUNT_TOKENS,
     TOKENIZE,
-    Route("/detokenize", Task.TOKENIZE),
+    DETOKENIZE,
+    LLAMA_COMPLETION,
+    INFILL,
+    APPLY_TEMPLATE,
     Route("/v1/rerank", Task.RERANK),
     Route("/v2/rerank"),
     Route("/rerank", Task.RERANK),
@@ -123,8 +133,9 @@ def route_for(spec: ModelSpec, method: str, path: str) -> Route:
         raise InvalidField("path", f"{method} {path[:200]} is not forwarded to {spec.name}; to allow a POST, list it in options.routes")
     route = found[0]
     if served is not None and route.path not in served and path not in spec.extra_routes:
-        is_reranker_possible = route.task is Task.RERANK and "pooling" in engine_kind(spec.engine).options
-        fix = 'for a reranker, set options.pooling = "rank"' if is_reranker_possible else f"it serves {', '.join(sorted(served))}"
+        fix = f"it serves {', '.join(sorted(served))}"
+        if route.task is Task.RERANK and "pooling" in engine_kind(spec.engine).options:
+            fix = 'use a reranker; if this file is one, set options.pooling = "rank"'
         raise InvalidField(
             "model", f"{spec.name} runs on {spec.preset or spec.engine} and does not support {route.task.value} ({path}); {fix}"
         )

@@ -206,6 +206,7 @@ class GenerateRequest(_message.Message):
     TENANT_WEIGHT_FIELD_NUMBER: _builtins.int
     ASKED_PRIORITY_FIELD_NUMBER: _builtins.int
     CACHE_PEER_FIELD_NUMBER: _builtins.int
+    INHERITED_SAMPLING_FIELD_NUMBER: _builtins.int
     request_id: _builtins.str
     """The request's id, up to 128 characters. Empty: the worker generates one."""
     model: _builtins.str
@@ -304,6 +305,12 @@ class GenerateRequest(_message.Message):
         eviction policy decides.
         """
 
+    @_builtins.property
+    def inherited_sampling(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """Sampling settings that the llama-server engine takes from the model's file, or else from llama.cpp's defaults, instead of from this
+        request: up to 16 of llama.cpp's names, such as "temperature" or "min_p". Other engines ignore it. Empty: the request has them all.
+        """
+
     def __init__(
         self,
         *,
@@ -339,10 +346,11 @@ class GenerateRequest(_message.Message):
         tenant_weight: _builtins.float = ...,
         asked_priority: _builtins.int = ...,
         cache_peer: _builtins.str = ...,
+        inherited_sampling: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_logprobs", b"_logprobs", "_seed", b"_seed", "generated", b"generated", "logprobs", b"logprobs", "seed", b"seed"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_logprobs", b"_logprobs", "_seed", b"_seed", "asked_priority", b"asked_priority", "attempt", b"attempt", "cache_peer", b"cache_peer", "chat_options_json", b"chat_options_json", "decision_id", b"decision_id", "dimensions", b"dimensions", "embed", b"embed", "frequency_penalty", b"frequency_penalty", "generated", b"generated", "generation_id", b"generation_id", "logprobs", b"logprobs", "max_tokens", b"max_tokens", "messages", b"messages", "model", b"model", "presence_penalty", b"presence_penalty", "priority", b"priority", "prompt", b"prompt", "repeat_penalty", b"repeat_penalty", "request_id", b"request_id", "resume_policy", b"resume_policy", "seed", b"seed", "spare_copies", b"spare_copies", "stop", b"stop", "temperature", b"temperature", "tenant", b"tenant", "tenant_weight", b"tenant_weight", "time_left_s", b"time_left_s", "top_k", b"top_k", "top_p", b"top_p", "traceparent", b"traceparent", "waited_for_load", b"waited_for_load", "waited_s", b"waited_s"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_logprobs", b"_logprobs", "_seed", b"_seed", "asked_priority", b"asked_priority", "attempt", b"attempt", "cache_peer", b"cache_peer", "chat_options_json", b"chat_options_json", "decision_id", b"decision_id", "dimensions", b"dimensions", "embed", b"embed", "frequency_penalty", b"frequency_penalty", "generated", b"generated", "generation_id", b"generation_id", "inherited_sampling", b"inherited_sampling", "logprobs", b"logprobs", "max_tokens", b"max_tokens", "messages", b"messages", "model", b"model", "presence_penalty", b"presence_penalty", "priority", b"priority", "prompt", b"prompt", "repeat_penalty", b"repeat_penalty", "request_id", b"request_id", "resume_policy", b"resume_policy", "seed", b"seed", "spare_copies", b"spare_copies", "stop", b"stop", "temperature", b"temperature", "tenant", b"tenant", "tenant_weight", b"tenant_weight", "time_left_s", b"time_left_s", "top_k", b"top_k", "top_p", b"top_p", "traceparent", b"traceparent", "waited_for_load", b"waited_for_load", "waited_s", b"waited_s"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__logprobs: _TypeAlias = _typing.Literal["logprobs"]  # noqa: Y015
     _WhichOneofArgType__logprobs: _TypeAlias = _typing.Literal["_logprobs", b"_logprobs"]  # noqa: Y015

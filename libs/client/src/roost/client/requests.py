@@ -23,6 +23,7 @@ class GenerateOptions(TypedDict, total=False):
     """Optional parameters of a generation. A sampling parameter of 0 (None for `seed`) uses the worker's default.
 
     - `logprobs` (0-20): add each token's log probability, and this many top alternatives, to its `delta`. None disables both.
+    - `inherited_sampling`: the settings, such as "temperature", that the `llama-server` engine takes from the model's file or llama.cpp.
     - `max_attempts`: the most workers to try; default 4.
     - `timeout_s`: the total time, including queueing and retries. A request not expected to finish in time gets DeadlineImpossible.
     - `allow_queueing`: let the request wait in the scheduler if that beats every worker available now; default True.
@@ -45,6 +46,7 @@ class GenerateOptions(TypedDict, total=False):
     frequency_penalty: float
     repeat_penalty: float
     logprobs: int | None
+    inherited_sampling: Sequence[str]
     priority: int
     request_id: str
     max_attempts: int
@@ -94,6 +96,7 @@ def generate_request(
             frequency_penalty=options.get("frequency_penalty", 0.0),
             repeat_penalty=options.get("repeat_penalty", 0.0),
             logprobs=options.get("logprobs"),
+            inherited_sampling=options.get("inherited_sampling", ()),
             messages=[] if chat is None else map(_message_to_wire, chat.messages),
             chat_options_json="" if chat is None else chat.options,
             embed=() if embedding is None else embedding.inputs,

@@ -94,6 +94,8 @@ _PARSED: Final = frozenset(
         "top_logprobs", "top_p", "user",
     }
 )  # fmt: skip
+# As in a forwarded request, a GGUF file or llama.cpp supplies these if the request does not.
+_INHERITED: Final = ("min_p", "mirostat", "repeat_penalty", "samplers", "temperature", "top_k", "top_p", "xtc_probability")
 _EMBEDDING_FIELDS: Final = frozenset({"dimensions", "encoding_format", "input", "model", "priority", "user"})
 _ENCODINGS: Final = ("float", "base64")
 _UNSET: Final = -1  # no limit or no seed, as in llama.cpp, vLLM and LM Studio
@@ -214,7 +216,7 @@ def _check_names(body: Body) -> None:
 
 
 def _options(body: Body) -> GenerateOptions:
-    """Return the sampling options, with OpenAI's defaults."""
+    """Return the sampling options, with OpenAI's defaults for an engine that has none of its own."""
     options = GenerateOptions(temperature=_number(body, "temperature", 1.0), top_p=_number(body, "top_p", 1.0), stop=_stops(body))
     options["max_tokens"] = _token_limit(body, "max_completion_tokens") or _token_limit(body, "max_tokens")
     options["top_k"] = _limit(body, "top_k")
@@ -226,6 +228,8 @@ def _options(body: Body) -> GenerateOptions:
     if seed != _UNSET:
         options["seed"] = seed % 2**32  # OpenAI's seed is a signed 64-bit integer
     options["logprobs"] = _logprobs(body)
+    stated = {"repeat_penalty" if name == "repetition_penalty" else name for name in body}
+    options["inherited_sampling"] = [name for name in _INHERITED if name not in stated]
     return options
 
 

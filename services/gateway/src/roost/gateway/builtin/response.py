@@ -3,18 +3,18 @@
 from __future__ import annotations
 
 import base64
-import itertools
 import json
 import struct
 from collections.abc import Mapping
 from dataclasses import replace
-from typing import Final, NotRequired, TypedDict
+from typing import Final
 
 from roost.client import Completed, Embedding, Event, FinishReason, Progress, Token, Usage
 from roost.cluster.chat import Chat
 from roost.cluster.errors import EngineFailed
 from roost.gateway.builtin.request import BuiltinRequest
 from roost.gateway.http.keepalive import keepalive_comment
+from roost.relay.logprobs import TokenLogprob, completion_logprobs
 from roost.relay.sse import DONE
 
 _FINISH_REASONS: Final = {  # any other reason is "stop"
@@ -24,15 +24,6 @@ _FINISH_REASONS: Final = {  # any other reason is "stop"
 }
 
 _quoted: Final = json.encoder.encode_basestring  # json.dumps would create an encoder for every token
-
-
-class TokenLogprob(TypedDict):
-    """A token's log probability. `top_logprobs` holds the most likely tokens at the same position."""
-
-    token: str
-    logprob: float
-    bytes: NotRequired[list[int]]
-    top_logprobs: NotRequired[list[TokenLogprob]]
 
 
 class BuiltinResponse:
@@ -147,7 +138,7 @@ class ResponseChoice:
         offset, self._text_offset = self._text_offset, self._text_offset + len(text)
         if not entries:
             return None
-        return {"content": entries, "refusal": None} if self._response.is_chat else _completion_logprobs(entries, offset)
+        return {"content": entries, "refusal": None} if self._response.is_chat else completion_logprobs(entries, offset)
 
     def _chunk(self, content_fields: Mapping[str, object], reason: str | None = None, logprobs: object = None) -> bytes:
         choice = {"index": self._index, **content_fields, "logprobs": logprobs, "finish_reason": reason}
@@ -171,17 +162,6 @@ class ResponseChoice:
             {"message": {"role": "assistant", "content": text, **_merge_deltas(extra)}} if self._response.is_chat else {"text": text}
         )
         return {"index": self._index, **content_fields, "logprobs": logprobs, "finish_reason": self._reason}
-
-
-def _completion_logprobs(entries: list[TokenLogprob], offset: int) -> dict[str, object]:
-    """Return log probabilities in the format of /v1/completions. `offset` is the first token's character offset."""
-    tokens = [entry["token"] for entry in entries]
-    return {
-        "tokens": tokens,
-        "token_logprobs": [entry["logprob"] for entry in entries],
-        "top_logprobs": [{one["token"]: one["logprob"] for one in (*entry.get("top_logprobs", ()), entry)} for entry in entries],
-        "text_offset": list(itertools.accumulate(map(len, tokens[:-1]), initial=offset)),
-    }
 
 
 def decode_embedding(encoded: str) -> list[float]:

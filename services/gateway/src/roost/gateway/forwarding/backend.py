@@ -12,7 +12,7 @@ from roost.client import Completed, Progress, Scheduled
 from roost.client.forwarding import Forward
 from roost.client.requests import GenerateOptions
 from roost.cluster.errors import InvalidField, RoostError
-from roost.cluster.model_spec import LLAMA_SERVER, may_have_http_server
+from roost.cluster.model_spec import may_have_http_server
 from roost.cluster.names import PRIORITIES, check_model_name
 from roost.gateway.builtin.run import BUILTIN_ROUTES, run_builtin
 from roost.gateway.forwarding.failover import RerunNeeded, StreamComplete, StreamFailover
@@ -127,9 +127,7 @@ class Backend:
         """Return whether to forward the request as HTTP. Clears `summary.can_continue` if the model's engine cannot continue it."""
         if summary.can_continue and summary.has_long_stop:
             summary.can_continue = continues_at_stop_strings(await self.models.engine_of(summary.model))
-        # llama.cpp returns a completion's logprobs in the format of chats, which OpenAI's SDKs do not read.
-        needs_generate = summary.has_logprobs and await self.models.engine_of(summary.model) == LLAMA_SERVER
-        return not needs_generate and await self.models.may_forward(summary.model, has_fallback=route in BUILTIN_ROUTES)
+        return await self.models.may_forward(summary.model, has_fallback=route in BUILTIN_ROUTES)
 
     def _request(self, call: HttpCall, route: Route, path: str, summary: RequestSummary, failover: StreamFailover) -> GatewayRequest:
         content_type = "application/json" if route.model_in is ModelIn.JSON else call.header(b"content-type") or "application/json"

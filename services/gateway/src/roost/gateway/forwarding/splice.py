@@ -19,9 +19,9 @@ _Key = tuple[object, ...]
 _Object = dict[str, Any]
 _STREAM_IDENTITY: Final = ("id", "created")
 _CALL_IDENTITY: Final = ("id", "type")
-# Fields of Anthropic's and the Responses API's events that differ between two runs of the same request.
+# Fields of Anthropic's, the Responses API's and llama.cpp's events that differ between two runs of the same request.
 _IDS: Final = frozenset({"id", "item_id", "call_id"})
-_VOLATILE: Final = _IDS | {"created_at", "completed_at", "obfuscation", "timings", "usage"}
+_VOLATILE: Final = _IDS | {"created_at", "completed_at", "id_slot", "obfuscation", "timings", "usage"}
 
 
 class Diverged(Exception):

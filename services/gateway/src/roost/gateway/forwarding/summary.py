@@ -13,6 +13,7 @@ from msgspec import Raw
 from roost.cluster.errors import InvalidField
 from roost.cluster.names import check_model_name
 from roost.relay.json_fields import Fields, is_set, repaired, split_object, value_of
+from roost.relay.media import with_short_media
 from roost.relay.multipart import find_field
 from roost.relay.routes import CHAT, COMPLETIONS, Route
 from roost.relay.stream_rules import REWRITTEN_FIELDS, request_continues
@@ -20,9 +21,7 @@ from roost.relay.stream_rules import REWRITTEN_FIELDS, request_continues
 MAX_INT32: Final = 2**31 - 1
 # Clients move these markers to the newest messages on every turn. They do not reach the prompt.
 _CACHE_CONTROL: Final = re.compile(rb'"cache_control"\s*:\s*\{[^{}]{0,256}\}(\s*,\s*)?')
-# The start of an image or a recording, in a data URL or in Anthropic's `source`. It has far fewer tokens than text of its size.
-_MEDIA: Final = re.compile(rb'base64(?:,|"[^{}]{0,128}?"data"\s*:\s*")[\w+/\\]{2048}')
-_MAX_CUTS: Final = 256  # per prompt and kind, to bound the time that a request can take
+_MAX_CUTS: Final = 256  # per prompt, to bound the time that a request can take
 _MAX_SESSION_CHARACTERS: Final = 256
 _GZIP: Final = b"\x1f\x8b"
 _MAX_STOP_BYTES: Final = 1024  # a longer field is not parsed
@@ -52,7 +51,6 @@ class RequestSummary:
     can_continue: bool = False  # whether another model server could resume from partial output
     has_long_stop: bool = field(default=False, kw_only=True)  # a stop string of several characters, for which servers hold text back
     is_deterministic: bool = False
-    has_logprobs: bool = False  # a completion with logprobs and without echo
     has_choices: bool = field(default=False, kw_only=True)  # `n` is above 1
 
 
@@ -79,10 +77,9 @@ def summarize_json(route: Route, body: bytes) -> RequestSummary:
     for name in route.max_tokens_fields:
         summary.max_tokens = min(MAX_INT32, max(summary.max_tokens, value_of(fields, name, int) or 0))
     prompt = b"".join([memoryview(fields[name]) for name in route.prompt_fields if name in fields])
-    summary.prompt_start = _without_cache_markers(_with_short_media(prompt))
+    summary.prompt_start = _without_cache_markers(with_short_media(prompt))
     if "prompt_cache_key" in fields:
         summary.session = (value_of(fields, "prompt_cache_key", str) or "")[:_MAX_SESSION_CHARACTERS]
-    summary.has_logprobs = route is COMPLETIONS and is_set(fields, "logprobs") and not value_of(fields, "echo", bool)
     summary.has_choices = "n" in fields and (value_of(fields, "n", float) or 1) > 1
     if summary.is_stream:
         seed = value_of(fields, "seed", int)
@@ -110,18 +107,6 @@ def _without_cache_markers(prompt: bytes) -> bytes:
         before = prompt[start : found.start()]
         parts.append(before if found[1] else before.rstrip().removesuffix(b","))
         start = found.end()
-    return b"".join([*parts, prompt[start:]]) if parts else prompt
-
-
-def _with_short_media(prompt: bytes) -> bytes:
-    """Cut each base64 string to its start, so that the prompt's length stays a fair measure of its prefill."""
-    if all(prompt.find(b" ", at, at + 1024) >= 0 for at in range(0, len(prompt) - 1024, 1024)):
-        return prompt  # no run without spaces is long enough; this check is faster than the search
-    parts, start = [], 0
-    for found in _matches(_MEDIA, b"base64", prompt):
-        if found.start() >= start:
-            parts.append(prompt[start : found.end()])
-            start = max(found.end(), prompt.find(b'"', found.end()))
     return b"".join([*parts, prompt[start:]]) if parts else prompt
 
 

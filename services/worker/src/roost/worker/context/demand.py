@@ -2,21 +2,22 @@
 
 from __future__ import annotations
 
-import re
 from typing import Final, NamedTuple
+
+from msgspec import Raw
 
 from roost.cluster.chat import Chat, text_of_prompt
 from roost.cluster.embedding import Embedding, Input
-from roost.relay.routes import COMPLETIONS, Task
+from roost.relay.media import with_short_media
+from roost.relay.routes import COMPLETIONS, INFILL, LLAMA_COMPLETION, Task
 from roost.worker.engines.upstream.request_body import UpstreamBody
 
 BYTES_PER_TOKEN: Final = 4  # English prose
 DENSE_FACTOR: Final = 1.5  # code, JSON and other languages have up to this many more tokens per byte
+INFILL_TOKENS: Final = 2048  # to which llama.cpp cuts the text around the cursor
 SHORT_ANSWER_TOKENS: Final = 512
 USUAL_ANSWER_TOKENS: Final = 4096  # for a request without a limit
 LONG_ANSWER_TOKENS: Final = 16_384  # a higher limit only means "do not cut the answer"
-
-_MEDIA: Final = re.compile(rb"[A-Za-z0-9+/\\]{1024,}")  # base64 data, whose length says nothing about its tokens
 
 
 class ContextDemand(NamedTuple):
@@ -55,7 +56,9 @@ def demand_of(prompt: Input | UpstreamBody, max_tokens: int) -> ContextDemand:
         return ContextDemand(len(text_of_prompt(prompt)) // BYTES_PER_TOKEN, max_tokens, ignores_eos)
     if prompt.route.task is not Task.GENERATE:
         return NO_DEMAND
-    body = prompt.http.body
-    text_bytes = len(_MEDIA.sub(b"", body) if b"base64" in body else body)
-    is_batch = prompt.route is COMPLETIONS and not prompt.is_one_generation
-    return ContextDemand(0 if is_batch else text_bytes // BYTES_PER_TOKEN, prompt.max_tokens, prompt.ignores_eos)
+    is_batch = prompt.route in (COMPLETIONS, LLAMA_COMPLETION) and not prompt.is_one_generation
+    tokens = 0 if is_batch else len(with_short_media(prompt.http.body)) // BYTES_PER_TOKEN
+    if prompt.route is INFILL:  # llama.cpp silently drops the `input_extra` that does not fit beside a whole batch and twice the output
+        extra_bytes = len(prompt.field("input_extra", Raw) or b"")
+        tokens = INFILL_TOKENS + round(DENSE_FACTOR * extra_bytes / BYTES_PER_TOKEN) + 2 * prompt.max_tokens
+    return ContextDemand(tokens, prompt.max_tokens, prompt.ignores_eos)

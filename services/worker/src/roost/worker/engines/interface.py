@@ -13,7 +13,7 @@ from typing import Final, Protocol, runtime_checkable
 
 from roost.cluster.catalogue import ModelSpec
 from roost.cluster.chat import Prompt
-from roost.cluster.embedding import Embedding
+from roost.cluster.embedding import Embedding, Input
 from roost.relay.messages import HttpChunk
 from roost.relay.prompt_reuse import PromptReuse
 from roost.worker.engines.byte_chunks import ByteChunks
@@ -55,7 +55,7 @@ class SamplingParams:
 
     `temperature` 0.0 is greedy. `top_k` 0 and `top_p` 1.0 disable those filters. `seed` None lets the engine choose. Penalties apply to
     generated tokens, not to the prompt; 0.0 (1.0 for `repeat_penalty`) disables them. With `logprobs`, each token's `delta` carries its
-    log probability and that many top alternatives.
+    log probability and that many top alternatives. `inherited_sampling` is as in worker.proto.
     """
 
     temperature: float = 0.0
@@ -67,6 +67,7 @@ class SamplingParams:
     frequency_penalty: float = 0.0
     repeat_penalty: float = 1.0
     logprobs: int | None = None
+    inherited_sampling: tuple[str, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)
@@ -243,6 +244,14 @@ class Embedder(Protocol):
 
     def embed(self, embedding: Embedding, request_id: str) -> AsyncGenerator[GenerationEvent, None]:
         """Compute embeddings. Yield `PrefillDone`, one `GeneratedToken` per input with the vector in `delta`, then `Finished`."""
+
+
+@runtime_checkable
+class HasModes(Protocol):
+    """A loaded model whose server cannot do all its tasks with the same settings."""
+
+    def switch_for(self, prompt: Input | UpstreamBody) -> bool:
+        """Return whether the model must restart for this request. If so, its next start has the settings for it."""
 
 
 @runtime_checkable

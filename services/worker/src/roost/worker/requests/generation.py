@@ -26,6 +26,7 @@ MAX_STOP_CHARACTERS = 64
 MAX_SEED = 2**32 - 1
 MAX_PENALTY = 2.0
 MAX_LOGPROBS = 20
+MAX_INHERITED = 16
 MAX_ATTEMPT = 1_000_000
 MAX_STALL_FAILOVERS = 8  # attempts after which a stalled generation no longer fails over
 
@@ -143,6 +144,8 @@ def _check_sampling(request: GenerationRequest) -> None:
         raise InvalidField("temperature", f"must be 0.0 (greedy) to {MAX_TEMPERATURE} (got {request.temperature})")
     if not (math.isfinite(request.top_p) and 0.0 <= request.top_p <= 1.0):
         raise InvalidField("top_p", f"must be above 0.0 and up to 1.0, or 0 to disable (got {request.top_p})")
+    if len(request.inherited_sampling) > MAX_INHERITED:
+        raise InvalidField("inherited_sampling", f"has {len(request.inherited_sampling)} names; at most {MAX_INHERITED} are allowed")
     if not 0 <= request.top_k <= MAX_TOP_K:
         raise InvalidField("top_k", f"must be 0 (disabled) to {MAX_TOP_K} (got {request.top_k})")
     if request.seed is not None and not 0 <= request.seed <= MAX_SEED:

@@ -6,22 +6,25 @@ import math
 import re
 from collections.abc import AsyncGenerator
 from contextlib import aclosing
+from itertools import groupby
 from typing import Final
 
 from roost.cluster.errors import EngineFailed, InvalidField, NotServedHere
 from roost.cluster.model_spec import ModelSpec
 from roost.cluster.values import table
+from roost.relay.json_fields import join_object, raw, split_object, value_of
 from roost.relay.messages import PRIVATE_RESPONSE_HEADERS, Headers, HttpChunk, HttpRequest, header_of
-from roost.relay.routes import CHAT, COMPLETIONS, MESSAGES, ModelIn, StreamFormat, Task
+from roost.relay.routes import APPLY_TEMPLATE, CHAT, DETOKENIZE, MESSAGES, ModelIn, StreamFormat, Task
 from roost.relay.stream_rules import server_continues
+from roost.worker.engines.forward.llama_completions import LlamaCompletionRelay, echoed_prompts
 from roost.worker.engines.forward.response_relay import ResponseRelay, packed_embeddings
 from roost.worker.engines.forward.server_quirks import is_llama_cpp, quirk_fields, relay_for
 from roost.worker.engines.interface import NO_CHAT_TEMPLATE, Finished, FinishReason, GenerationEvent, PrefillDone, Resume
 from roost.worker.engines.server_request import ServerRequest, ServerTraits, stalled
 from roost.worker.engines.upstream.client import Call, UpstreamClient
 from roost.worker.engines.upstream.errors import relayed_error
-from roost.worker.engines.upstream.request_body import UpstreamBody
-from roost.worker.engines.upstream.sse import StreamBroken, prompt_reuse, prompt_token_s, token_count
+from roost.worker.engines.upstream.request_body import PLAIN_PROMPT_ROUTES, UpstreamBody
+from roost.worker.engines.upstream.sse import StreamBroken, StreamParser, prompt_reuse, prompt_token_s, token_count
 
 CHUNK_BYTES: Final = 1024 * 1024  # of a message to the gateway
 _USAGE_OPTION: Final = re.compile(rb"stream_options|include_usage")
@@ -81,24 +84,45 @@ class Forwarder:
     async def _start(self, request: UpstreamBody, request_id: str, resume: Resume | None, running: ServerRequest) -> Call[ResponseRelay]:
         """Send the request, or find the call that its earlier attempt left."""
         http, route, server = request.http, request.route, self._server
-        if route.task is Task.GENERATE and route is not COMPLETIONS and not self._traits.can_chat:
+        if not self._traits.can_chat and route not in PLAIN_PROMPT_ROUTES and (route.task is Task.GENERATE or route is APPLY_TEMPLATE):
             raise InvalidField("messages", NO_CHAT_TEMPLATE)
         quirks = quirk_fields(request, self._spec.preset, server.owner)
         relay = relay_for(request, self._spec, server.owner)
+        if isinstance(relay, LlamaCompletionRelay):
+            relay.echoed = [await self._text_of(prompt, request_id) for prompt in echoed_prompts(request)]
         if self._asks_usage and (usage_fields := request.usage_fields()):
             quirks, relay.hides_usage = {**quirks, **usage_fields}, True
         if (slots := self._traits.slots) is not None and route.task is not Task.TOKENIZE:
             if route is MESSAGES and slots.saves:  # the gateway then sends a chat
                 raise NotServedHere(f"llama.cpp cannot select a slot on {MESSAGES.path}", f"forward to {CHAT.path}")
-            takes_one = route.stream is StreamFormat.OPENAI and request.is_one_generation
+            takes_one = (route is CHAT or route in PLAIN_PROMPT_ROUTES) and request.is_one_generation
             await running.take_slot(request.prompt_text() if takes_one else None, request.origin, resume)
-        body = request.encode(server.model, {**running.fields, **quirks}, None if resume is None else (resume.text, resume.first_index))
+        fields = {**running.fields, **quirks, **relay.request_fields}
+        body = request.encode(server.model, fields, None if resume is None else (resume.text, resume.first_index))
         key = request_id, body
         call: Call[ResponseRelay] = self._client.reattach(key) or self._client.call(
             route, HttpRequest(http.path, body, request.headers, http.method, http.is_stream), request_id, relay
         )
         call.park_key, call.is_single = key, route.stream is StreamFormat.OPENAI and request.is_one_generation
         return call
+
+    async def _text_of(self, prompt: list[object], request_id: str) -> str:
+        """Return the text of a prompt that consists of texts and token ids. Raises InvalidField or EngineFailed."""
+        texts: list[str] = []
+        for is_text, parts in groupby(prompt, lambda part: isinstance(part, str)):
+            if is_text:
+                texts += map(str, parts)
+                continue
+            body = join_object({"model": raw(self._server.model), "tokens": raw(list(parts))})
+            call = self._client.call(DETOKENIZE, HttpRequest(DETOKENIZE.path, body), request_id, StreamParser(DETOKENIZE.stream))
+            with call:
+                while not call.is_ended:
+                    await call.read()
+            status, _, response = call.result() or (0, (), b"")
+            if status != 200 or (text := value_of(split_object(response), "content", str)) is None:
+                raise InvalidField("prompt", "must be text, or token ids of this model")
+            texts.append(text)
+        return "".join(texts)
 
     def _check_streaming(self, request: UpstreamBody) -> None:
         if not request.http.is_stream and request.route.stream is StreamFormat.OPENAI:

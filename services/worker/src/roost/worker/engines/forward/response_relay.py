@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import struct
+from collections.abc import Mapping
 from contextlib import suppress
 
 import msgspec
@@ -17,13 +18,15 @@ from roost.worker.engines.upstream.sse import Event, StreamParser
 class ResponseRelay(StreamParser):
     """Parses one response, and replaces the server's name for the model with `model`.
 
-    Set `hides_usage` if the worker has asked for a stream's token counts and the client has not.
+    Set `hides_usage` if the worker has asked for a stream's token counts and the client has not. `request_fields` must be sent to the
+    server, so that its response has what this relay needs.
     """
 
     def __init__(self, model: str, stream_format: StreamFormat) -> None:
         super().__init__(stream_format)
         self._model = raw(model)
         self.hides_usage = False
+        self.request_fields: Mapping[str, object] = {}
 
     def whole_body(self, body: bytes, model_field: str) -> bytes:
         """Rewrite a response that was not streamed. Return a non-JSON body unchanged. Raises StreamBroken if it is a failure."""

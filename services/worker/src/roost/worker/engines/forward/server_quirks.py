@@ -7,7 +7,8 @@ from collections.abc import Mapping
 from roost.cluster.errors import NotServedHere
 from roost.cluster.model_spec import LLAMA_SERVER, ModelSpec
 from roost.relay.priority import lowest_first_fields
-from roost.relay.routes import CHAT, COMPLETIONS, MESSAGES, RESPONSES
+from roost.relay.routes import CHAT, COMPLETIONS, INFILL, LLAMA_COMPLETION, MESSAGES, RESPONSES
+from roost.worker.engines.forward.llama_completions import LlamaCompletionRelay, LlamaNativeRelay
 from roost.worker.engines.forward.llama_responses import LlamaChatRelay, LlamaMessagesRelay
 from roost.worker.engines.forward.response_relay import ResponseRelay
 from roost.worker.engines.upstream.request_body import UpstreamBody
@@ -37,6 +38,11 @@ def relay_for(request: UpstreamBody, spec: ModelSpec, owner: str) -> ResponseRel
     route = request.route
     if spec.engine == LLAMA_SERVER and route in (CHAT, COMPLETIONS) and request.choices > spec.max_parallel:
         raise NotServedHere(f"{spec.name} generates at most {spec.max_parallel} choices at a time", "call Generate for each")
-    if route in (CHAT, MESSAGES) and is_llama_cpp(spec, owner):
-        return (LlamaChatRelay if route is CHAT else LlamaMessagesRelay)(request)
+    if is_llama_cpp(spec, owner):
+        if route in (CHAT, MESSAGES):
+            return (LlamaChatRelay if route is CHAT else LlamaMessagesRelay)(request)
+        if route in (LLAMA_COMPLETION, INFILL):
+            return LlamaNativeRelay(request)
+        if route is COMPLETIONS and (request.field("echo", bool) or request.field("logprobs", int) is not None):
+            return LlamaCompletionRelay(request)
     return ResponseRelay(request.client_model, route.stream)

@@ -18,7 +18,8 @@ from roost.worker.engines.seeds import token_seed
 from roost.worker.engines.upstream.server import Server
 
 BATCHED: Final = "llama-server batches requests, which may change the output"
-LLAMA_COMPLETION: Final = Route("/completion", Task.GENERATE, StreamFormat.OPENAI)
+LLAMA_COMPLETION: Final = Route("/completion", Task.GENERATE, StreamFormat.OPENAI)  # as `ChunkParser` reads it
+_SAMPLERS: Final = ("penalties", "dry", "top_n_sigma", "top_k", "typ_p", "top_p", "min_p", "xtc", "temperature")  # llama.cpp's order
 
 
 @dataclass(frozen=True, slots=True)
@@ -99,7 +100,8 @@ class LlamaServer:
         if not self.can_chat:
             raise InvalidField("messages", NO_CHAT_TEMPLATE)
         request = self._chats.build_request(chat, sampling, resume)
-        return replace(request, body={**request.body, "return_progress": True})
+        own = {name: value for name, value in request.body.items() if name not in sampling.inherited_sampling}
+        return replace(request, body={**llama_sampling(sampling), **own, "return_progress": True})
 
 
 class WithAdapter:
@@ -132,8 +134,23 @@ def remaining_sampling(sampling: Sampling, resume: Resume) -> Sampling:
     return replace(sampling, max_tokens=max(1, sampling.max_tokens - resume.first_index), seed=seed)
 
 
+def llama_sampling(sampling: Sampling) -> Mapping[str, object]:
+    """Return every sampling field that a GGUF file or llama.cpp has a default for, except those that the request inherits."""
+    fields = {
+        "temperature": sampling.temperature,
+        "top_k": sampling.top_k,
+        "top_p": sampling.top_p,
+        "repeat_penalty": sampling.repeat_penalty,
+        "min_p": 0.0,
+        "mirostat": 0,
+        "xtc_probability": 0.0,
+        "samplers": _SAMPLERS,
+    }
+    return {name: value for name, value in fields.items() if name not in sampling.inherited_sampling}
+
+
 def completion_body(prompt: str, sampling: Sampling, replay: TokenReplay | None = None) -> Mapping[str, object]:
-    """Build the body for /completion. Set every sampling field, so that the server's defaults cannot change the output."""
+    """Build the body for /completion."""
     ids = [] if replay is None else list(replay.ids)
     text = prompt if replay is None else prompt + replay.text
     logprob_fields = {} if sampling.logprobs is None else {"n_probs": max(1, sampling.logprobs)}  # 0 would disable logprobs
@@ -141,14 +158,10 @@ def completion_body(prompt: str, sampling: Sampling, replay: TokenReplay | None 
         **logprob_fields,
         "prompt": [text, *ids] if ids else text,
         "n_predict": sampling.max_tokens,
-        "temperature": sampling.temperature,
-        "top_k": sampling.top_k,
-        "top_p": sampling.top_p,
-        "min_p": 0.0,
+        **llama_sampling(sampling),
         "seed": 0 if sampling.seed is None else sampling.seed,
         "presence_penalty": sampling.presence_penalty,
         "frequency_penalty": sampling.frequency_penalty,
-        "repeat_penalty": sampling.repeat_penalty,
         "stream": True,
         "return_tokens": True,
         "return_progress": True,

@@ -12,6 +12,7 @@ from roost.cluster.chat import Chat, Prompt
 from roost.cluster.embedding import Embedding
 from roost.cluster.errors import EngineFailed, InvalidField
 from roost.cluster.model_spec import ModelSpec
+from roost.relay.media import with_short_media
 from roost.relay.messages import Headers, HttpRequest
 from roost.relay.routes import EMBEDDINGS, Route
 from roost.worker.engines.interface import (
@@ -45,7 +46,7 @@ _EMBEDDING_ORIGIN: Final = RequestOrigin("(embeddings)")  # no tenant can have t
 def _slot_text(prompt: Prompt) -> bytes:
     """Return the text by which to find a KV cache of a similar prompt."""
     parts = [f"{one.role}\0{one.content}{one.more}\0" for one in prompt.messages] if isinstance(prompt, Chat) else [prompt]
-    return "".join(parts).encode(errors="replace")
+    return with_short_media("".join(parts).encode(errors="replace"))
 
 
 class _Generation(ChunkParser):

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Mapping
-from typing import Any, Final
+from typing import Any, Final, TypeVar
 
 import msgspec
 from msgspec import Raw
@@ -16,16 +16,21 @@ from msgspec import Raw
 from roost.cluster.errors import InvalidField, NotServedHere
 from roost.cluster.model_spec import LLAMA_SERVER, MAX_CONTEXT_TOKENS, ModelSpec
 from roost.relay.json_fields import Fields, is_set, join_object, raw, split_object, value_of
+from roost.relay.media import with_short_media
 from roost.relay.messages import PRIVATE_REQUEST_HEADERS, Headers, HttpRequest, header_of
 from roost.relay.multipart import find_field
-from roost.relay.routes import CHAT, COMPLETIONS, COUNT_TOKENS, EMBEDDINGS, MESSAGES, TOKENIZE, ModelIn, route_for
+from roost.relay.routes import CHAT, COMPLETIONS, COUNT_TOKENS, EMBEDDINGS, INFILL, LLAMA_COMPLETION, MESSAGES, TOKENIZE, ModelIn, route_for
 from roost.worker.engines.upstream.slots import NO_ORIGIN, RequestOrigin
 
 RESERVED_FIELDS: Final = ("id_slot", "lora", "lora_path")  # they select resources of the server that Roost manages
 COMPLETION_TOKENS: Final = 4096  # for a completion without max_tokens on llama-server, since a base model may never stop
+PLAIN_PROMPT_ROUTES: Final = (COMPLETIONS, LLAMA_COMPLETION, INFILL)  # they need no chat template
+_BATCH: Final = re.compile(rb"\[(?!\s*\d)")  # a list that starts with a token id is one prompt
 _LLAMA_MAX_TOKENS: Final = "n_predict"  # takes precedence over max_tokens in llama.cpp
 _HEADER_NAME: Final = re.compile(r"[a-z0-9!#$%&'*+.^_`|~-]+")
 _HEADER_VALUE: Final = re.compile(r"[\t\x20-\x7e\x80-\xff]*")
+
+T = TypeVar("T")
 
 
 class UpstreamBody:
@@ -48,9 +53,7 @@ class UpstreamBody:
                 raise InvalidField("model", "is required")
         elif route.model_in is ModelIn.JSON:
             self._fields = fields = split_object(request.body)
-            for name in RESERVED_FIELDS:
-                if is_set(fields, name):
-                    raise InvalidField(name, "is set by Roost; leave it out")
+            _check_reserved(fields)
             if route.max_tokens_fields:
                 self._apply_limits(spec)
             if route is TOKENIZE and spec.engine == LLAMA_SERVER and "content" not in fields:  # it would return no tokens for "prompt"
@@ -63,7 +66,7 @@ class UpstreamBody:
         names, fields = (*self.route.max_tokens_fields, _LLAMA_MAX_TOKENS), self._fields
         limit = spec.max_tokens if spec.max_tokens < (spec.context_limit or MAX_CONTEXT_TOKENS) else 0
         default = spec.default_max_tokens or limit
-        if self.route is COMPLETIONS and spec.engine == LLAMA_SERVER:
+        if self.route in (COMPLETIONS, LLAMA_COMPLETION) and spec.engine == LLAMA_SERVER:  # an infill would make space for it
             default = spec.default_max_tokens or min(COMPLETION_TOKENS, spec.max_tokens)
         most = limit or (MAX_CONTEXT_TOKENS if spec.engine == LLAMA_SERVER else 0)  # llama.cpp has 32 bits for it
         for name in names:
@@ -105,13 +108,17 @@ class UpstreamBody:
     @property
     def is_one_generation(self) -> bool:
         """Whether the request has one prompt and one choice, and so takes one slot of the server."""
-        is_batch = "prompt" in self._fields and bytes(memoryview(self._fields["prompt"])[:1]) == b"["
-        return not is_batch and value_of(self._fields, "n", int) in (None, 1)
+        is_batch = "prompt" in self._fields and _BATCH.match(memoryview(self._fields["prompt"])) is not None
+        return not is_batch and self.choices == 1
 
     @property
     def choices(self) -> float:
-        """The request's `n` field, or 1."""
-        return (value_of(self._fields, "n", float) or 1) if "n" in self._fields else 1
+        """The request's `n` field, which llama.cpp also calls `n_cmpl`, or 1."""
+        return value_of(self._fields, "n_cmpl", float) or value_of(self._fields, "n", float) or 1
+
+    def field(self, name: str, kind: type[T]) -> T | None:
+        """Return a field's value, or None if it is absent or of another type."""
+        return value_of(self._fields, name, kind)
 
     def usage_fields(self) -> Mapping[str, object]:
         """Return the fields that make a stream end with its token counts, or {} if it has them anyway."""
@@ -130,7 +137,7 @@ class UpstreamBody:
 
     def prompt_text(self) -> bytes:
         """Return the prompt's fields as JSON text, for finding a KV cache of a similar prompt."""
-        return b"".join([memoryview(self._fields[name]) for name in self.route.prompt_fields if name in self._fields])
+        return with_short_media(b"".join([memoryview(self._fields[name]) for name in self.route.prompt_fields if name in self._fields]))
 
     def encode(self, model: str, extra: Mapping[str, object], sent: tuple[str, int] | None = None) -> bytes:
         """Serialize the request body for the model server, adding the fields in `extra`.
@@ -160,6 +167,14 @@ class UpstreamBody:
         for name in self.route.max_tokens_fields:
             if (bound := value_of(fields, name, int) or 0) > 0:
                 fields[name] = raw(max(1, bound - tokens))
+
+
+def _check_reserved(fields: Fields) -> None:
+    if value_of(fields, "id_slot", int) == -1:  # any slot, which llama.cpp's own clients send
+        del fields["id_slot"]
+    for name in RESERVED_FIELDS:
+        if is_set(fields, name):
+            raise InvalidField(name, "is set by Roost; leave it out")
 
 
 def _decline_anthropic(spec: ModelSpec, path: str) -> None:

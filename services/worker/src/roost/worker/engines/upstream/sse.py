@@ -171,6 +171,9 @@ class StreamParser:
         if data == b"[DONE]":
             self._data, self.is_over = b"", True
             return DONE if self.is_whole else b""
+        if data == b"null":  # llama.cpp begins each further prompt of a batch with one
+            self._data = b""
+            return b""
         try:
             event: Event | None = _EVENT.decode(data)
         except (msgspec.DecodeError, RecursionError, UnicodeDecodeError):
