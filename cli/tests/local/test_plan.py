@@ -24,15 +24,10 @@ def test_worker_i_listens_on_the_base_port_plus_i() -> None:
     ]
 
 
-@pytest.mark.parametrize(
-    ("workers", "flag", "variable", "threads"),
-    [(1, None, "", "8"), (3, None, "", "2"), (3, None, "0", "2"), (9, None, "", "1"), (3, 5, "7", "5"), (3, None, "7", None)],
-)
-def test_workers_divide_the_cores_unless_the_flag_or_the_variable_sets_the_threads(workers, flag, variable, threads, monkeypatch) -> None:
-    monkeypatch.setattr("roost.service.process.cpu_limit.usable_cores", lambda: 8)
-    monkeypatch.setenv("ROOST_WORKER_THREADS", variable)
-    plans = [plan for plan in plan_cluster(replace(OPTIONS, workers=workers, threads=flag)) if plan.is_worker]
-    assert [dict(pairwise(plan.arguments)).get("--threads") for plan in plans] == [threads] * workers
+@pytest.mark.parametrize(("workers", "flag", "threads"), [(1, None, None), (3, None, None), (3, 5, "5")])
+def test_workers_divide_the_cores_unless_the_flag_sets_the_threads(workers, flag, threads) -> None:
+    plans = [dict(pairwise(plan.arguments)) for plan in plan_cluster(replace(OPTIONS, workers=workers, threads=flag)) if plan.is_worker]
+    assert [(flags.get("--threads"), flags["--local-workers"]) for flags in plans] == [(threads, str(workers))] * workers
 
 
 def test_a_gateway_has_http_and_grpc_ports_a_thousand_apart_and_knows_every_scheduler() -> None:

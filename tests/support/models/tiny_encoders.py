@@ -14,10 +14,12 @@ _INNER, _HEADS, _CONTEXT_TOKENS, _IMAGE, _PATCH = 128, 4, 512, 32, 4
 Shapes = Mapping[str, tuple[int, ...]]
 
 
-def write_tiny_bert(path: Path, *, pooling: gguf.PoolingType | None = None, is_reranker: bool = False) -> Path:
+def write_tiny_bert(
+    path: Path, *, pooling: gguf.PoolingType | None = None, is_reranker: bool = False, trained: int = _CONTEXT_TOKENS
+) -> Path:
     """Write a BERT model with 1 block, whose tokens are letters."""
     writer = gguf.GGUFWriter(str(path), "bert")
-    writer.add_context_length(_CONTEXT_TOKENS)
+    writer.add_context_length(trained)
     writer.add_embedding_length(WIDTH)
     writer.add_block_count(1)
     writer.add_feed_forward_length(_INNER)
@@ -35,7 +37,7 @@ def write_tiny_bert(path: Path, *, pooling: gguf.PoolingType | None = None, is_r
     adders = (writer.add_pad_token_id, writer.add_unk_token_id, writer.add_bos_token_id, writer.add_sep_token_id, writer.add_mask_token_id)
     for token, add in enumerate(adders):
         add(token)
-    tables = {"token_embd": (len(special + pieces), WIDTH), "token_types": (2, WIDTH), "position_embd": (_CONTEXT_TOKENS, WIDTH)}
+    tables = {"token_embd": (len(special + pieces), WIDTH), "token_types": (2, WIDTH), "position_embd": (trained, WIDTH)}
     layers = {"token_embd_norm": (WIDTH,), **_block("blk.0", "attn_output", ("attn_output_norm", "layer_output_norm"))}
     head = {"cls": (WIDTH, WIDTH), "cls.output": (1, WIDTH)} if is_reranker else {}
     return _finish(writer, path, tables, layers | head)

@@ -1,7 +1,9 @@
-"""Writes tiny random llama and hybrid models: half a megabyte, loaded in milliseconds, the same for the same seed. Their text is noise."""
+"""Write tiny random models: half a megabyte, loaded in milliseconds, the same for the same seed. Their text is noise."""
 
 from __future__ import annotations
 
+from collections.abc import Callable, Mapping
+from functools import partial
 from pathlib import Path
 
 import gguf
@@ -26,14 +28,17 @@ def write_tiny_gguf(
     chat_template: str = CHAT_TEMPLATE,
     top_k: int = 0,
     trained: int = CONTEXT_TOKENS,
+    window: int = 0,
+    experts: int = 0,
+    metadata: Mapping[str, int | float] | None = None,
 ) -> Path:
     """Write a llama model with `blocks` blocks of random weights, whose vocabulary has words, letters and every byte.
 
     It generates letters and words but rarely "</s>". To make it stop, pass a token that it does generate as `end_token`. Without a
-    `chat_template` it does not support chat.
+    `chat_template` it does not support chat. With a `window` it is a Gemma 3 model, in which every second block has a sliding window.
     """
     rng = np.random.default_rng(seed)
-    writer = gguf.GGUFWriter(str(path), "llama")
+    writer = gguf.GGUFWriter(str(path), "gemma3" if window else "llama")
     writer.add_context_length(trained)
     writer.add_embedding_length(_EMBEDDING)
     writer.add_block_count(blocks)
@@ -44,6 +49,14 @@ def write_tiny_gguf(
     writer.add_rope_dimension_count(_EMBEDDING // _HEADS)
     if top_k:
         writer.add_int32("general.sampling.top_k", top_k)
+    for key, value in (metadata or {}).items():
+        (writer.add_float32 if isinstance(value, float) else writer.add_uint32)(key, value)
+    if window:
+        writer.add_sliding_window(window)
+        writer.add_sliding_window_pattern(2)
+    if experts:
+        writer.add_expert_count(experts)
+        writer.add_expert_used_count(2)
     tokens = _vocabulary(writer, end_token)
     if chat_template:
         writer.add_chat_template(chat_template)
@@ -56,14 +69,21 @@ def write_tiny_gguf(
     output[: len(_SPECIAL) + 256] = 0.0  # neither special tokens nor single bytes are ever the likeliest
     writer.add_tensor("output.weight", output)
     writer.add_tensor("output_norm.weight", np.ones(_EMBEDDING, dtype=np.float32))
+    norms = dict.fromkeys(("attn_norm", "ffn_norm"), _EMBEDDING)
+    if window:
+        norms |= dict.fromkeys(("post_attention_norm", "post_ffw_norm"), _EMBEDDING)
+        norms |= dict.fromkeys(("attn_q_norm", "attn_k_norm"), _EMBEDDING // _HEADS)
+    many, suffix = ((experts,), "_exps") if experts else ((), "")
     for block in range(blocks):
-        for name in ("attn_norm", "ffn_norm"):
-            writer.add_tensor(f"blk.{block}.{name}.weight", np.ones(_EMBEDDING, dtype=np.float32))
+        for name, size in norms.items():
+            writer.add_tensor(f"blk.{block}.{name}.weight", np.ones(size, dtype=np.float32))
         for name in ("attn_q", "attn_k", "attn_v", "attn_output"):
             add(f"blk.{block}.{name}.weight", _EMBEDDING, _EMBEDDING)
-        add(f"blk.{block}.ffn_gate.weight", _FEED_FORWARD, _EMBEDDING)
-        add(f"blk.{block}.ffn_up.weight", _FEED_FORWARD, _EMBEDDING)
-        add(f"blk.{block}.ffn_down.weight", _EMBEDDING, _FEED_FORWARD)
+        add(f"blk.{block}.ffn_gate{suffix}.weight", *many, _FEED_FORWARD, _EMBEDDING)
+        add(f"blk.{block}.ffn_up{suffix}.weight", *many, _FEED_FORWARD, _EMBEDDING)
+        add(f"blk.{block}.ffn_down{suffix}.weight", *many, _EMBEDDING, _FEED_FORWARD)
+        if experts:
+            add(f"blk.{block}.ffn_gate_inp.weight", experts, _EMBEDDING)
     writer.write_header_to_file()
     writer.write_kv_data_to_file()
     writer.write_tensors_to_file()
@@ -71,10 +91,10 @@ def write_tiny_gguf(
     return path
 
 
-def write_tiny_hybrid_gguf(path: Path, *, seed: int = 1, trained: int = 4096) -> Path:
+def write_tiny_hybrid_gguf(path: Path, *, seed: int = 1, trained: int = 4096, is_tied: bool = True) -> Path:
     """Write an LFM2 model with a recurrent block and an attention block, and the vocabulary and chat template of `write_tiny_gguf`.
 
-    The token embeddings are also the output layer. With a separate one, llama.cpp crashes on an LFM2 chat if embeddings are enabled.
+    With `is_tied`, the token embeddings are also the output layer.
     """
     rng, head_size, cached = np.random.default_rng(seed), _EMBEDDING // _HEADS, 3
     writer = gguf.GGUFWriter(str(path), "lfm2")
@@ -98,6 +118,8 @@ def write_tiny_hybrid_gguf(path: Path, *, seed: int = 1, trained: int = 4096) ->
         norms |= {f"blk.{block}.{name}_norm": _EMBEDDING for name in ("attn", "ffn")}
     weights = {name: rng.normal(0.0, 0.3, shape) for name, shape in shapes.items()} | {name: np.ones(size) for name, size in norms.items()}
     weights["token_embd"][: len(_SPECIAL) + 256] *= 0.01  # neither special tokens nor single bytes are ever the likeliest
+    if not is_tied:
+        weights["output"] = weights["token_embd"] * rng.uniform(0.5, 1.5, _EMBEDDING)
     for name, values in weights.items():
         writer.add_tensor(f"{name}.weight", values.astype(np.float32))
     writer.write_header_to_file()
@@ -105,6 +127,15 @@ def write_tiny_hybrid_gguf(path: Path, *, seed: int = 1, trained: int = 4096) ->
     writer.write_tensors_to_file()
     writer.close()
     return path
+
+
+# One writer for each way in which llama.cpp keeps or computes a sequence.
+TINY_KINDS: Mapping[str, Callable[[Path], Path]] = {
+    "dense": partial(write_tiny_gguf, trained=4096),
+    "sliding-window": partial(write_tiny_gguf, trained=4096, window=128),
+    "moe": partial(write_tiny_gguf, trained=4096, experts=4),
+    "hybrid": write_tiny_hybrid_gguf,
+}
 
 
 def _vocabulary(writer: gguf.GGUFWriter, end_token: int) -> int:

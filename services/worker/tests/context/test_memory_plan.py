@@ -174,4 +174,6 @@ async def test_a_real_model_uses_the_memory_it_is_charged(engine_name: str, cont
     await engine.close()
     found = re.search(r"VmRSS:\s+(\d+)", status)
     assert found
-    assert int(found[1]) * 1024 == pytest.approx(estimate_file_memory(path, entry).total(parallel), rel=0.1)
+    needs = estimate_file_memory(path, entry)
+    unused = parallel * needs.checkpoints  # one short prompt makes almost none
+    assert int(found[1]) * 1024 == pytest.approx(needs.total(parallel) - unused, rel=0.1)

@@ -4,24 +4,30 @@ The model is tiny and random. Reuse is read from the server's own count of cache
 """
 
 import asyncio
+import base64
 import json
 import os
 import random
 import resource
 import shutil
 import signal
+import struct
+import threading
 from contextlib import asynccontextmanager
+from types import SimpleNamespace
 
 import pytest
 from engine_subjects import needs_xllamacpp
+from hang_timeout import HANG_TIMEOUT_S
 from installed_servers import SEARCH_PATH
 from local_cluster import LocalCluster
 from server_worker import eventually, worker_with
-from tiny_gguf import write_tiny_gguf
+from tiny_encoders import write_tiny_projector
+from tiny_gguf import TINY_KINDS, write_tiny_gguf
 
 from roost.placement.queueing.fairness import Tenant
 from roost.relay.messages import HttpChunk, HttpRequest
-from roost.worker.conversations import slots, store
+from roost.worker.conversations import files, slot_calls, slots, store, transfer
 from roost.worker.requests.generation import GenerationRequest
 
 pytestmark = [needs_xllamacpp, pytest.mark.slow]
@@ -32,8 +38,9 @@ ENGINES = ["", pytest.param(PRESET, marks=pytest.mark.skipif(not PROGRAM, reason
 
 @pytest.fixture(autouse=True)
 def stores(monkeypatch):
-    """The stores of the test's workers. They save although the tiny model's prefill is quick."""
+    """The stores of the test's workers. They save and restore although the tiny model's prefill is quick."""
     monkeypatch.setattr(slots, "SAVE_MULTIPLE", 0.0)
+    monkeypatch.setattr(store, "MIN_COPY_S", HANG_TIMEOUT_S)
     made, init = [], store.ConversationStore.__init__
 
     def remember(self, *arguments):
@@ -45,9 +52,9 @@ def stores(monkeypatch):
 
 
 @asynccontextmanager
-async def serving(folder, keys="", parallel=1, **settings):
+async def serving(folder, keys="", parallel=1, kind="dense", **settings):
     folder.mkdir(exist_ok=True)
-    path = write_tiny_gguf(folder / "m.gguf", trained=2048)
+    path = TINY_KINDS[kind](folder / "m.gguf")
     entry = f'[models.m]\nsource = "path:{path}"\nlimits = {{ context_tokens = 2048, parallel = {parallel} }}\n{keys}\n'
     async with worker_with(folder, entry, **{"memory": "2GB", **settings}) as running:
         yield running
@@ -61,11 +68,14 @@ class Talk:
         self.messages = [{"role": "user", "content": " ".join(rng.choice("bcdfg") + rng.choice("aeiou") for _ in range(300))}]
         self.tenant = tenant and Tenant(tenant)
 
-    async def turn(self, running, cache_peer="", **fields):
-        """Take a turn, and return the share of the prompt that the server did not compute."""
+    async def ask(self, running, cache_peer="", **fields):
         body = json.dumps({"messages": self.messages, "max_tokens": 4, "temperature": 0, **fields}).encode()
         request = GenerationRequest(model="m", http=HttpRequest("/v1/chat/completions", body), tenant=self.tenant, cache_peer=cache_peer)
-        reply = json.loads(b"".join([event.body async for event in running.runtime.generate(request) if isinstance(event, HttpChunk)]))
+        return json.loads(b"".join([event.body async for event in running.runtime.generate(request) if isinstance(event, HttpChunk)]))
+
+    async def turn(self, running, cache_peer="", **fields):
+        """Take a turn, and return the share of the prompt that the server did not compute."""
+        reply = await self.ask(running, cache_peer, **fields)
         self.messages += [reply["choices"][0]["message"], {"role": "user", "content": "go on"}]
         return reply["timings"]["cache_n"] / (reply["timings"]["cache_n"] + reply["timings"]["prompt_n"])
 
@@ -89,6 +99,145 @@ async def test_a_conversation_survives_an_unload_and_gives_the_same_answer(tmp_p
         assert not [path for path in (tmp_path / "files").rglob("*") if ".slots-" in str(path)]
         assert await talk.turn(running) > 0.9
         assert talk.messages == await undisturbed(running)
+
+
+def said(role, words, seed):
+    return {"role": role, "content": Talk(seed).messages[0]["content"][: 3 * words]}
+
+
+# The next request after the messages `sent` got the message `answer`. A word is 1 or 2 tokens, and the tiny window has 128.
+NEXT_TURNS = {
+    "continue": lambda sent, answer: [*sent, answer, said("user", 5, 9)],
+    "regenerate": lambda sent, answer: sent,
+    "edit the last message": lambda sent, answer: [*sent[:-1], said("user", 30, 9)],
+    "edit its end": lambda sent, answer: [*sent[:-1], {"role": "user", "content": sent[-1]["content"][:-12]}],
+    "edit an earlier message": lambda sent, answer: [sent[0], said("assistant", 10, 9), sent[2]],
+    "remove reasoning": lambda sent, answer: [*sent, {"role": "assistant", "content": answer["content"][-20:]}, said("user", 5, 9)],
+}
+# Rounding to float16 would let two almost equally likely tokens change places.
+UNROUNDED = 'options = { cache_type_k = "f32", cache_type_v = "f32", flash_attn = "off" }'
+UNROUNDED_PRESET = f'{PRESET}\nargs = ["-ctk", "f32", "-ctv", "f32", "--flash-attn", "off"%s]'
+
+
+@pytest.mark.parametrize(
+    ("kind", "keys"),
+    [
+        *(pytest.param(kind, UNROUNDED, id=kind) for kind in TINY_KINDS),
+        pytest.param("sliding-window", UNROUNDED_PRESET % "", marks=ENGINES[1].marks, id="preset"),
+        pytest.param("sliding-window", UNROUNDED_PRESET % ', "--swa-full"', marks=ENGINES[1].marks, id="preset with full windows"),
+    ],
+)
+async def test_a_restored_turn_equals_a_fresh_prefill(tmp_path, monkeypatch, kind, keys):
+    monkeypatch.setattr(store, "MAX_USELESS_RESTORES", 100)
+    reused = {}
+    async with serving(tmp_path, keys, kind=kind) as running:
+        for at, (name, next_turn) in enumerate(NEXT_TURNS.items()):
+            talk = Talk(tenant=f"t{at}")
+            talk.messages += [said("assistant", 10, 1), said("user", 40, 2)]
+            answer = (await talk.ask(running, max_tokens=60))["choices"][0]["message"]
+            await running.runtime.unload("m")
+            talk.messages = next_turn(talk.messages, answer)
+            restored, fresh = [await talk.ask(running, max_tokens=8, logprobs=True, cache_prompt=each) for each in (True, False)]
+            ours, theirs = ([one["logprob"] for one in each["choices"][0]["logprobs"]["content"]] for each in (restored, fresh))
+            assert restored["choices"][0]["message"] == fresh["choices"][0]["message"], name
+            assert ours == pytest.approx(theirs, abs=0.002), name
+            reused[name] = restored["timings"]["cache_n"] / restored["usage"]["prompt_tokens"]
+    if keys == UNROUNDED:
+        assert min(reused[name] for name in ("continue", "regenerate", "edit the last message", "remove reasoning")) > 0.7, reused
+
+
+@pytest.fixture
+def slow_disk(monkeypatch):
+    """Holds up the worker's copy for a restore until the event is set."""
+    may_copy, copy = threading.Event(), store._copy
+
+    def held_up(source, target):
+        assert target < 0 or may_copy.wait(HANG_TIMEOUT_S)
+        return copy(source, target)
+
+    monkeypatch.setattr(store, "_copy", held_up)
+    yield may_copy
+    may_copy.set()
+
+
+async def test_a_copy_that_is_slower_than_the_prefill_is_abandoned(tmp_path, monkeypatch, stores, slow_disk):
+    async with serving(tmp_path) as running:
+        talk = Talk()
+        await talk.turn(running)
+        await running.runtime.unload("m")
+        monkeypatch.setattr(store, "MIN_COPY_S", 0.0)
+        assert await talk.turn(running) == 0
+        slow_disk.set()
+        assert stores[-1].reserved_bytes == 0
+        assert talk.messages == await undisturbed(running)
+
+
+async def test_the_workers_own_copying_is_not_the_servers_silence(tmp_path, slow_disk):
+    async with serving(tmp_path, engine_silence_s=1) as running:
+        talk = Talk()
+        await talk.turn(running)
+        await running.runtime.unload("m")
+        asyncio.get_running_loop().call_later(5, slow_disk.set)
+        assert await talk.turn(running) > 0.9
+        assert talk.messages == await undisturbed(running)
+
+
+@pytest.mark.parametrize("is_cancelled", [False, True])
+@pytest.mark.parametrize("keys", ["", pytest.param(f"{PRESET}\noptions.check_timeout_s = 2", marks=ENGINES[1].marks, id="preset")])
+async def test_a_server_that_waits_for_its_disk_is_not_hung(tmp_path, monkeypatch, keys, is_cancelled):
+    """A named pipe makes the server block without using the CPU. It cannot seek in one, so the restore then fails."""
+    restore, pipes = slot_calls.SlotCalls.restore, []
+
+    async def from_pipe(self, number, path):
+        os.mkfifo(pipe := path.with_name("pipe"))
+        pipes.append(pipe)
+        return await restore(self, number, pipe)
+
+    monkeypatch.setattr(slot_calls.SlotCalls, "restore", from_pipe)
+    async with serving(tmp_path, keys, parallel=2, engine_silence_s=1) as running:
+        talk = Talk()
+        await talk.turn(running)
+        await running.runtime.unload("m")
+        returning = asyncio.create_task(talk.turn(running))
+        await eventually(lambda: pipes)
+        entry = running.runtime.core.cache.get("m")
+        await asyncio.sleep(0.5)
+        other = asyncio.create_task(Talk(1).turn(running))
+        if is_cancelled:
+            returning.cancel()
+        await asyncio.sleep(4)
+        os.close(await asyncio.to_thread(os.open, pipes[0], os.O_WRONLY))
+        await other
+        await asyncio.wait({returning})
+        assert running.runtime.core.cache.get("m") is entry
+        assert is_cancelled or (returning.result() == 0 and talk.messages == await undisturbed(running))
+
+
+async def test_saves_that_exceed_the_disk_together_keep_the_newest_conversations(tmp_path, monkeypatch, stores):
+    async with serving(tmp_path, parallel=4) as running:
+        talks = [Talk(seed) for seed in range(4)]
+        for talk in talks:
+            await talk.turn(running)
+        [server] = stores[-1].servers
+        free = store.FREE_BYTES + round(2.5 * server.state_bytes(max(each.conversation.tokens for each in server.free.values())))
+        monkeypatch.setattr(shutil, "disk_usage", lambda _: SimpleNamespace(free=free - stores[-1].size_bytes))
+        await running.runtime.unload("m")
+        assert len(list(stores[-1])) == 2
+        assert await talks[3].turn(running) > 0.9  # its copy takes the space of the other one
+        assert len(list(stores[-1])) == 1
+
+
+async def test_a_large_picture_does_not_hide_the_text_that_two_turns_share(tmp_path):
+    pixels = random.Random(0).randbytes(3 * 1024 * 1024)
+    bitmap = struct.pack("<2sI4xIIiiHH24x", b"BM", 54 + len(pixels), 54, 40, 1024, 1024, 1, 24) + pixels
+    picture = {"type": "image_url", "image_url": {"url": f"data:image/bmp;base64,{base64.b64encode(bitmap).decode()}"}}
+    async with serving(tmp_path, f'options.mmproj = "{write_tiny_projector(tmp_path / "mmproj.gguf")}"') as running:
+        talk = Talk()
+        talk.messages += [said("assistant", 5, 1), {"role": "user", "content": [picture]}]
+        await talk.ask(running)
+        await running.runtime.unload("m")
+        talk.messages[-1] = said("user", 5, 2)
+        assert await talk.turn(running) > 0.9
 
 
 @pytest.mark.parametrize("keys", ENGINES)
@@ -204,11 +353,11 @@ async def test_a_crash_during_the_save_of_an_unload_costs_a_prefill(tmp_path, st
 
 
 def test_a_crashed_workers_folder_is_removed_but_not_a_running_ones(tmp_path, monkeypatch):
-    monkeypatch.setattr(store, "STALE_S", -1.0)
-    running, left = store.SlotFolder(tmp_path), tmp_path / ".slots-crashed"
+    monkeypatch.setattr(files, "STALE_S", -1.0)
+    running, left = files.SlotFolder(tmp_path), tmp_path / ".slots-crashed"
     left.mkdir()
     (left / "half-written").touch()
-    assert {store.SlotFolder(tmp_path).path, running.path} >= set(tmp_path.iterdir()) >= {running.path}
+    assert {files.SlotFolder(tmp_path).path, running.path} >= set(tmp_path.iterdir()) >= {running.path}
     assert running.path.stat().st_mode & 0o077 == 0
 
 
@@ -230,6 +379,30 @@ async def test_a_conversation_moves_to_another_worker(tmp_path, has_left):
                     assert await talk.turn(second, "w1") > 0.9
             if has_left:
                 assert await talk.turn(second, "w1") > 0.9
+            assert talk.messages == await undisturbed(second)
+    finally:
+        await asyncio.to_thread(cluster.stop)
+
+
+async def test_a_peer_that_trickles_is_given_no_longer_than_the_prefill(tmp_path, monkeypatch, stores):
+    async def trickle(self, saved):
+        yield transfer.Part(conversation=transfer._to_wire(saved.conversation), size_bytes=10**8, token_s=saved.token_s)
+        while True:
+            await asyncio.sleep(0.05)
+            yield transfer.Part(piece=b"x")
+
+    cluster, talk = LocalCluster(tmp_path), Talk()
+    try:
+        await asyncio.to_thread(cluster.start_coordinator)
+        link = {"coordinator_host": "127.0.0.1", "coordinator_port": cluster.port}
+        async with serving(tmp_path / "2", node_id="w2", **link) as second, serving(tmp_path / "1", node_id="w1", **link) as first:
+            await asyncio.to_thread(cluster.await_live, 2)
+            await talk.turn(first)
+            with monkeypatch.context() as patch:
+                patch.setattr(store, "MIN_COPY_S", 1.0)
+                patch.setattr(transfer.ConversationTransfer, "_parts", trickle)
+                assert await talk.turn(second, "w1") == 0
+            assert stores[0].reserved_bytes == 0
             assert talk.messages == await undisturbed(second)
     finally:
         await asyncio.to_thread(cluster.stop)

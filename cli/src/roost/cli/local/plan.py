@@ -10,7 +10,6 @@ from pathlib import PurePath
 from roost.client.transport.targets import SCHEME
 from roost.cluster.errors import InvalidField
 from roost.service.process.addresses import join
-from roost.service.process.cpu_limit import model_threads
 
 MAX_WORKERS = 64  # sanity limit for one machine
 WILDCARDS = {"0.0.0.0": "127.0.0.1", "::": "::1", "[::]": "::1"}  # noqa: S104  # address to dial for each wildcard bind address
@@ -291,19 +290,13 @@ def _worker(options: ClusterOptions, number: int) -> ProcessPlan:
     arguments = [
         *flags_of(node_id=name, host=options.host, port=port, advertise=options.advertised_host),
         *_report_target_flags(options, number),
-        *flags_of(memory=options.memory, threads=_threads(options), slots=options.slots, models=options.models, aging=options.aging_s),
+        *flags_of(memory=options.memory, slots=options.slots, models=options.models, aging=options.aging_s),
+        *flags_of(threads=options.threads, local_workers=options.workers),
         *flags_of(host_memory=options.host_memory, gpu_share=gpus.share, adopt=options.adopt if number == 1 else ""),
         *flags_of(state_dir=options.state_dir and str(PurePath(options.state_dir, name))),
         *shared,
     ]
     return ProcessPlan(name, WORKER_MODULE, tuple(arguments), (PlannedPort(port, "--base-worker-port"), *metrics_ports), gpus.environment)
-
-
-def _threads(options: ClusterOptions) -> int | None:
-    """Return each worker's --threads, or None if the flag would override the user's variable."""
-    if options.threads is None and os.environ.get("ROOST_WORKER_THREADS", "") in ("", "0"):
-        return model_threads(options.workers)
-    return options.threads
 
 
 def _report_target_flags(options: ClusterOptions, number: int) -> list[str]:

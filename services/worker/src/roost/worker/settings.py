@@ -175,7 +175,8 @@ class WorkerSettings(ServiceSettings):
         description="seconds without progress before the download, copy or conversion of a model's files fails",
     )
     max_sleepers: int = Field(4, ge=0, le=1024, description="most evicted models that may sleep instead of being stopped; 0 disables sleep")
-    threads: int = Field(1, ge=1, le=256, description="CPU threads per llama.cpp model; more help only if cores are idle")
+    threads: int = Field(0, ge=0, le=256, description="CPU threads per model; 0 for this worker's share of the usable physical cores")
+    local_workers: int = Field(1, ge=1, le=1024, description="workers that share this machine's cores, if --threads is 0")
     time_scale: float = Field(1.0, gt=0, le=1000, description="multiplier for simulated model latencies; 0.01 is 100 times faster")
     report_interval_s: float = Field(
         1.0, ge=0.05, le=60, json_schema_extra={"flag": "--report-interval"}, description="seconds between reports when nothing changes"

@@ -3,7 +3,7 @@
 import pytest
 
 from roost.worker.engines.gguf.header import Array, Header
-from roost.worker.engines.gguf.memory import estimate_server_memory, kv_cache_bytes, token_bytes
+from roost.worker.engines.gguf.memory import estimate_server_memory, kv_cache_bytes, saved_state_bytes
 
 TOKENS = 16_384
 ATTENTION = {"embedding_length": 5120, "attention.head_count": 24, "attention.head_count_kv": 4}
@@ -56,7 +56,13 @@ def test_a_sliding_window_saves_memory_only_if_the_server_drops_older_tokens():
 
 
 def test_a_recurrent_state_does_not_grow_with_the_tokens():
-    assert token_bytes(header("qwen35", 4, SSM), ("f16", "f16")) == LAYER // TOKENS
+    assert saved_state_bytes(header("qwen35", 4, SSM), ("f16", "f16"), 3, TOKENS) == LAYER + 4 * 3 * STATE
+
+
+@pytest.mark.parametrize(("tokens", "kept"), [(TOKENS, 1024), (512, 512)])
+def test_a_saved_state_has_one_window_of_a_sliding_layer_and_one_for_each_checkpoint(tokens, kept):
+    gemma = header("gemma3", 6, {"attention.sliding_window": 1024})
+    assert saved_state_bytes(gemma, ("f16", "f16"), 3, tokens) == (tokens + 5 * 4 * kept) * LAYER // TOKENS
 
 
 @pytest.mark.parametrize(

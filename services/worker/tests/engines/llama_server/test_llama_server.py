@@ -49,11 +49,14 @@ async def test_greedy_decoding_resumes_from_token_ids_and_is_marked_approximate(
         assert tokens_in(rest) == tokens[cut:]
 
 
-@pytest.mark.parametrize(("options", "batch"), [({}, 64), ({"batch_tokens": 256}, 256), ({"pooling": "mean"}, 512)])
+@pytest.mark.parametrize(
+    ("options", "batch"),
+    [({}, 64), ({"threads": 3}, 192), ({"threads": 16}, 512), ({"batch_tokens": 100}, 100), ({"pooling": "mean"}, 256)],
+)
 async def test_prefill_on_cpu_uses_small_batches_by_default(
     engine: LlamaServerEngine, tiny_model: Path, options: dict[str, str | int], batch: int
 ) -> None:
-    """Decoding waits for each prefill batch, but an embedding input must fit in a single batch."""
+    """Decoding waits for each prefill batch, but an embedding input of the whole context must fit in one."""
     model = await engine.load(llama_server_spec(tiny_model, options={"n_gpu_layers": 0, **options}))
     assert f"batch_tokens={batch};" in model.fingerprint
 

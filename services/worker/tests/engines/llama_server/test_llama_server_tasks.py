@@ -1,4 +1,4 @@
-"""Sampling defaults, embeddings, reranking, vision and chat templates on the real llama.cpp server, with tiny random models."""
+"""Embeddings, reranking, vision and chat templates on the real llama.cpp server, with tiny random models."""
 
 from __future__ import annotations
 
@@ -71,14 +71,6 @@ def image(color: bytes) -> dict[str, object]:
     return {"type": "image_url", "image_url": {"url": f"data:image/bmp;base64,{base64.b64encode(bitmap).decode()}"}}
 
 
-async def test_sampling_defaults_are_openais_whatever_the_file_suggests(served: Served, tmp_path: Path) -> None:
-    await served.load(write_tiny_gguf(tmp_path / "tiny.gguf", top_k=1))
-    request = {"prompt": "the cat", "max_tokens": 40, "seed": 3, "logit_bias": {str(token): False for token in range(259)}}
-    settings: tuple[dict[str, int], ...] = ({}, {"temperature": 1, "top_p": 1, "top_k": 0, "min_p": 0}, {"top_k": 1})
-    default, explicit, greedy = [(await served.post("/v1/completions", **request | one))["choices"][0]["text"] for one in settings]
-    assert default == explicit != greedy
-
-
 async def test_a_chat_model_embeds_inputs_longer_than_a_batch_while_it_chats(served: Served, tiny_model: Path) -> None:
     await served.load(tiny_model, n_gpu_layers=0)
     text = "the cat sat on the mat " * 10
@@ -113,11 +105,21 @@ async def test_a_reranker_scores_each_document_against_the_query(served: Served,
     assert not served.spec.has_embeddings
 
 
-async def test_a_file_that_disagrees_with_the_pooling_option_is_not_loaded(served: Served, tiny_model: Path, tmp_path: Path) -> None:
-    with pytest.raises(ModelLoadFailed, match=r"options\.pooling"):
+async def test_a_file_without_a_classification_head_is_not_loaded_as_a_reranker(served: Served, tiny_model: Path) -> None:
+    with pytest.raises(ModelLoadFailed):
         await served.load(tiny_model, pooling="rank")
-    with pytest.raises(ModelLoadFailed, match=r"options\.pooling"):
-        await served.load(write_tiny_bert(tmp_path / "bert.gguf", pooling=gguf.PoolingType.RANK, is_reranker=True))
+
+
+@pytest.mark.parametrize("pooling", [None, gguf.PoolingType.RANK])
+async def test_a_file_that_was_unread_when_its_request_came_serves_only_its_own_task(served: Served, tmp_path: Path, pooling) -> None:
+    query = {"query": "cat", "documents": ["dog", "cat"]}
+    await served.load(write_tiny_bert(tmp_path / "rank.gguf", pooling=pooling, is_reranker=True))
+    assert len((await served.post("/v1/rerank", **query))["results"]) == 2
+    with pytest.raises(InvalidField):
+        await served.embed("cat")
+    await served.load(write_tiny_bert(tmp_path / "embed.gguf"))
+    with pytest.raises(InvalidField):
+        await served.post("/v1/rerank", **query)
 
 
 async def test_a_projector_beside_the_model_makes_the_reply_depend_on_the_image(served: Served, tmp_path: Path) -> None:

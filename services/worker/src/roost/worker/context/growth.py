@@ -178,7 +178,9 @@ class ContextGrowth:
                 size_bytes = spec.size_bytes and spec.size_bytes + _extra_bytes(spec, path, shape or _shape_of(spec))
                 limit = longest_context(path, replace(spec, size_bytes=0), self._core.cache.budget_bytes)
                 spec = replace(spec, size_bytes=max(size_bytes, spec.size_bytes), max_context_tokens=limit)
-        self._configure(replace(spec if shape is None else _shaped(spec, shape), adapter_files=before.adapter_files))
+        if shape is not None:  # with a known limit, its context is not taken for the default one
+            spec = replace(_shaped(spec, shape), max_context_tokens=spec.max_context_tokens or before.max_context_tokens)
+        self._configure(replace(spec, adapter_files=before.adapter_files))
 
     def _handle_effect(self, effect: Effect) -> None:
         """Return each model to its default shape once it has been unloaded."""

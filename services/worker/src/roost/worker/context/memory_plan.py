@@ -9,13 +9,15 @@ from pathlib import Path
 from typing import Final
 
 from roost.cluster.catalogue import ModelSpec
-from roost.cluster.model_spec import DEFAULT_CONTEXT_TOKENS, LLAMA_SERVER, LLAMACPP, MAX_CONTEXT_TOKENS
+from roost.cluster.model_spec import DEFAULT_CONTEXT_TOKENS, LLAMACPP, MAX_CONTEXT_TOKENS
 from roost.service.telemetry.logs import get_logger
 from roost.worker.engines.gguf.engine import batch_tokens_of, cache_types_of, checkpoints_of, keeps_windows_only, projector_of
 from roost.worker.engines.gguf.header import BadGguf, read_shape, shards_of
 from roost.worker.engines.gguf.memory import CONTEXT_STEP, MemoryNeeds, estimate_memory, estimate_server_memory, projector_compute_bytes
+from roost.worker.engines.gguf.pooling import takes_whole_inputs, with_file_pooling
 
 SLACK: Final = 0.08  # share by which a sole model may exceed the budget; about 10% with estimation error
+FIRST_ENCODER_TOKENS: Final = 512
 log = get_logger()
 
 
@@ -38,7 +40,7 @@ class MemoryPlan:
             path = self._file_of(spec)
             if path is None:
                 return spec
-            spec = _cap_to_trained_context(spec, path)  # kept even if the projector is missing
+            spec = _with_first_context(with_file_pooling(spec, path), path)  # kept even if the projector is missing
             spec = self._fit_context(spec, path)
             if spec.grows_context:
                 spec = replace(spec, max_context_tokens=longest_context(path, spec, self._budget_bytes))
@@ -69,18 +71,21 @@ class MemoryPlan:
         return replace(spec, context_tokens=fitting * CONTEXT_STEP)
 
 
-def _cap_to_trained_context(spec: ModelSpec, path: Path) -> ModelSpec:
-    """Cap a default context length at the model's training length, which is 512 tokens for most embedding models."""
-    trained = read_shape(path).get_int("context_length")
-    return replace(spec, context_tokens=trained) if 0 < trained < spec.context_tokens == DEFAULT_CONTEXT_TOKENS else spec
+def _with_first_context(spec: ModelSpec, path: Path) -> ModelSpec:
+    """Cap a default context length at the model's training length. An encoder's starts shorter, because each token takes up to 1 MB."""
+    header = read_shape(path)
+    tokens = header.get_int("context_length") or DEFAULT_CONTEXT_TOKENS
+    if spec.grows_context and not spec.max_context_tokens and takes_whole_inputs(spec, header):
+        tokens = min(tokens, int(spec.options.get("batch_tokens", FIRST_ENCODER_TOKENS)))
+    return replace(spec, context_tokens=tokens) if tokens < spec.context_tokens == DEFAULT_CONTEXT_TOKENS else spec
 
 
 def longest_context(path: Path, spec: ModelSpec, budget_bytes: int) -> int:
     """Return the longest context that the model was trained for and that `budget_bytes` hold for one request. Raises BadGguf, OSError."""
     header = read_shape(path)
     trained = min(header.get_int("context_length") or spec.context_tokens, MAX_CONTEXT_TOKENS)
-    if spec.engine == LLAMA_SERVER and (spec.options.get("pooling", "last") != "last" or not header.get_int("attention.causal", 1)):
-        trained = min(trained, batch_tokens_of(spec))  # llama.cpp cannot split such an input
+    if takes_whole_inputs(spec, header):
+        trained = min(trained, int(spec.options.get("batch_tokens", trained)))
 
     def takes(tokens: int) -> int:
         needs = estimate_file_memory(path, replace(spec, context_tokens=tokens))
@@ -94,7 +99,8 @@ def longest_context(path: Path, spec: ModelSpec, budget_bytes: int) -> int:
 def estimate_file_memory(path: Path, spec: ModelSpec) -> MemoryNeeds:
     """Estimate the memory of the GGUF model at `path` with the context and batch sizes in `spec`. Raises BadGguf, OSError."""
     weights_bytes = sum(part.stat().st_size for part in shards_of(path))
-    header, batch_tokens = read_shape(path), batch_tokens_of(spec)
+    header = read_shape(path)
+    batch_tokens = batch_tokens_of(spec, header)
     if spec.engine == LLAMACPP:
         return estimate_memory(header, weights_bytes=weights_bytes, context_tokens=spec.context_tokens, batch_tokens=batch_tokens)
     needs = estimate_server_memory(
@@ -106,6 +112,7 @@ def estimate_file_memory(path: Path, spec: ModelSpec) -> MemoryNeeds:
         is_flash=spec.options.get("flash_attn") != "off",
         keeps_windows_only=keeps_windows_only(spec),
         checkpoints=checkpoints_of(spec),
+        is_encoder=takes_whole_inputs(spec, header),
     )
     if (projector := projector_of(spec, path)) is None:
         return needs

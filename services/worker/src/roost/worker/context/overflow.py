@@ -12,7 +12,10 @@ _PROMPT_TOO_LONG: Final = re.compile(r"exceeds the available context size|larger
 _REJECTED_PROMPT: Final = re.compile(
     r"(?:\(|has |prompt of )(\d+) tokens(?:\) (?:exceeds|is larger)|; the context)|n_prompt_tokens\W+(\d+)"
 )
-_LOADED_CONTEXT: Final = re.compile(r"(context size \(|the context holds |more than (?=\d+ tokens; the context)|\"n_ctx\": ?)\d+")
+_REJECTED_INPUT: Final = re.compile(r"input \((\d{1,12}) tokens\) is too large to process")  # for an encoder's batch
+_LOADED_CONTEXT: Final = re.compile(
+    r"(context size \(|batch size: |the context holds |more than (?=\d+ tokens; the context)|\"n_ctx\": ?)\d+"
+)
 
 _NAMES_OUTPUT: Final = re.compile(r"max_(?:completion_|new_|output_)?tokens|(?:in|for) the completion|\d+ output tokens")
 _SERVER_LIMIT: Final = re.compile(
@@ -27,6 +30,8 @@ _COUNTED_PROMPT: Final = re.compile(
 
 def rejected_prompt_tokens(message: str) -> int | None:
     """Return the length of a prompt that llama.cpp found too long for its context, 0 if it gave none, or None for any other error."""
+    if found := _REJECTED_INPUT.search(message):
+        return int(found[1]) - 1  # unlike a prompt, it may fill the whole context
     return _number(_REJECTED_PROMPT, message) if _PROMPT_TOO_LONG.search(message) else None
 
 

@@ -13,6 +13,7 @@ from roost.cluster.catalogue import ModelSpec
 from roost.cluster.memory.pools import MemoryPool
 from roost.cluster.model_spec import OPENAI
 from roost.service.catalogue_file import CatalogueFile
+from roost.service.process.cpu_limit import model_threads
 from roost.worker.context.growth import ContextGrowth
 from roost.worker.control.adoption import Adoption
 from roost.worker.control.catalogue_reload import CatalogueReload
@@ -93,7 +94,8 @@ class ModelSources:
         self._context = EngineContext(
             files=store,
             conversations=self.conversations,
-            threads=settings.threads,
+            threads=settings.threads or model_threads(settings.local_workers),
+            exact_threads=settings.threads or 1,
             time_scale=settings.time_scale,
             stall_timeout_s=settings.engine_silence_s,
             logs=self.logs,

@@ -8,21 +8,22 @@ from __future__ import annotations
 
 import asyncio
 import os
-import secrets
 import time
-from collections.abc import Callable, Iterator, Mapping
-from contextlib import contextmanager, suppress
+from collections.abc import Callable, Mapping
+from contextlib import ExitStack
 from pathlib import Path
-from typing import Any, Final
+from typing import BinaryIO, Final
 
-import httpx
-
+from roost.cluster.model_spec import MAX_CONTEXT_TOKENS
 from roost.service.telemetry.logs import get_logger
+from roost.worker.conversations.files import wait_closed
 from roost.worker.conversations.matching import EMPTY, MAX_TEXT_BYTES, MIN_TOKENS, UNKNOWN, Conversation, Owner, SlotContent, choose_slot
-from roost.worker.conversations.store import ConversationStore, SavedConversation, SlotFolder
+from roost.worker.conversations.slot_calls import SlotCalls
+from roost.worker.conversations.store import ConversationStore, SavedConversation, copy_limit_s
 from roost.worker.engines.byte_chunks import CHUNK_BYTES, ByteChunks
 from roost.worker.engines.upstream.slots import RequestOrigin
 from roost.worker.engines.upstream.sse import prompt_token_s, token_count
+from roost.worker.timeouts import scaled_timeout
 
 SAVE_MULTIPLE: Final = 3.0  # recomputing must take this many times as long as saving; the restore takes about as long again
 SAVE_OVERHEAD_S: Final = 0.005
@@ -30,52 +31,43 @@ UNLOAD_SAVE_S: Final = 20.0  # the longest that saving may delay an unload; the 
 REUSED_SHARE: Final = 0.25  # of the expected tokens; a restore that gives fewer has not paid
 BYTES_PER_TOKEN: Final = 4  # of text, if the server gave no count
 _TIMED_BYTES: Final = 8_000_000  # a smaller save says little about the disk's speed
+_NOT_OF_CACHES: Final = ("batch_tokens=", "context_tokens=", "threads=")  # a KV cache fits a server that differs in these
 
 log = get_logger()
 
 
 class ServerSlots:
-    """The `count` slots of the server at `root_url`, which reads and writes slot files in `folder`. `token_bytes` is a token's KV size."""
+    """The `count` slots of one server. `state_bytes` returns the size of a slot's file with a given number of tokens."""
 
-    def __init__(  # noqa: PLR0913
-        self,
-        model: str,
-        store: ConversationStore,
-        folder: SlotFolder,
-        client: httpx.AsyncClient,
-        *,
-        root_url: str,
-        count: int,
-        token_bytes: int,
-    ) -> None:
-        self.model, self.store, self.token_bytes = model, store, token_bytes
+    def __init__(self, model: str, store: ConversationStore, calls: SlotCalls, *, count: int, state_bytes: Callable[[int], int]) -> None:
+        self.model, self.store, self.calls, self.state_bytes = model, store, calls, state_bytes
         self.free = dict.fromkeys(range(count), EMPTY)  # least recently used first
         self.token_s = 0.0  # of a prefill; 0.0 until measured
         self.unpinned: list[Owner] = []  # of the running requests whose slots the server chose
-        self._folder = folder
-        self._client = client
-        self._url = root_url
         self._saving: dict[int, asyncio.Task[None]] = {}
+        self._one_save = asyncio.Lock()  # the server saves one slot at a time anyway; this keeps their order, and times each alone
         store.servers.add(self)
 
     def pool(self, fingerprint: str, adapter_fields: Mapping[str, object] | None = None, *, can_export: bool = True) -> AdapterSlots:
         """Return the slots as seen by the base model or one LoRA adapter. `adapter_fields` select it, if the server has adapters."""
-        # A KV cache also fits a longer context, and a growing conversation is what makes the context grow.
-        kept = ";".join(part for part in fingerprint.split(";") if not part.startswith("context_tokens="))
-        self.store.on_saving(self.model, self.token_bytes if self.store.saves(Owner(self.model, kept, "")) else 0)
+        kept = ";".join(part for part in fingerprint.split(";") if not part.startswith(_NOT_OF_CACHES))
+        token_bytes = max(1, self.state_bytes(MAX_CONTEXT_TOKENS + 1) - self.state_bytes(MAX_CONTEXT_TOKENS))  # beyond any window
+        self.store.on_saving(self.model, token_bytes if self.store.saves(Owner(self.model, kept, "")) else 0)
         return AdapterSlots(self, kept, adapter_fields, can_export=can_export)
 
-    def start_save(self, number: int, content: SlotContent, lost_tokens: int) -> None:
+    def start_save(self, number: int, content: SlotContent, lost_tokens: int) -> SavedConversation | None:
         """Start saving a slot if recomputing `lost_tokens` of it would take several times as long. Call `wait_saved` before using it."""
         conversation, store = content.conversation, self.store
         if conversation is None or min(lost_tokens, content.unsaved_tokens) < MIN_TOKENS or number in self._saving:
-            return
-        size_bytes = conversation.tokens * self.token_bytes
+            return None
+        size_bytes = self.state_bytes(conversation.tokens)
         is_worth = not self.token_s or lost_tokens * self.token_s >= SAVE_MULTIPLE * (SAVE_OVERHEAD_S + size_bytes / store.bytes_per_s)
-        if is_worth and store.saves(conversation.owner) and store.has_space(size_bytes):
-            saved = store.begin(conversation, self.token_s, size_bytes)
-            task = self._saving[number] = asyncio.create_task(self._save(number, saved), name="save a conversation")
-            task.add_done_callback(lambda _: self._end_save(number, saved))
+        if not (is_worth and store.saves(conversation.owner) and store.has_space(size_bytes)):
+            return None
+        saved = store.begin(conversation, self.token_s, size_bytes)
+        task = self._saving[number] = asyncio.create_task(self._save(number, saved), name="save a conversation")
+        task.add_done_callback(lambda _: self._end_save(number, saved))
+        return saved
 
     def _end_save(self, number: int, saved: SavedConversation) -> None:
         del self._saving[number]
@@ -88,8 +80,10 @@ class ServerSlots:
             await asyncio.wait({self._saving[number]})
 
     async def _save(self, number: int, saved: SavedConversation) -> None:
-        began_at = time.monotonic()
-        file = await self.save_to_file(number)
+        async with self._one_save:
+            await wait_closed()
+            began_at = time.monotonic()
+            file = await self.calls.save(number)
         self.store.on_event("save_failed" if file is None else "saved")
         if file is None:
             return
@@ -100,39 +94,19 @@ class ServerSlots:
             self.free[number] = content._replace(is_saved=True)
 
     async def save_idle(self, wanted: Callable[[Conversation], bool] = lambda _: True) -> None:
-        """Save the `wanted` conversations in idle slots, where that pays. Gives up waiting after UNLOAD_SAVE_S."""
-        for number, content in self.free.items():
-            if content.conversation is not None and wanted(content.conversation):
-                self.start_save(number, content, content.conversation.tokens)
+        """Save the `wanted` conversations in idle slots, where that pays. The most recently used get the time and the space first.
+
+        Gives up waiting after UNLOAD_SAVE_S.
+        """
+        started = [
+            self.start_save(number, content, content.conversation.tokens)
+            for number, content in reversed(self.free.items())
+            if content.conversation is not None and wanted(content.conversation)
+        ]
+        for saved in filter(None, reversed(started)):
+            self.store.touch(saved)
         if self._saving:
             await asyncio.wait(self._saving.values(), timeout=UNLOAD_SAVE_S)
-
-    @contextmanager
-    def new_file(self) -> Iterator[Path]:
-        """Yield a path that the server can reach by its name, and remove the file afterwards."""
-        path = self._folder.path / secrets.token_hex(8)
-        try:
-            yield path
-        finally:
-            with suppress(OSError):
-                path.unlink()
-
-    async def save_to_file(self, number: int) -> int | None:
-        """Have the server save a slot once it is idle. Return the descriptor of the file, which has no name, or None on failure."""
-        with self.new_file() as path, suppress(OSError):
-            reply = await self.post(f"/slots/{number}?action=save", {"filename": path.name})
-            if reply.get("n_written") == path.stat().st_size > 0:  # a full disk truncates it
-                return os.open(path, os.O_RDONLY)
-        return None
-
-    async def post(self, path: str, body: Mapping[str, object]) -> Mapping[str, Any]:
-        """Make a management call, and return its JSON response, or {} on any failure."""
-        try:
-            reply = (await self._client.post(f"{self._url}{path}", json=body)).raise_for_status().json()
-        except (httpx.HTTPError, ValueError, RuntimeError) as error:  # RuntimeError: the client has been closed
-            log.info("slot_call_failed", model=self.model, path=path, why=str(error)[:200])
-            return {}
-        return reply if isinstance(reply, dict) else {}
 
     def doubt(self, owner: Owner) -> None:
         """Record that the server may have run a request of `owner` in any idle slot."""
@@ -145,7 +119,7 @@ class ServerSlots:
         for task in self._saving.values():
             task.cancel()
         self.free.clear()
-        self._folder.close()
+        self.calls.folder.close()
 
 
 def _doubted(content: SlotContent, owner: Owner) -> SlotContent:
@@ -178,7 +152,8 @@ class AdapterSlots:
         text = text and text[:MAX_TEXT_BYTES]
         if text and origin.cache_peer and store.saves(owner):
             live = [each.conversation.shared_tokens(owner, text) for each in slots.free.values() if each.conversation is not None]
-            await store.fetch(origin.cache_peer, Conversation(owner, text, tokens=max(store.best(owner, text)[1], *live, 0)))
+            wanted = Conversation(owner, text, tokens=max(store.best(owner, text)[1], *live, 0))
+            await store.fetch(origin.cache_peer, wanted, slots.token_s)
         if text is None or not slots.free:
             await slots.save_idle()
             return UnpinnedSlots(slots, owner)
@@ -237,10 +212,16 @@ class Slot:
         return {**fields, "cache_prompt": False} if _is_foreign(self._content, self._request.owner) else fields
 
     async def restore_saved(self, saved: SavedConversation, shared_tokens: int) -> None:
-        """Restore a saved conversation. If that fails, the request repeats its prefill."""
-        store = self._slots.store
-        with self._slots.new_file() as path:
-            is_copied = await store.write_to(saved, path)
+        """Restore a saved conversation. If that fails, or would take longer than its prefill, the request repeats the prefill."""
+        slots, store = self._slots, self._slots.store
+        with ExitStack() as held:
+            path, is_copied = held.enter_context(slots.calls.folder.new_file()), False
+            try:
+                async with scaled_timeout(copy_limit_s(shared_tokens, slots.token_s or saved.token_s)):
+                    await asyncio.shield(saved.checksum)
+                    is_copied = held.enter_context(store.space_for_copy(saved)) and await store.write_to(saved, path)
+            except TimeoutError:
+                log.info("conversation_not_restored", model=slots.model, why="copying it is slower than its prefill")
             if is_copied and await self._restore(path):
                 self._content, self._restored_tokens = SlotContent(saved.conversation, is_saved=True), shared_tokens
             elif is_copied:
@@ -248,22 +229,14 @@ class Slot:
         store.on_event("restored" if self._restored_tokens else "restore_failed")
 
     async def _restore(self, path: Path) -> bool:
-        slots, is_clean, self._content = self._slots, self._content is EMPTY and self._adapter_fields is None, UNKNOWN
-        # A restore keeps the slot's last adapter, and llama.cpp b9222 even its last context checkpoints, from which it then continues the
-        # restored conversation. A prompt of one token replaces both.
-        reset = {"prompt": [0], "n_predict": 0, "cache_prompt": False, "id_slot": self._number, **(self._adapter_fields or {})}
-        if not is_clean and not await slots.post("/completion", reset):
-            return False
-        return bool(await slots.post(f"/slots/{self._number}?action=restore", {"filename": path.name}))
+        calls, is_clean, self._content = self._slots.calls, self._content is EMPTY and self._adapter_fields is None, UNKNOWN
+        return (is_clean or await calls.reset(self._number, self._adapter_fields or {})) and await calls.restore(self._number, path)
 
     async def restore(self, kv_cache: ByteChunks) -> bool:
         """Restore the KV cache of a migrated request. Return whether that succeeded."""
-        with self._slots.new_file() as path:
+        with self._slots.calls.folder.new_file() as path:
             try:
-                with path.open("wb") as file:
-                    for piece in kv_cache:
-                        file.write(piece)
-                        await asyncio.sleep(0)  # yield to other tasks
+                await asyncio.to_thread(_write_pieces, path.open("wb"), kv_cache)
             except OSError as error:  # the disk is full: fall back to a prefill
                 log.warning("state_not_put_in", slot=self._number, error=str(error))
                 return False
@@ -273,14 +246,9 @@ class Slot:
 
     async def export_kv_cache(self, tokens: int, max_bytes: int) -> ByteChunks:
         """Export the slot's KV cache. Return () if that fails or it exceeds `max_bytes`."""
-        if tokens * self._slots.token_bytes > max_bytes or (descriptor := await self._slots.save_to_file(self._number)) is None:
+        if self._slots.state_bytes(tokens) > max_bytes or (descriptor := await self._slots.calls.save(self._number)) is None:
             return ()
-        pieces = []
-        with os.fdopen(descriptor, "rb") as file:  # just written, so in the page cache
-            while os.fstat(descriptor).st_size <= max_bytes and (piece := file.read(CHUNK_BYTES)):
-                pieces.append(piece)
-                await asyncio.sleep(0)  # yield to other tasks
-        return tuple(pieces)
+        return await asyncio.to_thread(_read_pieces, os.fdopen(descriptor, "rb"), max_bytes)
 
     def release(self, timings: object) -> None:
         """Free the slot."""
@@ -304,3 +272,13 @@ class Slot:
             slots.store.record_reuse(request.owner, is_reused=cached >= min(MIN_TOKENS, REUSED_SHARE * self._restored_tokens))
         prompt_tokens = len(request.text) // BYTES_PER_TOKEN if computed < 0 else max(0, cached) + computed
         return Conversation(request.owner, request.text, prompt_tokens, prompt_tokens + max(0, predicted))
+
+
+def _write_pieces(file: BinaryIO, pieces: ByteChunks) -> None:
+    with file:
+        file.writelines(pieces)
+
+
+def _read_pieces(file: BinaryIO, max_bytes: int) -> ByteChunks:
+    with file:
+        return () if os.fstat(file.fileno()).st_size > max_bytes else tuple(iter(lambda: file.read(CHUNK_BYTES), b""))

@@ -7,21 +7,21 @@ worker's process does. It has a name only while a server writes or reads it, in 
 from __future__ import annotations
 
 import asyncio
-import fcntl
 import os
 import shutil
 import tempfile
 import time
-import weakref
 import zlib
 from collections import Counter
 from collections.abc import Awaitable, Callable, Iterator
-from contextlib import suppress
+from concurrent.futures import Future
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Final, Protocol
 
 from roost.service.telemetry.logs import get_logger
+from roost.worker.conversations.files import SlotFolder, close_later, wait_closed
 from roost.worker.conversations.matching import MIN_TOKENS, Conversation, Owner
 from roost.worker.engines.byte_chunks import CHUNK_BYTES
 
@@ -30,15 +30,19 @@ MAX_SAVED: Final = 256  # each holds a file descriptor
 FREE_BYTES: Final = 2_000_000_000  # left free on the disk, for downloads and logs
 TEMPORARY_BYTES: Final = 512_000_000  # the budget if the models folder is read-only, because the temporary folder may be in RAM
 MAX_USELESS_RESTORES: Final = 3  # in a row, before a model's conversations are no longer saved
-STALE_S: Final = 60.0  # a younger folder without a lock may be one that another worker has just made
-_PREFIX: Final = ".slots-"
+COPY_SHARE: Final = 0.5  # of the prefill that a copy saves; the server then needs time to read the file
+MIN_COPY_S: Final = 1.0  # a copy may always take this long, since a shorter delay says nothing about the disk or the network
+UNMEASURED_TOKEN_S: Final = 0.01  # of a prefill
 
 log = get_logger()
 
 
 @dataclass(eq=False, slots=True)
 class SavedConversation:
-    """One saved KV cache. `checksum` resolves once it has been written, to None if that failed. `token_s` is its model's prefill time."""
+    """One saved KV cache. `checksum` resolves once it has been written, to None if that failed. `token_s` is its model's prefill time.
+
+    Until it has a `file`, `size_bytes` is the space that is reserved for it.
+    """
 
     conversation: Conversation
     token_s: float
@@ -55,48 +59,23 @@ class LiveSlots(Protocol):
         """Save the `wanted` conversations in idle slots, where that pays."""
 
 
-class SlotFolder:
-    """A private folder through which one server's KV caches pass. It stays locked, so that a crashed worker's can be told apart."""
-
-    def __init__(self, parent: Path) -> None:
-        """Create the folder, and remove those that crashed workers left. Raises OSError."""
-        parent.mkdir(parents=True, exist_ok=True)
-        for other in parent.glob(f"{_PREFIX}*"):
-            with suppress(OSError):
-                if time.time() - other.stat().st_mtime > STALE_S:
-                    _remove_folder(other, _locked(other))
-        self.path = Path(tempfile.mkdtemp(prefix=_PREFIX, dir=parent)).absolute()
-        self.close = weakref.finalize(self, _remove_folder, self.path, _locked(self.path))
+def copy_limit_s(tokens: int, token_s: float) -> float:
+    """Return how long a request may wait for a copy that saves the prefill of `tokens`. `token_s` is 0.0 if it has not been measured."""
+    return max(MIN_COPY_S, COPY_SHARE * tokens * (token_s or UNMEASURED_TOKEN_S))
 
 
-def _locked(folder: Path) -> int:
-    descriptor = os.open(folder, os.O_RDONLY | os.O_DIRECTORY)
-    try:
-        fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
-    except BlockingIOError:
-        os.close(descriptor)
-        raise
-    except OSError:  # NFS locks no folders; another worker then cannot take this one for stale either
-        if time.time() - folder.stat().st_mtime > STALE_S:
-            os.close(descriptor)
-            raise
-    return descriptor
-
-
-def _remove_folder(folder: Path, lock: int) -> None:
-    shutil.rmtree(folder, ignore_errors=True)
-    os.close(lock)
-
-
-async def _no_peers(_peer: str, _wanted: Conversation) -> None:
+async def _no_peers(_peer: str, _wanted: Conversation, _token_s: float) -> None:
     pass
 
 
 class ConversationStore:
     """Holds up to `budget_bytes` of KV caches on the disk of `folder`. With 0 it saves nothing, and only provides slot folders.
 
+    The budget also covers the files that are being written: saves, and the copy that a server reads in a restore.
+
     - `on_saving` receives a model's KV bytes per token while its conversations are saved, and 0 once they no longer are.
     - `fetch` copies a conversation from another worker into this store, if it has one that shares over `Conversation.tokens` tokens.
+      It is given the prefill time per token, or 0.0.
     - `on_event` is told what happens to a conversation, for metrics.
     """
 
@@ -104,13 +83,15 @@ class ConversationStore:
         self.folder = folder or Path(tempfile.gettempdir())
         self.budget_bytes = budget_bytes
         self.on_saving: Callable[[str, int], None] = lambda _model, _token_bytes: None
-        self.fetch: Callable[[str, Conversation], Awaitable[None]] = _no_peers
+        self.fetch: Callable[[str, Conversation, float], Awaitable[None]] = _no_peers
         self.on_event: Callable[[str], None] = lambda _: None
         self.servers: set[LiveSlots] = set()
-        self.size_bytes = 0
+        self.size_bytes = 0  # of the complete files
+        self.reserved_bytes = 0  # for those that are being written
         self.bytes_per_s = 1e9  # of a save; measured
         self._clock = clock
         self._saved: dict[SavedConversation, None] = {}  # least recently used first
+        self._closing: dict[Future[None], int] = {}  # the sizes of the dropped files that may still be on the disk
         self._useless: Counter[tuple[str, str]] = Counter()  # by model and fingerprint
 
     def __iter__(self) -> Iterator[SavedConversation]:
@@ -130,12 +111,22 @@ class ConversationStore:
         return self.budget_bytes > 0 and self._useless[owner[:2]] < MAX_USELESS_RESTORES
 
     def has_space(self, size_bytes: int) -> bool:
-        """Return whether a KV cache of this size fits the budget and the disk, if older ones are evicted."""
+        """Return whether a KV cache of this size can be saved and later restored, if older ones are evicted."""
+        return size_bytes + max(size_bytes, self.reserved_bytes) <= self._capacity()
+
+    def _capacity(self) -> int:
+        """Return the most bytes that the files may take: the budget, or less on a full disk."""
+        self._closing = {closed: size for closed, size in self._closing.items() if not closed.done()}
         try:
             self.folder.mkdir(parents=True, exist_ok=True)
-            return size_bytes <= min(self.budget_bytes, shutil.disk_usage(self.folder).free - FREE_BYTES + self.size_bytes)
+            free_bytes = shutil.disk_usage(self.folder).free + sum(self._closing.values())
         except OSError:
-            return False
+            return 0
+        return min(self.budget_bytes, free_bytes - FREE_BYTES + self.size_bytes)
+
+    def _reserve(self, size_bytes: int, kept: SavedConversation | None = None) -> None:
+        self.reserved_bytes += size_bytes
+        self._evict(self._capacity() - self.reserved_bytes, kept)
 
     def best(self, owner: Owner, text: bytes) -> tuple[SavedConversation | None, int]:
         """Return the conversation that shares the most tokens with a request, and their number. It may still be being written."""
@@ -146,25 +137,25 @@ class ConversationStore:
         return best, most
 
     def begin(self, conversation: Conversation, token_s: float, size_bytes: int) -> SavedConversation:
-        """Announce a conversation of about `size_bytes`, and make space for it. Follow with `finish` or `drop`."""
-        with suppress(OSError):
-            self._evict(min(self.budget_bytes, shutil.disk_usage(self.folder).free - FREE_BYTES + self.size_bytes) - size_bytes)
-        saved = SavedConversation(conversation, token_s, self._clock())
+        """Announce a conversation, and reserve `size_bytes` for it. Write it after `wait_closed`, and follow with `finish` or `drop`."""
+        self._reserve(size_bytes)
+        saved = SavedConversation(conversation, token_s, self._clock(), size_bytes=size_bytes)
         self._saved[saved] = None
         return saved
 
     def finish(self, saved: SavedConversation, file: int) -> None:
         """Take over the descriptor of a complete file without a name. Earlier turns of the same conversation are dropped."""
         size_bytes, new = os.fstat(file).st_size, saved.conversation
-        if saved not in self._saved or size_bytes > self.budget_bytes:
-            os.close(file)
+        if saved not in self._saved or 2 * size_bytes > self.budget_bytes:
+            close_later(file)
             self.drop(saved)
             return
         for other in self:
             old = other.conversation
             if other.file >= 0 and old.owner == new.owner and old.tokens - old.shared_tokens(new.owner, new.text) < MIN_TOKENS:
                 self.drop(other)
-        self._evict(self.budget_bytes - size_bytes)
+        self.reserved_bytes -= saved.size_bytes
+        self._evict(self.budget_bytes - self.reserved_bytes - size_bytes)
         saved.file, saved.size_bytes = file, size_bytes
         self.size_bytes += size_bytes
 
@@ -174,9 +165,26 @@ class ConversationStore:
 
         asyncio.get_running_loop().run_in_executor(None, _copy, os.dup(file), -1).add_done_callback(set_checksum)
 
+    @contextmanager
+    def space_for_copy(self, saved: SavedConversation) -> Iterator[bool]:
+        """Reserve the space for a copy of a complete conversation during the block. Yield whether there is any."""
+        size_bytes = saved.size_bytes
+        if saved.file < 0 or 2 * size_bytes + self.reserved_bytes > self._capacity():
+            yield False
+            return
+        self._reserve(size_bytes, kept=saved)
+        try:
+            yield True
+        finally:
+            self.reserved_bytes -= size_bytes
+
     async def write_to(self, saved: SavedConversation, path: Path) -> bool:
-        """Copy a conversation to a new file for a server to read. Return False, and drop it if it is damaged, unless the copy is right."""
+        """Copy a conversation to a new file for a server to read. Return False, and drop it if it is damaged, unless the copy is right.
+
+        After a cancellation, the copying ends once the file has been removed.
+        """
         checksum = await asyncio.shield(saved.checksum)
+        await wait_closed()
         if checksum is None or saved.file < 0:
             return False
         self.touch(saved)
@@ -198,26 +206,33 @@ class ConversationStore:
 
     def record_reuse(self, owner: Owner, *, is_reused: bool) -> None:
         """Record whether the server reused a restored conversation. Where it keeps failing to, stop saving."""
-        key = owner[:2]
-        if is_reused or not self.saves(owner):
-            self._useless[key] *= not is_reused
+        if not self.saves(owner):
+            return
+        if is_reused:
+            self._useless.pop(owner[:2], None)
             return
         self.on_event("not_reused")
-        self._useless[key] += 1
+        self._useless[owner[:2]] += 1
         if not self.saves(owner):
-            why = "its server reuses nothing of a restored conversation, as with hybrid and sliding-window models"
-            log.warning("conversations_not_saved", model=owner.model, why=why)
-            self.on_saving(owner.model, 0)
-            for saved in self:
-                if saved.conversation.owner[:2] == key:
-                    self.drop(saved)
+            self.stop_saving(owner, "its server reuses nothing of a restored conversation, as with hybrid and sliding-window models")
+
+    def stop_saving(self, owner: Owner, why: str) -> None:
+        """Delete the conversations of this model and fingerprint, and save no more of them."""
+        self._useless[owner[:2]] = MAX_USELESS_RESTORES
+        log.warning("conversations_not_saved", model=owner.model, why=why)
+        self.on_saving(owner.model, 0)
+        for saved in self:
+            if saved.conversation.owner[:2] == owner[:2]:
+                self.drop(saved)
 
     def drop(self, saved: SavedConversation) -> None:
         """Delete a conversation. Idempotent."""
-        self._saved.pop(saved, None)
         if saved.file >= 0:
-            os.close(saved.file)
+            self._closing[close_later(saved.file)] = saved.size_bytes
             saved.file, self.size_bytes = -1, self.size_bytes - saved.size_bytes
+        elif saved in self._saved:
+            self.reserved_bytes -= saved.size_bytes
+        self._saved.pop(saved, None)
         if not saved.checksum.done():
             saved.checksum.set_result(None)
 
@@ -226,9 +241,9 @@ class ConversationStore:
         while self._saved and self._clock() - (oldest := next(iter(self._saved))).used_at > EXPIRY_S:
             self.drop(oldest)
 
-    def _evict(self, to_bytes: int) -> None:
+    def _evict(self, to_bytes: int, kept: SavedConversation | None = None) -> None:
         for saved in list(self._saved):
-            if saved.file >= 0 and (self.size_bytes > to_bytes or len(self._saved) > MAX_SAVED):
+            if saved.file >= 0 and saved is not kept and (self.size_bytes > to_bytes or len(self._saved) > MAX_SAVED):
                 self.on_event("evicted")
                 self.drop(saved)
 
@@ -244,7 +259,7 @@ def _copy(source: int, target: int) -> int | None:
     checksum = at = 0
     try:
         while block := os.pread(source, CHUNK_BYTES, at):
-            if target >= 0 and os.write(target, block) != len(block):
+            if target >= 0 and (os.write(target, block) != len(block) or not os.fstat(target).st_nlink):
                 return None
             checksum, at = zlib.crc32(block, checksum), at + len(block)
     except OSError:

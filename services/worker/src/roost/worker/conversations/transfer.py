@@ -5,10 +5,11 @@ from __future__ import annotations
 import asyncio
 import os
 import tempfile
+import time
 import zlib
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Mapping
-from contextlib import aclosing
-from typing import Final
+from contextlib import AsyncExitStack, aclosing
+from typing import BinaryIO, Final
 
 import grpc
 
@@ -20,9 +21,10 @@ from roost.service.rpc.channels import open_channel
 from roost.service.telemetry.logs import get_logger
 from roost.service.tls import TlsFiles
 from roost.v1 import state_pb2, worker_pb2, worker_pb2_grpc
+from roost.worker.conversations.files import close_later, wait_closed
 from roost.worker.conversations.matching import MAX_TEXT_BYTES, MIN_TOKENS, Conversation, Owner
-from roost.worker.conversations.slots import UNLOAD_SAVE_S
-from roost.worker.conversations.store import ConversationStore, SavedConversation
+from roost.worker.conversations.slots import BYTES_PER_TOKEN, UNLOAD_SAVE_S
+from roost.worker.conversations.store import ConversationStore, SavedConversation, copy_limit_s
 from roost.worker.engines.byte_chunks import CHUNK_BYTES
 from roost.worker.timeouts import scaled_timeout
 
@@ -68,56 +70,73 @@ class ConversationTransfer:
         checksum = await asyncio.shield(saved.checksum)
         if checksum is None or saved.file < 0:
             raise StateGone(self._name)
-        with os.fdopen(os.dup(saved.file), "rb", buffering=0) as file:  # its own descriptor outlives an eviction
+        file = os.dup(saved.file)  # its own descriptor outlives an eviction
+        try:
             yield Part(conversation=_to_wire(saved.conversation), size_bytes=saved.size_bytes, checksum=checksum, token_s=saved.token_s)
             for at in range(0, saved.size_bytes, CHUNK_BYTES):
-                yield Part(piece=await asyncio.to_thread(os.pread, file.fileno(), CHUNK_BYTES, at))
+                yield Part(piece=await asyncio.to_thread(os.pread, file, CHUNK_BYTES, at))
+        finally:
+            close_later(file)
 
     async def receive(self, parts: AsyncIterator[Part]) -> None:
         """Store a conversation from its messages. Raises NoCapacity, InvalidField or TimeoutError."""
-        async with scaled_timeout(UNLOAD_SAVE_S):  # the sender may have to save it first
+        async with scaled_timeout(UNLOAD_SAVE_S):
             head = await anext(parts, Part())
+        await self._store_parts(head, parts)
+
+    async def _store_parts(self, head: Part, parts: AsyncIterator[Part]) -> None:
         conversation, store = _from_wire(head.conversation), self._store
         if not head.size_bytes or not 0 <= head.token_s < 1e6:
             raise InvalidField("part", "must start with the conversation and its size")
         if not (store.saves(conversation.owner) and store.has_space(head.size_bytes)):
             raise NoCapacity(f"{self._name} has no space for this conversation (--conversation-disk)", 60.0)
-        saved, checksum, left = store.begin(conversation, head.token_s, head.size_bytes), 0, head.size_bytes
+        saved, checksum, left, file = store.begin(conversation, head.token_s, head.size_bytes), 0, head.size_bytes, -1
         try:
-            with tempfile.TemporaryFile(dir=store.folder) as file:
-                while left > 0:
-                    async with scaled_timeout(MESSAGE_TIMEOUT_S):
-                        piece = (await anext(parts, Part())).piece
-                    if not piece:
-                        break
-                    await asyncio.to_thread(file.write, piece)
-                    checksum, left = zlib.crc32(piece, checksum), left - len(piece)
-                if left or checksum != head.checksum:
-                    raise InvalidField("part", "the KV cache is truncated or corrupt")
-                file.flush()
-                store.finish(saved, os.dup(file.fileno()))
+            with tempfile.TemporaryFile(dir=store.folder) as unnamed:
+                file = os.dup(unnamed.fileno())
+            await wait_closed()
+            while left > 0:
+                async with scaled_timeout(MESSAGE_TIMEOUT_S):
+                    piece = (await anext(parts, Part())).piece
+                if not piece:
+                    break
+                # The thread gets its own descriptor, because a cancellation does not stop it.
+                checksum, left = await asyncio.to_thread(_append, os.fdopen(os.dup(file), "ab"), piece, checksum), left - len(piece)
+            if left or checksum != head.checksum:
+                raise InvalidField("part", "the KV cache is truncated or corrupt")
+            store.finish(saved, os.dup(file))
         except TimeoutError:
             raise
         except OSError as error:
             raise NoCapacity(f"{self._name} cannot store this conversation: {error}", 60.0) from error
         finally:
+            if file >= 0:
+                close_later(file)
             if saved.file < 0:
                 store.drop(saved)
         store.on_event("copied")
 
-    async def fetch(self, peer: str, wanted: Conversation) -> None:
-        """Copy the conversation that a request continues from another worker. A failure is only logged: the request does its prefill."""
-        if (report := (await self._list_peers()).get(peer)) is None:  # only a scheduler's word makes this worker dial an address
-            return
-        async with self._dial(report) as channel:
-            call = worker_pb2_grpc.WorkerStub(channel).ExportConversation(worker_pb2.ExportConversationRequest(wanted=_to_wire(wanted)))
-            try:
-                async with aclosing(response.part async for response in call) as parts:
-                    await self.receive(parts)
-            except (grpc.aio.AioRpcError, RoostError, TimeoutError) as error:
-                log.info("conversation_not_copied", worker=peer, model=wanted.owner.model, why=_describe(error))
-            finally:
-                call.cancel()
+    async def fetch(self, peer: str, wanted: Conversation, token_s: float) -> None:
+        """Copy the conversation that a request continues from another worker, unless that takes longer than the prefill would.
+
+        `token_s` is the prefill time here, or 0.0 to go by the other worker's. A failure is only logged: the request does its prefill.
+        """
+        began_at, guessed_tokens = time.monotonic(), len(wanted.text) // BYTES_PER_TOKEN - wanted.tokens
+        try:
+            async with AsyncExitStack() as held:
+                async with scaled_timeout(min(UNLOAD_SAVE_S, copy_limit_s(guessed_tokens, token_s))):  # the peer may have to save it first
+                    if (report := (await self._list_peers()).get(peer)) is None:  # only a scheduler's word makes this worker dial
+                        return
+                    stub = worker_pb2_grpc.WorkerStub(await held.enter_async_context(self._dial(report)))
+                    call = stub.ExportConversation(worker_pb2.ExportConversationRequest(wanted=_to_wire(wanted)))
+                    held.callback(call.cancel)
+                    parts = await held.enter_async_context(aclosing(response.part async for response in call))
+                    head = await anext(parts, Part())
+                limit_s = copy_limit_s(head.conversation.tokens - wanted.tokens, token_s or head.token_s)
+                async with scaled_timeout(max(0.0, began_at + limit_s - time.monotonic())):
+                    await self._store_parts(head, parts)
+        except (grpc.aio.AioRpcError, RoostError, TimeoutError) as error:
+            log.info("conversation_not_copied", worker=peer, model=wanted.owner.model, why=_describe(error))
 
     async def hand_over(self) -> None:
         """Send the conversations that are quicker to copy than to recompute to this worker's heir, most recently used first.
@@ -149,8 +168,15 @@ class ConversationTransfer:
         return open_channel(report.peer_address or report.address, tls=self._tls, has_retries=False)
 
 
+def _append(file: BinaryIO, piece: bytes, checksum: int) -> int:
+    """Write a piece, close the file, and return the new CRC-32. Blocking."""
+    with file:
+        file.write(piece)
+    return zlib.crc32(piece, checksum)
+
+
 def _describe(error: Exception) -> str:
-    return str(from_rpc_error(error) if isinstance(error, grpc.aio.AioRpcError) else error) or "it timed out"
+    return str(from_rpc_error(error) if isinstance(error, grpc.aio.AioRpcError) else error) or "it is slower than the prefill"
 
 
 def _to_wire(conversation: Conversation) -> worker_pb2.Conversation:

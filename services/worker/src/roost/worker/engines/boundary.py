@@ -12,7 +12,18 @@ from roost.cluster.catalogue import ModelSpec
 from roost.cluster.embedding import Embedding, Input
 from roost.cluster.errors import EngineFailed, InvalidField, ModelLoadFailed, NotServedHere, message_of
 from roost.service.telemetry.logs import get_logger
-from roost.worker.engines.interface import NO_EMBEDDINGS, Embedder, Engine, Events, Forwarding, LoadedModel, Resume, Sampling, UnloadFailed
+from roost.worker.engines.interface import (
+    NO_EMBEDDINGS,
+    Embedder,
+    Engine,
+    Events,
+    Forwarding,
+    HasModes,
+    LoadedModel,
+    Resume,
+    Sampling,
+    UnloadFailed,
+)
 from roost.worker.engines.upstream.request_body import UpstreamBody
 from roost.worker.engines.wrapped_model import WrappedModel
 
@@ -62,6 +73,15 @@ def start(model: LoadedModel | WrappedModel, prompt: Input | UpstreamBody, sampl
     if not isinstance(model, Embedder):
         raise InvalidField("input", NO_EMBEDDINGS)
     return model.embed(prompt, sampling.request_id)
+
+
+def must_switch(model: LoadedModel, prompt: Input | UpstreamBody) -> bool:
+    """Return whether the model must restart with other settings for this request. See `HasModes`."""
+    return _has_modes(model) and model.switch_for(prompt)
+
+
+def _has_modes(model: object) -> TypeGuard[HasModes]:
+    return issubclass(type(model), HasModes)
 
 
 def _forwards(model: object) -> TypeGuard[Forwarding]:

@@ -53,6 +53,7 @@ class EngineContext:
     - `files`: downloads and verifies model files.
     - `conversations`: keeps KV caches across unloads.
     - `threads`: the default CPU threads per model. `time_scale` multiplies simulated latencies.
+    - `exact_threads`: the default for decoding whose output must be the same on every machine, because it depends on the thread count.
     - `stall_timeout_s`: how long a busy child process may make no progress.
     - `environment`: the worker's environment variables, with API keys.
     - `logs`: takes the output of child processes, for `roost logs`.
@@ -65,6 +66,7 @@ class EngineContext:
     files: FileSource
     conversations: ConversationStore = field(default_factory=ConversationStore)
     threads: int = 1
+    exact_threads: int = 1
     time_scale: float = 1.0
     stall_timeout_s: float = DEFAULT_STALL_TIMEOUT_S
     environment: Mapping[str, str] = field(default_factory=lambda: os.environ)

@@ -46,8 +46,8 @@ class ServerRequest:
         """Take the best slot for the prompt `text`, with the KV cache of its conversation or migration. See `SlotPool.take`."""
         if (slots := self._traits.slots) is not None:
             kv_cache = () if resume is None or resume.state is None or not slots.can_export else resume.state.take(self._traits.fingerprint)
-            self._slot = await self._client.wait(slots.take(text, origin))
-            self.has_kv_cache = bool(kv_cache) and await self._client.wait(self._slot.restore(kv_cache))
+            self._slot = await slots.take(text, origin)
+            self.has_kv_cache = bool(kv_cache) and await self._slot.restore(kv_cache)
 
     @property
     def fields(self) -> Mapping[str, object]:
@@ -67,7 +67,7 @@ class ServerRequest:
 
     async def export(self, tokens: int) -> Exported:
         """Export the slot's KV cache, of about `tokens` tokens, after the call has been closed."""
-        kv_cache = () if self._slot is None else await self._client.wait(self._slot.export_kv_cache(tokens, self._max_bytes))
+        kv_cache = () if self._slot is None else await self._slot.export_kv_cache(tokens, self._max_bytes)
         return Exported(KvCache(self._traits.fingerprint, kv_cache) if kv_cache else None)
 
 

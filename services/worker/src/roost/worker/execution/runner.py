@@ -134,6 +134,9 @@ class RequestRunner:
                     await self._restart_for(job)
                 if job.adapter and adapter is None:
                     adapter = await self._acquire_adapter(job, spec)
+                if boundary.must_switch(self._host.model(job), engine_input):
+                    remedy = Remedy.RESTART
+                    continue
                 progress.granted(self._clock(), job.lease.residency.ready_at)
                 model, loaded, remedy = adapter or self._host.model(job), self._host.loaded_spec(job), None
                 resume = await _attach_kv_cache(request.resume, state)

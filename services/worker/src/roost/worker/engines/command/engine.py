@@ -25,8 +25,10 @@ from roost.cluster.fingerprints import WEIGHTS
 from roost.cluster.model_spec import GpuSetup
 from roost.cluster.models.sources import hub_file
 from roost.relay.stream_rules import CONTINUES_BY_OWNER, Continues
+from roost.worker.conversations.files import SlotFolder
+from roost.worker.conversations.matching import Owner
+from roost.worker.conversations.slot_calls import SlotCalls
 from roost.worker.conversations.slots import ServerSlots
-from roost.worker.conversations.store import SlotFolder
 from roost.worker.engines.command.adapter_calls import AdapterCalls
 from roost.worker.engines.command.command_line import (
     CommandLine,
@@ -50,9 +52,9 @@ from roost.worker.engines.command.server_process import ServerProcess
 from roost.worker.engines.command.sleep_calls import SleepCalls
 from roost.worker.engines.command.startup import wait_ready, watch_downloads
 from roost.worker.engines.context import EngineContext
-from roost.worker.engines.gguf.engine import checkpoints_of, keeps_windows_only
+from roost.worker.engines.gguf.engine import FULL_WINDOWS, checkpoints_of, keeps_windows_only
 from roost.worker.engines.gguf.header import BadGguf, read_shape, shards_of
-from roost.worker.engines.gguf.memory import estimate_server_memory, token_bytes
+from roost.worker.engines.gguf.memory import estimate_server_memory, saved_state_bytes
 from roost.worker.engines.interface import UnloadFailed
 from roost.worker.engines.managed.control_api import ControlApi
 from roost.worker.engines.managed.endpoints import SERVER_ENDPOINTS
@@ -61,6 +63,7 @@ from roost.worker.engines.openai.listing import listed_model
 from roost.worker.engines.openai.model import OpenAIModel
 from roost.worker.engines.openai.wire import ListedModel
 from roost.worker.engines.process.model_process import expected_load_s
+from roost.worker.engines.process.spinning import with_short_spin
 from roost.worker.engines.text import MAX_CHARACTERS_PER_TOKEN
 from roost.worker.engines.upstream.connections import authorization, new_client
 from roost.worker.engines.upstream.pool import ConnectionPool
@@ -150,8 +153,10 @@ class CommandEngine:
             server = Server.of(spec, f"{root_url_of(spec, port)}/v1#{line.served_name}")
             server = replace(server, check_timeout_s=float(spec.options.get("check_timeout_s", DEFAULT_CHECK_TIMEOUT_S)), lists_all=False)
             client = new_client(spec, server, headers)
+            watch = ServerWatch(server, client, TtftLimit(), MIN_STALL_S)
             try:
-                slots, slots_fingerprint = await self._slots(spec, file, folder, server, client)
+                calls = None if folder is None else SlotCalls(spec.name, folder, client, server.root_url, watch)
+                slots, slots_fingerprint = await self._slots(spec, file, calls)
                 if slots is not None:
                     port_lock.callback(slots.close)
                 process, listed = await self._start(spec, line, server, client)
@@ -160,7 +165,6 @@ class CommandEngine:
                 raise
             endpoints = SERVER_ENDPOINTS[preset_of(spec).sleep_endpoints] if sleeps(spec) else None
             sleep_calls = None if endpoints is None else SleepCalls(spec.name, endpoints, ControlApi(server, endpoints.needs, client))
-            watch = ServerWatch(server, client, TtftLimit(), MIN_STALL_S)
             started = StartedServer(process, port, port_lock.pop_all(), FreezeCheck(server, client, watch), sleep_calls, slots=slots)
         self._context.on_context(spec, listed.context_tokens)
         fingerprint = f"engine={spec.preset or spec.engine};{WEIGHTS}={spec.source or spec.name}"
@@ -178,8 +182,8 @@ class CommandEngine:
             watch=watch,
         )
         if spec.has_adapters and (lora := preset_of(spec).adapters) is not None:
-            calls = AdapterCalls(lora, ControlApi(server, lora.args, client), upstream, _max_adapters(spec))
-            started = replace(started, adapter_calls=calls)
+            adapter_calls = AdapterCalls(lora, ControlApi(server, lora.args, client), upstream, _max_adapters(spec))
+            started = replace(started, adapter_calls=adapter_calls)
         model = CommandModel(spec, upstream, started, partial(self._context.on_memory, spec), partial(self._ended, spec, time.monotonic()))
         self._models = {known for known in self._models if known.is_open} | {model}
         return model
@@ -195,26 +199,29 @@ class CommandEngine:
         held.callback(folder.close)
         return folder
 
-    async def _slots(
-        self, spec: ModelSpec, file: Path | None, folder: SlotFolder | None, server: Server, client: httpx.AsyncClient
-    ) -> tuple[ServerSlots | None, str]:
+    async def _slots(self, spec: ModelSpec, file: Path | None, calls: SlotCalls | None) -> tuple[ServerSlots | None, str]:
         """Return the slots of a llama.cpp server whose conversations the worker saves, and the fingerprint of their KV caches."""
-        if file is None or folder is None or not has_managed_slots(spec) or not self._context.conversations.budget_bytes:
+        if file is None or calls is None or not has_managed_slots(spec) or not self._context.conversations.budget_bytes:
             return None, ""
         try:
-            size = token_bytes(await asyncio.to_thread(read_shape, file), ("f16", "f16"))
+            header = await asyncio.to_thread(read_shape, file)
         except (OSError, BadGguf):  # the server will say what is wrong
             return None, ""
         settings = sha256(repr((spec.args, sorted(spec.options.items()))).encode(errors="replace")).hexdigest()[:16]
         fingerprint = f"engine={spec.preset};settings={settings};{WEIGHTS}={await self._context.files.sha256_of(spec, file)}"
-        store, count = self._context.conversations, spec.max_parallel
-        return ServerSlots(spec.name, store, folder, client, root_url=server.root_url, count=count, token_bytes=size), fingerprint
+        store, state_bytes = self._context.conversations, partial(saved_state_bytes, header, ("f16", "f16"), checkpoints_of(spec))
+        if not keeps_windows_only(spec) or FULL_WINDOWS in self._context.environment:
+            store.stop_saving(Owner(spec.name, fingerprint, ""), "with --swa-full, llama.cpp restores sliding windows with gaps")
+        return ServerSlots(spec.name, store, calls, count=spec.max_parallel, state_bytes=state_bytes), fingerprint
 
     async def _start(
         self, spec: ModelSpec, line: CommandLine, server: Server, client: httpx.AsyncClient
     ) -> tuple[ServerProcess, ListedModel]:
         log = self._context.logs.begin_run(spec.name, line.command[0])
-        process = ServerProcess(line, self._environment(line), float(spec.options.get("stop_timeout_s", DEFAULT_STOP_TIMEOUT_S)), log)
+        threads = dict.fromkeys(preset_of(spec).thread_variables, str(self._threads(spec)))
+        process = ServerProcess(
+            line, {**threads, **self._environment(line)}, float(spec.options.get("stop_timeout_s", DEFAULT_STOP_TIMEOUT_S)), log
+        )
         try:
             timeout_s = float(spec.options.get("ready_timeout_s", math.inf))  # the worker's --load-timeout also applies
             async with task_scope() as tasks:
@@ -261,18 +268,21 @@ class CommandEngine:
             "batch_adapters": min(BATCH_ADAPTERS, _max_adapters(spec)),
             "max_lora_rank": _max_lora_rank(spec),
             "key": key,
-            "threads": spec.options.get("threads", self._context.threads),
+            "threads": self._threads(spec),
             "parallel": spec.max_parallel,
             "context": spec.context_tokens,
             "total_context": spec.context_tokens * spec.max_parallel,
         }
         return {name: str(value) for name, value in values.items()}
 
+    def _threads(self, spec: ModelSpec) -> int:
+        return int(spec.options.get("threads", self._context.threads))
+
     def _environment(self, line: CommandLine) -> Mapping[str, str]:
         """Build a model server's environment variables: the worker's own, except ROOST_*, plus those configured for the model."""
         inherited = {name: value for name, value in self._context.environment.items() if not name.startswith("ROOST_")}
         path = _with_folders_of(line.command[0], pathsep.join((inherited.get("PATH", defpath), sysconfig.get_path("scripts"))))
-        return {**inherited, "PATH": path, "PYTHONUNBUFFERED": "1", **line.env}
+        return with_short_spin({**inherited, "PATH": path, "PYTHONUNBUFFERED": "1", **line.env})
 
     async def close(self) -> None:
         """Stop all servers, in parallel."""

@@ -43,6 +43,7 @@ class Preset:
       `--config` file, which they would override.
     - `slot_args`: added so that the worker can save and restore conversations, unless the entry changes the server's slots itself.
     - `gpu_args`: added if the model runs on GPUs. With `can_split`, a model that is too large for one GPU gets several.
+    - `thread_variables`: set to the model's CPU threads, for a server that has no flag for them, unless the user has set them.
     - `sleep_endpoints`: names the server's sleep and wake endpoints in `SERVER_ENDPOINTS`. `sleep_args` and `sleep_env` enable them.
     - `adapters`: how the server loads LoRA adapters; None if it cannot.
     - `served_name`: the model name that the server expects in requests.
@@ -65,6 +66,7 @@ class Preset:
     gpu_args: str = ""
     can_split: bool = False
     env: Mapping[str, str] = field(default_factory=dict)
+    thread_variables: tuple[str, ...] = ()
     sleep_endpoints: str = ""
     sleep_args: str = ""
     sleep_env: Mapping[str, str] = field(default_factory=dict)
@@ -131,6 +133,7 @@ PRESETS: Final[Mapping[str, Preset]] = {
         context_args="--max-model-len {context}",
         served_name="{file}",
         pinned_file="{file}@{revision}",
+        thread_variables=("OMP_NUM_THREADS",),
         parallel=1,
         # Extrapolated: importing PyTorch and transformers takes 3 s in agentic-os-org/ANOLISA#303, and PyTorch alone 20 s on a cold
         # container in AUTOMATIC1111/stable-diffusion-webui#14308.

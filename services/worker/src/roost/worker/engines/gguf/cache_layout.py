@@ -64,11 +64,6 @@ def layer_caches(header: Header) -> list[LayerCache]:
     return layers
 
 
-def has_recurrent_layers(header: Header) -> bool:
-    """Return whether the model is recurrent or hybrid."""
-    return any(layer.state for layer in layer_caches(header))
-
-
 def _recurrent_layers(header: Header, architecture: str, kv_heads: Sequence[int]) -> list[bool]:
     count = len(kv_heads)
     if architecture in _RECURRENT:

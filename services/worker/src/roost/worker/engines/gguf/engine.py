@@ -17,7 +17,8 @@ from roost.cluster.model_spec import COMMAND, LLAMA_SERVER, LLAMACPP
 from roost.cluster.models.sources import projector_file_name, projector_sources
 from roost.worker.engines.context import FileSource
 from roost.worker.engines.gguf.cache_layout import CONTEXT_CHECKPOINTS
-from roost.worker.engines.gguf.header import chat_template_of
+from roost.worker.engines.gguf.header import Header, chat_template_of
+from roost.worker.engines.gguf.pooling import takes_whole_inputs
 from roost.worker.engines.process.launcher import ChildLauncher
 from roost.worker.engines.process.model_process import ModelProcess, expected_load_s
 from roost.worker.engines.text import MAX_CHARACTERS_PER_TOKEN
@@ -26,12 +27,16 @@ DEFAULT_BATCH_TOKENS: Final = {
     LLAMACPP: 64,  # as fast as larger batches on one core; bounds the wait for a cancel or a time slice
     LLAMA_SERVER: 512,  # llama.cpp's default, and the most that the server uses unless configured
 }
+FULL_WINDOWS: Final = "LLAMA_ARG_SWA_FULL"  # the variable for --swa-full
 _CHECKPOINTS_FLAG: Final = re.compile(r" (?:-ctxcp|--(?:ctx|swa)-checkpoints|env\.LLAMA_ARG_CTX_CHECKPOINTS)[ =](\d{1,9})(?= |$)")
 
 
-def batch_tokens_of(spec: ModelSpec) -> int:
-    """Return the model's maximum prefill batch size in tokens."""
-    return int(spec.options.get("batch_tokens", DEFAULT_BATCH_TOKENS[LLAMACPP if spec.engine == LLAMACPP else LLAMA_SERVER]))
+def batch_tokens_of(spec: ModelSpec, header: Header | None = None) -> int:
+    """Return the model's maximum prefill batch size in tokens. If its `header` shows that inputs cannot be split, that is its context."""
+    default = DEFAULT_BATCH_TOKENS[LLAMACPP if spec.engine == LLAMACPP else LLAMA_SERVER]
+    if header is not None and takes_whole_inputs(spec, header):
+        default = max(spec.max_parallel, min(spec.context_tokens, header.get_int("context_length") or spec.context_tokens))
+    return int(spec.options.get("batch_tokens", default))
 
 
 def cache_types_of(spec: ModelSpec) -> tuple[str, str]:
@@ -40,8 +45,8 @@ def cache_types_of(spec: ModelSpec) -> tuple[str, str]:
 
 
 def keeps_windows_only(spec: ModelSpec) -> bool:
-    """Return whether the model's sliding-window layers drop older tokens, as they do by default in a llama-server that is not built in."""
-    return spec.engine == COMMAND and "--swa-full" not in (*spec.command, *spec.args) and "env.LLAMA_ARG_SWA_FULL" not in spec.options
+    """Return whether the model's sliding-window layers drop older tokens, as they do by default in llama.cpp's server."""
+    return spec.engine != LLAMACPP and "--swa-full" not in (*spec.command, *spec.args) and f"env.{FULL_WINDOWS}" not in spec.options
 
 
 def checkpoints_of(spec: ModelSpec) -> int:

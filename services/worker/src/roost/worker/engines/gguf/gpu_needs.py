@@ -9,9 +9,10 @@ from typing import Final
 
 from roost.cluster.catalogue import ModelSpec
 from roost.cluster.model_spec import DEFAULT_CONTEXT_TOKENS
-from roost.worker.engines.gguf.engine import cache_types_of, checkpoints_of, keeps_windows_only, projector_of
+from roost.worker.engines.gguf.engine import batch_tokens_of, cache_types_of, checkpoints_of, keeps_windows_only, projector_of
 from roost.worker.engines.gguf.header import read_header, read_shape, shards_of
 from roost.worker.engines.gguf.memory import FLOAT_BYTES, estimate_server_memory, projector_compute_bytes
+from roost.worker.engines.gguf.pooling import takes_whole_inputs
 from roost.worker.gpu.layouts import LayerSizes, LlamaNeeds
 
 GPU_BATCH_TOKENS: Final = 512  # llama.cpp's default
@@ -22,7 +23,7 @@ _BLOCK: Final = re.compile(r"blk\.(\d+)\.")
 def llama_needs(path: Path, spec: ModelSpec) -> LlamaNeeds:
     """Estimate the GPU and host memory of the GGUF model at `path` with the settings in `spec`. Raises BadGguf, OSError."""
     header, options, projector = read_shape(path), spec.options, projector_of(spec, path)
-    batch_tokens = min(int(options.get("batch_tokens", GPU_BATCH_TOKENS)), spec.context_tokens * spec.max_parallel)
+    batch_tokens = min(batch_tokens_of(spec, header), spec.context_tokens * spec.max_parallel)
     on_cpu = estimate_server_memory(
         header,
         weights_bytes=sum(part.stat().st_size for part in shards_of(path)),
@@ -32,8 +33,10 @@ def llama_needs(path: Path, spec: ModelSpec) -> LlamaNeeds:
         is_flash=options.get("flash_attn") != "off",
         keeps_windows_only=keeps_windows_only(spec),
         checkpoints=checkpoints_of(spec),
+        is_encoder=takes_whole_inputs(spec, header),
     )
-    logits_bytes = batch_tokens * header.vocabulary * FLOAT_BYTES  # a GPU reserves the logits of a whole batch
+    # A GPU reserves the logits of a whole batch. An encoder computes none.
+    logits_bytes = 0 if takes_whole_inputs(spec, header) else batch_tokens * header.vocabulary * FLOAT_BYTES
     return LlamaNeeds(
         weights=on_cpu.weights,
         input=min(on_cpu.weights, header.vocabulary * header.get_int("embedding_length") * INPUT_BYTES),

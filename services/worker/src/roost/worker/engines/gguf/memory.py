@@ -18,6 +18,7 @@ CONTEXT_STEP: Final = 256  # llama.cpp rounds context lengths up to a multiple o
 FLOAT_BYTES: Final = 4  # activations are float32
 PROCESS_BYTES: Final = 33_000_000  # the Python interpreter and llama.cpp's code, measured
 TOKEN_BYTES: Final = 236  # vocabulary tables per token, measured (62 MB for 262,144 tokens)
+MASK_BYTES: Final = 6  # per pair of tokens: as float32 and as float16
 WORKING_ROWS: Final = 8  # embedding-sized buffers per token that are live during a batch
 
 
@@ -60,10 +61,18 @@ def estimate_server_memory(  # noqa: PLR0913
     is_flash: bool = True,
     keeps_windows_only: bool = False,
     checkpoints: int = CONTEXT_CHECKPOINTS,
+    is_encoder: bool = False,
 ) -> MemoryNeeds:
-    """Estimate the memory needs under llama-server, where contexts share a compute buffer. `cache_types` is (key type, value type)."""
+    """Estimate the memory needs under llama-server, where contexts share a compute buffer. `cache_types` is (key type, value type).
+
+    For each token of an encoder's batch, llama.cpp keeps a row of the attention mask, and clears a row of logits in host RAM.
+    """
     compute = compute_bytes(header, context_tokens, batch_tokens, is_flash=is_flash)
-    process = PROCESS_BYTES + header.vocabulary * TOKEN_BYTES + compute
+    process = PROCESS_BYTES + header.vocabulary * TOKEN_BYTES
+    if is_encoder:
+        compute += batch_tokens * batch_tokens * MASK_BYTES
+        process += batch_tokens * header.vocabulary * FLOAT_BYTES
+    process += compute
     context = kv_cache_bytes(header, context_tokens, cache_types, window_batch=batch_tokens * keeps_windows_only)
     copies = checkpoints * checkpoint_bytes(header, context_tokens, cache_types, keeps_windows_only=keeps_windows_only)
     return MemoryNeeds(weights_bytes, context + copies, process, compute, copies)
@@ -79,8 +88,8 @@ def projector_compute_bytes(header: Header) -> int:
 def kv_cache_bytes(header: Header, context_tokens: int, cache_types: tuple[str, str] = ("f16", "f16"), *, window_batch: int = 0) -> int:
     """Return the bytes of one full context: its KV cache, and the states of recurrent layers.
 
-    Sliding-window layers count in full, as the built-in engines have llama.cpp keep all their tokens. For a server with llama.cpp's
-    default, pass its batch size as `window_batch`: those layers then keep their window and one batch.
+    Sliding-window layers count in full, as the `llamacpp` engine keeps all their tokens. For llama.cpp's server, pass its batch size as
+    `window_batch`: those layers then keep their window and one batch.
     """
     key_bytes, value_bytes = (CELL_BYTES_BY_TYPE[name] for name in cache_types)
     total = 0.0
@@ -99,9 +108,11 @@ def checkpoint_bytes(header: Header, context_tokens: int, cache_types: tuple[str
     return round(states + windows) if states or keeps_windows_only else 0
 
 
-def token_bytes(header: Header, cache_types: tuple[str, str]) -> int:
-    """Return how much the KV cache grows with each token."""
-    return (kv_cache_bytes(header, CONTEXT_STEP, cache_types) - kv_cache_bytes(header, 0, cache_types)) // CONTEXT_STEP
+def saved_state_bytes(header: Header, cache_types: tuple[str, str], checkpoints: int, tokens: int) -> int:
+    """Return the size of a slot's file with `tokens` tokens. It has only the last window of a sliding-window layer, and the checkpoints."""
+    key_bytes, value_bytes = (CELL_BYTES_BY_TYPE[name] for name in cache_types)
+    token_bytes = sum(layer.keys * key_bytes + layer.values * value_bytes for layer in layer_caches(header) if not layer.window)
+    return round(tokens * token_bytes) + (1 + checkpoints) * checkpoint_bytes(header, tokens, cache_types, keeps_windows_only=True)
 
 
 def compute_bytes(header: Header, context_tokens: int, batch_tokens: int, *, is_flash: bool = False) -> int:

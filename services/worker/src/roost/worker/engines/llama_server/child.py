@@ -20,22 +20,23 @@ from roost.worker.engines.process.child_pipe import Pipe
 from roost.worker.engines.process.frames import Message, get_int, get_str
 
 HOST = "127.0.0.1"
-# On a CPU, larger batches barely speed up prefill, and each batch delays the other requests.
-CPU_BATCH_TOKENS: Final = 64
-ALL_SAMPLING_FIELDS: Final = 2**31 - 1  # bit mask of the sampling defaults that the file's `general.sampling.*` keys must not replace
+# On a CPU, a dense model's prefill barely gains from larger batches, and each batch delays the other requests.
+THREAD_BATCH_TOKENS: Final = 64
 
 
 def with_cpu_batch_size(command: Message) -> Message:
-    """Return the model's load settings, with a smaller prefill batch size if the model runs on the CPU.
-
-    The size is unchanged if the user configured it, or for embedding and multimodal models, whose input must fit in one batch.
-    """
-    is_fitting = command["is_batch_chosen"] or command["pooling"] or command["mmproj"] or (command["n_gpu_layers"] and has_gpu())
-    return command if is_fitting else {**command, "batch_tokens": max(CPU_BATCH_TOKENS, get_int(command, "parallel"))}
+    """Return the model's load settings, with a smaller prefill batch size if that is allowed and the model runs on a few CPU cores."""
+    if not command["may_shrink_batch"] or (command["n_gpu_layers"] and has_gpu()):
+        return command
+    tokens = min(get_int(command, "batch_tokens"), THREAD_BATCH_TOKENS * get_int(command, "threads"))
+    return {**command, "batch_tokens": max(tokens, get_int(command, "parallel"))}
 
 
 def parameters_of(command: Message) -> xllamacpp.CommonParams:
-    """Build llama.cpp's server parameters from the worker's message that names the model to load and its settings."""
+    """Build llama.cpp's server parameters from the worker's message that names the model to load and its settings.
+
+    Each departure from llama-server's defaults has a row in docs/llama-cpp.md, which the parity test checks.
+    """
     parallel, threads, layers = get_int(command, "parallel"), get_int(command, "threads"), get_int(command, "n_gpu_layers")
     parameters = xllamacpp.CommonParams()
     parameters.model.path = get_str(command, "path")
@@ -43,7 +44,7 @@ def parameters_of(command: Message) -> xllamacpp.CommonParams:
     parameters.hostnames, parameters.port, parameters.api_keys = [HOST], 0, [get_str(command, "key")]
     parameters.ui, parameters.endpoint_slots, parameters.slot_save_path = False, True, get_str(command, "slot_folder")
     parameters.n_parallel, parameters.n_ctx = parallel, parallel * get_int(command, "context_tokens")
-    parameters.n_batch = parameters.n_ubatch = get_int(command, "batch_tokens")
+    parameters.n_ubatch = get_int(command, "batch_tokens")
     parameters.cpuparams.n_threads = parameters.cpuparams_batch.n_threads = threads
     parameters.n_gpu_layers = layers
     if layers and (split := [float(weight) for weight in get_str(command, "split").split(",") if weight]):
@@ -54,16 +55,14 @@ def parameters_of(command: Message) -> xllamacpp.CommonParams:
     parameters.flash_attn_type = getattr(xllamacpp.llama_flash_attn_type, f"LLAMA_FLASH_ATTN_TYPE_{_FLASH[get_str(command, 'flash_attn')]}")
     parameters.cache_type_k = cache_type(get_str(command, "cache_type_k"))
     parameters.cache_type_v = cache_type(get_str(command, "cache_type_v"))
-    parameters.swa_full = True  # otherwise every chat turn repeats the prefill of the whole conversation
     parameters.cache_ram_mib = 0  # it would use memory outside the budget
-    parameters.n_ctx_checkpoints = CONTEXT_CHECKPOINTS if command["is_recurrent"] else 0
+    parameters.n_ctx_checkpoints = CONTEXT_CHECKPOINTS  # only sliding-window and recurrent models make any
     pooling = get_str(command, "pooling")
-    parameters.embedding = True  # the server computes embeddings only for the batches that need them
-    parameters.pooling_type = getattr(xllamacpp.llama_pooling_type, f"LLAMA_POOLING_TYPE_{(pooling or 'last').upper()}")
+    if command["embeds"]:  # the server then computes embeddings only for the batches that need them
+        parameters.embedding, parameters.n_batch = True, parameters.n_ubatch
+        parameters.pooling_type = getattr(xllamacpp.llama_pooling_type, f"LLAMA_POOLING_TYPE_{(pooling or 'last').upper()}")
     parameters.kv_unified = bool(pooling)  # otherwise batched inputs are split, which only last-token pooling tolerates
-    sampling = parameters.sampling  # OpenAI's defaults; llama.cpp's own drop unlikely tokens
-    sampling.temp, sampling.top_p, sampling.top_k, sampling.min_p = 1.0, 1.0, 0, 0.0
-    sampling.user_sampling_config = ALL_SAMPLING_FIELDS
+    parameters.default_template_kwargs = {"preserve_reasoning": "true"}  # a default that llama-server sets while it parses its flags
     # At any other scale, a request that names no adapter would get all of them.
     parameters.lora_adapters = [xllamacpp.CommonAdapterLoraInfo(path, 0.0) for path in json.loads(str(command.get("adapters", "[]")))]
     parameters.warmup = False

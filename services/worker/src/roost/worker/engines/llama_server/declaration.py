@@ -9,8 +9,8 @@ from roost.cluster.model_spec import DEFAULT_CONTEXT_TOKENS, EngineKind, ModelSp
 from roost.cluster.models.options import OptionRule
 from roost.cluster.models.sources import check_file_source, is_fetched, is_hub_repository
 from roost.relay.routes import Task, paths_of
+from roost.worker.engines.gguf.pooling import RANK
 
-RANK: Final = "rank"
 POOLINGS: Final = ("cls", "last", "mean", RANK)  # how token vectors are combined: into an embedding, or into a reranker's score
 CACHE_TYPES: Final = ("f32", "f16", "bf16", "q8_0", "q5_1", "q5_0", "q4_1", "q4_0", "iq4_nl")  # llama.cpp's KV cache types
 
@@ -28,7 +28,12 @@ def _check(spec: ModelSpec) -> None:
 
 
 def _routes(spec: ModelSpec) -> frozenset[str]:
-    return _ADAPTER_ROUTES if spec.base else _RERANKER_ROUTES if spec.options.get("pooling") == RANK else _ROUTES
+    if spec.base:
+        return _ADAPTER_ROUTES
+    if spec.options.get("pooling") == RANK:
+        return _RERANKER_ROUTES
+    is_known = "pooling" in spec.options or spec.context_bytes > 0  # until its file has been read, the model may be a reranker
+    return _ROUTES if is_known else _ROUTES | _RERANKER_ROUTES
 
 
 def _check_adapter(spec: ModelSpec) -> None:
@@ -64,8 +69,8 @@ KIND: Final = EngineKind(
         "batch_tokens": OptionRule(
             1,
             8192,
-            meaning="Prefill chunk size; smaller chunks stall other streams for less time. Default: 64 on a CPU; 512 on a GPU, for "
-            "encoders, or with `pooling` or `mmproj`.",
+            meaning="Prefill chunk size; smaller chunks stall other streams for less time. Default: 512, or 64 per thread if that is "
+            "less for a dense text model on a CPU. An encoder's inputs must fit in it, so its default is the context length.",
         ),
         "chat_template": OptionRule(meaning="A Jinja chat template, without `tojson(sort_keys=true)`. Default: the file's."),
         "n_gpu_layers": OptionRule(0, 10_000, meaning="Layers to run on GPUs. Default: as many as fit."),
@@ -74,8 +79,8 @@ KIND: Final = EngineKind(
         "cache_type_v": OptionRule(choices=CACHE_TYPES, meaning="As `cache_type_k`."),
         "pooling": OptionRule(
             choices=POOLINGS,
-            meaning="For embeddings; `rank` makes a reranker without chat or embeddings. If it is set, inputs must fit in "
-            "`batch_tokens`, and KV caches cannot migrate. Default: the file's, else the last token.",
+            meaning="For embeddings; `rank` makes a reranker without chat or embeddings. If it is set, KV caches are not "
+            "saved or migrated. Default: the file's, else `rank` for an encoder with a classification head, else `last`.",
         ),
         "mmproj": OptionRule(
             meaning="The projector for image input, relative to the model's folder. For a downloaded model it may lie anywhere in the "

@@ -11,6 +11,7 @@ import secrets
 import ssl
 from collections.abc import Awaitable, Mapping
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from typing import Final
 
@@ -18,25 +19,28 @@ import httpx
 
 from roost.cluster.catalogue import ModelSpec
 from roost.cluster.chat import Prompt
-from roost.cluster.embedding import Embedding
-from roost.cluster.errors import EngineFailed, ModelLoadFailed, NotServedHere, RoostError
+from roost.cluster.embedding import Embedding, Input
+from roost.cluster.errors import EngineFailed, InvalidField, ModelLoadFailed, NotServedHere, RoostError
 from roost.cluster.fingerprints import ADAPTER
 from roost.cluster.model_spec import LLAMA_SERVER, AdapterFile
-from roost.relay.routes import CHAT, MESSAGES
+from roost.relay.routes import CHAT, EMBEDDINGS, INFILL, MESSAGES, Route, Task
+from roost.worker.conversations.files import SlotFolder
+from roost.worker.conversations.slot_calls import SlotCalls
 from roost.worker.conversations.slots import ServerSlots
-from roost.worker.conversations.store import ConversationStore, SlotFolder
+from roost.worker.conversations.store import ConversationStore
 from roost.worker.engines.adapter_model import NO_ADAPTERS, AdapterModel, ServesAdapters
 from roost.worker.engines.context import DEFAULT_STALL_TIMEOUT_S, EngineContext, FileSource
-from roost.worker.engines.gguf.cache_layout import has_recurrent_layers
+from roost.worker.engines.gguf.cache_layout import CONTEXT_CHECKPOINTS
 from roost.worker.engines.gguf.engine import GgufEngine, GgufModel, batch_tokens_of, cache_types_of, projector_of
-from roost.worker.engines.gguf.header import CHAT_TEMPLATE, read_header
+from roost.worker.engines.gguf.header import CHAT_TEMPLATE, Header, read_header
 from roost.worker.engines.gguf.installed import PACKAGES, SERVER_MISSING
-from roost.worker.engines.gguf.memory import token_bytes
+from roost.worker.engines.gguf.memory import saved_state_bytes
+from roost.worker.engines.gguf.pooling import RANK, has_classifier, pooling_of, with_file_pooling
 from roost.worker.engines.interface import Events, Resume, Sampling
-from roost.worker.engines.llama_server.pooling import choose_pooling
 from roost.worker.engines.logs import ModelLogs
 from roost.worker.engines.openai.dialects import LlamaServer
 from roost.worker.engines.openai.model import OpenAIModel
+from roost.worker.engines.openai.wire import route_of
 from roost.worker.engines.process.frames import Message, get_str
 from roost.worker.engines.process.launcher import ChildLauncher
 from roost.worker.engines.process.model_process import ModelProcess
@@ -45,6 +49,7 @@ from roost.worker.engines.upstream.client import ServerOwner
 from roost.worker.engines.upstream.pool import CONNECT_TIMEOUT_S, ConnectionPool
 from roost.worker.engines.upstream.request_body import UpstreamBody
 from roost.worker.engines.upstream.server import Server
+from roost.worker.engines.upstream.watch import ServerWatch
 
 KEY_BYTES: Final = 32
 MAX_WAIT_S: Final = 3600.0  # for one token; the stall detector handles hangs
@@ -63,16 +68,30 @@ def adapter_fields(index: int | None) -> Mapping[str, object]:
 
 
 class LlamaServerModel(GgufModel, ServesAdapters, ServerOwner):
-    """A model served by a llama-server child process, accessed through an OpenAI-compatible client."""
+    """A model served by a llama-server child process, accessed through an OpenAI-compatible client.
+
+    With embeddings enabled, llama.cpp cuts the text of an /infill to one small batch. So the two need different starts, and `embeds` has
+    each model's latest need by name.
+    """
 
     def __init__(
-        self, spec: ModelSpec, store: ConversationStore, *, stall_timeout_s: float, logs: ModelLogs | None, launcher: ChildLauncher
+        self,
+        spec: ModelSpec,
+        store: ConversationStore,
+        embeds: dict[str, bool],
+        *,
+        stall_timeout_s: float,
+        logs: ModelLogs | None,
+        launcher: ChildLauncher,
     ) -> None:
         self._spec = spec
         self._process = ModelProcess(spec, self, launcher, stall_timeout_s=stall_timeout_s, logs=logs or ModelLogs())
         self._client: httpx.AsyncClient | None = None
         self._upstream: OpenAIModel | None = None
         self._store = store
+        self._wanted_embeds = embeds
+        self._embeds = True
+        self._is_reranker = self._can_infill = False
         self._folder: SlotFolder | None = None
         self._slots: ServerSlots | None = None
         self._adapter_models: dict[AdapterFile, OpenAIModel] = {}
@@ -93,17 +112,21 @@ class LlamaServerModel(GgufModel, ServesAdapters, ServerOwner):
         key = secrets.token_urlsafe(KEY_BYTES)
         try:
             header = await asyncio.to_thread(read_header, path)
-            pooling = await asyncio.to_thread(choose_pooling, str(self._spec.options.get("pooling", "")), path, header)
+            self._spec = await asyncio.to_thread(with_file_pooling, self._spec, path)
+            lacks_head = self._spec.options.get("pooling") == RANK and not await asyncio.to_thread(has_classifier, path)
         except (ValueError, OSError) as error:
             raise ModelLoadFailed(self._spec.name, f"{path}: {error}") from error
+        if lacks_head:
+            raise ModelLoadFailed(self._spec.name, f'{path}: options.pooling is "{RANK}", but a reranker needs a classification head')
+        self._is_reranker = self._spec.options.get("pooling") == RANK
         try:
             self._folder = folder = self._store.new_folder()
         except OSError as error:
             raise ModelLoadFailed(self._spec.name, f"cannot create a folder for its KV caches: {error}") from error
-        command = _load_command(self._spec, path, threads, key, pooling)
-        ready = await self._process.open(
-            {**command, "slot_folder": f"{folder.path}/", "is_recurrent": has_recurrent_layers(header)}, sha256
-        )
+        command = load_command(self._spec, path, header, threads)
+        self._can_infill = not command["pooling"]
+        self._embeds = not self._can_infill or self._wanted_embeds.get(self._spec.name, bool(command["embeds"]))
+        ready = await self._process.open({**command, "embeds": self._embeds, "key": key, "slot_folder": f"{folder.path}/"}, sha256)
         address = get_str(ready, "address")
         self._client = httpx.AsyncClient(
             headers={"Accept-Encoding": "identity", "Authorization": f"Bearer {key}"},
@@ -118,11 +141,13 @@ class LlamaServerModel(GgufModel, ServesAdapters, ServerOwner):
         pool, files = ConnectionPool(address, (("authorization", f"Bearer {key}"),)), self._spec.adapter_files
         if files:
             server = replace(server, fields=adapter_fields(None))
+        watch = ServerWatch(server, self._client)
         if "pooling" not in self._spec.options:
-            size, count = token_bytes(header, cache_types_of(self._spec)), self._spec.max_parallel
-            self._slots = ServerSlots(self._spec.name, self._store, folder, self._client, root_url=address, count=count, token_bytes=size)
+            state_bytes = partial(saved_state_bytes, header, cache_types_of(self._spec), CONTEXT_CHECKPOINTS)
+            calls = SlotCalls(self._spec.name, folder, self._client, address, watch)
+            self._slots = ServerSlots(self._spec.name, self._store, calls, count=self._spec.max_parallel, state_bytes=state_bytes)
         slots = None if self._slots is None else self._slots.pool(dialect.fingerprint, server.fields)
-        self._upstream = OpenAIModel(self._spec, server, self._client, dialect, slots=slots, pool=pool)
+        self._upstream = OpenAIModel(self._spec, server, self._client, dialect, slots=slots, pool=pool, watch=watch)
         self._upstream.set_owner(self)
         for index, file in enumerate(files):
             fields = adapter_fields(index)
@@ -151,15 +176,31 @@ class LlamaServerModel(GgufModel, ServesAdapters, ServerOwner):
         return name in before
 
     def generate(self, prompt: Prompt, sampling: Sampling, resume: Resume | None = None) -> Events:
+        self._check_task(route_of(prompt))
         return self._running().generate(prompt, sampling, resume)
 
     def embed(self, embedding: Embedding, request_id: str) -> Events:
+        self._check_task(EMBEDDINGS)
         return self._running().embed(embedding, request_id)
 
     def forward(self, request: UpstreamBody, request_id: str, resume: Resume | None) -> Events:
         if self._adapter_models and request.route is MESSAGES:  # the catalogue may no longer list the adapters that this server has
             raise NotServedHere(f"llama.cpp cannot select a LoRA adapter on {MESSAGES.path}", f"forward to {CHAT.path}")
+        self._check_task(request.route)
         return self._running().forward(request, request_id, resume)
+
+    def switch_for(self, prompt: Input | UpstreamBody) -> bool:
+        route = prompt.route if isinstance(prompt, UpstreamBody) else EMBEDDINGS if isinstance(prompt, Embedding) else None
+        if route is not (INFILL if self._embeds else EMBEDDINGS) or not (route is EMBEDDINGS or self._can_infill):
+            return False
+        self._wanted_embeds[self._spec.name] = not self._embeds
+        return True
+
+    def _check_task(self, route: Route) -> None:
+        """Raise InvalidField for a request that came before the file showed whether this is a reranker, and that it cannot serve."""
+        if route.task in ((Task.GENERATE, Task.EMBED) if self._is_reranker else (Task.RERANK,)):
+            what = "is a reranker; use /v1/rerank" if self._is_reranker else "is not a reranker"
+            raise InvalidField("model", f"{self._spec.name} does not support {route.task.value}: it {what}")
 
     def _running(self) -> OpenAIModel:
         if self._upstream is None:
@@ -187,7 +228,12 @@ class LlamaServerModel(GgufModel, ServesAdapters, ServerOwner):
     # --- ProcessClient ---
 
     def has_pending(self) -> bool:
-        return self._upstream is not None and self._upstream.watch.silent_s >= CHECK_S and self._upstream.is_waiting
+        if self._upstream is None:
+            return False
+        watch = self._upstream.watch
+        if watch.is_copying:  # a process that waits for its disk uses no CPU
+            return self._process.is_stopped()
+        return watch.has_side_call or (watch.silent_s >= CHECK_S and self._upstream.is_waiting)
 
     def receive(self, message: Message) -> None:
         """Ignore a pipe message from the child process: once the model is loaded, llama-server responds only over HTTP."""
@@ -200,18 +246,20 @@ class LlamaServerModel(GgufModel, ServesAdapters, ServerOwner):
         return f"<LlamaServerModel {self._process}>"
 
 
-def _load_command(spec: ModelSpec, path: Path, threads: int, key: str, pooling: str) -> Message:
-    (keys, values), setup = cache_types_of(spec), spec.gpu_setup
+def load_command(spec: ModelSpec, path: Path, header: Header, threads: int) -> Message:
+    """Return the settings from which the child process builds llama.cpp's parameters."""
+    (keys, values), setup, pooling = cache_types_of(spec), spec.gpu_setup, pooling_of(spec, header)
+    # An image or an input must fit in one batch, and a small batch has too few tokens for each expert.
+    needs_whole_batch = pooling or spec.mmproj or header.get_int("expert_count")
     return {
         "do": "load",
         "path": str(path),
         "mmproj": str(projector_of(spec, path) or ""),
         "adapters": json.dumps([file.path for file in spec.adapter_files]),
-        "key": key,
         "parallel": spec.max_parallel,
         "context_tokens": spec.context_tokens,
-        "batch_tokens": batch_tokens_of(spec),
-        "is_batch_chosen": "batch_tokens" in spec.options,
+        "batch_tokens": batch_tokens_of(spec, header),
+        "may_shrink_batch": not (needs_whole_batch or "batch_tokens" in spec.options),
         "threads": int(spec.options.get("threads", threads)),
         "chat_template": str(spec.options.get("chat_template", "")),
         "n_gpu_layers": int(spec.options.get("n_gpu_layers", 0 if spec.gpus == 0 else -1)) if setup is None else setup.layers,
@@ -220,6 +268,8 @@ def _load_command(spec: ModelSpec, path: Path, threads: int, key: str, pooling: 
         "cache_type_k": keys,
         "cache_type_v": values,
         "pooling": pooling,
+        # With embeddings enabled, llama.cpp crashes in a chat with an LFM2 model that has its own output layer.
+        "embeds": bool(pooling) or not (header.get_int("shortconv.l_cache") and "output.weight" in header.tensor_bytes),
     }
 
 
@@ -245,6 +295,7 @@ class LlamaServerEngine(GgufEngine[LlamaServerModel]):
         self._stall_timeout_s = stall_timeout_s
         self._logs = logs
         self._conversations = conversations or ConversationStore()
+        self._embeds: dict[str, bool] = {}
         self._rejected: dict[str, dict[AdapterFile, str]] = {}  # by base model, so that only its first start pays for the search
 
     async def load(self, spec: ModelSpec) -> LlamaServerModel:
@@ -280,7 +331,9 @@ class LlamaServerEngine(GgufEngine[LlamaServerModel]):
         return ""
 
     def _model(self, spec: ModelSpec) -> LlamaServerModel:
-        return LlamaServerModel(spec, self._conversations, stall_timeout_s=self._stall_timeout_s, logs=self._logs, launcher=self._launcher)
+        return LlamaServerModel(
+            spec, self._conversations, self._embeds, stall_timeout_s=self._stall_timeout_s, logs=self._logs, launcher=self._launcher
+        )
 
 
 def create(context: EngineContext) -> LlamaServerEngine:

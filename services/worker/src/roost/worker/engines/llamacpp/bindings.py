@@ -42,13 +42,13 @@ class WrongModel(ValueError):
 class Weights:
     """A loaded GGUF model and its tokenizer."""
 
-    def __init__(self, path: Path, *, context_tokens: int, batch_tokens: int, threads: int) -> None:
+    def __init__(self, path: Path, *, context_tokens: int, batch_tokens: int, threads: int, prefill_threads: int) -> None:
         """Load the file. Raises ValueError or OSError if it is missing or invalid, and WrongModel if it is unusable."""
         llama_cpp.ggml_backend_load_all()
         llama_cpp.llama_backend_init()
         self.context_tokens = context_tokens
         self.batch_tokens = min(batch_tokens, context_tokens)
-        self._threads = threads
+        self._threads, self._prefill_threads = threads, prefill_threads
         self._model = _Model(str(path), llama_cpp.LlamaModelParams())
         self._vocabulary = self._model.get_vocab()
         self._check()
@@ -70,7 +70,7 @@ class Weights:
 
     @property
     def fingerprint(self) -> str:
-        """A string of the library version, CPU type and settings that affect output. It omits the weights and the thread count."""
+        """A string of the library version, CPU type and settings that affect output. It omits the weights."""
         parameters = self._context_parameters()
         cache = "/".join(_CACHE_TYPES.get(int(number), str(number)) for number in (parameters.type_k, parameters.type_v))
         parts = {
@@ -84,6 +84,8 @@ class Weights:
             "cache": cache,
             "flash": _FLASH_ATTENTION.get(int(parameters.flash_attn_type), str(parameters.flash_attn_type)),
         }
+        if self._threads > 1:  # in a long context, each thread sums a part of a new token's attention, which changes the rounding
+            parts["threads"] = str(self._threads)
         return ";".join(f"{name}={value}" for name, value in parts.items())
 
     def has(self, token: int) -> bool:
@@ -124,7 +126,7 @@ class Weights:
         parameters.n_ubatch = self.batch_tokens
         parameters.n_seq_max = 1
         parameters.n_threads = self._threads
-        parameters.n_threads_batch = self._threads
+        parameters.n_threads_batch = self._prefill_threads
         return parameters
 
 

@@ -108,6 +108,7 @@ def main() -> int:
                 context_tokens=get_int(command, "context_tokens"),
                 batch_tokens=get_int(command, "batch_tokens"),
                 threads=get_int(command, "threads"),
+                prefill_threads=get_int(command, "prefill_threads"),
             )
             renderer = ChatRenderer(Path(get_str(command, "path")), get_str(command, "chat_template"), weights)
             child = ModelChild(pipe, weights, renderer, get_int(command, "parallel"), clock=time.monotonic)

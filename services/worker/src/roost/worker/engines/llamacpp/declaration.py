@@ -13,7 +13,9 @@ KIND: Final = EngineKind(
     check=lambda spec: check_file_source(spec.source, spec.engine),
     data_options=frozenset({"threads", "batch_tokens", "chat_template"}),
     options={
-        "threads": OptionRule(1, 256, meaning="CPU threads. Default: the worker's `--threads`."),
+        "threads": OptionRule(
+            1, 256, meaning="CPU threads. They affect the output. Default: the worker's `--threads` if set, else 1 for decoding."
+        ),
         "batch_tokens": OptionRule(1, 8192, meaning="Prefill chunk size."),
         "chat_template": OptionRule(meaning="A Jinja chat template. Default: the file's."),
     },

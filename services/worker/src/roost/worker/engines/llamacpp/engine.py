@@ -45,8 +45,11 @@ ChildReply = Message | RoostError
 class LlamaCppModel(GgufModel):
     """A model in a child process. Routes the child's messages to their generations, and fails them all if the child dies."""
 
-    def __init__(self, spec: ModelSpec, *, stall_timeout_s: float, logs: ModelLogs | None, launcher: ChildLauncher) -> None:
+    def __init__(
+        self, spec: ModelSpec, *, prefill_threads: int, stall_timeout_s: float, logs: ModelLogs | None, launcher: ChildLauncher
+    ) -> None:
         self._spec = spec
+        self._prefill_threads = prefill_threads
         self._process = ModelProcess(spec, self, launcher, stall_timeout_s=stall_timeout_s, logs=logs or ModelLogs())
         self._replies: dict[int, asyncio.Queue[ChildReply]] = {}
         self._pending: set[int] = set()  # generations that the child has not finished
@@ -71,6 +74,7 @@ class LlamaCppModel(GgufModel):
             "context_tokens": self._spec.context_tokens,
             "batch_tokens": batch_tokens_of(self._spec),
             "threads": int(self._spec.options.get("threads", threads)),
+            "prefill_threads": int(self._spec.options.get("threads", max(threads, self._prefill_threads))),
             "parallel": self._spec.max_parallel,
             "chat_template": str(self._spec.options.get("chat_template", "")),
         }
@@ -201,24 +205,39 @@ def _resume_fields(replay: TokenReplay, resume: Resume | None, fingerprint: str)
 class LlamaCppEngine(GgufEngine[LlamaCppModel]):
     """Runs each model in its own process and time-slices its generations.
 
-    `threads` is the default per model; more than 1 is slower on shared cores. A process that has pending requests but makes no progress for
-    `stall_timeout_s` is killed.
+    `threads` is the default per model, and affects its output. A prefill's does not, so it may use `prefill_threads` if that is more.
+    A process that has pending requests but makes no progress for `stall_timeout_s` is killed.
     """
 
     package = PACKAGES[LLAMACPP]
     missing = MISSING
 
     def __init__(
-        self, files: FileSource, *, threads: int = 1, stall_timeout_s: float = DEFAULT_STALL_TIMEOUT_S, logs: ModelLogs | None = None
+        self,
+        files: FileSource,
+        *,
+        threads: int = 1,
+        prefill_threads: int = 1,
+        stall_timeout_s: float = DEFAULT_STALL_TIMEOUT_S,
+        logs: ModelLogs | None = None,
     ) -> None:
         super().__init__(files, ChildLauncher(_CHILD), threads=threads)
         self._stall_timeout_s = stall_timeout_s
         self._logs = logs
+        self._prefill_threads = prefill_threads
 
     def _model(self, spec: ModelSpec) -> LlamaCppModel:
-        return LlamaCppModel(spec, stall_timeout_s=self._stall_timeout_s, logs=self._logs, launcher=self._launcher)
+        return LlamaCppModel(
+            spec, prefill_threads=self._prefill_threads, stall_timeout_s=self._stall_timeout_s, logs=self._logs, launcher=self._launcher
+        )
 
 
 def create(context: EngineContext) -> LlamaCppEngine:
     """Create the engine for a worker."""
-    return LlamaCppEngine(context.files, threads=context.threads, stall_timeout_s=context.stall_timeout_s, logs=context.logs)
+    return LlamaCppEngine(
+        context.files,
+        threads=context.exact_threads,
+        prefill_threads=context.threads,
+        stall_timeout_s=context.stall_timeout_s,
+        logs=context.logs,
+    )

@@ -11,6 +11,7 @@ from typing import Final
 from roost.cluster.catalogue import ModelSpec
 from roost.worker.engines.process.child_process import ChildProcess
 from roost.worker.engines.process.sandbox import filter_environment, sandboxed_command
+from roost.worker.engines.process.spinning import with_short_spin
 
 SPARE_DELAY_S: Final = 0.03  # starting a process blocks the event loop, so the requests that waited for the load go first
 _ENVIRONMENT: Final = {"GGML_NO_BACKTRACE": "1", "PYTHONUNBUFFERED": "1"}  # an abort must not start a debugger
@@ -51,5 +52,5 @@ class ChildLauncher:
 
     async def _spawn(self, gpu_variables: Mapping[str, str], after_s: float = 0.0) -> ChildProcess:
         await asyncio.sleep(after_s)
-        environment = {**self._defaults, **filter_environment(os.environ), **_ENVIRONMENT, **gpu_variables}
+        environment = with_short_spin({**self._defaults, **filter_environment(os.environ), **_ENVIRONMENT, **gpu_variables})
         return await ChildProcess.spawn(sandboxed_command(self._module), lambda _: None, lambda _: None, environment=environment)

@@ -74,6 +74,10 @@ class ModelProcess:
         """The child's process id, or 0 before it starts."""
         return self._child.pid if self._child else 0
 
+    def is_stopped(self) -> bool:
+        """Return whether a signal or a debugger has stopped the child."""
+        return self._child is not None and self._child.is_stopped()
+
     def send(self, message: Message) -> None:
         """Queue a message for the child. Drop it if the child has exited."""
         if self._child is not None:

@@ -10,7 +10,7 @@ from __future__ import annotations
 import asyncio
 import json
 import math
-from collections.abc import Awaitable, Callable, Hashable
+from collections.abc import Callable, Hashable
 from typing import Any, Final, Generic, Protocol, TypeVar
 from urllib.parse import quote, urlsplit
 
@@ -32,7 +32,6 @@ MAX_ERROR_BYTES: Final = 1024 * 1024
 _REDIRECTS: Final = (307, 308)
 
 P = TypeVar("P", bound=StreamParser)
-T = TypeVar("T")
 
 
 class Sender(Protocol):
@@ -168,7 +167,7 @@ class Call(Generic[P]):
             may_stall
             and not is_done
             and (self.may_stall_midway if self.has_output else self.may_stall)
-            and now - max(self.waiting_since, watch.last_output_at) >= self._stall_s
+            and now - max(self.waiting_since, watch.last_output_at, watch.copied_at) >= self._stall_s
         ):
             watch.record_stall(is_midway=parser.events > 0)
             if watch.ttft is not None and not (self._stalls or self.has_output):  # the first limit may have been that of a suspect server
@@ -226,7 +225,6 @@ class UpstreamClient:
         self._base_path, self._root_path = (quote(urlsplit(url).path, safe="/%:@") for url in (server.base_url, server.root_url))
         self._max_parked = spec.max_parallel
         self._parked: dict[Hashable, Call[Any]] = {}
-        self._side_calls = 0
         self._timer: asyncio.TimerHandle | None = None
 
     async def __aenter__(self) -> None:
@@ -241,7 +239,7 @@ class UpstreamClient:
     @property
     def is_waiting(self) -> bool:
         """Whether any request is waiting for data from the server right now."""
-        return self._side_calls > 0 or any(call.waiting_since < math.inf for call in self.calls)
+        return any(call.waiting_since < math.inf for call in self.calls)
 
     @property
     def has_silent_parked_call(self) -> bool:
@@ -259,14 +257,6 @@ class UpstreamClient:
         if self._timer is None:
             self._timer = self._loop.call_later(CHECK_S, self._check_timeouts)
         return Call(self, route, HttpRequest(path + self.server.request_query, http.body, headers, http.method, http.is_stream), parser)
-
-    async def wait(self, side_call: Awaitable[T]) -> T:
-        """Await a management call that a request depends on, such as a KV cache restore. A hang then counts as the server's."""
-        self._side_calls += 1
-        try:
-            return await side_call
-        finally:
-            self._side_calls -= 1
 
     def park(self, call: Call[Any]) -> None:
         """Keep a stalled call open for `reattach`. Beyond the model's concurrency, close the oldest."""

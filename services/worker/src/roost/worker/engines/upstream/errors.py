@@ -117,7 +117,8 @@ def relayed_error(spec: ModelSpec, status: int, headers: Headers, body: bytes) -
     if isinstance(details, dict) and not isinstance(details.get("code"), str) and _TOO_LONG.search(message):
         details["code"] = "context_length_exceeded"
         if spec.engine == LLAMA_SERVER:
-            details["message"] = f"{message} ({context_setting(spec)}; options.batch_tokens for embeddings)"
+            is_batch = _TOO_LARGE in message and "batch_tokens" in spec.options
+            details["message"] = f"{message} (the limit comes from {'options.batch_tokens' if is_batch else context_setting(spec)})"
         body = json.dumps(parsed).encode()
     return 400 if status == 500 else status, body
 

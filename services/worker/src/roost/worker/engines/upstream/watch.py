@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import math
+from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import Final
 
@@ -16,6 +17,7 @@ from roost.worker.engines.upstream.ttft_limit import TtftLimit
 from roost.worker.timeouts import scaled_timeout
 
 PROBES: Final = 2  # consecutive failed probes before the server is lost; a single one may be a brief pause
+MAX_COPY_S: Final = 600.0  # a server that takes longer to write or read a KV cache counts as silent
 CHECKS_PER_TIMEOUT: Final = 10  # checks per `check_timeout_s`
 
 
@@ -42,8 +44,9 @@ class ServerWatch:
         self._client = client
         self._now = asyncio.get_running_loop().time
         self._pending: set[PendingRequest] = set()
+        self._side_calls: list[float] = []  # until when each excuses the server's silence
         self._last_activity_at = 0.0  # time of any data from the server
-        self._last_work_at = -math.inf
+        self._last_work_at = self._copied_at = -math.inf
         self._owed_since = math.inf
         self._has_stalled = False
         self.last_output_at = 0.0  # time of the model's last output; read-only for callers
@@ -62,13 +65,40 @@ class ServerWatch:
 
     @property
     def owes_output_since(self) -> float:
-        """Since when requests have waited without any output, or infinity. Requests that stalled and left still count."""
-        return max(self._owed_since, self.last_output_at)
+        """Since when requests have waited without any output or copying, or infinity. Requests that stalled and left still count."""
+        return max(self._owed_since, self.last_output_at, self.copied_at)
+
+    @property
+    def copied_at(self) -> float:
+        """When the server was last writing or reading a KV cache."""
+        return self._now() if self.is_copying else self._copied_at
 
     @property
     def silent_s(self) -> float:
         """For how long the server has sent nothing, not counting times without a pending request."""
         return self._now() - self._last_activity_at
+
+    @property
+    def has_side_call(self) -> bool:
+        """Whether a management call is waiting for the server."""
+        return bool(self._side_calls)
+
+    @property
+    def is_copying(self) -> bool:
+        """Whether the server is writing or reading a KV cache. llama.cpp then sends no output for any request."""
+        return bool(self._side_calls) and self._now() < max(self._side_calls)
+
+    @contextlib.contextmanager
+    def side_call(self, *, is_copy: bool) -> Iterator[None]:
+        """Record that a management call waits for the server during the block. A copy of a KV cache counts as the server's work."""
+        until = self._now() + MAX_COPY_S if is_copy else -math.inf
+        self._side_calls.append(until)
+        try:
+            yield
+        finally:
+            self._side_calls.remove(until)
+            if is_copy:
+                self._last_activity_at = self._copied_at = self._now()
 
     def begin_request(self, characters: int) -> PendingRequest:
         """Mark a request with a prompt of this length as waiting on the server, until `end_request`."""
@@ -87,7 +117,8 @@ class ServerWatch:
 
     def prefills_due_at(self) -> float:
         """Return the time until which a pending request's prefill may hold up all output."""
-        return max((max(one.sent_at, self.last_output_at) + one.prefill_s for one in self._pending if one.prefill_s), default=-math.inf)
+        since = max(self.last_output_at, self.copied_at)
+        return max((max(one.sent_at, since) + one.prefill_s for one in self._pending if one.prefill_s), default=-math.inf)
 
     def excused_until(self) -> float:
         """Return the time before which no request counts as stalled. Computing excuses at most half of `timeout_s`, as a hang may spin."""

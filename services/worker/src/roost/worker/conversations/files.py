@@ -1,0 +1,88 @@
+"""The files through which KV caches pass. Freeing gigabytes takes seconds, so a file's last descriptor is closed off the event loop."""
+
+from __future__ import annotations
+
+import asyncio
+import fcntl
+import os
+import secrets
+import tempfile
+import time
+import weakref
+from collections.abc import Iterator
+from concurrent.futures import Future, ThreadPoolExecutor
+from contextlib import contextmanager, suppress
+from pathlib import Path
+from typing import Final
+
+STALE_S: Final = 60.0  # a younger folder without a lock may be one that another worker has just made
+_PREFIX: Final = ".slots-"
+_closer: Final = ThreadPoolExecutor(1, "close-files")
+
+
+def close_later(descriptor: int) -> Future[None]:
+    """Close a file in a thread. The future is done once its disk space is free."""
+    try:
+        return _closer.submit(os.close, descriptor)
+    except RuntimeError:  # the interpreter is exiting, which closes it
+        return Future()
+
+
+async def wait_closed() -> None:
+    """Wait until the files that were given to `close_later` are closed."""
+    await asyncio.wrap_future(_closer.submit(int))
+
+
+def remove_file(path: Path) -> None:
+    """Remove a file's name now and its content later. Does nothing if that fails."""
+    with suppress(OSError):
+        descriptor = os.open(path, os.O_RDONLY | os.O_NONBLOCK)
+        try:
+            path.unlink()
+        finally:
+            close_later(descriptor)
+
+
+class SlotFolder:
+    """A private folder through which one server's KV caches pass. It stays locked, so that a crashed worker's can be told apart."""
+
+    def __init__(self, parent: Path) -> None:
+        """Create the folder, and remove those that crashed workers left. Raises OSError."""
+        parent.mkdir(parents=True, exist_ok=True)
+        for other in parent.glob(f"{_PREFIX}*"):
+            with suppress(OSError):
+                if time.time() - other.stat().st_mtime > STALE_S:
+                    _remove_folder(other, _locked(other))
+        self.path = Path(tempfile.mkdtemp(prefix=_PREFIX, dir=parent)).absolute()
+        self.close = weakref.finalize(self, _remove_folder, self.path, _locked(self.path))
+
+    @contextmanager
+    def new_file(self) -> Iterator[Path]:
+        """Yield a path that the server can reach by its name, and remove the file afterwards."""
+        path = self.path / secrets.token_hex(8)
+        try:
+            yield path
+        finally:
+            remove_file(path)
+
+
+def _locked(folder: Path) -> int:
+    descriptor = os.open(folder, os.O_RDONLY | os.O_DIRECTORY)
+    try:
+        fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+    except BlockingIOError:
+        os.close(descriptor)
+        raise
+    except OSError:  # NFS locks no folders; another worker then cannot take this one for stale either
+        if time.time() - folder.stat().st_mtime > STALE_S:
+            os.close(descriptor)
+            raise
+    return descriptor
+
+
+def _remove_folder(folder: Path, lock: int) -> None:
+    with suppress(OSError):
+        for path in folder.iterdir():
+            remove_file(path)
+        folder.rmdir()
+    os.close(lock)

@@ -1,0 +1,46 @@
+"""Tell from a GGUF file whether it is an embedder or a reranker, and how llama.cpp combines its token vectors (pooling)."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from pathlib import Path
+from typing import Final
+
+from roost.cluster.model_spec import LLAMA_SERVER, ModelSpec
+from roost.worker.engines.gguf.header import Header, read_header, read_shape, shards_of
+
+RANK: Final = "rank"
+_FILE_POOLINGS: Final = {1: "mean", 2: "cls", 3: "last", 4: RANK}  # llama.h, llama_pooling_type
+
+
+def pooling_of(spec: ModelSpec, header: Header) -> str:
+    """Return the configured pooling type, or else the file's. Return "" for a chat model, whose embedding is that of its last token."""
+    pooling = spec.options.get("pooling") or _FILE_POOLINGS.get(header.get_int("pooling_type"))
+    return str(pooling or ("" if _is_causal(header) else "last"))
+
+
+def takes_whole_inputs(spec: ModelSpec, header: Header) -> bool:
+    """Return whether llama.cpp must compute each of the model's inputs in one batch, as for BERT."""
+    return spec.engine == LLAMA_SERVER and (not _is_causal(header) or pooling_of(spec, header) in ("cls", "mean"))
+
+
+def with_file_pooling(spec: ModelSpec, path: Path) -> ModelSpec:
+    """Return `spec` with `options.pooling` set if its file is a reranker, which decides its routes. Raises BadGguf, OSError.
+
+    Most rerankers name no pooling type, and only their classification head shows what they are.
+    """
+    if spec.engine != LLAMA_SERVER or "pooling" in spec.options:
+        return spec
+    header = read_shape(path)
+    stated = _FILE_POOLINGS.get(header.get_int("pooling_type"))
+    is_reranker = stated == RANK or (stated is None and not _is_causal(header) and has_classifier(path))
+    return replace(spec, options={**spec.options, "pooling": RANK}) if is_reranker else spec
+
+
+def has_classifier(path: Path) -> bool:
+    """Return whether a model has the classification head that a reranker needs. Raises BadGguf, OSError."""
+    return any(read_header(part).has_classifier for part in shards_of(path))
+
+
+def _is_causal(header: Header) -> bool:
+    return bool(header.get_int("attention.causal", 1))

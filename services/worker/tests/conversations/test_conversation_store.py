@@ -1,0 +1,72 @@
+"""The store keeps to its budget, and frees no large file on the event loop. The files are sparse."""
+
+import os
+import tempfile
+import threading
+
+import pytest
+
+from roost.worker.conversations import files, store
+from roost.worker.conversations.matching import Conversation, Owner
+
+GB = 10**9
+
+
+@pytest.fixture
+def saving(tmp_path, monkeypatch):
+    monkeypatch.setattr(store, "FREE_BYTES", -(10**15))  # only the budget counts
+    monkeypatch.setattr(store, "_copy", lambda source, _target: os.close(source) or 0)
+    made = store.ConversationStore(tmp_path, 10 * GB)
+    yield made
+    made.close()
+
+
+def begin(saving, name, size_bytes=4 * GB):
+    return saving.begin(Conversation(Owner("m", "f", name), name.encode(), 1000, 1000), 0.01, size_bytes)
+
+
+def finish(saving, saved):
+    with tempfile.TemporaryFile(dir=saving.folder) as file:
+        file.truncate(saved.size_bytes)
+        saving.finish(saved, os.dup(file.fileno()))
+    return saved
+
+
+async def test_saves_under_way_count_in_the_budget_until_they_end(saving):
+    first, second = begin(saving, "a"), begin(saving, "b")
+    assert not saving.has_space(4 * GB)
+    saving.drop(first)
+    saving.drop(first)
+    assert saving.has_space(4 * GB)
+    finish(saving, second)
+    assert (saving.size_bytes, saving.reserved_bytes) == (4 * GB, 0)
+
+
+async def test_the_copy_for_a_restore_evicts_others_and_must_fit_beside_its_original(saving):
+    assert not saving.has_space(6 * GB)
+    older, newer = (finish(saving, begin(saving, name)) for name in "ab")
+    with saving.space_for_copy(older) as has_space, saving.space_for_copy(older) as has_more:
+        assert (has_space, has_more, list(saving)) == (True, False, [older])
+    assert (newer.file, saving.reserved_bytes) == (-1, 0)
+
+
+async def test_the_last_descriptor_of_a_file_is_closed_in_another_thread(saving, monkeypatch):
+    saved, folder, close, closed_by = finish(saving, begin(saving, "a")), saving.new_folder(), os.close, []
+    await saved.checksum
+
+    def watched(descriptor):
+        if os.fstat(descriptor).st_size >= GB:
+            closed_by.append(threading.current_thread())
+        close(descriptor)
+
+    monkeypatch.setattr(os, "close", watched)
+    with folder.new_file() as path:
+        for each in (path, folder.path / "half-written"):
+            each.touch()
+            os.truncate(each, 4 * GB)
+    folder.close()
+    saving.drop(saved)
+    assert not list(saving.folder.iterdir())
+    await files.wait_closed()
+    assert len(closed_by) == 3
+    assert threading.current_thread() not in closed_by
