@@ -10,6 +10,7 @@ import os
 import shutil
 import signal
 import subprocess
+import sys
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
@@ -24,6 +25,7 @@ from unique_ports import free_port
 
 FOLDER = Path(os.environ.get("ROOST_TEST_SERVERS") or "~/.cache/roost/test-servers").expanduser().absolute()
 SEARCH_PATH = os.pathsep.join((str(FOLDER / "bin"), os.environ.get("PATH", os.defpath)))
+PLAIN_LLAMA = Path(__file__).with_name("plain_llama.py")
 STOP_S = 10.0
 CHATML = "{{ range .Messages }}<|im_start|>{{ .Role }}\n{{ .Content }}<|im_end|>\n{{ end }}<|im_start|>assistant\n"
 _TRAIN = """
@@ -98,7 +100,7 @@ class RunningServer:
 @contextmanager
 def _running(command: Sequence[str], folder: Path, port: int, ready_path: str, settings: Mapping[str, str]) -> Iterator[RunningServer]:
     """Run a server with `folder` as its home, so that it sees none of the user's models and settings."""
-    url, log = f"http://127.0.0.1:{port}", folder / f"{command[0]}.log"
+    url, log = f"http://127.0.0.1:{port}", folder / f"{Path(command[0]).name}.log"
     environment = {"PATH": SEARCH_PATH, "HOME": str(folder), **settings}
     with (
         log.open("ab") as output,
@@ -132,9 +134,9 @@ def ollama(folder: Path, **settings: str) -> Iterator[RunningServer]:
 
 
 def create_in_ollama(server: RunningServer, name: str, file: Path, *, threads: int = 1, template: str = CHATML) -> None:
-    """Import a GGUF file as the model `name`."""
+    """Import a GGUF file as the model `name`. With 0 `threads`, Ollama chooses."""
     modelfile = server.log.with_name("Modelfile")
-    modelfile.write_text(f'FROM {file}\nTEMPLATE """{template}"""\nPARAMETER num_thread {threads}\n')
+    modelfile.write_text(f'FROM {file}\nTEMPLATE """{template}"""\n' + (f"PARAMETER num_thread {threads}\n" if threads else ""))
     command = ["ollama", "create", name, "--file", str(modelfile)]
     done = subprocess.run(command, env=server.environment, capture_output=True, check=False, timeout=HANG_TIMEOUT_S)
     assert done.returncode == 0, done.stderr.decode(errors="replace")
@@ -145,6 +147,15 @@ def llama_router(folder: Path, models: Path, *args: str, **settings: str) -> Ite
     port = free_port()
     command = ["llama-server", "--models-dir", str(models), "--host", "127.0.0.1", "--port", str(port), *args]
     with _running(command, folder, port, "/models", settings) as server:
+        yield server
+
+
+@contextmanager
+def plain_llama(folder: Path, model: Path, *args: str, **settings: str) -> Iterator[RunningServer]:
+    """Run the llama.cpp that Roost bundles, with llama-server's defaults."""
+    port = free_port()
+    command = [sys.executable, str(PLAIN_LLAMA), "--model", str(model), "--host", "127.0.0.1", "--port", str(port), *args]
+    with _running(command, folder, port, "/health", settings) as server:
         yield server
 
 
