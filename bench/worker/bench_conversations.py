@@ -1,8 +1,8 @@
 """Compare what a returning conversation costs on Roost, llama.cpp's router and Ollama.
 
-    python bench/worker/bench_conversations.py [--baseline PYTHON] [--only NAME,...] [--words 1000] [--returns 3] [--threads 2]
+    python bench/worker/bench_conversations.py [--baseline PYTHON] [--only NAME,...] [--words 1000] [--returns 3]
 
-The contenders, model files and requirements are those of bench_swapping.py. There is memory for 1 model, which has 2 slots. In each part,
+The contenders, model files and requirements are those of bench_swapping.py. There is memory for 1 model, and no other setting. In each part,
 the contenders run at once and take turns, one request at a time. `--only` selects contenders, parts or both. The parts are:
 
 - return: 2 models each have a conversation of about 2,000 tokens, and the turns alternate, so each needs a swap. Beforehand, in processes
@@ -40,10 +40,9 @@ from installed_servers import missing
 ROOSTS = ("roost-built-in", "roost-command")
 PEERS = ("router", "ollama")  # the router keeps its default prompt cache in RAM, which "router-tuned" gives up
 PARTS = ("return", "slots", "swap")
-SLOTS, SHARING = 2, 8
+SHARING = 8
 SHARING_LENGTH = 0.3  # of --words
-SENTENCE_WORDS, SENTENCE_TOKENS = 6, 12
-QUESTION_TOKENS = 32  # at most, with the chat template
+SENTENCE_WORDS = 6
 RESPONSE_TIMEOUT_S = 600.0
 
 
@@ -188,7 +187,7 @@ def measure_return(names: Sequence[str], setup: SwapSetup, args: argparse.Namesp
 
 
 def measure_slots(names: Sequence[str], setup: SwapSetup, args: argparse.Namespace) -> Iterator[ProofRow]:
-    title = f"{SHARING} conversations on {SLOTS} slots"
+    title = f"{SHARING} conversations on one model"
     print(f"\n{title}", flush=True)
     chats = [ShelfChat(MODELS[0], seed, round(SHARING_LENGTH * args.words)) for seed in range(SHARING)]
     for name, own in converse(names, setup, chats, SHARING, args.tokens).items():
@@ -215,21 +214,19 @@ def main() -> None:
     parser.add_argument("--returns", type=int, default=3, help="returning turns per contender in the part 'return'")
     parser.add_argument("--swaps", type=int, default=40, help="swaps per version in the part 'swap'")
     parser.add_argument("--tokens", type=int, default=8, help="output tokens per turn")
-    parser.add_argument("--threads", type=int, default=2, help="CPU threads per model")
     args = parser.parse_args()
     only = set(args.only.split(",")) - {""}
     if unknown := only - set(known):
         parser.error(f"--only: {', '.join(sorted(unknown))} is not one of {', '.join(known)}")
     names, parts = ([each for each in group if each in only] or list(group) for group in ((*ROOSTS, *PEERS), PARTS))
-    if min(args.words, args.returns, args.swaps, args.tokens, args.threads) <= 0:
-        parser.error("--words, --returns, --swaps, --tokens and --threads must be positive")
+    if min(args.words, args.returns, args.swaps, args.tokens) <= 0:
+        parser.error("--words, --returns, --swaps and --tokens must be positive")
     if args.baseline and not which(args.baseline):
         parser.error(f"--baseline: {args.baseline} is not an executable file")
     if absent := missing(*{"ollama" if name == "ollama" else "llama-server" for name in names if name != "roost-built-in"}):
         parser.error(f"not installed: {', '.join(absent)}; run scripts/install_model_servers.sh llama.cpp ollama")
-    longest = args.words * SENTENCE_TOKENS // SENTENCE_WORDS + (args.returns + 2) * (QUESTION_TOKENS + args.tokens)
     with tempfile.TemporaryDirectory(prefix="roost-conversations-") as folder:
-        setup = SwapSetup(Path(folder).resolve(), args.threads, resident=1, context_tokens=(longest // 512 + 1) * 512, parallel=SLOTS)
+        setup = SwapSetup(Path(folder).resolve(), resident=1)
         write_models(setup)
         measures = dict(zip(PARTS, (measure_return, measure_slots, measure_swap), strict=True))
         rows = [row for part in parts for row in measures[part](names, setup, args)]

@@ -1,17 +1,18 @@
 """Compare Roost with llama.cpp's router and Ollama when there is memory for only 2 of 4 models.
 
-    python bench/worker/bench_swapping.py [--rounds 3] [--seconds 10] [--clients 8] [--tokens 16] [--threads 1] [--only NAME,...]
+    python bench/worker/bench_swapping.py [--rounds 3] [--seconds 10] [--clients 8] [--tokens 16] [--baseline PYTHON] [--only NAME,...]
     python bench/worker/bench_swapping.py --latency [--swaps 20]
 
 Needs llama-server and ollama: scripts/install_model_servers.sh llama.cpp ollama. A default run takes about 4 minutes.
 conda-forge builds llama.cpp without AVX. For a fair comparison, build it for your CPU and link it into $ROOST_TEST_SERVERS/bin.
 
-The models are 4 copies of SmolLM2 135M (Q8_0) that differ in one byte. All contenders get the same files, threads, context,
-parallelism and request sequence. They run in turns, in rotating order, and each turn starts new processes with no model loaded.
+The models are 4 copies of SmolLM2 135M (Q8_0) that differ in one byte. All contenders get the same files and request sequence, and
+no setting except the limit on memory or loaded models. They run in turns, in rotating order, and each turn starts new processes with no model loaded.
 Clients are closed-loop, send unstreamed chats, and pick models with Zipf popularity (48%, 24%, 16%, 12%). They send for `--seconds`, and
 the turn ends with the last response, so a starved request counts. Failures are not retried and are left out of throughput and latency.
 Loads and the most models in memory at once ("at once") are counted in the same way for all: from the processes that run a model.
-"router" is llama.cpp's router with its default settings. "router-tuned" skips the steps of a load that Roost also skips.
+"router" is llama.cpp's router. The "-tuned" contenders show what flags would gain: 1 thread per model, so that 2 busy models do not spin on
+each other's cores, 4 short slots, and none of the steps of a load that Roost skips. "baseline" is the Roost that `--baseline` runs.
 
 With --latency, there is memory for 1 model. All contenders run at once, and take turns at 1-token requests that alternate between 2 models.
 """
@@ -29,7 +30,7 @@ import time
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import AbstractContextManager, ExitStack, contextmanager, suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import partial
 from pathlib import Path
 from shutil import which
@@ -53,7 +54,6 @@ from unique_ports import free_port
 MODELS = ("model-1", "model-2", "model-3", "model-4")
 POPULARITY = (1, 1 / 2, 1 / 3, 1 / 4)
 RESIDENT = 2
-CONTEXT_TOKENS, PARALLEL = 512, 4
 TIMEOUT_S = 120.0
 WATCH_S = 0.05  # well below the time that a load takes
 SETTLE_S = 0.2  # lets one contender's background work end before the next one is timed
@@ -65,10 +65,7 @@ class SwapSetup:
     """`folder` holds the model files in models/, and the contenders' own files."""
 
     folder: Path
-    threads: int
     resident: int = RESIDENT
-    context_tokens: int = CONTEXT_TOKENS
-    parallel: int = PARALLEL
     python: str = ""  # runs Roost, if not this interpreter's fork server
 
     def file(self, model: str) -> Path:
@@ -105,13 +102,12 @@ def write_models(setup: SwapSetup) -> None:
 @contextmanager
 def run_roost(engine: str, setup: SwapSetup) -> Iterator[Endpoint]:
     """Start a coordinator, a gateway and a worker. The first turn learns the models' size, and the budget holds `resident` + 0.5."""
-    folder = setup.folder / f"{engine}-{crc32(repr(setup).encode()):08x}"  # sizes depend on the limits and on Roost's version
+    folder = setup.folder / f"{engine}-{crc32(repr(setup).encode()):08x}"  # sizes depend on Roost's version
     is_first = not folder.exists()
     folder.mkdir(exist_ok=True)
     keys = f'preset = "llama.cpp"\noptions.program = "{which("llama-server", path=SEARCH_PATH)}"\n' if engine == "command" else ""
-    keys += f'engine = "{engine}"\nlimits = {{ context_tokens = {setup.context_tokens}, parallel = {setup.parallel} }}\n'
     (folder / "models.toml").write_text("".join(f'[models.{model}]\nsource = "path:{setup.file(model)}"\n{keys}' for model in MODELS))
-    flags = ("--models-dir", str(folder), "--threads", str(setup.threads), "--slots", str(RESIDENT * setup.parallel))
+    flags = ("--models-dir", str(folder))
 
     @contextmanager
     def started(memory: str) -> Iterator[tuple[LocalCluster, str]]:
@@ -139,32 +135,29 @@ def run_roost(engine: str, setup: SwapSetup) -> Iterator[Endpoint]:
 
 @contextmanager
 def run_router(tuning: str, setup: SwapSetup) -> Iterator[Endpoint]:
-    args = f"--models-max {setup.resident} --parallel {setup.parallel} --ctx-size {setup.parallel * setup.context_tokens}"
-    args += f" --threads {setup.threads} {tuning}"
-    with llama_router(setup.folder, setup.folder / "models", *args.split()) as server:
+    with llama_router(setup.folder, setup.folder / "models", "--models-max", str(setup.resident), *tuning.split()) as server:
         yield server.url, server.pid
 
 
 @contextmanager
-def run_ollama(setup: SwapSetup) -> Iterator[Endpoint]:
-    limits = {
-        "OLLAMA_MAX_LOADED_MODELS": setup.resident,
-        "OLLAMA_NUM_PARALLEL": setup.parallel,
-        "OLLAMA_CONTEXT_LENGTH": setup.context_tokens,
-    }
-    with ollama(setup.folder, **{name: str(value) for name, value in limits.items()}) as server:
+def run_ollama(setup: SwapSetup, *, is_tuned: bool) -> Iterator[Endpoint]:
+    tuning = {"OLLAMA_NUM_PARALLEL": "4", "OLLAMA_CONTEXT_LENGTH": "512"} if is_tuned else {}
+    home = setup.folder / f"ollama-{is_tuned}"
+    home.mkdir(exist_ok=True)
+    with ollama(home, OLLAMA_MAX_LOADED_MODELS=str(setup.resident), **tuning) as server:
         if not server.get("/api/tags")["models"]:
             for model in MODELS:
-                create_in_ollama(server, model, setup.file(model), threads=setup.threads)
+                create_in_ollama(server, model, setup.file(model), threads=1 if is_tuned else 0)
         yield server.url, server.pid
 
 
-CONTENDERS: Mapping[str, Callable[[SwapSetup], AbstractContextManager[Endpoint]]] = {
+CONTENDERS: dict[str, Callable[[SwapSetup], AbstractContextManager[Endpoint]]] = {
     "roost-built-in": partial(run_roost, "llama-server"),
     "roost-command": partial(run_roost, "command"),
     "router": partial(run_router, ""),
-    "router-tuned": partial(run_router, "--no-warmup --cache-ram 0 --fit off"),  # as Roost starts llama.cpp
-    "ollama": run_ollama,
+    "router-tuned": partial(run_router, "--threads 1 --ctx-size 2048 --no-warmup --cache-ram 0 --fit off"),
+    "ollama": partial(run_ollama, is_tuned=False),
+    "ollama-tuned": partial(run_ollama, is_tuned=True),
 }
 
 
@@ -268,20 +261,23 @@ def main() -> None:
     parser.add_argument("--seconds", type=float, default=10.0, help="how long clients send in each turn")
     parser.add_argument("--clients", type=int, default=8)
     parser.add_argument("--tokens", type=int, default=16, help="output tokens per request")
-    parser.add_argument("--threads", type=int, default=1, help="CPU threads per model")
+    parser.add_argument("--baseline", metavar="PYTHON", help="the interpreter of another Roost version, as a further contender")
     parser.add_argument("--only", default=",".join(CONTENDERS), help="comma-separated contenders (default: %(default)s)")
     parser.add_argument("--latency", action="store_true", help="time single swaps instead of measuring throughput")
     parser.add_argument("--swaps", type=int, default=20, help="swaps per contender with --latency")
     args = parser.parse_args()
     tallies = {name: SwapTally() for name in args.only.split(",")}
+    if args.baseline:
+        CONTENDERS["baseline"] = lambda setup: run_roost("llama-server", replace(setup, python=args.baseline))
+        tallies["baseline"] = SwapTally()
     if unknown := tallies.keys() - CONTENDERS.keys():
         parser.error(f"--only: {', '.join(sorted(unknown))} is not one of {', '.join(CONTENDERS)}")
-    if min(args.rounds, args.seconds, args.clients, args.tokens, args.threads, args.swaps) <= 0:
-        parser.error("--rounds, --seconds, --clients, --tokens, --threads and --swaps must be positive")
-    if absent := missing(*{"ollama" if name == "ollama" else "llama-server" for name in tallies if name != "roost-built-in"}):
+    if min(args.rounds, args.seconds, args.clients, args.tokens, args.swaps) <= 0:
+        parser.error("--rounds, --seconds, --clients, --tokens and --swaps must be positive")
+    if absent := missing(*{"ollama" if "ollama" in name else "llama-server" for name in tallies.keys() - {"roost-built-in", "baseline"}}):
         parser.error(f"not installed: {', '.join(absent)}; run scripts/install_model_servers.sh llama.cpp ollama")
     with tempfile.TemporaryDirectory(prefix="roost-swapping-") as folder:
-        setup, names = SwapSetup(Path(folder).resolve(), args.threads, 1 if args.latency else RESIDENT), list(tallies)
+        setup, names = SwapSetup(Path(folder).resolve(), 1 if args.latency else RESIDENT), list(tallies)
         write_models(setup)
         if args.latency:
             compare_latency(setup, names, args.swaps)
