@@ -2,8 +2,8 @@
 
     python bench/worker/bench_conversations.py [--baseline PYTHON] [--only NAME,...] [--words 1000] [--returns 3]
 
-The contenders, model files and requirements are those of bench_swapping.py. There is memory for 1 model, and no other setting. In each part,
-the contenders run at once and take turns, one request at a time. `--only` selects contenders, parts or both. The parts are:
+The contenders, model files and requirements are those of bench_swapping.py. There is memory for 1 model, and no other setting. In each
+part, the contenders run at once and take turns, one request at a time. `--only` selects contenders, parts or both. The parts are:
 
 - return: 2 models each have a conversation of about 2,000 tokens, and the turns alternate, so each needs a swap. Beforehand, in processes
   of its own, Roost times bare swaps and runs the same conversations without swaps. That gives the warm times and the expected responses.

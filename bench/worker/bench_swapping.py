@@ -7,7 +7,8 @@ Needs llama-server and ollama: scripts/install_model_servers.sh llama.cpp ollama
 conda-forge builds llama.cpp without AVX. For a fair comparison, build it for your CPU and link it into $ROOST_TEST_SERVERS/bin.
 
 The models are 4 copies of SmolLM2 135M (Q8_0) that differ in one byte. All contenders get the same files and request sequence, and
-no setting except the limit on memory or loaded models. They run in turns, in rotating order, and each turn starts new processes with no model loaded.
+no setting except the limit on memory or loaded models. They run in turns, in rotating order, and each turn starts new processes with no
+model loaded.
 Clients are closed-loop, send unstreamed chats, and pick models with Zipf popularity (48%, 24%, 16%, 12%). They send for `--seconds`, and
 the turn ends with the last response, so a starved request counts. Failures are not retried and are left out of throughput and latency.
 Loads and the most models in memory at once ("at once") are counted in the same way for all: from the processes that run a model.
