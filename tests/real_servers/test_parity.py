@@ -143,6 +143,23 @@ def test_a_tiny_model_generates_the_same(roost, models, plain, name):
     with plain(models / f"{name}.gguf") as server:
         assert_same(roost, name, server, requests, 0.05)
     assert ok(roost.http.post("/v1/embeddings", json={"model": name, "input": "a cat"}))["data"][0]["embedding"]
+    assert ok(roost.chat(name))["choices"]
+
+
+def test_a_sliding_window_model_reuses_its_system_prompt_after_a_long_chat_as_llama_cpp_does(tmp_path, plain):
+    template = (
+        "{% for m in messages %}<s>{{ m.role }}\n{{ m.content }}</s>{% endfor %}{% if add_generation_prompt %}<s>assistant\n{% endif %}"
+    )
+    file = write_tiny_gguf(tmp_path / "m.gguf", trained=4096, window=128, chat_template=template)
+    with example_cluster(tmp_path, f'[models.m]\nsource = "path:{file}"\nlimits.parallel = 1') as roost, plain(file) as server:
+        cached = []
+        for http in (roost.http, server.http):
+            messages = [{"role": "system", "content": words(300)}]
+            for turn in range(4):
+                messages += user(words(100, turn + 1))
+                messages.append(answer(http, CHAT, {"model": "m", "messages": messages, "max_tokens": 4})["choices"][0]["message"])
+            cached.append(answer(http, CHAT, {"model": "m", "messages": [messages[0], *user("hi")], "max_tokens": 1})["timings"]["cache_n"])
+    assert cached[0] == cached[1] > 500
 
 
 @pytest.mark.parametrize("name", ["dense", "own-sampling"])
@@ -160,6 +177,7 @@ def test_an_embedder_embeds_the_same_up_to_its_trained_length(roost, models, pla
     with plain(models / "embedder.gguf", "--embeddings", "--batch-size", "4096", "--ubatch-size", "4096") as server:
         assert_same(roost, "embedder", server, requests, 0.001)
     assert ok(roost.http.post("/v1/embeddings", json={"model": "embedder", "input": words(2047)}))["usage"]["prompt_tokens"] == 4096
+    assert roost.http.post("/completion", json={"model": "embedder", "prompt": "a"}).status_code == 400
     too_long = roost.http.post("/v1/embeddings", json={"model": "embedder", "input": words(2048)})
     assert (too_long.status_code, too_long.json()["error"]["code"]) == (400, "context_length_exceeded")
 

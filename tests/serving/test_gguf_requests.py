@@ -5,6 +5,7 @@ import json
 import pytest
 from engine_subjects import needs_xllamacpp
 from example_cluster import example_cluster, ok
+from installed_servers import children_running
 from tiny_gguf import write_tiny_gguf
 
 pytestmark = [pytest.mark.slow, needs_xllamacpp]
@@ -45,6 +46,7 @@ def test_a_request_gets_its_choices_whatever_the_slots(roost, model, n, stream):
 
 def test_many_choices_do_not_end_the_forwarding_of_other_requests(roost):
     choices(roost, EIGHT_CHOICES)
+    roost.http.post(CHAT, json=TRAILING | {"n_cmpl": 8})
     assert text_of(choices(roost, EIGHT_CHOICES, n=1, grammar='root ::= "a"')) == "a"
 
 
@@ -95,7 +97,9 @@ def test_echo_puts_each_prompt_before_its_completions(roost, prompt, n, echoed, 
     assert with_echo == [start + rest for start, rest in zip(echoed, plain, strict=True)]
 
 
-@pytest.mark.parametrize(("fields", "param"), [({"logprobs": 0}, "echo"), ({"logprobs": 2}, "echo"), ({"prompt": [10**8]}, "prompt")])
+@pytest.mark.parametrize(
+    ("fields", "param"), [({"logprobs": 0}, "echo"), ({"logprobs": 2}, "echo"), ({"prompt": [10**8]}, "prompt"), ({"n": 5}, "n")]
+)
 def test_an_echo_that_llama_cpp_cannot_give_is_refused_by_name(roost, fields, param):
     response = roost.http.post("/v1/completions", json={"model": "fast", "prompt": "a", "max_tokens": 1, "echo": True} | fields)
     assert (response.status_code, response.json()["error"]["param"]) == (400, param)
@@ -131,7 +135,10 @@ def test_llama_cpps_own_completion_route_is_counted(roost, fields, prompt_tokens
     assert (record.prompt_tokens, record.output_tokens, record.is_estimate) == (prompt_tokens, output_tokens, False)
 
 
-def test_an_infill_that_the_model_cannot_do_gets_llama_cpps_reason(roost):
+def test_an_infill_that_the_model_cannot_do_gets_llama_cpps_reason_and_restarts_nothing(roost):
+    ok(roost.chat("narrow"))
+    before = children_running(roost.worker_pid, "llama_server")
     response = roost.http.post("/infill", json={"model": "narrow", "input_prefix": "a", "input_suffix": "b"})
     assert response.status_code == 501
     assert "token" in response.json()["error"]["message"]
+    assert set(before) <= set(children_running(roost.worker_pid, "llama_server"))

@@ -146,6 +146,16 @@ async def test_a_restored_turn_equals_a_fresh_prefill(tmp_path, monkeypatch, kin
         assert min(reused[name] for name in ("continue", "regenerate", "edit the last message", "remove reasoning")) > 0.7, reused
 
 
+async def test_restores_of_mere_prefixes_do_not_end_the_saving_of_a_sliding_window_model(tmp_path):
+    async with serving(tmp_path, kind="sliding-window") as running:
+        for seed in range(1, 6):
+            talk = Talk()
+            talk.messages[0]["content"] += " " + Talk(seed).messages[0]["content"]
+            assert await talk.turn(running) < 0.1
+            await running.runtime.unload("m")
+        assert await talk.turn(running) > 0.9
+
+
 @pytest.fixture
 def slow_disk(monkeypatch):
     """Holds up the worker's copy for a restore until the event is set."""

@@ -51,7 +51,7 @@ class RequestSummary:
     can_continue: bool = False  # whether another model server could resume from partial output
     has_long_stop: bool = field(default=False, kw_only=True)  # a stop string of several characters, for which servers hold text back
     is_deterministic: bool = False
-    has_choices: bool = field(default=False, kw_only=True)  # `n` is above 1
+    has_choices: bool = field(default=False, kw_only=True)  # `n`, or llama.cpp's `n_cmpl`, is above 1
 
 
 def summarize_json(route: Route, body: bytes) -> RequestSummary:
@@ -80,7 +80,7 @@ def summarize_json(route: Route, body: bytes) -> RequestSummary:
     summary.prompt_start = _without_cache_markers(with_short_media(prompt))
     if "prompt_cache_key" in fields:
         summary.session = (value_of(fields, "prompt_cache_key", str) or "")[:_MAX_SESSION_CHARACTERS]
-    summary.has_choices = "n" in fields and (value_of(fields, "n", float) or 1) > 1
+    summary.has_choices = (value_of(fields, "n_cmpl", float) or value_of(fields, "n", float) or 1) > 1
     if summary.is_stream:
         seed = value_of(fields, "seed", int)
         summary.is_deterministic = (seed is not None and seed != -1) or value_of(fields, "temperature", float) == 0

@@ -213,7 +213,7 @@ class Slot:
 
     async def restore_saved(self, saved: SavedConversation, shared_tokens: int) -> None:
         """Restore a saved conversation. If that fails, or would take longer than its prefill, the request repeats the prefill."""
-        slots, store = self._slots, self._slots.store
+        slots, store, is_restored = self._slots, self._slots.store, False
         with ExitStack() as held:
             path, is_copied = held.enter_context(slots.calls.folder.new_file()), False
             try:
@@ -223,10 +223,12 @@ class Slot:
             except TimeoutError:
                 log.info("conversation_not_restored", model=slots.model, why="copying it is slower than its prefill")
             if is_copied and await self._restore(path):
-                self._content, self._restored_tokens = SlotContent(saved.conversation, is_saved=True), shared_tokens
+                self._content, is_restored = SlotContent(saved.conversation, is_saved=True), True
+                # Of a mere prefix, a model with context checkpoints may reuse nothing, which says nothing about its other restores.
+                self._restored_tokens = shared_tokens if shared_tokens == saved.conversation.tokens else 0
             elif is_copied:
                 store.drop(saved)
-        store.on_event("restored" if self._restored_tokens else "restore_failed")
+        store.on_event("restored" if is_restored else "restore_failed")
 
     async def _restore(self, path: Path) -> bool:
         calls, is_clean, self._content = self._slots.calls, self._content is EMPTY and self._adapter_fields is None, UNKNOWN

@@ -75,12 +75,8 @@ def start(model: LoadedModel | WrappedModel, prompt: Input | UpstreamBody, sampl
     return model.embed(prompt, sampling.request_id)
 
 
-def must_switch(model: LoadedModel, prompt: Input | UpstreamBody) -> bool:
-    """Return whether the model must restart with other settings for this request. See `HasModes`."""
-    return _has_modes(model) and model.switch_for(prompt)
-
-
-def _has_modes(model: object) -> TypeGuard[HasModes]:
+def has_modes(model: object) -> TypeGuard[HasModes]:
+    """Return whether some requests may need the model to restart."""
     return issubclass(type(model), HasModes)
 
 

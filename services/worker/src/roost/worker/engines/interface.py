@@ -250,7 +250,7 @@ class Embedder(Protocol):
 class HasModes(Protocol):
     """A loaded model whose server cannot do all its tasks with the same settings."""
 
-    def switch_for(self, prompt: Input | UpstreamBody) -> bool:
+    async def switch_for(self, prompt: Input | UpstreamBody) -> bool:
         """Return whether the model must restart for this request. If so, its next start has the settings for it."""
 
 

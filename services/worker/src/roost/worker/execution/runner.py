@@ -134,7 +134,7 @@ class RequestRunner:
                     await self._restart_for(job)
                 if job.adapter and adapter is None:
                     adapter = await self._acquire_adapter(job, spec)
-                if boundary.must_switch(self._host.model(job), engine_input):
+                if boundary.has_modes(base := self._host.model(job)) and await base.switch_for(engine_input):
                     remedy = Remedy.RESTART
                     continue
                 progress.granted(self._clock(), job.lease.residency.ready_at)

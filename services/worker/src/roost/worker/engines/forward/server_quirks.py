@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from roost.cluster.errors import NotServedHere
+from roost.cluster.errors import InvalidField, NotServedHere
 from roost.cluster.model_spec import LLAMA_SERVER, ModelSpec
 from roost.relay.priority import lowest_first_fields
 from roost.relay.routes import CHAT, COMPLETIONS, INFILL, LLAMA_COMPLETION, MESSAGES, RESPONSES
@@ -37,6 +37,8 @@ def relay_for(request: UpstreamBody, spec: ModelSpec, owner: str) -> ResponseRel
     """
     route = request.route
     if spec.engine == LLAMA_SERVER and route in (CHAT, COMPLETIONS) and request.choices > spec.max_parallel:
+        if request.field("echo", bool):
+            raise InvalidField("n", f"must be at most {spec.max_parallel} with echo, because {spec.name} has that many slots")
         raise NotServedHere(f"{spec.name} generates at most {spec.max_parallel} choices at a time", "call Generate for each")
     if is_llama_cpp(spec, owner):
         if route in (CHAT, MESSAGES):

@@ -17,8 +17,9 @@ from typing import Final
 
 from roost.worker.engines.gguf.header import Header
 
-# Per slot. llama.cpp takes 2 near the end of each prompt. The third lets a client replace the last user message.
-CONTEXT_CHECKPOINTS: Final = 3
+# Per slot. llama.cpp takes 2 near the end of each prompt, 1 before its last user message, and 1 after its system prompt.
+CONTEXT_CHECKPOINTS: Final = 4
+CHECKPOINT_SPACING: Final = 2**30  # tokens between any further ones, which would push out that of the system prompt
 MAX_LAYERS: Final = 8192  # bounds the work for a corrupt header
 _RECURRENT: Final = frozenset({"mamba", "mamba2", "rwkv6", "rwkv6qwen2", "rwkv7", "arwkv7"})
 _BOTH_IN_EACH_LAYER: Final = frozenset({"falcon-h1"})

@@ -14,7 +14,7 @@ from typing import Final
 import xllamacpp
 
 from roost.cluster.fingerprints import CPU_TYPE
-from roost.worker.engines.gguf.cache_layout import CONTEXT_CHECKPOINTS
+from roost.worker.engines.gguf.cache_layout import CHECKPOINT_SPACING, CONTEXT_CHECKPOINTS
 from roost.worker.engines.gguf.cpu_features import cpu_fingerprint
 from roost.worker.engines.process.child_pipe import Pipe
 from roost.worker.engines.process.frames import Message, get_int, get_str
@@ -57,6 +57,7 @@ def parameters_of(command: Message) -> xllamacpp.CommonParams:
     parameters.cache_type_v = cache_type(get_str(command, "cache_type_v"))
     parameters.cache_ram_mib = 0  # it would use memory outside the budget
     parameters.n_ctx_checkpoints = CONTEXT_CHECKPOINTS  # only sliding-window and recurrent models make any
+    parameters.checkpoint_min_step = CHECKPOINT_SPACING
     pooling = get_str(command, "pooling")
     if command["embeds"]:  # the server then computes embeddings only for the batches that need them
         parameters.embedding, parameters.n_batch = True, parameters.n_ubatch

@@ -10,6 +10,7 @@ import json
 import secrets
 import ssl
 from collections.abc import Awaitable, Mapping
+from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -90,8 +91,8 @@ class LlamaServerModel(GgufModel, ServesAdapters, ServerOwner):
         self._upstream: OpenAIModel | None = None
         self._store = store
         self._wanted_embeds = embeds
-        self._embeds = True
-        self._is_reranker = self._can_infill = False
+        self._embeds = self._generates_with_embeddings = True
+        self._is_reranker = self._has_pooling = False
         self._folder: SlotFolder | None = None
         self._slots: ServerSlots | None = None
         self._adapter_models: dict[AdapterFile, OpenAIModel] = {}
@@ -124,11 +125,12 @@ class LlamaServerModel(GgufModel, ServesAdapters, ServerOwner):
         except OSError as error:
             raise ModelLoadFailed(self._spec.name, f"cannot create a folder for its KV caches: {error}") from error
         command = load_command(self._spec, path, header, threads)
-        self._can_infill = not command["pooling"]
-        self._embeds = not self._can_infill or self._wanted_embeds.get(self._spec.name, bool(command["embeds"]))
+        self._has_pooling, self._generates_with_embeddings = bool(command["pooling"]), bool(command["embeds"])
+        self._embeds = self._has_pooling or self._wanted_embeds.get(self._spec.name, self._generates_with_embeddings)
         ready = await self._process.open({**command, "embeds": self._embeds, "key": key, "slot_folder": f"{folder.path}/"}, sha256)
         address = get_str(ready, "address")
         self._client = httpx.AsyncClient(
+            base_url=address,
             headers={"Accept-Encoding": "identity", "Authorization": f"Bearer {key}"},
             timeout=httpx.Timeout(MAX_WAIT_S, connect=CONNECT_TIMEOUT_S),
             limits=httpx.Limits(max_connections=None, max_keepalive_connections=self._spec.max_parallel),
@@ -189,12 +191,24 @@ class LlamaServerModel(GgufModel, ServesAdapters, ServerOwner):
         self._check_task(request.route)
         return self._running().forward(request, request_id, resume)
 
-    def switch_for(self, prompt: Input | UpstreamBody) -> bool:
-        route = prompt.route if isinstance(prompt, UpstreamBody) else EMBEDDINGS if isinstance(prompt, Embedding) else None
-        if route is not (INFILL if self._embeds else EMBEDDINGS) or not (route is EMBEDDINGS or self._can_infill):
-            return False
-        self._wanted_embeds[self._spec.name] = not self._embeds
-        return True
+    async def switch_for(self, prompt: Input | UpstreamBody) -> bool:
+        route = prompt.route if isinstance(prompt, UpstreamBody) else EMBEDDINGS if isinstance(prompt, Embedding) else CHAT
+        if not self._embeds:
+            must_switch = route is EMBEDDINGS
+        elif route is INFILL:
+            must_switch = await self._can_infill()
+        else:
+            must_switch = route.task is Task.GENERATE and not self._generates_with_embeddings
+        if must_switch:
+            self._wanted_embeds[self._spec.name] = not self._embeds
+        return must_switch
+
+    async def _can_infill(self) -> bool:
+        """Ask the server whether the model has fill-in-the-middle tokens. It checks that before it reads the body."""
+        with suppress(httpx.HTTPError, RuntimeError):  # the request itself then finds out what is wrong
+            if self._client is not None and not self._has_pooling:
+                return (await self._client.post(INFILL.path)).status_code != httpx.codes.NOT_IMPLEMENTED
+        return False
 
     def _check_task(self, route: Route) -> None:
         """Raise InvalidField for a request that came before the file showed whether this is a reranker, and that it cannot serve."""

@@ -22,7 +22,14 @@ _WRONG_ROUTE: Final = "Did you mean to use v1/"  # in OpenAI's 404 for a complet
 _BUSY: Final = (429, 503, 529)  # 529 is Anthropic's
 # Messages with which llama-server returns 500 for a client's mistake: oversized embedding inputs, images and malformed JSON.
 _TOO_LARGE: Final = "too large to process"
-_CLIENT_ERRORS: Final = ("input is not supported", "Failed to parse messages", "Failed to parse tools", "[json.exception.", _WRONG_ROUTE)
+_CLIENT_ERRORS: Final = (
+    "input is not supported",
+    "Failed to parse messages",
+    "Failed to parse tools",
+    "[json.exception.",
+    "does not support logits",
+    _WRONG_ROUTE,
+)
 _RELAYED: Final = frozenset({404, 405, 406, 409, 410, 411, 412, 414, 415, 416, 451})  # beside those that `error_for_status` calls invalid
 _TOO_LONG: Final = re.compile(
     r"context (length|size|window)|(prompt|input|messages?)\b[^.]{0,40} too (long|large)|too many (input )?tokens|maximum model length",
