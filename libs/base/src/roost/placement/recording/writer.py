@@ -216,7 +216,7 @@ def _placer(placer: PlacerSnapshot) -> Fields:
         "demand_since": learned.demand.since,
         "demand": cast("Sequence[Json]", learned.demand.recent),
         "demand_told": cast("Sequence[Json]", learned.demand.remote),
-        "demand_overlaps": cast("Sequence[Json]", learned.demand.overlaps),
+        **({"demand_overlaps": cast("Sequence[Json]", learned.demand.overlaps)} if learned.demand.overlaps else {}),
         "ready_since": cast("Sequence[Json]", placer.ready_since),
         **({"shares": (placer.shares.virtual_time_s, placer.shares.accounts)} if placer.shares.accounts else {}),
         "bars": [(model, name, *failing_to_json(backoff.failing), backoff.until) for model, name, backoff in placer.backoffs],
