@@ -16,6 +16,7 @@ import typer
 from foreground import Foreground, eventually
 from hang_timeout import HANG_TIMEOUT_S
 from local_cluster import clean_environment
+from tiny_encoders import write_tiny_bert
 from tiny_gguf import write_tiny_gguf
 from unique_ports import free_gateway_port, free_port, free_ports
 
@@ -248,3 +249,17 @@ def test_a_missing_extra_is_an_error_with_its_install_command(package, monkeypat
         serve(tmp_path)
     assert ended.value.exit_code == 1
     assert re.search(r"install.*(gateway|llamacpp)", capsys.readouterr().err)
+
+
+@pytest.mark.slow
+def test_the_start_warns_of_models_that_cannot_load_and_suggests_one_that_generates(tmp_path):
+    write_tiny_gguf(tmp_path / "text.gguf")
+    subprocess.run([*ROOST, "models", "add", "text", "--source", "./text.gguf"], cwd=tmp_path, env=clean_environment(), check=True)
+    entries = {"embedder": write_tiny_bert(tmp_path / "bert.gguf"), "absent": tmp_path / "typo.gguf"}
+    with (tmp_path / "models.toml").open("a") as file:
+        file.writelines(f'\n[models.{name}]\nsource = "path:{path}"\n' for name, path in entries.items())
+        file.write(f'[models.large]\nsource = "path:{tmp_path / "text.gguf"}"\nsize = "2GB"\n')
+    with running(tmp_path, [*ROOST, "serve", "models.toml", "--memory=1GB", "--console-port=0", f"--state-dir={tmp_path}"]) as served:
+        assert served.server.printed(r"roost generate (\S+)")[1] == "text"
+        assert set(re.findall(r"model_cannot_load.*?model=(\w+)", served.server.output.read_text())) == {"absent", "large"}
+        assert (served.complete("text").status_code, served.complete("embedder").json()["error"]["param"]) == (200, "model")

@@ -10,8 +10,9 @@ import logging
 import os
 import shlex
 import signal
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import Final
@@ -26,7 +27,9 @@ from roost.cli.runner import print_stderr
 from roost.client.client import RoostClient
 from roost.client.results import ClusterState
 from roost.client.transport.targets import DEFAULT_TARGET
+from roost.cluster.model_spec import ModelSpec
 from roost.cluster.names import printable
+from roost.cluster.sizes import format_size
 from roost.cluster.worker_state import Liveness
 from roost.coordinator.app import coordinator
 from roost.gateway.app import RunningGateway, gateway
@@ -75,7 +78,7 @@ def _owning(folder: Path) -> Iterator[None]:
             stack.enter_context(locked(folder / "running.lock"))
         except BlockingIOError:
             fix = "stop it, or give this one its own --state-dir and --port"
-            raise CannotStart(f"another `roost serve` is running from {folder}; {fix}") from None
+            raise CannotStart(f"another `roost serve` or `roost up` is running from {folder}; {fix}") from None
         except OSError as error:
             raise CannotStart(f"the folder {folder} cannot be used: {error.strerror}; choose another with --state-dir") from error
         yield
@@ -92,7 +95,8 @@ async def _serve(settings: ServeSettings, log_file: Path, signals: Signals, *, s
         background = [tasks.create_task(_rotate(log_file))]
         if stops_on_hangup:
             background.append(tasks.create_task(_stop_on_hangup(signals)))
-        working = tasks.create_task(_run_worker(settings.worker, stop_worker))
+        usable: list[str] = []
+        working = tasks.create_task(_run_worker(settings.worker, stop_worker, usable))
         state = await until(signals.stop, _wait_for_worker(settings.worker))
         if state is None:
             working.cancel()
@@ -101,7 +105,7 @@ async def _serve(settings: ServeSettings, log_file: Path, signals: Signals, *, s
                 freeze_after_start()
                 get_logger().info("serve_started", http_port=running.http_port, grpc_port=running.port, coordinator_port=scheduler.port)
                 with suppress(OSError):  # serving does not depend on a reader of stdout
-                    print(printable("\n".join(_summary(settings.gateway, running, state, log_file))), flush=True)
+                    print(printable("\n".join(_summary(settings.gateway, running, state, usable, log_file))), flush=True)
                 await signals.stop.wait()
         stop_worker.set()
         for task in background:
@@ -109,13 +113,30 @@ async def _serve(settings: ServeSettings, log_file: Path, signals: Signals, *, s
     get_logger().info("serve_stopped")
 
 
-async def _run_worker(settings: WorkerSettings, stop: asyncio.Event) -> None:
-    """Run the worker until `stop`. After `roost restart`, replace it with a new one, while the gateway holds the arriving requests."""
+async def _run_worker(settings: WorkerSettings, stop: asyncio.Event, usable: list[str]) -> None:
+    """Run the worker until `stop`, and list in `usable` its models that can generate text.
+
+    After `roost restart`, replace it with a new one, while the gateway holds the arriving requests.
+    """
     while not stop.is_set():
         async with worker(settings) as running, reloading(asyncio.Event(), running.reload, running.reload.is_due):
             runtime = running.runtime
             get_logger().info("worker_started", node_id=running.node_id, memory_bytes=runtime.core.cache.budget_bytes)
+            usable[:] = _usable_models(runtime.core.catalogue, runtime.core.cache.budget_bytes)
             await until(stop, runtime.restart.wait_until_due(runtime.wait_idle))
+
+
+def _usable_models(specs: Iterable[ModelSpec], budget_bytes: int) -> Iterator[str]:
+    """Yield the models that can generate text, and warn of each GGUF model that cannot load."""
+    for spec in specs:
+        if spec.has_file and spec.source.startswith("path:") and not spec.context_bytes:
+            why = f"{spec.source} is missing or unreadable; a relative path starts at ROOST_MODELS_DIR"
+            get_logger().warning("model_cannot_load", model=spec.name, why=why)
+        elif spec.has_file and spec.memory_bytes > budget_bytes:
+            why = f"it needs {format_size(spec.memory_bytes)}, but --memory is {format_size(budget_bytes)}"
+            get_logger().warning("model_cannot_load", model=spec.name, why=why)
+        elif not spec.is_encoder and "pooling" not in spec.options:
+            yield spec.name
 
 
 async def _wait_for_worker(settings: WorkerSettings) -> ClusterState:
@@ -141,7 +162,7 @@ async def _rotate(log_file: Path) -> None:
         await asyncio.sleep(LOG_CHECK_S)
 
 
-def _summary(settings: GatewaySettings, running: RunningGateway, state: ClusterState, log_file: Path) -> Iterator[str]:
+def _summary(settings: GatewaySettings, running: RunningGateway, state: ClusterState, usable: list[str], log_file: Path) -> Iterator[str]:
     def url(host: str, port: int, *, has_tls: bool) -> str:
         return f"http{'s' * has_tls}://{join(host, port)}"
 
@@ -157,4 +178,5 @@ def _summary(settings: GatewaySettings, running: RunningGateway, state: ClusterS
         yield "Callers need a key: roost api-keys create NAME"
     elif not (is_loopback_host(settings.host) or settings.access.authenticates):
         yield "Anyone who can reach the API can use the models; --require-keys prevents that."
-    yield f"Ready. Try: {shlex.join(['roost', 'generate', example_model(state), 'Once upon a time'])}" if names else "Ready."
+    state = replace(state, models=tuple(each for each in state.models if each.model.name in usable))
+    yield f"Ready. Try: {shlex.join(['roost', 'generate', example_model(state), 'Once upon a time'])}" if state.models else "Ready."

@@ -137,12 +137,20 @@ def add(
         if _is_for_cluster(cluster, file):
             await add_to_cluster(connection, GROUP if member else MODEL, name, entry, as_json=as_json)
             return
+        if (path := _relative_file(source)) is not None:  # a worker would look for it in its models folder
+            entry["source"] = f"path:{path}"
         text = _read(file) if _resolve(file).exists() else ""
         _write(file, with_models(text, str(file), {name: entry}, "groups" if member else "models"))
         print(f"{file} lists {name}." if text else f"{file} is new and lists {name}. Serve it with: roost serve {file}")
         print("Only processes that read this file serve it. To add a model to all workers of a running cluster, use --cluster.")
 
     run(main, as_json=as_json)
+
+
+def _relative_file(source: str) -> Path | None:
+    """Return the absolute path of a source that names a file relative to the current folder."""
+    path = Path(source.removeprefix("path:"))
+    return path.absolute() if not path.is_absolute() and os.path.isfile(path) else None  # noqa: PTH113  # never raises
 
 
 def _is_for_cluster(cluster: bool, file: Path) -> bool:

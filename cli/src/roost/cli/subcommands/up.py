@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import ExitStack, suppress
 from importlib.resources import files
 from pathlib import Path
 from typing import Annotated
@@ -18,7 +19,7 @@ from roost.cli.local.preconditions import check_installed, checked_models
 from roost.cli.options import START, examples, not_negative, positive
 from roost.cli.runner import print_stderr, run
 from roost.cluster.models.builtin_models import builtin_catalogue
-from roost.service.files import state_home
+from roost.service.files import PRIVATE_FOLDER, locked, make_folder, state_home
 from roost.service.process.addresses import reachable_host
 from roost.service.process.memory_limit import model_memory_bytes
 
@@ -315,7 +316,12 @@ def up(
         for note in notes:
             print_stderr(note)
         options = UpOptions(duration, start_timeout, log_dir, model, prompt, max_tokens, as_json)
-        return await ClusterLifecycle(cluster, plan_cluster(cluster), options).run()
+        with ExitStack() as held:
+            with suppress(OSError):  # it only keeps `roost serve` out; the coordinator reports an unusable folder
+                if cluster.state_dir:
+                    make_folder(Path(cluster.state_dir), PRIVATE_FOLDER)
+                    held.enter_context(locked(Path(cluster.state_dir, "running.lock")))
+            return await ClusterLifecycle(cluster, plan_cluster(cluster), options).run()
 
     run(main, as_json=as_json)
 

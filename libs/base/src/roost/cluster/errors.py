@@ -24,7 +24,10 @@ class NotIdentified(RoostError):
     reason = "NOT_IDENTIFIED"
 
     def __init__(self) -> None:
-        super().__init__("not authenticated: present a token that this server accepts (--token-file), or a client certificate")
+        super().__init__(
+            "not authenticated: the API key or token is missing, unknown or revoked; send a valid one as a bearer token (with `roost`, "
+            "use --token-file), or present a client certificate"
+        )
 
 
 class NotAllowed(RoostError):

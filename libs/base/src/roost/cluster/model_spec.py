@@ -159,6 +159,7 @@ class ModelSpec:
     - `grows_context`: the entry names no context, so `context_tokens` is only the length that the model is loaded with at present.
     - `max_context_tokens`: set by a worker: how far that context can grow, given the model's training and the memory; 0 until known.
     - `workers`: the names of the workers that may serve the model, which may have wildcards; empty for all.
+    - `is_encoder`: set by a worker: the model's file shows that it cannot generate text.
     """
 
     name: str
@@ -189,6 +190,7 @@ class ModelSpec:
     grows_context: bool = False
     max_context_tokens: int = 0
     workers: tuple[str, ...] = ()
+    is_encoder: bool = False
 
     def __post_init__(self) -> None:
         check_model_name(self.name, "name")

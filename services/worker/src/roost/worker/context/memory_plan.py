@@ -14,7 +14,7 @@ from roost.service.telemetry.logs import get_logger
 from roost.worker.engines.gguf.engine import batch_tokens_of, cache_types_of, checkpoints_of, keeps_windows_only, projector_of
 from roost.worker.engines.gguf.header import BadGguf, read_shape, shards_of
 from roost.worker.engines.gguf.memory import CONTEXT_STEP, MemoryNeeds, estimate_memory, estimate_server_memory, projector_compute_bytes
-from roost.worker.engines.gguf.pooling import takes_whole_inputs, with_file_pooling
+from roost.worker.engines.gguf.pooling import takes_whole_inputs, with_file_tasks
 
 SLACK: Final = 0.08  # share by which a sole model may exceed the budget; about 10% with estimation error
 FIRST_ENCODER_TOKENS: Final = 512
@@ -40,7 +40,7 @@ class MemoryPlan:
             path = self._file_of(spec)
             if path is None:
                 return spec
-            spec = _with_first_context(with_file_pooling(spec, path), path)  # kept even if the projector is missing
+            spec = _with_first_context(with_file_tasks(spec, path), path)  # kept even if the projector is missing
             spec = self._fit_context(spec, path)
             if spec.grows_context:
                 spec = replace(spec, max_context_tokens=longest_context(path, spec, self._budget_bytes))

@@ -43,7 +43,7 @@ class PreflightChecks:
         """Raise InvalidField if the prompt is certain to exceed the context window, or the model does not support embeddings."""
         if isinstance(prompt, Embedding) and not spec.has_embeddings:
             raise InvalidField("input", NO_EMBEDDINGS)
-        if engine_kind(spec.engine).is_external and prompt and not isinstance(prompt, Embedding):
+        if engine_kind(spec.engine).routes is not None and prompt and not isinstance(prompt, Embedding):
             route_for(spec, "POST", (CHAT if isinstance(prompt, Chat) else COMPLETIONS).path)
         text = max(prompt.inputs, key=len) if isinstance(prompt, Embedding) else text_of_prompt(prompt)
         engine = self._engines.get(spec.engine)

@@ -24,17 +24,18 @@ def takes_whole_inputs(spec: ModelSpec, header: Header) -> bool:
     return spec.engine == LLAMA_SERVER and (not _is_causal(header) or pooling_of(spec, header) in ("cls", "mean"))
 
 
-def with_file_pooling(spec: ModelSpec, path: Path) -> ModelSpec:
-    """Return `spec` with `options.pooling` set if its file is a reranker, which decides its routes. Raises BadGguf, OSError.
+def with_file_tasks(spec: ModelSpec, path: Path) -> ModelSpec:
+    """Return `spec` with what decides its routes: `is_encoder`, and `options.pooling` for a reranker. Raises BadGguf, OSError.
 
     Most rerankers name no pooling type, and only their classification head shows what they are.
     """
-    if spec.engine != LLAMA_SERVER or "pooling" in spec.options:
+    if spec.engine != LLAMA_SERVER:
         return spec
     header = read_shape(path)
     stated = _FILE_POOLINGS.get(header.get_int("pooling_type"))
-    is_reranker = stated == RANK or (stated is None and not _is_causal(header) and has_classifier(path))
-    return replace(spec, options={**spec.options, "pooling": RANK}) if is_reranker else spec
+    if "pooling" not in spec.options and (stated == RANK or (stated is None and not _is_causal(header) and has_classifier(path))):
+        spec = replace(spec, options={**spec.options, "pooling": RANK})
+    return spec if _is_causal(header) else replace(spec, is_encoder=True)
 
 
 def has_classifier(path: Path) -> bool:

@@ -15,6 +15,7 @@ POOLINGS: Final = ("cls", "last", "mean", RANK)  # how token vectors are combine
 CACHE_TYPES: Final = ("f32", "f16", "bf16", "q8_0", "q5_1", "q5_0", "q4_1", "q4_0", "iq4_nl")  # llama.cpp's KV cache types
 
 _RERANKER_ROUTES: Final = paths_of(Task.RERANK, Task.TOKENIZE)
+_EMBEDDER_ROUTES: Final = paths_of(Task.EMBED, Task.TOKENIZE)
 _ROUTES: Final = paths_of(Task.GENERATE, Task.EMBED, Task.TOKENIZE)
 _ADAPTER_ROUTES: Final = paths_of(Task.GENERATE, Task.TOKENIZE)  # llama.cpp computes embeddings without the request's adapter
 
@@ -32,6 +33,8 @@ def _routes(spec: ModelSpec) -> frozenset[str]:
         return _ADAPTER_ROUTES
     if spec.options.get("pooling") == RANK:
         return _RERANKER_ROUTES
+    if spec.is_encoder:
+        return _EMBEDDER_ROUTES
     is_known = "pooling" in spec.options or spec.context_bytes > 0  # until its file has been read, the model may be a reranker
     return _ROUTES if is_known else _ROUTES | _RERANKER_ROUTES
 

@@ -36,7 +36,7 @@ from roost.worker.engines.gguf.engine import GgufEngine, GgufModel, batch_tokens
 from roost.worker.engines.gguf.header import CHAT_TEMPLATE, Header, read_header
 from roost.worker.engines.gguf.installed import PACKAGES, SERVER_MISSING
 from roost.worker.engines.gguf.memory import saved_state_bytes
-from roost.worker.engines.gguf.pooling import RANK, has_classifier, pooling_of, with_file_pooling
+from roost.worker.engines.gguf.pooling import RANK, has_classifier, pooling_of, with_file_tasks
 from roost.worker.engines.interface import Events, Resume, Sampling
 from roost.worker.engines.logs import ModelLogs
 from roost.worker.engines.openai.dialects import LlamaServer
@@ -113,7 +113,7 @@ class LlamaServerModel(GgufModel, ServesAdapters, ServerOwner):
         key = secrets.token_urlsafe(KEY_BYTES)
         try:
             header = await asyncio.to_thread(read_header, path)
-            self._spec = await asyncio.to_thread(with_file_pooling, self._spec, path)
+            self._spec = await asyncio.to_thread(with_file_tasks, self._spec, path)
             lacks_head = self._spec.options.get("pooling") == RANK and not await asyncio.to_thread(has_classifier, path)
         except (ValueError, OSError) as error:
             raise ModelLoadFailed(self._spec.name, f"{path}: {error}") from error

@@ -22,6 +22,7 @@ _WRONG_ROUTE: Final = "Did you mean to use v1/"  # in OpenAI's 404 for a complet
 _BUSY: Final = (429, 503, 529)  # 529 is Anthropic's
 # Messages with which llama-server returns 500 for a client's mistake: oversized embedding inputs, images and malformed JSON.
 _TOO_LARGE: Final = "too large to process"
+_BATCH_ADVICE: Final = re.compile(r"\. increase the physical batch size \(current batch size: (\d+)\)")  # which no client can follow
 _CLIENT_ERRORS: Final = (
     "input is not supported",
     "Failed to parse messages",
@@ -125,6 +126,7 @@ def relayed_error(spec: ModelSpec, status: int, headers: Headers, body: bytes) -
         details["code"] = "context_length_exceeded"
         if spec.engine == LLAMA_SERVER:
             is_batch = _TOO_LARGE in message and "batch_tokens" in spec.options
+            message = _BATCH_ADVICE.sub(r" in the context size (\1 tokens); split it", message)
             details["message"] = f"{message} (the limit comes from {'options.batch_tokens' if is_batch else context_setting(spec)})"
         body = json.dumps(parsed).encode()
     return 400 if status == 500 else status, body
