@@ -182,6 +182,16 @@ async def test_a_copy_that_is_slower_than_the_prefill_is_abandoned(tmp_path, mon
         assert talk.messages == await undisturbed(running)
 
 
+async def test_a_conversation_keeps_its_prefill_time_through_restores_with_few_new_tokens(tmp_path, stores):
+    async with serving(tmp_path) as running:
+        talk, times = Talk(), []
+        for _ in range(2):
+            await talk.turn(running)
+            await running.runtime.unload("m")
+            times.append(next(iter(stores[-1])).token_s)
+        assert times[0] == times[1] > 0
+
+
 async def test_the_workers_own_copying_is_not_the_servers_silence(tmp_path, slow_disk):
     async with serving(tmp_path, engine_silence_s=1) as running:
         talk = Talk()

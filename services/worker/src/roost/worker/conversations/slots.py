@@ -214,10 +214,11 @@ class Slot:
     async def restore_saved(self, saved: SavedConversation, shared_tokens: int) -> None:
         """Restore a saved conversation. If that fails, or would take longer than its prefill, the request repeats the prefill."""
         slots, store, is_restored = self._slots, self._slots.store, False
+        slots.token_s = slots.token_s or saved.token_s  # a server that only restores never measures a prefill
         with ExitStack() as held:
             path, is_copied = held.enter_context(slots.calls.folder.new_file()), False
             try:
-                async with scaled_timeout(copy_limit_s(shared_tokens, slots.token_s or saved.token_s)):
+                async with scaled_timeout(copy_limit_s(shared_tokens, slots.token_s)):
                     await asyncio.shield(saved.checksum)
                     is_copied = held.enter_context(store.space_for_copy(saved)) and await store.write_to(saved, path)
             except TimeoutError:
