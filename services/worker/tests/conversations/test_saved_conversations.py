@@ -186,7 +186,7 @@ async def test_a_conversation_keeps_its_prefill_time_through_restores_with_few_n
     async with serving(tmp_path) as running:
         talk, times = Talk(), []
         for _ in range(2):
-            await talk.turn(running)
+            await talk.ask(running)
             await running.runtime.unload("m")
             times.append(next(iter(stores[-1])).token_s)
         assert times[0] == times[1] > 0

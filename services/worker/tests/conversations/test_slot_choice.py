@@ -29,6 +29,11 @@ def test_a_short_side_request_leaves_long_conversations_alone():
     assert choose(b"system title", holding(SYSTEM), EMPTY).number == 1
 
 
+def test_a_long_new_conversation_leaves_a_recent_short_one_alone_if_the_older_long_one_can_be_saved():
+    contents = holding(SYSTEM), holding(b"hello")
+    assert [choose(SYSTEM.upper(), *contents, can_save=can_save).number for can_save in (True, False)] == [0, 1]
+
+
 def test_a_new_conversation_takes_a_saved_slot_first_and_else_the_least_recently_used():
     assert choose(b"new", holding(SYSTEM), holding(SYSTEM.upper(), is_saved=True)).number == 1
     assert choose(b"new", holding(SYSTEM), holding(SYSTEM.upper())).number == 0

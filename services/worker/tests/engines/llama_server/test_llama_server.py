@@ -51,7 +51,7 @@ async def test_greedy_decoding_resumes_from_token_ids_and_is_marked_approximate(
 
 @pytest.mark.parametrize(
     ("options", "batch"),
-    [({}, 64), ({"threads": 3}, 192), ({"threads": 16}, 512), ({"batch_tokens": 100}, 100), ({"pooling": "mean"}, 256)],
+    [({}, 128), ({"threads": 3}, 384), ({"threads": 16}, 512), ({"batch_tokens": 100}, 100), ({"pooling": "mean"}, 256)],
 )
 async def test_prefill_on_cpu_uses_small_batches_by_default(
     engine: LlamaServerEngine, tiny_model: Path, options: dict[str, str | int], batch: int

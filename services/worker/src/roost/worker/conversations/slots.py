@@ -17,7 +17,17 @@ from typing import BinaryIO, Final
 from roost.cluster.model_spec import MAX_CONTEXT_TOKENS
 from roost.service.telemetry.logs import get_logger
 from roost.worker.conversations.files import wait_closed
-from roost.worker.conversations.matching import EMPTY, MAX_TEXT_BYTES, MIN_TOKENS, UNKNOWN, Conversation, Owner, SlotContent, choose_slot
+from roost.worker.conversations.matching import (
+    BYTES_PER_TOKEN,
+    EMPTY,
+    MAX_TEXT_BYTES,
+    MIN_TOKENS,
+    UNKNOWN,
+    Conversation,
+    Owner,
+    SlotContent,
+    choose_slot,
+)
 from roost.worker.conversations.slot_calls import SlotCalls
 from roost.worker.conversations.store import ConversationStore, SavedConversation, copy_limit_s
 from roost.worker.engines.byte_chunks import CHUNK_BYTES, ByteChunks
@@ -29,7 +39,6 @@ SAVE_MULTIPLE: Final = 3.0  # recomputing must take this many times as long as s
 SAVE_OVERHEAD_S: Final = 0.005
 UNLOAD_SAVE_S: Final = 20.0  # the longest that saving may delay an unload; the worker allows a close 30 s
 REUSED_SHARE: Final = 0.25  # of the expected tokens; a restore that gives fewer has not paid
-BYTES_PER_TOKEN: Final = 4  # of text, if the server gave no count
 _TIMED_BYTES: Final = 8_000_000  # a smaller save says little about the disk's speed
 _NOT_OF_CACHES: Final = ("batch_tokens=", "context_tokens=", "threads=")  # a KV cache fits a server that differs in these
 

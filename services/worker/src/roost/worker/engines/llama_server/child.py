@@ -21,7 +21,7 @@ from roost.worker.engines.process.frames import Message, get_int, get_str
 
 HOST = "127.0.0.1"
 # On a CPU, a dense model's prefill barely gains from larger batches, and each batch delays the other requests.
-THREAD_BATCH_TOKENS: Final = 64
+THREAD_BATCH_TOKENS: Final = 128
 
 
 def with_cpu_batch_size(command: Message) -> Message:

@@ -72,7 +72,7 @@ KIND: Final = EngineKind(
         "batch_tokens": OptionRule(
             1,
             8192,
-            meaning="Prefill chunk size; smaller chunks stall other streams for less time. Default: 512, or 64 per thread if that is "
+            meaning="Prefill chunk size; smaller chunks stall other streams for less time. Default: 512, or 128 per thread if that is "
             "less for a dense text model on a CPU. An encoder's inputs must fit in it, so its default is the context length.",
         ),
         "chat_template": OptionRule(meaning="A Jinja chat template, without `tojson(sort_keys=true)`. Default: the file's."),
