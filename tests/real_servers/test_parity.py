@@ -30,6 +30,7 @@ from roost.worker.engines.llama_server.engine import load_command
 
 pytestmark = [pytest.mark.slow, needs_xllamacpp, pytest.mark.xdist_group("parity")]
 CHAT, COMPLETIONS = "/v1/chat/completions", "/v1/completions"
+QUANTIZED_TOLERANCE = 0.25  # of a logprob; another batch size or thread count alone moves those of Gemma by 0.1
 THINKING = (
     "{% for m in messages %}{{ m.role }} {% if m.reasoning_content and (preserve_thinking or loop.last) %}"
     "<think>{{ m.reasoning_content }}</think>{% endif %}{{ m.content }} {% endfor %}{% if add_generation_prompt %}assistant{% endif %}"
@@ -208,7 +209,7 @@ def test_a_real_model_generates_the_same(tmp_path, plain, name, pattern, routes)
     file = prepared(name, pattern)
     requests = requests_to_generate("What is the capital of France?", "One, two, three, four, five. " * 50)
     with example_cluster(tmp_path, f'[models.m]\nsource = "path:{file}"') as roost, plain(file) as server:
-        assert_same(roost, "m", server, [request for request in requests if request[0] in routes], 0.1)
+        assert_same(roost, "m", server, [request for request in requests if request[0] in routes], QUANTIZED_TOLERANCE)
 
 
 @pytest.mark.skipif(not (FOLDER / "smolvlm/.installed").exists(), reason="needs scripts/install_model_servers.sh transformers smolvlm")
@@ -220,7 +221,7 @@ def test_a_real_vision_model_sees_the_same(tmp_path, plain):
     request = {"messages": user(content), "max_tokens": 8, "temperature": 0, "logprobs": True, "top_logprobs": 1}
     entry = f'[models.m]\nsource = "path:{model}"\noptions.mmproj = "{projector}"'
     with example_cluster(tmp_path, entry) as roost, plain(model, "--mmproj", str(projector)) as server:
-        assert_same(roost, "m", server, [(CHAT, request)], 0.1)
+        assert_same(roost, "m", server, [(CHAT, request)], QUANTIZED_TOLERANCE)
 
 
 @pytest.mark.parametrize("name", ["dense", "sliding-window", "hybrid", "embedder"])

@@ -142,3 +142,8 @@ def test_an_infill_that_the_model_cannot_do_gets_llama_cpps_reason_and_restarts_
     assert response.status_code == 501
     assert "token" in response.json()["error"]["message"]
     assert set(before) <= set(children_running(roost.worker_pid, "llama_server"))
+
+
+def test_a_completion_may_turn_logprobs_off_as_a_chat_does(roost):
+    body = {"model": "fast", "prompt": "a", "max_tokens": 2, "logprobs": False}
+    assert [choice["logprobs"] for choice in choices(roost, body, "/v1/completions")] == [None]

@@ -18,7 +18,8 @@ _NEXT_IN_LIST: Final = re.compile(rb'"\s{0,16},\s{0,64}"')
 
 def with_short_media(prompt: bytes) -> bytes:
     """Replace each long base64 string that holds media by MEDIA_BYTES that depend on its content."""
-    parts, kept_from, at = [], 0, 0
+    parts: list[bytes] = []
+    kept_from = at = 0
     for _ in range(_MAX_STRINGS):
         while at + _STEP <= len(prompt) and (prompt.find(b" ", at, at + _STEP) >= 0 or prompt.find(b'"', at, at + _STEP) >= 0):
             at += _STEP

@@ -169,7 +169,7 @@ async def test_a_closed_model_leaves_no_process(engine: LlamaCppEngine, tiny_mod
 def test_a_child_ends_with_its_worker(tiny_model: Path) -> None:
     command = [sys.executable, "-m", "roost.worker.engines.llamacpp.child"]
     load_command: Message = {"do": "load", "path": str(tiny_model), "context_tokens": 64, "batch_tokens": 16, "threads": 1, "parallel": 1}
-    load_command = {**load_command, "chat_template": ""}
+    load_command = {**load_command, "prefill_threads": 1, "chat_template": ""}
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL) as child:
         assert child.stdin is not None
         assert child.stdout is not None

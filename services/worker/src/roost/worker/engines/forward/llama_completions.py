@@ -43,8 +43,8 @@ class LlamaCompletionRelay(ResponseRelay):
         self._choices = max(1, int(request.choices))
         self._alternatives = request.field("logprobs", int)
         self._offsets: Counter[int] = Counter()  # the characters that each choice has sent
-        if self._alternatives == 0:  # with 0, llama.cpp would leave out the chosen token's too
-            self.request_fields = {"logprobs": 1}
+        # A server that did echo would repeat the prompt. With 0 alternatives, llama.cpp would leave out the chosen token's logprob too.
+        self.request_fields = {"echo": False, "logprobs": 1} if self._alternatives == 0 else {"echo": False}
 
     def whole_body(self, body: bytes, model_field: str) -> bytes:
         return self._rewritten(super().whole_body(body, model_field))
@@ -66,7 +66,7 @@ class LlamaCompletionRelay(ResponseRelay):
         if self.echoed and index not in self._offsets:
             choice["text"] = self.echoed[index // self._choices] + choice["text"]
         if self._alternatives is not None and (entries := (choice.get("logprobs") or {}).get("content")):
-            shown = entries if self._alternatives else [{**entry, "top_logprobs": []} for entry in entries]
+            shown: list[Any] = entries if self._alternatives else [{**entry, "top_logprobs": []} for entry in entries]
             with suppress(KeyError):  # with `post_sampling_probs`, they are not logarithms
                 choice["logprobs"] |= completion_logprobs(shown, self._offsets[index])
         self._offsets[index] += len(choice["text"])
