@@ -219,9 +219,10 @@ class CommandEngine:
     ) -> tuple[ServerProcess, ListedModel]:
         log = self._context.logs.begin_run(spec.name, line.command[0])
         threads = dict.fromkeys(preset_of(spec).thread_variables, str(self._threads(spec)))
-        process = ServerProcess(
-            line, {**threads, **self._environment(line)}, float(spec.options.get("stop_timeout_s", DEFAULT_STOP_TIMEOUT_S)), log
-        )
+        environment = {**threads, **self._environment(line)}
+        if server_kind(spec) not in ("vllm", "sglang"):  # these bind and tune their own threads
+            environment = with_short_spin(environment)
+        process = ServerProcess(line, environment, float(spec.options.get("stop_timeout_s", DEFAULT_STOP_TIMEOUT_S)), log)
         try:
             timeout_s = float(spec.options.get("ready_timeout_s", math.inf))  # the worker's --load-timeout also applies
             async with task_scope() as tasks:
@@ -282,7 +283,7 @@ class CommandEngine:
         """Build a model server's environment variables: the worker's own, except ROOST_*, plus those configured for the model."""
         inherited = {name: value for name, value in self._context.environment.items() if not name.startswith("ROOST_")}
         path = _with_folders_of(line.command[0], pathsep.join((inherited.get("PATH", defpath), sysconfig.get_path("scripts"))))
-        return with_short_spin({**inherited, "PATH": path, "PYTHONUNBUFFERED": "1", **line.env})
+        return {**inherited, "PATH": path, "PYTHONUNBUFFERED": "1", **line.env}
 
     async def close(self) -> None:
         """Stop all servers, in parallel."""
