@@ -7,6 +7,7 @@ import textwrap
 import pytest
 
 from roost.cluster.catalogue import CatalogueError, parse_catalogue
+from roost.service.codec.workers import catalogue_model_from_wire, catalogue_model_to_wire
 from roost.worker.engines.logs import MAX_LINE_BYTES, MAX_LINES, ModelLog
 
 
@@ -98,3 +99,20 @@ def test_another_package_adds_an_engine_and_a_broken_one_stops_nothing(tmp_path)
     """
     ran = subprocess.run([sys.executable, "-c", textwrap.dedent(program)], capture_output=True, text=True, check=True)
     assert "hohoho" in ran.stdout.splitlines()
+
+
+@pytest.mark.parametrize(
+    ("entry", "lacks_pictures"),
+    [
+        ('source = "path:m.gguf"', True),
+        ('source = "path:m.gguf"\nexact = true', True),
+        ('source = "path:m.gguf"\noptions.mmproj = "p.gguf"', False),
+        ('source = "path:m.gguf"\npreset = "llama.cpp"', True),
+        ('source = "path:m.gguf"\npreset = "llama.cpp"\nargs = ["--mmproj", "p.gguf"]', False),
+        ('source = "hf:org/repo"\npreset = "vllm"', False),
+        ('source = "https://provider.example/v1#m"', False),
+    ],
+)
+def test_a_worker_reports_the_models_that_cannot_read_pictures(entry, lacks_pictures):
+    model = parse_catalogue(f"[models.m]\n{entry}", "models.toml").get("m").to_catalogue_model()
+    assert catalogue_model_from_wire(catalogue_model_to_wire(model)).lacks_pictures is lacks_pictures

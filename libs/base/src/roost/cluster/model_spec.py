@@ -57,6 +57,7 @@ class EngineKind:
     - `check_adapter`: validates the entry of a LoRA adapter, which has its base model's settings. Unset if the engine has no adapters.
     - `can_grow_context`: whether a worker may restart the model of an entry that names no context with a longer one.
     - `lacks_tools`: whether an entry's server is known to be unable to call tools.
+    - `lacks_pictures`: whether an entry's server is known to be unable to read pictures.
     - `data_options`: the options that a distributed entry may have, since they cannot run a program or read a file or a secret. Unset if
       the engine accepts no distributed entries.
     - `free_argument`: returns the first of an entry's `args` that a distributed entry may not have, or "".
@@ -73,6 +74,7 @@ class EngineKind:
     check_adapter: Callable[[ModelSpec], None] | None = None
     can_grow_context: Callable[[ModelSpec], bool] = lambda spec: spec.has_file
     lacks_tools: Callable[[ModelSpec], bool] = lambda _: False
+    lacks_pictures: Callable[[ModelSpec], bool] = lambda _: False
     data_options: frozenset[str] | None = None
     free_argument: Callable[[ModelSpec], str] = lambda spec: next(iter(spec.args), "")
 
@@ -314,6 +316,7 @@ class ModelSpec:
             footprint=self.footprint,
             base=self.base,
             lacks_tools=engine_kind(self.engine).lacks_tools(self),
+            lacks_pictures=engine_kind(self.engine).lacks_pictures(self),
         )
 
     def __repr__(self) -> str:

@@ -153,6 +153,7 @@ class CatalogueModel:
     base: str = ""  # for a LoRA adapter, the model that it is loaded into
     lacks_tools: bool = False  # its server is known to be unable to call tools
     group: ModelGroup | None = None  # set if the entry is a group of other entries, which no worker loads
+    lacks_pictures: bool = False  # it is known to be unable to read pictures
 
     def __post_init__(self) -> None:
         check_model_name(self.name, "catalogue.name")

@@ -917,6 +917,7 @@ class CatalogueModel(_message.Message):
     BASE_FIELD_NUMBER: _builtins.int
     LACKS_TOOLS_FIELD_NUMBER: _builtins.int
     GROUP_FIELD_NUMBER: _builtins.int
+    LACKS_PICTURES_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     """Catalogue name, 1-128 characters."""
     engine: _builtins.str
@@ -935,6 +936,8 @@ class CatalogueModel(_message.Message):
     """For a LoRA adapter: the catalogue name of the model that it is loaded into. Empty: not an adapter."""
     lacks_tools: _builtins.bool
     """True: the model's server cannot call tools, such as vLLM without a tool parser. False: it can, or that is not known."""
+    lacks_pictures: _builtins.bool
+    """True: the model cannot read pictures, such as a GGUF model without a projector. False: it can, or that is not known."""
     @_builtins.property
     def aliases(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """Alternative names for requests, at most 32, with the same limits as name."""
@@ -964,10 +967,11 @@ class CatalogueModel(_message.Message):
         base: _builtins.str = ...,
         lacks_tools: _builtins.bool = ...,
         group: Global___ModelGroup | None = ...,
+        lacks_pictures: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["footprint", b"footprint", "group", b"group"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["aliases", b"aliases", "base", b"base", "context_tokens", b"context_tokens", "download_bytes", b"download_bytes", "engine", b"engine", "footprint", b"footprint", "group", b"group", "lacks_tools", b"lacks_tools", "load_time_s", b"load_time_s", "name", b"name", "simulated", b"simulated", "size_bytes", b"size_bytes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["aliases", b"aliases", "base", b"base", "context_tokens", b"context_tokens", "download_bytes", b"download_bytes", "engine", b"engine", "footprint", b"footprint", "group", b"group", "lacks_pictures", b"lacks_pictures", "lacks_tools", b"lacks_tools", "load_time_s", b"load_time_s", "name", b"name", "simulated", b"simulated", "size_bytes", b"size_bytes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -156,6 +156,7 @@ def _model_from_wire(wire: scheduler_pb2.ModelView) -> ModelSnapshot:
         download_bytes=entry.download_bytes,
         base=entry.base,
         lacks_tools=entry.lacks_tools,
+        lacks_pictures=entry.lacks_pictures,
         group=group_from_wire(entry),
     )
     return ModelSnapshot(model, tuple(wire.ready_on), tuple(wire.loading_on), tuple(map(skipped_worker_from_wire, wire.passed_over)))

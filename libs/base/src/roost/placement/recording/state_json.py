@@ -339,6 +339,7 @@ def _named_columns(model: CatalogueModel) -> Sequence[Fields]:
         "download_bytes": model.download_bytes,
         "base": model.base,
         "lacks_tools": model.lacks_tools,
+        "lacks_pictures": model.lacks_pictures,
         "group": None if model.group is None else (model.group.models, model.group.max_wait_s, model.group.weights),
     }
     named: Fields = {key: value for key, value in optional.items() if value}
@@ -370,6 +371,7 @@ def _model_from_json(row: Sequence[Any]) -> CatalogueModel:
         download_bytes=index(named.get("download_bytes", 0)),
         base=str(named.get("base", "")),
         lacks_tools=bool(named.get("lacks_tools")),
+        lacks_pictures=bool(named.get("lacks_pictures")),
         group=ModelGroup(tuple(group[0]), group[1], tuple(group[2])) if (group := named.get("group")) else None,
     )
 

@@ -137,6 +137,7 @@ def catalogue_model_to_wire(model: CatalogueModel) -> state_pb2.CatalogueModel:
         download_bytes=model.download_bytes,
         base=model.base,
         lacks_tools=model.lacks_tools,
+        lacks_pictures=model.lacks_pictures,
         group=None if model.group is None else state_pb2.ModelGroup(**asdict(model.group)),
     )
 
@@ -159,6 +160,7 @@ def catalogue_model_from_wire(wire: state_pb2.CatalogueModel) -> CatalogueModel:
         download_bytes=wire.download_bytes,
         base=wire.base and check_model_name(wire.base, "catalogue.base"),
         lacks_tools=wire.lacks_tools,
+        lacks_pictures=wire.lacks_pictures,
         group=group_from_wire(wire),
     )
 

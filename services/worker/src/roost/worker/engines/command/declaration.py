@@ -17,6 +17,7 @@ from roost.worker.engines.openai.declaration import SERVER_OPTIONS
 
 PORT_IS_READY: Final = "none"  # as `ready_path`: the server is ready once its port accepts connections
 _PLAIN_VALUE: Final = re.compile(r"\w[\w.,-]{0,63}|-1", re.ASCII)  # no path, flag or placeholder
+_NAMES_PROJECTOR: Final = re.compile(r"--mmproj|-mm|--?hf|LLAMA_ARG_(MMPROJ|HF)")  # a hub repository brings its own
 _PARSES_ITSELF: Final = re.compile(r"gpt-oss|mistral", re.IGNORECASE)  # vLLM needs no parser for the formats of these models
 
 
@@ -119,6 +120,14 @@ def _lacks_tools(spec: ModelSpec) -> bool:
     return (routes is not None and "/v1/chat/completions" not in routes) or not (needed <= flags or "--config" in flags or is_built_in)
 
 
+def _lacks_pictures(spec: ModelSpec) -> bool:
+    """Return whether the server cannot read pictures: llama.cpp needs a projector, and some presets have no chat."""
+    preset, line = preset_of(spec), template_of(spec)
+    if preset.needs_gguf:
+        return not (spec.command or any(map(_NAMES_PROJECTOR.match, (*line.command, *line.env))))
+    return preset.routes is not None and "/v1/chat/completions" not in preset.routes
+
+
 def _free_argument(spec: ModelSpec) -> str:
     """Return the first of `args` that is neither a flag which the preset lists as data, nor a plain value of such a flag."""
     flags, words = preset_of(spec).data_flags.split(), iter(spec.args)
@@ -190,5 +199,6 @@ KIND: Final = EngineKind(
     default_parallel=_default_parallel,
     is_external=True,
     lacks_tools=_lacks_tools,
+    lacks_pictures=_lacks_pictures,
     can_grow_context=_can_grow_context,
 )

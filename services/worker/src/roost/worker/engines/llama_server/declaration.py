@@ -93,5 +93,6 @@ KIND: Final = EngineKind(
         "routes": OptionRule(meaning='Further POST paths to forward, such as "/classify, /pooling". The JSON body must name the `model`.'),
     },
     routes=_routes,
+    lacks_pictures=lambda spec: not (spec.mmproj or spec.base),  # an adapter's entry does not show its base model's projector
     default_limits=lambda _: (DEFAULT_CONTEXT_TOKENS, 4),
 )

@@ -11,6 +11,7 @@ from roost.cluster.models.sources import check_file_source
 KIND: Final = EngineKind(
     factory="roost.worker.engines.llamacpp.engine:create",
     check=lambda spec: check_file_source(spec.source, spec.engine),
+    lacks_pictures=lambda _: True,
     data_options=frozenset({"threads", "batch_tokens", "chat_template"}),
     options={
         "threads": OptionRule(

@@ -19,6 +19,7 @@ KIND: Final = EngineKind(
     factory="roost.worker.engines.simulated.engine:create",
     check=_check,
     keys=("gpus",),
+    lacks_pictures=lambda _: True,
     data_options=frozenset({"tier", "profile", "seed", "time_scale"}),
     options={
         "tier": OptionRule(choices=tuple(BANDWIDTH_BY_TIER), meaning="The storage that it loads from."),
