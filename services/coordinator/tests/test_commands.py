@@ -143,6 +143,14 @@ async def test_an_unpin_reaches_the_workers_that_have_the_model_pinned() -> None
         assert outcome_fields(await unpinning) == [("one", False), ("two", True)]
 
 
+async def test_an_unpin_reaches_a_worker_that_cannot_load_the_model_because_it_may_still_hold_a_pin() -> None:
+    failing = [{"name": "sim-a", "failed_loads": 1}]
+    async with running_cluster() as cluster, cluster.worker("one", failing=failing) as one, asyncio.TaskGroup() as tasks:
+        unpinning = tasks.create_task(_unpin(cluster))
+        assert (await one.complete_command()).unpin_model.model == "sim-a"
+        assert outcome_fields(await unpinning) == [("one", False)]
+
+
 async def _unpin(cluster: Cluster) -> coordinator_pb2.UnpinModelResponse:
     return await cluster.coordinator.UnpinModel(coordinator_pb2.UnpinModelRequest(model="sim-a"), timeout=HANG_TIMEOUT_S)
 

@@ -35,6 +35,7 @@ from roost.worker.control.cluster_models import ClusterModels
 from roost.worker.control.commands import CommandHandler
 from roost.worker.control.model_sources import ModelSources
 from roost.worker.control.peers import CoordinatorStream, SidecarAddresses, SidecarStream, TermFence
+from roost.worker.control.pins import keep_pinned
 from roost.worker.control.report_link import LinkTiming, ReportLink, ReportPeer, ReportSource
 from roost.worker.control.reporter import Clocks, Reporter
 from roost.worker.control.restart import MIGRATION_TIMEOUT_S
@@ -50,6 +51,7 @@ from roost.worker.gpu.discovery import FoundGpus, find_gpus
 from roost.worker.gpu.monitor import GpuMonitor
 from roost.worker.metrics import WorkerMetrics
 from roost.worker.model_host import ModelHost
+from roost.worker.pins import SavedPins, pins_file
 from roost.worker.requests.delivery import Deliveries
 from roost.worker.requests.kv_transfer import KvTransfer
 from roost.worker.requests.preflight import PreflightChecks
@@ -173,6 +175,7 @@ async def _worker(settings: WorkerSettings, sources: ModelSources, monitor: GpuM
             background = [
                 *source_tasks,
                 *([] if monitor is None else [tasks.create_task(monitor.run(), name="gpu")]),
+                tasks.create_task(keep_pinned(runtime), name="pins"),
                 tasks.create_task(deliveries.run(), name="deliveries"),
                 tasks.create_task(_update_gauges(reporter, runtime, metrics), name="gauges"),
                 tasks.create_task(_update_health(server, runtime, links), name="health"),
@@ -228,7 +231,9 @@ def build_runtime(settings: WorkerSettings, sources: ModelSources, pools: tuple[
     driver = EffectDriver(WorkerCore(settings.name, catalogue, capacity, unmeasured_load_s=unmeasured_load_s))
     sources.attach_fetcher(driver)
     host = ModelHost(driver, engines, metrics, clock=time.monotonic, load_timeout_s=settings.load_timeout_s, logs=sources.logs)
-    return Runtime(driver, host, PreflightChecks(engines, clock=time.monotonic), metrics, clock=time.monotonic)
+    has_own_folder = settings.state_dir is not None or settings.port != 0  # workers on "any free port" share their default folder
+    pins = SavedPins(pins_file(sources.state_dir, settings.node_id) if has_own_folder else None)
+    return Runtime(driver, host, PreflightChecks(engines, clock=time.monotonic), metrics, clock=time.monotonic, pins=pins)
 
 
 def build_links(settings: WorkerSettings, runtime: Runtime, reporter: Reporter, metrics: WorkerMetrics) -> Links:

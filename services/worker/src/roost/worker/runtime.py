@@ -8,9 +8,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 
 from roost.cluster.catalogue import LiveCatalogue
-from roost.cluster.errors import (
-    ModelInUse,
-)
+from roost.cluster.errors import ModelInUse, RoostError, WorkerDraining
 from roost.cluster.memory.victims import NO_PREFERRED_VICTIMS, Victims
 from roost.cluster.worker_state import CacheResult
 from roost.worker.adapters.manager import AdapterManager
@@ -25,6 +23,7 @@ from roost.worker.execution.runner import RequestRunner
 from roost.worker.execution.waiters import Waiters
 from roost.worker.metrics import WorkerMetrics
 from roost.worker.model_host import ModelHost
+from roost.worker.pins import SavedPins
 from roost.worker.requests.preflight import PreflightChecks
 
 
@@ -37,14 +36,23 @@ class LoadResult:
 
 
 _UNNAMED = Cause("operator")
+_PINNED = Cause("pinned")
 
 
 class Runtime:
     """The worker's asyncio API for running requests and loading models. It wraps the synchronous state machine `WorkerCore`."""
 
     def __init__(
-        self, driver: EffectDriver, host: ModelHost, checks: PreflightChecks, metrics: WorkerMetrics, *, clock: Callable[[], float]
+        self,
+        driver: EffectDriver,
+        host: ModelHost,
+        checks: PreflightChecks,
+        metrics: WorkerMetrics,
+        *,
+        clock: Callable[[], float],
+        pins: SavedPins | None = None,
     ) -> None:
+        self.pins = pins or SavedPins()
         self.core = driver.core
         self.host = host
         self.preparation = ModelPreparation(driver, checks)
@@ -82,6 +90,9 @@ class Runtime:
         lacks_adapter = bool(spec.base) and not self.preparation.adapters_for(spec).is_loaded(spec)
         with self.host.history.loading(spec.base or spec.name, cause):
             result = await self._wait_loaded(self.core.commands.preload(name, started, is_pinned=is_pinned, leaving=leaving))
+        if is_pinned and (resident := self.core.cache.get(spec.base or spec.name)) is not None and resident.is_pinned:
+            self.pins.add(resident.name)
+            await self.pins.save()
         if spec.base:
             while (adapter := await self.preparation.adapters_for(spec).acquire(self.core.catalogue.get(name))) is None:
                 await self._wait_loaded(self.core.commands.preload(name, self._clock(), restarts=True))
@@ -89,6 +100,24 @@ class Runtime:
         if lacks_adapter and result is CacheResult.HIT:
             result = CacheResult.COLD_START
         return LoadResult(result, 0.0 if result is CacheResult.HIT else self._clock() - started)
+
+    async def restore_pin(self, name: str) -> None:
+        """Load and pin a model of `pins`. Raises the errors of `load`.
+
+        A failure is reported with the worker's state, which is how a scheduler knows to send this worker an unpin or unload of the model.
+        """
+        try:
+            await self.preparation.preflight(self.core.catalogue.get(name))
+            if name in self.pins.names:  # it may have been unpinned meanwhile
+                with self.host.history.loading(name, _PINNED):
+                    await self._wait_loaded(self.core.commands.preload(name, self._clock(), is_pinned=True))
+        except RoostError as error:
+            if name not in self.pins.names or isinstance(error, WorkerDraining):
+                return
+            if name not in self.core.failures.snapshot:
+                self.core.failures.load_failed(name, error)
+                self._driver.dispatch()
+            raise
 
     async def _wait_loaded(self, preload: Preload) -> CacheResult:
         ready = self._waiters.wait(preload)
@@ -102,13 +131,19 @@ class Runtime:
         """Unload a model. Return False if it was not resident. Raises UnknownModel, or ModelInUse unless an option below is set.
 
         `when_free` waits until no request uses the model. `migrates` also waits, and migrates resumable streams to other workers.
+        The model's pin ends too, unless the model only moves or has new settings.
         """
-        if not migrates:
-            return await self._unload(name, cause, when_free=when_free)
-        with self.core.migrating(name):
-            return await self._unload(name, cause, when_free=True)
+        if migrates:
+            with self.core.migrating(name):
+                return await self._unload(name, cause, when_free=True, keeps_pin=True)
+        if cause.reason == "removed":  # also if it is in use
+            self.pins.discard(name)
+        try:
+            return await self._unload(name, cause, when_free=when_free, keeps_pin=cause.reason == "changed")
+        finally:
+            await self.pins.save()
 
-    async def _unload(self, name: str, cause: Cause, *, when_free: bool) -> bool:
+    async def _unload(self, name: str, cause: Cause, *, when_free: bool, keeps_pin: bool) -> bool:
         while True:
             self._changed.clear()
             try:
@@ -120,7 +155,10 @@ class Runtime:
                 break
             await self._changed.wait()
         self._driver.dispatch()
-        if (spec := self.core.catalogue.get(name)).base:
+        spec = self.core.catalogue.get(name)
+        if not keeps_pin:
+            self.pins.discard(spec.name)
+        if spec.base:
             return await self.preparation.adapters_for(spec).unload(spec)
         if closing is None:
             return False
@@ -138,7 +176,9 @@ class Runtime:
         self._driver.dispatch()
 
     def unpin(self, name: str) -> bool:
-        """Make a pinned model evictable. Return False if it was not pinned. Raises UnknownModel."""
+        """Make a pinned model evictable. Return False if it was not pinned. Follow it with `pins.save`. Raises UnknownModel."""
+        spec = self.core.catalogue.get(name)
+        self.pins.discard(spec.base or spec.name)
         was_pinned = self.core.commands.unpin(name, self._clock())
         self._driver.dispatch()
         return was_pinned

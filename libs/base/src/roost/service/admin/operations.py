@@ -99,7 +99,8 @@ class Operations:
         if worker_id:
             holders = [view.entry(check_worker_name(worker_id, "worker_id"))]
         else:
-            holders = [entry for entry in view.entries.values() if entry.liveness is Liveness.LIVE and _holds(entry, model)]
+            live = [entry for entry in view.entries.values() if entry.liveness is Liveness.LIVE]
+            holders = [entry for entry in live if _holds(entry, model) or _may_await_pin(entry, model)]
         affected = {entry.node_id for entry in holders if _is_affected(entry, action, view.base_of(model))}
         done = await self._command(sorted(affected), action, timeout_s)
         return _sort_by_worker(
@@ -209,11 +210,18 @@ def _holds(entry: WorkerEntry, model: str) -> bool:
     return model in entry.state.models or (stored is not None and stored.tier is not StorageTier.DISK)
 
 
+def _may_await_pin(entry: WorkerEntry, model: str) -> bool:
+    """Return whether the worker may hold a pin of the model that its report does not show, because the model has failed or cannot load."""
+    return model in entry.state.failing
+
+
 def _is_affected(entry: WorkerEntry, action: UnloadModel | UnpinModel, base: str) -> bool:
     """Return whether an unload or unpin command would change anything on this worker.
 
     `base` is the base model if the action names a LoRA adapter, else the action's own model.
     """
+    if _may_await_pin(entry, base) and base not in entry.state.models:
+        return True
     if isinstance(action, UnloadModel):
         return _holds(entry, action.model)
     status = entry.state.models.get(base)

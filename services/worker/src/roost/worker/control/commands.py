@@ -83,6 +83,7 @@ class CommandHandler:
                 self._runtime.reroute(model, requests)
             case UnpinModel(model):
                 self._runtime.unpin(model)
+                await self._runtime.pins.save()
             case Drain(is_resume, grace_s, restarts):
                 return self._runtime.drain(resume=is_resume, grace_s=grace_s, restarts=restarts)
             case Cancel(command_id):

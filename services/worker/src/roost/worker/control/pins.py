@@ -1,0 +1,46 @@
+"""Load and pin a model again whenever its pin has outlived it: after a restart, a crash or a change of its settings."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from typing import Final
+
+from roost.cluster.errors import RoostError
+from roost.placement.state.failures import backoff_s
+from roost.service.telemetry.logs import get_logger
+from roost.worker.runtime import Runtime
+from roost.worker.tasks import task_scope
+
+CHECK_S: Final = 1.0
+
+log = get_logger()
+
+
+async def keep_pinned(runtime: Runtime) -> None:
+    """Keep the models of `runtime.pins` loaded and pinned, until cancelled. A pin waits for a model that the worker does not know yet."""
+    keepers: dict[str, asyncio.Task[None]] = {}
+    async with task_scope() as tasks:
+        while True:
+            keepers = {name: task for name, task in keepers.items() if not task.done()}
+            for name in sorted(runtime.pins.names - keepers.keys()):
+                keepers[name] = tasks.create_task(_keep(runtime, name), name="pinned model")
+            await asyncio.sleep(CHECK_S)
+
+
+async def _keep(runtime: Runtime, name: str) -> None:
+    """Keep one model pinned until its pin is removed. Loads back off while the model fails."""
+    core, attempts, attempted_at = runtime.core, 0, 0.0
+    while name in runtime.pins.names:
+        resident, waited_s = core.cache.get(name), time.monotonic() - attempted_at
+        is_pinned = resident is not None and resident.is_pinned
+        if not is_pinned and name in core.catalogue and not core.is_draining:
+            # A reload of the catalogue clears the failures, and may have removed their cause.
+            attempts = attempts if name in core.failures.snapshot else 0
+            if waited_s >= backoff_s(attempts):
+                try:
+                    await runtime.restore_pin(name)
+                except RoostError as error:
+                    log.warning("pinned_model_not_loaded", model=name, why=str(error), fix=f"to stop trying, run `roost unpin {name}`")
+                attempts, attempted_at = attempts + 1, time.monotonic()
+        await asyncio.sleep(CHECK_S)

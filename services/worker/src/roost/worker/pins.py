@@ -1,0 +1,75 @@
+"""Remember which models an operator has pinned on this worker, in a file of its state folder."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import threading
+from pathlib import Path
+from typing import Final
+
+from roost.service.files import PRIVATE_FOLDER, make_folder, replace_private
+from roost.service.telemetry.logs import get_logger
+
+VERSION: Final = 1
+
+log = get_logger()
+
+
+def pins_file(folder: Path, node_id: str) -> Path:
+    """Return the file for a worker's --node-id, which may be empty. Workers with names can share a state folder, as in Compose."""
+    return folder / (f"pins-{node_id}.json" if node_id else "pins.json")
+
+
+class SavedPins:
+    """The `names` of the models that should be loaded and pinned, whether or not they are now. Without a `file`, nothing is saved.
+
+    A file that cannot be read counts as empty. The first change renames it to end in `.unreadable`.
+    """
+
+    def __init__(self, file: Path | None = None) -> None:
+        self.names: frozenset[str] = frozenset()
+        self._file = file
+        self._is_unreadable = False
+        self._writing = threading.Lock()
+        try:
+            if self._file is not None:
+                self.names = _parse(self._file.read_bytes())
+        except (FileNotFoundError, NotADirectoryError):
+            pass
+        except (OSError, ValueError, RecursionError) as error:
+            self._is_unreadable = True
+            log.warning("pins_not_read", file=str(self._file), why=str(error), fix="pin the models again with `roost load MODEL --pin`")
+        self._saved = self.names
+
+    def add(self, name: str) -> None:
+        self.names |= {name}
+
+    def discard(self, name: str) -> None:
+        self.names -= {name}
+
+    async def save(self) -> None:
+        """Write any change to disk. A failure is logged, and the pins still hold until the worker stops."""
+        if self._file is not None and (self._writing.locked() or self.names != self._saved):
+            await asyncio.to_thread(self._write, self._file)
+
+    def _write(self, file: Path) -> None:
+        with self._writing:
+            names = self.names
+            try:
+                make_folder(file.parent, PRIVATE_FOLDER)
+                if self._is_unreadable and file.exists():
+                    file.replace(file.with_suffix(".unreadable"))
+                self._is_unreadable = False
+                replace_private(file, json.dumps({"version": VERSION, "models": sorted(names)}).encode())
+            except OSError as error:
+                log.warning("pins_not_saved", file=str(file), why=str(error), fix="give the worker a writable --state-dir")
+            else:
+                self._saved = names
+
+
+def _parse(content: bytes) -> frozenset[str]:
+    match json.loads(content):
+        case {"version": version, "models": list(names)} if version == VERSION and all(isinstance(name, str) for name in names):
+            return frozenset(names)
+    raise ValueError(f"it is not version {VERSION} of a list of pins")
