@@ -13,6 +13,7 @@ import typer
 from roost.cli.exits import exit_codes_help
 from roost.cli.options import PANELS
 from roost.cli.runner import print_stderr, run_with_io_errors
+from roost.cli.typed_options import TypedGroup
 from roost.cli.version import version_line
 from roost.service.environment import COMMON_PREFIX, strip_quotes
 from roost.service.process.early_signals import freeze_and_enable_gc
@@ -41,6 +42,7 @@ def build_app(subcommand: str = "") -> typer.Typer:
     """Build the Typer app. If the named subcommand is installed, import only its module, which shortens startup."""
     app = typer.Typer(
         name="roost",
+        cls=TypedGroup,
         no_args_is_help=True,
         pretty_exceptions_show_locals=False,
         context_settings={"help_option_names": ["-h", "--help"], "max_content_width": 110},

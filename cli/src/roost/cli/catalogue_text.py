@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Final
 
@@ -11,6 +12,7 @@ from tomlkit.items import Table
 
 from roost.cluster.catalogue import Catalogue, CatalogueError, parse_catalogue
 from roost.cluster.errors import InvalidField, UnknownModel
+from roost.cluster.setting_names import setting_name
 
 # A zero-byte catalogue is rejected as truncated, so one without models keeps this comment.
 NO_MODELS: Final = "# Model catalogue: one entry per served model.\n"
@@ -92,7 +94,7 @@ def apply_settings(entry: dict[str, object], settings: Iterable[str], *, removes
     """Set KEY=VALUE strings in an entry. With `removes_empty`, KEY= removes the key. Raises InvalidField."""
     for setting in settings:
         key, equals, value = setting.partition("=")
-        *tables, last = key.strip().split(".")
+        *tables, last = _path_of(key)
         if not equals or not all((*tables, last)):
             raise InvalidField("set", f"must be KEY=VALUE, such as limits.context_tokens=8192 (got {setting!r:.80})")
         table = entry
@@ -101,14 +103,25 @@ def apply_settings(entry: dict[str, object], settings: Iterable[str], *, removes
             if not isinstance(inner, dict):
                 raise InvalidField("set", f"{key!r} cannot be set: {each!r} already has a value and is not a table")
             table = inner
+        if "env" not in tables:
+            table.update({setting_name(each): table.pop(each) for each in list(table) if setting_name(each) == last})
         if value.strip() or not removes_empty:
             table[last] = _parse_value(value.strip())
         elif table.pop(last, None) is None:
             raise InvalidField("set", f"{key!r} is not set, so it cannot be removed")
 
 
+def _path_of(key: str) -> list[str]:
+    """Split a dotted key into the documented names. The name of an environment variable keeps its spelling."""
+    parts = key.strip().split(".")
+    names = [setting_name(part) for part in parts]
+    return [*names[:2], *parts[2:]] if names[:2] == ["options", "env"] else names
+
+
 def _parse_value(text: str) -> object:
-    """Parse a TOML value; treat anything else as a plain string."""
+    """Parse a TOML value; treat anything else as a plain string, which the setting's own parser reads."""
+    if re.fullmatch(r"[1-9][0-9]{0,2}\.000|[0-9]{4}-[0-9]{2}-.*", text):  # TOML would read 1.000 as 1, and JSON has no dates
+        return text
     try:
         return tomlkit.value(text).unwrap()
     except (ParseError, ValueError):

@@ -14,6 +14,7 @@ import typer
 from rich.table import Table
 
 from roost.cli.output.tables import console_for_stdout
+from roost.cli.typed_options import TypedCommand
 from roost.cluster.catalogue import ModelSpec
 from roost.cluster.errors import InvalidField
 from roost.cluster.memory.pools import MAX_GPUS, Holding
@@ -57,7 +58,7 @@ The same arguments and seed give bit-identical results."""
 def build_app() -> typer.Typer:
     """Build the Typer app, which has only the `simulate` command."""
     app = typer.Typer(add_completion=False, pretty_exceptions_show_locals=False, context_settings={"help_option_names": ["-h", "--help"]})
-    app.command(name="simulate", epilog=EXAMPLES)(simulate)
+    app.command(name="simulate", cls=TypedCommand, epilog=EXAMPLES)(simulate)
     return app
 
 
@@ -71,7 +72,7 @@ def simulate(
     mode: Annotated[str, typer.Option(help=f"Scheduling mode: {', '.join(PLANES)}.")] = "central",
     workers: Annotated[int, typer.Option(min=1, max=20_000, help="Number of workers.")] = 10,
     slots: Annotated[int, typer.Option(min=1, max=1024, help="Concurrent requests per worker.")] = 4,
-    duration: Annotated[float, typer.Option(min=0.001, help="Virtual seconds during which requests arrive.")] = 60.0,
+    duration: Annotated[float, typer.Option(min=0.001, metavar="S", help="Virtual seconds during which requests arrive.")] = 60.0,
     trace: Annotated[Path | None, typer.Option(help="Replay this trace file instead of random requests.")] = None,
     policy: Annotated[str, typer.Option(help=f"Placement policy: {', '.join(policy_names())}, power-of-3, ...")] = DEFAULT_POLICY,
     seed: Annotated[int, typer.Option(help="Random seed.")] = 1,
@@ -91,11 +92,11 @@ def simulate(
     rate: Annotated[float | None, typer.Option(help="Requests per second (default: 60% of slot capacity).")] = None,
     cv: Annotated[float, typer.Option(min=0.01, help="Burstiness: CV of inter-arrival times; 1 is Poisson.")] = 1.0,
     clients: Annotated[int, typer.Option(min=0, help="Number of closed-loop clients; replaces --rate.")] = 0,
-    think: Annotated[float, typer.Option(min=0.0, help="Mean think time of a closed-loop client, in seconds.")] = 0.0,
+    think: Annotated[float, typer.Option(min=0.0, metavar="S", help="Mean think time of a closed-loop client, in seconds.")] = 0.0,
     service: Annotated[
         float | None, typer.Option(min=0.0, help="Mean of exponential service times, in seconds (default: from token counts).")
     ] = None,
-    load: Annotated[float | None, typer.Option(min=0.0, help="Model load time in seconds (default: from its size).")] = None,
+    load: Annotated[float | None, typer.Option(min=0.0, metavar="S", help="Model load time in seconds (default: from its size).")] = None,
     time_scale: Annotated[float, typer.Option(min=0.0, help="Multiplies the engine's times; 0.1 is 10 times as fast.")] = 1.0,
     report_interval: Annotated[
         float, typer.Option(min=0.05, max=60.0, help="Seconds between a worker's reports when nothing changes.")

@@ -172,7 +172,7 @@ def test_a_group_keeps_its_settings_in_reports_and_recordings():
         ('[groups.g]\nmodels = ["h"]\n[groups.h]\nmodels = ["a", "g"]', "groups.g.models", 11),
         ('[groups.g]\nmodels = ["g"]', "groups.g.models", 11),
         ('[groups.g]\nmodels = ["a", "a"]', "groups.g.models", 11),
-        ('[groups.g]\nmodels = "a"', "groups.g.models", 11),
+        ('[groups.g]\nmodels = 5', "groups.g.models", 11),
         ("[groups.g]", "groups.g.models", 10),
         ('[groups.first]\nmodels = ["b"]', "groups.first", 10),
         ('[groups.v1.5]\nmodels = ["b"]', "groups.v1.5", 10),

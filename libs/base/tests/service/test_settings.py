@@ -110,7 +110,7 @@ def test_bad_settings_exit_2_with_a_line_each_on_stderr(capsys: pytest.CaptureFi
     printed = capsys.readouterr()
     assert caught.value.code == 2
     assert printed.out == ""
-    assert printed.err.startswith("port (--port, ROOST_LAUNDRY_PORT): input should be a valid integer")
+    assert printed.err.startswith("port (--port, ROOST_LAUNDRY_PORT): must be a whole number")
     assert printed.err.count("\n") == 1
 
 

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import datetime as dt
-import re
 import time
 from typing import Annotated, Any
 
@@ -14,13 +12,14 @@ from roost.cli.options import OPERATE, AsJson, examples
 from roost.cli.output.tables import console_for_stdout, table
 from roost.cli.runner import print_json, print_secret, print_stderr, run
 from roost.cli.subcommands.cluster_entries import Assignments, assigned, show_warnings, show_written, time_text
+from roost.client.admin import AdminClient
 from roost.cluster.config_entries import KEY, TENANT, ConfigEntry
-from roost.cluster.errors import InvalidField, UnknownEntry
 from roost.cluster.names import printable
-from roost.service.auth.api_keys import QUOTAS
-from roost.service.auth.tenants import TenantLimits, parse_limits
+from roost.cluster.setting_names import setting_name
+from roost.service.auth.api_keys import QUOTAS, normalized_key
+from roost.service.auth.tenants import OTHERS, TenantLimits, stored_limits
 from roost.service.config.codec import entry_json
-from roost.service.times import duration_s, parse_time
+from roost.service.times import parse_time
 
 
 def _option(flag: str, metavar: str, text: str) -> Any:
@@ -31,7 +30,7 @@ KeyName = Annotated[str, typer.Argument(metavar="NAME", help="Name of the key, s
 TenantName = Annotated[str, typer.Argument(metavar="NAME", help="Name of the tenant, or `others`.", show_default=False)]
 Models = Annotated[list[str] | None, _option("--model", "NAME", "Limit the key to this model, alias or group; repeatable. '*' allows all.")]
 Tenant = Annotated[str | None, _option("--tenant", "NAME", "Tenant that owns its requests; '' for none.")]
-Expires = Annotated[str | None, _option("--expires", "WHEN", "A date or time in UTC, a duration such as 30d or 12h, or never.")]
+Expires = Annotated[str | None, _option("--expires", "WHEN", "A date or time in UTC, a duration such as 12h, 90d or 6mo, or never.")]
 KeyRole = Annotated[str | None, _option("--role", "ROLE", "client (the default), or operator to manage the cluster through a gateway.")]
 PerDay = Annotated[str | None, _option("--tokens-per-day", "N", "Quota of prompt and output tokens per day in UTC, such as 2M, or none.")]
 PerMonth = Annotated[str | None, _option("--tokens-per-month", "N", "The same per calendar month.")]
@@ -76,7 +75,7 @@ def create(
             show_written(result, (), as_json=True)
         else:
             print_secret(result.secret)
-            print_stderr(f"Created the key {name}. It cannot be shown again.")
+            print_stderr(f"Created the key {name}. It cannot be shown again.{_expiry_note(result.entry)}")
             show_warnings(result.warnings)
 
     run(main, as_json=as_json)
@@ -110,7 +109,7 @@ def set_key(
                 tokens_per_month=tokens_per_month,
             )
             result = await client.admin.put(KEY, name, settings, revision=entry.revision)
-        show_written(result, [f"Changed the key {name}."], as_json=as_json)
+        show_written(result, [f"Changed the key {name}.{_expiry_note(result.entry)}"], as_json=as_json)
 
     run(main, as_json=as_json)
 
@@ -118,25 +117,15 @@ def set_key(
 def _changed(settings: dict[str, Any], **given: Any) -> dict[str, Any]:
     """Apply the options that were given to a key's settings."""
     for key, value in given.items():
-        if value in ("", "never" if key == "expires" else "none" if key in QUOTAS else "", ["*"]):
+        if value in ("", ["*"]):
             settings.pop(key, None)
         elif value is not None and value != []:
-            settings[key] = _expiry(value) if key == "expires" else _tokens(value, key) if key in QUOTAS else value
-    return settings
+            settings[key] = value
+    return normalized_key(settings, time.time())
 
 
-def _tokens(text: str, field: str) -> int:
-    if not (found := re.fullmatch(r"([0-9]{1,15})|([0-9]{1,6}(?:\.[0-9]{1,3})?) ?([kmb])", text.strip().lower().replace("_", ""))):
-        raise InvalidField(field, f"must be a number of tokens such as 50000, 500k, 2.5M or 1B, or none (got {text[:80]!r})")
-    return int(found[1]) if found[1] else round(float(found[2]) * 1000 ** ("kmb".index(found[3]) + 1))
-
-
-def _expiry(text: str) -> str:
-    try:
-        unix_s = parse_time(text.strip(), "expires") if (left_s := duration_s(text)) is None else time.time() + left_s
-        return dt.datetime.fromtimestamp(unix_s, dt.UTC).isoformat(timespec="seconds")
-    except (InvalidField, ValueError, OverflowError):
-        raise InvalidField("expires", f"must be such as 30d, 12h, 2030-01-31, 2030-01-31T12:00 or never (got {text[:80]!r})") from None
+def _expiry_note(key: ConfigEntry) -> str:
+    return f" It expires at {_expiry_text(key)} UTC." if "expires" in key.settings else ""
 
 
 @calls_cluster
@@ -191,14 +180,19 @@ def set_tenant(name: TenantName, assignments: Assignments = None, *, connection:
 
     async def main() -> None:
         async with connection.client() as client:
-            try:
-                entry = await client.admin.get(TENANT, name)
-            except UnknownEntry:
-                entry = ConfigEntry(TENANT, name)
-            result = await client.admin.put(TENANT, name, assigned(entry, assignments), revision=entry.revision)
-        show_written(result, [f"{'Changed' if entry.revision else 'Created'} the tenant {name}."], as_json=as_json)
+            entry = await _find_tenant(client.admin, name)
+            result = await client.admin.put(TENANT, entry.name, assigned(entry, assignments), revision=entry.revision)
+        show_written(result, [f"{'Changed' if entry.revision else 'Created'} the tenant {entry.name}."], as_json=as_json)
 
     run(main, as_json=as_json)
+
+
+async def _find_tenant(admin: AdminClient, name: str) -> ConfigEntry:
+    """Return the tenant's entry, or an empty one. `others` is found in any case."""
+    tenants = {tenant.name: tenant for tenant in await admin.entries(TENANT)}
+    if name not in tenants and setting_name(name) == OTHERS:
+        name = max((each for each in tenants if setting_name(each) == OTHERS), default=OTHERS)  # lower case sorts last
+    return tenants.get(name) or ConfigEntry(TENANT, name)
 
 
 @calls_cluster
@@ -213,7 +207,7 @@ def list_tenants(*, connection: Connection, as_json: AsJson = False) -> None:
             return
         rows = table("NAME", "ORIGIN", *map(str.upper, TenantLimits._fields))
         for tenant in tenants:
-            rows.add_row(tenant.name, tenant.origin, *(f"{value:g}" for value in parse_limits(tenant.name, tenant.settings)))
+            rows.add_row(tenant.name, tenant.origin, *(f"{value:.10g}" for value in stored_limits(tenant.settings)))
         console_for_stdout().print(rows)
 
     run(main, as_json=as_json)
@@ -225,7 +219,7 @@ def remove_tenant(name: TenantName, *, connection: Connection) -> None:
 
     async def main() -> None:
         async with connection.client() as client:
-            warnings = await client.admin.delete(TENANT, name)
+            warnings = await client.admin.delete(TENANT, (await _find_tenant(client.admin, name)).name)
         print(printable(f"Removed the tenant {name}."))
         show_warnings(warnings)
 

@@ -22,6 +22,8 @@ from roost.cluster.models.toml_entries import (
     base_model_of,
     check_keys,
     check_table,
+    normalized_group,
+    normalized_model,
     read_adapter,
     read_group,
     read_model,
@@ -31,6 +33,7 @@ from roost.cluster.models.toml_entries import (
 from roost.cluster.models.toml_hints import hint
 from roost.cluster.models.toml_lines import Path, TomlLines
 from roost.cluster.names import check_model_name, nearest_names
+from roost.cluster.setting_names import with_setting_names
 from roost.cluster.values import Table, table
 from roost.cluster.worker_state import CatalogueModel
 
@@ -39,6 +42,7 @@ __all__ = ["Catalogue", "CatalogueError", "CatalogueModel", "LiveCatalogue", "Mo
 MAX_MODELS: Final = 10_000  # a longer listing would not fit in one gRPC message
 MAX_CATALOGUE_CHARACTERS: Final = 4 * 1024 * 1024  # about 400 characters per model
 
+_TABLES: Final = ("models", "groups", "presets")
 _TOML_LINE: Final = re.compile(r"\s*\(at line (\d+), column \d+\)")
 
 
@@ -241,21 +245,23 @@ def parse_catalogue(text: str, origin: str) -> Catalogue:
     groups: dict[str, ModelGroup] = {}
     path: Path = ()
     try:
-        check_keys(document, ("models", "groups", "presets"), "a table of a model catalogue")
+        document = with_setting_names(document, _TABLES)
+        check_keys(document, _TABLES, "a table of a model catalogue")
         path, presets = ("presets",), {}
         for name, entry in check_table(document.get("presets", {}), "").items():
             path = ("presets", name)
             presets[name] = read_preset(name, check_table(entry, ""))
         path = ("models",)
-        entries = check_table(document.get("models", {}), "")
+        entries = dict(check_table(document.get("models", {}), ""))
         models: dict[str, ModelSpec] = {}
         adapters: dict[str, Table] = {}
         for name, entry in entries.items():
             path = ("models", name)
-            if isinstance(check_table(entry, "").get("base", {}), dict):  # a table is part of an unquoted name such as "llama.base"
-                models[name] = read_model(name, with_preset(check_table(entry, ""), presets))
+            entries[name] = normal = normalized_model(check_table(entry, ""))
+            if isinstance(normal.get("base", {}), dict):  # a table is part of an unquoted name such as "llama.base"
+                models[name] = read_model(name, with_preset(normal, presets))
             else:
-                adapters[name] = check_table(entry, "")
+                adapters[name] = normal
         by_alias = names_by_alias(models.values())
         for name, adapter in adapters.items():
             path = ("models", name)
@@ -265,10 +271,11 @@ def parse_catalogue(text: str, origin: str) -> Catalogue:
         path, specs = ("models",), [*models.values(), *specs]
         catalogue = Catalogue(specs)
         path = ("groups",)
-        group_tables = check_table(document.get("groups", {}), "")
+        group_tables = dict(check_table(document.get("groups", {}), ""))
         for name, entry in group_tables.items():
             path = ("groups", name)
             groups[name] = read_group(name, check_table(entry, ""))
+            group_tables[name] = normalized_group(table(entry))
         path = ("groups",)
         catalogue = Catalogue(specs, groups) if groups else catalogue
         for name, group in groups.items():
@@ -301,6 +308,8 @@ def _parse_toml(text: str, origin: str) -> Table:
         line = int(found[1]) if found else max(1, len(text.splitlines()))
         problem = "; ".join(filter(None, (_TOML_LINE.sub("", str(error)), hint(text.split("\n")[line - 1]))))
         raise CatalogueError(origin, line, f"is not valid TOML: {problem}") from error
+    except (ValueError, RecursionError) as error:
+        raise CatalogueError(origin, 1, "has a number with thousands of digits, or values that are nested too deeply") from error
 
 
 def default_catalogue_text() -> str:

@@ -12,6 +12,7 @@ from roost.cluster.errors import InvalidField
 MODEL, GROUP, KEY, TENANT = KINDS = ("model", "group", "key", "tenant")
 API, FILE, BUILT_IN, WORKER = "api", "file", "built-in", "worker"  # where an entry comes from
 MAX_SETTINGS_CHARACTERS: Final = 100_000  # fits a long chat template
+MAX_NESTING: Final = 16  # settings need 3 levels; far more would exhaust the stack of whatever walks them
 
 
 @dataclass(frozen=True, slots=True)
@@ -51,7 +52,12 @@ def parse_settings(text: str | bytes, name: str = "settings") -> dict[str, Any]:
         raise InvalidField(name, f"is not valid JSON: {error}") from None
     if not isinstance(parsed, dict):
         raise InvalidField(name, "must be a JSON object")
-    return parsed
+    level: list[Any] = [parsed]
+    for _ in range(MAX_NESTING):
+        inner = (value for each in level for value in (each.values() if isinstance(each, dict) else each))
+        if not (level := [value for value in inner if isinstance(value, dict | list)]):
+            return parsed
+    raise InvalidField(name, f"is nested more than {MAX_NESTING} levels deep")
 
 
 def check_kind(kind: str) -> str:

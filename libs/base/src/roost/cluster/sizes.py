@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import re
-from decimal import Decimal
 from typing import Final
 
 from roost.cluster.errors import InvalidField
+from roost.cluster.quantities import DIGITS, decimal_of
 
 MAX_SIZE_BYTES: Final = 2**63 - 1  # fits a signed 64-bit integer in every client language
 
@@ -19,7 +19,7 @@ _FACTORS: Final = {
     **{f"{letter}i": 1024**power for power, letter in enumerate("KMGTP", start=1)},
 }
 _FACTOR_BY_FOLDED: Final = {unit.casefold(): factor for unit, factor in _FACTORS.items()}
-_WRITTEN: Final = re.compile(r"([0-9]{1,20}(?:\.[0-9]{1,20})?)\s*([A-Za-z]*)")
+_WRITTEN: Final = re.compile(rf"({DIGITS})\s*([A-Za-z]*)")
 _HINT: Final = 'write bytes or a number with a unit, such as 253113024, "300MB", "13.48GB" or "2GiB"'
 
 
@@ -31,12 +31,12 @@ def parse_size(written: str | int, field: str = "size") -> int:
     if isinstance(written, int):
         return _checked(written, field, str(written))
     match = _WRITTEN.fullmatch(written.strip())
-    if match is None or not match[0].isascii():
+    if match is None:
         raise InvalidField(field, f"{written[:80]!r} is not a size; {_HINT}")
     factor = _FACTOR_BY_FOLDED.get(match[2].casefold())
     if factor is None:
         raise InvalidField(field, f"{match[2]!r} is not a unit of size; {_HINT}")
-    return _checked(int(Decimal(match[1]) * factor), field, written)
+    return _checked(int(decimal_of(match[1]) * factor), field, written)
 
 
 def _checked(size_bytes: int, field: str, written: str) -> int:

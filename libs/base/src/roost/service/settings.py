@@ -7,12 +7,15 @@ from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any, Literal, Self, TypeVar, get_args, get_origin
 
-from pydantic import Field, ValidationError, field_validator, model_validator
+from pydantic import Field, ValidationError, ValidationInfo, field_validator, model_validator
 from pydantic.fields import FieldInfo
 from pydantic_core import ErrorDetails
 from pydantic_settings import BaseSettings, EnvSettingsSource, PydanticBaseSettingsSource, SettingsConfigDict, SettingsError
 
 from roost.cluster.errors import InvalidField
+from roost.cluster.quantities import DAY_S, parse_count, parse_duration, parse_number
+from roost.cluster.setting_names import flag_name
+from roost.cluster.sizes import parse_size
 from roost.service.auth.guard import AccessConfig
 from roost.service.environment import LINK_VALUE, find_misspelt, strip_quotes
 from roost.service.process.addresses import plain_host
@@ -54,7 +57,7 @@ class ServiceSettings(BaseSettings):
     """Settings common to all services. A subclass adds its own fields, `env_prefix` and default ports.
 
     A field's flag is its name with dashes, unless `json_schema_extra={"flag": "--memory"}` overrides it. Every field needs a description
-    with its unit, a range and a default.
+    with its unit, a range and a default. A number whose name ends in `_s` or `_days` also takes a duration, and one in `_bytes` a size.
     """
 
     model_config = SettingsConfigDict(frozen=True, env_prefix="ROOST_", extra="forbid", validate_default=True, populate_by_name=True)
@@ -117,6 +120,19 @@ class ServiceSettings(BaseSettings):
     def _check_host(cls, host: str) -> str:
         return plain_host(host)
 
+    @field_validator("*", mode="before")
+    @classmethod
+    def _read_number(cls, value: object, info: ValidationInfo) -> object:
+        name = info.field_name or ""
+        kind = _field_type(cls.model_fields[name])
+        if not isinstance(value, str) or kind not in (int, float):
+            return value
+        try:
+            number = _number(name, value, is_whole=kind is int)
+        except InvalidField as error:
+            raise ValueError(error.problem.partition(" (got ")[0]) from None  # so that pydantic goes on to the other fields
+        return int(number) if number == int(number) else number
+
     @field_validator("*")
     @classmethod
     def _expand_home(cls, value: object) -> object:
@@ -157,6 +173,16 @@ class ServiceSettings(BaseSettings):
         if self.tls_certificate is None and self.tls_key is None:
             return None
         return TlsFiles(certificate=self.tls_certificate, key=self.tls_key, authority=self.tls_authority)
+
+
+def _number(name: str, text: str, *, is_whole: bool) -> float:
+    if name.endswith("_s"):
+        return parse_duration(text, name)
+    if name.endswith("_days"):
+        return parse_duration(text, name, bare_unit_s=DAY_S) / DAY_S
+    if name.endswith("_bytes"):
+        return parse_size(text, name)
+    return parse_count(text, name) if is_whole else parse_number(text, name)
 
 
 def _expand_user(path: Path) -> Path:
@@ -209,7 +235,12 @@ def command_line(cls: type[BaseSettings], argv: Sequence[str], prog: str, descri
     parser = argparse.ArgumentParser(prog=prog, description=description, argument_default=argparse.SUPPRESS, allow_abbrev=False)
     for name, field in cls.model_fields.items():
         _add_flag(parser, cls, name, field)
-    return vars(parser.parse_args(argv))
+    return vars(parser.parse_args([_respelt(word) for word in argv]))
+
+
+def _respelt(word: str) -> str:
+    name, equals, value = word.partition("=")
+    return f"--{flag_name(name[2:])}{equals}{value}" if name.startswith("--") and " " not in name else word
 
 
 def settings_table(cls: type[BaseSettings]) -> str:

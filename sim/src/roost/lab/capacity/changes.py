@@ -12,6 +12,9 @@ from typing import Final
 from roost.cluster.errors import InvalidField
 from roost.cluster.memory.pools import FreeMemory, Holding
 from roost.cluster.model_spec import ModelSpec
+from roost.cluster.quantities import parse_count, parse_number
+from roost.cluster.setting_names import setting_name
+from roost.cluster.sizes import parse_size
 from roost.lab.capacity.history import SLEEPERS, History, Outcome
 from roost.placement.registry import DEFAULT_POLICY, policy_names
 from roost.sim.load.clients import Delays
@@ -21,7 +24,7 @@ from roost.sim.simulation import Progress, Simulation
 from roost.sim.workers.worker import SimWorkerConfig
 from roost.sim.workload import Ask
 
-FORMS: Final = "workers=N, workers=+N, workers=-N, memory=2x, traffic=2x, pin=MODEL or sleep"
+FORMS: Final = "workers=N, workers=+N, workers=-N, memory=2x, memory=SIZE, traffic=2x, pin=MODEL or sleep"
 MAX_WORKERS: Final = 1000
 MAX_FACTOR: Final = 20.0
 RUNS: Final = 5  # of a short history, in which one swap more or less decides the result
@@ -34,7 +37,10 @@ _DELAYS: Final = Delays(ask_s=0.001, send_s=0.0005, reply_s=0.0005)
 
 @dataclass(frozen=True, slots=True)
 class ClusterChange:
-    """A variant of the cluster. `workers` is 0 to keep their number, and `memory` and `traffic` are factors."""
+    """A variant of the cluster. `workers` is 0 to keep their number, and `memory` and `traffic` are factors.
+
+    `memory_bytes`, unless 0, is the memory of every worker.
+    """
 
     name: str
     workers: int = 0
@@ -42,28 +48,30 @@ class ClusterChange:
     traffic: float = 1.0
     pinned: tuple[str, ...] = ()
     sleeps: bool = False
+    memory_bytes: int = 0
 
 
 def parse_change(text: str, history: History) -> ClusterChange:
     """Parse one or more of FORMS, separated by commas. Raises InvalidField."""
     change = ClusterChange(text)
-    for part in text.split(","):
-        key, _, given = (word.strip() for word in part.partition("="))
-        if key == "workers" and re.fullmatch(r"[+-]?[0-9]{1,6}", given):
-            change = replace(change, workers=int(given) + len(history.workers) * (given[0] in "+-"))
+    for part in re.split(r",(?![0-9])", text):
+        name, _, given = (word.strip() for word in part.partition("="))
+        key, is_factor = setting_name(name), given.endswith(("x", "X"))
+        if key == "workers" and given:
+            change = replace(change, workers=parse_count(given, "try") + (len(history.workers) if given[0] in "+-" else 0))
             if not 1 <= change.workers <= MAX_WORKERS:
                 raise InvalidField("try", f"{part} makes {change.workers} workers; 1-{MAX_WORKERS} can be simulated")
-        elif key in ("memory", "traffic") and (factor := re.fullmatch(r"([0-9]{1,6}(?:\.[0-9]+)?) ?[xX]", given)):
-            if not 1 / MAX_FACTOR <= (times := float(factor[1])) <= MAX_FACTOR:
-                raise InvalidField("try", f"{part} must be {1 / MAX_FACTOR:g}x to {MAX_FACTOR:g}x")
-            change = replace(change, memory=times) if key == "memory" else replace(change, traffic=times)
+        elif key == "memory" and given[-1:].isalpha() and not is_factor:
+            change = replace(change, memory_bytes=_memory_bytes(given, history))
+        elif key in ("memory", "traffic") and is_factor:
+            change = replace(change, memory=_factor(given)) if key == "memory" else replace(change, traffic=_factor(given))
         elif key == "pin" and given:
             if given not in history.load_s:
                 raise InvalidField(
                     "try", f"{given[:128]!r} had no request in this period; these had: {', '.join(list(history.load_s)[:20])}"
                 )
             change = replace(change, pinned=(*change.pinned, given))
-        elif part.strip() == "sleep":
+        elif setting_name(part) == "sleep":
             if not _has_gpus(history):
                 raise InvalidField("try", "sleep moves a model from a GPU to RAM, but no worker has a GPU")
             change = replace(change, sleeps=True)
@@ -71,6 +79,18 @@ def parse_change(text: str, history: History) -> ClusterChange:
             raise InvalidField("try", f"must be {FORMS}, or several with commas (got {part[:80]!r})")
     workers_with(change, history)
     return change
+
+
+def _memory_bytes(given: str, history: History) -> int:
+    if (size_bytes := parse_size(given, "try")) < min(spec.memory_bytes for spec in history.specs):
+        raise InvalidField("try", f"memory={given} is too little for any model")
+    return size_bytes
+
+
+def _factor(given: str) -> float:
+    if not 1 / MAX_FACTOR <= (times := parse_number(given[:-1], "try")) <= MAX_FACTOR:
+        raise InvalidField("try", f"{given} must be {1 / MAX_FACTOR:g}x to {MAX_FACTOR:g}x")
+    return times
 
 
 def usual_changes(history: History) -> list[ClusterChange]:
@@ -106,11 +126,12 @@ def workers_with(change: ClusterChange, history: History) -> list[SimWorkerConfi
 
 def _changed(worker: SimWorkerConfig, change: ClusterChange) -> SimWorkerConfig:
     capacity, storage = worker.capacity, replace(worker.storage, sleepers=SLEEPERS) if change.sleeps else worker.storage
+    factor = change.memory * (change.memory_bytes / max(1, capacity.memory_bytes) if change.memory_bytes else 1.0)
     pools = tuple(
-        pool._replace(capacity_bytes=round(pool.capacity_bytes * change.memory), total_bytes=round(pool.total_bytes * change.memory))
+        pool._replace(capacity_bytes=round(pool.capacity_bytes * factor), total_bytes=round(pool.total_bytes * factor))
         for pool in capacity.pools
     )
-    capacity = replace(capacity, memory_bytes=round(capacity.memory_bytes * change.memory), pools=pools, max_sleepers=storage.sleepers)
+    capacity = replace(capacity, memory_bytes=round(capacity.memory_bytes * factor), pools=pools, max_sleepers=storage.sleepers)
     return replace(worker, capacity=capacity, storage=storage)
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shlex
 import time
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Final
@@ -23,7 +24,7 @@ if TYPE_CHECKING:
 MAX_REQUESTS: Final = 1_000_000  # they take about 1 GB, and minutes for each change
 PLOT_SUFFIXES: Final = (".png", ".svg", ".pdf")
 _TRACE_COLUMNS: Final = ("arrival_s", "model", "prompt_tokens", "output_tokens")
-_TRY_HELP: Final = "workers=N, workers=+N, workers=-N, memory=2x, traffic=2x, pin=MODEL or sleep; commas combine them. Repeatable."
+_TRY_HELP: Final = "workers=N, workers=+N, workers=-N, memory=2x, memory=16GB, traffic=2x, pin=MODEL or sleep; commas combine. Repeatable."
 
 Changes = Annotated[list[str] | None, typer.Option("--try", metavar="CHANGE", help=_TRY_HELP, show_default=False)]
 Plot = Annotated[Path | None, typer.Option(metavar="FILE", help="Also draw the results, as .png, .svg or .pdf.", show_default=False)]
@@ -79,7 +80,8 @@ def _export(requests: list[RecordedRequest], path: Path) -> None:
         raise InvalidField("since", "covers no request that reached a worker; choose a longer period")
     rows = [(round(each.at - ran[0].at, 3), each.model, max(1, each.prompt_tokens), max(1, each.output_tokens)) for each in ran]
     path.write_text(csv_text(_TRACE_COLUMNS, (dict(zip(_TRACE_COLUMNS, row, strict=True)) for row in rows)), encoding="utf-8")
-    print_stderr(f"Wrote {len(rows):,} requests. Replay them with: roost simulate --trace {path} --duration {rows[-1][0] + 1:.0f}")
+    flags = f"--trace {shlex.quote(str(path))} --workers {len({each.worker for each in ran})} --duration {rows[-1][0] + 1:.0f}"
+    print_stderr(f"Wrote {len(rows):,} requests. Replay them with: roost simulate {flags}")
 
 
 def _compare(history: History, texts: list[str], plot: Path | None, *, as_json: bool) -> None:

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import replace
 from types import MappingProxyType
-from typing import Final
+from typing import Any, Final
 
 from roost.cluster.errors import InvalidField
 from roost.cluster.model_spec import (
@@ -21,10 +21,12 @@ from roost.cluster.model_spec import (
 )
 from roost.cluster.models.aliases import canonical_name
 from roost.cluster.models.groups import DEFAULT_MAX_WAIT_S, ModelGroup
-from roost.cluster.models.options import Option, unknown_key
+from roost.cluster.models.options import Option, OptionRule, unknown_key
 from roost.cluster.models.replica_bounds import NO_REPLICA_BOUNDS, ReplicaBounds
 from roost.cluster.models.sources import is_gguf, is_server, normalize_entry
 from roost.cluster.names import nearest_names
+from roost.cluster.quantities import means_no_limit, parse_count, parse_duration, parse_number
+from roost.cluster.setting_names import setting_name, with_setting_names
 from roost.cluster.sizes import parse_size
 from roost.cluster.values import Table
 
@@ -47,10 +49,62 @@ _ENTRY_KEYS: Final = (
     "options",
 )
 _LIMIT_KEYS: Final = ("context_tokens", "default_max_tokens", "max_tokens", "parallel")
+_GROUP_KEYS: Final = ("models", "max_wait_s", "weights")
+_PRESET_KEYS: Final = ("program", "env")
+
+
+def normalized_model(entry: Table) -> dict[str, Any]:
+    """Return a model's or an adapter's table as it is stored: with the documented names, numbers as numbers, and lists as lists.
+
+    Raises InvalidField for a number that cannot be read. The readers find all other mistakes.
+    """
+    normal: dict[str, Any] = with_setting_names(entry, (*_ENTRY_KEYS, *_LIMIT_KEYS))
+    _convert(normal, _KEEP_ALIVE_KEYS, _seconds)
+    _convert(normal, ("min_copies", "max_copies", "gpus"), parse_count)
+    _convert(normal, ("aliases", "workers"), lambda value, _: listed_names(value))
+    if isinstance(normal.get("keep_warm"), str):  # a schedule has commas of its own
+        normal["keep_warm"] = [normal["keep_warm"]]
+    if isinstance(limits := normal.get("limits"), dict):
+        normal["limits"] = with_setting_names(limits, _LIMIT_KEYS, "limits.")
+        _convert(normal["limits"], _LIMIT_KEYS, parse_count, "limits.")
+    if isinstance(options := normal.get("options"), dict):
+        normal["options"] = with_setting_names(options, [setting_name(key) for key in options], "options.")
+    return normal
+
+
+def normalized_group(entry: Table) -> dict[str, Any]:
+    """Return a group's table as it is stored, like `normalized_model`."""
+    normal: dict[str, Any] = with_setting_names(entry, _GROUP_KEYS)
+    _convert(normal, ("max_wait_s",), _seconds)
+    _convert(normal, ("models",), lambda value, _: listed_names(value))
+    if isinstance(weights := normal.get("weights"), list):
+        normal["weights"] = [_plain(parse_number(weight, "weights")) for weight in weights]
+    return normal
+
+
+def _convert(table: dict[str, Any], keys: Iterable[str], parse: Callable[[object, str], object], prefix: str = "") -> None:
+    table.update({key: parse(table[key], f"{prefix}{key}") for key in keys if key in table})
+
+
+def _seconds(value: object, key: str) -> float:
+    return 0 if key == "idle_unload_s" and means_no_limit(value) else _plain(parse_duration(value, key))
+
+
+def _plain(number: float) -> float:
+    return int(number) if number.is_integer() else number
+
+
+def listed_names(value: object) -> object:
+    """Split a text into names at its commas, also one in brackets from which a shell has taken the quotes. Return other values as given."""
+    if not isinstance(value, str) or not value.strip():
+        return value
+    text = value.strip()
+    return [name.strip() for name in (text[1:-1] if text[0] + text[-1] == "[]" else text).split(",") if name.strip()]
 
 
 def read_model(name: str, entry: Table) -> ModelSpec:
     """Parse one model's table. Raises InvalidField, whose field is the key within that table."""
+    entry = normalized_model(entry)
     for key in _LIMIT_KEYS:
         if key in entry:
             raise InvalidField(key, f"belongs in limits: write limits.{key} = ... or limits = {{ {key} = ... }}")
@@ -76,13 +130,13 @@ def read_model(name: str, entry: Table) -> ModelSpec:
         max_tokens=max_tokens,
         max_parallel=_limit(limits, "parallel", default_parallel),
         sha256=_string(entry, "sha256", ""),
-        idle_unload_s=_seconds(entry, "idle_unload_s"),
-        cold_start_worth_s=_seconds(entry, "cold_start_worth_s"),
+        idle_unload_s=parse_duration(entry.get("idle_unload_s", 0), "idle_unload_s"),
+        cold_start_worth_s=parse_duration(entry.get("cold_start_worth_s", 0), "cold_start_worth_s"),
         aliases=_names(entry, "aliases", '["llama3"]'),
         copies=ReplicaBounds(
             _count(entry, "min_copies"), _count(entry, "max_copies"), _names(entry, "keep_warm", '["* 8-17 * * mon-fri"]')
         ),
-        options=_options(check_table(entry.get("options", {}), "options")),
+        options=_options(check_table(entry.get("options", {}), "options"), engine_kind(engine).options),
         command=_arguments(entry, "command"),
         args=_arguments(entry, "args"),
         stop_command=_arguments(entry, "stop_command"),
@@ -101,7 +155,8 @@ def read_model(name: str, entry: Table) -> ModelSpec:
 
 def read_preset(name: str, table: Table) -> Table:
     """Validate how this machine starts a preset's server, and return that as a model's options. Raises InvalidField."""
-    check_keys(table, ("program", "env"), "a key of a preset")
+    table = with_setting_names(table, _PRESET_KEYS)
+    check_keys(table, _PRESET_KEYS, "a key of a preset")
     try:
         read_model(name, {"preset": name, "source": "path:model.gguf", "options": table})
     except InvalidField as error:
@@ -136,6 +191,7 @@ def base_model_of(entry: Table, models: Mapping[str, ModelSpec], by_alias: Mappi
 
 def read_adapter(name: str, entry: Table, base: ModelSpec) -> ModelSpec:
     """Parse a LoRA adapter's table. The adapter gets the engine, limits and options of `base`. Raises InvalidField."""
+    entry = normalized_model(entry)
     for key in entry:
         if key not in _ADAPTER_KEYS and key in (*_ENTRY_KEYS, *_LIMIT_KEYS):
             raise InvalidField(key, f"does not apply to an adapter, which runs inside its base model; set it on {base.name!r}")
@@ -163,12 +219,12 @@ def read_group(name: str, entry: Table) -> ModelGroup:
     for key, value in entry.items():
         if isinstance(value, dict) and "models" in value:
             raise InvalidField(key, f'a name with dots needs quotes: [groups."{name}.{key}"]')
-    check_keys(entry, ("models", "max_wait_s", "weights"), "a key of a group")
-    weights = entry.get("weights", [])
-    if not isinstance(weights, list) or not all(type(weight) in (int, float) for weight in weights):
+    normal = normalized_group(entry)
+    check_keys(normal, _GROUP_KEYS, "a key of a group")
+    if not isinstance(weights := normal.get("weights", []), list):
         raise InvalidField("weights", f"must be a list with one number per model, such as [95, 5] (got {weights!r:.80})")
-    max_wait_s = _seconds(entry, "max_wait_s") if "max_wait_s" in entry else DEFAULT_MAX_WAIT_S
-    return ModelGroup(_names(entry, "models", '["large", "small"]'), max_wait_s, tuple(map(float, weights)))
+    max_wait_s = float(normal.get("max_wait_s", DEFAULT_MAX_WAIT_S))
+    return ModelGroup(_names(normal, "models", '["large", "small"]'), max_wait_s, tuple(map(float, weights)))
 
 
 def _engine(entry: Table) -> str:
@@ -178,6 +234,8 @@ def _engine(entry: Table) -> str:
         raise InvalidField("exact", f"must be true or false (got {is_exact!r:.80})")
     if entry.keys().isdisjoint(("engine", "exact")) and entry.keys() & {"command", "preset"}:
         return COMMAND
+    if "engine" not in entry and not _string(entry, "source").strip():
+        raise InvalidField("source", "is empty; give a file, a hub repository or a server's URL")
     if "engine" not in entry and is_gguf(_string(entry, "source")):
         return LLAMACPP if is_exact else LLAMA_SERVER
     if "engine" not in entry and "exact" not in entry and is_server(_string(entry, "source")):
@@ -235,24 +293,11 @@ def _arguments(entry: Table, key: str) -> tuple[str, ...]:
 
 
 def _limit(limits: Table, key: str, default: int) -> int:
-    return _number(limits.get(key, default), f"limits.{key}")
+    return parse_count(limits.get(key, default), f"limits.{key}")
 
 
 def _count(entry: Table, key: str) -> int:
-    return _number(entry.get(key, 0), key)
-
-
-def _number(value: object, key: str) -> int:
-    if isinstance(value, bool) or not isinstance(value, int):
-        raise InvalidField(key, f"must be a whole number (got {value!r:.80})")
-    return value
-
-
-def _seconds(entry: Table, key: str) -> float:
-    value = entry.get(key, 0.0)
-    if isinstance(value, bool) or not isinstance(value, int | float):
-        raise InvalidField(key, f"must be a number of seconds (got {value!r:.80})")
-    return float(value)
+    return parse_count(entry.get(key, 0), key)
 
 
 def _size(entry: Table, engine: str) -> int:
@@ -266,7 +311,7 @@ def _size(entry: Table, engine: str) -> int:
     return parse_size(value)
 
 
-def _options(table: Table) -> Mapping[str, Option]:
+def _options(table: Table, rules: Mapping[str, OptionRule]) -> Mapping[str, Option]:
     """Flatten a model's `options` table from models.toml. The keys of a nested table, such as `env`, become "env.KEY"."""
     options: dict[str, Option] = {}
     for name, given in table.items():
@@ -274,5 +319,11 @@ def _options(table: Table) -> Mapping[str, Option]:
         for key, value in flat.items():
             if not isinstance(value, str | int | float | bool):
                 raise InvalidField(f"options.{key}", f"must be a string, a number or true/false (got {value!r:.80})")
-            options[key] = value
+            is_number = isinstance(value, str) and key in rules and rules[key].lowest is not None
+            options[key] = _option_number(key, value, rules[key]) if is_number else value
     return MappingProxyType(options)
+
+
+def _option_number(key: str, text: object, rule: OptionRule) -> float:
+    parse = parse_count if rule.is_whole else parse_duration if key.endswith("_s") else parse_number
+    return parse(text, f"options.{key}")

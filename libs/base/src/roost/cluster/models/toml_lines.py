@@ -9,6 +9,8 @@ import tomllib
 from collections.abc import Iterator, Mapping
 from typing import Final
 
+from roost.cluster.setting_names import setting_name
+
 Path = tuple[str, ...]
 
 MAX_STATEMENT_LINES: Final = 2_000  # bounds the quadratic cost of re-parsing a growing statement
@@ -31,6 +33,8 @@ class TomlLines:
     def _remember(self, path: Path, line: int) -> None:
         for end in range(1, len(path) + 1):
             self._line_by_path.setdefault(path[:end], line)
+            respelt = (setting_name(path[0]), *path[1:2], *map(setting_name, path[2:]))  # the second part is the user's own name
+            self._line_by_path.setdefault(respelt[:end], line)
 
     def line_of(self, path: Path) -> int:
         """Return the line of `path`, else of its nearest enclosing table, else 1."""

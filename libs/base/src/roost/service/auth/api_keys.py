@@ -2,23 +2,26 @@
 
 from __future__ import annotations
 
+import datetime as dt
 import hashlib
 import json
 import math
 import secrets
 import time
 from collections.abc import Callable, Iterable
-from typing import Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from roost.cluster.config_entries import parse_settings
 from roost.cluster.errors import DatabaseUnavailable, InvalidField
-from roost.cluster.models.toml_entries import check_keys
+from roost.cluster.models.toml_entries import check_keys, listed_names
 from roost.cluster.names import check_model_name, check_worker_name
+from roost.cluster.quantities import means_no_limit, parse_count
+from roost.cluster.setting_names import with_setting_names
 from roost.cluster.values import Table
 from roost.service.auth.callers import Caller, parse_bearer_token
 from roost.service.auth.roles import Role
 from roost.service.telemetry.logs import get_logger
-from roost.service.times import parse_time
+from roost.service.times import future_time, parse_time
 
 KEY_PREFIX: Final = "roost-key-"
 MAX_KEY_MODELS: Final = 1000
@@ -43,6 +46,34 @@ def new_key() -> tuple[str, str]:
 
 def _hash(secret: str) -> str:
     return hashlib.sha256(secret.encode()).hexdigest()
+
+
+def normalized_key(settings: Table, now: float) -> dict[str, Any]:
+    """Return a key's settings as they are stored, and as `read_key` takes them. An expiry may be a duration after `now`.
+
+    A limit that is `none` or `never` is left out. Raises InvalidField for a number or a time that cannot be read.
+    """
+    normal: dict[str, Any] = with_setting_names(settings, _SETTINGS)
+    for field in normal.keys() & {"expires", *QUOTAS}:
+        if means_no_limit(normal[field]):
+            del normal[field]
+        elif field in QUOTAS:
+            normal[field] = parse_count(normal[field], field)
+    if isinstance(expires := normal.get("expires"), str) and not _is_stored_time(expires):
+        normal["expires"] = dt.datetime.fromtimestamp(future_time(expires, "expires", now), dt.UTC).isoformat(timespec="seconds")
+    if "models" in normal:
+        normal["models"] = listed_names(normal["models"])
+    if isinstance(role := normal.get("role"), str):
+        normal["role"] = role.strip().lower()
+    return normal
+
+
+def _is_stored_time(text: str) -> bool:
+    try:
+        dt.datetime.fromisoformat(text)
+    except ValueError:
+        return False
+    return True
 
 
 def read_key(name: str, settings: Table) -> ApiKey:

@@ -18,7 +18,7 @@ import time
 import tomllib
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import replace
 from pathlib import Path
 from typing import Any, Final, NamedTuple
@@ -28,6 +28,8 @@ from roost.cluster.errors import InvalidField, NotAllowed, TenantLimit
 from roost.cluster.models.toml_hints import hint
 from roost.cluster.models.toml_lines import TomlLines
 from roost.cluster.names import PRIORITIES
+from roost.cluster.quantities import means_no_limit, parse_count, parse_number
+from roost.cluster.setting_names import setting_name, with_setting_names
 from roost.cluster.values import Table
 from roost.placement.queueing.fairness import Tenant
 from roost.placement.request import PlacementRequest
@@ -94,9 +96,7 @@ class Tenants:
 
     def distribute(self, settings: Mapping[str, Table]) -> None:
         """Replace the tenants of the cluster's database, given each one's settings. Settings that this version lacks are ignored."""
-        self._distributed = {
-            name: parse_limits(name, {key: each[key] for key in each if key in _BOUNDS}) for name, each in settings.items()
-        }
+        self._distributed = _with_others({name: stored_limits(each) for name, each in settings.items()})
         self.is_enabled = self._file is not None or bool(settings)
 
     def limits(self, name: str) -> TenantLimits:
@@ -177,6 +177,8 @@ def read_tenants(path: Path) -> Mapping[str, TenantLimits]:
         tables = tomllib.loads(text)
     except tomllib.TOMLDecodeError as error:
         raise CannotStart(f"tenants file {path} is not valid TOML: {error}{_syntax_hint(text, error)}") from error
+    except (ValueError, RecursionError) as error:
+        raise CannotStart(f"tenants file {path} has a number with thousands of digits, or values that are nested too deeply") from error
     if len(tables) > MAX_TENANTS:
         raise CannotStart(f"tenants file {path} has {len(tables)} tenants; the limit is {MAX_TENANTS}")
     tenants: dict[str, TenantLimits] = {}
@@ -185,7 +187,12 @@ def read_tenants(path: Path) -> Mapping[str, TenantLimits]:
             tenants[name] = parse_limits(name, table)
         except InvalidField as error:
             raise CannotStart(f"{path} line {TomlLines(text).line_of((name, error.field))}: [{name}]: {error}") from error
-    for name in [each for each in tenants if each.strip().lower() == OTHERS]:
+    return _with_others(tenants)
+
+
+def _with_others(tenants: dict[str, TenantLimits]) -> dict[str, TenantLimits]:
+    """Let a tenant such as `Others` stand for `others`."""
+    for name in [each for each in tenants if setting_name(each) == OTHERS]:
         tenants.setdefault(OTHERS, tenants[name])
     return tenants
 
@@ -199,25 +206,45 @@ def _syntax_hint(text: str, error: tomllib.TOMLDecodeError) -> str:
 
 
 def parse_limits(tenant: str, table: object) -> TenantLimits:
-    """Parse one tenant's table. Keys may use any case and hyphens, and numbers may be quoted. Raises InvalidField."""
+    """Parse one tenant's table. Raises InvalidField."""
+    return TenantLimits(**normalized_tenant(tenant, table))
+
+
+def normalized_tenant(tenant: str, table: object) -> dict[str, Any]:
+    """Return one tenant's table as it is stored: with the documented names, and numbers as numbers. Raises InvalidField."""
     if not isinstance(table, dict):
         raise InvalidField(tenant, "must be a table, such as [research] with weight = 3 below it")
-    values: dict[str, Any] = {}
     for key, value in table.items():
-        name = key.lower().replace("-", "_")
         if isinstance(value, dict):
             raise InvalidField(key, f'is a nested table; a name with dots needs quotes: ["{_dotted_name(tenant, table)}"]')
-        if name not in _BOUNDS or name in values:
-            raise InvalidField(key, "is given twice" if name in values else f"is not one of {', '.join(_BOUNDS)}")
-        minimum, maximum = _BOUNDS[name]
-        kind = type(TenantLimits._field_defaults[name])
-        number = float(value) if isinstance(value, str) and re.fullmatch(r"\s*\d+(\.\d+)?\s*", value) else value
-        if isinstance(number, bool) or not isinstance(number, int | float) or not minimum <= number <= maximum or kind(number) != number:
-            raise InvalidField(key, f"must be a {'whole ' if kind is int else ''}number from {minimum:g} to {maximum:g} (got {value!r})")
-        values[name] = kind(number)
+    with_setting_names(table, _BOUNDS)
+    return {setting_name(key): _limit(key, value) for key, value in table.items()}
+
+
+def stored_limits(settings: Table) -> TenantLimits:
+    """Parse a tenant of the database. A setting that this version cannot read is ignored, so that the others still apply."""
+    values: dict[str, Any] = {}
+    for key, value in settings.items():
+        with suppress(InvalidField):
+            values[setting_name(key)] = _limit(key, value)
     return TenantLimits(**values)
 
 
-def _dotted_name(prefix: str, table: Mapping[str, object]) -> str:
+def _limit(key: str, value: object) -> float:
+    if (name := setting_name(key)) not in _BOUNDS:
+        raise InvalidField(key, f"is not one of {', '.join(_BOUNDS)}")
+    if name not in ("weight", "priority") and means_no_limit(value):
+        return 0
+    minimum, maximum = _BOUNDS[name]
+    is_whole = isinstance(TenantLimits._field_defaults[name], int)
+    number = parse_count(value, key) if is_whole else parse_number(value, key)
+    if not minimum <= number <= maximum:
+        raise InvalidField(key, f"must be a {'whole ' if is_whole else ''}number from {minimum:g} to {maximum:,.0f} (got {value!r:.80})")
+    return number
+
+
+def _dotted_name(name: str, table: Mapping[str, object]) -> str:
     """Rebuild a dotted TOML table name, such as [mail.acme.com], from the nested tables that the TOML parser turns it into."""
-    return next((_dotted_name(f"{prefix}.{key}", value) for key, value in table.items() if isinstance(value, dict)), prefix)
+    while inner := next(((key, value) for key, value in table.items() if isinstance(value, dict)), None):
+        name, table = f"{name}.{inner[0]}", inner[1]
+    return name[:200]

@@ -2,18 +2,21 @@
 
 from __future__ import annotations
 
+import json
 from collections.abc import Callable, Collection, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
+from functools import lru_cache
 from typing import Final
 
 from roost.cluster.catalogue import ModelSpec, check_listed
-from roost.cluster.config_entries import GROUP, KEY, MODEL, TENANT, ConfigEntry
+from roost.cluster.config_entries import GROUP, KEY, MODEL, TENANT, ConfigEntry, parse_settings
 from roost.cluster.errors import EditConflict, InvalidField, UnknownEntry
 from roost.cluster.models.distribution import Overlay, check_is_data
+from roost.cluster.models.toml_entries import normalized_group, normalized_model
 from roost.cluster.names import check_model_name, check_worker_name, nearest_names
 from roost.coordinator.admin.stored import EntryId, Stored
-from roost.service.auth.api_keys import read_key
-from roost.service.auth.tenants import MAX_TENANTS, parse_limits
+from roost.service.auth.api_keys import normalized_key, read_key
+from roost.service.auth.tenants import MAX_TENANTS, OTHERS, normalized_tenant, parse_limits
 from roost.service.times import parse_time
 
 MAX_KEYS: Final = 50_000
@@ -37,6 +40,31 @@ class WriteRules:
     has_trusting_worker: bool
     now: float
 
+    def normalized(self, entry: ConfigEntry) -> ConfigEntry:
+        """Return an entry with its settings in the one spelling that is stored, which older releases read too. Raises InvalidField."""
+        if entry.kind == KEY:
+            settings = normalized_key(entry.settings, self.now)
+        elif entry.kind == TENANT:
+            settings = normalized_tenant(entry.name, entry.settings)
+        else:
+            settings = (normalized_group if entry.kind == GROUP else normalized_model)(entry.settings)
+        return replace(entry, settings_json=json.dumps(settings, ensure_ascii=False))
+
+    def warnings(self, stored: Stored, entry: ConfigEntry) -> list[str]:
+        """Warn of a valid write that names a new tenant, if that looks like a typo. `stored` is from before the write."""
+        name = entry.name if entry.kind == TENANT else entry.settings.get("tenant") if entry.kind == KEY else ""
+        if not name or name in (known := self._tenants(stored)) or not (nearest := nearest_names(name, known - {OTHERS})):
+            return []
+        return [f"The tenant {name!r} is new; did you mean {nearest[0]!r}?"]
+
+    def _tenants(self, stored: Stored) -> set[str]:
+        return {name for kind, name in (*stored.entries, *self.read_only) if kind == TENANT} | _tenants_of_keys(stored)
+
+    def _check_tenant_name(self, stored: Stored, name: str, field: str) -> None:
+        known = self._tenants(stored)
+        if name not in known and (same := [each for each in known if each.lower() == name.lower()]):
+            raise InvalidField(field, f"{name!r} differs from the tenant {min(same)!r} only in case; write that, or choose another name")
+
     def check_put(self, stored: Stored, entry: ConfigEntry) -> ModelSpec | None:
         """Check an entry whose `revision` is the one that it replaces. Return a model's spec. Raises InvalidField or EditConflict."""
         which = entry.kind, (check_worker_name if entry.kind == TENANT else check_model_name)(entry.name, "name")
@@ -44,15 +72,13 @@ class WriteRules:
         _check_revision(which, current := stored.entries.get(which), entry.revision)
         group = (MODEL, GROUP) if entry.kind in (MODEL, GROUP) else (KEY, TENANT)
         others = [each for each in stored.of_kind(*group) if each is not current]
-        if (
-            sum(len(each.name) + len(each.settings_json) + len(each.details_json) + _ENTRY_BYTES for each in (*others, entry))
-            > MAX_ROLE_BYTES
-        ):
+        if sum(map(_size_bytes, (*others, entry))) > MAX_ROLE_BYTES and (current is None or _size_bytes(entry) > _size_bytes(current)):
             raise InvalidField("settings", f"would make all {group[0]}s and {group[1]}s larger than {MAX_ROLE_BYTES} bytes; remove some")
         if (limit := {KEY: MAX_KEYS, TENANT: MAX_TENANTS}.get(entry.kind)) and sum(each.kind == entry.kind for each in others) >= limit:
             raise InvalidField("name", f"would exceed the limit of {limit} {entry.kind}s; remove some")
         if entry.kind == TENANT:
             parse_limits(entry.name, entry.settings)
+            self._check_tenant_name(stored, entry.name, "name")
         elif entry.kind == KEY:
             self._check_key(stored, entry, {} if current is None else current.settings)
         else:
@@ -82,6 +108,8 @@ class WriteRules:
     def _check_key(self, stored: Stored, entry: ConfigEntry, before: Mapping[str, object]) -> None:
         settings = entry.settings
         key = read_key(entry.name, settings)
+        if key.caller.tenant:
+            self._check_tenant_name(stored, key.caller.tenant, "tenant")
         if added := (key.models or frozenset()) - (read_key(entry.name, before).models or frozenset()):
             check_listed(sorted(added), self.known | {each.name for each in stored.of_kind(MODEL, GROUP)}, "models")
         if settings.get("expires") not in (None, before.get("expires")) and parse_time(settings["expires"], "expires") <= self.now:
@@ -112,6 +140,22 @@ class WriteRules:
                 raise InvalidField("name", f"{other.name!r} would become invalid, so change it first: {after.refusals[other.name]}")
             if other.kind == GROUP and (members := lost.intersection(other.settings["models"])):
                 raise InvalidField("name", f"the group {other.name!r} has {min(members)!r}, so change the group first")
+
+
+def _size_bytes(entry: ConfigEntry) -> int:
+    return len(f"{entry.name}{entry.settings_json}{entry.details_json}".encode()) + _ENTRY_BYTES
+
+
+def _tenants_of_keys(stored: Stored) -> set[str]:
+    return {_tenant_of(key.settings_json) for key in stored.of_kind(KEY)} - {""}
+
+
+@lru_cache(maxsize=MAX_KEYS)  # every write of a key reads all keys
+def _tenant_of(settings_json: str) -> str:
+    try:
+        return str(parse_settings(settings_json).get("tenant", ""))
+    except InvalidField:
+        return ""
 
 
 def _check_revision(which: EntryId, current: ConfigEntry | None, expected: int) -> None:

@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Mapping
-from typing import Any, Final
+from collections.abc import Callable, Mapping
+from typing import Any, Final, TypeVar
 
 from roost.client import RoostClient
 from roost.client.records import csv_text, fields_of, stays
 from roost.cluster.errors import InvalidField
 from roost.cluster.models.toml_entries import check_keys
+from roost.cluster.quantities import parse_count, parse_duration
 from roost.service.console.admin_relay import AdminCall
 from roost.service.records.queries import restrict
 from roost.service.times import past_time
@@ -21,6 +22,7 @@ MAX_TIMELINE_EVENTS: Final = 10_000
 _FILTER: Final = ("since", "until", "key", "tenant", "model")
 
 Json = Mapping[str, Any]
+N = TypeVar("N", int, float)
 
 
 class RecordRoutes:
@@ -42,14 +44,16 @@ class RecordRoutes:
         """Return a page of past requests."""
         chosen, query = _filter(call, "", *_FILTER, "outcome", "min_wait_s", "limit", "page"), call.query
         request = wire.ListRequestsRequest(filter=chosen, outcome=query.get("outcome", ""), page=query.get("page", ""))
-        request.limit, request.min_wait_s = int(_number(call, "limit", 100)), _number(call, "min_wait_s", 0)
+        request.limit, request.min_wait_s = _number(call, "limit", 100, parse_count), _number(call, "min_wait_s", 0, parse_duration)
         page = await self._client.records.call("ListRequests", request)
         return {"requests": list(map(fields_of, page.requests)), "next": page.next}
 
     async def history(self, call: AdminCall) -> Json:
         """Return a page of loads and unloads."""
         chosen = _filter(call, "", "since", "until", "model", "limit", "page")
-        request = wire.ListModelEventsRequest(filter=chosen, limit=int(_number(call, "limit", 100)), page=call.query.get("page", ""))
+        request = wire.ListModelEventsRequest(
+            filter=chosen, limit=_number(call, "limit", 100, parse_count), page=call.query.get("page", "")
+        )
         page = await self._client.records.call("ListModelEvents", request)
         return {"events": list(map(fields_of, page.events)), "next": page.next}
 
@@ -71,11 +75,8 @@ def _filter(call: AdminCall, since: str, *parameters: str) -> wire.RecordFilter:
     return chosen
 
 
-def _number(call: AdminCall, name: str, default: float) -> float:
-    try:
-        number = float(call.query.get(name, default))
-    except ValueError:
-        number = -1.0
+def _number(call: AdminCall, name: str, default: int, parse: Callable[[object, str], N]) -> N:
+    number = parse(call.query.get(name, default), name)
     if not 0 <= number <= 1e9:
-        raise InvalidField(name, f"must be a number, 0 or more (got {call.query[name][:80]!r})")
+        raise InvalidField(name, f"must be from 0 to 1,000,000,000 (got {call.query[name][:80]!r})")
     return number

@@ -14,6 +14,7 @@ from roost.client.admin import AdminClient
 from roost.cluster.config_entries import KINDS, parse_settings
 from roost.cluster.errors import InvalidField, NotAllowed, RoostError
 from roost.cluster.models.toml_entries import check_keys
+from roost.cluster.setting_names import setting_name, with_setting_names
 from roost.cluster.worker_state import Liveness, ModelPhase
 from roost.gateway.admin.record_routes import OWN_RECORDS, RecordRoutes
 from roost.gateway.http.errors import ApiError, api_error_of
@@ -45,7 +46,7 @@ class AdminRoutes:
     async def respond(self, call: AdminCall) -> AdminReply:
         """Return the response to a request, also for an error."""
         try:
-            body = await self._route(call)
+            body = await self._route(call._replace(query=with_setting_names(call.query, [*map(setting_name, call.query)])))
             return (
                 AdminReply(200, body.encode(), "text/csv; charset=utf-8")
                 if isinstance(body, str)
@@ -97,7 +98,7 @@ class AdminRoutes:
         return {"replicas": replicas}
 
     async def _change_replicas(self, call: AdminCall) -> Json:
-        body = _body(call, "model", *["pin"] * (call.path == "load"))
+        body = _body(call, "model", "pin") if call.path == "load" else _body(call, "model")
         if not isinstance(model := body.get("model"), str):
             raise InvalidField("model", "is required, as a string")
         if not isinstance(pin := body.get("pin", False), bool):
@@ -112,7 +113,7 @@ class AdminRoutes:
 
 
 def _body(call: AdminCall, *keys: str) -> Json:
-    body = parse_settings(call.body, "body")
+    body = with_setting_names(parse_settings(call.body, "body"), keys)
     check_keys(body, keys, "a field of this request")
     return body
 
