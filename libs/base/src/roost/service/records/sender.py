@@ -7,6 +7,7 @@ import secrets
 import time
 from collections.abc import AsyncIterator, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
+from itertools import islice
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
@@ -39,7 +40,7 @@ class RecordSender:
     def __init__(self, coordinators: Sequence[str], tls: TlsFiles | None, folder: Path, registry: CollectorRegistry) -> None:
         self.spool = Spool(folder / "spool", registry)
         self._coordinators, self._tls = list(coordinators), tls
-        self._batch = RecordBatch(source=f"{time.time_ns():016x}{secrets.token_hex(4)}", sequence=1)
+        self._batch = RecordBatch(source=_new_source(), sequence=1)
         self._records = 0
         self._channels = AsyncExitStack()
         self._stubs: dict[str, RecordsAsyncStub] = {}
@@ -99,19 +100,19 @@ class RecordSender:
                 pass
 
     async def _send(self) -> bool:
-        """Make one call with the oldest batches, and return whether they are stored."""
-        request, count, size_bytes = self.new_request(), 0, 0
-        while count < len(self.spool.waiting) and size_bytes < CALL_BYTES:
-            if (batch := self.spool.read(waiting := self.spool.waiting[count])) is not None:
-                request.batches.append(batch)
-            count, size_bytes = count + 1, size_bytes + waiting.size_bytes
-        if not (count or request.ListFields()):
+        """Make one call with the oldest batches, and return whether that has shortened the spool."""
+        request, (batches, count) = self.new_request(), self.spool.read_oldest(CALL_BYTES)
+        request.batches.extend(batches)
+        held = [waiting.source for waiting in islice(self.spool.waiting, count) if waiting.is_held]
+        if self._batch.source in held:  # so that new records do not wait behind a file that cannot be read
+            self._batch.source = _new_source()
+        if count == len(held) and not request.ListFields():
             return False
         response = await self._call(request)
-        await self.answered(request, response, is_last=count == len(self.spool.waiting))
+        await self.answered(request, response, is_last=not held and count == len(self.spool.waiting))
         if response is not None:
             self.spool.remove_oldest(count)
-        return response is not None
+        return response is not None and count > len(held)
 
     async def _call(self, request: AddRecordsRequest) -> AddRecordsResponse | None:
         now, too_old = time.monotonic(), 0
@@ -139,3 +140,7 @@ class RecordSender:
             channel = await self._channels.enter_async_context(open_channel(address, tls=self._tls, has_retries=False))
             self._stubs[address] = RecordsStub(channel)
         return self._stubs[address]
+
+
+def _new_source() -> str:
+    return f"{time.time_ns():016x}{secrets.token_hex(4)}"

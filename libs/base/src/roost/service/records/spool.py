@@ -1,6 +1,7 @@
 """Hold batches of records until the coordinator has stored them: in memory, and in files once they have waited.
 
 Processes may share a folder. Each sends the files that it finds at its start, and the coordinator counts a batch once.
+A file is deleted only once its batch is stored.
 """
 
 from __future__ import annotations
@@ -25,6 +26,7 @@ from roost.v1.records_pb2 import RecordBatch
 HEADER: Final = b"roost records 1\n"  # a serialized RecordBatch follows
 MAX_BYTES: Final = 256_000_000
 BLOCK_BYTES: Final = 4096  # the least that a file takes on disk
+_ANY_VERSION: Final = re.compile(rb"roost records \d+")
 _NAME: Final = re.compile(r"[0-9a-f]+-\d{12}-(\d+)\.batch")  # the source, the sequence number and the number of records
 
 log = get_logger()
@@ -38,6 +40,13 @@ class Waiting:
     records: int
     size_bytes: int
     content: bytes | None = None
+    is_held: bool = False  # it cannot be sent now, and keeps its place
+    is_set_aside: bool = False  # this process will never send it, and leaves its file
+
+    @property
+    def source(self) -> str:
+        """The run of a process that made the batch."""
+        return self.path.name.partition("-")[0]
 
 
 class Spool:
@@ -89,26 +98,64 @@ class Spool:
         replace_private(path, HEADER + content)
 
     def read(self, batch: Waiting) -> RecordBatch | None:
-        """Return a waiting batch, or None if another process has sent it or its file is damaged."""
+        """Return a waiting batch, or None if another process has sent it or its file is of no use now."""
+        batch.is_held = False
+        if batch.is_set_aside:
+            return None
         try:
             if (content := batch.content) is None:
                 head, _, content = batch.path.read_bytes().partition(b"\n")
                 if head + b"\n" != HEADER:
-                    raise DecodeError("it is damaged, or from a newer version")  # noqa: TRY301
+                    self._set_aside(batch, is_newer=_ANY_VERSION.fullmatch(head) is not None)
+                    return None
             return RecordBatch.FromString(content)
-        except (OSError, DecodeError) as error:
-            if not isinstance(error, FileNotFoundError):
-                self._dropped.inc(batch.records)
-                batch.records = 0
-                self._warn("records_dropped", f"{batch.path}: {error}")
-            return None
+        except FileNotFoundError:
+            pass
+        except OSError as error:
+            batch.is_held = True
+            self._warn("records_unreadable", f"{error}; the records wait until the file can be read, or is removed")
+        except DecodeError:
+            self._set_aside(batch, is_newer=False)
+        return None
+
+    def _set_aside(self, batch: Waiting, *, is_newer: bool) -> None:
+        batch.is_set_aside = True
+        if is_newer:
+            self._warn("records_from_newer_version", f"{batch.path} stays until a newer version of Roost runs with this --state-dir")
+            return
+        self._dropped.inc(batch.records)
+        self._warn("records_dropped", f"{batch.path} is damaged; it is kept with the ending .damaged")
+        with suppress(OSError):
+            batch.path.rename(batch.path.with_suffix(".damaged"))
+
+    def read_oldest(self, max_bytes: int) -> tuple[list[RecordBatch], int]:
+        """Return the batches to send next, and how many of `waiting` they cover.
+
+        The coordinator ignores a batch that comes after a later one of its source, so a file that cannot be read holds those back.
+        """
+        batches, held, count = list[RecordBatch](), set[str](), 0
+        for waiting in self.waiting:
+            if max_bytes <= 0:
+                break
+            count += 1
+            if held and waiting.source in held:
+                waiting.is_held = True
+            elif (batch := self.read(waiting)) is not None:
+                batches.append(batch)
+            if waiting.is_held:
+                held.add(waiting.source)
+            else:
+                max_bytes -= waiting.size_bytes
+        return batches, count
 
     def remove_oldest(self, count: int) -> None:
-        """Forget batches that the coordinator has stored."""
-        for _ in range(count):
-            batch = self.waiting.popleft()
+        """Forget the oldest batches, which the coordinator has stored, except those that are held."""
+        for batch in reversed([self.waiting.popleft() for _ in range(count)]):
+            if batch.is_held:
+                self.waiting.appendleft(batch)
+                continue
             self._size_bytes, batch.size_bytes = self._size_bytes - batch.size_bytes, 0
-            if batch.content is None:
+            if batch.content is None and not batch.is_set_aside:
                 _remove(batch.path)
 
     def _warn(self, event: str, why: str) -> None:
