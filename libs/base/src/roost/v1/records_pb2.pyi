@@ -301,6 +301,7 @@ class RecordFilter(_message.Message):
     KEY_FIELD_NUMBER: _builtins.int
     TENANT_FIELD_NUMBER: _builtins.int
     MODEL_FIELD_NUMBER: _builtins.int
+    WITHOUT_TENANT_FIELD_NUMBER: _builtins.int
     since: _builtins.float
     """Not before this time."""
     until: _builtins.float
@@ -311,6 +312,8 @@ class RecordFilter(_message.Message):
     """As in RecordedRequest."""
     model: _builtins.str
     """Catalogue name or alias."""
+    without_tenant: _builtins.bool
+    """Only records that have no tenant."""
     def __init__(
         self,
         *,
@@ -319,10 +322,11 @@ class RecordFilter(_message.Message):
         key: _builtins.str = ...,
         tenant: _builtins.str = ...,
         model: _builtins.str = ...,
+        without_tenant: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "model", b"model", "since", b"since", "tenant", b"tenant", "until", b"until"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "model", b"model", "since", b"since", "tenant", b"tenant", "until", b"until", "without_tenant", b"without_tenant"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

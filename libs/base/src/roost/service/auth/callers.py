@@ -31,6 +31,7 @@ class Caller(NamedTuple):
     address: str = ""
     tenant: str = ""
     is_key: bool = False
+    created_at: float = 0.0  # of the key, in Unix time; 0.0 if unknown
 
     def __str__(self) -> str:
         return f"{self.role.value} {self.name or 'without a name'}"

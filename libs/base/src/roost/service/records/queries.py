@@ -14,6 +14,7 @@ from roost.v1.records_pb2 import RecordFilter
 
 GROUPS: Final = ("day", "key", "tenant", "model")
 NOT_FAILED: Final = ("ok", "cancelled")
+_BEFORE_ANY_RECORD: Final = (1.0, 2.0)  # a valid period, in Unix time
 
 
 def periods_of(unix_s: float) -> tuple[str, str]:
@@ -35,10 +36,17 @@ def holder_of(identity: Caller | None) -> str:
 
 
 def restrict(chosen: RecordFilter, identity: Caller) -> None:
-    """Narrow a client's filter to its own records. Raises NotAllowed if it asks for another's."""
+    """Narrow a client's filter to its own records, without those of an earlier key of its name.
+
+    Raises NotAllowed if it asks for another's.
+    """
     if identity.role in (Role.OPERATOR, Role.MONITOR, Role.GATEWAY):
         return
     own = holder_of(identity)
     if not own or chosen.key not in ("", own) or chosen.tenant not in ("", identity.tenant):
         raise NotAllowed(str(identity), "read records other than those of its own key or token")
-    chosen.key, chosen.tenant = own, identity.tenant
+    chosen.key, chosen.tenant, chosen.without_tenant = own, identity.tenant, not identity.tenant
+    if chosen.since < chosen.until <= identity.created_at:
+        chosen.since, chosen.until = _BEFORE_ANY_RECORD
+    elif 0 <= chosen.since < identity.created_at:
+        chosen.since = identity.created_at
