@@ -27,7 +27,7 @@ from hang_timeout import HANG_TIMEOUT_S
 from roost.cli.certificates import certificate_pem, new_key
 from roost.cli.enrolment import errors, first_machine, joined_machine, messages
 from roost.cli.enrolment.client import EnrolmentClient
-from roost.cli.enrolment.commands import INIT_DEFAULTS
+from roost.cli.enrolment.commands import INIT_DEFAULTS, stored_database
 from roost.cli.enrolment.issuer import CertificateIssuer
 from roost.cli.enrolment.join_token import parse_join_token
 from roost.cli.enrolment.server import EnrolmentLimits, EnrolmentServer, listening_socket
@@ -358,6 +358,37 @@ async def test_a_second_init_keeps_the_tenant_limits(roost, tmp_path, given_by):
     assert str(tenants) in (await roost("init", "--print-unit", *flags, env=env)).out
     tenants.write_text("")
     assert (await roost(*init)).code == 2
+
+
+URL = "postgresql://roost:hunter2@db.test/roost"
+
+
+def database_of(plans):
+    return dict(plans[0].environment)["ROOST_COORDINATOR_DATABASE"]
+
+
+@pytest.mark.parametrize("words", [["--no-start", "--host=gpu-0"], ["--print-unit"]], ids=["set-up", "unit"])
+@pytest.mark.parametrize("given_by", ["flag", "variable"])
+async def test_a_second_init_keeps_the_database_and_shows_its_password_to_nobody(roost, tmp_path, given_by, words):
+    folder = StateFolder(tmp_path / "cluster")
+    flags, env = (["--database", URL], {}) if given_by == "flag" else ([], {"ROOST_COORDINATOR_DATABASE": URL})
+    given = await roost("init", f"--dir={folder.path}", *words, *flags, env=env)
+    plain = await roost("init", f"--dir={folder.path}", "--no-start", "--host=gpu-0", env={"ROOST_COORDINATOR_DATABASE": ""})
+    plans = plan_first_machine(folder.path, first_machine.saved_config(folder))
+    assert (given.code, plain.code, database_of(plans), stored_database(folder.path)) == (0, 0, URL, (URL, folder.path))
+    assert "hunter2" not in f"{given} {plain} {plans}"
+    assert {file.stat().st_mode & 0o777 for file in folder.path.iterdir() if file.is_file() and "hunter2" in file.read_text()} == {0o600}
+
+
+def test_a_machine_waits_for_the_drain_timeouts_that_its_services_have(first, monkeypatch):
+    def drains(**given):
+        config = first_machine.merged_config(first.folder, INIT_DEFAULTS, {"has_worker": True, **given})
+        return {plan.name: plan.drain_s for plan in plan_first_machine(first.folder.path, config) if plan.drain_s is not None}
+
+    assert drains() == {"gateway": GatewaySettings().drain_timeout_s, "worker": 30}
+    monkeypatch.setenv("ROOST_GATEWAY_DRAIN_TIMEOUT_S", "7200")
+    assert drains(worker_flags=WorkerFlags(words=("--drain-timeout", "600"))) == {"gateway": 7200, "worker": 600}
+    assert "TimeoutStopSec=infinity" in systemd_unit("init", ["roost"], "/state", "roost").splitlines()
 
 
 def test_a_unit_keeps_the_services_variables_and_survives_a_killed_model():

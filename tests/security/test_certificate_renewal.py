@@ -10,6 +10,7 @@ import subprocess
 import sys
 import time
 from contextlib import ExitStack
+from pathlib import Path
 
 import httpx
 import pytest
@@ -40,6 +41,7 @@ def test_new_connections_use_renewed_certificates_without_a_restart(tmp_path, si
     ports = {"join": free_port(), "coordinator": coordinator, "gateway": gateway, "gossip": free_port(), "sidecar": sidecar}
     init_flags = [f"--dir={cluster}", "--host=127.0.0.1", "--node-id=first", "--sidecars", "--certificate-lifetime=20s"]
     init_flags += [f"--models={simulated_models}", *(f"--{name}-port={port}" for name, port in ports.items())]
+    database = f"sqlite:///{tmp_path}/elsewhere.db"  # a URL, which could hold a password
     operator = [
         f"--tls-authority={cluster}/authority.pem",
         f"--tls-certificate={cluster}/operator.pem",
@@ -58,13 +60,15 @@ def test_new_connections_use_renewed_certificates_without_a_restart(tmp_path, si
         return state and [worker["liveness"] for worker in state["workers"]] == ["live"]
 
     with ExitStack() as running:
-        init = running.enter_context(Foreground([*ROOST, "init", *init_flags], tmp_path / "init.out", ENVIRONMENT))
+        init = running.enter_context(Foreground([*ROOST, "init", *init_flags, "--database", database], tmp_path / "init.out", ENVIRONMENT))
         line = init.printed(r"roost (join \S+ roost-join-\S+)\n")[1].split()
         flags = [f"--dir={node}", "--node-id=second", "--advertise=127.0.0.2", f"--port={free_port()}", "--models", simulated_models.name]
         joined = running.enter_context(Foreground([*ROOST, *line, *flags], tmp_path / "join.out", ENVIRONMENT))
         joined.printed("Ready")
         eventually(is_served)
         gateway_pid, worker_pid = child_of(init, "roost.gateway"), child_of(joined, "roost.worker")
+        listed = [Path(f"/proc/{pid}/cmdline").read_text() for pid in (init.process.pid, child_of(init, "roost.coordinator"))]
+        assert not any("elsewhere" in text for text in (*listed, init.output.read_text(), Path(f"/proc/{gateway_pid}/environ").read_text()))
 
         certificates = [*(path for folder in (cluster, node) for path in folder.glob("*.pem") if path.name != "authority.pem")]
         expired_at = max(validity_of(path)[1] for path in certificates)
@@ -92,9 +96,10 @@ def test_new_connections_use_renewed_certificates_without_a_restart(tmp_path, si
         assert joined.process.wait(HANG_TIMEOUT_S) == 2
         assert init.stop() == 0
 
-        # A second run reuses the saved flags and the API key, prints no token, and can add a worker on the first machine.
+        # A second run reuses the saved flags, the database and the API key, prints no token, and can add a worker on the first machine.
         again = [*ROOST, "init", f"--dir={cluster}", "--worker", f"--port={free_port()}"]
         init = running.enter_context(Foreground(again, tmp_path / "again.out", ENVIRONMENT))
         init.printed("Ready")
         assert "roost-join-" not in init.output.read_text()
         eventually(is_served)
+        assert ((tmp_path / "elsewhere.db").exists(), (cluster / "roost.db").exists()) == (True, False)

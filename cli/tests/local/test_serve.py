@@ -115,8 +115,8 @@ def test_other_commands_work_against_it_and_a_restart_keeps_the_api_up(models, t
 
 
 @pytest.mark.slow
-def test_keys_and_usage_survive_a_stop(models, tmp_path):
-    with serving(tmp_path, models, "--require-keys") as served:
+def test_keys_and_usage_survive_a_stop_in_a_database_that_was_named_once(models, tmp_path):
+    with serving(tmp_path, models, "--require-keys", ROOST_COORDINATOR_DATABASE=str(tmp_path / "elsewhere.db")) as served:
         key = f"Bearer {served.roost('api-keys', 'create', 'ada').strip()}"
         assert served.complete("tiny", authorization=key).is_success
     with serving(tmp_path, models, "--require-keys") as served:

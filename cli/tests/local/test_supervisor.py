@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import os
 import signal
+from dataclasses import replace
 
 import pytest
 from hang_timeout import HANG_TIMEOUT_S
@@ -62,6 +63,30 @@ async def test_the_first_stop_signal_ends_supervision_and_the_second_kills_the_s
         on_signal()
         await asyncio.wait_for(child.wait(), HANG_TIMEOUT_S)
         assert child.exit_status == -signal.SIGKILL
+
+
+async def test_a_service_drains_while_the_later_ones_still_run_and_is_killed_after_its_timeout(tmp_path, monkeypatch):
+    monkeypatch.setattr(supervisor, "EXIT_S", 0.1)
+    source = """
+import signal, sys, time
+signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGTERM])
+def note(event):
+    with open(sys.argv[1], "a") as events:
+        events.write(f"{sys.argv[2]} {event}\\n")
+note("started")
+signal.sigwait([signal.SIGTERM])
+note("draining")
+time.sleep(float(sys.argv[3]))
+note("drained")
+"""
+    [plan], events = stand_in(tmp_path, source), tmp_path / "events"
+    plans = [
+        replace(plan, name=name, arguments=(str(events), name, takes_s), drain_s=drain_s)
+        for name, takes_s, drain_s in (("gateway", "0.5", HANG_TIMEOUT_S), ("worker", "0", HANG_TIMEOUT_S), ("stuck", "3600", 0))
+    ]
+    with pytest.raises(Finished):
+        await supervisor.supervise(plans, tmp_path, until(lambda: events.exists() and events.read_text().count("started") == 3))
+    assert events.read_text().splitlines()[3:7] == ["gateway draining", "gateway drained", "worker draining", "worker drained"]
 
 
 async def test_a_large_log_is_rotated_and_a_failed_background_job_stops_the_services(tmp_path, monkeypatch):

@@ -9,14 +9,14 @@ from __future__ import annotations
 import asyncio
 import getpass
 import os
-import re
 import signal
 import sys
 import time
 from collections.abc import Sequence
+from functools import partial
 from itertools import takewhile
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Final
+from typing import TYPE_CHECKING, Annotated, Final, NoReturn
 
 import typer
 
@@ -26,9 +26,18 @@ from roost.cli.enrolment.hosts import canonical_host, default_node_name
 from roost.cli.enrolment.join_token import JOIN_PREFIX, parse_join_token
 from roost.cli.enrolment.systemd import systemd_unit
 from roost.cli.exits import ExitCode
+from roost.cli.local.state_database import (
+    DATABASE_VARIABLE,
+    LOCATION_FILE,
+    SQLITE_FILE,
+    choose_database,
+    remember_database,
+    remembered_database,
+)
 from roost.cli.options import MACHINES, AsJson, examples
 from roost.cli.runner import Json, print_json, print_secret, print_stderr, require_extras, run, show_error
 from roost.cluster.errors import InvalidField
+from roost.cluster.quantities import parse_duration
 from roost.service.process.startup import python_module
 
 if TYPE_CHECKING:
@@ -48,7 +57,6 @@ INIT_DEFAULTS: Final = {
     "sidecar_port": 7846,
     "certificate_lifetime_s": 86400,
 }
-_UNITS_S: Final = {"s": 1, "m": 60, "h": 3600, "d": 86400}
 _WITH_WORKER_FLAGS: Final = {"ignore_unknown_options": True}
 
 ClusterDir = Annotated[
@@ -130,6 +138,16 @@ def init(
             help="File of per-tenant limits for this machine's services, reloaded when it changes.",
         ),
     ] = None,
+    database: Annotated[
+        str,
+        typer.Option(
+            "--database",
+            metavar="URL",
+            help=f"postgresql://USER:PASSWORD@HOST/NAME, or a SQLite file; also read from {DATABASE_VARIABLE}. "
+            "Default: the last one used, at first roost.db in the state folder.",
+            show_default=False,
+        ),
+    ] = "",
     node_id: NodeId = None,
     certificate_lifetime: Annotated[
         str | None,
@@ -152,8 +170,9 @@ def init(
 ) -> None:
     """Start a TLS cluster's coordinator and gateway on this machine, and print the line that joins other machines."""
     if print_unit:
-        _print_unit("init", folder, *(() if tenants is None else ("--tenants", str(tenants.absolute()))))
-        return
+        run(partial(_print_init_unit, folder, tenants and tenants.absolute(), database))
+    if "://" in database and not no_start:
+        _hide_database(database)
     require_extras("roost.coordinator", "roost.gateway", *["roost.worker"] * bool(worker or words), *["roost.gossip"] * bool(sidecars))
     from roost.cli.enrolment import first_machine
 
@@ -178,13 +197,39 @@ def init(
         state = _state_folder(folder)
         with state.exclusive():
             config = first_machine.merged_config(state, INIT_DEFAULTS, {key: value for key, value in given.items() if value is not None})
+            location = choose_database(state.path, database)
+            os.environ.pop(DATABASE_VARIABLE, None)  # the worker and its model servers must not inherit a password
             if no_start:
                 first_machine.set_up(state, config)
+                remember_database(state.path, location)
                 print(f"The cluster is set up in {state.path}. Start it with `roost init`; get a join line with `roost join-token create`.")
                 return ExitCode.OK
-            return await first_machine.run_first_machine(state, config)
+            return await first_machine.run_first_machine(state, config, location)
 
     run(main)
+
+
+def stored_database(folder: Path | None = None) -> tuple[str, Path] | None:
+    """Return the database that a state folder remembers, and the folder, by default that of `roost init`. Raises InvalidField.
+
+    Return None if the folder has no database. The folders of `roost up` and `roost serve` work too.
+    """
+    path = _absolute(folder or Path(os.environ.get("ROOST_CLUSTER_DIR") or CLUSTER_DIR))
+    is_state_folder = any(os.path.lexists(path / name) for name in ("cluster.json", LOCATION_FILE, SQLITE_FILE))
+    return (remembered_database(path), path) if is_state_folder else None
+
+
+def _hide_database(url: str) -> NoReturn:
+    """Replace this process with one that has the URL in its environment, so that a password does not stay in the process list."""
+    words = [word.replace(url, "") if word in (url, f"--database={url}") else word for word in sys.argv[1:]]
+    os.execve(sys.executable, python_module("roost.cli", *words), os.environ | {DATABASE_VARIABLE: url})  # noqa: S606 - no shell
+
+
+async def _print_init_unit(folder: Path, tenants: Path | None, database: str) -> None:
+    if database or os.environ.get(DATABASE_VARIABLE):  # the unit does not name it
+        remember_database(_absolute(folder), choose_database(_absolute(folder), database))
+        print_stderr(f"The database is remembered in {_absolute(folder)}, not in the unit.")
+    _print_unit("init", folder, *(() if tenants is None else ("--tenants", str(tenants))))
 
 
 def join(
@@ -408,10 +453,9 @@ def _with_new_flags(
 
 def _seconds(text: str, field: str, min_s: int) -> int:
     """Parse a duration such as 30m into seconds. Raises InvalidField."""
-    found = re.fullmatch(r"([0-9]{1,9})([smhd])", text)
-    if found is None or not min_s <= (seconds := int(found[1]) * _UNITS_S[found[2]]) <= MAX_DURATION_S:
-        raise InvalidField(field, f"must be a whole number with s, m, h or d, from {min_s}s to 825d (got {text[:40]!r})")
-    return seconds
+    if not min_s <= (seconds := parse_duration(text, field)) <= MAX_DURATION_S:
+        raise InvalidField(field, f"must be from {min_s}s to 825d (got {text[:40]!r})")
+    return round(seconds)
 
 
 def _print_unit(subcommand: str, folder: Path, *flags: str) -> None:

@@ -32,9 +32,13 @@ from roost.cli.local.cluster import StartFailed, is_listening
 from roost.cli.local.lifecycle import example_model
 from roost.cli.local.plan import PlannedPort, ProcessPlan
 from roost.cli.local.processes import find_port_error
+from roost.cli.local.state_database import remember_database
 from roost.cli.local.supervisor import supervise
+from roost.cli.runner import print_stderr
 from roost.cli.subcommands.credentials import OPERATOR, TOKENS
-from roost.cluster.errors import InvalidField
+from roost.client.client import RoostClient
+from roost.cluster.errors import InvalidField, RoostError
+from roost.cluster.names import printable
 from roost.service.auth.roles import Role
 from roost.service.auth.tenants import read_tenants
 from roost.service.auth.tokens import line_for, new_token
@@ -47,6 +51,7 @@ CLUSTER_FILE: Final = "cluster.json"
 API_KEY_FILE: Final = "api.token"
 ENVIRONMENT_FILE: Final = "operator.env"
 FIRST_TOKEN_TTL_S: Final = 86400.0
+DATABASE_POLL_S: Final = 1.0
 CONSOLE_PORT: Final = "9180"  # the default of the gateway's --metrics-port
 
 
@@ -115,9 +120,12 @@ def set_up(folder: StateFolder, config: FirstMachineConfig) -> CertificateIssuer
     return issuer
 
 
-async def run_first_machine(folder: StateFolder, config: FirstMachineConfig) -> ExitCode:
-    """Run the services of `roost init` until a signal stops them. The caller must have locked `folder`. Raises StartFailed."""
-    plans, host = plan_first_machine(folder.path, config), bind_address(config.hosts)
+async def run_first_machine(folder: StateFolder, config: FirstMachineConfig, database: str) -> ExitCode:
+    """Run the services of `roost init` until a signal stops them. The caller must have locked `folder`. Raises StartFailed.
+
+    `database` is remembered once the coordinator uses it, so that a mistyped one does not replace the right one.
+    """
+    plans, host = plan_first_machine(folder.path, config, database), bind_address(config.hosts)
     enrolment = ProcessPlan("the enrolment server", "", (), (PlannedPort(config.port, "--join-port"),))
     if problem := find_port_error(host, [enrolment, *plans]):
         raise StartFailed(problem)
@@ -134,6 +142,7 @@ async def run_first_machine(folder: StateFolder, config: FirstMachineConfig) -> 
             partial(server.serve, listener),
             partial(keep_renewed, folder.path / f"{OPERATOR}.pem", issuer.renew_own),
             partial(_announce, folder, config),
+            partial(_remember_once_used, folder, config, database),
         )
 
 
@@ -164,6 +173,22 @@ def _operator_environment(folder: StateFolder, config: FirstMachineConfig) -> st
     }
     lines = [f"export {name}={shlex.quote(str(value))}\n" for name, value in values.items()]
     return "".join([*lines, f'export ROOST_API_KEY="$(cat {shlex.quote(str(folder.path / API_KEY_FILE))})"\n'])
+
+
+async def _remember_once_used(folder: StateFolder, config: FirstMachineConfig, database: str) -> None:
+    """Wait until the coordinator uses its database, and remember `database`. Until then, print why it does not."""
+    printed = ""
+    async with RoostClient(join(local_host(config), config.coordinator_port), tls=tls_files(folder.path, OPERATOR)) as client:
+        while True:
+            with suppress(RoostError):  # the coordinator is starting
+                problem = (await client.admin.status()).problem
+                if not problem:
+                    break
+                if problem != printed:
+                    print_stderr(f"roost: {printable(problem)}\nA database is remembered for later runs only once it works.")
+                    printed = problem
+            await asyncio.sleep(DATABASE_POLL_S if printed else READY_POLL_S)
+    await asyncio.to_thread(remember_database, folder.path, database)
 
 
 async def _announce(folder: StateFolder, config: FirstMachineConfig) -> None:

@@ -7,16 +7,21 @@ from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 from roost.cli.enrolment.hosts import bind_address
 from roost.cli.enrolment.state import AUDIT_FILE, AUTHORITY_FILE, GOSSIP_KEYS_FILE, FirstMachineConfig, JoinedMachineConfig, WorkerFlags
-from roost.cli.local.plan import GATEWAY_GRPC_OFFSET, WILDCARDS, WORKER_MODULE, PlannedPort, ProcessPlan, database_in, flags_of
+from roost.cli.local.plan import GATEWAY_GRPC_OFFSET, WILDCARDS, WORKER_MODULE, PlannedPort, ProcessPlan, flags_of
+from roost.cli.local.state_database import DATABASE_VARIABLE, remembered_database
 from roost.cli.subcommands.credentials import TOKENS
 from roost.client.transport.targets import SCHEME
 from roost.cluster.errors import InvalidField
 from roost.service.process.addresses import join
 from roost.service.tls import TlsFiles
+
+if TYPE_CHECKING:
+    from roost.gateway.settings import GatewaySettings
+    from roost.worker.settings import WorkerSettings
 
 NODE_KEY_FILE: Final = "node.key"  # a joined machine's only private key
 _MANAGED_SETTINGS: Final = (
@@ -75,12 +80,17 @@ def local_host(config: FirstMachineConfig) -> str:
     return WILDCARDS.get(bound, bound)
 
 
-def plan_first_machine(folder: Path, config: FirstMachineConfig) -> list[ProcessPlan]:
-    """Plan the processes of `roost init`: a coordinator, a gateway and, if configured, a gossip sidecar and a worker."""
+def plan_first_machine(folder: Path, config: FirstMachineConfig, database: str = "") -> list[ProcessPlan]:
+    """Plan the processes of `roost init`: a coordinator, a gateway and, if configured, a gossip sidecar and a worker.
+
+    `database` is by default the one that `folder` remembers.
+    """
+    from roost.gateway.settings import GatewaySettings  # noqa: PLC0415 - needs the gateway extra
+
     machine = _Machine(folder, config.name, config.hosts)
     shared = flags_of(host=bind_address(config.hosts), tokens=str(folder / TOKENS), audit_log=str(folder / AUDIT_FILE))
     coordinator = [*shared, *flags_of(port=config.coordinator_port, models=config.models), *machine.tls_flags("coordinator")]
-    coordinator += [*_tenants_flag(config, "COORDINATOR"), *flags_of(database=database_in(str(folder)), state_dir=str(folder))]
+    coordinator += [*_tenants_flag(config, "COORDINATOR"), *flags_of(state_dir=str(folder))]
     cluster = join(local_host(config), config.coordinator_port)
     sidecar = join(config.hosts[0], config.sidecar_port) if config.has_sidecars else ""
     files, grpc_port = tls_files(folder, "gateway"), config.gateway_port + GATEWAY_GRPC_OFFSET
@@ -90,12 +100,13 @@ def plan_first_machine(folder: Path, config: FirstMachineConfig) -> list[Process
         *flags_of(tls_certificate=str(files.certificate), tls_key=str(files.key), cluster_authority=str(files.authority)),
         *_tenants_flag(config, "GATEWAY"),
         *flags_of(state_dir=str(folder / "gateway")),
-        "--drain-timeout=8",  # ends open requests with an error before the supervisor kills the process
     ]
     gateway_ports = tuple(PlannedPort(port, "--gateway-port") for port in (config.gateway_port, grpc_port))
+    coordinator_ports = (PlannedPort(config.coordinator_port, "--coordinator-port"),)
+    environment = ((DATABASE_VARIABLE, database or remembered_database(folder)),)
     plans = [
-        ProcessPlan("coordinator", "roost.coordinator", tuple(coordinator), (PlannedPort(config.coordinator_port, "--coordinator-port"),)),
-        ProcessPlan("gateway", "roost.gateway", tuple(gateway), gateway_ports),
+        ProcessPlan("coordinator", "roost.coordinator", tuple(coordinator), coordinator_ports, environment),
+        ProcessPlan("gateway", "roost.gateway", tuple(gateway), gateway_ports, drain_s=_drain_s(GatewaySettings, gateway, "gateway")),
     ]
     if config.has_sidecars:  # the first machine's sidecar is every other sidecar's seed, even without a worker beside it
         plans.append(_sidecar(machine, config.gossip_port, config.sidecar_port, flags_of(models=config.models)))
@@ -127,13 +138,25 @@ def plan_joined_machine(folder: Path, config: JoinedMachineConfig) -> list[Proce
 
 
 def _worker(machine: _Machine, coordinator_host: str, coordinator_port: int, own: Sequence[str]) -> ProcessPlan:
+    from roost.worker.settings import WorkerSettings  # noqa: PLC0415 - needs the worker extra
+
     arguments = [
         *flags_of(node_id=machine.name, host=bind_address(machine.hosts)),
         *flags_of(coordinator_host=coordinator_host, coordinator_port=coordinator_port, state_dir=str(machine.folder / "worker")),
         *machine.tls_flags("worker"),
         *own,
     ]
-    return ProcessPlan("worker", WORKER_MODULE, tuple(arguments), ())
+    return ProcessPlan("worker", WORKER_MODULE, tuple(arguments), (), drain_s=_drain_s(WorkerSettings, arguments, "worker"))
+
+
+def _drain_s(kind: type[GatewaySettings | WorkerSettings], arguments: Sequence[str], service: str) -> float:
+    """Return the --drain-timeout that a service will take from its arguments and the environment."""
+    from roost.service.settings import BadSettings, command_line, parse_settings  # noqa: PLC0415 - needs the service's extra
+
+    try:
+        return parse_settings(kind, command_line(kind, arguments, f"roost {service}")).drain_timeout_s
+    except BadSettings:  # the service will say so, and not start
+        return 0.0
 
 
 def _sidecar(machine: _Machine, gossip_port: int, grpc_port: int, own: Sequence[str]) -> ProcessPlan:

@@ -6,6 +6,8 @@ import re
 from collections.abc import Mapping, Sequence
 from typing import Final
 
+from roost.cli.local.state_database import DATABASE_VARIABLE
+
 _DESCRIPTIONS: Final = {"init": "Roost coordinator, gateway and enrolment server", "join": "Roost worker"}
 _SERVICE_VARIABLES: Final = ("ROOST_COORDINATOR_", "ROOST_GATEWAY_", "ROOST_GOSSIP_", "ROOST_WORKER_", "ROOST_MODEL")
 _UNIT: Final = """\
@@ -28,7 +30,8 @@ RestartSec=10
 RestartPreventExitStatus=2
 # Only the main process gets SIGTERM. It lets running requests finish, then stops the other processes.
 KillMode=mixed
-TimeoutStopSec=60
+# It kills a process that outlasts its own drain timeout (the gateway's is 20 minutes), so a limit here could only cut requests.
+TimeoutStopSec=infinity
 # If the kernel kills a model that runs out of memory, the other processes go on.
 OOMPolicy=continue
 LimitNOFILE=65536
@@ -47,10 +50,12 @@ def systemd_unit(
 ) -> str:
     """Render the unit for the subcommand "init" or "join". `program` is the command line of `roost`, and `folder` the state folder.
 
-    Those of the environment `variables` that configure a service are copied into the unit.
+    Those of the environment `variables` that configure a service are copied into the unit, except the database's URL:
+    every user can read a unit.
     """
     command = " ".join(_quoted(word).replace("$", "$$") for word in (*program, subcommand, "--dir", folder, *flags))
-    settings = sorted(f"{name}={value}" for name, value in (variables or {}).items() if name.startswith(_SERVICE_VARIABLES))
+    copied = {name: value for name, value in (variables or {}).items() if name != DATABASE_VARIABLE}
+    settings = sorted(f"{name}={value}" for name, value in copied.items() if name.startswith(_SERVICE_VARIABLES))
     environment = "".join(f"Environment={_quoted(setting)}\n" for setting in settings)
     return _UNIT.format(description=_DESCRIPTIONS[subcommand], user=user, command=command, environment=environment)
 

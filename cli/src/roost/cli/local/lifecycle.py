@@ -19,6 +19,7 @@ from roost.cli.extras import with_package_installed
 from roost.cli.local.cluster import StartFailed, preparing, start, state_or_none, wait_listening, wait_registered
 from roost.cli.local.plan import SIDECAR_METRICS_OFFSET, WILDCARDS, ClusterOptions, ProcessPlan
 from roost.cli.local.processes import Child, Processes, local_processes
+from roost.cli.local.state_database import choose_database, remember_database
 from roost.cli.output.json_views import generation_json, state_json
 from roost.cli.output.screens import Screen, screen_for
 from roost.cli.output.tables import console_for, summary_table, totals_line
@@ -200,6 +201,9 @@ class ClusterLifecycle:
                 timeout_s=self._options.start_timeout_s,
                 on_progress=lambda live: status.update(f"{live} of {workers} workers have registered"),
             )
+        if self._cluster.state_dir:  # only now, so that a database that stops the coordinator is not remembered
+            folder = Path(self._cluster.state_dir)
+            await asyncio.to_thread(lambda: remember_database(folder, choose_database(folder)))
         if self._cluster.gateway_port:
             address = (self._cluster.dialled_host, self._cluster.gateway_port)
             await wait_listening(processes, address, timeout_s=self._options.start_timeout_s)

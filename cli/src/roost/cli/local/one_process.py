@@ -23,10 +23,12 @@ from roost.cli.local.cluster import state_or_none
 from roost.cli.local.lifecycle import example_model
 from roost.cli.local.plan import LOOPBACK, WILDCARDS
 from roost.cli.local.serve_settings import ServeOptions, ServeSettings, serve_settings
+from roost.cli.local.state_database import remember_database
 from roost.cli.runner import print_stderr
 from roost.client.client import RoostClient
 from roost.client.results import ClusterState
 from roost.client.transport.targets import DEFAULT_TARGET
+from roost.cluster.errors import InvalidField
 from roost.cluster.model_spec import ModelSpec
 from roost.cluster.names import printable
 from roost.cluster.sizes import format_size
@@ -64,7 +66,7 @@ def run_services(options: ServeOptions) -> int:
             for each in settings:
                 warn_of_misspelt(type(each), os.environ)
             return run(partial(_serve, settings, log_file, stops_on_hangup=stops_on_hangup), loop_factory=uvloop.new_event_loop)
-    except CannotStart as error:
+    except (CannotStart, InvalidField) as error:
         print_stderr(f"roost: {error}")
         return EXIT_CANNOT_START
 
@@ -92,6 +94,7 @@ async def _serve(settings: ServeSettings, log_file: Path, signals: Signals, *, s
         asyncio.TaskGroup() as tasks,
     ):
         settings = settings.connected_to(scheduler.port)
+        await asyncio.to_thread(remember_database, log_file.parent, settings.coordinator.database)
         background = [tasks.create_task(_rotate(log_file))]
         if stops_on_hangup:
             background.append(tasks.create_task(_stop_on_hangup(signals)))

@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import enum
 import os
-from dataclasses import dataclass
-from pathlib import PurePath
+from dataclasses import dataclass, field
+from pathlib import Path, PurePath
 
+from roost.cli.local.state_database import DATABASE_VARIABLE, choose_database
 from roost.client.transport.targets import SCHEME
 from roost.cluster.errors import InvalidField
 from roost.service.process.addresses import join
@@ -192,13 +193,17 @@ class PlannedPort:
 
 @dataclass(frozen=True, slots=True)
 class ProcessPlan:
-    """A process to start: its name, Python module, arguments, ports and further environment variables."""
+    """A process to start: its name, Python module, arguments, ports and further environment variables, which may hold secrets.
+
+    `drain_s` is how long the process lets its requests finish after SIGTERM, or None if it has none to finish.
+    """
 
     name: str
     module: str
     arguments: tuple[str, ...]
     ports: tuple[PlannedPort, ...]
-    environment: tuple[tuple[str, str], ...] = ()
+    environment: tuple[tuple[str, str], ...] = field(default=(), repr=False)
+    drain_s: float | None = None
 
     @property
     def is_worker(self) -> bool:
@@ -230,11 +235,6 @@ def plan_cluster(options: ClusterOptions) -> tuple[ProcessPlan, ...]:
 def flags_of(**values: str | float | None) -> list[str]:
     """Build `--name value` arguments, skipping empty and None values."""
     return [text for name, value in values.items() if value not in {"", None} for text in (f"--{name.replace('_', '-')}", str(value))]
-
-
-def database_in(folder: str) -> str:
-    """Return the coordinator's --database for a state folder, or "" if there is no folder or the variable names a database."""
-    return str(PurePath(folder, "roost.db")) if folder and not os.environ.get("ROOST_COORDINATOR_DATABASE") else ""
 
 
 def _shared_flags(options: ClusterOptions, number: int) -> tuple[list[str], tuple[PlannedPort, ...]]:
@@ -275,12 +275,13 @@ def _coordinator(options: ClusterOptions, number: int) -> ProcessPlan:
     arguments = [
         *flags_of(host=options.host, port=port, policy=options.policy, models=options.scheduler_models, aging=options.aging_s),
         *flags_of(etcd=",".join(servers), gateway_console=options.gateway_console),
-        *flags_of(database=database_in(options.state_dir), state_dir=options.state_dir),
+        *flags_of(state_dir=options.state_dir),
         *_recording(options, name),
         *shared,
     ]
     ports = (PlannedPort(port, "--coordinator-port"), *metrics_ports)
-    return ProcessPlan(name, "roost.coordinator", tuple(arguments), ports)
+    environment = ((DATABASE_VARIABLE, choose_database(Path(options.state_dir))),) if options.state_dir else ()
+    return ProcessPlan(name, "roost.coordinator", tuple(arguments), ports, environment)
 
 
 def _worker(options: ClusterOptions, number: int) -> ProcessPlan:

@@ -11,7 +11,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from roost.cli.local.plan import GATEWAY_GRPC_OFFSET, LOOPBACK, database_in
+from roost.cli.local.plan import GATEWAY_GRPC_OFFSET, LOOPBACK
+from roost.cli.local.state_database import choose_database
 from roost.coordinator.settings import CoordinatorSettings
 from roost.gateway.settings import GatewaySettings
 from roost.service.files import state_home
@@ -61,7 +62,7 @@ class ServeSettings(NamedTuple):
 
 
 def serve_settings(options: ServeOptions) -> ServeSettings:
-    """Build the settings, and check their ports. Raises BadSettings, or PortTaken for the API's port and for any that the user chose."""
+    """Build the settings, and check their ports. Raises BadSettings, InvalidField, or PortTaken for the API's or a chosen port."""
     folder = options.folder
     worker = _parse(
         WorkerSettings,
@@ -80,7 +81,7 @@ def serve_settings(options: ServeOptions) -> ServeSettings:
     coordinator = _parse(
         CoordinatorSettings,
         {"host": LOOPBACK, "port": options.coordinator_port, "models": worker.models or no_models}
-        | {"database": database_in(str(folder)) or None, "state_dir": folder},
+        | {"database": choose_database(folder), "state_dir": folder},
         defaults={"metrics_port": 0},
     )
     check_free(gateway.host, gateway.http_port)

@@ -26,8 +26,7 @@ POLL_S: Final = 0.25
 FIRST_BACKOFF_S: Final = 0.5
 MAX_BACKOFF_S: Final = 30.0
 STABLE_S: Final = 60.0  # a process that ran this long restarts with the first backoff again
-WORKER_STOP_S: Final = 35.0  # covers a worker's default --drain-timeout of 30 s
-OTHERS_STOP_S: Final = 10.0
+EXIT_S: Final = 15.0  # from the end of a process's drain, or from SIGTERM if it has none, until SIGKILL
 MAX_LOG_BYTES: Final = 50_000_000  # per process; one older file of this size is kept
 
 
@@ -45,6 +44,7 @@ class _Service:
 async def supervise(plans: Sequence[ProcessPlan], log_dir: Path, *background_jobs: Callable[[], Coroutine[None, None, None]]) -> ExitCode:
     """Run the planned processes, restarting any that exit, and the background jobs until SIGINT, SIGTERM or SIGHUP.
 
+    Processes with requests stop one at a time, in the order of `plans`, so that each can still use the others while it drains.
     If a job raises, stop the processes and raise its error. Raises StartFailed if a process rejects its settings at its first start.
     """
     async with local_processes(ensure_folder(log_dir, "dir", PRIVATE_FOLDER)) as processes:
@@ -53,11 +53,24 @@ async def supervise(plans: Sequence[ProcessPlan], log_dir: Path, *background_job
         with handle_signals(handler, signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
             await asyncio.wait([running])
             if handler.count == 1:
-                print_stderr("Stopping; running requests may finish. A second Ctrl-C stops at once.")
-            await processes.stop(WORKER_STOP_S, OTHERS_STOP_S)
+                limit_s = sum(plan.drain_s or 0 for plan in plans)
+                print_stderr(f"Stopping when the running requests have finished, or in {limit_s:g} s. A second Ctrl-C stops at once.")
+            for plan in plans:
+                await _drain(processes, plan)
+            await processes.stop(EXIT_S, EXIT_S)
     if not running.cancelled():
         running.result()
     return ExitCode.INTERRUPTED if handler.count > 1 else ExitCode.OK
+
+
+async def _drain(processes: Processes, plan: ProcessPlan) -> None:
+    """Stop a process that has requests to finish, and kill it if it outlasts its own timeout."""
+    child = next((each for each in processes.children if each.plan is plan), None)
+    if child is not None and plan.drain_s is not None:
+        child.terminate()
+        with suppress(TimeoutError):
+            await asyncio.wait_for(child.wait(), plan.drain_s + EXIT_S)
+        child.kill()
 
 
 async def _run_together(coroutines: Sequence[Coroutine[None, None, None]]) -> None:

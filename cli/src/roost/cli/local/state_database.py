@@ -1,0 +1,66 @@
+"""Remember which database belongs to a state folder of `roost init`, `roost up` or `roost serve`.
+
+A location is the path of a SQLite file or a PostgreSQL URL. A URL may hold a password, so it is saved in a file that only its owner can
+read, passed to the coordinator in its environment, and never printed.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+from pathlib import Path
+from typing import Final
+
+from roost.cluster.errors import InvalidField
+from roost.service.environment import strip_quotes
+from roost.service.files import PRIVATE_FOLDER, make_folder, replace_private
+
+DATABASE_VARIABLE: Final = "ROOST_COORDINATOR_DATABASE"
+SQLITE_FILE: Final = "roost.db"
+LOCATION_FILE: Final = "database-location.json"
+VERSION: Final = 1
+
+
+def choose_database(folder: Path, flag: str = "") -> str:
+    """Return the database that the flag names, else the variable, else the one that `folder` remembers. Raises InvalidField."""
+    given = strip_quotes(flag) or strip_quotes(os.environ.get(DATABASE_VARIABLE, ""))
+    if not given:
+        return remembered_database(folder)
+    path = given.removeprefix("sqlite:///")
+    return given if "://" in path else os.path.abspath(os.path.expanduser(path))  # noqa: PTH100, PTH111 - Path.expanduser may raise
+
+
+def remembered_database(folder: Path) -> str:
+    """Return the database that `folder` last used, by default its own SQLite file. Raises InvalidField rather than guess."""
+    file = folder / LOCATION_FILE
+    try:
+        saved = json.loads(file.read_bytes())
+    except (FileNotFoundError, NotADirectoryError):
+        return _own_file(folder)
+    except OSError as error:
+        raise InvalidField("database", f"{file} cannot be read: {error.strerror}") from error
+    except (ValueError, RecursionError):
+        saved = None
+    match saved:
+        case {"version": version, "location": str(location)} if version == VERSION and location:
+            return str(folder.absolute() / location) if "://" not in location else location
+    raise InvalidField("database", f"{file} is damaged or from a newer release; name the database once in {DATABASE_VARIABLE}")
+
+
+def remember_database(folder: Path, location: str) -> None:
+    """Make `location` the database of later runs from `folder`. Raises InvalidField."""
+    file = folder / LOCATION_FILE
+    if location == _own_file(folder):
+        if not file.exists():
+            return
+        location = SQLITE_FILE  # relative, so that the folder can move
+    content = f"{json.dumps({'version': VERSION, 'location': location})}\n".encode()
+    try:
+        make_folder(folder, PRIVATE_FOLDER)
+        replace_private(file, content)
+    except OSError as error:
+        raise InvalidField("database", f"cannot be remembered in {file}: {error.strerror}") from error
+
+
+def _own_file(folder: Path) -> str:
+    return os.path.abspath(folder / SQLITE_FILE)  # noqa: PTH100 - Path.resolve would follow links
