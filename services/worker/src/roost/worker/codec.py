@@ -16,6 +16,7 @@ from roost.worker.engines.interface import FinishReason, ResumePolicy
 from roost.worker.requests.generation import (
     AcceptedEvent,
     CompletedEvent,
+    DequeuedEvent,
     GenerationEvent,
     GenerationRequest,
     NumberedToken,
@@ -98,6 +99,7 @@ def generation_request_from_wire(
         inherited_sampling=tuple(wire.inherited_sampling),
         chat=_chat_from_wire(wire) if wire.messages or wire.chat_options_json else None,
         embedding=Embedding(tuple(wire.embed), wire.dimensions) if wire.embed else None,
+        reports_start=wire.reports_start,
         http=http,
     )
 
@@ -172,6 +174,7 @@ def generation_request_to_wire(request: GenerationRequest) -> worker_pb2.Generat
         waited_for_load=request.waited_for_load,
         spare_copies=request.spare_copies,
         cache_peer=request.cache_peer,
+        reports_start=request.reports_start,
         generated=None if request.generated == NOTHING_GENERATED else generated_to_wire(request.generated),
         generation_id=request.generation_id,
         attempt=request.attempt,
@@ -202,6 +205,8 @@ def generation_event_to_wire(event: GenerationEvent) -> worker_pb2.GenerateRespo
             return worker_pb2.GenerateResponse(token=worker_pb2.Token(index=index, id=token_id, text=text, delta_json=delta))
         case AcceptedEvent():
             return worker_pb2.GenerateResponse(accepted=_accepted_to_wire(event))
+        case DequeuedEvent():
+            return request_status_to_wire(RequestStatus(GenerationPhase.PREFILL))
         case StartedEvent(fingerprint, because):
             started = worker_pb2.GenerationStarted(fingerprint=fingerprint, exactness=_exactness(because), approximate_because=because)
             return worker_pb2.GenerateResponse(started=started)
@@ -234,6 +239,8 @@ def _accepted_to_wire(accepted: AcceptedEvent) -> worker_pb2.GenerationAccepted:
         seed=accepted.seed,
         fingerprint=accepted.fingerprint,
         resumed_from=accepted.resumed_from,
+        model=accepted.model,
+        is_waiting=accepted.is_waiting,
     )
 
 

@@ -41,7 +41,7 @@ from roost.worker.execution.stream_recorder import StreamRecorder
 from roost.worker.execution.waiters import Waiters
 from roost.worker.metrics import WorkerMetrics
 from roost.worker.model_host import ModelHost
-from roost.worker.requests.generation import AcceptedEvent, GenerationEvent, GenerationRequest
+from roost.worker.requests.generation import AcceptedEvent, DequeuedEvent, GenerationEvent, GenerationRequest
 from roost.worker.requests.kv_transfer import PendingKvCache
 from roost.worker.requests.progress import RequestProgress
 
@@ -117,10 +117,13 @@ class RequestRunner:
         progress.approximate_because = request.generated.approximate_because
         result, adapter = "failed", None
         try:
-            accepted = self._accepted(request, job, sampling, position)
-            if request.http is None:  # the caller of Forward needs nothing from this event, and it would cost both sides a wake-up
+            accepted = self._accepted(request, job, sampling, position, is_waiting=request.reports_start and not granted.done())
+            # Most callers of Forward need nothing from this event, and it would cost both sides a wake-up.
+            if request.http is None or accepted.is_waiting or (request.reports_start and accepted.model != request.model):
                 yield accepted
             await granted
+            if accepted.is_waiting:
+                yield DequeuedEvent()
             if (files := self._preparation.files) is not None and files.must_restart(job.lease.residency):
                 await self._restart_for(job)
             fit = RequestFit(self._preparation.contexts, engine_input, sampling, request.generated.first_index)
@@ -212,7 +215,7 @@ class RequestRunner:
         self._metrics.record_lookup(job.model, job.cache_result)
         return job, sampling, position
 
-    def _accepted(self, request: GenerationRequest, job: Job, sampling: Sampling, position: int) -> AcceptedEvent:
+    def _accepted(self, request: GenerationRequest, job: Job, sampling: Sampling, position: int, *, is_waiting: bool) -> AcceptedEvent:
         return AcceptedEvent(
             request.request_id or secrets.token_hex(8),
             self._core.node_id,
@@ -221,6 +224,8 @@ class RequestRunner:
             seed=sampling.seed,
             fingerprint="" if job.adapter else self._host.fingerprint(job),  # an adapter's comes with StartedEvent
             resumed_from=request.generated.first_index,
+            model=job.adapter or job.model,
+            is_waiting=is_waiting,
         )
 
     async def _acquire_adapter(self, job: Job, spec: ModelSpec) -> AdapterModel:

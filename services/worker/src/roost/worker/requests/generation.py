@@ -59,6 +59,7 @@ class GenerationRequest(SamplingParams):
     cache_peer: str = ""
     tenant: Tenant | None = None  # verified against the caller's identity
     requested_priority: int = 0  # `asked_priority` in worker.proto
+    reports_start: bool = False
     http: HttpRequest | None = None  # set by Forward, in place of a prompt
 
     def __post_init__(self) -> None:
@@ -197,6 +198,8 @@ class AcceptedEvent:
     seed: int | None = None
     fingerprint: str = ""
     resumed_from: int = 0
+    model: str = field(default="", compare=False)
+    is_waiting: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -248,4 +251,9 @@ class CompletedEvent:
     is_estimate: bool = field(default=False, compare=False)
 
 
-GenerationEvent = AcceptedEvent | StartedEvent | NumberedToken | HttpChunk | CompletedEvent
+@dataclass(frozen=True, slots=True)
+class DequeuedEvent:
+    """Event: a request with `reports_start` has left the queue."""
+
+
+GenerationEvent = AcceptedEvent | DequeuedEvent | StartedEvent | NumberedToken | HttpChunk | CompletedEvent
