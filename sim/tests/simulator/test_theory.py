@@ -6,15 +6,18 @@ import heapq
 import math
 import random
 from collections import OrderedDict
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
+from itertools import islice
 from pathlib import Path
 from statistics import fmean
 
 import pytest
 
 from roost.sim import Simulation, deterministic, exponential, gamma, named_models, poisson, zipf
+from roost.sim.load.distributions import uniform
+from roost.sim.seeds import rng_for
 from roost.sim.traces import models_of, read_trace
-from roost.sim.workload import Ask, trace_asks
+from roost.sim.workload import Ask, RequestSampler, sampled_requests, trace_asks
 
 pytestmark = pytest.mark.timeout(0)  # what theory says does not depend on how fast a machine is, and every run is bounded by its requests
 TRACES = Path(__file__).parents[4] / "shared/traces"
@@ -29,6 +32,16 @@ def erlang_c(servers: int, load: float) -> float:
         blocked = load * blocked / (count + load * blocked)
     share = load / servers
     return blocked / (1.0 - share + share * blocked)
+
+
+def recursion_waits(requests: Iterable[Ask], servers: int) -> list[float]:
+    """Kiefer and Wolfowitz (1955), or Lindley (1952) for one server: each arrival takes the server that is free first."""
+    free_at, waits = [0.0] * servers, list[float]()
+    for request in requests:
+        starts_at = max(request.at_s, heapq.heappop(free_at))
+        heapq.heappush(free_at, starts_at + request.service_s)
+        waits.append(starts_at - request.at_s)
+    return waits
 
 
 def settled(values: Sequence[float]) -> Sequence[float]:
@@ -50,25 +63,25 @@ def test_one_queue_with_c_slots_waits_as_erlang_c_says(servers: int, rate: float
 @pytest.mark.theory
 @pytest.mark.parametrize(("servers", "rate"), [(1, 0.8), (4, 3.2), (8, 7.2)])
 def test_with_many_requests_it_is_close_to_erlang_c(servers: int, rate: float) -> None:
-    run = Simulation(workers=1, slots=servers, arrivals=poisson(rate), service=exponential(1.0), seed=5).run(requests=300_000)
-    assert fmean(settled(run.waits)) == pytest.approx(erlang_c(servers, rate) / (servers - rate), rel=0.06)
+    """The simulator's waits are exactly the recursion's, so the recursion, which is far cheaper, continues the same run."""
+    seed, simulated = 5, 30_000
+    sampler = RequestSampler(seed, uniform(1), None, exponential(1.0))
+    waits = recursion_waits(islice(sampled_requests(poisson(rate), rng_for(seed, "arrivals"), sampler), 300_000), servers)
+    run = Simulation(workers=1, slots=servers, arrivals=poisson(rate), service=exponential(1.0), seed=seed).run(requests=simulated)
+    assert list(run.waits) == pytest.approx(waits[:simulated], abs=1e-6)
+    assert fmean(settled(waits)) == pytest.approx(erlang_c(servers, rate) / (servers - rate), rel=0.06)
 
 
 @pytest.mark.parametrize("servers", [pytest.param(1, marks=long), 2, pytest.param(5, marks=long)])
 @pytest.mark.parametrize("cv", [pytest.param(0.5, marks=long), 1.0, pytest.param(3.0, marks=long)])
 def test_each_wait_is_that_of_the_recursion_over_the_same_requests(servers: int, cv: float) -> None:
-    """Kiefer and Wolfowitz (1955), or Lindley (1952) for one server: each arrival takes the server that is free first."""
     rng, now = random.Random(f"{servers} {cv}"), 0.0
     shape = cv**-2
     trace: list[Ask] = []
     for _ in range(4_000):
         now += rng.gammavariate(shape, 1.0 / (shape * 0.9 * servers))
         trace.append(Ask(now, 0, service_s=rng.expovariate(1.0)))
-    free_at, waits = [0.0] * servers, list[float]()
-    for request in trace:
-        starts_at = max(request.at_s, heapq.heappop(free_at))
-        heapq.heappush(free_at, starts_at + request.service_s)
-        waits.append(starts_at - request.at_s)
+    waits = recursion_waits(trace, servers)
     run = Simulation(workers=1, slots=servers, trace=trace, service="trace").run()
     assert max(waits) > 1.0
     assert list(run.waits) == pytest.approx(waits, abs=1e-9)
