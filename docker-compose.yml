@@ -181,6 +181,7 @@ services:
       ROOST_GATEWAY_SHARE_PORTS: "true"
       ROOST_GATEWAY_STATE_DIR: /var/lib/roost/state
       ROOST_GATEWAY_REQUIRE_KEYS: ${ROOST_REQUIRE_KEYS:-false}
+      ROOST_GATEWAY_METRICS_TOKEN_FILE: /var/lib/roost/state/metrics.token # gateway-metrics needs it when keys are required
       ROOST_GATEWAY_HTTP_PORT: ${ROOST_HTTP_PORT:-8080}
       ROOST_GATEWAY_PORT: ${ROOST_GRPC_PORT:-9080}
       ROOST_GATEWAY_CLUSTER: "roost://127.0.0.1:${ROOST_PORT:-9000}/127.0.0.1:${ROOST_SIDECAR_1_PORT:-7846},127.0.0.1:${ROOST_SIDECAR_2_PORT:-7847},127.0.0.1:${ROOST_SIDECAR_3_PORT:-7848}"
@@ -230,6 +231,7 @@ services:
     profiles: [observe]
     image: prom/prometheus:v3.5.3
     network_mode: host
+    user: "10001:10001" # the gateways' user, who owns their metrics token
     entrypoint: [sh, -c]
     command:
       - |
@@ -239,7 +241,9 @@ services:
     environment:
       CONFIGURATION: prometheus.gateways.yml
       PROMETHEUS_PORT: ${ROOST_PROMETHEUS_PORT:-9090}
-    volumes: ["./deploy/prometheus:/etc/prometheus:ro"]
+    volumes: ["./deploy/prometheus:/etc/prometheus:ro", "gateways:/gateways:ro"]
+    depends_on:
+      gateway: {condition: service_started}
     restart: unless-stopped
     stop_grace_period: 10s
     mem_limit: 256m

@@ -5,6 +5,7 @@ global:
 
 scrape_configs:
   - job_name: roost-gateway
+    authorization: {credentials_file: /gateways/metrics.token} # the gateways write it
     static_configs:
       - targets:
           - 127.0.0.1:9180

@@ -45,6 +45,16 @@ def test_a_gateway_with_tls_requires_a_certificate_unless_it_has_tokens(tokens, 
     assert variables(gateway).keys() & {"ROOST_GATEWAY_TLS_AUTHORITY", "ROOST_GATEWAY_TOKENS"} == {required}
 
 
+def test_prometheus_gets_the_token_of_gateways_that_require_keys():
+    arguments = ("--set", "gateway.requireKeys=true,podMonitors=true")
+    spec = pod("gateway", *arguments)
+    file = Path(variables(spec["containers"][0])["ROOST_GATEWAY_METRICS_TOKEN_FILE"])
+    secret = volume_at(spec, file.parent)["secret"]["secretName"]
+    [endpoint] = objects(*arguments)["PodMonitor", "roost-gateway"]["spec"]["podMetricsEndpoints"]
+    assert endpoint["authorization"]["credentials"] == {"name": secret, "key": file.name}
+    assert objects(*arguments)["Secret", secret]["data"][file.name]
+
+
 def test_secrets_reach_the_worker_and_no_other_container():
     assert [render(*EVERY_VALUE).count(name) for name in ("HF_TOKEN", "provider-keys")] == [1, 1]
     [worker] = pod("worker", *EVERY_VALUE)["containers"]

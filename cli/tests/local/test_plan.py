@@ -30,6 +30,12 @@ def test_workers_divide_the_cores_unless_the_flag_sets_the_threads(workers, flag
     assert [(flags.get("--threads"), flags["--local-workers"]) for flags in plans] == [(threads, str(workers))] * workers
 
 
+def test_with_required_keys_every_service_is_its_owners_and_shares_one_metrics_token(tmp_path) -> None:
+    plans = plan_cluster(replace(OPTIONS, mode=Mode.HYBRID, gateway_port=8080, state_dir=str(tmp_path), requires_keys=True))
+    assert all("--owner-only" in plan.arguments for plan in plans)
+    assert {dict(pairwise(plan.arguments))["--metrics-token-file"] for plan in plans} == {str(tmp_path / "metrics.token")}
+
+
 def test_a_gateway_has_http_and_grpc_ports_a_thousand_apart_and_knows_every_scheduler() -> None:
     gateway = plan_cluster(replace(OPTIONS, gateway_port=8080))[-1]
     assert (gateway.name, [planned.port for planned in gateway.ports]) == ("gateway", [8080, 9080, 9180])

@@ -34,6 +34,7 @@ class Served:
 
     def __init__(self, server, http, environment):
         self.server, self.http, self._environment = server, http, environment
+        self.coordinator = environment["ROOST_COORDINATOR"]
         self.process = psutil.Process(server.process.pid)
 
     def complete(self, model, **headers):
@@ -114,11 +115,34 @@ def test_other_commands_work_against_it_and_a_restart_keeps_the_api_up(models, t
         assert served.complete("tiny").is_success
 
 
+AS_ANOTHER_USER = """
+import os, sys, grpc
+from roost.v1 import admin_pb2, admin_pb2_grpc
+os.setuid(65534)
+try:
+    admin_pb2_grpc.AdminStub(grpc.insecure_channel(sys.argv[1])).ListEntries(admin_pb2.ListEntriesRequest(kind="key"), timeout=60)
+except grpc.RpcError as error:
+    print(error.code().name)
+"""
+
+
+def assert_only_its_owner_manages(served, folder):
+    """Check a cluster that requires keys. Only root can play another user."""
+    [console] = re.findall(r"(http://\S+)/console/", (folder / "output").read_text())
+    token = {"Authorization": f"Bearer {(folder / 'state/metrics.token').read_text().strip()}"}
+    calls = (("metrics", {}), ("console/admin/keys", {}), ("metrics", token))
+    assert [served.http.get(f"{console}/{path}", headers=headers).status_code for path, headers in calls] == [401, 401, 200]
+    if os.geteuid() == 0:
+        command = [sys.executable, "-c", AS_ANOTHER_USER, served.coordinator]
+        assert subprocess.check_output(command, text=True, timeout=HANG_TIMEOUT_S, env=clean_environment()).strip() == "PERMISSION_DENIED"
+
+
 @pytest.mark.slow
 def test_keys_and_usage_survive_a_stop_in_a_database_that_was_named_once(models, tmp_path):
     with serving(tmp_path, models, "--require-keys", ROOST_COORDINATOR_DATABASE=str(tmp_path / "elsewhere.db")) as served:
         key = f"Bearer {served.roost('api-keys', 'create', 'ada').strip()}"
         assert served.complete("tiny", authorization=key).is_success
+        assert_only_its_owner_manages(served, tmp_path)
     with serving(tmp_path, models, "--require-keys") as served:
         assert "ada" in served.roost("usage")
         assert [served.complete("tiny").status_code, served.complete("tiny", authorization=key).status_code] == [401, 200]

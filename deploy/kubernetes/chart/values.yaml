@@ -65,7 +65,7 @@ gateway:
   preStopSeconds: 5 # delay before a terminating gateway starts to drain, while load balancers remove it; 0 for no delay
   drainSeconds: 1200 # time for requests to finish on shutdown; the pod ends as soon as they have
   requireKeys: false # reject clients without a key from `roost api-keys`; without tls.enabled, end TLS at your Ingress
-  tokens: "" # Secret with the clients' API keys: key `tokens` is a file written by `roost token`, and key `prometheus` is the podMonitors' token; needs tls.enabled
+  tokens: "" # Secret with the clients' tokens: key `tokens` is a file written by `roost token`, and key `prometheus` is the podMonitors' token; needs tls.enabled
   resources:
     requests: {cpu: 500m, memory: 256Mi}
     limits: {memory: 512Mi}

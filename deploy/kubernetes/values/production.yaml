@@ -1,4 +1,4 @@
-# Mutual TLS with roles, API keys for clients, autoscaled gateways, and PodMonitors for the Prometheus operator.
+# Mutual TLS with roles, tokens for clients, autoscaled gateways, and PodMonitors for the Prometheus operator.
 # Requires cert-manager with its CSI driver, an Issuer named roost, and a Secret with the tokens file and Prometheus's token:
 #     roost token client prometheus --file tokens > prometheus
 #     kubectl create secret generic roost-tokens --from-file=tokens --from-file=prometheus

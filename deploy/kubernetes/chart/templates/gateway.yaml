@@ -2,7 +2,7 @@
 {{- $name := printf "%s-gateway" .Release.Name }}
 {{- $preStop := int (dig "preStopSeconds" 5 .Values.gateway) }}
 {{- if and .Values.gateway.tokens (not .Values.tls.enabled) }}
-{{- fail "gateway.tokens needs tls.enabled=true: a gateway does not accept API keys in plain text" }}
+{{- fail "gateway.tokens needs tls.enabled=true: a gateway does not accept tokens in plain text" }}
 {{- end }}
 apiVersion: v1
 kind: Service
@@ -60,6 +60,9 @@ spec:
             {{- if .Values.tls.enabled }}
             - {name: certificates, mountPath: /certificates, readOnly: true}
             {{- end }}
+            {{- if include "roost.metrics-secret" . }}
+            - {name: metrics-token, mountPath: /metrics-token, readOnly: true}
+            {{- end }}
             {{- if .Values.gateway.tokens }}
             - {name: tokens, mountPath: /tokens, readOnly: true}
             {{- end }}
@@ -68,6 +71,9 @@ spec:
         - {name: state, emptyDir: {sizeLimit: 512Mi}} # survives a restart of the container, but not of the pod
         {{- if .Values.tenants }}
         - {name: tenants, configMap: {name: {{ .Release.Name }}-tenants}}
+        {{- end }}
+        {{- with include "roost.metrics-secret" . }}
+        - {name: metrics-token, secret: {secretName: {{ . }}, defaultMode: 0440}}
         {{- end }}
         {{- if .Values.gateway.tokens }}
         - {name: tokens, secret: {secretName: {{ .Values.gateway.tokens }}, defaultMode: 0440}}
@@ -100,6 +106,22 @@ spec:
   maxReplicas: {{ .Values.gateway.mostReplicas }}
   metrics: [{type: Resource, resource: {name: cpu, target: {type: Utilization, averageUtilization: 70}}}]
 {{- end }}
+{{- with include "roost.metrics-secret" . }}
+{{- $token := dig "data" "token" (randAlphaNum 43 | b64enc) (lookup "v1" "Secret" $.Release.Namespace .) }}
+---
+apiVersion: v1
+kind: Secret
+metadata:
+  name: {{ . }}
+  labels: {{- include "roost.labels" $labels | nindent 4 }}
+data:
+  token: {{ $token | quote }}
+{{- end }}
+
+{{- /* The name of the Secret with the token that Prometheus needs, if any. With TLS, it has a certificate or a token of gateway.tokens. */}}
+{{- define "roost.metrics-secret" }}
+{{- if and .Values.gateway.requireKeys (not .Values.tls.enabled) }}{{ .Release.Name }}-metrics-token{{ end }}
+{{- end }}
 
 {{- /* The drain timeout in whole seconds. A variable in gateway.env overrides gateway.drainSeconds. */}}
 {{- define "roost.gateway-drain" }}
@@ -119,6 +141,9 @@ spec:
 - {name: ROOST_GATEWAY_STATE_DIR, value: /var/lib/roost/state}
 {{- if .Values.gateway.requireKeys }}
 - {name: ROOST_GATEWAY_REQUIRE_KEYS, value: "true"}
+{{- end }}
+{{- if include "roost.metrics-secret" . }}
+- {name: ROOST_GATEWAY_METRICS_TOKEN_FILE, value: /metrics-token/token}
 {{- end }}
 {{- if .Values.tenants }}
 - {name: ROOST_GATEWAY_TENANTS, value: /tenants/tenants.toml}

@@ -25,6 +25,9 @@ spec:
       authorization: {credentials: {name: {{ $.Values.gateway.tokens }}, key: prometheus}}
       {{- end }}
       {{- end }}
+      {{- if and (eq $component "gateway") (include "roost.metrics-secret" $) }}
+      authorization: {credentials: {name: {{ include "roost.metrics-secret" $ }}, key: token}}
+      {{- end }}
       relabelings:
         - {sourceLabels: [__meta_kubernetes_pod_container_name], regex: sidecar, targetLabel: job, replacement: roost-gossip}
         - {sourceLabels: [__meta_kubernetes_pod_container_name], regex: (coordinator|worker|gateway), targetLabel: job, replacement: roost-$1}

@@ -17,7 +17,7 @@ from pathlib import Path
 from roost.cli.exits import ExitCode
 from roost.cli.extras import with_package_installed
 from roost.cli.local.cluster import StartFailed, preparing, start, state_or_none, wait_listening, wait_registered
-from roost.cli.local.plan import SIDECAR_METRICS_OFFSET, WILDCARDS, ClusterOptions, ProcessPlan
+from roost.cli.local.plan import METRICS_TOKEN_FILE, SIDECAR_METRICS_OFFSET, WILDCARDS, ClusterOptions, ProcessPlan
 from roost.cli.local.processes import Child, Processes, local_processes
 from roost.cli.local.state_database import choose_database, remember_database
 from roost.cli.output.json_views import generation_json, state_json
@@ -217,6 +217,9 @@ class ClusterLifecycle:
         if self._cluster.metrics_port is not None:
             self._print_line(f"Web console: {self._cluster.gateway_console or self._console_url(self._cluster.metrics_port)}")
             self._print_line(f"Metrics: {self._metrics_urls(self._cluster.metrics_port)}")
+        if self._cluster.requires_keys:
+            self._print_line("Callers need a key: roost api-keys create NAME. So does the console: add --role operator.")
+            self._print_line(f"Prometheus needs the token in {Path(self._cluster.state_dir, METRICS_TOKEN_FILE)}")
         if not self._options.model:
             self._print_line(f"Try: {self.command_line('generate', example_model(state), 'Once upon a time')}")
 

@@ -179,6 +179,7 @@ def _summary(settings: GatewaySettings, running: RunningGateway, state: ClusterS
         yield f"For other `roost` commands: export ROOST_COORDINATOR={settings.cluster}"
     if settings.require_keys:
         yield "Callers need a key: roost api-keys create NAME"
+        yield f"So does the console: add --role operator. Prometheus needs the token in {settings.metrics_token_file}"
     elif not (is_loopback_host(settings.host) or settings.access.authenticates):
         yield "Anyone who can reach the API can use the models; --require-keys prevents that."
     state = replace(state, models=tuple(each for each in state.models if each.model.name in usable))

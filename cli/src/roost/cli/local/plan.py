@@ -12,6 +12,7 @@ from roost.client.transport.targets import SCHEME
 from roost.cluster.errors import InvalidField
 from roost.service.process.addresses import join
 
+METRICS_TOKEN_FILE = "metrics.token"  # noqa: S105  # in the state folder of a cluster that requires keys
 MAX_WORKERS = 64  # sanity limit for one machine
 WILDCARDS = {"0.0.0.0": "127.0.0.1", "::": "::1", "[::]": "::1"}  # noqa: S104  # address to dial for each wildcard bind address
 LOOPBACK = "127.0.0.1"
@@ -238,11 +239,13 @@ def flags_of(**values: str | float | None) -> list[str]:
 
 
 def _shared_flags(options: ClusterOptions, number: int) -> tuple[list[str], tuple[PlannedPort, ...]]:
-    verbose = ["--verbose"] if options.is_verbose else []
+    flags = ["--verbose"] if options.is_verbose else []
+    if options.requires_keys:
+        flags += ["--owner-only", *flags_of(metrics_token_file=options.state_dir and str(PurePath(options.state_dir, METRICS_TOKEN_FILE)))]
     if options.metrics_port is None:
-        return ["--metrics-port", "0", *verbose], ()
+        return ["--metrics-port", "0", *flags], ()
     port = options.metrics_port + number
-    return [*flags_of(metrics_host=options.host, metrics_port=port), *verbose], (PlannedPort(port, "--base-metrics-port"),)
+    return [*flags_of(metrics_host=options.host, metrics_port=port), *flags], (PlannedPort(port, "--base-metrics-port"),)
 
 
 def _recording(options: ClusterOptions, scheduler: str) -> list[str]:

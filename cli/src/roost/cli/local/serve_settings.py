@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from roost.cli.local.plan import GATEWAY_GRPC_OFFSET, LOOPBACK
+from roost.cli.local.plan import GATEWAY_GRPC_OFFSET, LOOPBACK, METRICS_TOKEN_FILE
 from roost.cli.local.state_database import choose_database
 from roost.coordinator.settings import CoordinatorSettings
 from roost.gateway.settings import GatewaySettings
@@ -84,6 +84,8 @@ def serve_settings(options: ServeOptions) -> ServeSettings:
         | {"database": choose_database(folder), "state_dir": folder},
         defaults={"metrics_port": 0},
     )
+    if gateway.require_keys:
+        coordinator, worker, gateway = _guarded(coordinator, folder), _guarded(worker, folder), _guarded(gateway, folder)
     check_free(gateway.host, gateway.http_port)
     taken = {gateway.http_port}
 
@@ -107,6 +109,12 @@ def serve_settings(options: ServeOptions) -> ServeSettings:
     gateway = choose(gateway, "metrics_port", gateway.metrics_host, "--console-port", gateway.metrics_port)
     gateway = choose(gateway, "port", LOOPBACK, "ROOST_GATEWAY_PORT", grpc_port)
     return ServeSettings(coordinator, worker, gateway)
+
+
+def _guarded(settings: S, folder: Path) -> S:
+    """Keep other users of the machine from managing a service, and give Prometheus a token."""
+    token_file = getattr(settings, "metrics_token_file", None) or folder / METRICS_TOKEN_FILE
+    return settings.model_copy(update={"owner_only": True, "metrics_token_file": token_file})
 
 
 def _parse(kind: type[S], values: Mapping[str, object], *, defaults: Mapping[str, object]) -> S:

@@ -67,7 +67,10 @@ def serve(
         ),
     ] = None,
     require_keys: Annotated[
-        bool, typer.Option("--require-keys", metavar="", help="Reject API callers without a key from `roost api-keys`.")
+        bool,
+        typer.Option(
+            "--require-keys", metavar="", help="Reject callers without a key from `roost api-keys`, and let no other user manage it."
+        ),
     ] = False,
     state_dir: Annotated[
         Path | None,

@@ -168,7 +168,14 @@ def up(
         ),
     ] = None,
     require_keys: Annotated[
-        bool, typer.Option("--require-keys", metavar="", help="Make the gateway reject callers without a key from `roost api-keys`.")
+        bool,
+        typer.Option(
+            "--require-keys",
+            metavar="",
+            envvar="ROOST_GATEWAY_REQUIRE_KEYS",
+            show_envvar=False,
+            help="Reject callers without a key from `roost api-keys`, and let no other user manage the cluster.",
+        ),
     ] = False,
     record: Annotated[
         Path | None,

@@ -71,6 +71,10 @@ class ServiceSettings(BaseSettings):
         description="serve /metrics and the console over TLS with tls_certificate; if this process authenticates its callers, readers "
         "need a certificate or token too",
     )
+    metrics_token_file: Path | None = Field(
+        None,
+        description="file with a bearer token that reads all of /metrics and nothing else, also without TLS; created if it is missing",
+    )
     front: Front = Field(
         DEFAULT_FRONT,
         description="gRPC server implementation: native (built in, several times the throughput) or grpc (grpcio)",
@@ -101,6 +105,12 @@ class ServiceSettings(BaseSettings):
         False,
         description="without certificates or tokens, give remote callers worker and operator rights instead of only client rights; "
         "also allow gossip without keys on a non-loopback address",
+    )
+
+    owner_only: bool = Field(
+        False,
+        description="without certificates or tokens, give worker and operator rights only to the user who runs this process, not to "
+        "every user of the machine",
     )
 
     @classmethod
@@ -153,7 +163,8 @@ class ServiceSettings(BaseSettings):
 
     @property
     def metrics_endpoint(self) -> MetricsEndpoint:
-        return MetricsEndpoint(self.metrics_host, self.metrics_port, self.tls if self.metrics_tls else None, self.access)
+        tls = self.tls if self.metrics_tls else None
+        return MetricsEndpoint(self.metrics_host, self.metrics_port, tls, self.access, token_file=self.metrics_token_file)
 
     @property
     def access(self) -> AccessConfig:
@@ -165,6 +176,7 @@ class ServiceSettings(BaseSettings):
             is_insecure=self.insecure,
             audit_log=self.audit_log,
             allows_roleless_certificates=self.allow_roleless_certificates,
+            is_owner_only=self.owner_only,
         )
 
     @property

@@ -39,9 +39,9 @@ class ApiKey(NamedTuple):
 
 
 def new_key() -> tuple[str, str]:
-    """Generate a key. Return its secret, and the details to store: its hash, and its start, by which its holder can tell it."""
+    """Generate a key. Return its secret, and the details to store: its hash, its start, by which its holder can tell it, and the time."""
     secret = KEY_PREFIX + secrets.token_urlsafe(32)
-    return secret, json.dumps({"sha256": _hash(secret), "starts_with": secret[: len(KEY_PREFIX) + 4]})
+    return secret, json.dumps({"sha256": _hash(secret), "starts_with": secret[: len(KEY_PREFIX) + 4], "created_at": time.time()})
 
 
 def _hash(secret: str) -> str:
@@ -102,6 +102,14 @@ def _quota(tokens: object, field: str) -> int:
     return tokens
 
 
+def _stored_key(name: str, settings_json: str, details_json: str) -> tuple[str, ApiKey]:
+    """Return a stored key's hash and settings. Raises InvalidField."""
+    key, details = read_key(name, parse_settings(settings_json)), parse_settings(details_json)
+    if isinstance(created_at := details.get("created_at"), float):
+        key = key._replace(caller=key.caller._replace(created_at=created_at))
+    return str(details.get("sha256")), key
+
+
 class KeyRing:
     """A gateway's copy of the API keys. Other threads may read it."""
 
@@ -117,14 +125,10 @@ class KeyRing:
         """Replace the keys, given each one's name, settings and details. One with a setting that this version lacks is not valid."""
         parsed = {}
         for entry in entries:
-            name, settings, details = entry
             try:
-                parsed[entry] = self._parsed.get(entry) or (
-                    str(parse_settings(details).get("sha256")),
-                    read_key(name, parse_settings(settings)),
-                )
+                parsed[entry] = self._parsed.get(entry) or _stored_key(*entry)
             except InvalidField as error:
-                get_logger().warning("key_ignored", key=name, why=str(error))
+                get_logger().warning("key_ignored", key=entry[0], why=str(error))
         self._parsed, self._by_name = parsed, {key.caller.name: key for _, key in parsed.values()}
         self.with_quota = frozenset(name for name, key in self._by_name.items() if any(key.quotas))
         self._by_hash, self._by_header = dict(parsed.values()), {}

@@ -1,11 +1,12 @@
 """A gRPC server interceptor that authenticates every call and checks that the caller's role may call the method.
 
 If certificates or tokens are configured, they identify the caller. Otherwise local callers get the operator (admin) role and remote callers
-the client role. With `--insecure`, remote callers are operators too.
+the client role. With `--insecure`, remote callers are operators too. With `--owner-only`, other local users are clients too.
 """
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from pathlib import Path
@@ -25,7 +26,8 @@ from roost.service.auth.callers import (
     parse_bearer_token,
 )
 from roost.service.auth.delegation import DELEGABLE_METHODS, delegating_operator
-from roost.service.auth.roles import OPEN_TO_ALL, WITH_SECRETS, Role, roles_for
+from roost.service.auth.owner import is_owners_peer
+from roost.service.auth.roles import OPEN_TO_ALL, PER_CALLER, WITH_SECRETS, Role, roles_for
 from roost.service.auth.tokens import KnownTokens, RevocationWatcher, TokenRevoked
 from roost.service.config_health import HEALTH_CHECK, with_config_health
 from roost.service.rpc.interceptors import Behaviour, Context, Handler, WrappingInterceptor, returns_awaitable
@@ -33,6 +35,7 @@ from roost.service.telemetry.logs import Logger
 
 _REMOTE_ANONYMOUS_HINT = "call it from another machine without a certificate or token; see --tls-authority and --tokens, or --insecure"
 
+_OTHER_USER_HINT = "do this: only the user who started the server may, on its machine"
 _PLAINTEXT_KEY_HINT = "send a key in plain text from another machine: enable TLS on this server, or call it from its own machine"
 _CLIENT, _OPERATOR = Caller(Role.CLIENT), Caller(Role.OPERATOR)
 _ROLELESS_OPERATOR: Final = Caller(Role.OPERATOR, "role-less certificate")
@@ -57,6 +60,7 @@ class AccessConfig:
     - `allows_roleless_certificates`: a certificate without a role has operator rights.
     - `keys`: a gateway's API keys. They are checked whenever one is presented; `requires_keys` rejects callers without any credential.
     - `identifies_all`: like `has_tenants`, for tenants that may be added to a database.
+    - `is_owner_only`: without authentication, only the user who runs this process is an operator, not every local user.
     """
 
     trust_domain: str = "roost"
@@ -69,15 +73,28 @@ class AccessConfig:
     keys: KeyRing | None = None
     requires_keys: bool = False
     identifies_all: bool = False
+    is_owner_only: bool = False
 
     @property
     def authenticates(self) -> bool:
         """Whether every caller needs a certificate, a token or a key."""
         return self.has_certificates or self.tokens is not None or self.requires_keys
 
+    @property
+    def checks_owner(self) -> bool:
+        """Whether a local caller's user decides its role."""
+        return self.is_owner_only and not self.authenticates
+
     def known_tokens(self) -> KnownTokens | None:
         """Open the tokens file and the keys, or return None if there are neither. Raises CannotStart."""
         return None if self.tokens is None and self.keys is None else KnownTokens(self.tokens, keys=self.keys)
+
+    def models_of(self, identity: Caller | None) -> frozenset[str] | None:
+        """Return the names that the caller's key lists, or None if the caller may use every model."""
+        if identity is None or not identity.is_key or self.keys is None:
+            return None
+        key = self.keys.get(identity.name)
+        return frozenset() if key is None else key.models
 
     def is_checked(self, authorization: str | bytes) -> bool:
         """Return whether a header has a token that must be valid. A server without a tokens file ignores all but API keys."""
@@ -112,6 +129,7 @@ class Guard(WrappingInterceptor):
     ) -> None:
         """Load the access rules. `is_plain`: the server has no TLS. Raises CannotStart for an unusable tokens file or audit log."""
         super().__init__()
+        self.port = 0  # the server sets it once it listens; until then, no caller is the owner
         self._config = config
         self._log = log
         self._is_plain = is_plain
@@ -136,13 +154,16 @@ class Guard(WrappingInterceptor):
             return with_config_health(behaviour, [kind for kind, is_used in files.items() if is_used])
         allowed = roles_for(method)
         needs_identity = self._authenticates or self._tokens is not None or self._config.has_tenants or self._config.identifies_all
-        is_public = Role.CLIENT in allowed and not needs_identity
+        checks_owner = self._config.checks_owner and (Role.CLIENT not in allowed or method in PER_CALLER)
+        is_public = Role.CLIENT in allowed and not (needs_identity or checks_owner)
         if method in OPEN_TO_ALL or is_public:
             return behaviour
         if self._revocations is not None and method in self._streaming_methods:
             behaviour = self._until_revoked(method, behaviour, self._revocations)
         if allowed <= {Role.OPERATOR, Role.COORDINATOR, Role.SIDECAR}:
             return self._audited(method, allowed, behaviour)
+        if checks_owner:
+            return self._for_owner(method, allowed, behaviour)
         identify, header_of = self._identify, self._header_of
         known = self._tokens and self._tokens.caller
 
@@ -155,6 +176,25 @@ class Guard(WrappingInterceptor):
             return behaviour(request, context)
 
         return guarded
+
+    def _for_owner(self, method: str, allowed: frozenset[Role], behaviour: Behaviour) -> Behaviour:
+        """Authorize a call by the caller's user. That takes milliseconds, so the calls that every client may make go without it."""
+
+        async def guarded(request: object, context: Context) -> object:
+            identity = await self._identify_user(method, context)
+            if identity.role not in allowed:
+                raise self._deny(method, identity, context)
+            callers.caller.set(identity)
+            return await behaviour(request, context)
+
+        return guarded
+
+    async def _identify_user(self, method: str, context: Context) -> Caller:
+        """Identify the caller like `_identify`, but with `--owner-only` make every other user a client."""
+        identity = self._identify(method, context)
+        if self._config.checks_owner and identity is _OPERATOR and not await asyncio.to_thread(is_owners_peer, context.peer(), self.port):
+            return _CLIENT
+        return identity
 
     def _until_revoked(self, method: str, behaviour: Behaviour, revocations: RevocationWatcher) -> Behaviour:
         """End a stream with NotIdentified when the token that opened it is revoked."""
@@ -179,7 +219,7 @@ class Guard(WrappingInterceptor):
             identity, result = Caller(Role.CLIENT, "unknown", context.peer()), "refused"
             gateway = None
             try:
-                identity = self._identify(method, context)._replace(address=identity.address)
+                identity = (await self._identify_user(method, context))._replace(address=identity.address)
                 is_gateway = identity.role is Role.GATEWAY or identity[:2] == _OPERATOR[:2]  # without authentication, it is an operator
                 may_delegate = is_gateway and method in DELEGABLE_METHODS
                 if may_delegate and (operator := delegating_operator(context.invocation_metadata() or ())):
@@ -204,7 +244,8 @@ class Guard(WrappingInterceptor):
             self._log.warning("call_refused", method=method, caller=str(identity), peer=context.peer(), why=hint)
             return NotAllowed(str(identity), f"call {method.removeprefix('/')}: {hint}")
         self._log.warning("call_refused", method=method, caller=str(identity), peer=context.peer())
-        return NotAllowed(str(identity), what or (f"call {method.removeprefix('/')}" if self._authenticates else _REMOTE_ANONYMOUS_HINT))
+        hint = _OTHER_USER_HINT if self._config.is_owner_only else _REMOTE_ANONYMOUS_HINT
+        return NotAllowed(str(identity), what or (f"call {method.removeprefix('/')}" if self._authenticates else hint))
 
     def _identify(self, method: str, context: Context) -> Caller:
         """Identify the caller by bearer token or certificate or, if neither is configured, by whether it is local. Raises NotIdentified."""

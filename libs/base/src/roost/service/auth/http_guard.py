@@ -1,10 +1,10 @@
 """Authenticate and authorize HTTP requests to the metrics port, with the same roles as for gRPC.
 
 - Over TLS, a token or certificate identifies the caller.
-- In plaintext with tokens configured, a token is required. It is accepted only from this machine, since the network would expose it.
+- In plaintext with tokens or `--require-keys`, a token or key is required. It is accepted only from this machine: a network exposes it.
 - In plaintext with only certificates configured, every request is denied.
 - Without authentication, local callers are operators and others are clients. A request that was proxied, or addressed to a host name,
-  counts as remote.
+  counts as remote. With `--owner-only`, only this process's user is let in.
 """
 
 from __future__ import annotations
@@ -16,6 +16,7 @@ from wsgiref.types import WSGIEnvironment
 from roost.cluster.errors import NotAllowed, NotIdentified
 from roost.service.auth.callers import Caller, caller_from_certificate, certificate_names, is_local_peer
 from roost.service.auth.guard import AccessConfig
+from roost.service.auth.owner import is_owners_peer
 from roost.service.auth.roles import Role, roles_for
 
 CERTIFICATE: Final = "roost.certificate"  # WSGI environment key, set only over TLS: the client's certificate, or an empty dict
@@ -30,13 +31,18 @@ class HttpCaller(NamedTuple):
     is_proxied: bool = False
     is_secure: bool = False
     names: tuple[bytes, ...] | None = None
+    port: int = 0
+    server_port: int = 0
+
+    @property
+    def peer(self) -> str:
+        """The caller's address and port, in gRPC's format."""
+        return f"ipv6:[{self.address}]:{self.port}" if ":" in self.address else f"ipv4:{self.address}:{self.port}"
 
     @property
     def is_local(self) -> bool:
         """Whether the request comes directly from this machine. To prevent DNS rebinding, its Host must be an IP or localhost."""
-        address = f"[{self.address}]" if ":" in self.address else self.address
-        family = "ipv6" if ":" in self.address else "ipv4"
-        return not self.is_proxied and _is_literal_host(self.host) and is_local_peer(f"{family}:{address}:0")
+        return not self.is_proxied and _is_literal_host(self.host) and is_local_peer(self.peer)
 
 
 class HttpGuard:
@@ -50,6 +56,9 @@ class HttpGuard:
     def identify(self, request: HttpCaller) -> Caller:
         """Identify the caller. Raises NotIdentified, NotAllowed."""
         has_token = self._config.tokens is not None or self._config.is_checked(request.authorization)
+        is_anonymous = not (has_token and request.authorization) and not (self._config.has_certificates and request.names is not None)
+        if self._config.requires_keys and is_anonymous:
+            raise NotIdentified
         if request.is_secure and (has_token or self._config.has_certificates):
             return self._identify_over_tls(request)._replace(address=request.address)
         if self._tokens is None or not has_token:
@@ -58,6 +67,8 @@ class HttpGuard:
                     "a browser",
                     "read this in plain text when only certificates are accepted: start the server with --metrics-tls or --tokens",
                 )
+            if self._config.is_owner_only and not (request.is_local and is_owners_peer(request.peer, request.server_port)):
+                raise NotAllowed("another user or machine", "open this console: sign in to a gateway's console with a key")
             return Caller(Role.OPERATOR if self._config.is_insecure or request.is_local else Role.CLIENT, address=request.address)
         if not request.is_local:
             raise NotAllowed(
@@ -97,6 +108,8 @@ def http_caller_of(environ: WSGIEnvironment) -> HttpCaller:
         is_proxied=any(name in environ for name in ("HTTP_X_FORWARDED_FOR", "HTTP_FORWARDED", "HTTP_VIA")),
         is_secure=certificate is not None,
         names=certificate_names(certificate) if certificate else None,
+        port=int(environ.get("REMOTE_PORT", 0)),
+        server_port=int(environ.get("SERVER_PORT", 0)),
     )
 
 

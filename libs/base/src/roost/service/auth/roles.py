@@ -59,6 +59,8 @@ _BY_SERVICE: Final[Mapping[str, Mapping[str, frozenset[Role]]]] = {
         "GetModelLogs": _OPERATING,
         "BackUp": _OPERATING,
         "Restore": _OPERATING,
+        "AcceptDatabase": _OPERATING,
+        "ListUploads": _OPERATING,
     },
     "roost.v1.Records": {
         "AddRecords": _REPORTING | {Role.GATEWAY},
@@ -112,6 +114,8 @@ ROLES: Final[Mapping[str, frozenset[Role]]] = MappingProxyType(
 )
 # These requests carry secrets, so remote callers must use TLS.
 WITH_SECRETS: Final = frozenset({"/roost.v1.Gossip/InstallKey"})
+# A client may call these, but gets only its own records.
+PER_CALLER: Final = frozenset({"/roost.v1.Records/GetUsage", "/roost.v1.Records/ListRequests"})
 # Load balancers and container engines check health without credentials.
 OPEN_TO_ALL: Final = frozenset({"/grpc.health.v1.Health/Check", "/grpc.health.v1.Health/List", "/grpc.health.v1.Health/Watch"})
 

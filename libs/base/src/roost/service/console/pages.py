@@ -12,13 +12,13 @@ from urllib.parse import parse_qs, parse_qsl
 from wsgiref.types import StartResponse, WSGIApplication, WSGIEnvironment
 
 from roost.cluster.errors import DatabaseUnavailable, InvalidField, NoCapacity, NotAllowed, NotIdentified, RoostError
-from roost.cluster.names import check_request_id, check_worker_name
+from roost.cluster.names import check_request_id, check_worker_name, printable
 from roost.service.auth import callers
 from roost.service.auth.audit import Audit
 from roost.service.auth.callers import Caller
 from roost.service.auth.guard import AccessConfig
 from roost.service.auth.http_guard import HttpCaller, HttpGuard, http_caller_of
-from roost.service.auth.roles import roles_for
+from roost.service.auth.roles import Role, roles_for
 from roost.service.console.admin_relay import MAX_BODY_BYTES as MAX_ADMIN_BYTES
 from roost.service.console.admin_relay import AdminCall, AdminRelay, Respond
 from roost.service.console.playground import (
@@ -120,12 +120,13 @@ class Console:
             )
         if name == "playground" and self._playground is not None:
             self._check_may_run(caller, browser)
-            return self._respond(start_response, "200 OK", "application/json", self._playground.form())
+            return self._respond(start_response, "200 OK", "application/json", self._playground.form(caller))
         return self._respond(start_response, "404 Not Found", "text/plain", b"there is no such page\n")
 
     def _manage(self, admin: AdminRelay, path: str, environ: WSGIEnvironment, start_response: StartResponse) -> Iterable[bytes]:
         """Serve a management route for this page alone. Without a credential, only a browser on this machine is an operator."""
         browser, method = http_caller_of(environ), environ["REQUEST_METHOD"]
+        path = path.encode("latin-1").decode("utf-8", "replace")
         try:
             body = read_body(environ, MAX_ADMIN_BYTES)
             check_same_origin(environ)
@@ -137,8 +138,12 @@ class Console:
                     "a browser without a token", "manage the cluster from another machine; open the console at 127.0.0.1 (ssh -L)"
                 )
             query = dict(parse_qsl(environ.get("QUERY_STRING", "")))
-            status, content, content_type = admin(AdminCall(caller, method, path.encode("latin-1").decode("utf-8", "replace"), query, body))
+            status, content, content_type = admin(AdminCall(caller, method, path, query, body))
         except RoostError as error:
+            if isinstance(error, NotIdentified | NotAllowed):
+                request = printable(f"{method} {PATH}{ADMIN}{path}"[:200])
+                log_denial(request, browser, error)
+                self._audit.record(request, Caller(Role.CLIENT, "unknown", browser.address), None, "refused")
             return self._reject(start_response, error)
         return self._respond(start_response, f"{status} {HTTPStatus(status).phrase}", content_type, content)
 
@@ -158,7 +163,7 @@ class Console:
             prompt = parse_prompt(body, environ.get("CONTENT_TYPE", ""))
         except RoostError as error:
             if isinstance(error, NotIdentified | NotAllowed):
-                log_denial(browser, error)
+                log_denial("POST /console/playground", browser, error)
             return self._reject(start_response, error)
         write = start_response("200 OK", [*_HEADERS, ("Content-Type", "text/event-stream")])
         with suppress(OSError), closing(playground.run(prompt, caller)) as events:  # OSError: the browser stopped the prompt
@@ -195,7 +200,8 @@ class Console:
 
     def _stream(self, start_response: StartResponse, scope: Scope, caller: Caller, browser: HttpCaller) -> Iterable[bytes]:
         """Send server-sent events until either side closes or the token is revoked. Raises NoCapacity before the first event."""
-        with closing(self._snapshots.watch(scope, with_requests=caller.role in roles_for(EXPLAIN_METHOD))) as frames:
+        with_requests = caller.role in roles_for(EXPLAIN_METHOD)
+        with closing(self._snapshots.watch(scope, with_requests=with_requests, models=lambda: self._visible_models(caller))) as frames:
             first = next(frames, b"{}")
             write = start_response("200 OK", [*_HEADERS, ("Content-Type", "text/event-stream")])
             try:
@@ -207,6 +213,11 @@ class Console:
             except OSError:  # the viewer disconnected or stopped reading
                 pass
         return []
+
+    def _visible_models(self, caller: Caller) -> frozenset[str] | None:
+        """Return the models that a limited key may use, also through aliases and groups, or None for all. Raises RoostError."""
+        listed = self._config.models_of(caller)
+        return listed if listed is None or self._playground is None else frozenset(self._playground.models(caller))
 
     def _still_identifies(self, browser: HttpCaller, caller: Caller) -> bool:
         try:

@@ -49,7 +49,7 @@ class PlaygroundBackend(Protocol):
     max_body_bytes: int
 
     async def models(self) -> Sequence[str]:
-        """Return the names of the cluster's models, loaded ones first. Raises RoostError."""
+        """Return the names of the models that the current caller may use, loaded ones first. Raises RoostError."""
         ...
 
     def run(self, prompt: PlaygroundPrompt) -> AsyncGenerator[dict[str, Json], None]:
@@ -66,9 +66,18 @@ class PlaygroundRelay:
         self._slots = threading.BoundedSemaphore(MAX_RUNNING)
         self.max_body_bytes = min(MAX_BODY_BYTES, backend.max_body_bytes)
 
-    def form(self) -> bytes:
+    def models(self, caller: Caller) -> Sequence[str]:
+        """Return the names of the models that the caller may use. Raises RoostError."""
+
+        async def as_caller() -> Sequence[str]:
+            callers.caller.set(caller)  # in this task's own context
+            return await self._backend.models()
+
+        return run_in_loop(self._loop, as_caller())
+
+    def form(self, caller: Caller) -> bytes:
         """Return the model names and size limits for the web console's prompt form, as JSON. Raises RoostError."""
-        models = run_in_loop(self._loop, self._backend.models())
+        models = self.models(caller)
         return json.dumps({"models": models[:MAX_LISTED_MODELS], "max_tokens": MAX_TOKENS, "max_bytes": self.max_body_bytes}).encode()
 
     def run(self, prompt: PlaygroundPrompt, caller: Caller) -> Generator[bytes, None, None]:
@@ -120,7 +129,7 @@ def check_reachable(browser: HttpCaller, config: AccessConfig) -> None:
 
     The metrics port is often open to a network that the API is not. A host name in the URL may be an attacker's (DNS rebinding).
     """
-    if config.tokens is None and not config.has_certificates and not browser.is_local:
+    if not config.authenticates and not browser.is_local:
         raise NotAllowed(
             "a browser",
             "use the playground from another machine, by host name or through a proxy without authentication: open the console at "
@@ -136,11 +145,11 @@ def check_same_origin(environ: WSGIEnvironment) -> None:
         raise NotAllowed("a page of another origin", "use the console: call the gateway's API instead")
 
 
-def log_denial(browser: HttpCaller, error: RoostError) -> None:
-    """Log that a browser was not allowed to run a prompt, with the same fields as a denied API call."""
+def log_denial(method: str, browser: HttpCaller, error: RoostError) -> None:
+    """Log that a browser was not allowed to make a request, with the same fields as a denied API call."""
     unidentified = "unknown token" if browser.authorization else "nobody"
     caller = error.caller if isinstance(error, NotAllowed) else unidentified
-    get_logger().warning("call_refused", method="POST /console/playground", caller=caller, peer=browser.address)
+    get_logger().warning("call_refused", method=method, caller=caller, peer=browser.address)
 
 
 def read_body(environ: WSGIEnvironment, max_bytes: int) -> bytes:

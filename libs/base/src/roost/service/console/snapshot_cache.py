@@ -20,7 +20,7 @@ from google.protobuf.json_format import MessageToDict
 from roost.cluster.errors import NoCapacity, RoostError, ServerStopping
 from roost.cluster.worker_state import Liveness
 from roost.service.console.snapshots import ConsoleSnapshot, ConsoleSource, ConsoleWorker
-from roost.service.console.view_model import Json, Scope, build_frame
+from roost.service.console.view_model import Json, Scope, Visible, build_frame
 from roost.service.scheduler.recorder import PAUSE_S
 from roost.v1 import scheduler_pb2
 
@@ -34,11 +34,15 @@ T = TypeVar("T")
 
 
 class ConsoleEvent(NamedTuple):
-    """An entry in the web console's event list. `at` is Unix time in seconds. `is_bad` marks an event that may need attention."""
+    """An entry in the web console's event list. `at` is Unix time in seconds. `is_bad` marks an event that may need attention.
+
+    `model` is the one that the text names, if any.
+    """
 
     at: float
     text: str
     is_bad: bool = False
+    model: str = ""
 
 
 def diff_snapshots(before: ConsoleSnapshot, after: ConsoleSnapshot) -> Iterator[ConsoleEvent]:
@@ -52,7 +56,7 @@ def diff_snapshots(before: ConsoleSnapshot, after: ConsoleSnapshot) -> Iterator[
             continue
         yield from (ConsoleEvent(after.at, *change) for change in _worker_changes(previous, worker))
         if previous.state.models is not worker.state.models and worker.liveness is not Liveness.DEAD:
-            yield from (ConsoleEvent(after.at, text) for text in _model_changes(previous, worker))
+            yield from (ConsoleEvent(after.at, text, model=model) for model, text in _model_changes(previous, worker))
     for name in earlier:
         yield ConsoleEvent(after.at, f"{name} was removed")
 
@@ -75,17 +79,17 @@ def _worker_changes(previous: ConsoleWorker, worker: ConsoleWorker) -> Iterator[
         yield f"{name} {'is draining: its requests migrate' if worker.state.is_draining else 'accepts requests again'}", False
 
 
-def _model_changes(previous: ConsoleWorker, worker: ConsoleWorker) -> Iterator[str]:
+def _model_changes(previous: ConsoleWorker, worker: ConsoleWorker) -> Iterator[tuple[str, str]]:
     name, earlier, now = worker.state.node_id, previous.state.models, worker.state.models
     for model, status in now.items():
         before = earlier.get(model)
         if status.is_ready and (before is None or not before.is_ready):
-            yield f"{model} is ready on {name}"
+            yield model, f"{model} is ready on {name}"
         elif before is None:
-            yield f"{name} is loading {model}"
+            yield model, f"{name} is loading {model}"
     for model in earlier:
         if model not in now:
-            yield f"{model} was unloaded from {name}"
+            yield model, f"{model} was unloaded from {name}"
 
 
 class SnapshotCache:
@@ -104,13 +108,13 @@ class SnapshotCache:
         self._refreshed_at = -REFRESH_S
         self._interval_s = REFRESH_S
         self._worked_s = 0.0
-        self._frames: dict[tuple[Scope, bool], bytes] = {}
+        self._frames: dict[tuple[Scope, bool, Visible], bytes] = {}
         self._events: deque[ConsoleEvent] = deque(maxlen=MAX_EVENTS)
 
-    def watch(self, scope: Scope, *, with_requests: bool) -> Generator[bytes, None, None]:
+    def watch(self, scope: Scope, *, with_requests: bool, models: Callable[[], Visible] = lambda: None) -> Generator[bytes, None, None]:
         """Yield the web console's data as JSON, or an error, at each refresh until the process stops. Close the generator to disconnect.
 
-        `with_requests` includes the recent requests. Raises NoCapacity if there are too many viewers.
+        `with_requests` includes the recent requests, and `models` returns the models to show. Raises NoCapacity for too many viewers.
         """
         with self._lock:
             if self._watchers >= MAX_VIEWERS:
@@ -119,7 +123,7 @@ class SnapshotCache:
         try:
             while not self._closing.is_set():
                 try:
-                    yield self.frame(scope, with_requests=with_requests)
+                    yield self.frame(scope, with_requests=with_requests, models=models())
                 except RoostError as error:
                     yield dumps({"problem": str(error)}).encode()
                 self._closing.wait(max(PAUSE_S, self._refreshed_at + self._interval_s - time.monotonic()))
@@ -129,18 +133,18 @@ class SnapshotCache:
                 if not self._watchers:
                     self._diff_base = None  # do not report changes made while there was no viewer
 
-    def frame(self, scope: Scope, *, with_requests: bool) -> bytes:
+    def frame(self, scope: Scope, *, with_requests: bool, models: Visible = None) -> bytes:
         """Return the JSON that the web console displays now for the workers in `scope`. Raises RoostError."""
         with self._lock:
             if time.monotonic() >= self._refreshed_at + self._interval_s:
                 self._refresh()
             if self._snapshot is None:
                 raise NoCapacity("the cluster state is unavailable", REFRESH_S)
-            snapshot, key = self._snapshot, (scope, with_requests)
+            snapshot, key = self._snapshot, (scope, with_requests, models)
             if key not in self._frames:
                 if len(self._frames) >= MAX_VIEWERS:
                     raise NoCapacity(f"{MAX_VIEWERS} different worker ranges are already being watched", REFRESH_S)
-                self._frames[key] = self._timed(lambda: self._render(snapshot, scope, with_requests=with_requests))
+                self._frames[key] = self._timed(lambda: self._render(snapshot, scope, models, with_requests=with_requests))
             return self._frames[key]
 
     def explain(self, request_id: str) -> bytes:
@@ -163,10 +167,12 @@ class SnapshotCache:
         if before is not None:
             self._events.extend(self._timed(lambda: tuple(diff_snapshots(before, snapshot))))
 
-    def _render(self, snapshot: ConsoleSnapshot, scope: Scope, *, with_requests: bool) -> bytes:
-        view = build_frame(snapshot, scope, lambda: time.sleep(PAUSE_S))
+    def _render(self, snapshot: ConsoleSnapshot, scope: Scope, models: Visible, *, with_requests: bool) -> bytes:
+        view = build_frame(snapshot, scope, lambda: time.sleep(PAUSE_S), models)
         view.update(self._constants)
-        view["happened"] = tuple(self._events)
+        view["happened"] = [
+            (at, text, is_bad) for at, text, is_bad, model in self._events if models is None or not model or model in models
+        ]
         view["told"] = tuple(snapshot.recent_requests) if with_requests else 0
         return dumps(view, separators=(",", ":")).encode()
 

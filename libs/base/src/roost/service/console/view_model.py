@@ -9,6 +9,7 @@ import heapq
 import re
 from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
+from dataclasses import replace
 from functools import lru_cache
 from typing import Final, NamedTuple
 
@@ -26,6 +27,7 @@ MAX_TIER_MODELS: Final = 4  # per storage tier of a worker, the largest; further
 PAUSE_EVERY: Final = 50  # workers processed between calls to `pause`
 
 Json = dict[str, "Json"] | Sequence["Json"] | str | int | float
+Visible = frozenset[str] | None  # the models that a viewer may see; None for all
 _NUMBERS: Final = re.compile(r"(\d+)")
 
 
@@ -62,7 +64,9 @@ class _Cell:
         return (self.ready, self.loading, self.running, self.queued, self.pinned, self.draining)
 
 
-def build_frame(snapshot: ConsoleSnapshot, scope: Scope = EVERYTHING, pause: Callable[[], None] = lambda: None) -> dict[str, Json]:
+def build_frame(
+    snapshot: ConsoleSnapshot, scope: Scope = EVERYTHING, pause: Callable[[], None] = lambda: None, visible: Visible = None
+) -> dict[str, Json]:
     """Build the data for one update of the console's worker-by-model grid. `pause` is called periodically to release the GIL."""
     workers = sorted(
         (worker for worker in snapshot.workers if scope.contains(worker.state.node_id)),
@@ -72,7 +76,7 @@ def build_frame(snapshot: ConsoleSnapshot, scope: Scope = EVERYTHING, pause: Cal
     rows: list[tuple[Sequence[ConsoleWorker], dict[str, _Cell]]] = []
     processed = 0
     for start in range(0, len(workers), size):
-        row = workers[start : start + size]
+        row = [worker if visible is None else _with_only(worker, visible) for worker in workers[start : start + size]]
         rows.append((row, _cells(row)))
         processed += len(row)
         if processed >= PAUSE_EVERY:
@@ -90,6 +94,12 @@ def build_frame(snapshot: ConsoleSnapshot, scope: Scope = EVERYTHING, pause: Cal
         "more_models": max(0, len(models) - MAX_MODELS),
         "rows": [_row(row, [cells.get(model) for model in columns]) for row, cells in rows],
     }
+
+
+def _with_only(worker: ConsoleWorker, visible: frozenset[str]) -> ConsoleWorker:
+    models = {name: status for name, status in worker.state.models.items() if name in visible}
+    stored = {name: model for name, model in worker.state.stored.items() if name in visible}
+    return worker._replace(state=replace(worker.state, models=models, stored=stored))
 
 
 def _group_size(count: int) -> int:

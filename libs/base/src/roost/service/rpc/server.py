@@ -111,10 +111,11 @@ async def rpc_server(  # noqa: PLR0913  # all are keyword-only options
     if not shares_port:
         check_free(host, port)
     log = get_logger()
+    guard = Guard(AccessConfig() if access is None else access, log, is_plain=tls is None, credentials=_CREDENTIAL_SOURCES[front])
     chain = (
         MetricsInterceptor(metrics),
         ErrorInterceptor(log),
-        Guard(AccessConfig() if access is None else access, log, is_plain=tls is None, credentials=_CREDENTIAL_SOURCES[front]),
+        guard,
         *interceptors,
     )
     listener = _create_listener(front, chain, services, shares_port=shares_port, has_optional_tls=has_optional_tls)
@@ -124,7 +125,9 @@ async def rpc_server(  # noqa: PLR0913  # all are keyword-only options
         service.add(listener.registry)
     names = [service.name for service in services]
     _add_reflection(listener.registry, names)
-    listening = RpcServer(listener, health, await listener.listen(host, port, tls), names)
+    guard.port = port  # a caller may connect before `listen` returns
+    guard.port = await listener.listen(host, port, tls)
+    listening = RpcServer(listener, health, guard.port, names)
     try:
         await listening.set_serving(True)
         yield listening

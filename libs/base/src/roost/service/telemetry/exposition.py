@@ -1,7 +1,8 @@
 """Serve /metrics and the console from threads outside the event loop, optionally over TLS.
 
 If the process authenticates its callers, reading /metrics over TLS needs a token or certificate. Without TLS, no token is required, because
-it would travel in plaintext. Per-tenant series are visible only to that tenant and to the operator (admin) and monitor roles.
+it would travel in plaintext, unless the gateway requires keys. Per-tenant series are visible only to that tenant, to the operator (admin)
+and monitor roles, and with the scrape token.
 """
 
 from __future__ import annotations
@@ -16,6 +17,7 @@ import threading
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from functools import partial
+from pathlib import Path
 from socketserver import ThreadingMixIn
 from typing import Final, NamedTuple, cast
 from wsgiref.simple_server import WSGIRequestHandler, WSGIServer, make_server
@@ -33,19 +35,21 @@ from roost.service.auth.roles import Role
 from roost.service.process.addresses import check_free, family_of, join
 from roost.service.process.startup import PortTaken
 from roost.service.rpc.server_tls import server_context
+from roost.service.telemetry.scrape_token import ScrapeToken
 from roost.service.tls import TlsFiles
 
 SCRAPE_TIMEOUT_S: Final = 10.0  # Prometheus gives up after 10 s by default; an idle connection must not keep a thread
 READ_METHOD: Final = "/roost.v1.Scheduler/GetClusterState"  # a role that may call this method may read metrics
 TENANT_LABEL: Final = "tenant"
+MODEL_LABEL: Final = "model"
 READS_ALL_TENANTS: Final = frozenset({Role.OPERATOR, Role.MONITOR})
 
 
 class MetricsEndpoint(NamedTuple):
-    """Where and how to serve metrics. With `tls`, `access` controls who may read; without it, the port is open.
+    """Where and how to serve metrics. With `tls` or required keys, `access` controls who may read; otherwise the port is open.
 
     The server binds the first free port of the `ports` ports starting at `port`, so that several processes can share a host. Port 0 means
-    any free port.
+    any free port. `token_file` has the scrape token.
     """
 
     host: str
@@ -53,6 +57,7 @@ class MetricsEndpoint(NamedTuple):
     tls: TlsFiles | None = None
     access: AccessConfig = AccessConfig()
     ports: int = 1
+    token_file: Path | None = None
 
 
 class MetricsServer:
@@ -88,7 +93,8 @@ class MetricsServer:
 @contextmanager
 def serve_metrics(registry: CollectorRegistry, at: MetricsEndpoint, *, console: WSGIApplication | None = None) -> Iterator[MetricsServer]:
     """Serve `registry` and `console` for the duration of the block. Raises PortTaken, or CannotStart for unreadable files."""
-    guard = HttpGuard(at.access) if at.access.has_certificates or at.access.tokens is not None else None
+    guard = HttpGuard(at.access) if at.access.authenticates or at.access.is_owner_only else None
+    token = None if at.token_file is None else ScrapeToken(at.token_file)
     context = None if at.tls is None else server_context(at.tls, alpn_protocol="http/1.1", requires_certificate=False)
 
     def application(environ: WSGIEnvironment, start_response: StartResponse) -> Iterable[bytes]:
@@ -96,9 +102,11 @@ def serve_metrics(registry: CollectorRegistry, at: MetricsEndpoint, *, console: 
         if console is not None and (path == "/" or path.startswith("/console")):
             return console(environ, start_response)
         try:
-            visible = (
-                registry if guard is None else visible_metrics(registry, _identify_reader(guard, environ, is_required=at.tls is not None))
-            )
+            if guard is None or (token is not None and token.is_in(environ.get("HTTP_AUTHORIZATION", ""))):
+                visible = registry
+            else:
+                reader = _identify_reader(guard, environ, is_required=at.tls is not None or at.access.requires_keys)
+                visible = visible_metrics(registry, reader, at.access.models_of(reader))
         except (NotIdentified, NotAllowed, DatabaseUnavailable) as error:
             status = "401 Unauthorized" if isinstance(error, NotIdentified) else "403 Forbidden"
             start_response(status, [("WWW-Authenticate", "Bearer"), ("Content-Length", "0")])
@@ -183,8 +191,8 @@ class _QuietHandler(WSGIRequestHandler):
     timeout = SCRAPE_TIMEOUT_S
 
     def get_environ(self) -> WSGIEnvironment:
-        """Over TLS, add the client's certificate to the WSGI environment (empty if it sent none)."""
-        environ = super().get_environ()
+        """Add the client's port to the WSGI environment and, over TLS, its certificate (empty if it sent none)."""
+        environ = super().get_environ() | {"REMOTE_PORT": str(self.client_address[1])}
         if isinstance(self.connection, ssl.SSLSocket):
             environ |= {"HTTPS": "on", CERTIFICATE: self.connection.getpeercert() or {}}
         return environ
@@ -196,22 +204,24 @@ class _QuietHandler(WSGIRequestHandler):
         return str(self.client_address[0])  # the base class may do a DNS lookup
 
 
-def visible_metrics(registry: CollectorRegistry, reader: Caller | None) -> CollectorRegistry:
-    """Return the metrics that `reader` may see, without other tenants' series; None is an anonymous reader."""
+def visible_metrics(registry: CollectorRegistry, reader: Caller | None, models: frozenset[str] | None = None) -> CollectorRegistry:
+    """Return the metrics that `reader` may see, or an anonymous reader for None: no other tenant's, and with `models` no other model's."""
     if reader is not None and reader.role in READS_ALL_TENANTS:
         return registry
     visible = CollectorRegistry(auto_describe=True)  # `?name[]=` finds collectors by the names that they describe
-    visible.register(_TenantView(registry, "" if reader is None else reader.tenant))
+    visible.register(_TenantView(registry, "" if reader is None else reader.tenant, models))
     return visible
 
 
 class _TenantView(Collector):
-    """The Prometheus metrics that one tenant may see in a scrape: all series except those labelled with another tenant."""
+    """The Prometheus metrics that one tenant may see in a scrape: all series except those of another tenant or a forbidden model."""
 
-    def __init__(self, registry: CollectorRegistry, tenant: str) -> None:
+    def __init__(self, registry: CollectorRegistry, tenant: str, models: frozenset[str] | None) -> None:
         self._families = [copy.copy(family) for family in registry.collect()]
         for family in self._families:
             family.samples = [sample for sample in family.samples if sample.labels.get(TENANT_LABEL, tenant) == tenant]
+            if models is not None:
+                family.samples = [each for each in family.samples if MODEL_LABEL not in each.labels or each.labels[MODEL_LABEL] in models]
 
     def collect(self) -> Iterable[Metric]:
         return self._families

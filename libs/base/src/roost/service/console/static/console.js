@@ -34,8 +34,9 @@ function draw(frame) {
 function showAccessError(error) {
   $("sign-in").hidden = error.status !== 401;
   $("shown").hidden = true;
-  $("sign-in-error").textContent = error.message;
-  setStatus(error.message, true);
+  const isFirstVisit = error.status === 401 && !sessionStorage.getItem("token");
+  $("sign-in-error").textContent = isFirstVisit ? "" : error.message;
+  setStatus(isFirstVisit ? "not signed in" : error.message, !isFirstVisit);
 }
 
 async function show(scope) {
