@@ -5,6 +5,7 @@ import json
 import re
 import shutil
 import sys
+import tomllib
 
 import pytest
 from hang_timeout import HANG_TIMEOUT_S
@@ -14,6 +15,8 @@ from stub_hub import stub_hub
 from roost.cluster.catalogue import parse_catalogue
 from roost.coordinator.app import coordinator
 from roost.coordinator.settings import CoordinatorSettings
+from roost.service.config.follower import HEADER
+from roost.v1 import admin_pb2
 from roost.worker.model_files.store.model_store import ModelStore
 
 SIZE = 100_000
@@ -45,6 +48,17 @@ def fetched(downloads, tmp_path):
 
 def left_in(folder):
     return sorted(path.stem for path in folder.rglob("*.bin"))
+
+
+async def test_the_files_of_the_clusters_models_are_named_and_can_be_kept(roost, fetched, tmp_path):
+    tables = tomllib.loads((tmp_path / "models.toml").read_text())["models"]
+    entries = [{"kind": "model", "name": name, "settings_json": json.dumps(tables[name]), "details_json": "{}"} for name in "ab"]
+    (tmp_path / "state/worker").mkdir(parents=True)
+    (tmp_path / "state/worker/snapshot").write_bytes(HEADER + admin_pb2.ConfigSnapshot(entries=entries).SerializeToString())
+    flags = ("--models-dir", str(tmp_path / "files"), "--state-dir", str(tmp_path / "state"))
+    for words, left in ((["--unlisted"], "ab"), (["b"], "a")):
+        assert (await roost("models", "prune", *words, *flags)).code == 0
+        assert left_in(tmp_path) == [*left]
 
 
 async def test_prune_removes_idle_fetched_files_and_leaves_the_users_own(roost, fetched, tmp_path):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import time
+from collections.abc import Iterator
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
@@ -11,10 +12,13 @@ import typer
 from roost.cli.options import AsJson
 from roost.cli.output.tables import console_for_stdout, table
 from roost.cli.runner import print_json, run
+from roost.cluster.config_entries import MODEL, ConfigEntry
 from roost.cluster.errors import InvalidField
+from roost.cluster.models.distribution import overlay
 from roost.cluster.names import printable
 from roost.cluster.sizes import format_size, parse_size
 from roost.service.catalogue_file import read_catalogue
+from roost.service.files import state_home
 from roost.service.process.startup import CannotStart
 
 if TYPE_CHECKING:
@@ -29,13 +33,22 @@ CataloguePath = Annotated[
     Path | None,
     typer.Option("--models", metavar="FILE", envvar=MODELS_VARIABLE, help="Catalogue that names the files; default: the built-in one."),
 ]
+StateDir = Annotated[
+    Path | None,
+    typer.Option(
+        "--state-dir",
+        metavar="DIR",
+        envvar="ROOST_WORKER_STATE_DIR",
+        help="State folder with a worker's copy of the cluster's models; default: all below ~/.local/state/roost.",
+    ),
+]
 
 
-def files(*, folder: Folder = DEFAULT_FOLDER, catalogue: CataloguePath = None, as_json: AsJson = False) -> None:
+def files(*, folder: Folder = DEFAULT_FOLDER, catalogue: CataloguePath = None, state_dir: StateDir = None, as_json: AsJson = False) -> None:
     """List the model files that Roost has fetched on this machine, least recently used first."""
 
     async def main() -> None:
-        found, names, _ = _scan_files(folder.expanduser(), catalogue)
+        found, names, _ = _scan_files(folder.expanduser(), catalogue, state_dir)
         if as_json:
             print_json({"files": [_file_json(file, names) for file in found]})
             return
@@ -54,9 +67,11 @@ def prune(
     models: Annotated[list[str] | None, typer.Argument(metavar="[MODEL...]", help="Remove only these models' files.")] = None,
     *,
     keep: Annotated[str, typer.Option("--keep", metavar="SIZE", help="Stop once the files take at most this, such as 50GB.")] = "0",
+    unlisted: Annotated[bool, typer.Option("--unlisted", metavar="", help="Keep the files of all current models.")] = False,
     dry_run: Annotated[bool, typer.Option("--dry-run", metavar="", help="Only list what would be removed.")] = False,
     folder: Folder = DEFAULT_FOLDER,
     catalogue: CataloguePath = None,
+    state_dir: StateDir = None,
     as_json: AsJson = False,
 ) -> None:
     """Remove fetched model files that no worker has in use, least recently used first. Your own files are never removed."""
@@ -65,13 +80,15 @@ def prune(
         from roost.worker.model_files.store.inventory import remove_file  # noqa: PLC0415 - as in _scan_files
 
         keep_bytes = parse_size(keep, "keep")
-        found, names, named = _scan_files(folder.expanduser(), catalogue)
+        found, names, named = _scan_files(folder.expanduser(), catalogue, state_dir)
         if unknown := set(models or ()) - {name for file in found for name in names.get(file.path, ())}:
-            raise InvalidField("model", f"{min(unknown)!r} has no fetched file in {folder}; see `roost models files`, and set --models")
+            raise InvalidField(
+                "model", f"{min(unknown)!r} has no fetched file in {folder}; see `roost models files`, and set --models or --state-dir"
+            )
         left_bytes, removed = sum(file.size_bytes for file in found), []
         for file in found:
             is_chosen = not models or any(name in models for name in names.get(file.path, ()))
-            is_removable = is_chosen and not file.is_in_use and file.path.resolve() not in named
+            is_removable = is_chosen and not (file.is_in_use or file.path.resolve() in named or (unlisted and file.path in names))
             if is_removable and (left_bytes > keep_bytes or not keep_bytes) and (dry_run or remove_file(folder.expanduser(), file.path)):
                 left_bytes -= file.size_bytes
                 removed.append(file)
@@ -86,7 +103,9 @@ def prune(
     run(main, as_json=as_json)
 
 
-def _scan_files(folder: Path, catalogue_path: Path | None) -> tuple[list[StoredFile], dict[Path, list[str]], frozenset[Path]]:
+def _scan_files(
+    folder: Path, catalogue_path: Path | None, state_dir: Path | None
+) -> tuple[list[StoredFile], dict[Path, list[str]], frozenset[Path]]:
     """Return the downloaded model files in `folder`, the model names that use each file, and the local paths set in models.toml."""
     from roost.worker.model_files.store.inventory import stored_files  # noqa: PLC0415 - the worker's modules would slow every command's start
     from roost.worker.model_files.store.model_store import ModelStore  # noqa: PLC0415
@@ -95,12 +114,28 @@ def _scan_files(folder: Path, catalogue_path: Path | None) -> tuple[list[StoredF
         catalogue = read_catalogue(catalogue_path, MODELS_VARIABLE)
     except CannotStart as error:
         raise InvalidField("models", str(error)) from error
-    store = ModelStore(catalogue, folder)
     names: dict[Path, list[str]] = {}
-    for spec in catalogue:
-        for path in store.files_of(spec):
-            names.setdefault(path, []).append(spec.name)
-    return stored_files(folder), names, store.named_files(catalogue)
+    named: frozenset[Path] = frozenset()
+    clusters = [overlay(catalogue, entries, is_builtin=catalogue_path is None).catalogue for entries in _cluster_models(state_dir)]
+    for each in (catalogue, *clusters):
+        store = ModelStore(each, folder)
+        named |= store.named_files(each)
+        for spec in each:
+            for path in store.files_of(spec):
+                if spec.name not in names.setdefault(path, []):
+                    names[path].append(spec.name)
+    return stored_files(folder), names, named
+
+
+def _cluster_models(state_dir: Path | None) -> Iterator[list[ConfigEntry]]:
+    """Yield the cluster's models as each worker on this machine has last received them."""
+    from roost.service.config.codec import entry_from_wire  # noqa: PLC0415 - as in _scan_files
+    from roost.service.config.follower import ConfigFollower  # noqa: PLC0415
+
+    root = (state_dir or state_home()).expanduser()
+    for folder in (root, *root.glob("*/"), *root.glob("*/*/")):
+        if (folder / "snapshot").is_file():
+            yield [entry_from_wire(entry) for entry in ConfigFollower((), None, folder).saved() or () if entry.kind == MODEL]
 
 
 def _file_json(file: StoredFile, names: dict[Path, list[str]]) -> Json:

@@ -48,7 +48,7 @@ async def remove_from_cluster(connection: Connection, name: str) -> None:
     async with connection.client() as client:
         entry = await _find(client.admin, name)
         warnings = await client.admin.delete(entry.kind, name, revision=entry.revision)
-    print(printable(f"Removed {name}. Its running requests finish; `roost models prune` frees a worker's disk."))
+    print(printable(f"Removed {name}. Its running requests finish; `roost models prune --unlisted` frees a worker's disk."))
     show_warnings(warnings)
 
 
