@@ -1,6 +1,7 @@
 """A key's limits hold in every API and under every name, and the JSON routes are for operators alone."""
 
 import datetime as dt
+import json
 import time
 
 import grpc
@@ -193,7 +194,7 @@ def test_the_json_routes_manage_entries_for_an_operator(cluster):
     eventually(lambda: call("GET", "replicas").json()["replicas"].get("org/é x") == [{"worker": "w", "is_ready": True, "pinned": True}])
     assert call("DELETE", path, params={"revision": created["revision"] + 1}).status_code == 409
     assert [call("DELETE", path).status_code, call("GET", path).status_code, call("GET", "nothing").status_code] == [200, 404, 404]
-    assert all(each["details"].keys() == {"starts_with"} for each in call("GET", "keys").json()["keys"])
+    assert all("sha256" not in each["details"] for each in call("GET", "keys").json()["keys"])
 
 
 @pytest.mark.parametrize(
@@ -208,5 +209,58 @@ def test_the_json_routes_manage_entries_for_an_operator(cluster):
 )
 def test_another_origin_cannot_write_through_the_console(cluster, headers, status):
     revision = cluster.admin("status").revision
-    response = cluster.gateway.request("PUT", f"{cluster.gateway.console}admin/keys/intruder", headers=headers, json={"settings": {}})
+    url = f"{cluster.gateway.console}admin/keys/intruder"
+    response = cluster.gateway.request("PUT", url, cluster.operator, headers=headers, json={"settings": {}})
     assert (response.status_code, cluster.admin("status").revision) == (status, revision)
+
+
+def test_a_console_write_that_is_denied_is_logged(cluster):
+    gateway = cluster.gateway
+    for name, key, headers in (("revoked", "roost-key-unknown", {}), ("foreign", cluster.operator, {"Origin": "http://localhost:3000"})):
+        assert gateway.request("DELETE", f"{gateway.console}admin/keys/{name}", key, headers, json={}).status_code in (401, 403)
+        eventually(lambda name=name: f"admin/keys/{name}" in gateway.log.read_text())
+
+
+def test_a_limited_key_sees_only_its_models_in_the_console(cluster):
+    def seen(key):
+        headers, url = {"Authorization": f"Bearer {key}"}, f"{cluster.gateway.console}events"
+        with httpx.stream("GET", url, headers=headers, timeout=HANG_TIMEOUT_S, trust_env=False) as response:
+            return json.loads(next(response.iter_lines()).removeprefix("data: "))
+
+    assert [cluster.gateway.chat(model, cluster.operator).status_code for model in ("mine", "other")] == [200, 200]
+    eventually(lambda: {"mine", "other"} <= set(seen(cluster.operator)["models"]))
+    assert seen(cluster.key)["models"] == ["mine"]
+    assert "other" not in json.dumps(seen(cluster.key))
+    assert set(cluster.gateway.request("GET", f"{cluster.gateway.console}playground", cluster.key).json()["models"]) == {"mine", "own"}
+
+
+def test_the_listings_show_how_much_of_a_quota_is_used(cluster):
+    def get(path, key):
+        return cluster.gateway.request("GET", f"/admin/v1/{path}", key).json()
+
+    key = cluster.roost("api-keys", "create", "metered", "--tokens-per-day", "1,000,000", "--expires", "9999-12-31T23:59:59-12:00").strip()
+    tokens = cluster.gateway.chat("mine", key).json()["usage"]["total_tokens"]
+    eventually(lambda: get("keys/metered", cluster.operator)["used"] == {"tokens_per_day": tokens})
+    assert get("quota", key) == {"settings": {"tokens_per_day": 10**6}, "used": {"tokens_per_day": tokens}}
+    assert f"{tokens} of 1,000,000" in cluster.roost("api-keys", "list")
+
+
+def test_the_routes_store_typed_values_in_one_form_and_reject_unreadable_ones(cluster):
+    def put(path, **settings):
+        return cluster.gateway.request("PUT", f"/admin/v1/{path}", cluster.operator, json={"settings": settings})
+
+    assert put("tenants/research", **{"At-Once": "1,000"}).json()["settings"] == {"at_once": 1000}
+    assert put("keys/typed", tokens_per_day="2M", expires="Never").json()["settings"] == {"tokens_per_day": 2_000_000}
+    assert put("models/typed", **SIMULATED, idle_unload_s="5m", workers="w").json()["settings"]["idle_unload_s"] == 300
+    assert any("research" in warning for warning in put("keys/typo", tenant="reserch").json()["warnings"])
+    nested = json.loads('{"a":' * 600 + "1" + "}" * 600)
+    rejected = [
+        put("tenants/Research"),
+        put("keys/bad", tenant="Research"),
+        put("keys/bad", expires="6M"),
+        put("tenants/bad", weight=nested),
+        put("tenants/bad", at_once="1,5"),
+        put("models/bad", **SIMULATED, idle_unload_s=10**400),
+        put("groups/bad", models=["mine"], weights=[10**400]),
+    ]
+    assert [each.status_code for each in rejected] == [400] * len(rejected)

@@ -20,6 +20,8 @@ def cluster(tmp_path_factory):
         cluster.start_worker("w")
         cluster.gateway = cluster.start_gateway("--require-keys")
         cluster.await_subscribers(2)
+        cluster.operator = cluster.admin("put", "key", "root", {"role": "operator"}).secret
+        cluster.signed_in = {"extra_http_headers": {"Authorization": f"Bearer {cluster.operator}"}}
         yield cluster
 
 
@@ -35,7 +37,7 @@ async def press(page, label, subject):
 
 async def test_a_model_is_added_loaded_pinned_read_changed_and_removed(cluster, tmp_path):
     name = f"a/{MARKUP}"
-    async with open_page(cluster.gateway.console, is_refused=True) as page:
+    async with open_page(cluster.gateway.console, cluster.signed_in, is_refused=True) as page:
         page.on("dialog", lambda dialog: dialog.accept() if dialog.type == "confirm" else pytest.fail("a script ran"))
         await page.get_by_role("link", name="Models").click()
         await fill(page, "model-form", "Add", name=name, source="path:tiny.gguf", more='{"limits": {"parallel": 0}}')
@@ -75,7 +77,7 @@ async def test_the_models_page_shows_where_each_model_is_defined_and_loaded(clus
         ("load", "chat", "--pin"),
     ):
         await asyncio.to_thread(cluster.roost, *words)
-    async with open_page(f"{cluster.gateway.console}#models") as page:
+    async with open_page(f"{cluster.gateway.console}#models", cluster.signed_in) as page:
         await page.locator("#model-table tr").filter(has_text="uploaded tiny.gguf").get_by_text("w (pinned)").wait_for()
         await keep(page, "console-models", tmp_path)
         await page.get_by_role("searchbox", name="Filter models").fill("ANY")
@@ -85,20 +87,31 @@ async def test_the_models_page_shows_where_each_model_is_defined_and_loaded(clus
 
 async def test_a_key_is_created_used_and_revoked(cluster):
     await asyncio.to_thread(cluster.admin, "put", "model", "m", SIMULATED)
-    async with open_page(f"{cluster.gateway.console}#keys", {"viewport": {"width": 390, "height": 800}}, is_refused=True) as page:
+    async with open_page(
+        f"{cluster.gateway.console}#keys", cluster.signed_in | {"viewport": {"width": 390, "height": 800}}, is_refused=True
+    ) as page:
         page.on("dialog", lambda dialog: dialog.accept())
         await fill(page, "tenant-form", "Add", name="shop", weight="2")
         await page.locator("#tenant-table").get_by_text("weight 2").wait_for()
-        await fill(page, "key-form", "Create", name=MARKUP, tenant="shop", models="m", expires="2999-01-01")
+        await fill(page, "key-form", "Create", name=MARKUP, tenant="shop", models="m", expires="2999-01-01", tokens_per_day="1,000")
         key = await page.locator("#secret").inner_text()
         assert [cluster.gateway.chat(model, key).status_code for model in ("m", "opt-1.3b")] == [200, 403]
         await page.get_by_role("rowheader", name=MARKUP).wait_for()
+        await page.locator("#key-table").get_by_text("of 1,000 today").wait_for()
         assert await complaints(page) == []
         assert await page.evaluate("document.documentElement.scrollWidth <= innerWidth")
         await press(page, "Revoke", MARKUP)
         await page.get_by_role("rowheader", name=MARKUP).wait_for(state="detached")
         assert cluster.gateway.chat("m", key).status_code == 401
         assert await page.locator("img").count() == 0
+
+
+async def test_a_keys_holder_signs_in_and_sees_the_quota(cluster):
+    key = (await asyncio.to_thread(cluster.admin, "put", "key", "holder", {"tokens_per_month": 500})).secret
+    async with open_page(f"{cluster.gateway.console}#usage", is_refused=True) as page:
+        await page.locator("#token").fill(key)
+        await page.get_by_role("button", name="Sign in").click()
+        await page.locator("#usage-quota").get_by_text("0 of 500 this month").wait_for()
 
 
 async def test_usage_and_history_show_who_used_what(cluster, tmp_path):
@@ -112,7 +125,7 @@ async def test_usage_and_history_show_who_used_what(cluster, tmp_path):
         cluster.roost("unload", "writer")
 
     await asyncio.to_thread(use)
-    async with open_page(f"{cluster.gateway.console}#usage") as page:
+    async with open_page(f"{cluster.gateway.console}#usage", cluster.signed_in) as page:
         await page.get_by_role("rowheader", name="<b>").wait_for()
         assert await page.locator("#usage-chart i").count() >= 3
         assert await complaints(page) == []

@@ -14,6 +14,7 @@ from roost.cli.runner import print_json, print_secret, print_stderr, run
 from roost.cli.subcommands.cluster_entries import Assignments, assigned, show_warnings, show_written, time_text
 from roost.client.admin import AdminClient
 from roost.cluster.config_entries import KEY, TENANT, ConfigEntry
+from roost.cluster.errors import InvalidField
 from roost.cluster.names import printable
 from roost.cluster.setting_names import setting_name
 from roost.service.auth.api_keys import QUOTAS, normalized_key
@@ -130,15 +131,16 @@ def _expiry_note(key: ConfigEntry) -> str:
 
 @calls_cluster
 def list_keys(*, connection: Connection, as_json: AsJson = False) -> None:
-    """List the keys. Tokens in a gateway's --tokens file are not among them."""
+    """List the keys, and how much of their quotas is used. Tokens in a gateway's --tokens file are not among them."""
 
     async def main() -> None:
         async with connection.client() as client:
             keys = await client.admin.entries(KEY)
+            used = await client.records.quotas_used(keys, time.time())
         if as_json:
-            print_json({"keys": [entry_json(key) for key in keys]})
+            print_json({"keys": [{**entry_json(key), "used": used.get(key.name, {})} for key in keys]})
             return
-        rows = table("NAME", "STARTS WITH", "ROLE", "TENANT", "MODELS", "EXPIRES (UTC)", "QUOTA")
+        rows = table("NAME", "STARTS WITH", "ROLE", "TENANT", "MODELS", "EXPIRES (UTC)", "QUOTA USED")
         for key in keys:
             settings = key.settings
             models = ", ".join(settings.get("models", ["all"]))
@@ -149,11 +151,18 @@ def list_keys(*, connection: Connection, as_json: AsJson = False) -> None:
                 settings.get("tenant") or "-",
                 models,
                 _expiry_text(key),
-                ", ".join(f"{settings[field]:,}/{field.rpartition('_')[2]}" for field in QUOTAS if field in settings) or "-",
+                _quota_text(settings, used.get(key.name, {})),
             )
         console_for_stdout().print(rows)
 
     run(main, as_json=as_json)
+
+
+def _quota_text(settings: dict[str, Any], used: dict[str, int]) -> str:
+    def line(field: str, period: str) -> str:
+        return f"{f'{used[field]:,}' if field in used else '?'} of {settings[field]:,} {period}"
+
+    return "\n".join(line(field, period) for field, period in zip(QUOTAS, ("today", "this month"), strict=True) if field in settings) or "-"
 
 
 def _expiry_text(key: ConfigEntry) -> str:
@@ -207,7 +216,10 @@ def list_tenants(*, connection: Connection, as_json: AsJson = False) -> None:
             return
         rows = table("NAME", "ORIGIN", *map(str.upper, TenantLimits._fields))
         for tenant in tenants:
-            rows.add_row(tenant.name, tenant.origin, *(f"{value:.10g}" for value in stored_limits(tenant.settings)))
+            try:
+                rows.add_row(tenant.name, tenant.origin, *(f"{value:.10g}" for value in stored_limits(tenant.settings)))
+            except InvalidField as error:
+                show_warnings([f"The tenant {tenant.name} is not enforced: {error}"])
         console_for_stdout().print(rows)
 
     run(main, as_json=as_json)

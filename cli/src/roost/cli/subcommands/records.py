@@ -15,7 +15,9 @@ from roost.cli.options import OPERATE, AsJson, examples
 from roost.cli.output.tables import console_for_stdout, table
 from roost.cli.runner import print_json, print_stderr, run
 from roost.client.records import LOADS, csv_text, fields_of
+from roost.cluster import errors
 from roost.cluster.errors import InvalidField
+from roost.service.records.queries import NOT_FAILED
 from roost.service.times import past_time
 from roost.v1.records_pb2 import ModelEvent, RecordedRequest, RecordFilter, UsageTotal
 
@@ -26,6 +28,7 @@ _REASONS: Final = {
     "operator": "by the operator",
     "scheduler": "by the scheduler",
 }
+_NO_NAMES: Final = ("operator", "unnamed")  # of `roost init`'s certificate, and of a caller without a credential
 
 Since = Annotated[str, typer.Option(metavar="WHEN", help=f"Start of the period: {_WHEN}.")]
 Until = Annotated[str, typer.Option(metavar="WHEN", help="End of the period, likewise. A date means its start.", show_default=False)]
@@ -128,6 +131,8 @@ def requests(
         chosen = filter_of(since, until, key, tenant, model)
         async with connection.client() as client:
             found = [each async for each in client.records.requests(chosen, outcome=outcome.lower(), min_wait_s=min_wait, limit=limit)]
+        if not found and outcome and outcome.lower() not in _outcomes():
+            print_stderr(f"warning: no request has the outcome {outcome!r:.80}; the usual ones are {', '.join(_outcomes())}")
         if as_json or as_csv:
             _print_data("requests", fields_of(RecordedRequest()), list(map(fields_of, found)), as_json=as_json)
             return
@@ -141,6 +146,12 @@ def requests(
         console_for_stdout().print(rows)
 
     run(main, as_json=as_json)
+
+
+def _outcomes() -> list[str]:
+    """Return the outcomes that Roost itself records. A model server's error can add others."""
+    reasons = {kind.reason.lower() for kind in vars(errors).values() if isinstance(kind, type) and issubclass(kind, errors.RoostError)}
+    return [*NOT_FAILED, "failed", *sorted(reasons)]
 
 
 @calls_cluster
@@ -178,5 +189,7 @@ def _event_text(event: ModelEvent) -> str:
 def _why(event: ModelEvent) -> str:
     if event.event == "load_failed":
         return event.detail
+    if event.reason == "operator" and event.detail in _NO_NAMES:
+        return _REASONS["operator"]
     joint = " " if event.reason in (*_REASONS, "idle", "restarted") else ": "
     return _REASONS.get(event.reason, event.reason.replace("_", " ")) + (joint + event.detail if event.detail else "")

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import asyncio
 import csv
 import io
+import re
 from collections.abc import AsyncIterator, Iterable, Mapping, Sequence
 from typing import Any, Final, NamedTuple
 
@@ -11,15 +13,20 @@ from google.protobuf.message import Message
 
 from roost.client.results import ClusterState
 from roost.client.transport.cluster_caller import ClusterCaller
-from roost.cluster.errors import NotServedHere
+from roost.cluster.config_entries import ConfigEntry
+from roost.cluster.errors import NotServedHere, RoostError
+from roost.cluster.names import printable
 from roost.cluster.worker_state import Liveness
-from roost.service.records.queries import GROUPS
+from roost.service.auth.api_keys import QUOTAS
+from roost.service.records.queries import GROUPS, periods_of
+from roost.service.times import parse_time
 from roost.v1 import records_pb2 as wire
 from roost.v1.records_pb2_grpc import RecordsStub
 
 READ_TIMEOUT_S: Final = 60.0
+QUOTA_TIMEOUT_S: Final = 5.0  # a list of keys must not wait for a database that hangs
 LOADS: Final = ("loaded", "woke")
-_FORMULA_STARTS: Final = ("=", "+", "-", "@", "\t", "\r", "\n")
+_FORMULA_START: Final = re.compile(r'(?:^|(?<=;))(?=[\s"]*[=+@-])')  # in many locales, a spreadsheet starts a cell at a semicolon
 
 
 class RecordsClient:
@@ -56,6 +63,25 @@ class RecordsClient:
     async def usage(self, chosen: wire.RecordFilter, by: Sequence[str] = ()) -> list[wire.UsageTotal]:
         """Return the totals of the days that `chosen` overlaps, grouped by any of "day", "key", "tenant" and "model"."""
         return [total async for total in self._all("GetUsage", wire.GetUsageRequest(filter=chosen, by=by), "totals")]
+
+    async def quotas_used(self, keys: Sequence[ConfigEntry], now: float) -> dict[str, dict[str, int]]:
+        """Return the tokens that count against each quota at Unix time `now`, such as {"ada": {"tokens_per_day": 132}}.
+
+        Keys without a quota are left out, and all keys if the records cannot be read.
+        """
+        used: dict[str, dict[str, int]] = {}
+        day, month = periods_of(now)
+        try:
+            async with asyncio.timeout(QUOTA_TIMEOUT_S):
+                for field, start in zip(QUOTAS, (day, f"{month}-01"), strict=True):
+                    if names := [key.name for key in keys if f'"{field}":' in key.settings_json]:
+                        chosen = wire.RecordFilter(since=parse_time(start, "since"), key=names[0] if len(names) == 1 else "")
+                        tokens = {each.key: each.prompt_tokens + each.output_tokens for each in await self.usage(chosen, ["key"])}
+                        for name in names:
+                            used.setdefault(name, {})[field] = tokens.get(name, 0)
+        except (RoostError, TimeoutError):
+            return {}
+        return used
 
     def requests(
         self, chosen: wire.RecordFilter, *, outcome: str = "", min_wait_s: float = 0.0, limit: int = 0
@@ -105,11 +131,15 @@ def fields_of(record: Message, by: Sequence[str] = GROUPS) -> dict[str, Any]:
 
 
 def csv_text(columns: Sequence[str], rows: Iterable[Mapping[str, object]]) -> str:
-    """Format rows as CSV. Text that a spreadsheet would run as a formula gets a leading apostrophe."""
+    """Format rows as CSV. Control characters are replaced, and text that a spreadsheet would run as a formula gets a leading apostrophe."""
     text = io.StringIO()
     writer = csv.writer(text, lineterminator="\n")
     writer.writerow(columns)
-    for row in rows:
-        cells = [row[name] for name in columns]
-        writer.writerow([f"'{cell}" if isinstance(cell, str) and cell.lstrip(" ").startswith(_FORMULA_STARTS) else cell for cell in cells])
+    writer.writerows([_csv_cell(row[name]) for name in columns] for row in rows)
     return text.getvalue()
+
+
+def _csv_cell(cell: object) -> object:
+    if not isinstance(cell, str):
+        return cell
+    return _FORMULA_START.sub("'", printable(cell).replace("\n", "\ufffd").replace("\t", "\ufffd"))

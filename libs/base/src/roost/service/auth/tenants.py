@@ -18,7 +18,7 @@ import time
 import tomllib
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from dataclasses import replace
 from pathlib import Path
 from typing import Any, Final, NamedTuple
@@ -95,7 +95,7 @@ class Tenants:
         return _NO_TENANTS if self._file is None else self._file.current()
 
     def distribute(self, settings: Mapping[str, Table]) -> None:
-        """Replace the tenants of the cluster's database, given each one's settings. Settings that this version lacks are ignored."""
+        """Replace the tenants of the cluster's database, given each one's settings. Raises InvalidField."""
         self._distributed = _with_others({name: stored_limits(each) for name, each in settings.items()})
         self.is_enabled = self._file is not None or bool(settings)
 
@@ -222,12 +222,8 @@ def normalized_tenant(tenant: str, table: object) -> dict[str, Any]:
 
 
 def stored_limits(settings: Table) -> TenantLimits:
-    """Parse a tenant of the database. A setting that this version cannot read is ignored, so that the others still apply."""
-    values: dict[str, Any] = {}
-    for key, value in settings.items():
-        with suppress(InvalidField):
-            values[setting_name(key)] = _limit(key, value)
-    return TenantLimits(**values)
+    """Parse a tenant of the database, in any spelling. Settings that this version lacks are ignored. Raises InvalidField."""
+    return parse_limits("", {key: value for key, value in settings.items() if setting_name(key) in _BOUNDS})
 
 
 def _limit(key: str, value: object) -> float:

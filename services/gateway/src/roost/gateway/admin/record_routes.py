@@ -9,15 +9,17 @@ from typing import Any, Final, TypeVar
 
 from roost.client import RoostClient
 from roost.client.records import csv_text, fields_of, stays
+from roost.cluster.config_entries import KEY
 from roost.cluster.errors import InvalidField
 from roost.cluster.models.toml_entries import check_keys
 from roost.cluster.quantities import parse_count, parse_duration
+from roost.service.auth.api_keys import QUOTAS
 from roost.service.console.admin_relay import AdminCall
 from roost.service.records.queries import restrict
 from roost.service.times import past_time
 from roost.v1 import records_pb2 as wire
 
-OWN_RECORDS: Final = ("usage", "requests")
+OWN_RECORDS: Final = ("usage", "requests", "quota")
 MAX_TIMELINE_EVENTS: Final = 10_000
 _FILTER: Final = ("since", "until", "key", "tenant", "model")
 
@@ -39,6 +41,14 @@ class RecordRoutes:
         totals = await self._client.records.usage(chosen, by)
         rows = await asyncio.to_thread(lambda: [fields_of(total, by) for total in totals])
         return {"usage": rows} if form == "json" else await asyncio.to_thread(csv_text, list(fields_of(wire.UsageTotal(), by)), rows)
+
+    async def quota(self, call: AdminCall) -> Json:
+        """Return the quotas of the caller's own key, and how much of them is used."""
+        if not call.caller.is_key:
+            return {"settings": {}, "used": {}}
+        key = await self._client.admin.get(KEY, call.caller.name)
+        used = await self._client.records.quotas_used([key], time.time())
+        return {"settings": {field: tokens for field, tokens in key.settings.items() if field in QUOTAS}, "used": used.get(key.name, {})}
 
     async def requests(self, call: AdminCall) -> Json:
         """Return a page of past requests."""

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import time
 from collections.abc import Awaitable, Callable, Mapping
 from typing import Any, Final
 
@@ -11,7 +12,7 @@ from google.protobuf.json_format import MessageToDict
 
 from roost.client import RoostClient
 from roost.client.admin import AdminClient
-from roost.cluster.config_entries import KINDS, parse_settings
+from roost.cluster.config_entries import KEY, KINDS, parse_settings
 from roost.cluster.errors import InvalidField, NotAllowed, RoostError
 from roost.cluster.models.toml_entries import check_keys
 from roost.cluster.setting_names import setting_name, with_setting_names
@@ -36,7 +37,10 @@ class AdminRoutes:
         self._audit = audit
         records = RecordRoutes(client)
         self._routes: Mapping[tuple[str, str], Callable[[AdminCall], Awaitable[Json | str]]] = {
-            **{("GET", route.__name__): route for route in (records.usage, records.requests, records.history, records.timeline)},
+            **{
+                ("GET", route.__name__): route
+                for route in (records.usage, records.quota, records.requests, records.history, records.timeline)
+            },
             ("GET", "status"): self._status,
             ("GET", "logs"): self._logs,
             ("GET", "replicas"): self._replicas,
@@ -65,7 +69,8 @@ class AdminRoutes:
             return await route(call)
         kind, admin = _KINDS.get(collection), self._admin(call)
         if kind and call.method == "GET":
-            return entry_json(await admin.get(kind, name)) if name else {collection: list(map(entry_json, await admin.entries(kind)))}
+            entries = await self._entries(admin, kind, name)
+            return entries[0] if name else {collection: entries}
         if kind and name and call.method == "PUT":
             body = _body(call, "settings", "revision")
             if not isinstance(settings := body.get("settings"), dict):
@@ -79,6 +84,14 @@ class AdminRoutes:
             }
         routes = ", ".join([f"GET, PUT or DELETE {'|'.join(_KINDS)}[/NAME]", *(" ".join(route) for route in self._routes)])
         raise ApiError(404, "invalid_request_error", "unknown_url", f"unknown path or method; below /admin/v1/ there are: {routes}")
+
+    async def _entries(self, admin: AdminClient, kind: str, name: str) -> list[Json]:
+        """Return the named entry, or all of the kind. A key comes with the tokens that count against its quotas."""
+        entries = [await admin.get(kind, name)] if name else await admin.entries(kind)
+        if kind != KEY:
+            return list(map(entry_json, entries))
+        used = await self._client.records.quotas_used(entries, time.time())
+        return [{**entry_json(key), "used": used.get(key.name, {})} for key in entries]
 
     def _admin(self, call: AdminCall) -> AdminClient:
         return self._client.admin.on_behalf_of(call.caller.name)

@@ -46,3 +46,9 @@ function elide(parts, all, limit) {
   for (let index = parts.length - 1; index >= 0 && fits(index); ) index -= 1;
   return label();
 }
+
+/** Describe how much of each of a key's quotas is used, such as "132 of 100 today". */
+export const quotaLines = ({ settings, used }) =>
+  Object.entries({ tokens_per_day: "today", tokens_per_month: "this month" })
+    .filter(([field]) => settings[field])
+    .map(([field, period]) => `${field in used ? count(used[field]) : "?"} of ${count(settings[field])} ${period}`);

@@ -8,7 +8,9 @@ const REASONS = { request: "a request needed it", evicted: "evicted to load", op
 
 const state = { filter: {}, page: "", next: "" };
 const moment = (at) => new Date(at * 1000).toLocaleString([], { hour12: false });
-const why = ({ event, reason, detail }) => (event === "load_failed" ? detail : `${REASONS[reason] ?? words(reason)}${reason in REASONS ? " " : detail && ": "}${detail}`);
+const NO_NAMES = ["operator", "unnamed"]; // of `roost init`'s certificate, and of a caller without a credential
+const why = (row) => (row.reason === "operator" && NO_NAMES.includes(row.detail) ? REASONS.operator : withDetail(row));
+const withDetail = ({ event, reason, detail }) => (event === "load_failed" ? detail : `${REASONS[reason] ?? words(reason)}${reason in REASONS ? " " : detail && ": "}${detail}`);
 
 export async function drawHistory() {
   const query = withoutEmpty({ ...state.filter, page: state.page });

@@ -1,17 +1,14 @@
 // The Keys page: create, limit and revoke API keys, and set the tenants' limits.
 
 import { $, make } from "./dom.js";
-import { count } from "./format.js";
+import { quotaLines } from "./format.js";
 import { action, admin, drawTable, editEntry, listOf, matching, onSubmit, report, withoutEmpty } from "./manage.js";
-
-const numbers = (fields) => Object.fromEntries(Object.entries(withoutEmpty(fields)).map(([key, value]) => [key, Number(value)]));
 
 export async function drawKeys() {
   const [{ keys }, { tenants }] = await Promise.all(["keys", "tenants"].map((path) => admin("GET", path)));
   drawTable("key-table", matching(keys, "key-filter"), (key) => {
     const { role = "client", tenant = "", models, expires } = key.settings;
-    const quotas = ["day", "month"].filter((unit) => key.settings[`tokens_per_${unit}`]).map((unit) => `${count(key.settings[`tokens_per_${unit}`])} per ${unit}`);
-    return [key.name, make("code", {}, `${key.details.starts_with}…`), role, tenant, models?.join(", ") ?? "all", expires ?? "never", quotas.join(", ") || "none", actions(key, "Revoke")];
+    return [key.name, make("code", {}, `${key.details.starts_with}…`), role, tenant, models?.join(", ") ?? "all", expires ?? "never", quotaLines(key).join(", ") || "none", actions(key, "Revoke")];
   });
   drawTable("tenant-table", tenants, (tenant) => [
     tenant.name,
@@ -38,14 +35,14 @@ async function change(doing, work) {
 
 onSubmit("key-form", ({ name, role, tenant, models, expires, ...quotas }) =>
   change("Creating", async () => {
-    const settings = { ...withoutEmpty({ role, tenant, models: listOf(models), expires }), ...numbers(quotas) };
+    const settings = withoutEmpty({ role, tenant, models: listOf(models), expires, ...quotas });
     const { secret, warnings } = await admin("PUT", "keys", { name, body: { settings } });
     return [`Copy the key ${name} now. It cannot be shown again.`, make("code", { id: "secret" }, secret), ...warnings];
   }),
 );
 onSubmit("tenant-form", ({ name, ...limits }) =>
   change("Adding", async () => {
-    const settings = numbers(limits);
+    const settings = withoutEmpty(limits);
     return [`Added the tenant ${name}.`, ...(await admin("PUT", "tenants", { name, body: { settings } })).warnings];
   }),
 );

@@ -2,7 +2,7 @@
 
 import { call } from "./api.js";
 import { $, make, styled } from "./dom.js";
-import { count, duration } from "./format.js";
+import { count, duration, quotaLines } from "./format.js";
 import { admin, drawTable, report } from "./manage.js";
 
 const COLOURS = 7; // further names share one
@@ -17,7 +17,8 @@ const amount = (row, measure) => (measure === "tokens" ? row.prompt_tokens + row
 export async function drawUsage() {
   const { since, by, measure } = chosen();
   if (state.query !== `${since} ${by}` || Date.now() - state.readAt > (state.rows.length > 1000 ? REFRESH_MS : 0)) {
-    const { usage } = await admin("GET", "usage", { query: { since, by: `day,${by}` } });
+    const [{ usage }, quota] = await Promise.all([admin("GET", "usage", { query: { since, by: `day,${by}` } }), admin("GET", "quota")]);
+    $("usage-quota").replaceChildren(...quotaLines(quota).map((line) => make("p", {}, `Your key's quota of tokens: ${line}`)));
     if (chosen().since !== since || chosen().by !== by) return;
     Object.assign(state, { query: `${since} ${by}`, readAt: Date.now(), rows: usage.map((row) => ({ ...row, name: row[by] || "(none)" })) });
   }
