@@ -25,6 +25,7 @@ from fork_server import run, start
 from google.protobuf import descriptor_pb2
 from hang_timeout import HANG_TIMEOUT_S
 from local_cluster import clean_environment
+from stored_releases import FIXTURES, private_copy
 from unique_ports import free_ports
 
 import roost.v1
@@ -222,10 +223,10 @@ def await_listening(port, process):
     pytest.fail("the gateway ended")
 
 
-def request(port, method, path):
+def request(port, method, path, key=""):
     connection = http.client.HTTPConnection("127.0.0.1", port, timeout=HANG_TIMEOUT_S)
     try:
-        connection.request(method, path)
+        connection.request(method, path, headers={"Authorization": f"Bearer {key}"} if key else {})
         response = connection.getresponse()
         return response.status, response.getheader("Allow", ""), response.read(200) if response.status == 404 else b""
     finally:
@@ -239,6 +240,8 @@ def test_the_gateway_keeps_its_routes(surface, tmp_path):
     first = free_ports(4)
     absent_cluster, grpc_port, api, console = range(first, first + 4)
     flags = [f"--cluster=127.0.0.1:{absent_cluster}", f"--port={grpc_port}", f"--http-port={api}", f"--metrics-port={console}"]
+    flags.append(f"--state-dir={private_copy(FIXTURES / 'd93fb81c/outage/gateway', tmp_path / 'state')}")  # its snapshot has the key
+    operator = (FIXTURES / "d93fb81c/expected/boss.token").read_text().strip()
     with (tmp_path / "gateway.log").open("ab") as log:
         gateway = start("roost.gateway", "--host=127.0.0.1", *flags, log=log, environment=clean_environment())
     try:
@@ -246,7 +249,9 @@ def test_the_gateway_keeps_its_routes(surface, tmp_path):
         await_listening(console, gateway)
         for route in surface["routes"]:
             server, method, path = route.split()
-            if server == "gateway":
+            if path.startswith("/admin/"):
+                assert request(api, method, path, operator)[0] in {400, 503}, route  # it misses its body or its cluster
+            elif server == "gateway":
                 assert method in request(api, "PUT", path)[1], route  # a 405 lists the allowed methods
             else:
                 status, _, body = request(console, method, path)

@@ -32,6 +32,8 @@ NO_CHECK_TIME = 0x200000  # X509_V_FLAG_NO_CHECK_TIME: the fixtures outlive thei
         ("b618f2f7/sidecar.jsonl", 43),
         ("de396cc3/coordinator.jsonl", 13),
         ("de396cc3/sidecar.jsonl", 12),
+        ("d93fb81c/coordinator.jsonl", 68),
+        ("d93fb81c/sidecar.jsonl", 9),
     ],
 )
 def test_a_recording_replays_every_line_and_decision(stored, name, decisions):
@@ -71,11 +73,13 @@ def test_a_model_cache_is_used_without_new_files(stored, release):
     assert {path.name: path.read_bytes() for path in cache.glob("*.gguf")} == before
 
 
+@pytest.mark.parametrize("release", ["92a9d07", "b618f2f7", "de396cc3"])
 def test_gossip_keys_keep_their_order(stored, release):
     written = (stored / release / "gossip.key").read_text().splitlines()
     assert list(read_key_file(stored / release / "gossip.key")) == [base64.b64decode(line) for line in written if line.partition("#")[0]]
 
 
+@pytest.mark.parametrize("release", ["92a9d07", "b618f2f7", "de396cc3"])
 def test_a_trace_keeps_every_row(stored, release):
     rows = [
         (row.arrival_s, row.model.replace(" ", "-"), row.prompt_tokens, row.output_tokens)

@@ -5,11 +5,9 @@ import os
 import tomllib
 
 import pytest
-from cryptography import x509
-from cryptography.hazmat.primitives import hashes, serialization
-from cryptography.hazmat.primitives.asymmetric import ec
 from fork_server import run
 from local_cluster import clean_environment
+from stored_releases import with_new_keys
 
 from roost.cli.enrolment.state import FirstMachineConfig, JoinedMachineConfig, StateFolder
 from roost.gossip.keys import read_key_file
@@ -28,33 +26,6 @@ def roost(*words):
     done = run("roost.cli", *map(str, words), environment=clean_environment())
     assert done.returncode == 0, done.stderr
     return done.stdout
-
-
-def with_new_keys(folder, key_name=None):
-    """Give the folder's certificates new keys in the release's format, and keep their names, dates and extensions."""
-    keys = {}
-
-    def key_of(name):
-        return keys.setdefault(name, ec.generate_private_key(ec.SECP256R1()))
-
-    authority = key_of("authority")
-    for file in folder.glob("*.pem"):
-        old, name = x509.load_pem_x509_certificate(file.read_bytes()), file.stem if file.stem == "authority" else key_name or file.stem
-        public = key_of(name).public_key()
-        new = x509.CertificateBuilder(old.issuer, old.subject, public, old.serial_number)
-        new = new.not_valid_before(old.not_valid_before_utc).not_valid_after(old.not_valid_after_utc)
-        ids = (
-            x509.SubjectKeyIdentifier.from_public_key(public),
-            x509.AuthorityKeyIdentifier.from_issuer_public_key(authority.public_key()),
-        )
-        for each in old.extensions:
-            new = new.add_extension(next((one for one in ids if one.oid == each.oid), each.value), each.critical)
-        file.write_bytes(new.sign(authority, hashes.SHA256()).public_bytes(serialization.Encoding.PEM))
-    for name, key in keys.items():
-        (folder / f"{name}.key").touch(0o600)
-        pem = key.private_bytes(serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8, serialization.NoEncryption())
-        (folder / f"{name}.key").write_bytes(pem)
-    return folder
 
 
 def loads(folder, name, key=None):
@@ -120,7 +91,8 @@ def test_the_first_machine_restarts_with_its_authority_settings_members_and_log(
     assert len(read_key_file(path / "gossip.keys")) == 1
 
 
-def test_a_joined_machine_keeps_its_settings_and_certificates(files):
-    path = with_new_keys(files / "node", "node")
+@pytest.mark.parametrize(("release", "roles"), [("de396cc3", ("worker", "sidecar")), ("d93fb81c", ("worker",))])
+def test_a_joined_machine_keeps_its_settings_and_certificates(stored, release, roles):
+    path = with_new_keys(stored / release / "node", "node")
     assert StateFolder(path).read("node.json", JoinedMachineConfig).model_dump(mode="json") == json.loads((path / "node.json").read_text())
-    assert all(loads(path, name, "node") for name in ("worker", "sidecar"))
+    assert all(loads(path, name, "node") for name in roles)

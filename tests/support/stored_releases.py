@@ -1,0 +1,45 @@
+"""Make the files that earlier releases stored usable again, since git keeps no file modes and the fixtures have no TLS keys."""
+
+import datetime as dt
+import shutil
+from pathlib import Path
+
+from cryptography import x509
+from cryptography.hazmat.primitives import hashes, serialization
+from cryptography.hazmat.primitives.asymmetric import ec
+
+FIXTURES = Path(__file__).parents[1] / "compat/fixtures"
+
+
+def private_copy(source, target):
+    folder = shutil.copytree(source, target)
+    for path in (folder, *folder.rglob("*")):
+        path.chmod(0o700 if path.is_dir() else 0o600)
+    return folder
+
+
+def with_new_keys(folder, key_name=None, later=dt.timedelta()):
+    """Give the folder's certificates new keys in the release's format, and keep their names, extensions and, but for `later`, dates."""
+    keys = {}
+
+    def key_of(name):
+        return keys.setdefault(name, ec.generate_private_key(ec.SECP256R1()))
+
+    authority = key_of("authority")
+    for file in folder.glob("*.pem"):
+        old, name = x509.load_pem_x509_certificate(file.read_bytes()), file.stem if file.stem == "authority" else key_name or file.stem
+        public = key_of(name).public_key()
+        new = x509.CertificateBuilder(old.issuer, old.subject, public, old.serial_number)
+        new = new.not_valid_before(old.not_valid_before_utc + later).not_valid_after(old.not_valid_after_utc + later)
+        ids = (
+            x509.SubjectKeyIdentifier.from_public_key(public),
+            x509.AuthorityKeyIdentifier.from_issuer_public_key(authority.public_key()),
+        )
+        for each in old.extensions:
+            new = new.add_extension(next((one for one in ids if one.oid == each.oid), each.value), each.critical)
+        file.write_bytes(new.sign(authority, hashes.SHA256()).public_bytes(serialization.Encoding.PEM))
+    for name, key in keys.items():
+        (folder / f"{name}.key").touch(0o600)
+        pem = key.private_bytes(serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8, serialization.NoEncryption())
+        (folder / f"{name}.key").write_bytes(pem)
+    return folder
