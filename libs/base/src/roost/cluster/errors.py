@@ -8,11 +8,17 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import ClassVar
 
+from roost.cluster.redaction import without_secrets
+
 
 class RoostError(Exception):
     """The base class of Roost's errors. `reason` is the machine-readable code sent in `google.rpc.ErrorInfo`."""
 
     reason: ClassVar[str] = "INTERNAL"
+
+    def __init__(self, *args: object) -> None:
+        """Remove the secrets of URLs from the message, which clients and logs get."""
+        super().__init__(*[without_secrets(each) if isinstance(each, str) else each for each in args])
 
 
 # --- authentication and authorization ---
@@ -52,7 +58,7 @@ class InvalidField(RoostError):
     def __init__(self, field: str, problem: str) -> None:
         super().__init__(f"{field}: {problem}")
         self.field = field
-        self.problem = problem
+        self.problem = without_secrets(problem)
 
 
 class UnknownModel(RoostError):
@@ -348,7 +354,7 @@ class ModelLoadFailed(RoostError):
     def __init__(self, name: str, why: str) -> None:
         super().__init__(f"{name} could not be loaded: {why}")
         self.name = name
-        self.why = why
+        self.why = without_secrets(why)
 
 
 class EngineFailed(RoostError):
@@ -362,7 +368,7 @@ class EngineFailed(RoostError):
     def __init__(self, name: str, why: str, *, is_model_lost: bool = False) -> None:
         super().__init__(f"the engine of {name} failed: {why}")
         self.name = name
-        self.why = why
+        self.why = without_secrets(why)
         self.is_model_lost = is_model_lost
 
 

@@ -11,6 +11,7 @@ from typing import Final
 from urllib.parse import urlsplit
 
 from roost.cluster.errors import InvalidField
+from roost.cluster.redaction import without_secrets
 
 _HUB: Final = re.compile(r"hf:(?P<repository>[\w.-]+/[\w.-]+)(?:@(?P<revision>[\w.-]+))?(?:/(?P<path>[^@?#\\]+\.\w+))?")
 _PLAIN: Final = re.compile(r"(?:file://(?:localhost)?(?=/))?(?P<path>(?:[A-Za-z]:)?[^:]+\.gguf)", re.IGNORECASE)
@@ -77,7 +78,7 @@ def bad_source(source: str, engine: str, expected: str) -> InvalidField:
     """Build the error for a `source` that `engine` cannot use. `expected` shows the forms that it accepts."""
     if not source:
         return InvalidField("source", f"is missing; write {expected}")
-    return InvalidField("source", f"{source[:120]!r} is not a source of the {engine} engine: {expected}")
+    return InvalidField("source", f"{without_secrets(source)[:120]!r} is not a source of the {engine} engine: {expected}")
 
 
 def is_server(source: str) -> bool:
@@ -134,7 +135,7 @@ def file_name(source: str) -> str:
     address = urlsplit(source)
     name = address.path.rpartition("/")[2]
     if address.scheme not in ("http", "https") or not address.hostname or not re.fullmatch(r"[\w%.+-]+\.\w+", name):
-        raise InvalidField("source", f'{source[:120]!r} is not the URL of a file: write "https://HOST/FILE.gguf"')
+        raise InvalidField("source", f'{without_secrets(source)[:120]!r} is not the URL of a file: write "https://HOST/FILE.gguf"')
     return name
 
 

@@ -9,6 +9,7 @@ from typing import Final
 from google.protobuf.descriptor import FieldDescriptor
 from google.protobuf.message import Message
 
+from roost.cluster.redaction import without_secrets
 from roost.service.auth.callers import Caller
 from roost.service.telemetry.logs import Logger, audit_logger
 
@@ -37,7 +38,8 @@ class Audit:
 
 
 def _request_fields(request: object) -> Mapping[str, str]:
-    """Return the request's fields for the audit line, without bytes fields (keys) and nested messages."""
+    """Return the request's fields for the audit line, without bytes fields (keys), nested messages and the secrets of URLs."""
     if not isinstance(request, Message):
         return {}
-    return {field.name: str(value)[:MAX_VALUE_CHARS] for field, value in request.ListFields() if field.type not in _OMITTED_TYPES}
+    shown = {field.name: str(value) for field, value in request.ListFields() if field.type not in _OMITTED_TYPES}
+    return {name: without_secrets(value)[:MAX_VALUE_CHARS] for name, value in shown.items()}

@@ -1,4 +1,7 @@
-"""Configure process-wide logging: structlog events and standard library records share one format and one `LogSink`."""
+"""Configure process-wide logging: structlog events and standard library records share one format and one `LogSink`.
+
+Every line loses the secrets of its URLs, also in a traceback.
+"""
 
 from __future__ import annotations
 
@@ -12,6 +15,7 @@ from typing import Any, Final, cast
 import structlog
 from structlog.typing import EventDict, FilteringBoundLogger, Processor, WrappedLogger
 
+from roost.cluster.redaction import without_secrets
 from roost.service.process.standard_streams import reopen_closed_streams
 from roost.service.process.startup import CannotStart, refuse_to_start
 from roost.service.telemetry.log_sink import LogSink
@@ -103,7 +107,7 @@ class _SinkHandler(logging.Handler):
 
     def emit(self, record: logging.LogRecord) -> None:
         try:
-            line = self.format(record)
+            line = without_secrets(self.format(record))
         except Exception as error:  # noqa: BLE001 - a value whose repr fails must not crash the caller
             line = f"{record.levelname} a log line could not be written: {type(error).__name__} in {record.pathname}:{record.lineno}"
         self.sink.write(line)
@@ -137,7 +141,7 @@ def _guarded(renderers: list[Processor]) -> Processor:
                 result = renderer(logger, method, result)
         except Exception as error:  # noqa: BLE001
             return f"{method.upper()} a log line could not be written: {type(error).__name__} in {name}"
-        return cast("str", result)
+        return without_secrets(result)
 
     return render
 

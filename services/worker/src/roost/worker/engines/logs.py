@@ -6,6 +6,8 @@ import re
 from collections import deque
 from typing import Final
 
+from roost.cluster.redaction import without_secrets
+
 MAX_LINES: Final = 2_000  # per model
 MAX_LINE_BYTES: Final = 500  # longer lines are split
 MAX_MODELS: Final = 64  # the log of the model that was started longest ago is dropped first
@@ -17,7 +19,7 @@ _TERMINAL_CODE: Final = re.compile(r"\x1b\[[0-?]*[ -/]*[@-~]|[\x00-\x08\x0b-\x1f
 
 
 class ModelLog:
-    """The last MAX_LINES lines that one model's processes wrote, without terminal control codes. Lines are numbered from 0."""
+    """The last MAX_LINES lines of one model's processes, without terminal codes and the secrets of URLs. Lines are numbered from 0."""
 
     def __init__(self) -> None:
         self._lines: deque[str] = deque(maxlen=MAX_LINES)
@@ -37,8 +39,9 @@ class ModelLog:
         whole = len(partial) - len(partial) % MAX_LINE_BYTES
         self._partial = partial[whole:]
         for line in (*lines, partial[:whole]):
-            for at in range(0, len(line), MAX_LINE_BYTES):
-                self._append(line[at : at + MAX_LINE_BYTES])
+            shown = without_secrets(line.decode(errors="surrogateescape")).encode(errors="surrogateescape")
+            for at in range(0, len(shown), MAX_LINE_BYTES):
+                self._append(shown[at : at + MAX_LINE_BYTES])
 
     def _append(self, line: bytes) -> None:
         if text := _TERMINAL_CODE.sub("", line.decode("utf-8", "replace")).rstrip():

@@ -11,6 +11,7 @@ from typing import Final
 
 from roost.cluster.errors import EngineFailed, InvalidField, NoCapacity, RoostError
 from roost.cluster.model_spec import LLAMA_SERVER, ModelSpec
+from roost.cluster.redaction import without_secrets
 from roost.relay.messages import Headers, header_of
 
 NO_SUCH_ROUTE: Final = (404, 405, 501)
@@ -97,12 +98,13 @@ def is_html(content_type: str) -> bool:
 
 
 def read_error(headers: Headers, body: bytes) -> tuple[object, str]:
-    """Return an error response's parsed JSON, or None, and its message."""
+    """Return an error response's parsed JSON, or None, and its message. The body of a redirect is left out, as it repeats the target."""
+    if location := header_of(headers, "location"):
+        return None, f"redirected to {without_secrets(location).partition('?')[0][:500]}"
     try:
         parsed = json.loads(body)
     except (ValueError, RecursionError):
-        location = header_of(headers, "location")
-        return None, body[:500].decode("utf-8", "replace").strip() or (f"redirected to {location[:500]}" if location else "")
+        return None, body[:500].decode("utf-8", "replace").strip()
     return parsed, error_text(parsed)
 
 

@@ -7,6 +7,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from roost.cluster.model_spec import ModelSpec
+from roost.cluster.redaction import without_secrets
 from roost.flow import config
 from roost.relay.messages import Headers
 
@@ -28,6 +29,7 @@ class Server:
     fields: Mapping[str, object] | None = None  # set in the body of each inference request, to select a LoRA adapter or none
     owner: str = ""  # `owned_by` in the server's model list, such as "vllm"
     first_output_timeout_s: float = DEFAULT_FIRST_OUTPUT_TIMEOUT_S  # replaces `timeout_s` until a request's first output
+    kind: str = ""  # what its preset or command starts, such as "vllm"
 
     @classmethod
     def of(cls, spec: ModelSpec, source: str = "") -> Server:
@@ -44,8 +46,7 @@ class Server:
 
     def __str__(self) -> str:
         """Return the URL without credentials."""
-        scheme, _, rest = self.base_url.partition("://")
-        return f"{scheme}://{rest.rpartition('@')[2]}"
+        return without_secrets(self.base_url)
 
     @property
     def root_url(self) -> str:
