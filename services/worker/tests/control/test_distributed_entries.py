@@ -117,7 +117,19 @@ def test_a_name_cannot_become_a_flag(take):
     assert isinstance(take(BASES["command"], name="--trust-remote-code"), NotData)
 
 
-@pytest.mark.parametrize("preset", PRESETS)
+def test_sglang_needs_a_trusting_worker_because_it_imports_a_models_code(take):
+    for source in ("hf:org/repo", "path:inside.gguf"):
+        assert isinstance(take({"preset": "sglang", "source": source}), NotData)
+        assert take({"preset": "sglang", "source": source}, cluster_models="trusted").preset == "sglang"
+
+
+def test_only_a_default_worker_confines_an_entry(take):
+    adapter = {"base": "base-0", "source": "hf:org/adapter"}
+    assert [take(BASES["command"]).is_confined, take(BASES["command"], adapter).is_confined] == [True, True]
+    assert not take(BASES["command"], cluster_models="trusted").is_confined
+
+
+@pytest.mark.parametrize("preset", sorted(PRESETS.keys() - {"sglang"}))
 def test_a_preset_runs_the_workers_own_program_with_its_listed_flags(take, preset):
     args = [word for flag in PRESETS[preset].data_flags.split() for word in ((flag[:-1], "1") if flag.endswith("=") else (flag,))]
     command = template_of(take({"preset": preset, "source": "path:inside.gguf", "args": args})).command

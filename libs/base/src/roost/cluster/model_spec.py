@@ -16,6 +16,7 @@ from roost.cluster.memory.pools import MAX_GPUS, Footprint
 from roost.cluster.models.options import Option, OptionRule, unknown_key
 from roost.cluster.models.replica_bounds import NO_REPLICA_BOUNDS, ReplicaBounds
 from roost.cluster.names import check_aliases, check_model_name
+from roost.cluster.redaction import without_secrets
 from roost.cluster.sizes import MAX_SIZE_BYTES, format_size
 from roost.cluster.worker_state import CatalogueModel
 
@@ -61,6 +62,7 @@ class EngineKind:
     - `data_options`: the options that a distributed entry may have, since they cannot run a program or read a file or a secret. Unset if
       the engine accepts no distributed entries.
     - `free_argument`: returns the first of an entry's `args` that a distributed entry may not have, or "".
+    - `code_from_files`: returns the name of an entry's server if that runs code from a model's files, which rules out a distributed entry.
     """
 
     factory: str
@@ -77,6 +79,7 @@ class EngineKind:
     lacks_pictures: Callable[[ModelSpec], bool] = lambda _: False
     data_options: frozenset[str] | None = None
     free_argument: Callable[[ModelSpec], str] = lambda spec: next(iter(spec.args), "")
+    code_from_files: Callable[[ModelSpec], str] = lambda _: ""
 
 
 @cache
@@ -162,6 +165,7 @@ class ModelSpec:
     - `max_context_tokens`: set by a worker: how far that context can grow, given the model's training and the memory; 0 until known.
     - `workers`: the names of the workers that may serve the model, which may have wildcards; empty for all.
     - `is_encoder`: set by a worker: the model's file shows that it cannot generate text.
+    - `confined_to`: set by a worker for a distributed entry that it does not trust: the only folders whose files the entry may name.
     """
 
     name: str
@@ -193,6 +197,7 @@ class ModelSpec:
     max_context_tokens: int = 0
     workers: tuple[str, ...] = ()
     is_encoder: bool = False
+    confined_to: tuple[str, ...] = ()
 
     def __post_init__(self) -> None:
         check_model_name(self.name, "name")
@@ -244,6 +249,11 @@ class ModelSpec:
     def context_limit(self) -> int:
         """The most tokens of prompt and output that a request can have, or 0 if that is unknown."""
         return self.max_context_tokens if self.grows_context else self.context_tokens
+
+    @property
+    def is_confined(self) -> bool:
+        """Whether the model must stay in the worker's model folders, and may not be redirected to plain HTTP or a local address."""
+        return bool(self.confined_to)
 
     @property
     def is_simulated(self) -> bool:
@@ -320,7 +330,7 @@ class ModelSpec:
         )
 
     def __repr__(self) -> str:
-        return f"<{self.name} {self.engine} {self.source} {format_size(self.memory_bytes)}>"
+        return f"<{self.name} {self.engine} {without_secrets(self.source)} {format_size(self.memory_bytes)}>"
 
 
 def _check_range(key: str, value: int, lowest: int, highest: int) -> None:

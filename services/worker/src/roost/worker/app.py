@@ -233,7 +233,9 @@ def build_runtime(settings: WorkerSettings, sources: ModelSources, pools: tuple[
     host = ModelHost(driver, engines, metrics, clock=time.monotonic, load_timeout_s=settings.load_timeout_s, logs=sources.logs)
     has_own_folder = settings.state_dir is not None or settings.port != 0  # workers on "any free port" share their default folder
     pins = SavedPins(pins_file(sources.state_dir, settings.node_id) if has_own_folder else None)
-    return Runtime(driver, host, PreflightChecks(engines, clock=time.monotonic), metrics, clock=time.monotonic, pins=pins)
+    checks = PreflightChecks(engines, clock=time.monotonic)
+    checks.add_observer(host.history.check_failed)
+    return Runtime(driver, host, checks, metrics, clock=time.monotonic, pins=pins)
 
 
 def build_links(settings: WorkerSettings, runtime: Runtime, reporter: Reporter, metrics: WorkerMetrics) -> Links:

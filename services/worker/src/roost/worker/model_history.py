@@ -7,6 +7,8 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import Final
 
+from roost.cluster.errors import ModelLoadFailed
+from roost.cluster.redaction import without_secrets
 from roost.service.telemetry.logs import get_logger
 from roost.v1.records_pb2 import ModelEvent
 from roost.worker.core.cache.residency import Cause, Residency
@@ -30,6 +32,7 @@ class ModelHistory:
         self._clock = clock
         self._asked: list[tuple[str, Cause]] = []
         self._ready: set[Residency] = set()
+        self._failed_checks: dict[str, str] = {}  # the last recorded cause, by model
 
     @contextmanager
     def loading(self, model: str, cause: Cause) -> Iterator[None]:
@@ -43,13 +46,20 @@ class ModelHistory:
     def loaded(self, residency: Residency, max_parallel: int, *, has_slept: bool = False) -> None:
         """Record a load, before the cache is told of it."""
         self._ready.add(residency)
+        self._failed_checks.pop(residency.name, None)
         cause = next((cause for model, cause in self._asked if model == residency.name), REQUEST)
         self._emit(residency, "woke" if has_slept else "loaded", cause, self._clock() - residency.load_started_at, max_parallel)
 
     def load_failed(self, residency: Residency, why: str) -> None:
-        """Record a load that has failed."""
+        """Record a load or a download that has failed."""
         cause = next((cause for model, cause in self._asked if model == residency.name), REQUEST)
         self._emit(residency, "load_failed", Cause(cause.reason, why), self._clock() - residency.load_started_at)
+
+    def check_failed(self, error: ModelLoadFailed) -> None:
+        """Record that a model failed the check before its load. Each request repeats the check, so one cause is recorded once."""
+        if self._failed_checks.get(error.name) != error.why:
+            self._failed_checks[error.name] = error.why
+            self.load_failed(Residency(key=0, name=error.name, size_bytes=0, load_started_at=self._clock()), error.why)
 
     def unloaded(self, residency: Residency, *, is_asleep: bool = False) -> None:
         """Record that a model which was loaded has freed its memory, or gone to sleep."""
@@ -64,7 +74,7 @@ class ModelHistory:
         self._emit(residency, "slept" if is_asleep else "unloaded", cause, ready_s)
 
     def _emit(self, residency: Residency, event: str, cause: Cause, seconds: float, max_parallel: int = 0) -> None:
-        detail = cause.detail[:300].encode("utf-8", "replace").decode()
+        detail = without_secrets(cause.detail)[:300].encode("utf-8", "replace").decode()
         record = ModelEvent(at=time.time(), model=residency.name, event=event, reason=cause.reason, detail=detail, seconds=seconds)
         record.size_bytes, record.max_parallel = residency.size_bytes, max_parallel
         self.on_event(record)

@@ -126,7 +126,7 @@ class WorkerSettings(ServiceSettings):
         (), description="folder in which the coordinator's models may name files, beside --models-dir; a variable lists several with colons"
     )
     state_dir: Path | None = Field(
-        None, description="folder for the last copy of the coordinator's models; default: one under ~/.local/state/roost"
+        None, description="folder for pins and the last copy of the coordinator's models; default: one under ~/.local/state/roost"
     )
     conversation_disk: int = Field(
         20_000_000_000,

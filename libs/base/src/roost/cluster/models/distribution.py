@@ -1,7 +1,8 @@
 """Add the models and groups that a coordinator distributes to a process's own catalogue, and decide which of them are mere data.
 
 The cluster says what to serve, and each worker says how its machine runs it. An entry that is mere data cannot run a program, read a
-secret, or read a file other than the one that its `path:` source names. The worker checks that path against its model folders.
+secret, or read a file other than the one that its `path:` source names. The worker checks that path against its model folders, and
+marks the model as confined, so that its downloads, its server and each load are held to the same limits.
 """
 
 from __future__ import annotations
@@ -29,7 +30,8 @@ _SOURCE_KINDS: Final = ("hf", "https", "upload", "path", "quantize", "published"
 _PLAIN_WORD: Final = re.compile(r"\w")  # a server would read a word that starts otherwise as a flag or a local path
 _FIX: Final = "put the entry in the workers' own files, or start them with --cluster-models trusted"
 
-Check = Callable[[ModelSpec], None]
+Check = Callable[[ModelSpec], tuple[str, ...] | None]
+"""Raises InvalidField to leave a distributed model out. Returns the folders that the model is confined to, if it is not trusted."""
 
 
 class NotData(InvalidField):
@@ -64,6 +66,8 @@ def _check_launch(spec: ModelSpec) -> None:
             raise NotData(key, "is not allowed")
     if options := spec.options.keys() - kind.data_options:
         raise NotData(f"options.{min(options)}", "is not allowed")
+    if server := kind.code_from_files(spec):
+        raise NotData("preset", f"{server} runs code that comes with a model, so it is not allowed")
     if flag := kind.free_argument(spec):
         raise NotData("args", f"{flag[:80]!r} is not allowed")
 
@@ -76,7 +80,7 @@ class Overlay(NamedTuple):
 
 
 def overlay(own: Catalogue, entries: Iterable[ConfigEntry], *, is_builtin: bool, check: Check = lambda _: None) -> Overlay:
-    """Add `entries` to `own`. Its names win, unless it is the built-in catalogue. `check` raises InvalidField to leave a model out."""
+    """Add `entries` to `own`. Its names win, unless it is the built-in catalogue."""
     merge = _Merge(own, is_builtin=is_builtin, check=check)
     ranked = sorted((_rank(entry.kind, entry.settings_json), at, entry) for at, entry in enumerate(entries))
     merge.add(entry for rank, _, entry in ranked if rank == 0)
@@ -102,6 +106,11 @@ def _read(name: str, settings_json: str, size_bytes: int, presets_json: str) -> 
         spec = read_model(name, local)
     is_exact = spec.has_file and not is_hub_repository(spec.source)
     return distributed, replace(spec, size_bytes=spec.size_bytes or size_bytes) if is_exact else spec
+
+
+@lru_cache(maxsize=2 * MAX_MODELS)
+def _read_confined(name: str, settings_json: str, size_bytes: int, presets_json: str, folders: tuple[str, ...]) -> ModelSpec:
+    return replace(_read(name, settings_json, size_bytes, presets_json)[1], confined_to=folders)
 
 
 class _Merge:
@@ -145,11 +154,13 @@ class _Merge:
     def _add_model(self, entry: ConfigEntry) -> None:
         if _rank(entry.kind, entry.settings_json) == 2:
             base = base_model_of(entry.settings, self.specs, self._aliases, [each.name for each in self.specs.values() if each.base])
-            spec = distributed = read_adapter(entry.name, entry.settings, base)
+            spec = read_adapter(entry.name, entry.settings, base)
+            spec = replace(spec, confined_to=self._check(spec) or ())
         else:
             size_bytes = 0 if entry.details_json == "{}" else entry.details.get("size_bytes", 0)
             distributed, spec = _read(entry.name, entry.settings_json, size_bytes, self._presets_json)
-        self._check(distributed)
+            if folders := self._check(distributed):
+                spec = _read_confined(entry.name, entry.settings_json, size_bytes, self._presets_json, folders)
         for at, alias in enumerate(spec.aliases):
             self._check_free(alias, "aliases")
             if alias in (spec.name, *spec.aliases[:at]):

@@ -15,6 +15,7 @@ from roost.worker.adapters.compatibility import why_mismatched, why_not_adapter
 from roost.worker.engines.context import FileSource
 from roost.worker.engines.gguf.header import BadGguf, Header, read_header, shards_of
 from roost.worker.model_files.store.checksums import FileVersion, short_digest, version_of
+from roost.worker.model_files.store.confinement import check_not_local
 
 PEFT_CONFIG: Final = "adapter_config.json"
 PEFT_WEIGHTS: Final = ("adapter_model.safetensors", "adapter_model.bin")
@@ -39,6 +40,7 @@ class AdapterFiles:
         if spec.engine == OPENAI:  # an adopted server has the adapter already, under the name after "#"
             return AdapterFile(spec.name, spec.source.partition("#")[2], 0, short_digest(spec.name.encode()))
         if is_hub_repository(spec.source):  # the model server downloads a hub repository itself
+            await asyncio.to_thread(check_not_local, spec, base)
             return AdapterFile(spec.name, hub_file(spec.source).repository, spec.size_bytes, short_digest(spec.source.encode()))
         try:
             path = self._files.existing_file(spec)

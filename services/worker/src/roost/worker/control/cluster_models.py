@@ -7,7 +7,6 @@ import os
 import shutil
 from collections.abc import Iterator, Sequence
 from functools import partial
-from pathlib import Path
 from typing import Final
 
 from roost.cluster.catalogue import ModelSpec
@@ -27,6 +26,7 @@ from roost.worker.engines.gguf.installed import PACKAGES, is_installed
 from roost.worker.engines.logs import ModelLogs
 from roost.worker.model_files.download.inspection import Uninspected, inspect_source, read_from_web
 from roost.worker.model_files.peers.uploads import UploadReader
+from roost.worker.model_files.store.confinement import is_inside, named_files
 from roost.worker.model_files.store.paths import expand_home
 from roost.worker.settings import WorkerSettings
 
@@ -47,7 +47,7 @@ class ClusterModels:
         self._entries: Sequence[ConfigEntry] = ()
         self._can_run: dict[tuple[str, int], bool] = {}
         own = [settings.models] if settings.models is not None and settings.models.is_dir() else []
-        self._folders = [Path(os.path.realpath(each)) for each in (settings.models_dir, *own, *settings.model_folders)]
+        self._folders = tuple(os.path.realpath(each.expanduser()) for each in (settings.models_dir, *own, *settings.model_folders))
         file.check_distributed = self._check
         if settings.coordinators and self._set_entries(self.follower.saved() or ()):
             file.apply(file.read()[0])
@@ -74,8 +74,8 @@ class ClusterModels:
         self._file.distribute(self._entries)
         return True
 
-    def _check(self, spec: ModelSpec) -> None:
-        """Raise InvalidField unless this worker may and can serve a distributed model."""
+    def _check(self, spec: ModelSpec) -> tuple[str, ...]:
+        """Raise InvalidField unless this worker may and can serve a distributed model. Return the folders that it is confined to."""
         is_trusted = self._settings.cluster_models == "trusted"
         if not is_trusted:
             check_is_data(spec)
@@ -86,15 +86,13 @@ class ClusterModels:
         if spec.preset and not (spec.base or spec.command or "program" in spec.options or self._is_installed(spec.preset)):
             fix = f"{PRESETS[spec.preset].install}, or set its program under [presets] in the worker's --models file"
             raise InvalidField("preset", f"{spec.preset} is not on the worker's PATH; {fix}")
+        return () if is_trusted else self._folders
 
     def _check_path(self, spec: ModelSpec, *, is_trusted: bool) -> None:
         try:
-            path = self._settings.models_dir / expand_home(spec.source.removeprefix("path:"))
-            for each in () if is_trusted else (path, *([path.parent / spec.mmproj] if spec.mmproj else ())):
-                real = Path(os.path.realpath(each))
-                inside = [real.relative_to(folder).parts for folder in self._folders if real.is_relative_to(folder)]
-                if not any(parts and not any(part.startswith(".") for part in parts) for parts in inside):
-                    raise NotData("source", "must be in one of the worker's model folders (--model-folders), and not hidden,")
+            path = self._settings.models_dir.expanduser() / expand_home(spec.source.removeprefix("path:"))
+            if not (is_trusted or all(is_inside(each, self._folders) for each in named_files(spec, path))):
+                raise NotData("source", "must be in one of the worker's model folders (--model-folders), and not hidden,")
             path.stat()
         except OSError as error:
             raise InvalidField("source", f"{error.filename}: {error.strerror}") from error
@@ -142,7 +140,8 @@ class ClusterModels:
             )
         if self._settings.cluster_models == "off" or not query.source.startswith(("hf:", "https:", "upload:")):
             return admin_pb2.WorkerAnswer(problem="it does not read such a source for the coordinator")
-        read = self.uploads.read_start if query.source.startswith("upload:") else partial(read_from_web, os.environ)
+        from_web = partial(read_from_web, os.environ, is_confined=self._settings.cluster_models != "trusted")
+        read = self.uploads.read_start if query.source.startswith("upload:") else from_web
         try:
             return admin_pb2.WorkerAnswer(text=json.dumps(await inspect_source(query.source, read)))
         except (Uninspected, RoostError) as error:

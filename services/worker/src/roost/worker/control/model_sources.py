@@ -118,7 +118,9 @@ class ModelSources:
         """Set up on-demand downloads of model files, the growth of contexts and saved load times. Call this before `connect`."""
         self._contexts = ContextGrowth(driver, self._store, lambda: self._file.written, self._reshape)
         self._contexts.catalogue_applied()
-        self._fetcher = Fetcher(driver, self._store, self.file_server, replan=self._files_arrived, on_sizes=self._resend)
+        self._fetcher = Fetcher(
+            driver, self._store, self.file_server, replan=self._files_arrived, on_sizes=self._resend, on_failed=self._fetch_failed
+        )
         self._fetcher.set_catalogue(self._file.written)
         self._replaced = ReplacedFiles(driver, self._store, self._files_replaced, self._mark_lost)
         self._replaced.catalogue_applied(self._file.written)
@@ -191,6 +193,9 @@ class ModelSources:
             self._load_times.refresh(self._file.written.get(name))
             self._sizes.files_arrived(self.engines, self._file.written.get(name))
             self._contexts.files_arrived(name)
+
+    def _fetch_failed(self, residency: Residency, why: str) -> None:
+        self._runtime.host.history.load_failed(residency, why)
 
     def _mark_lost(self, residency: Residency, why: str) -> None:
         self._runtime.host.mark_lost(residency, why, "changed")

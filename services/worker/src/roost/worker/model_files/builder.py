@@ -18,7 +18,7 @@ from roost.cluster.errors import ModelLoadFailed
 from roost.cluster.model_spec import LLAMA_SERVER, LLAMACPP
 from roost.worker.engines.gguf.installed import SERVER_MISSING, is_installed
 from roost.worker.engines.process.sandbox import filter_environment, sandboxed_command
-from roost.worker.model_files.fetch_job import UNCONVERTIBLE, FetchJob, WantedFile
+from roost.worker.model_files.fetch_job import UNCONVERTIBLE, FetchJob, WantedFile, download_environment
 from roost.worker.model_files.store.checksums import hash_file
 from roost.worker.model_files.store.inventory import folder_bytes
 
@@ -91,6 +91,7 @@ def _fetch_into(wanted: WantedFile, spec: ModelSpec, source: str, builder: Model
     folder.mkdir(exist_ok=True)
     log = folder / "log"
     progress = DownloadWatch(wanted, log, builder.job)
+    builder = replace(builder, environment=download_environment(spec, builder.environment))
     code, output = run(sandboxed_command(_FETCH, source, str(folder)), log, builder, progress.poll)
     if code == UNCONVERTIBLE:
         shutil.rmtree(folder)

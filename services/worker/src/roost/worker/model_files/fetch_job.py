@@ -4,14 +4,16 @@ from __future__ import annotations
 
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from contextlib import AbstractContextManager
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Final, Protocol
 
+from roost.cluster.model_spec import ModelSpec
 from roost.cluster.sizes import format_size
 
+CONFINED_VARIABLE: Final = "ROOST_DOWNLOAD_IS_CONFINED"  # tells a download process to limit redirects
 UNCONVERTIBLE: Final = 3  # the exit code of a download that found a model which cannot be converted
 STALL_S: Final = 120.0  # the default time without progress after which a fetch fails
 PROGRESS_S: Final = 5.0  # interval between progress messages
@@ -114,3 +116,8 @@ class FetchJob:
             rate = format_size(max(0, round((done - before) / (now - at))))
             self.report(f"{self.name}: {format_size(done)} of {format_size(total) if total else 'an unknown size'} downloaded, {rate}/s")
             self._reported = now, done
+
+
+def download_environment(spec: ModelSpec, environment: Mapping[str, str]) -> dict[str, str]:
+    """Return the environment of the process that downloads a model."""
+    return {**environment, CONFINED_VARIABLE: "1" if spec.is_confined else ""}

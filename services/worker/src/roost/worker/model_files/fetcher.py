@@ -38,11 +38,19 @@ class Fetcher:
 
     - `replan`: called after a download, to recompute the model's memory requirement.
     - `on_sizes`: called to send updated download sizes to the schedulers.
+    - `on_failed`: called with a failed download and its cause.
     - `peers`: copies files from other workers, or None if that is disabled.
     """
 
     def __init__(
-        self, driver: EffectDriver, store: ModelStore, server: FileServer, *, replan: Callable[[str], None], on_sizes: Callable[[], None]
+        self,
+        driver: EffectDriver,
+        store: ModelStore,
+        server: FileServer,
+        *,
+        replan: Callable[[str], None],
+        on_sizes: Callable[[], None],
+        on_failed: Callable[[Residency, str], None],
     ) -> None:
         self.peers: PeerFiles | None = None
         self._driver = driver
@@ -52,6 +60,7 @@ class Fetcher:
         self._server = server
         self._replan = replan
         self._on_sizes = on_sizes
+        self._on_failed = on_failed
         self._specs: dict[str, ModelSpec] = {}  # the models that may need a fetch, as the catalogue file states them
         self._adapters: dict[str, list[ModelSpec]] = {}  # by base model; their files are in use while the base model is
         self._files: dict[str, ModelFiles] = {}
@@ -176,11 +185,15 @@ class Fetcher:
             self._on_sizes()
         except RoostError as error:
             log.warning("model_fetch_failed", model=name, why=str(error))
-            core.fetches.fetch_failed(residency, error, time.monotonic())
+            self._fail(residency, error)
         except Exception as error:  # a bug must not leave requests waiting forever
             log.exception("model_fetch_failed", model=name)
-            core.fetches.fetch_failed(residency, ModelLoadFailed(name, f"the fetch failed: {error!r}"), time.monotonic())
+            self._fail(residency, ModelLoadFailed(name, f"the fetch failed: {error!r}"))
         self._driver.dispatch()
+
+    def _fail(self, residency: Residency, error: RoostError) -> None:
+        self._on_failed(residency, error.why if isinstance(error, ModelLoadFailed) else str(error))
+        self._core.fetches.fetch_failed(residency, error, time.monotonic())
 
     def _check_fits(self, name: str) -> None:
         """Raise ModelTooLarge if the fetched files show that the model can never load here."""

@@ -194,6 +194,7 @@ KIND: Final = EngineKind(
         }
     ),
     free_argument=_free_argument,
+    code_from_files=lambda spec: spec.preset if preset_of(spec).runs_model_code else "",
     routes=_routes,
     default_limits=_default_limits,
     default_parallel=_default_parallel,

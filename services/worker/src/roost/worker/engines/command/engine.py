@@ -7,6 +7,7 @@ import math
 import secrets
 import shutil
 import sysconfig
+import tempfile
 import time
 from collections.abc import Mapping
 from contextlib import ExitStack, suppress
@@ -24,6 +25,7 @@ from roost.cluster.errors import ModelLoadFailed
 from roost.cluster.fingerprints import WEIGHTS
 from roost.cluster.model_spec import GpuSetup
 from roost.cluster.models.sources import hub_file
+from roost.cluster.redaction import without_secrets
 from roost.relay.stream_rules import CONTINUES_BY_OWNER, Continues
 from roost.worker.conversations.files import SlotFolder
 from roost.worker.conversations.matching import Owner
@@ -147,7 +149,7 @@ class CommandEngine:
             port, key = reserve_port(spec, port_lock), secrets.token_urlsafe(KEY_BYTES)
             template = template_of(spec)
             folder = self._slot_folder(spec, template, port_lock)
-            line = template.filled({**self._values(spec, file, port, key), "slot_folder": str(folder and folder.path)})
+            line = template.filled({**self._values(spec, file, port, key), "slot_folder": str(folder and folder.path.absolute())})
             has_key = any(name == "key" for _, name in template.placeholders())
             headers = authorization(spec, self._context.environment) or ({"Authorization": f"Bearer {key}"} if has_key else {})
             server = Server.of(spec, f"{root_url_of(spec, port)}/v1#{line.served_name}")
@@ -159,7 +161,7 @@ class CommandEngine:
                 slots, slots_fingerprint = await self._slots(spec, file, calls)
                 if slots is not None:
                     port_lock.callback(slots.close)
-                process, listed = await self._start(spec, line, server, client)
+                process, listed = await self._start(spec, line, server, client, port_lock)
             except BaseException:
                 await client.aclose()
                 raise
@@ -167,14 +169,14 @@ class CommandEngine:
             sleep_calls = None if endpoints is None else SleepCalls(spec.name, endpoints, ControlApi(server, endpoints.needs, client))
             started = StartedServer(process, port, port_lock.pop_all(), FreezeCheck(server, client, watch), sleep_calls, slots=slots)
         self._context.on_context(spec, listed.context_tokens)
-        fingerprint = f"engine={spec.preset or spec.engine};{WEIGHTS}={spec.source or spec.name}"
+        fingerprint = f"engine={spec.preset or spec.engine};{WEIGHTS}={without_secrets(spec.source) or spec.name}"
         dialect = Completions(server, fingerprint, CONTINUES_BY_OWNER.get(listed.owner, Continues.NOTHING))
         pool = ConnectionPool(server.base_url, tuple((name.lower(), value) for name, value in headers.items()))
         slot_pool = None if slots is None else slots.pool(slots_fingerprint, can_export=False)  # `fingerprint` lacks the weights' hash
         batched = replace(spec, max_parallel=batch_size(spec, line))
         upstream = OpenAIModel(
             batched,
-            replace(server, owner=listed.owner),
+            replace(server, owner=listed.owner, kind=server_kind(spec)),
             client,
             dialect,
             slots=slot_pool,
@@ -215,14 +217,18 @@ class CommandEngine:
         return ServerSlots(spec.name, store, calls, count=spec.max_parallel, state_bytes=state_bytes), fingerprint
 
     async def _start(
-        self, spec: ModelSpec, line: CommandLine, server: Server, client: httpx.AsyncClient
+        self, spec: ModelSpec, line: CommandLine, server: Server, client: httpx.AsyncClient, held: ExitStack
     ) -> tuple[ServerProcess, ListedModel]:
         log = self._context.logs.begin_run(spec.name, line.command[0])
         threads = dict.fromkeys(preset_of(spec).thread_variables, str(self._threads(spec)))
         environment = {**threads, **self._environment(line)}
         if server_kind(spec) not in ("vllm", "sglang"):  # these bind and tune their own threads
             environment = with_short_spin(environment)
-        process = ServerProcess(line, environment, float(spec.options.get("stop_timeout_s", DEFAULT_STOP_TIMEOUT_S)), log)
+        folder = None
+        if spec.is_confined:  # a server takes ORG/REPO for a folder if its working folder has one of that name
+            folder = held.enter_context(tempfile.TemporaryDirectory(prefix="roost-server-", ignore_cleanup_errors=True))
+            line = replace(line, command=(_full_path(line.command[0], environment["PATH"]), *line.command[1:]))
+        process = ServerProcess(line, environment, float(spec.options.get("stop_timeout_s", DEFAULT_STOP_TIMEOUT_S)), log, folder)
         try:
             timeout_s = float(spec.options.get("ready_timeout_s", math.inf))  # the worker's --load-timeout also applies
             async with task_scope() as tasks:
@@ -257,7 +263,7 @@ class CommandEngine:
             "host": host_of(spec),
             "port": port,
             "name": spec.name,
-            "file": file or (repository.repository if repository else ""),
+            "file": file.absolute() if file else repository.repository if repository else "",
             "revision": repository.revision if repository else "main",
             "devices": ",".join(setup.devices),
             "gpus": len(setup.devices),
@@ -301,6 +307,10 @@ def _max_lora_rank(spec: ModelSpec) -> int:
     """Return `options.max_lora_rank`, rounded up to a value that the server accepts."""
     wanted, lora = int(spec.options.get("max_lora_rank", DEFAULT_MAX_LORA_RANK)), preset_of(spec).adapters
     return next((rank for rank in (lora.ranks if lora else ()) if rank >= wanted), wanted)
+
+
+def _full_path(program: str, path: str) -> str:
+    return str(Path(shutil.which(program, path=path) or program).absolute())
 
 
 def _with_folders_of(program: str, path: str) -> str:

@@ -53,6 +53,7 @@ class Preset:
     - `needs_gguf`: a hub repository is converted to GGUF. Other servers get the repository's name and download it themselves.
     - `start_s`: the typical seconds from launch until ready, without reading the weights. A measured load time replaces the estimate.
     - `data_flags`: the flags that a distributed entry may have in `args`. One that ends with = takes a value. None may name a file or code.
+    - `runs_model_code`: the server imports code that a model's files name, with no flag to prevent it. No distributed entry is mere data.
     - `probe`: the program that shows that the server is installed, if it is not the command's.
     - `install`: how to get the program, for the error when it is missing.
     """
@@ -80,6 +81,7 @@ class Preset:
     needs_gguf: bool = False
     start_s: float = 1.0
     data_flags: str = ""
+    runs_model_code: bool = False
     probe: str = ""
     install: str = "install it"
 
@@ -106,7 +108,7 @@ PRESETS: Final[Mapping[str, Preset]] = {
     ),
     "sglang": Preset(
         command="python3 -m sglang.launch_server --model-path {file} --revision {revision} --host {host} --port {port} "
-        "--served-model-name {name}",
+        "--served-model-name {name} --enable-cache-report",
         context_args="--context-length {context}",
         default_args="--max-running-requests {parallel}",
         gpu_args="--tp-size {gpus} --mem-fraction-static {gpu_fraction}",
@@ -123,8 +125,7 @@ PRESETS: Final[Mapping[str, Preset]] = {
         parallel=BATCHING_PARALLEL,
         # 1-2 minutes with the weights in sgl-project/sglang#509. Like vLLM, it imports PyTorch in several processes and captures graphs.
         start_s=55.0,
-        data_flags="--tool-call-parser= --reasoning-parser= --quantization= --dtype= --kv-cache-dtype= --chunked-prefill-size= "
-        "--attention-backend= --disable-cuda-graph --disable-radix-cache --is-embedding --enable-cache-report",
+        runs_model_code=True,  # `auto_map` in config.json, for an architecture that it lacks or with a ModelOpt quantization
         probe="sglang",
         install="install SGLang",
     ),
@@ -142,7 +143,8 @@ PRESETS: Final[Mapping[str, Preset]] = {
         install='pip install "transformers[serving]" torch',
     ),
     "vllm": Preset(
-        command="vllm serve {file} --revision {revision} --host {host} --port {port} --served-model-name {name}",
+        command="vllm serve {file} --revision {revision} --host {host} --port {port} --served-model-name {name} "
+        "--enable-prompt-tokens-details",
         context_args="--max-model-len {context}",
         default_args="--max-num-seqs {parallel}",
         fit_context_args="--max-model-len -1",

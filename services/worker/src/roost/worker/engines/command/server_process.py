@@ -40,8 +40,8 @@ class ProcessUse:
 class ServerProcess:
     """One run of a model server such as vLLM, under a supervisor process. The future `ended` resolves to why the server exited."""
 
-    def __init__(self, line: CommandLine, environment: Mapping[str, str], stop_timeout_s: float, log: ModelLog) -> None:
-        """Start the server. Raises OSError."""
+    def __init__(self, line: CommandLine, environment: Mapping[str, str], stop_timeout_s: float, log: ModelLog, folder: str | None) -> None:
+        """Start the server in `folder`, or in the worker's working folder for None. Raises OSError."""
         self._loop = asyncio.get_running_loop()
         self._program = line.command[0]
         self._stop_timeout_s = stop_timeout_s
@@ -53,7 +53,13 @@ class ServerProcess:
         pipe = subprocess.PIPE
         # Popen uses vfork; see ChildProcess. The new session keeps Ctrl-C from the server, and is its process group.
         self._supervisor = subprocess.Popen(
-            [sys.executable, "-I", "-S", str(_SUPERVISOR)], stdin=pipe, stdout=pipe, stderr=pipe, bufsize=0, start_new_session=True
+            [sys.executable, "-I", "-S", str(_SUPERVISOR)],
+            stdin=pipe,
+            stdout=pipe,
+            stderr=pipe,
+            bufsize=0,
+            start_new_session=True,
+            cwd=folder,
         )
         self._watcher = self._loop.create_task(
             self._watch(len(launch_request).to_bytes(4) + launch_request, log), name=f"server {self._program}"

@@ -20,6 +20,7 @@ from roost.worker.engines.upstream.errors import read_error
 from roost.worker.engines.upstream.pool import CONNECT_TIMEOUT_S, ConnectionPool
 from roost.worker.engines.upstream.proxies import proxy_to
 from roost.worker.engines.upstream.server import Server
+from roost.worker.redirects import async_redirect_hooks
 
 MAX_ERROR_BYTES: Final = 64 * 1024
 MAX_REDIRECTS: Final = 5
@@ -47,6 +48,7 @@ def new_client(spec: ModelSpec, server: Server, headers: Mapping[str, str], prox
         verify=_certificates(spec, is_used=server.base_url.startswith("https:")),
         proxy=proxy,
         trust_env=False,
+        event_hooks={"request": async_redirect_hooks(server.base_url, is_confined=spec.is_confined)},
     )
 
 

@@ -10,12 +10,12 @@ import sys
 from pathlib import Path
 from typing import Final
 
-import httpx
-
 from roost.cluster.errors import message_of
 from roost.cluster.models.sources import hub_file
-from roost.worker.model_files.download.http_download import DownloadFailed, Unconvertible, emit_json, fetch_file
+from roost.cluster.redaction import without_secrets
+from roost.worker.model_files.download.http_download import DownloadFailed, Unconvertible, download_client, emit_json, fetch_file
 from roost.worker.model_files.fetch_job import UNCONVERTIBLE
+from roost.worker.redirects import RedirectRefused
 
 TIMEOUT_S: Final = 30.0
 
@@ -26,7 +26,7 @@ def from_web(url: str, folder: Path) -> tuple[Path, str]:
     The hash is always "", because a plain URL provides none.
     """
     path = folder / "file"
-    with httpx.Client(follow_redirects=True, timeout=TIMEOUT_S) as client:
+    with download_client(url, TIMEOUT_S) as client:
         fetch_file(client, url, path)
     return path, ""
 
@@ -40,8 +40,8 @@ def _from_hub(source: str, folder: Path) -> list[tuple[Path, str]]:
 def main(source: str, folder: Path) -> int:
     try:
         fetched = _from_hub(source, folder) if source.startswith("hf:") else [from_web(source, folder)]
-    except (DownloadFailed, OSError, ValueError) as error:
-        sys.stderr.write(f"{message_of(error)}\n")
+    except (DownloadFailed, RedirectRefused, OSError, ValueError) as error:
+        sys.stderr.write(f"{without_secrets(message_of(error))}\n")
         return UNCONVERTIBLE if isinstance(error, Unconvertible) else 1
     except ImportError as error:
         sys.stderr.write(f"{error} (huggingface_hub comes with the extra `llamacpp` of Roost)\n")

@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import errno
 import json
+import os
 import re
 import shutil
 import sys
 import time
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Final
 
@@ -16,6 +17,8 @@ import httpx
 
 from roost.cluster.errors import message_of
 from roost.cluster.sizes import format_size
+from roost.worker.model_files.fetch_job import CONFINED_VARIABLE
+from roost.worker.redirects import RedirectRefused, redirect_hooks
 
 MAX_ATTEMPTS: Final = 5  # consecutive attempts without progress
 FIRST_PAUSE_S: Final = 0.1  # each further pause is 4 times longer; together they outlast a server restart
@@ -67,6 +70,16 @@ def check_disk_space(folder: Path, size_bytes: int, *, existing_bytes: int = 0) 
         raise DownloadFailed(f"it needs {format_size(size_bytes - existing_bytes)} but only {format_size(free)} are free in {folder}")
 
 
+def request_hooks(url: str) -> list[Callable[[httpx.Request], None]]:
+    """Return the hooks that limit the redirects from `url`, if this process downloads a confined model."""
+    return redirect_hooks(url, is_confined=bool(os.environ.get(CONFINED_VARIABLE)))
+
+
+def download_client(url: str, timeout_s: float, headers: Mapping[str, str] | None = None) -> httpx.Client:
+    """Create a client for `url` that follows the redirects which the model may take."""
+    return httpx.Client(headers=headers, follow_redirects=True, timeout=timeout_s, event_hooks={"request": request_hooks(url)})
+
+
 def fetch_file(client: httpx.Client, url: str, path: Path) -> None:
     """Download `url` to `path` with retries, resuming a partial file. Raises DownloadFailed, OSError."""
     failures, rate_limit = 0, RateLimit()
@@ -75,6 +88,8 @@ def fetch_file(client: httpx.Client, url: str, path: Path) -> None:
         try:
             if _fetch_rest(client, url, path, existing):
                 return
+        except RedirectRefused as error:
+            raise DownloadFailed(str(error)) from error
         except httpx.HTTPError as error:
             response = error.response if isinstance(error, httpx.HTTPStatusError) else None
             if response is not None and response.status_code == httpx.codes.TOO_MANY_REQUESTS and rate_limit.wait(response.headers):

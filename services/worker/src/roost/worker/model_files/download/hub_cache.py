@@ -23,7 +23,7 @@ from roost.cluster.models.sources import hub_file, is_hub_repository
 from roost.service.telemetry.logs import get_logger
 from roost.worker.engines.command.command_line import server_kind, template_of
 from roost.worker.model_files.download.hub_weights import has_all_shards, weight_files
-from roost.worker.model_files.fetch_job import FetchAborted, FetchJob
+from roost.worker.model_files.fetch_job import FetchAborted, FetchJob, download_environment
 
 POLL_S: Final = 0.1
 _CHILD: Final = "roost.worker.model_files.download.hub_cache_child"
@@ -118,7 +118,9 @@ def _download_of(spec: ModelSpec, inherited: Mapping[str, str]) -> _Download | N
     revision = flags.get("--revision", "{revision}").replace("{revision}", source.revision)
     if "{" in cache:  # a placeholder, which has no value yet
         return None
-    return _Download(source.repository, revision, Path(os.path.expandvars(cache)).expanduser(), kind == "vllm", environment)
+    return _Download(
+        source.repository, revision, Path(os.path.expandvars(cache)).expanduser(), kind == "vllm", download_environment(spec, environment)
+    )
 
 
 def _run_child(download: _Download, job: FetchJob) -> Iterator[dict[str, Any]]:

@@ -17,14 +17,20 @@ from functools import partial
 from pathlib import Path
 from typing import Final
 
-import httpx
-from huggingface_hub import HfApi, constants, get_hf_file_metadata, hf_hub_download, hf_hub_url
+from huggingface_hub import HfApi, constants, get_hf_file_metadata, get_session, hf_hub_download, hf_hub_url
 from huggingface_hub.errors import GatedRepoError
 from huggingface_hub.file_download import repo_folder_name
 from huggingface_hub.utils import build_hf_headers  # type: ignore[attr-defined]  # it is public by the library's documents
 
 from roost.cluster.errors import message_of
-from roost.worker.model_files.download.http_download import DownloadFailed, check_disk_space, emit_json, fetch_file
+from roost.worker.model_files.download.http_download import (
+    DownloadFailed,
+    check_disk_space,
+    download_client,
+    emit_json,
+    fetch_file,
+    request_hooks,
+)
 from roost.worker.model_files.download.hub_weights import weight_files
 from roost.worker.model_files.store.checksums import hash_file
 
@@ -59,7 +65,7 @@ class _Blob:
             if self.path.exists():
                 unfinished.unlink(missing_ok=True)
                 return
-            with httpx.Client(headers=build_hf_headers(), follow_redirects=True, timeout=constants.HF_HUB_DOWNLOAD_TIMEOUT) as client:
+            with download_client(self.url, constants.HF_HUB_DOWNLOAD_TIMEOUT, build_hf_headers()) as client:
                 fetch_file(client, self.url, unfinished)
             unfinished.with_name(f"{unfinished.name}.version").unlink(missing_ok=True)
             is_sha256 = re.fullmatch(r"[0-9a-f]{64}", self.path.name)
@@ -76,6 +82,7 @@ def _show_life() -> bool:
 
 def fill_cache(repository: str, revision: str, cache: Path, *, prefers_mistral: bool) -> None:
     """Put the repository's weights into `cache`. The server fetches the small files itself."""
+    get_session().event_hooks["request"] += request_hooks(constants.ENDPOINT)  # for the library's own transfers
     link = partial(hf_hub_download, repository, revision=revision, cache_dir=cache)
     names = [entry.path for entry in HfApi().list_repo_tree(repository, revision=revision)]
     files = weight_files(names, lambda name: Path(link(name)).read_bytes(), prefers_mistral=prefers_mistral)

@@ -17,9 +17,8 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Final
 
-import httpx
 from httpx2 import TransportError
-from huggingface_hub import constants, get_hf_file_metadata, hf_hub_download, hf_hub_url, try_to_load_from_cache
+from huggingface_hub import constants, get_hf_file_metadata, get_session, hf_hub_download, hf_hub_url, try_to_load_from_cache
 from huggingface_hub.errors import GatedRepoError, HfHubHTTPError, OfflineModeIsEnabled, RepositoryNotFoundError, RevisionNotFoundError
 from huggingface_hub.file_download import HfFileMetadata
 from huggingface_hub.utils import build_hf_headers  # type: ignore[attr-defined]  # it is public by the library's documents
@@ -35,8 +34,10 @@ from roost.worker.model_files.download.http_download import (
     RateLimit,
     Unconvertible,
     check_disk_space,
+    download_client,
     emit_json,
     fetch_file,
+    request_hooks,
 )
 from roost.worker.model_files.store.checksums import hash_file, short_digest
 
@@ -55,6 +56,7 @@ _WITHOUT_HUB: Final = (
 
 def from_hub(file: HubFile, folder: Path) -> list[Fetched]:
     """Download one Hub file, or a whole model if `file` has no path. Raises DownloadFailed, OSError, ValueError."""
+    get_session().event_hooks["request"] += request_hooks(constants.ENDPOINT)  # for the library's own transfers
     with _hub_errors(file.repository):
         if not file.path:
             return _download_model(file, folder)
@@ -167,7 +169,7 @@ def _download(file: HubFile, metadata: HfFileMetadata, folder: Path) -> Fetched:
     if (metadata.size or 0) > constants.MAX_HTTP_DOWNLOAD_SIZE:  # the Hub serves such files only through its own library
         path = Path(hf_hub_download(file.repository, file.path, revision=commit, local_dir=into))
     else:
-        with httpx.Client(headers=build_hf_headers(), follow_redirects=True, timeout=constants.HF_HUB_DOWNLOAD_TIMEOUT) as client:
+        with download_client(constants.ENDPOINT, constants.HF_HUB_DOWNLOAD_TIMEOUT, build_hf_headers()) as client:
             fetch_file(client, hf_hub_url(file.repository, file.path, revision=commit), path)
     return path, sha256
 

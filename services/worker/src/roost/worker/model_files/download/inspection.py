@@ -16,9 +16,11 @@ import httpx
 
 from roost.cluster.errors import message_of
 from roost.cluster.models.sources import file_name, hub_file, is_hub_repository
+from roost.cluster.redaction import without_secrets
 from roost.cluster.values import table
 from roost.worker.engines.gguf.header import MAGIC, BadGguf, read_shape, shards_of
 from roost.worker.model_files.download.hub_weights import INDEX
+from roost.worker.redirects import RedirectRefused, async_redirect_hooks
 
 HEAD_BYTES: Final = 2 * 1024 * 1024  # has a GGUF file's dimensions, which come before its vocabulary
 TIMEOUT_S: Final = 10.0
@@ -32,7 +34,7 @@ class Uninspected(Exception):
     """A source could not be read. `is_invalid`: it is at fault itself, so that another worker would not do better."""
 
     def __init__(self, why: str, *, is_invalid: bool = False) -> None:
-        super().__init__(why)
+        super().__init__(without_secrets(why))
         self.is_invalid = is_invalid
 
 
@@ -82,7 +84,7 @@ def _json(content: bytes) -> Mapping[str, object]:
         return {}
 
 
-async def read_from_web(environment: Mapping[str, str], source: str, count: int) -> tuple[bytes, int]:
+async def read_from_web(environment: Mapping[str, str], source: str, count: int, *, is_confined: bool = False) -> tuple[bytes, int]:
     """Read the start of a hub file or a URL. See `ReadStart`."""
     url, headers = source, {"Accept-Encoding": "identity", "Range": f"bytes=0-{count - 1}"}
     if source.startswith("hf:"):
@@ -91,8 +93,9 @@ async def read_from_web(environment: Mapping[str, str], source: str, count: int)
         if token := _hub_token(environment):  # httpx drops it on a redirect to another host
             headers["Authorization"] = f"Bearer {token}"
     try:
+        hooks = async_redirect_hooks(url, is_confined=is_confined)
         async with (
-            httpx.AsyncClient(follow_redirects=True, timeout=TIMEOUT_S) as client,
+            httpx.AsyncClient(follow_redirects=True, timeout=TIMEOUT_S, event_hooks={"request": hooks}) as client,
             client.stream("GET", url, headers=headers) as response,
         ):
             if (status := response.status_code) in (401, 403, 404):
@@ -104,6 +107,8 @@ async def read_from_web(environment: Mapping[str, str], source: str, count: int)
                     break
             size = response.headers.get("content-range", "").rpartition("/")[2] or response.headers.get("content-length", "")
             return start, int(size) if size.isdecimal() else 0
+    except RedirectRefused as error:
+        raise Uninspected(f"{source} cannot be read: {error}") from error
     except (httpx.HTTPError, httpx.InvalidURL, OSError, UnicodeError) as error:
         raise Uninspected(f"{source} cannot be reached: {message_of(error)}") from error
 

@@ -37,6 +37,7 @@ from roost.worker.model_files.store.checksums import (
     stamp_of,
     write_stamp,
 )
+from roost.worker.model_files.store.confinement import check_confined
 from roost.worker.model_files.store.disk_space import DiskSpace
 from roost.worker.model_files.store.inventory import STAGING, folder_bytes
 from roost.worker.model_files.store.packages import AllowedPackages
@@ -89,6 +90,8 @@ class FileInstaller:
 
     def _prepare(self, spec: ModelSpec, job: FetchJob) -> Path:
         kind, _, rest = spec.source.partition(":")
+        if kind == "path":
+            check_confined(spec, self._paths.path_of(spec))
         if spec.mmproj:  # first, because it is the smaller file
             self._prepare_projector(spec, job)
         if kind == "path":

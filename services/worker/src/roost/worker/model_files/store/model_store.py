@@ -24,6 +24,7 @@ from roost.worker.model_files.store.checksums import (
     is_stamped,
     stamp_of,
 )
+from roost.worker.model_files.store.confinement import check_confined
 from roost.worker.model_files.store.disk_space import DiskSpace
 from roost.worker.model_files.store.installer import FileInstaller
 from roost.worker.model_files.store.inventory import FileLease
@@ -79,7 +80,8 @@ class ModelStore:
         kind, _, rest = spec.source.partition(":")
         try:
             if kind == "path":
-                self._validator.check_model(spec, self._models_dir / expand_home(rest))
+                check_confined(spec, path := self._models_dir / expand_home(rest))
+                self._validator.check_model(spec, path)
             elif kind == "quantize":
                 self.check_blocking(self._catalogue.get((spec.quantized_from or ("", ""))[0]))
             elif is_fetched(spec.source):
