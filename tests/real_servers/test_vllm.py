@@ -10,9 +10,11 @@ from contextlib import aclosing
 
 import httpx
 import pytest
-from example_cluster import ONE_AT_A_TIME, example_cluster, ok
+from example_cluster import ONE_AT_A_TIME, WORKER, example_cluster, ok
 from hang_timeout import HANG_TIMEOUT_S
 from installed_servers import descendants, is_alive, missing, pss_bytes
+
+from roost.v1 import worker_pb2
 
 pytestmark = [
     pytest.mark.slow,
@@ -92,6 +94,23 @@ async def test_32_streams_run_together(http):
 
 def test_a_stream_without_usage_is_counted(roost):
     roost.assert_stream_is_counted("smol")
+
+
+def test_tenants_share_no_prefix_cache_and_hits_are_reported(roost):
+    def cached_tokens(tenant, path, **fields):
+        body = json.dumps({"model": "smol", "max_tokens": 1, **fields}).encode()
+        envelope = worker_pb2.GenerateRequest(model="smol", tenant=tenant)
+        with roost.cluster.worker(WORKER) as stub:
+            events = stub.Forward(worker_pb2.ForwardRequest(envelope=envelope, method="POST", path=path, body=body), timeout=HANG_TIMEOUT_S)
+            usage = json.loads(b"".join(event.chunk.body for event in events))["usage"]
+        return (usage.get("prompt_tokens_details") or {}).get("cached_tokens") or 0
+
+    text = "tide " * 150  # more than one block of the cache
+    for path, fields in (
+        ("/v1/completions", {"prompt": text}),
+        ("/v1/chat/completions", {"messages": [{"role": "user", "content": text}]}),
+    ):
+        assert [cached_tokens(tenant, path, **fields) > 0 for tenant in ("a", "b", "a")] == [False, False, True]
 
 
 def test_the_server_stays_within_its_size_and_serves_the_models_whole_context(roost):

@@ -135,6 +135,47 @@ def test_llama_cpps_own_completion_route_is_counted(roost, fields, prompt_tokens
     assert (record.prompt_tokens, record.output_tokens, record.is_estimate) == (prompt_tokens, output_tokens, False)
 
 
+def reported_usage(response):
+    events = [line[6:] for line in response.text.splitlines() if line.startswith("data: {")] or [response.text]
+    usage = [usage for event in events if (usage := json.loads(event).get("usage"))][-1]
+    return usage["prompt_tokens"], usage["completion_tokens"]
+
+
+@STREAMED_OR_NOT
+@pytest.mark.parametrize(
+    ("fields", "prompt_tokens", "output_tokens"),
+    [
+        ({"prompt": [[300, 301]] * 10}, 20, 50),
+        ({"n": 3}, 3, 15),
+        ({"n_cmpl": 2, "prompt": [[300], [301, 302, 303]], "echo": True}, 4, 20),
+        ({"n": 2, "logprobs": 1, "timings_per_token": True, "return_progress": True}, 3, 10),
+    ],
+)
+def test_every_choice_of_a_completion_counts_and_each_prompt_once(roost, fields, prompt_tokens, output_tokens, stream):
+    body = {"model": "fast", "prompt": [300, 301, 302], "max_tokens": 5, "ignore_eos": True, "temperature": 0, "stream": stream}
+    response = roost.http.post("/v1/completions", json=body | fields)
+    record = roost.record(response.headers["x-request-id"])
+    assert (record.prompt_tokens, record.output_tokens, record.is_estimate) == (prompt_tokens, output_tokens, False)
+    assert reported_usage(response) == (prompt_tokens, output_tokens)
+
+
+@pytest.mark.parametrize(
+    "fields", [{}, {"logprobs": True}, {"stream": True}, {"stream": True, "stream_options": {"include_usage": True}}], ids=str
+)
+def test_every_choice_of_a_chat_counts(roost, fields):
+    body = EIGHT_CHOICES | {"temperature": 0, "ignore_eos": True}
+    prompt_tokens, output_tokens = reported_usage(roost.http.post(CHAT, json=body | {"n": 1}))
+    record = roost.record(roost.http.post(CHAT, json=body | fields | {"n": 3}).headers["x-request-id"])
+    assert (record.prompt_tokens, record.output_tokens, record.is_estimate) == (prompt_tokens, 3 * output_tokens, "logprobs" in fields)
+
+
+def test_each_of_several_choices_has_the_form_of_a_single_one(roost):
+    for path, body in ((CHAT, EIGHT_CHOICES), ("/v1/completions", {"model": "fast", "prompt": "a", "max_tokens": 4})):
+        one, two = (ok(roost.http.post(path, json=body | {"n": n, "temperature": 0})) for n in (1, 2))
+        assert two["choices"] == [one["choices"][0] | {"index": index} for index in (0, 1)]
+        assert (two.keys(), two["object"], two["model"]) == (one.keys(), one["object"], "fast")
+
+
 def test_an_infill_that_the_model_cannot_do_gets_llama_cpps_reason_and_restarts_nothing(roost):
     ok(roost.chat("narrow"))
     before = children_running(roost.worker_pid, "llama_server")

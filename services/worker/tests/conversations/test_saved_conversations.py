@@ -101,6 +101,17 @@ async def test_a_conversation_survives_an_unload_and_gives_the_same_answer(tmp_p
         assert talk.messages == await undisturbed(running)
 
 
+async def test_requests_that_turn_the_cache_off_do_not_end_the_saving_of_others(tmp_path):
+    async with serving(tmp_path) as running:
+        uncached, other = Talk(1, tenant="a"), Talk(2, tenant="b")
+        for _ in range(store.MAX_USELESS_RESTORES + 1):
+            await uncached.turn(running, cache_prompt=False)
+            await running.runtime.unload("m")
+        await other.turn(running)
+        await running.runtime.unload("m")
+        assert await other.turn(running) > 0.9
+
+
 def said(role, words, seed):
     return {"role": role, "content": Talk(seed).messages[0]["content"][: 3 * words]}
 

@@ -19,6 +19,7 @@ class Embedding:
 
     inputs: tuple[str, ...]
     dimensions: int = 0
+    tenant: str = ""  # set by a worker: whose prefix cache the model's server may use
 
     def __post_init__(self) -> None:
         if not 1 <= len(self.inputs) <= MAX_INPUTS:

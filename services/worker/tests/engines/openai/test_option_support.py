@@ -4,16 +4,11 @@ from __future__ import annotations
 
 import pytest
 
-from roost.cluster.errors import InvalidField, NoCapacity
-from roost.worker.engines.openai.option_support import RejectedOptions
+from roost.worker.engines.upstream.option_support import OptionTrial, RejectedOptions
 
 BODY = {"model": "m", "prompt": "x", "max_tokens": 5, "top_p": 1.0, "stream_options": {"include_usage": True}}
 PENALTIES = {"repeat_penalty": 1.1, "repetition_penalty": 1.1}
 ADVICE = "Unsupported parameter: 'max_tokens' is not supported with this model. Use 'max_completion_tokens' instead."
-
-
-def rejection(problem: str) -> InvalidField:
-    return InvalidField("request", f"the server answered 400: {problem}")
 
 
 @pytest.mark.parametrize(
@@ -30,10 +25,16 @@ def rejection(problem: str) -> InvalidField:
 def test_an_option_that_does_not_affect_output_is_dropped_or_renamed_from_then_on(
     body: dict[str, object], problem: str, changed: dict[str, object]
 ) -> None:
-    taken = RejectedOptions()
-    assert taken.adapt(body) == body
-    assert taken.learn(body, rejection(problem))
-    assert taken.adapt(body) == {name: value for name, value in (body | changed).items() if value is not None}
+    trial = OptionTrial(rejected := RejectedOptions(), body)
+    assert trial.options == body
+    assert trial.should_retry(problem)
+    assert OptionTrial(rejected, body).options == body
+    trial.succeeded()
+    assert (
+        OptionTrial(rejected, body).options
+        == trial.options
+        == {name: value for name, value in (body | changed).items() if value is not None}
+    )
 
 
 @pytest.mark.parametrize(
@@ -47,16 +48,27 @@ def test_an_option_that_does_not_affect_output_is_dropped_or_renamed_from_then_o
     ],
 )
 def test_an_option_that_the_client_set_is_never_dropped(body: dict[str, object], problem: str) -> None:
-    taken = RejectedOptions()
-    assert not taken.learn(body, rejection(problem))
-    assert taken.adapt(body) == body
+    trial = OptionTrial(RejectedOptions(), body)
+    assert not trial.should_retry(problem)
+    assert trial.options == body
 
 
 def test_a_repeated_rejection_adapts_the_request_only_once() -> None:
-    taken = RejectedOptions()
-    assert taken.learn(BODY, rejection(ADVICE))
-    assert not taken.learn(taken.adapt(BODY), rejection(ADVICE))
+    trial = OptionTrial(RejectedOptions(), BODY)
+    assert trial.should_retry(ADVICE)
+    assert not trial.should_retry(ADVICE)
 
 
-def test_a_busy_response_does_not_count_as_a_rejected_option() -> None:
-    assert not RejectedOptions().learn(BODY, NoCapacity("m: no room for max_tokens and top_p", 1.0))
+@pytest.mark.parametrize(
+    ("bad", "problem"),
+    [
+        ({"repeat_penalty": 9.0, "repetition_penalty": 9.0}, "repetition_penalty must be in (0, 2]"),
+        ({"stream_options": {"include_usage": True, "other": 1}}, "extra_forbidden: stream_options.other"),
+        ({"repetition_penalty": 9.0}, "repetition_penalty is out of range in {'stream_options': ..., 'top_p': 1.0}"),
+    ],
+)
+def test_a_rejected_value_changes_nothing_for_other_values_even_if_the_retry_succeeds(bad: dict[str, object], problem: str) -> None:
+    trial = OptionTrial(rejected := RejectedOptions(), BODY | PENALTIES | bad)
+    assert trial.should_retry(problem)
+    trial.succeeded()
+    assert OptionTrial(rejected, BODY | PENALTIES).options == BODY | PENALTIES

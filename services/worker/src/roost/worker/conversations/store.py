@@ -93,6 +93,7 @@ class ConversationStore:
         self._saved: dict[SavedConversation, None] = {}  # least recently used first
         self._closing: dict[Future[None], int] = {}  # the sizes of the dropped files that may still be on the disk
         self._useless: Counter[tuple[str, str]] = Counter()  # by model and fingerprint
+        self._proven: set[tuple[str, str]] = set()  # those whose server has reused a restored conversation
 
     def __iter__(self) -> Iterator[SavedConversation]:
         """Yield the conversations, most recently used first."""
@@ -205,14 +206,18 @@ class ConversationStore:
             self._saved[saved] = self._saved.pop(saved)
 
     def record_reuse(self, owner: Owner, *, is_reused: bool) -> None:
-        """Record whether the server reused a restored conversation. Where it keeps failing to, stop saving."""
+        """Record whether the server reused a restored conversation. If it never has and keeps failing to, stop saving.
+
+        On a server that can reuse one, a miss is the request's doing, such as other arguments for the chat template.
+        """
         if not self.saves(owner):
             return
         if is_reused:
-            self._useless.pop(owner[:2], None)
+            self._proven.add(owner[:2])
             return
         self.on_event("not_reused")
-        self._useless[owner[:2]] += 1
+        if owner[:2] not in self._proven:
+            self._useless[owner[:2]] += 1
         if not self.saves(owner):
             self.stop_saving(owner, "its server reuses nothing of a restored conversation, as with hybrid and sliding-window models")
 

@@ -6,6 +6,7 @@ Expected errors pass through; others are logged once with their traceback and wr
 
 from __future__ import annotations
 
+from dataclasses import replace
 from typing import Protocol, TypeGuard
 
 from roost.cluster.catalogue import ModelSpec
@@ -72,7 +73,7 @@ def start(model: LoadedModel | WrappedModel, prompt: Input | UpstreamBody, sampl
         return model.generate(prompt, sampling, resume)
     if not isinstance(model, Embedder):
         raise InvalidField("input", NO_EMBEDDINGS)
-    return model.embed(prompt, sampling.request_id)
+    return model.embed(replace(prompt, tenant=tenant) if (tenant := sampling.origin.tenant) else prompt, sampling.request_id)
 
 
 def has_modes(model: object) -> TypeGuard[HasModes]:

@@ -20,6 +20,7 @@ class ServerTraits:
     continues: Continues
     slots: SlotPool | None = None  # None if the server assigns them itself
     can_chat: bool = True
+    takes_salt: bool = False  # it divides its prefix cache by `cache_salt`
 
 
 class ServerRequest:

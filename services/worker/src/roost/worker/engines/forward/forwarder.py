@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-import re
+from collections import defaultdict
 from collections.abc import AsyncGenerator
 from contextlib import aclosing
 from itertools import groupby
@@ -18,16 +18,18 @@ from roost.relay.routes import APPLY_TEMPLATE, CHAT, DETOKENIZE, MESSAGES, Model
 from roost.relay.stream_rules import server_continues
 from roost.worker.engines.forward.llama_completions import LlamaCompletionRelay, echoed_prompts
 from roost.worker.engines.forward.response_relay import ResponseRelay, packed_embeddings
-from roost.worker.engines.forward.server_quirks import is_llama_cpp, quirk_fields, relay_for
+from roost.worker.engines.forward.server_quirks import counting_all_choices, is_llama_cpp, quirk_fields, relay_for
 from roost.worker.engines.interface import NO_CHAT_TEMPLATE, Finished, FinishReason, GenerationEvent, PrefillDone, Resume
 from roost.worker.engines.server_request import ServerRequest, ServerTraits, stalled
+from roost.worker.engines.upstream.cache_salt import salt_fields
 from roost.worker.engines.upstream.client import Call, UpstreamClient
 from roost.worker.engines.upstream.errors import relayed_error
+from roost.worker.engines.upstream.option_support import OptionTrial, RejectedOptions
 from roost.worker.engines.upstream.request_body import PLAIN_PROMPT_ROUTES, UpstreamBody
 from roost.worker.engines.upstream.sse import StreamBroken, StreamParser, prompt_reuse, prompt_token_s, token_count
 
 CHUNK_BYTES: Final = 1024 * 1024  # of a message to the gateway
-_USAGE_OPTION: Final = re.compile(rb"stream_options|include_usage")
+_JSON: Final = (("content-type", "application/json; charset=utf-8"),)
 _COUNTED: Final = (Task.GENERATE, Task.EMBED, Task.RERANK)
 _FINISH_REASONS: Final = {reason.value: reason for reason in FinishReason}
 
@@ -41,15 +43,22 @@ class Forwarder:
         self._server = client.server
         self._traits = traits
         self._asks_usage = not is_llama_cpp(spec, client.server.owner)  # llama.cpp ends every stream with its timings
+        self._rejected_options: defaultdict[str, RejectedOptions] = defaultdict(RejectedOptions)  # by path
 
-    async def forward(self, request: UpstreamBody, request_id: str, resume: Resume | None) -> AsyncGenerator[GenerationEvent, None]:
-        """Proxy a request. See `Forwarding.forward`."""
+    def forward(self, request: UpstreamBody, request_id: str, resume: Resume | None) -> AsyncGenerator[GenerationEvent, None]:
+        """Proxy a request. See `Forwarding.forward`. If the server rejects an option that the worker added, retry without it."""
+        added = request.usage_fields() if self._asks_usage else {}
+        return self._attempt(request, request_id, resume, OptionTrial(self._rejected_options[request.route.path], added))
+
+    async def _attempt(
+        self, request: UpstreamBody, request_id: str, resume: Resume | None, trial: OptionTrial
+    ) -> AsyncGenerator[GenerationEvent, None]:
         can_continue = request.http.can_continue and server_continues(self._traits.continues, request.route)
         if resume is not None and not (can_continue and resume.first_index < (request.max_tokens or math.inf)):
             resume = None
         async with self._client:
             with ServerRequest(self._client, self._traits) as running:
-                call = running.call = await self._start(request, request_id, resume, running)
+                call = running.call = await self._start(request, request_id, resume, running, trial)
                 relay, has_started = call.parser, False
                 with call:
                     while not (call.is_ended or running.is_exporting):
@@ -61,6 +70,7 @@ class Forwarder:
                         elif events:
                             self._check_streaming(request)
                             has_started, call.park_key = True, None
+                            trial.succeeded()
                             why = "" if resume is None else "the response was continued from its text"
                             yield PrefillDone(0, why, running.has_kv_cache, running.exporter if can_continue else None, can_continue)
                             headers = _public_headers(call.exchange.headers)
@@ -71,9 +81,8 @@ class Forwarder:
                     yield await running.export(len(request.http.body) // 4 + relay.events)
                     return
                 rest = await self._final_chunks(request, call)
-            if relay.hides_usage and rest and rest[0].status in (400, 422) and _USAGE_OPTION.search(rest[0].body):
-                self._asks_usage = False
-                async with aclosing(self.forward(request, request_id, resume)) as again:
+            if rest and rest[0].status in (400, 422) and trial.should_retry(rest[0].body.decode(errors="replace")):
+                async with aclosing(self._attempt(request, request_id, resume, trial)) as again:
                     async for event in again:
                         yield event
                 return
@@ -81,7 +90,9 @@ class Forwarder:
                 yield chunk
         yield _finished(request, relay, resume)
 
-    async def _start(self, request: UpstreamBody, request_id: str, resume: Resume | None, running: ServerRequest) -> Call[ResponseRelay]:
+    async def _start(
+        self, request: UpstreamBody, request_id: str, resume: Resume | None, running: ServerRequest, trial: OptionTrial
+    ) -> Call[ResponseRelay]:
         """Send the request, or find the call that its earlier attempt left."""
         http, route, server = request.http, request.route, self._server
         if not self._traits.can_chat and route not in PLAIN_PROMPT_ROUTES and (route.task is Task.GENERATE or route is APPLY_TEMPLATE):
@@ -90,14 +101,15 @@ class Forwarder:
         relay = relay_for(request, self._spec, server.owner)
         if isinstance(relay, LlamaCompletionRelay):
             relay.echoed = [await self._text_of(prompt, request_id) for prompt in echoed_prompts(request)]
-        if self._asks_usage and (usage_fields := request.usage_fields()):
-            quirks, relay.hides_usage = {**quirks, **usage_fields}, True
+        relay = counting_all_choices(request, relay, self._spec, server.owner)
+        relay.hides_usage = bool(trial.options)
+        salt = salt_fields(route, request.origin.tenant, lambda name: request.field(name, object)) if self._traits.takes_salt else {}
         if (slots := self._traits.slots) is not None and route.task is not Task.TOKENIZE:
             if route is MESSAGES and slots.saves:  # the gateway then sends a chat
                 raise NotServedHere(f"llama.cpp cannot select a slot on {MESSAGES.path}", f"forward to {CHAT.path}")
             takes_one = (route is CHAT or route in PLAIN_PROMPT_ROUTES) and request.is_one_generation
             await running.take_slot(request.prompt_text() if takes_one else None, request.origin, resume)
-        fields = {**running.fields, **quirks, **relay.request_fields}
+        fields = {**running.fields, **quirks, **trial.options, **salt, **relay.request_fields}
         body = request.encode(server.model, fields, None if resume is None else (resume.text, resume.first_index))
         key = request_id, body
         call: Call[ResponseRelay] = self._client.reattach(key) or self._client.call(
@@ -135,7 +147,7 @@ class Forwarder:
             if not relay.is_whole:
                 raise EngineFailed(self._spec.name, "the server ended the stream before the response was complete")
             owner.record_success()
-            return []
+            return [] if (joined := relay.joined_body()) is None else _in_chunks(relay, 200, _JSON, joined)
         status, headers, body = whole
         if not 200 <= status < 300:
             status, body = relayed_error(self._spec, status, headers, body)
@@ -148,8 +160,12 @@ class Forwarder:
                     raise EngineFailed(self._spec.name, f"the server reported an error with status {status}: {error}") from error
                 body = packed_embeddings(body) if request.wants_base64 else body
             owner.record_success()
-        first = HttpChunk(body[:CHUNK_BYTES], max(0, relay.completion_tokens), False, status, _public_headers(headers))
-        return [first, *(HttpChunk(body[at : at + CHUNK_BYTES]) for at in range(CHUNK_BYTES, len(body), CHUNK_BYTES))]
+        return _in_chunks(relay, status, _public_headers(headers), body)
+
+
+def _in_chunks(relay: ResponseRelay, status: int, headers: Headers, body: bytes) -> list[HttpChunk]:
+    first = HttpChunk(body[:CHUNK_BYTES], max(0, relay.completion_tokens), False, status, headers)
+    return [first, *(HttpChunk(body[at : at + CHUNK_BYTES]) for at in range(CHUNK_BYTES, len(body), CHUNK_BYTES))]
 
 
 def _public_headers(headers: Headers) -> Headers:
@@ -170,5 +186,6 @@ def _finished(request: UpstreamBody, relay: ResponseRelay, resume: Resume | None
         earlier + (relay.events if output_tokens < 0 else output_tokens),
         prompt_token_s(relay.timings),
         reuse,
-        request.route.task in _COUNTED and (prompt_tokens < 0 or (output_tokens < 0 and request.route.task is Task.GENERATE)),
+        relay.is_estimate
+        or (request.route.task in _COUNTED and (prompt_tokens < 0 or (output_tokens < 0 and request.route.task is Task.GENERATE))),
     )

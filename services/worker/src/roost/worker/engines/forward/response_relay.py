@@ -26,7 +26,12 @@ class ResponseRelay(StreamParser):
         super().__init__(stream_format)
         self._model = raw(model)
         self.hides_usage = False
+        self.is_estimate = False  # the token counts are this relay's, not the server's
         self.request_fields: Mapping[str, object] = {}
+
+    def joined_body(self) -> bytes | None:
+        """Return the whole response, if this relay has asked for a stream and the client has not."""
+        return None
 
     def whole_body(self, body: bytes, model_field: str) -> bytes:
         """Rewrite a response that was not streamed. Return a non-JSON body unchanged. Raises StreamBroken if it is a failure."""

@@ -8,6 +8,7 @@ from roost.cluster.errors import InvalidField, NotServedHere
 from roost.cluster.model_spec import LLAMA_SERVER, ModelSpec
 from roost.relay.priority import lowest_first_fields
 from roost.relay.routes import CHAT, COMPLETIONS, INFILL, LLAMA_COMPLETION, MESSAGES, RESPONSES
+from roost.worker.engines.forward.llama_choices import LlamaChoicesRelay
 from roost.worker.engines.forward.llama_completions import LlamaCompletionRelay, LlamaNativeRelay
 from roost.worker.engines.forward.llama_responses import LlamaChatRelay, LlamaMessagesRelay
 from roost.worker.engines.forward.response_relay import ResponseRelay
@@ -48,3 +49,10 @@ def relay_for(request: UpstreamBody, spec: ModelSpec, owner: str) -> ResponseRel
         if route is COMPLETIONS and (request.field("echo", bool) or request.field("logprobs", int) is not None):
             return LlamaCompletionRelay(request)
     return ResponseRelay(request.client_model, route.stream)
+
+
+def counting_all_choices(request: UpstreamBody, relay: ResponseRelay, spec: ModelSpec, owner: str) -> ResponseRelay:
+    """Return `relay`, wrapped in one that adds up the tokens of several choices or prompts if the server does not."""
+    if is_llama_cpp(spec, owner) and request.route in (CHAT, COMPLETIONS) and not request.is_one_generation:
+        return LlamaChoicesRelay(request, relay)
+    return relay

@@ -30,12 +30,13 @@ from roost.worker.engines.interface import (
 from roost.worker.engines.openai.chunks import Chunk, ChunkParser
 from roost.worker.engines.openai.dialects import Dialect, UpstreamRequest
 from roost.worker.engines.openai.embedding import embedding_body, read_embeddings
-from roost.worker.engines.openai.option_support import RejectedOptions
 from roost.worker.engines.openai.rerun import SentPrefix
 from roost.worker.engines.openai.wire import ResponseParser, usage_after_resume
 from roost.worker.engines.server_request import ServerRequest, ServerTraits, stalled
+from roost.worker.engines.upstream.cache_salt import salt_fields
 from roost.worker.engines.upstream.client import Call, P, UpstreamClient
 from roost.worker.engines.upstream.errors import NO_SUCH_ROUTE, error_for_response
+from roost.worker.engines.upstream.option_support import OptionTrial, RejectedOptions
 from roost.worker.engines.upstream.slots import RequestOrigin
 from roost.worker.engines.upstream.sse import StreamParser
 
@@ -114,11 +115,14 @@ class Generator:
             yield PrefillDone(0, request.approximate_because)
             yield Finished(FinishReason.LENGTH)
             return
+        trial = self._trial(request.route, request.body, sampling.origin.tenant)
         async with client:
             with ServerRequest(client, self._traits) as running:
-                await running.take_slot(_slot_text(prompt), sampling.origin, resume)
+                await running.take_slot(
+                    _slot_text(prompt) if request.body.get("cache_prompt") is not False else b"", sampling.origin, resume
+                )
                 while True:
-                    call = running.call = self._start(prompt, sampling, _Generation(client.name, request, sampling, resume), running)
+                    call = running.call = self._start(prompt, sampling, _Generation(client.name, request, sampling, resume), running, trial)
                     run = call.parser
                     with call:
                         while not (call.is_ended or run.tokens.is_over or running.is_exporting):
@@ -131,27 +135,28 @@ class Generator:
                     if running.is_exporting and not (run.tokens.is_over or run.tokens.is_complete):
                         yield await running.export(run.prefill.prefill_total + run.next_index)
                         return
-                    if run.tokens.is_over or self._read_end(call, request):
+                    if run.tokens.is_over or self._read_end(call, request.route, trial):
                         break
+            trial.succeeded()
             for event in run.take_events(client.now(), running, is_last=True):
                 yield event
         client.owner.record_success()
         yield run.finished()
 
-    def _start(self, prompt: Prompt, sampling: Sampling, run: _Generation, running: ServerRequest) -> Call[_Generation]:
+    def _start(self, prompt: Prompt, sampling: Sampling, run: _Generation, running: ServerRequest, trial: OptionTrial) -> Call[_Generation]:
         """Send the request, or find the call that its earlier attempt left."""
         call: Call[_Generation] = self._client.reattach((sampling.request_id, prompt, sampling, run.next_index)) or self._send(
-            run.request.route, run.request.body, running.fields, sampling.request_id, run
+            run.request.route, trial.options, running.fields, sampling.request_id, run
         )
         call.is_single, call.may_stall_midway = True, not (isinstance(prompt, Chat) and "tools" in prompt.option_values())
         call.parser.has_begun, call.parser.reported_at = False, self._client.now()
         return call
 
-    def _read_end(self, call: Call[_Generation], request: UpstreamRequest) -> bool:
+    def _read_end(self, call: Call[_Generation], route: Route, trial: OptionTrial) -> bool:
         """Check how a call ended, and parse its response if that was not streamed. Return False if the request should be sent again."""
         if (whole := call.result()) is None:
             return True
-        if not self._is_accepted(request.route, request.body, whole):
+        if not self._is_accepted(route, trial, whole):
             return False
         call.parser.feed_whole(whole[2])
         if call.parser.broken:
@@ -161,13 +166,13 @@ class Generator:
     async def embed(self, embedding: Embedding, request_id: str) -> AsyncGenerator[GenerationEvent, None]:
         """Compute embeddings. See `Embedder.embed`."""
         client, key, whole = self._client, (request_id, embedding), None
-        body = embedding_body(client.server.model, embedding)
+        trial = self._trial(EMBEDDINGS, embedding_body(client.server.model, embedding), embedding.tenant)
         async with client:
             with ServerRequest(client, self._traits) as running:
                 await running.take_slot(None, _EMBEDDING_ORIGIN)
-                while whole is None or not self._is_accepted(EMBEDDINGS, body, whole):
+                while whole is None or not self._is_accepted(EMBEDDINGS, trial, whole):
                     parser = StreamParser(EMBEDDINGS.stream)
-                    call = client.reattach(key) or self._send(EMBEDDINGS, body, running.fields, request_id, parser)
+                    call = client.reattach(key) or self._send(EMBEDDINGS, trial.options, running.fields, request_id, parser)
                     call.park_key, call.may_stall = key, True
                     with call:
                         while not call.is_ended:
@@ -179,27 +184,32 @@ class Generator:
                 tokens, prompt_tokens = read_embeddings(whole[2], len(embedding.inputs))
             except ValueError as error:
                 raise EngineFailed(self._spec.name, f"the response of {client.server} cannot be read: {error}") from error
+        trial.succeeded()
         client.owner.record_success()
         yield PrefillDone(prompt_tokens)
         for token in tokens:
             yield token
         yield Finished(FinishReason.STOP, completion_tokens=0)
 
+    def _trial(self, route: Route, body: Mapping[str, object], tenant: str) -> OptionTrial:
+        """Begin the attempts to send `body`, with the salt of its tenant's prefix cache."""
+        if self._traits.takes_salt:
+            body = {**body, **salt_fields(route, tenant, body.get)}
+        return OptionTrial(self._rejected_options[route.path], body)
+
     def _send(self, route: Route, body: Mapping[str, object], fields: Mapping[str, object], request_id: str, parser: P) -> Call[P]:
-        body = self._rejected_options[route.path].adapt(body)
         if "lora_path" in body:  # SGLang would select an adapter by it
             raise InvalidField("lora_path", "is set by Roost; leave it out")
         encoded = json.dumps({**body, **fields}, ensure_ascii=False).encode(errors="replace")
         return self._client.call(route, HttpRequest(route.path, encoded, is_stream=route is not EMBEDDINGS), request_id, parser)
 
-    def _is_accepted(self, route: Route, body: Mapping[str, object], response: tuple[int, Headers, bytes]) -> bool:
+    def _is_accepted(self, route: Route, trial: OptionTrial, response: tuple[int, Headers, bytes]) -> bool:
         """Return True for a success, and False if the server rejected an option that the next attempt omits. Raises any other error."""
         if 200 <= response[0] < 300:
             return True
         error = error_for_response(self._spec, *response)
         if route is EMBEDDINGS and response[0] in NO_SUCH_ROUTE:
             raise InvalidField("input", NO_EMBEDDINGS) from error
-        options = self._rejected_options[route.path]
-        if options.learn(options.adapt(body), error):
+        if isinstance(error, InvalidField) and trial.should_retry(error.problem):
             return False
         raise error

@@ -15,6 +15,7 @@ from roost.worker.engines.interface import Events, Resume, Sampling
 from roost.worker.engines.openai.dialects import Completions, Dialect, WithAdapter
 from roost.worker.engines.openai.generator import Generator
 from roost.worker.engines.server_request import ServerTraits
+from roost.worker.engines.upstream.cache_salt import takes_salt
 from roost.worker.engines.upstream.client import ServerOwner, UpstreamClient
 from roost.worker.engines.upstream.httpx_sender import HttpxSender
 from roost.worker.engines.upstream.pool import ConnectionPool
@@ -49,7 +50,7 @@ class OpenAIModel:
         self.watch = watch or ServerWatch(server, client)
         fallback = HttpxSender(client, server.base_url)
         self._upstream = UpstreamClient(spec, server, pool or fallback, fallback, self.watch)
-        traits = ServerTraits(dialect.fingerprint, dialect.continues, slots, dialect.can_chat)
+        traits = ServerTraits(dialect.fingerprint, dialect.continues, slots, dialect.can_chat, takes_salt(server))
         self._forwarder = Forwarder(spec, self._upstream, traits)
         self._generator = Generator(spec, self._upstream, traits, dialect)
 

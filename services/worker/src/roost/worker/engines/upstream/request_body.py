@@ -54,6 +54,7 @@ class UpstreamBody:
         elif route.model_in is ModelIn.JSON:
             self._fields = fields = split_object(request.body)
             _check_reserved(fields)
+            _check_stream(fields)
             if route.max_tokens_fields:
                 self._apply_limits(spec)
             if route is TOKENIZE and spec.engine == LLAMA_SERVER and "content" not in fields:  # it would return no tokens for "prompt"
@@ -136,7 +137,9 @@ class UpstreamBody:
         return last if last and last.get("role") == "assistant" and not value_of(self._fields, "echo", bool) else {}
 
     def prompt_text(self) -> bytes:
-        """Return the prompt's fields as JSON text, for finding a KV cache of a similar prompt."""
+        """Return the prompt's fields as JSON text, for finding a KV cache of a similar prompt. Empty if the request wants none."""
+        if value_of(self._fields, "cache_prompt", bool) is False:
+            return b""
         return with_short_media(b"".join([memoryview(self._fields[name]) for name in self.route.prompt_fields if name in self._fields]))
 
     def encode(self, model: str, extra: Mapping[str, object], sent: tuple[str, int] | None = None) -> bytes:
@@ -175,6 +178,16 @@ def _check_reserved(fields: Fields) -> None:
     for name in RESERVED_FIELDS:
         if is_set(fields, name):
             raise InvalidField(name, "is set by Roost; leave it out")
+
+
+def _check_stream(fields: Fields) -> None:
+    """Raise InvalidField for a request for a stream that only the server would recognize.
+
+    vLLM takes 1 or "true" for true, and Go servers take "Stream". The server would seem to stream unasked, and lose its forwarding.
+    """
+    for name in fields:
+        if name.casefold() == "stream" and is_set(fields, name) and (name != "stream" or value_of(fields, name, bool) is None):
+            raise InvalidField(name, 'must be written as "stream": true or "stream": false')
 
 
 def _decline_anthropic(spec: ModelSpec, path: str) -> None:

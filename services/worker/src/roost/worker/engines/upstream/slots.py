@@ -47,4 +47,7 @@ class SlotPool(Protocol):
         """Whether conversations are saved when they lose their slot."""
 
     async def take(self, text: bytes | None, origin: RequestOrigin) -> SlotLease:
-        """Reserve the best slot for the prompt `text`, and bring its conversation into it. With None, the server chooses."""
+        """Reserve the best slot for the prompt `text`, and bring its conversation into it.
+
+        With None, the server chooses. Pass b"" for a request that turns the cache off, which must not count as a useless restore.
+        """

@@ -244,6 +244,8 @@ class StreamParser:
                 self.usage = usage if self.usage is None else self.usage | usage  # Anthropic's last one may lack the cached tokens
             self.prompt_tokens = token_count(usage.get("prompt_tokens", usage.get("input_tokens")), self.prompt_tokens)
             self.completion_tokens = token_count(usage.get("completion_tokens", usage.get("output_tokens")), self.completion_tokens)
+            if self.prompt_tokens < 0 and self.completion_tokens < 0:  # a reranker may give only the total
+                self.prompt_tokens = token_count(usage.get("total_tokens"))
 
 
 def prompt_token_s(timings: object) -> float:

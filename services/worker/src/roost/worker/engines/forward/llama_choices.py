@@ -1,0 +1,138 @@
+"""Count every choice and prompt of a llama.cpp response that has several. No IO.
+
+llama.cpp counts each choice alone. A stream has those counts after each choice, but a whole response has only the first choice's. So the
+worker asks for a stream, and joins it into one response if the client did not ask for one.
+"""
+
+from __future__ import annotations
+
+from typing import Any, Final
+
+import msgspec
+
+from roost.cluster.errors import InvalidField
+from roost.cluster.values import table
+from roost.relay.json_fields import join_object, raw, split_object, value_of
+from roost.relay.messages import MAX_RESPONSE_BYTES
+from roost.relay.routes import CHAT
+from roost.relay.sse import split_events
+from roost.worker.engines.forward.response_relay import ResponseRelay
+from roost.worker.engines.upstream.request_body import UpstreamBody
+from roost.worker.engines.upstream.sse import Event, prompt_reuse, token_count
+
+_CONTINUED: Final = frozenset({"text", "content", "reasoning_content", "arguments"})  # each event has a further piece of these
+
+
+class LlamaChoicesRelay(ResponseRelay):
+    """Relays a chat or completion with several choices or prompts. `inner` rewrites the events, as it would for one choice."""
+
+    def __init__(self, request: UpstreamBody, inner: ResponseRelay) -> None:
+        super().__init__(request.client_model, request.route.stream)
+        self._inner = inner
+        self._choices = max(1, int(request.choices))
+        self._is_chat = request.route is CHAT
+        self._totals = (0, 0, 0)  # prompt, cached and output tokens
+        self._uncounted: int | None = None  # the choice that has just finished
+        self._joined: dict[str, Any] = {}
+        self._joined_choices: dict[int, dict[str, Any]] = {}
+        self._joined_bytes = 0
+        # A chat's stream lacks the logprobs of tokens without visible text, and llama.cpp rejects one with both logprobs and tools.
+        self._joins = not (request.http.is_stream or (self._is_chat and request.field("logprobs", bool)))
+        self.request_fields = {**inner.request_fields, "stream": True} if self._joins else inner.request_fields
+
+    @property
+    def is_whole(self) -> bool:
+        return super().is_whole and self.is_over  # a further prompt may not have begun
+
+    def feed(self, data: bytes) -> bytes:
+        events = super().feed(data)
+        events = events and self._inner.feed(events)
+        if not self._joins:
+            return events
+        for _, chunk in split_events(events):
+            self._join(dict(chunk or {}))
+        return b""
+
+    def _output(self, event: Event, data: bytes) -> bytes:
+        for choice in event.choices or ():
+            self._uncounted = token_count(choice.index, 0) if choice.finish_reason else None
+        if self._uncounted is not None and (event.usage or event.timings):  # with the finish reason, or in the next event
+            self._add(self._uncounted, event)
+            self._uncounted = None
+        self.timings = None  # those of one choice say nothing about several
+        return join_object({**split_object(data), "usage": raw(self.usage)}) if event.usage else data
+
+    def _add(self, index: int, event: Event) -> None:
+        usage, timings, (prompt, cached, output) = table(event.usage), table(event.timings), self._totals
+        if index % self._choices == 0:  # the other choices share this one's prompt
+            reuse = prompt_reuse(usage, timings)
+            prompt += token_count(usage.get("prompt_tokens"), max(0, reuse.reused) + token_count(timings.get("prompt_n"), 0))
+            cached += max(0, reuse.reused)
+        self._set_totals(prompt, cached, output + token_count(usage.get("completion_tokens", timings.get("predicted_n")), 0))
+
+    def _set_totals(self, prompt: int, cached: int, output: int) -> None:
+        self._totals, self.prompt_tokens, self.completion_tokens = (prompt, cached, output), prompt, output
+        counts = {"completion_tokens": output, "prompt_tokens": prompt, "total_tokens": prompt + output}
+        self.usage = {**counts, "prompt_tokens_details": {"cached_tokens": cached}}
+
+    def _join(self, chunk: dict[str, Any]) -> None:
+        """Add an event to the whole response. Raises InvalidField if that becomes too large."""
+        choices = chunk.pop("choices", None) or ()
+        self._joined_bytes += sum(
+            len(msgspec.json.encode(choice.get(name))) for choice in choices for name in ("text", "delta", "logprobs")
+        )
+        if self._joined_bytes > MAX_RESPONSE_BYTES:
+            raise InvalidField("body", f"has a response of more than {MAX_RESPONSE_BYTES} bytes; send a smaller batch")
+        chunk.pop("prompt_progress", None)
+        self._joined |= chunk
+        for choice in choices:
+            _merge(self._joined_choices.setdefault(token_count(choice.get("index"), 0), {}), choice)
+
+    def joined_body(self) -> bytes | None:
+        if not self._joins:
+            return None
+        choices = [choice for _, choice in sorted(self._joined_choices.items())]
+        for choice in choices if self._is_chat else ():
+            message = choice["message"] = {"role": "assistant", **choice.pop("delta", {})}
+            message["content"] = message.get("content") or ""
+            if "tool_calls" in message:
+                message["tool_calls"] = _joined_calls(message["tool_calls"])
+        kind = "chat.completion" if self._is_chat else "text_completion"
+        return msgspec.json.encode({**self._joined, "object": kind, "choices": choices, "usage": self.usage})
+
+    def whole_body(self, body: bytes, model_field: str) -> bytes:
+        """Estimate the output from the choices' logprobs, or else from the first choice."""
+        if (fields := self.check_whole(body)) is None or self.completion_tokens < 0:
+            return self._inner.whole_body(body, model_field)
+        choices, first = value_of(fields, "choices", list[dict[str, Any]]) or [], self.completion_tokens
+        if len(choices) > 1:
+            output = first + sum(_logprob_count(choice) or first for choice in choices[1:])
+            prompts, cached = max(1, len(choices) // self._choices), max(0, prompt_reuse(self.usage, self.timings).reused)
+            self._set_totals(max(0, self.prompt_tokens) * prompts, cached, output)
+            self.timings, self.is_estimate, body = None, True, join_object({**fields, "usage": raw(self.usage)})
+        return self._inner.whole_body(body, model_field)
+
+
+def _logprob_count(choice: dict[str, Any]) -> int:
+    entries = table(choice.get("logprobs")).get("content")
+    return len(entries) if isinstance(entries, list) else 0
+
+
+def _merge(whole: dict[str, Any], piece: dict[str, Any]) -> None:
+    """Continue the texts and lists of `whole` with those of `piece`. Any other value is replaced, except by null."""
+    for name, value in piece.items():
+        if (before := whole.get(name)) is None:
+            whole[name] = value
+        elif isinstance(before, dict) and isinstance(value, dict):
+            _merge(before, value)
+        elif type(before) is type(value) and (isinstance(value, list) or name in _CONTINUED):
+            whole[name] += value
+        elif value is not None:
+            whole[name] = value
+
+
+def _joined_calls(pieces: list[dict[str, Any]]) -> list[dict[str, Any]]:
+    calls: dict[object, dict[str, Any]] = {}
+    for piece in pieces:
+        _merge(calls.setdefault(piece.pop("index", 0), {}), piece)
+    return list(calls.values())

@@ -1,0 +1,33 @@
+"""Give each tenant its own prefix cache on vLLM and SGLang, which share cached tokens only among requests with one `cache_salt`. No IO."""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Callable, Mapping
+from typing import Final
+
+from roost.relay.routes import ModelIn, Route, Task
+from roost.worker.engines.upstream.server import Server
+
+SALT: Final = "cache_salt"
+# A client's own fields that select a cache. Some SGLang versions append `extra_key` to the salt, so it could spell another tenant's.
+_CLIENT_FIELDS: Final = (SALT, "extra_key")
+_SERVERS: Final = frozenset({"vllm", "sglang"})
+
+
+def takes_salt(server: Server) -> bool:
+    """Return whether the model's server is vLLM or SGLang, by its preset, its command or `owned_by` in its model list."""
+    return server.owner in _SERVERS or server.kind in _SERVERS
+
+
+def salt_fields(route: Route, tenant: str, client_field: Callable[[str], object]) -> Mapping[str, object]:
+    """Return the fields to replace in a request. `client_field` returns what the client has sent under a name, or None.
+
+    The client's own salt divides its tenant's cache further. A request with neither a tenant nor a salt stays as it is.
+    """
+    if route.model_in is not ModelIn.JSON or route.task is Task.TOKENIZE:
+        return {}
+    own = {name: value for name in _CLIENT_FIELDS if (value := client_field(name)) is not None}
+    if not (tenant or own):
+        return {}
+    return {**dict.fromkeys(own), SALT: hashlib.sha256(ascii((tenant, own)).encode()).hexdigest()}  # servers reject @ and / in a salt
