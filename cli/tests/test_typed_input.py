@@ -23,6 +23,7 @@ from roost.lab.capacity.history import History, Outcome
 from roost.service.auth.tenants import parse_limits
 from roost.service.times import parse_time
 from roost.sim.workers.worker import SimWorkerConfig
+from roost.worker.core.worker_core import Capacity
 
 
 def options_of(subcommand, *words):
@@ -71,7 +72,7 @@ def test_csv_has_no_terminal_escape_and_no_formula(text):
 
 def test_a_capacity_change_takes_a_size():
     spec = ModelSpec("m", "simulated", "published", 10**8)
-    history = History((), [spec], {"m": 1.0}, [SimWorkerConfig()], "", Outcome([], 0, 0, 0), ())
+    history = History((), [spec], {"m": 1.0}, [SimWorkerConfig(Capacity(10**9, 1, 1))], "", Outcome([], 0, 0, 0), ())
     workers = workers_with(parse_change("Memory=1,600MB,workers=+1", history), history)
     assert [worker.capacity.memory_bytes for worker in workers] == [1_600_000_000] * 2
     with pytest.raises(InvalidField):

@@ -129,6 +129,9 @@ data:
 {{- range .Values.gateway.env }}
 {{- if and (eq .name "ROOST_GATEWAY_DRAIN_TIMEOUT_S") .value }}{{ $seconds = .value }}{{ end }}
 {{- end }}
+{{- if and (kindIs "string" $seconds) (not (regexMatch "^[0-9.]+$" $seconds)) }}
+{{- fail "gateway.env: give ROOST_GATEWAY_DRAIN_TIMEOUT_S as a plain number of seconds, because the chart computes the pod's grace period from it" }}
+{{- end }}
 {{- ceil $seconds | int }}
 {{- end }}
 

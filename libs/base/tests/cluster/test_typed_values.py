@@ -90,6 +90,9 @@ def test_a_time_may_be_a_day_or_a_duration_from_now() -> None:
     assert past_time("2 days ago", "since", NOON) == NOON - 2 * DAY_S
     assert future_time("in 2w", "expires", NOON) == NOON + 14 * DAY_S
     assert future_time("2030-01-31 12:00 UTC", "expires", 0) == NOON
+    assert {future_time(text, "expires", 0) for text in ("2030/01/31", "2030-1-31", "31 Jan 2030", "January 31, 2030")} == {
+        NOON - DAY_S / 2
+    }
     for text in ("30", "6M", "01/02/2030", "soon"):
         with pytest.raises(InvalidField):
             future_time(text, "expires", NOON)

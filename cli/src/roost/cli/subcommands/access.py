@@ -138,7 +138,7 @@ def list_keys(*, connection: Connection, as_json: AsJson = False) -> None:
             keys = await client.admin.entries(KEY)
             used = await client.records.quotas_used(keys, time.time())
         if as_json:
-            print_json({"keys": [{**entry_json(key), "used": used.get(key.name, {})} for key in keys]})
+            print_json({"keys": [{**entry_json(key), "used": {**used.get(key.name, {})}} for key in keys]})
             return
         rows = table("NAME", "STARTS WITH", "ROLE", "TENANT", "MODELS", "EXPIRES (UTC)", "QUOTA USED")
         for key in keys:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import datetime as dt
 import re
+from contextlib import suppress
 from typing import Final
 
 from roost.cluster.errors import InvalidField
@@ -15,6 +16,7 @@ LAST_TIME_S: Final = 32_503_680_000.0  # the year 3000
 _LAST_DATE_S: Final = 253_402_300_799.0  # the end of 9999 in UTC, after which no date can be written
 _DAYS_FROM_TODAY: Final = {"yesterday": -1, "today": 0, "tomorrow": 1}
 _DATE: Final = re.compile(r"[0-9]{4}-|[0-9]{8}(T|$)|[0-9]{1,4}[./-][0-9]{1,2}[./-]")
+_OTHER_DATES: Final = ("%Y/%m/%d", "%Y-%m-%d", "%d %b %Y", "%d %B %Y", "%b %d %Y", "%B %d %Y")  # not 01/02/2030, which has two readings
 
 
 def parse_time(text: object, field: str) -> float:
@@ -41,6 +43,9 @@ def _moment(text: str, field: str, now: float, direction: int) -> float:
         return now
     if (days := _DAYS_FROM_TODAY.get(text.lower())) is not None:
         return (now // DAY_S + days) * DAY_S
+    for form in _OTHER_DATES:
+        with suppress(ValueError):
+            return dt.datetime.strptime(text.replace(",", ""), form).replace(tzinfo=dt.UTC).timestamp()
     if _DATE.match(text):
         return parse_time(text, field)
     if not text.lstrip()[:1].isdigit():
