@@ -100,9 +100,12 @@ def test_tenants_share_no_prefix_cache_and_hits_are_reported(roost):
     def cached_tokens(tenant, path, **fields):
         body = json.dumps({"model": "smol", "max_tokens": 1, **fields}).encode()
         envelope = worker_pb2.GenerateRequest(model="smol", tenant=tenant)
+        request = worker_pb2.ForwardRequest(
+            envelope=envelope, method="POST", path=path, headers=["content-type", "application/json"], body=body
+        )
         with roost.cluster.worker(WORKER) as stub:
-            events = stub.Forward(worker_pb2.ForwardRequest(envelope=envelope, method="POST", path=path, body=body), timeout=HANG_TIMEOUT_S)
-            usage = json.loads(b"".join(event.chunk.body for event in events))["usage"]
+            events = stub.Forward(request, timeout=HANG_TIMEOUT_S)
+            usage = json.loads(b"".join(event.http.body for event in events))["usage"]
         return (usage.get("prompt_tokens_details") or {}).get("cached_tokens") or 0
 
     text = "tide " * 150  # more than one block of the cache
