@@ -67,6 +67,8 @@ class FlowConfig:
     - `scheduler_failover_s`: the timeout per scheduler if there are several. It doubles after each round without a response.
     - `resume`: what to do if the worker is lost after the first token.
     - `silence_s`: how long a worker may send nothing before it counts as lost.
+    - `path`: the URL path of a forwarded request.
+    - `unfit_models`: if the request names a group, its models that cannot serve it.
     """
 
     timeout_s: float
@@ -78,6 +80,8 @@ class FlowConfig:
     resume: ResumePolicy = ResumePolicy.FAST
     silence_s: float = SILENCE_S
     backoff: Backoff = field(default_factory=Backoff)
+    path: str = ""
+    unfit_models: tuple[str, ...] = ()
 
     def __post_init__(self) -> None:
         if not 0 < self.timeout_s <= MAX_TIMEOUT_S:

@@ -49,6 +49,7 @@ class Emit:
     """An action for the client: deliver a stream event, such as a token, to the code that requested the generation."""
 
     step: Accepted | Progress | Resumed | Token | HttpChunk | Completed
+    held: HttpChunk | None = None  # to deliver before a Completed: the events of a stream that had no token
 
 
 @value

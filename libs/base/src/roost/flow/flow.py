@@ -6,6 +6,7 @@
 4. After the first token, send the tokens so far to the next worker, which resumes from there.
 
 A request for a group tries the next model if one fails before the first token. After that token it keeps its model.
+While it has a next model, a relayed stream's first events are held back until one has a token.
 
 Invariants: tokens are emitted once each and in order, across workers; an event with no transition raises InvalidTransition; DONE and FAILED
 are final; the flow ends by its deadline if the driver calls `handle_timer` at `next_timer`.
@@ -14,6 +15,7 @@ are final; the flow ends by its deadline if the driver calls `handle_timer` at `
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
+from dataclasses import replace
 from typing import Final, Generic
 
 from roost.cluster.errors import HandedOver, NoCapacity, NoWorkers, RoostError
@@ -27,12 +29,14 @@ from roost.flow.schedulers import SchedulerPool, SchedulerRound
 from roost.flow.stream_events import Accepted, Completed, Phase, Progress, Resumed, ResumePolicy, Started, Token
 from roost.flow.transcript import Transcript
 from roost.flow.transitions import FlowAction, FlowState, Trigger, transition_of
-from roost.flow.worker_failures import FailureKind, WorkerFailures, is_model_failure, rejection_for_length
+from roost.flow.worker_failures import FailureKind, WorkerFailures, is_model_failure, model_failure_in
 from roost.placement.rng import Rng
 from roost.relay.messages import HttpChunk
+from roost.relay.routes import counts_streamed_tokens
 
 MIN_TIMEOUT_S: Final = 0.001  # no call gets a zero timeout
 RESERVED_ATTEMPTS: Final = 2  # attempts not spent on remembered workers, saved for when a scheduler is back
+MAX_HELD_BYTES: Final = 1024 * 1024  # of events without a token
 _NO_WORKERS: Final[frozenset[str]] = frozenset()
 _OVER: Final = frozenset({FlowState.DONE, FlowState.FAILED})
 _PAUSES: Final = frozenset({FlowState.WAITING, FlowState.RESUMING})
@@ -65,6 +69,7 @@ class Flow(Generic[TargetT, DecisionT]):
         "_decision",
         "_expects_heartbeats",
         "_failures",
+        "_held",
         "_last_message_at",
         "_lost_worker",
         "_may_wait",
@@ -108,6 +113,7 @@ class Flow(Generic[TargetT, DecisionT]):
         self._failures: WorkerFailures | None = None
         self._decision: DecisionT | None = None
         self._transcript = Transcript()
+        self._held: HttpChunk | None = None  # the current worker's events so far, if none has a token
         self._expects_heartbeats = False  # the current worker sends heartbeats, so silence means failure
         self._lost_worker = ""  # the worker that the stream last failed over from
         self._last_message_at = now  # start of the current silence
@@ -144,7 +150,9 @@ class Flow(Generic[TargetT, DecisionT]):
         if self.state is FlowState.ASKING and type(event) is not Unreachable:
             self._round.record_success(now)
         if self._decision is not None and self._decision.has_fallback and not self._transcript.has_output:
-            event = _with_fallback(event)
+            event = _with_fallback(event, self._config.path)
+            if type(event) is HttpChunk and event.is_stream and (event := self._hold_back(event)) is self._held:
+                return Continue()
         if type(event) is Token:
             if event.index != self._transcript.tokens.count:
                 event = WorkerLost(f"sent token {event.index}, expected token {self._transcript.tokens.count}")
@@ -156,6 +164,14 @@ class Flow(Generic[TargetT, DecisionT]):
             mismatch = self._transcript.resume_mismatch(event, self._config.resume)
             event = WorkerLost(mismatch, FailureKind.CANNOT_RESUME) if mismatch else event
         return self._step(_TRIGGERS.get(type(event)) or _classify_rejection(event), event, now)
+
+    def _hold_back(self, chunk: HttpChunk) -> HttpChunk:
+        """Return a stream's chunk joined to those held back. Hold that back in turn if it has no token."""
+        if (held := self._held) is not None:
+            chunk = replace(held, body=held.body + chunk.body, tokens=chunk.tokens)
+        is_empty = not chunk.tokens and len(chunk.body) < MAX_HELD_BYTES and counts_streamed_tokens(self._config.path)
+        self._held, self._expects_heartbeats = chunk if is_empty else None, True
+        return chunk
 
     def reset_silence(self, now: float) -> None:
         """Restart the stream's idle timeout. Call this after the client paused reading, so that the pause is not blamed on the worker."""
@@ -253,8 +269,13 @@ class Flow(Generic[TargetT, DecisionT]):
         deadline_s = left_s if config.is_timeout_explicit else 0.0
         if self._run.high_s and deadline_s and not self._transcript.has_output:  # a resumed stream needs only the rest of its run time
             deadline_s -= self._run.reserve_s(left_s)
-        failed_models = () if failures is None else failures.failed_models
-        return CallScheduler(self._round.next(), excluded, self._may_wait and not excluded, deadline_s, self._kept_model, failed_models)
+        return CallScheduler(self._round.next(), excluded, self._may_wait and not excluded, deadline_s, self._kept_model, self._ruled_out)
+
+    @property
+    def _ruled_out(self) -> tuple[str, ...]:
+        """The group's models that cannot serve the request, or have failed it."""
+        unfit = self._config.unfit_models
+        return unfit if self._failures is None else unfit + self._failures.failed_models
 
     @property
     def _kept_model(self) -> str:
@@ -269,7 +290,7 @@ class Flow(Generic[TargetT, DecisionT]):
         failures = self._failures
         if failures is None or failures.count + RESERVED_ATTEMPTS < failures.limit:
             decision = self._recall(_NO_WORKERS if failures is None else failures.excluded)
-            if decision is not None and self._kept_model in ("", decision.model):
+            if decision is not None and self._kept_model in ("", decision.model) and decision.model not in self._config.unfit_models:
                 self._round.end_failed_round()
                 return self._step(Trigger.RECALLED, Decided(decision), now)
         return self._step(Trigger.ALL_TRIED, None, now)
@@ -278,7 +299,7 @@ class Flow(Generic[TargetT, DecisionT]):
         assert isinstance(event, Decided)  # noqa: S101  # guaranteed by TABLE
         self._decision = event.decision
         self.attempt += 1
-        self._expects_heartbeats = False
+        self._expects_heartbeats, self._held = False, None
         previous = "" if self._failures is None else str(self._failures.failures[-1])
         waited_s = min(MAX_WAITED_S, max(0.0, now - self._began_at))
         left_s = max(MIN_TIMEOUT_S, self.deadline - now)
@@ -309,7 +330,10 @@ class Flow(Generic[TargetT, DecisionT]):
         assert isinstance(event, (Accepted, Progress, Completed))  # noqa: S101  # guaranteed by TABLE
         if type(event) is Accepted:
             self._transcript.on_accepted(event)
-            self._expects_heartbeats |= bool(event.fingerprint) or event.seed is not None  # older workers send neither, and no heartbeats
+            # The oldest workers send none of these, and no heartbeats.
+            self._expects_heartbeats |= bool(event.fingerprint or event.model) or event.seed is not None
+        elif type(event) is Completed:
+            return Emit(event, self._held)
         elif type(event) is Progress:
             self._round.is_waiting = self._expects_heartbeats = True
             if event.fetched_bytes and not self._config.is_timeout_explicit:  # the worker ends a download that stalls
@@ -439,9 +463,9 @@ class Flow(Generic[TargetT, DecisionT]):
         return f"<Flow {self.state.value}{worker}, attempt {self.attempt}, {self.token_count} tokens, {self._failures or 'no failures'}>"
 
 
-def _with_fallback(event: FlowEvent[DecisionT]) -> FlowEvent[DecisionT]:
+def _with_fallback(event: FlowEvent[DecisionT], path: str) -> FlowEvent[DecisionT]:
     """Turn a failure of a group's model into the event that makes the request try the next model."""
-    if type(event) is HttpChunk and (error := rejection_for_length(event)) is not None:
+    if type(event) is HttpChunk and (error := model_failure_in(event, path)) is not None:
         return WorkerRejected(error, FailureKind.MODEL_FAILED)
     if type(event) is WorkerRejected and is_model_failure(event.error, event.kind):
         return WorkerRejected(event.error, FailureKind.MODEL_FAILED)

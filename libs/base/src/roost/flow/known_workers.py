@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import OrderedDict
 from collections.abc import Collection
 from dataclasses import dataclass, field
-from typing import Final, Generic
+from typing import Final, Generic, NamedTuple
 
 from roost.cluster.worker_state import CacheResult
 from roost.flow.events import DecisionT
@@ -14,6 +14,15 @@ MAX_MODELS: Final = 256  # least recently used models are dropped first
 MAX_WORKERS: Final = 16  # per model
 STALE_AFTER: Final = 100  # requests served by other workers; 1 of 16 equal workers is skipped this often with probability 1/600
 _COLD_START = CacheResult.COLD_START  # cached: enum member lookup is slow
+
+
+class KnownWorker(NamedTuple):
+    """A worker that has served requests for `name`. If that is a group, `chosen` is the model."""
+
+    name: str
+    worker_id: str
+    address: str
+    chosen: str
 
 
 @dataclass(slots=True)
@@ -56,6 +65,15 @@ class KnownWorkers(Generic[DecisionT]):
         workers[worker_id] = decision, entry.requests
         if len(self._by_model) > MAX_MODELS:
             self._by_model.popitem(last=False)
+
+    def items(self) -> list[tuple[str, DecisionT]]:
+        """Return each model with the last routing decision for each of its recent workers."""
+        return [
+            (model, decision)
+            for model, entry in self._by_model.items()
+            for decision, last in entry.workers.values()
+            if entry.requests - last < STALE_AFTER
+        ]
 
     def has_workers(self, model: str) -> bool:
         """Return whether any worker is remembered for the model."""

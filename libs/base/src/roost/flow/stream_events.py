@@ -54,6 +54,7 @@ class Accepted:
 
     `seed` is the sampling seed in effect, or None without sampling. `fingerprint` identifies the worker's model weights and engine
     settings, or is empty if not known yet. `resumed_from` is the index of the first token that this worker will send.
+    `model` has any alias resolved, and is empty from an older worker. `is_waiting` is known only with the option `reports_start`.
     """
 
     request_id: str
@@ -63,6 +64,8 @@ class Accepted:
     seed: int | None = None
     fingerprint: str = ""
     resumed_from: int = 0
+    model: str = field(default="", compare=False)
+    is_waiting: bool = False
 
 
 @dataclass(frozen=True, slots=True)

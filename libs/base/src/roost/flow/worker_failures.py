@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import enum
+import re
 from collections.abc import Mapping
 from typing import Final
 
@@ -21,6 +22,7 @@ from roost.cluster.errors import (
 from roost.flow.errors import Failure, NoWorkerTookIt
 from roost.placement.request import MAX_EXCLUDED
 from roost.relay.messages import HttpChunk
+from roost.relay.routes import TRANSLATED_PATHS
 
 
 class FailureKind(enum.Enum):
@@ -52,6 +54,13 @@ _NO_RESPONSE: Final = frozenset({FailureKind.LOST, FailureKind.SILENT})
 _MODEL_FAILURES: Final = frozenset({FailureKind.BUSY, FailureKind.LOST, FailureKind.CANNOT_LOAD, FailureKind.TOO_SMALL})
 MAX_TOO_SMALL: Final = 2  # workers to try with an oversized request; each try may cost a model load
 _WORKER_SPECIFIC_FIELDS: Final = frozenset({"input", "max_tokens", "messages", "prompt", "request"})  # their limits differ between workers
+_ERROR_BYTES: Final = 600  # hold a server's message; what follows may quote the request
+_ABILITY: Final = re.compile(r"tool|function.?call|image|vision|audio|video|multi.?modal", re.IGNORECASE)
+_LACK: Final = re.compile(
+    r"(not|n't|un|no endpoints found that) ?(currently )?support|only support|supports only|not enabled|not a multi.?modal"
+    r"|requires --|at most 0 |missing data required",
+    re.IGNORECASE,
+)
 
 
 def failure_kind_of(error: RoostError) -> FailureKind | None:
@@ -63,13 +72,27 @@ def failure_kind_of(error: RoostError) -> FailureKind | None:
 
 def is_model_failure(error: RoostError, kind: FailureKind | None) -> bool:
     """Return whether a worker's error is a reason to try another model of a group. A drain or a migration is not."""
+    if isinstance(error, InvalidField) and _names_missing_ability(str(error)):
+        return True
     return kind in _MODEL_FAILURES and not isinstance(error, StaleAttempt)
 
 
-def rejection_for_length(chunk: HttpChunk) -> InvalidField | None:
-    """Return the error of a relayed response that rejects the prompt as too long, or None for any other."""
-    is_too_long = chunk.status == 413 or (chunk.status >= 400 and b"context_length_exceeded" in chunk.body)
-    return InvalidField("messages", "is too long for the model's context") if is_too_long else None
+def model_failure_in(chunk: HttpChunk, path: str) -> InvalidField | None:
+    """Return the error of a relayed response that another model of a group may not give, or None for any other response."""
+    if chunk.status < 400:
+        return None
+    if chunk.status == 413 or b"context_length_exceeded" in chunk.body:
+        return InvalidField("messages", "is too long for the model's context")
+    if chunk.status == 410 or (chunk.status == 404 and path not in TRANSLATED_PATHS):
+        return InvalidField("model", f"is gone: its server returned {chunk.status}")
+    if _names_missing_ability(chunk.body[:_ERROR_BYTES].decode("utf-8", "replace")):
+        return InvalidField("model", "cannot take the request's tools or media")
+    return None
+
+
+def _names_missing_ability(message: str) -> bool:
+    """Return whether an error says that the model takes no tools or media. Servers have no code for that."""
+    return _ABILITY.search(message) is not None and _LACK.search(message) is not None
 
 
 class WorkerFailures:

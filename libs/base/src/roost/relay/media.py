@@ -11,8 +11,8 @@ MEDIA_BYTES: Final = 2048  # stand for one file: about 500 tokens of text, which
 _STEP: Final = MEDIA_BYTES // 2  # a longer string covers one whole step
 _SAMPLED_BYTES: Final = 16_384  # of a file, for its checksum; a false match costs only a prefill
 _MAX_STRINGS: Final = 1024  # per prompt, to bound the time that a request can take
-# What precedes base64 data in the APIs of OpenAI, Anthropic and llama.cpp, up to the string's opening quote.
-_MEDIA_KEY: Final = re.compile(rb'"(?:data|url|file_data|multimodal_data)"\s{0,16}:[\s\[]{0,64}"$')
+# What precedes base64 data in the APIs of OpenAI, Anthropic and model servers, up to the string's opening quote.
+_MEDIA_KEY: Final = re.compile(rb'"(?:\w{0,24}_)?(?:data|url|images?|audio|video|file|mask|b64_json|base64)"\s{0,16}:[\s\[]{0,64}"$')
 _NEXT_IN_LIST: Final = re.compile(rb'"\s{0,16},\s{0,64}"')
 
 

@@ -99,6 +99,9 @@ ROUTES: Final = (
     Route("/v2/models/{model}", model_in=ModelIn.PATH, method="GET"),
 )
 
+TRANSLATED_PATHS: Final = frozenset({RESPONSES.path, MESSAGES.path, COUNT_TOKENS.path})
+"""A gateway sends such a request again as a chat, if the server lacks the route."""
+
 _BY_PATH: Final[Mapping[tuple[str, str], Route]] = {(route.method, route.path): route for route in ROUTES if "{" not in route.path}
 _PATTERNS: Final = tuple(
     (route, re.compile(route.path.replace("{model}", "(?P<model>(?:(?!/versions/).)+?)").replace("{version}", r"\w[\w.-]*")))
@@ -115,6 +118,12 @@ def find_route(method: str, path: str) -> tuple[Route, str] | None:
         if route.method == method and (found := pattern.fullmatch(path)):
             return route, f"{path[: found.start('model')]}{{model}}{path[found.end('model') :]}"
     return None
+
+
+def counts_streamed_tokens(path: str) -> bool:
+    """Return whether workers know which events of this path's streams hold tokens."""
+    route = _BY_PATH.get(("POST", path))
+    return route is not None and route.stream is not StreamFormat.OTHER
 
 
 def model_in_path(path: str, template: str) -> str:

@@ -7,7 +7,7 @@ import math
 import random
 import secrets
 import uuid
-from collections.abc import AsyncGenerator, Callable, Iterator, Sequence
+from collections.abc import AsyncGenerator, Callable, Iterable, Iterator, Sequence
 from contextlib import aclosing, suppress
 from functools import partial
 from types import TracebackType
@@ -48,7 +48,7 @@ from roost.cluster.tracking.run_times import UNKNOWN_RUN, RunTimes
 from roost.flow.config import DEFAULT_TIMEOUT_S, MAX_ATTEMPTS, SCHEDULER_FAILOVER_S, SILENCE_S, WAITING_SILENCE_S, FlowConfig
 from roost.flow.effects import CallScheduler
 from roost.flow.flow import Flow
-from roost.flow.known_workers import KnownWorkers
+from roost.flow.known_workers import KnownWorker, KnownWorkers
 from roost.flow.schedulers import SchedulerPool
 from roost.flow.stream_events import ResumePolicy
 from roost.placement.request import PlacementRequest
@@ -121,6 +121,16 @@ class RoostClient:
         await self._stream_channels.close()
         await self._worker_channels.close()
         await self._channels.close()
+
+    def known_workers(self) -> list[KnownWorker]:
+        """Return the workers that the client would call if no scheduler responded."""
+        return [KnownWorker(name, each.worker_id, each.worker_address, each.model) for name, each in self._known_workers.items()]
+
+    def add_known_workers(self, workers: Iterable[KnownWorker]) -> None:
+        """Take over the `known_workers` of an earlier client, such as before a restart."""
+        for each in workers:
+            wire = scheduler_pb2.ScheduleResponse(worker_id=each.worker_id, worker_address=each.address, model=each.chosen)
+            self._known_workers.record(each.name, decision_from_wire(wire), None)
 
     async def schedule(  # noqa: PLR0913 - each is a field of the RPC
         self,
@@ -199,6 +209,8 @@ class RoostClient:
             scheduler_timeout_s=min(self._timeout_s, WAITING_SILENCE_S) if self._known_workers.has_workers(model) else self._timeout_s,
             resume=options.get("resume", ResumePolicy.FAST),
             silence_s=options.get("silence_s", SILENCE_S),
+            path="" if forward is None else forward.http.path,
+            unfit_models=options.get("unfit_models", ()),
         )
 
         def recall(excluded: frozenset[str]) -> Decision | None:

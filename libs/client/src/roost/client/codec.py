@@ -94,6 +94,8 @@ def accepted_from_wire(wire: worker_pb2.GenerationAccepted) -> Accepted:
         wire.seed if wire.HasField("seed") else None,
         wire.fingerprint,
         wire.resumed_from,
+        wire.model,
+        wire.is_waiting,
     )
 
 

@@ -206,7 +206,7 @@ class GenerationRun:
         self._failover = FailoverCheck(flow, channels)
         self._timer = DeadlineTimer(self._failover.start)
 
-    async def events(  # noqa: C901  # hot path: kept in one generator
+    async def events(  # noqa: C901, PLR0912  # hot path: kept in one generator
         self, request: worker_pb2.GenerateRequest, on_completed: Callable[[Completed], None], on_deadline_miss: Callable[[], None]
     ) -> AsyncGenerator[Event | HttpChunk, None]:
         """Run the request, and yield a Scheduled event each time a worker is chosen, followed by that worker's events.
@@ -221,6 +221,8 @@ class GenerationRun:
                     step = effect.step
                     if type(step) is Completed:
                         on_completed(step)
+                        if effect.held is not None:
+                            yield effect.held
                         yield step
                         return
                     yield step
