@@ -13,6 +13,7 @@ from command_pages import commands_markdown, manual_page
 from prometheus_client import CollectorRegistry
 from prometheus_client.metrics import MetricWrapperBase
 
+from roost.cluster.lineage import Lineage
 from roost.cluster.model_spec import engine_kind, engine_names
 from roost.coordinator.metrics import CoordinatorMetrics
 from roost.coordinator.settings import CoordinatorSettings
@@ -94,7 +95,7 @@ def parts() -> dict[str, str]:
     WorkerMetrics(worker)
     GossipMetrics(gossip, "weighted-score")
     GatewayMetrics(gateway)
-    RequestRecorder((), None, DOCS, gateway, KeyRing())
+    RequestRecorder((), None, DOCS, gateway, KeyRing(), Lineage)
     Spool(DOCS, worker)
     return {
         "coordinator-settings": settings_table(CoordinatorSettings),

@@ -6,6 +6,7 @@ import grpc
 from hang_timeout import HANG_TIMEOUT_S
 from prometheus_client import CollectorRegistry
 
+from roost.cluster.lineage import Lineage
 from roost.service.records.sender import RecordSender
 from roost.service.records.spool import BLOCK_BYTES, Spool
 from roost.v1.records_pb2 import AddRecordsResponse, RecordBatch
@@ -74,7 +75,9 @@ async def test_an_unreadable_file_is_sent_later_in_order_and_a_newer_versions_fi
     newer.write_bytes(b"roost records 2\nnew")
     server, coordinator = grpc.aio.server(), Coordinator()
     add_RecordsServicer_to_server(coordinator, server)
-    sender = RecordSender([f"127.0.0.1:{server.add_insecure_port('127.0.0.1:0')}"], None, tmp_path, registry := CollectorRegistry())
+    sender = RecordSender(
+        [f"127.0.0.1:{server.add_insecure_port('127.0.0.1:0')}"], None, tmp_path, registry := CollectorRegistry(), Lineage
+    )
     unreadable.rename(tmp_path / "away")
     unreadable.mkdir()  # fails a read even for root
     await server.start()

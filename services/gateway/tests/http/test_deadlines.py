@@ -19,7 +19,7 @@ async def complete(client, *, stream=False, **options):
     ("headers", "sdk_timeout_s", "stream", "expected_s"),
     [
         ({"x-roost-timeout": "100.5"}, 600, True, 100.5),
-        ({"x-roost-timeout": "300"}, 200, False, 200),
+        ({"x-roost-timeout": "5m"}, 200, False, 200),
         ({}, 200, False, 200),
         ({}, 200, True, 0),
         ({}, 600, False, 0),
@@ -35,7 +35,7 @@ async def test_the_earliest_deadline_in_the_headers_reaches_the_worker(*, client
     assert expected_s * 0.7 <= worker.requests[0].time_left_s <= expected_s
 
 
-@pytest.mark.parametrize("value", ["0", "-1", "10s", "nan", "inf", "1e9", ""])
+@pytest.mark.parametrize("value", ["0", "-1", "10M", "nan", "inf", "1e9", ""])
 async def test_an_invalid_timeout_header_is_rejected_by_name(client, value):
     with pytest.raises(openai.BadRequestError) as rejected:
         await complete(client, extra_headers={"x-roost-timeout": value})

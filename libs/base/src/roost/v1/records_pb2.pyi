@@ -240,8 +240,16 @@ class AddRecordsRequest(_message.Message):
 
     BATCHES_FIELD_NUMBER: _builtins.int
     TOTALS_SINCE_FIELD_NUMBER: _builtins.int
+    DATABASE_FIELD_NUMBER: _builtins.int
+    REVISION_FIELD_NUMBER: _builtins.int
     totals_since: _builtins.float
     """Return the totals that have changed since this `as_of`, or all for 0. Unset: none."""
+    database: _builtins.str
+    """The identity of the database that the sender follows. Empty: unknown."""
+    revision: _builtins.int
+    """The revision of the sender's copy. A coordinator with another database rejects the call, so the batches stay in the spool.
+    0: any database.
+    """
     @_builtins.property
     def batches(self) -> _containers.RepeatedCompositeFieldContainer[Global___RecordBatch]:
         """May be empty."""
@@ -251,10 +259,12 @@ class AddRecordsRequest(_message.Message):
         *,
         batches: _abc.Iterable[Global___RecordBatch] | None = ...,
         totals_since: _builtins.float | None = ...,
+        database: _builtins.str = ...,
+        revision: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_totals_since", b"_totals_since", "totals_since", b"totals_since"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_totals_since", b"_totals_since", "batches", b"batches", "totals_since", b"totals_since"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_totals_since", b"_totals_since", "batches", b"batches", "database", b"database", "revision", b"revision", "totals_since", b"totals_since"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__totals_since: _TypeAlias = _typing.Literal["totals_since"]  # noqa: Y015
     _WhichOneofArgType__totals_since: _TypeAlias = _typing.Literal["_totals_since", b"_totals_since"]  # noqa: Y015

@@ -29,6 +29,7 @@ from roost.gateway.metrics import GatewayMetrics
 from roost.gateway.open_requests import OpenRequests, TrackingInterceptor
 from roost.gateway.playground import GatewayPlayground
 from roost.gateway.records.recorder import RequestRecorder
+from roost.gateway.saved_routes import SavedRoutes
 from roost.gateway.servicers.endpoint_picker import EndpointPicker
 from roost.gateway.servicers.inference import InferenceServicer
 from roost.gateway.servicers.open_inference import OpenInferenceServicer
@@ -81,11 +82,19 @@ async def gateway(settings: GatewaySettings, *, stop_grace_s: float | None = Non
         spans = stack.enter_context(export_spans("gateway"))
         models = ModelDirectory(client, time.monotonic)
         stack.push_async_callback(models.close)
+        await stack.enter_async_context(SavedRoutes(cluster_access.folder, client, models).running())
         generations = Generations(
             client, GatewayMetrics(registry), limits, clock=time.monotonic, tenants=cluster_access.tenants, spans=spans
         )
         generations.model_limits = ModelLimits(cluster_access.keys, models)
-        recorder = RequestRecorder(cluster_access.coordinators, settings.cluster_tls, cluster_access.folder, registry, cluster_access.keys)
+        recorder = RequestRecorder(
+            cluster_access.coordinators,
+            settings.cluster_tls,
+            cluster_access.folder,
+            registry,
+            cluster_access.keys,
+            lambda: cluster_access.follower.last,
+        )
         await stack.enter_async_context(recorder.running())
         generations.recorder = recorder
         requests, origins = OpenRequests(), AllowedOrigins(settings.origins)

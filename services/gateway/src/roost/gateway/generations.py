@@ -26,8 +26,9 @@ from roost.client import (
 )
 from roost.client.forwarding import Forward
 from roost.client.requests import GenerateOptions
+from roost.cluster.chat import Chat
 from roost.cluster.embedding import Embedding, Input
-from roost.cluster.errors import NoCapacity, RoostError
+from roost.cluster.errors import InvalidField, NoCapacity, NotAllowed, NotIdentified, QuotaExceeded, RoostError
 from roost.cluster.names import PRIORITIES
 from roost.cluster.values import value
 from roost.flow.config import MAX_ADMISSION_S
@@ -36,8 +37,10 @@ from roost.gateway.admin.model_limits import ModelLimits
 from roost.gateway.forwarding.failover import StreamComplete
 from roost.gateway.forwarding.model_directory import ModelDirectory
 from roost.gateway.inference_span import InferenceSpan, begin_inference_span
+from roost.gateway.key_checks import KeyChecks
 from roost.gateway.metrics import Exemplar, GatewayMetrics
-from roost.gateway.records.meter import Meter
+from roost.gateway.records.estimates import OutputRates
+from roost.gateway.records.meter import Meter, after
 from roost.gateway.records.recorder import EndedRun, RequestRecorder, runs_of_call
 from roost.relay.messages import HttpChunk
 from roost.service.auth.api_keys import KeyRing
@@ -53,6 +56,7 @@ from roost.service.telemetry.tracing import OpenSpan, Spans, trace_id, tracepare
 
 RETRY_S: Final = 1.0  # retry delay when full; capacity frees up as soon as any request ends
 NAME: Final = "the gateway"
+_CUT_SHORT: Final = (*NOT_FAILED, CallTimedOut.reason.lower())  # outcomes that the model's server is not to blame for
 
 GatewayEvent = Event | HttpChunk
 
@@ -68,6 +72,7 @@ class GatewayRequest:
     options: GenerateOptions = field(default_factory=GenerateOptions)
     user: str = ""
     has_fallback: bool = False  # if the worker cannot forward HTTP, the caller sends the request again over gRPC
+    prompt_index: int | None = None  # of an HTTP request's prompts, if the gateway generates each choice on its own
 
     def within(self, time_left_s: float | None) -> GatewayRequest:
         """Return a copy of this request that times out in `time_left_s` seconds.
@@ -108,6 +113,7 @@ class ServedRequest:
         self.caller = caller.get()
         self.meter = Meter(now)
         self.runs_of_call = runs_of_call.get()
+        self.replaces: list[EndedRun] = []  # failed generations of the same HTTP request
         self.first_token_s = -1.0
         self.tokens = 0
         self.resumes = 0
@@ -188,13 +194,14 @@ class Generations:
         self._spans = Spans() if spans is None else spans
         self._log = get_logger().bind()  # an unbound logger is assembled again for every line
         self._running = 0
+        self._rates = OutputRates()
         self.latest: deque[ServedRequest] = deque(maxlen=LAST_DECISIONS)  # by start time, newest last
         self.traffic = TrafficWindow()
         self.is_stopping = False
         self.recorder: RequestRecorder | None = None
         self.model_limits = ModelLimits(KeyRing(), ModelDirectory(client, clock))  # replaced if the gateway has keys
 
-    async def run(self, request: GatewayRequest) -> AsyncGenerator[GatewayEvent, None]:  # noqa: C901 - one generator for every token
+    async def run(self, request: GatewayRequest) -> AsyncGenerator[GatewayEvent, None]:  # noqa: C901, PLR0912 - one generator for every token
         """Run a generation and yield the events of `RoostClient.generate`. Close the generator to cancel it.
 
         Raises that method's errors, and the gateway's own NoCapacity, NotAllowed, QuotaExceeded and TenantLimit.
@@ -202,13 +209,16 @@ class Generations:
         served = self._admit(request)
         result, falls_back = "cancelled", False
         try:
-            if is_limited := self.model_limits.listed() is not None:
-                await self.model_limits.check(request.model)
-            if served.caller is not None and self.recorder is not None:
-                await self.recorder.check_quota(served.caller)
+            if (checks := self._key_checks(served)) is not None:
+                await checks.admit()
+            if type(request.prompt) is Chat and (request.prompt.options or any(message.more for message in request.prompt.messages)):
+                await self.model_limits.directory.engine_of(request.model)  # lists the models, to know which of a group can take it
             tenant_slot = self._tenants.serving(served.tenant) if self._tenants.is_enabled else nullcontext()
             with tenant_slot:
-                async with aclosing(self._events(served)) as events:
+                events = self._events(served, reports_start=checks is not None)
+                if checks is not None:
+                    events = checks.watch(events, lambda start: served.add(start, self._clock()))
+                async with aclosing(events):
                     async for event in events:
                         if type(event) is Token:
                             served.tokens += 1
@@ -216,8 +226,6 @@ class Generations:
                             served.tokens += event.tokens
                         else:
                             served.add(event, self._clock())
-                            if is_limited and type(event) is Scheduled and served.model != request.model:
-                                await self.model_limits.check(served.model)  # the group may have changed while the request waited
                         if served.tokens and served.first_token_s < 0:
                             self._record_first_token(served)
                         if served.inference_span is not None:
@@ -227,6 +235,8 @@ class Generations:
         except RoostError as error:
             result = (CallTimedOut if isinstance(error, GenerationInterrupted) and error.is_timeout else error).reason.lower()
             falls_back = request.has_fallback and status_of(error) is grpc.StatusCode.UNIMPLEMENTED
+            if isinstance(error, InvalidField | NotAllowed | NotIdentified | QuotaExceeded):
+                served.meter.reject()
             raise
         except StreamComplete:
             result = "ok"
@@ -235,9 +245,20 @@ class Generations:
             self._running -= 1
             self._record_end(served, result, falls_back=falls_back)
 
+    def _key_checks(self, served: ServedRequest) -> KeyChecks | None:
+        """Return the checks for a request whose key has limits. The rerun of a response that has begun needs no quota."""
+        if (identity := served.caller) is None or not identity.is_key:
+            return None
+        has_begun = any(run.used.output_tokens for run in served.replaces)
+        quotas = self.recorder if self.recorder is not None and self.recorder.has_quota(identity) and not has_begun else None
+        if self.model_limits.listed() is None and quotas is None:
+            return None
+        return KeyChecks(identity, served.request.model, self.model_limits, quotas)
+
     def _admit(self, request: GatewayRequest) -> ServedRequest:
         served = ServedRequest(request, tenant_of_caller(), self._clock())
         if served.runs_of_call:  # this one replaces an attempt that has failed
+            served.replaces = [run for run in served.runs_of_call if run.outcome != "ok"]
             served.runs_of_call[:] = [run for run in served.runs_of_call if run.outcome == "ok"]
         if self._running >= self._limits.max_requests:
             self._count_rejection(NoCapacity)
@@ -273,13 +294,14 @@ class Generations:
     def _should_log(self) -> bool:
         return random.random() < self._limits.log_share  # noqa: S311 - log sampling
 
-    def _events(self, served: ServedRequest) -> AsyncGenerator[GatewayEvent, None]:
+    def _events(self, served: ServedRequest, *, reports_start: bool) -> AsyncGenerator[GatewayEvent, None]:
         def on_pause(pause: Pause) -> None:
             """Fail the request if it has been rejected for too long. A request that has already produced a token is exempt.
 
             The time that it waited on a worker or scheduler that then failed does not count.
             """
             now = self._clock()
+            served.meter.add(pause, now)
             if pause.cause is None:
                 served.retrying_since = now
                 return
@@ -293,7 +315,9 @@ class Generations:
         options["request_id"], options["on_pause"] = request.request_id, on_pause
         options["traceparent"] = served.traceparent
         options["timeout_s"] = min(options.get("timeout_s") or self._limits.timeout_s, self._limits.timeout_s)
-        options["tenant"] = served.tenant
+        options["tenant"], options["reports_start"] = served.tenant, reports_start
+        if isinstance(request.prompt, Forward | Chat):
+            options["unfit_models"] = self.model_limits.directory.unfit_models(request.model, request.prompt)
         if self._tenants.is_enabled:
             limits = self._tenants.limits(served.tenant)
             priority, max_priority, options["tenant_weight"] = options.get("priority", 0), limits.priority, limits.weight
@@ -306,10 +330,24 @@ class Generations:
     def _write_record(self, served: ServedRequest, outcome: str) -> None:
         if self.recorder is None:
             return
-        request, now = served.request, self._clock()
-        used = served.meter.used(request.prompt, served.tokens, served.first_token_s, now, has_failed=outcome not in NOT_FAILED)
+        request, meter, now = served.request, served.meter, self._clock()
+        if meter.completed is not None:
+            self._rates.record(served.model, meter.completed)
+        used = meter.used(
+            request.prompt,
+            served.tokens,
+            served.first_token_s,
+            now,
+            has_failed=outcome not in _CUT_SHORT,
+            tokens_per_s=self._rates.of(served.model),
+            max_tokens=request.options.get("max_tokens", 0),
+        )
         at, models = time.time() - (now - served.began_at), (request.model, served.model)
-        run = EndedRun(at, served.caller, request.request_id, request.protocol, *models, served.worker_id, outcome, used)
+        for replaced in served.replaces:
+            at, used = min(at, replaced.at), after(replaced.used, used, is_ok=outcome == "ok")
+        run = EndedRun(
+            at, served.caller, request.request_id, request.protocol, *models, served.worker_id, outcome, used, request.prompt_index
+        )
         if served.runs_of_call is None:
             self.recorder.record((run,))
         else:

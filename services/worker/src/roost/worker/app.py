@@ -100,7 +100,7 @@ async def worker(settings: WorkerSettings, engines: Mapping[str, Engine] | None 
     cluster = ClusterModels(settings, file)
     async with (
         _gpus(settings, file.written) as (gpus, monitor),
-        _worker(settings, ModelSources(settings, file, cluster, engines, gpus, monitor), monitor) as running,
+        _worker(settings, ModelSources(settings, file, cluster, engines, gpus, monitor), cluster, monitor) as running,
     ):
         yield running
 
@@ -125,7 +125,9 @@ async def _gpus(settings: WorkerSettings, catalogue: Catalogue) -> AsyncIterator
 
 
 @asynccontextmanager
-async def _worker(settings: WorkerSettings, sources: ModelSources, monitor: GpuMonitor | None) -> AsyncIterator[RunningWorker]:
+async def _worker(
+    settings: WorkerSettings, sources: ModelSources, cluster: ClusterModels, monitor: GpuMonitor | None
+) -> AsyncIterator[RunningWorker]:
     service_metrics = ServiceMetrics("worker", CollectorRegistry())
     metrics = WorkerMetrics(service_metrics.registry)
     runtime = build_runtime(settings, sources, () if monitor is None else monitor.pools, metrics)
@@ -142,7 +144,9 @@ async def _worker(settings: WorkerSettings, sources: ModelSources, monitor: GpuM
     store.fetch = conversations.fetch
     metrics.watch_conversations(store)
     deliveries = Deliveries(runtime, kv_transfer, metrics, clock=time.monotonic, reader_timeout_s=settings.reader_timeout_s)
-    records = RecordSender(settings.coordinators, settings.coordinator_tls, sources.state_dir, service_metrics.registry)
+    records = RecordSender(
+        settings.coordinators, settings.coordinator_tls, sources.state_dir, service_metrics.registry, lambda: cluster.follower.last
+    )
     runtime.host.history.on_event = partial(_add_record, records, settings)
     with (
         export_spans("worker") as spans,

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import secrets
 import time
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from itertools import islice
 from pathlib import Path
@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Final
 import grpc
 from prometheus_client import CollectorRegistry
 
+from roost.cluster.lineage import Lineage
 from roost.service.process.startup import CannotStart
 from roost.service.records.spool import Spool
 from roost.service.rpc.channels import open_channel
@@ -35,9 +36,15 @@ _DENIALS: Final = (grpc.StatusCode.PERMISSION_DENIED, grpc.StatusCode.UNAUTHENTI
 
 
 class RecordSender:
-    """Add each record to `batch()`. Without `coordinators`, records are discarded. A subclass may ask for the keys' totals."""
+    """Add each record to `batch()`. Without `coordinators`, records are discarded. A subclass may ask for the keys' totals.
 
-    def __init__(self, coordinators: Sequence[str], tls: TlsFiles | None, folder: Path, registry: CollectorRegistry) -> None:
+    `followed` returns the database that the process has its configuration from. No other one gets the records.
+    """
+
+    def __init__(
+        self, coordinators: Sequence[str], tls: TlsFiles | None, folder: Path, registry: CollectorRegistry, followed: Callable[[], Lineage]
+    ) -> None:
+        self._followed = followed
         self.spool = Spool(folder / "spool", registry)
         self._coordinators, self._tls = list(coordinators), tls
         self._batch = RecordBatch(source=_new_source(), sequence=1)
@@ -108,6 +115,7 @@ class RecordSender:
             self._batch.source = _new_source()
         if count == len(held) and not request.ListFields():
             return False
+        request.database, request.revision, _ = self._followed()
         response = await self._call(request)
         await self.answered(request, response, is_last=not held and count == len(self.spool.waiting))
         if response is not None:

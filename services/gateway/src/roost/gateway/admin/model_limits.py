@@ -6,15 +6,16 @@ A LoRA adapter and its base are different models.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from typing import Final
 
 from roost.client import ModelSnapshot
 from roost.cluster.errors import NotAllowed, NotIdentified
-from roost.cluster.models.groups import ModelGroup, members_of
 from roost.gateway.forwarding.model_directory import ModelDirectory
 from roost.service.auth.api_keys import KeyRing
 from roost.service.auth.callers import caller
 from roost.service.catalogue_file import truncate_names
+
+RECENT_S: Final = 1.0  # a list of this age may admit a request, but not reject it
 
 
 class ModelLimits:
@@ -22,7 +23,7 @@ class ModelLimits:
 
     def __init__(self, keys: KeyRing, directory: ModelDirectory) -> None:
         self._keys = keys
-        self._directory = directory
+        self.directory = directory
 
     def listed(self) -> frozenset[str] | None:
         """Return the names that the caller's key lists, or None if the caller may use any model. Raises NotIdentified."""
@@ -32,26 +33,33 @@ class ModelLimits:
             raise NotIdentified
         return key.models
 
-    async def check(self, name: str) -> None:
-        """Raise NotAllowed unless the caller may request this name. Raises ClusterUnreachable if that cannot be told."""
-        if (listed := self.listed()) is not None and name not in listed:
-            await self._directory.ensure_recent()
-            if not _permitted(listed, self._directory.resolve_alias, self._directory.group_of)(name):
-                allowed = ", ".join(truncate_names(sorted(listed), 10))
-                raise NotAllowed(f"the key {getattr(caller.get(), 'name', '')}", f"use the model {name!r}; it may use {allowed}")
+    async def check(self, name: str, *, is_final: bool = False) -> None:
+        """Raise NotAllowed unless the caller may request this name.
+
+        A name that the model list lacks passes, because a restarted scheduler learns the workers' models late. So check the model that
+        serves the request too, with `is_final`.
+        """
+        if (listed := self.listed()) is None or name in listed:
+            return
+        for max_age_s in (RECENT_S, 0.0):
+            await self.directory.update(max_age_s)
+            others = set(self.directory.models_of(name)) - self._allowed(listed)
+            if not others or not (max_age_s or is_final or any(map(self.directory.knows, others))):
+                return
+        raise self.rejection(name)
+
+    def rejection(self, name: str) -> NotAllowed:
+        """Return the error for a name that the caller may not use."""
+        allowed = ", ".join(truncate_names(sorted(self.listed() or ()), 10))
+        return NotAllowed(f"the key {getattr(caller.get(), 'name', '')}", f"use the model {name!r}; it may use {allowed}")
 
     async def models(self) -> tuple[ModelSnapshot, ...]:
         """Return the cluster's models that the caller may use. Raises ClusterUnreachable."""
-        models = await self._directory.fresh()
+        models = await self.directory.fresh()
         if (listed := self.listed()) is None:
             return models
-        permits = _permitted(listed, self._directory.resolve_alias, self._directory.group_of)
-        return tuple(each for each in models if permits(each.model.name))
+        allowed = self._allowed(listed)
+        return tuple(each for each in models if allowed.issuperset(self.directory.models_of(each.model.name)))
 
-
-def _permitted(listed: Iterable[str], resolve: Callable[[str], str], group_of: Callable[[str], ModelGroup | None]) -> Callable[[str], bool]:
-    def models_of(name: str) -> set[str]:
-        return {resolve(member) for member in members_of(name, group_of)}
-
-    allowed = {model for name in listed for model in models_of(name)}
-    return lambda name: bool(models := models_of(name)) and models <= allowed
+    def _allowed(self, listed: frozenset[str]) -> set[str]:
+        return {model for name in listed for model in self.directory.models_of(name)}

@@ -1,4 +1,4 @@
-"""Cache each model's inference engine, from which the gateway decides whether to forward requests as HTTP or convert them to gRPC."""
+"""Cache the cluster's model list: each model's engine, other names and abilities, and each group's models."""
 
 from __future__ import annotations
 
@@ -7,26 +7,51 @@ import math
 from collections.abc import Callable
 from typing import Final
 
+import msgspec
+
 from roost.client import ModelSnapshot, RoostClient
+from roost.client.forwarding import Forward
+from roost.cluster.chat import Chat
 from roost.cluster.model_spec import may_have_http_server
 from roost.cluster.models.aliases import canonical_name, names_by_alias
-from roost.cluster.models.groups import GROUP, ModelGroup, members_of
+from roost.cluster.models.groups import GROUP, MAX_MEMBERS, ModelGroup, members_of
+from roost.gateway.forwarding.needs import has_pictures, has_tools
 
 REFRESH_S: Final = 5.0
-RECENT_S: Final = 1.0  # the oldest list by which a key's limit is judged
-FIRST_LIST_S: Final = 1.0  # how long a request waits for a list that lacks its model
+FIRST_LIST_S: Final = 1.0  # how long a request waits for a new list
 RETRY_FORWARDING_S: Final = 30.0  # after a worker could not forward, as during an upgrade
+
+
+class ListedModel(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
+    """What the gateway keeps of a model, or of a group with its `members`. It is also stored in a file."""
+
+    name: str
+    engine: str
+    aliases: tuple[str, ...] = ()
+    members: tuple[str, ...] = ()
+    lacks_tools: bool = False
+    lacks_pictures: bool = False
+
+
+def _listed(snapshot: ModelSnapshot) -> ListedModel:
+    model = snapshot.model
+    members = () if model.group is None else model.group.models
+    lacks_tools = model.lacks_tools or not may_have_http_server(model.engine)
+    return ListedModel(model.name, model.engine, model.aliases, members, lacks_tools, model.lacks_pictures)
 
 
 class ModelDirectory:
     """Caches each model's inference engine, so that the gateway can choose between proxying HTTP and translating to gRPC.
 
-    A stale entry is harmless: if HTTP forwarding fails, the request falls back to gRPC.
+    A stale entry is harmless: if HTTP forwarding fails, the request falls back to gRPC. The last list stays in use
+    while no scheduler responds.
     """
 
     def __init__(self, client: RoostClient, clock: Callable[[], float]) -> None:
         self._client = client
         self._clock = clock
+        self.listed: tuple[ListedModel, ...] = ()
+        self._models: dict[str, ListedModel] = {}
         self._engines: dict[str, str] = {}
         self._aliases: dict[str, str] = {}
         self._groups: dict[str, ModelGroup] = {}
@@ -38,28 +63,56 @@ class ModelDirectory:
         """Fetch the current model list from the scheduler, cache it and return it. Raises ClusterUnreachable."""
         asked_at = self._clock()
         models = await self._client.models()
-        self._current_at = asked_at
-        self._engines = {snapshot.model.name: snapshot.model.engine for snapshot in models}
-        self._aliases = dict(names_by_alias(snapshot.model for snapshot in models))
-        self._groups = {snapshot.model.name: snapshot.model.group for snapshot in models if snapshot.model.group is not None}
-        for name in self._groups:
-            members = members_of(name, self._groups.get)
-            engines = {self._engines.get(canonical_name(member, self._engines, self._aliases), GROUP) for member in members}
-            self._engines[name] = engines.pop() if len(engines) == 1 else GROUP
+        if asked_at >= self._current_at:
+            self._current_at = asked_at
+            if (listed := tuple(map(_listed, models))) != self.listed:
+                self.restore(listed)
         return models
 
-    async def ensure_recent(self) -> None:
-        """Fetch the model list unless it is at most RECENT_S old. Concurrent callers share one call. Raises ClusterUnreachable."""
-        if self._clock() - self._current_at > RECENT_S:
-            await asyncio.shield(self._refreshing or self._start_refresh())
+    def restore(self, listed: tuple[ListedModel, ...]) -> None:
+        """Use this list until a scheduler sends another. Raises InvalidField."""
+        self._groups = {model.name: ModelGroup(model.members) for model in listed if model.members}
+        self.listed, self._models = listed, {model.name: model for model in listed}
+        self._engines = {model.name: model.engine for model in listed}
+        self._aliases = names_by_alias(listed)
+        for name in self._groups:
+            engines = {self._engines.get(member, GROUP) for member in self.models_of(name)}
+            self._engines[name] = engines.pop() if len(engines) == 1 else GROUP
+
+    async def update(self, max_age_s: float) -> None:
+        """Fetch the list unless it is at most this old. Concurrent callers share one call, and wait up to FIRST_LIST_S from its start.
+
+        Without any list, they wait for the call's end.
+        """
+        since = self._clock() - max_age_s
+        while self._current_at < since:
+            task = self._refreshing or self._start_refresh()
+            asked_at = self._listed_at
+            await asyncio.wait({task}, timeout=max(0.0, asked_at + FIRST_LIST_S - self._clock()) if self.listed else None)
+            if asked_at >= since or not task.done():
+                return
+
+    def knows(self, name: str) -> bool:
+        """Return whether the list has a model or group of exactly this name."""
+        return name in self._models
+
+    def models_of(self, name: str) -> list[str]:
+        """Return the models that may serve a request for a model, alias or group. An unknown name stands for itself."""
+        return list(dict.fromkeys(map(self.resolve_alias, members_of(name, self._groups.get))))
+
+    def unfit_models(self, name: str, prompt: Chat | Forward) -> tuple[str, ...]:
+        """Return a group's models that cannot take a request's tools or pictures. If no model can, none is left out."""
+        if name not in self._groups:
+            return ()
+        models = [self._models[member] for member in self.models_of(name) if member in self._models]
+        needs_tools = any(model.lacks_tools for model in models) and has_tools(prompt)
+        needs_pictures = any(model.lacks_pictures for model in models) and has_pictures(prompt)
+        unfit = tuple(model.name for model in models if (needs_tools and model.lacks_tools) or (needs_pictures and model.lacks_pictures))
+        return () if len(unfit) == len(models) else unfit[:MAX_MEMBERS]
 
     def resolve_alias(self, name: str) -> str:
         """Return the model's name for an alias, and any other name unchanged."""
         return canonical_name(name, self._engines, self._aliases)
-
-    def group_of(self, name: str) -> ModelGroup | None:
-        """Return the group of this name, if there is one."""
-        return self._groups.get(name)
 
     def _start_refresh(self) -> asyncio.Task[tuple[ModelSnapshot, ...]]:
         self._listed_at = self._clock()
@@ -78,6 +131,8 @@ class ModelDirectory:
 
         A group has the engine of its models, or GROUP if they differ.
         """
+        if self._current_at == -math.inf and self.listed:  # the list is from before a restart
+            await self.update(0.0)
         engine = self._engines.get(name) or self._engines.get(canonical_name(name, self._engines, self._aliases), "")
         if self._refreshing is None and (not engine or self._clock() >= self._listed_at + REFRESH_S):
             self._start_refresh()

@@ -1,6 +1,6 @@
 """Read an HTTP request's deadline from its headers. If several headers set a deadline, the earliest applies.
 
-`x-roost-timeout` (seconds) always applies. The timeout headers that Envoy and the OpenAI and Anthropic SDKs add apply only to non-streamed
+`x-roost-timeout` always applies. The timeout headers that Envoy and the OpenAI and Anthropic SDKs add apply only to non-streamed
 requests, because those timeouts may limit the wait for one chunk rather than for the whole stream.
 """
 
@@ -12,6 +12,7 @@ from collections.abc import Mapping
 from typing import Final
 
 from roost.cluster.errors import InvalidField
+from roost.cluster.quantities import parse_duration
 from roost.flow.config import MAX_ADMISSION_S
 from roost.flow.flow import MIN_TIMEOUT_S
 from roost.gateway.http.call import HttpCall
@@ -26,7 +27,7 @@ def time_left_s(call: HttpCall, *, is_stream: bool) -> float | None:
     timeout_s = math.inf
     for name, value in call.headers:
         if name == TIMEOUT_HEADER:
-            seconds = _number(value)
+            seconds = parse_duration(value.decode("latin-1"), name.decode())
             if not 0 < seconds <= MAX_HEADER_TIMEOUT_S:
                 got = value[:20].decode("latin-1")
                 raise InvalidField(

@@ -3,14 +3,18 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
-from roost.client import Accepted, Completed, Phase, Progress, Scheduled
+from roost.client import Accepted, Completed, Pause, Phase, Progress, Scheduled
 from roost.client.forwarding import Forward
-from roost.cluster.chat import text_of_prompt
-from roost.cluster.embedding import Embedding, Input
-from roost.cluster.prefix import TOKEN_BYTES
+from roost.cluster.embedding import Input
 from roost.cluster.worker_state import CacheResult
+from roost.flow.config import MIN_SILENCE_S
+from roost.gateway.records import estimates
+from roost.placement.decision import Action
+from roost.relay.messages import HttpChunk
+
+MIN_WORK_S: Final = 0.5  # an attempt that fails sooner, without output, was turned away
 
 
 class Used(NamedTuple):
@@ -29,54 +33,94 @@ class Used(NamedTuple):
 class Meter:
     """Follows one generation. Without the worker's last event, its figures rest on what the gateway has seen."""
 
-    __slots__ = ("_began_at", "_completed", "_is_loading", "_is_running", "_load_s", "_since")
+    __slots__ = ("_began_at", "_body", "_is_confirmed", "_is_loading", "_is_running", "_load_s", "_lost_s", "_since", "completed")
 
     def __init__(self, now: float) -> None:
         self._began_at = self._since = now  # `_since`: the last time at which it was known to wait
         self._load_s = 0.0  # in the scheduler's queue
+        self._lost_s = 0.0  # for which the longest failed attempt ran
         self._is_loading = self._is_running = False
-        self._completed: Completed | None = None
+        self._is_confirmed = False  # by the worker, which reports on a forwarded request only after a second
+        self._body = b""  # the start of a response that is not streamed
+        self.completed: Completed | None = None
 
     def add(self, event: object, now: float) -> None:
-        """Take an event other than a token."""
+        """Take an event other than a token, or a pause before a retry."""
         if type(event) is Completed:
-            self._completed = event
+            self.completed = event
+        elif type(event) is HttpChunk:
+            self._body = b"" if event.is_stream else event.body
         elif type(event) is Scheduled:
+            self._since, self._is_running, self._is_confirmed = now, event.decision.action is Action.SERVE, False
             if event.decision.waited_for_load and event.attempt == 1:
                 self._load_s = now - self._began_at
         elif type(event) is Accepted:
             self._since, self._is_loading = now, event.cache in (CacheResult.COLD_START, CacheResult.JOIN)
-            self._is_running = not (self._is_loading or event.queue_position)
+            self._is_running = self._is_confirmed = not (self._is_loading or event.queue_position or event.is_waiting)
         elif type(event) is Progress:
-            self._is_running = event.phase in (Phase.PREFILL, Phase.DECODE)
+            self._is_running = self._is_confirmed = event.phase in (Phase.PREFILL, Phase.DECODE)
             if not self._is_running:
                 self._since, self._is_loading = now, self._is_loading or event.phase is Phase.LOADING
+        elif type(event) is Pause:
+            self._lost_s, self._is_running = max(self._lost_s, self._failed_after_s(now)), False
 
-    def used(self, prompt: Input | Forward, tokens: int, first_token_s: float, now: float, *, has_failed: bool) -> Used:
-        """Sum up a generation that has sent `tokens`, the first of them after `first_token_s` (-1.0 if none)."""
-        total_s = now - self._began_at
+    def reject(self) -> None:
+        """Note that the current attempt was rejected, so that its time was no work."""
+        self._is_running = False
+
+    def _failed_after_s(self, now: float) -> float:
+        """Return for how long the current attempt, which has failed, kept a model busy. A worker that stays silent never started it."""
+        ran_s = now - self._since
+        return ran_s if self._is_running and ran_s >= MIN_WORK_S and (self._is_confirmed or ran_s < MIN_SILENCE_S) else 0.0
+
+    def used(  # noqa: PLR0913 - independent facts of the generation
+        self,
+        prompt: Input | Forward,
+        tokens: int,
+        first_token_s: float,
+        now: float,
+        *,
+        has_failed: bool,
+        tokens_per_s: float = estimates.DEFAULT_TOKENS_PER_S,
+        max_tokens: int = 0,
+    ) -> Used:
+        """Sum up a generation that has sent `tokens`, the first of them after `first_token_s` (-1.0 if none). Call it once."""
+        total_s, body, self._body = now - self._began_at, self._body, b""
         head_s, decode_s = (first_token_s, total_s - first_token_s) if first_token_s >= 0 else (total_s, 0.0)
-        if (done := self._completed) is not None:
+        if (done := self.completed) is not None:
             prefill_s, load_s = min(done.timings.prefill_s, head_s), self._load_s + done.timings.load_s
             decode_s = decode_s if done.resumes else done.timings.decode_s
-            usage, is_estimate = done.usage, done.usage.is_estimate and not has_failed
-            counts = usage.prompt_tokens or is_estimate * _estimate(prompt), usage.cached_tokens, usage.completion_tokens
+            counts, is_estimate = (done.usage.prompt_tokens, done.usage.cached_tokens, done.usage.completion_tokens), False
+            if not has_failed and (done.usage.is_estimate or not counts[0]):  # older workers do not mark a missing count
+                counts = counts[0] or estimates.prompt_tokens(prompt), counts[1], counts[2] or estimates.tokens_in_response(prompt, body)
+                is_estimate = counts[0] > 0
         else:
-            is_estimate = tokens > 0 or (self._is_running and not has_failed)
-            prefill_s = max(0.0, self._began_at + head_s - self._since) if self._is_running else 0.0
+            was_cut = self._is_running and not has_failed
+            ran_s = max(self._lost_s, now - self._since if was_cut else self._failed_after_s(now))
+            prefill_s = max(0.0, self._began_at + head_s - self._since) if self._is_running else min(self._lost_s, head_s)
             load_s = head_s if self._is_loading else self._load_s
-            counts = is_estimate * _estimate(prompt), 0, tokens
+            counts = 0, 0, 0
+            if tokens or ran_s or was_cut:
+                counts = estimates.prompt_tokens(prompt), 0, tokens or estimates.unseen_tokens(prompt, ran_s, tokens_per_s, max_tokens)
+            is_estimate = any(counts)
         load_s = min(load_s, head_s - prefill_s)
         return Used(*counts, is_estimate, head_s - prefill_s - load_s, load_s, prefill_s, decode_s)
 
 
-def _estimate(prompt: Input | Forward) -> int:
-    if isinstance(prompt, Forward):
-        return len(prompt.prompt_start) // TOKEN_BYTES
-    return (sum(map(len, prompt.inputs)) if isinstance(prompt, Embedding) else len(text_of_prompt(prompt))) // TOKEN_BYTES
+def after(replaced: Used, used: Used, *, is_ok: bool) -> Used:
+    """Add a generation's times to the one that has replaced it, such as its translation. Tokens count once."""
+    if not is_ok and replaced.output_tokens > used.output_tokens:
+        used = Used(*replaced[:4], *used[4:])
+    waited_s = replaced.queued_s + replaced.prefill_s + replaced.decode_s
+    return used._replace(queued_s=used.queued_s + waited_s, load_s=used.load_s + replaced.load_s)
 
 
-def combined(parts: Sequence[Used]) -> Used:
-    """Sum the generations of one request, such as its choices. The times are those of the slowest."""
-    prompt_tokens, cached_tokens, output_tokens, estimates = map(sum, zip(*(part[:4] for part in parts), strict=True))
-    return Used(int(prompt_tokens), int(cached_tokens), int(output_tokens), bool(estimates), *max((part[4:] for part in parts), key=sum))
+def combined(parts: Sequence[Used], prompt_indexes: Sequence[int | None]) -> Used:
+    """Sum the generations of one request. The choices of one prompt count it once, and the times are those of the slowest."""
+    prompts: dict[int, tuple[int, int]] = {}
+    for at, (part, index) in enumerate(zip(parts, prompt_indexes, strict=True)):
+        which = -1 - at if index is None else index
+        prompts[which] = max(prompts.get(which, (0, 0)), (part.prompt_tokens, part.cached_tokens), key=lambda each: (each[0], -each[1]))
+    prompt_tokens, cached_tokens = map(sum, zip(*prompts.values(), strict=True))
+    output_tokens, is_estimate = sum(part.output_tokens for part in parts), any(part.is_estimate for part in parts)
+    return Used(prompt_tokens, cached_tokens, output_tokens, is_estimate, *max((part[4:] for part in parts), key=sum))

@@ -4,15 +4,17 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from contextvars import ContextVar
 from pathlib import Path
-from typing import Final, NamedTuple
+from typing import Final, NamedTuple, TypeVar
 
 from google.protobuf.message import DecodeError
 from prometheus_client import CollectorRegistry, Counter
 
+from roost.cluster.errors import QuotaExceeded
+from roost.cluster.lineage import Lineage
 from roost.gateway.records.meter import Used, combined
 from roost.gateway.records.quotas import Period, TokenTotals
 from roost.service.auth.api_keys import KeyRing
@@ -28,7 +30,10 @@ from roost.v1.records_pb2 import AddRecordsRequest, AddRecordsResponse, KeyToken
 
 HEADER: Final = b"roost key totals 1\n"  # a serialized AddRecordsResponse follows
 REFRESH_S: Final = 60.0  # of all totals, which a restore of the database may have lowered
-FIRST_ANSWER_S: Final = 3.0  # how long a new gateway holds a request with a quota for the coordinator's totals
+FIRST_ANSWER_S: Final = 1.0  # requests with a quota wait for the coordinator's totals until this long after the first question
+START_NEWS_S: Final = 0.05  # a request may just have got the slot of the one that spent the quota; its worker reports that in this time
+
+T = TypeVar("T")
 
 
 class EndedRun(NamedTuple):
@@ -43,6 +48,7 @@ class EndedRun(NamedTuple):
     worker: str
     outcome: str
     used: Used
+    prompt_index: int | None = None  # as in GatewayRequest
 
 
 runs_of_call: ContextVar[list[EndedRun] | None] = ContextVar("runs_of_call", default=None)
@@ -52,13 +58,23 @@ runs_of_call: ContextVar[list[EndedRun] | None] = ContextVar("runs_of_call", def
 class RequestRecorder(RecordSender):
     """Sends the gateway's records, and checks quotas. It starts with the totals and the spool in `folder`."""
 
-    def __init__(self, coordinators: Sequence[str], tls: TlsFiles | None, folder: Path, registry: CollectorRegistry, keys: KeyRing) -> None:
-        super().__init__(coordinators, tls, folder, registry)
+    def __init__(
+        self,
+        coordinators: Sequence[str],
+        tls: TlsFiles | None,
+        folder: Path,
+        registry: CollectorRegistry,
+        keys: KeyRing,
+        followed: Callable[[], Lineage],
+    ) -> None:
+        super().__init__(coordinators, tls, folder, registry, followed)
         self._keys, self._file = keys, folder / "key-totals"
         self._totals = TokenTotals()
         self._saved: dict[Period, int] = {}
         self._as_of = self._refresh_at = 0.0
         self._has_asked = asyncio.Event()
+        self._asked_at: float | None = None  # for the first totals
+        self._queued: dict[str, dict[asyncio.Timeout, QuotaExceeded | None]] = {}  # by key: each waiting request, and what ends it
         self._tenants, self._models = BoundedLabels(), BoundedLabels()
         text = "Tokens of finished requests, by kind: prompt, cached (a part of the prompt) or output."
         self._tokens = Counter("roost_gateway_usage_tokens", text, ["tenant", "model", "kind"], registry=registry)
@@ -69,20 +85,59 @@ class RequestRecorder(RecordSender):
         for batch in filter(None, map(self.spool.read, self.spool.waiting)):
             self._totals.add(batch.requests)
 
+    def has_quota(self, identity: Caller | None) -> bool:
+        """Return whether the caller has a key with a quota."""
+        return identity is not None and identity.is_key and identity.name in self._keys.with_quota
+
     async def check_quota(self, identity: Caller) -> None:
         """Raise QuotaExceeded if the caller's key has used its tokens."""
-        if identity.is_key and identity.name in self._keys.with_quota and (key := self._keys.get(identity.name)) is not None:
+        if self.has_quota(identity):
             if not self._has_asked.is_set():
-                with suppress(TimeoutError):
-                    await asyncio.wait_for(self._has_asked.wait(), FIRST_ANSWER_S)
+                self._asked_at = self._asked_at or time.monotonic()
+                self._is_due.set()
+                if (left_s := self._asked_at + FIRST_ANSWER_S - time.monotonic()) > 0:
+                    with suppress(TimeoutError):
+                        await asyncio.wait_for(self._has_asked.wait(), left_s)
+            self._check(identity.name)
+
+    def _check(self, name: str) -> None:
+        if (key := self._keys.get(name)) is not None:
             self._totals.check(key, time.time())
+
+    async def unless_spent(self, identity: Caller, event: Awaitable[T]) -> T:
+        """Await the next event of a queued request. Cancel that and raise QuotaExceeded once the caller's key has used its tokens."""
+        waits, wait = self._queued.setdefault(identity.name, {}), asyncio.timeout(None)
+        waits[wait] = None
+        try:
+            async with wait:
+                self._end_waits(identity.name, only=wait)
+                return await event
+        except TimeoutError as timeout:
+            raise waits[wait] or timeout from None
+        finally:
+            del waits[wait]
+            if not waits:
+                del self._queued[identity.name]
+
+    def _end_waits(self, name: str, only: asyncio.Timeout | None = None) -> None:
+        if (waits := self._queued.get(name)) is None:
+            return
+        for wait in waits if only is None else (only,):
+            if waits[wait] is None:
+                try:
+                    self._check(name)  # for each, since requests cannot share an exception
+                except QuotaExceeded as error:
+                    waits[wait] = error
+                    wait.reschedule(asyncio.get_running_loop().time() + START_NEWS_S)
+                else:
+                    return
 
     def record(self, runs: Sequence[EndedRun], route: str = "", request_id: str = "") -> None:
         """Write the record of a request that consisted of these generations."""
         run, used = runs[-1], runs[-1].used
         if len(runs) > 1:  # the first error cancels the other choices
             run = max(runs, key=lambda each: (each.outcome != "ok", each.outcome != "cancelled"))._replace(at=min(each.at for each in runs))
-            used = combined([each.used for each in runs])
+            used = combined([each.used for each in runs], [each.prompt_index for each in runs])
         tenant = "" if run.caller is None else run.caller.tenant
         record = self.batch().requests.add(
             at=run.at,
@@ -98,6 +153,7 @@ class RequestRecorder(RecordSender):
         )
         if run.caller is not None:
             self._totals.add((record,))
+            self._end_waits(record.key)
         for kind, tokens in zip(("prompt", "cached", "output"), used, strict=False):
             if tokens:
                 self._tokens.labels(self._tenants.label_for(tenant or OTHERS), self._models.label_for(run.model), kind).inc(tokens)
@@ -105,8 +161,9 @@ class RequestRecorder(RecordSender):
     def new_request(self) -> AddRecordsRequest:
         if not self._keys.with_quota:
             self._has_asked.clear()
-            self._refresh_at = 0.0
+            self._refresh_at, self._asked_at = 0.0, None
             return AddRecordsRequest()
+        self._asked_at = self._asked_at or time.monotonic()
         return AddRecordsRequest(totals_since=self._as_of if time.monotonic() < self._refresh_at else 0.0)
 
     async def answered(self, request: AddRecordsRequest, response: AddRecordsResponse | None, *, is_last: bool) -> None:
@@ -119,12 +176,15 @@ class RequestRecorder(RecordSender):
         if not request.HasField("totals_since"):
             return
         self._has_asked.set()
+        if response is not None:
+            if not request.totals_since:
+                self._totals.stored, self._refresh_at = {}, time.monotonic() + REFRESH_S
+            self._totals.stored |= _by_period(response)
+            self._as_of = response.as_of
+        for name in self._queued:
+            self._end_waits(name)
         if response is None:
             return
-        if not request.totals_since:
-            self._totals.stored, self._refresh_at = {}, time.monotonic() + REFRESH_S
-        self._totals.stored |= _by_period(response)
-        self._as_of = response.as_of
         if (
             limited := {which: tokens for which, tokens in self._totals.stored.items() if which[0] in self._keys.with_quota}
         ) != self._saved:

@@ -1,0 +1,74 @@
+"""Keep one request within its API key's models and quota, which are checked on arrival and again on the way to a slot."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncGenerator, Callable
+from contextlib import aclosing
+
+from roost.client import Accepted, Event, Phase, Progress, Scheduled, Token
+from roost.cluster.errors import UnknownModel
+from roost.gateway.admin.model_limits import ModelLimits
+from roost.gateway.records.recorder import RequestRecorder
+from roost.relay.messages import HttpChunk
+from roost.service.auth.callers import Caller
+
+Events = AsyncGenerator[Event | HttpChunk, None]
+
+
+class KeyChecks:
+    """The checks of a request for the name `asked`. Without `quotas`, only its model is checked."""
+
+    def __init__(self, identity: Caller, asked: str, limits: ModelLimits, quotas: RequestRecorder | None) -> None:
+        self._identity, self._asked, self._limits, self._quotas = identity, asked, limits, quotas
+
+    async def admit(self) -> None:
+        """Raise NotAllowed, NotIdentified or QuotaExceeded if the request may not enter."""
+        await self._limits.check(self._asked)
+        await self._check_quota()
+
+    async def watch(self, events: Events, on_start: Callable[[Progress], None]) -> Events:
+        """Pass on the request's events, and raise as `admit` does.
+
+        The model is checked as the scheduler and the worker name it. A request that waits ends when its quota is spent, but one that has
+        output is never cut. `on_start` gets the report that it has left a queue, which is not passed on.
+        """
+        is_waiting = True
+        async with aclosing(events):
+            while (event := await (self._next_while_waiting(events) if is_waiting else anext(events, None))) is not None:
+                was_waiting, is_waiting = is_waiting, False
+                if type(event) is Token or type(event) is HttpChunk:
+                    self._quotas = None
+                elif type(event) is Scheduled:
+                    await self._check_served(event.decision.model or self._asked)
+                    await self._check_quota()
+                elif type(event) is Accepted:
+                    is_waiting = event.is_waiting
+                    if event.model:
+                        await self._check_served(event.model)
+                elif type(event) is Progress:
+                    is_waiting = event.phase in (Phase.QUEUED, Phase.LOADING)
+                    if was_waiting and event.phase is Phase.PREFILL:
+                        on_start(event)
+                        continue
+                yield event
+
+    async def _next_while_waiting(self, events: Events) -> Event | HttpChunk | None:
+        try:
+            event = anext(events, None)
+            return await (event if self._quotas is None else self._quotas.unless_spent(self._identity, event))
+        except UnknownModel:  # which would suggest other models
+            if self._is_listed():
+                raise
+            raise self._limits.rejection(self._asked) from None
+
+    async def _check_served(self, model: str) -> None:
+        if not self._is_listed():
+            await self._limits.check(model, is_final=True)
+
+    async def _check_quota(self) -> None:
+        if self._quotas is not None:
+            await self._quotas.check_quota(self._identity)
+
+    def _is_listed(self) -> bool:
+        """Return whether the key may use whatever is behind the requested name."""
+        return (listed := self._limits.listed()) is None or self._asked in listed
