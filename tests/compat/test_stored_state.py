@@ -18,6 +18,7 @@ from stored_releases import FIXTURES, private_copy
 
 from roost.client import RoostClient
 from roost.cluster.errors import QuotaExceeded
+from roost.cluster.lineage import Lineage
 from roost.gateway.records.recorder import RequestRecorder
 from roost.service.auth.api_keys import KeyRing
 from roost.service.catalogue_file import read_catalogue
@@ -160,7 +161,7 @@ async def test_a_gateways_key_totals_still_hold_a_key_to_its_quota(files, monkey
     folder = files / "totals only"
     folder.mkdir()
     (files / "outage/gateway/key-totals").rename(folder / "key-totals")
-    recorder = RequestRecorder((), None, folder, CollectorRegistry(), keys)
+    recorder = RequestRecorder((), None, folder, CollectorRegistry(), keys, Lineage)
     await recorder.check_quota(keys.get("ada").caller)
     with pytest.raises(QuotaExceeded):
         await recorder.check_quota(keys.get("ci").caller)
