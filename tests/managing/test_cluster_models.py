@@ -49,9 +49,9 @@ def test_a_local_file_is_uploaded_once_and_then_copied_between_workers(cluster):
     assert cluster.admin("logs", "mine").keys() == {"large", "small"}
 
     cluster.roost("models", "remove", "mine", "--cluster")
-    assert upload.exists()
-    cluster.roost("models", "remove", "twin", "--cluster")
-    assert not upload.exists()
+    assert not (upload / ".unused").exists()
+    [warning] = cluster.admin("delete", "model", "twin")
+    assert (upload.name in warning, (upload / ".unused").exists()) == (True, True)
     eventually(lambda: not cluster.gateway.models() & {"mine", "twin"})
     assert cluster.gateway.chat("mine").status_code == 404
     cluster.roost("unload", "opt-1.3b")

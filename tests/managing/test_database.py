@@ -5,8 +5,10 @@ import gzip
 import json
 import random
 import shutil
+import signal
+import sqlite3
 import subprocess
-from contextlib import ExitStack
+from contextlib import ExitStack, closing
 
 import pytest
 import sqlalchemy
@@ -18,6 +20,7 @@ from managed_cluster import SIMULATED, managed_cluster
 from postgres import NEEDS_POSTGRES
 from unique_ports import free_port
 
+from roost.cli.exits import ExitCode
 from roost.client import ClusterUnreachable, RoostClient
 from roost.cluster.errors import DatabaseUnavailable, EditConflict, InvalidField, NotServedHere, RoostError, UnknownEntry
 
@@ -179,17 +182,88 @@ def test_a_backup_restores_into_any_database_and_reaches_the_gateways(tmp_path, 
         assert cluster.admin("restore", tmp_path / "again") == len(saved)
 
 
-def test_a_replaced_database_is_followed_although_its_revision_is_lower(tmp_path):
+def test_a_new_database_is_followed_only_with_the_operators_consent(tmp_path):
     with managed_cluster(tmp_path) as cluster:
         gateway = cluster.start_gateway()
         cluster.await_subscribers(1)
-        keys = [cluster.admin("put", "key", name, {}).secret for name in "abc"]
+        key = cluster.admin("put", "key", "ada", {}).secret
         cluster.processes.kill("coordinator")
-        shutil.rmtree(tmp_path / "state")
+        shutil.rmtree(tmp_path / "state")  # a lost volume: only the gateway knows of the old database
         cluster.processes.start_coordinator()
+        eventually(lambda: "database_refused" in gateway.log.read_text())
+        assert [each.is_refusing for each in cluster.admin("status").subscribers] == [True]
+        with pytest.raises(DatabaseUnavailable, match="roost database accept"):
+            cluster.admin("put", "key", "new", {})
+        assert gateway.request("GET", "/v1/models", key).status_code == 200
+        doctor = run("roost.cli", "doctor", "--json", f"--coordinator={cluster.address}", environment=clean_environment())
+        assert any(str(gateway.metrics_port) in each["what"] for each in json.loads(doctor.stdout)["findings"])
+
+        cluster.roost("database", "accept", code=2)
+        cluster.roost("database", "accept", "--yes")
         new = cluster.admin("put", "key", "new", {}).secret
         cluster.await_subscribers(1)
-        assert [gateway.request("GET", "/v1/models", key).status_code for key in (keys[0], new)] == [401, 200]
+        assert [gateway.request("GET", "/v1/models", each).status_code for each in (key, new)] == [401, 200]
+
+
+@NEEDS_POSTGRES
+def test_moving_to_postgresql_locks_nobody_out_and_the_old_file_revives_no_key(tmp_path, postgres):
+    def start_on(location):
+        cluster.processes.coordinator_args = (f"--database={location}", f"--state-dir={state}")
+        cluster.processes.start_coordinator()
+
+    def statuses():
+        return [gateway.request("GET", "/v1/models", each).status_code for each in keys]
+
+    state, url = tmp_path / "state", postgres.new_database()
+    with managed_cluster(tmp_path) as cluster:
+        gateway = cluster.start_gateway("--require-keys")
+        cluster.await_subscribers(1)
+        keys = [cluster.admin("put", "key", name, {}).secret for name in ("ada", "bob")]
+        cluster.processes.kill("coordinator")
+        cluster.roost("database", "backup", "b", "--state-dir", state)
+        cluster.roost("database", "restore", "b", "--database", url, "--state-dir", state, "--yes")
+        start_on(url)
+        cluster.await_subscribers(1)
+        assert statuses() == [200, 200]
+        cluster.admin("delete", "key", "bob")
+
+        cluster.processes.kill("coordinator")
+        start_on(state / "roost.db")
+        assert "roost database accept" in cluster.roost("database", "status")
+        cluster.roost("database", "backup", "b", code=ExitCode.UNREACHABLE)
+        assert statuses() == [200, 401]
+
+
+def test_uploads_travel_with_a_backup_and_a_restore_names_missing_ones(tmp_path):
+    (file := tmp_path / "mine.gguf").write_bytes(random.Random(1).randbytes(1_200_000))
+    (tmp_path / "old").mkdir()
+    with managed_cluster(tmp_path / "old") as old:
+        old.admin("put", "model", "mine", {"source": old.admin("upload", [file])})
+        old.roost("database", "backup", tmp_path / "bare")
+        old.roost("database", "backup", tmp_path / "full", "--uploads")
+    with managed_cluster(tmp_path) as cluster:
+        cluster.admin("restore", tmp_path / "bare", (warnings := []).append)
+        assert ["mine" in each for each in warnings] == [True]
+        cluster.admin("restore", tmp_path / "full", (warnings := []).append)
+        assert not warnings
+        cluster.roost("database", "backup", "again", "--uploads", "--state-dir", "state")
+        cluster.roost("database", "restore", "again", "--database", "offline/roost.db", "--yes")
+    for folder in ("state", "offline"):
+        assert [each.read_bytes() == file.read_bytes() for each in (tmp_path / folder).glob("uploads/*/mine.gguf")] == [True]
+
+
+def test_a_restarted_coordinator_names_the_gateway_that_a_revocation_has_not_reached(tmp_path):
+    with managed_cluster(tmp_path) as cluster:
+        gateway = cluster.start_gateway("--require-keys")
+        cluster.await_subscribers(1)
+        cluster.admin("put", "key", "ada", {})
+        with closing(sqlite3.connect(tmp_path / "state/roost.db")) as database:
+            eventually(lambda: database.execute("SELECT name FROM roost_gateways").fetchall())
+        gateway.process.send_signal(signal.SIGSTOP)
+        cluster.processes.kill("coordinator")
+        cluster.processes.start_coordinator()
+        [warning] = cluster.admin("delete", "key", "ada")
+        assert str(gateway.metrics_port) in warning
 
 
 def start_fails(*flags):

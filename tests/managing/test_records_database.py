@@ -147,6 +147,27 @@ def test_a_lost_worker_gets_one_unload_for_each_model_that_it_held(records):
     assert [(each.worker, each.model, each.seconds) for each in records.events() if each.reason == "worker_lost"] == [("w", "b", 2.5)]
 
 
+def test_a_worker_that_was_only_cut_off_keeps_its_models_in_the_history(records):
+    records.add(events=[wire.ModelEvent(at=NOW - 100, worker="w", model="m", event="loaded")])
+    records.run(record_writes.record_lost, lost_at={"w": NOW - 50})
+    records.run(record_writes.record_returned, started_at={"w": NOW - 10})  # a new run
+    assert [each.event for each in records.events()] == ["unloaded", "loaded"]
+    records.run(record_writes.record_returned, started_at={"w": NOW - 200})
+    assert [each.event for each in records.events()] == ["loaded"]
+
+
+def test_storing_a_batch_needs_no_statement_that_older_sqlite_lacks(tmp_path):
+    def traced(connection):
+        connection.connection.driver_connection.set_trace_callback(statements.append)
+        record_writes.store(connection, [wire.RecordBatch(source="a", sequence=1, requests=drawn(2))], NOW, lambda model, _: model)
+
+    records, statements = Records(str(tmp_path / "roost.db")), []
+    records.run(traced)
+    assert len(records.requests()) == 2
+    assert not [each for each in statements if "RETURNING" in each]
+    records.database.close()
+
+
 def test_a_backup_keeps_records_and_totals(records, tmp_path):
     batch, file, other = records.add(drawn(50), [wire.ModelEvent(at=NOW, model="m")]), io.BytesIO(), Records(str(tmp_path / "other.db"))
     before = records.requests(), records.usage("day", "key"), records.events()

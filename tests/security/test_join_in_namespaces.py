@@ -209,4 +209,4 @@ def test_one_command_on_another_machine_adds_a_model_to_every_worker(machines):
         laptop.run(f"{credentials}\n{remove}")
         eventually(lambda: "mine" not in laptop.run(f"{credentials}\nroost models"))
         assert answer(key)["error"]["code"] == "model_not_found"
-        assert not list((state / "uploads").iterdir())
+        assert list((state / "uploads").glob("*/.unused"))

@@ -12,6 +12,7 @@ from roost.client.results import ClusterState, ModelSnapshot, WorkerSnapshot
 from roost.cluster.fingerprints import CPU_TYPE, parts_of
 from roost.cluster.worker_state import CacheCounters, Liveness
 from roost.service.catalogue_file import truncate_names
+from roost.v1.admin_pb2 import GetConfigStatusResponse
 
 STALE_S: Final = 3.0  # workers report every second
 MAX_CLOCK_SKEW_S: Final = 5.0  # encrypted gossip is rejected at 30 s of skew; logs become hard to correlate much sooner
@@ -159,6 +160,21 @@ def check_versions(versions: Mapping[str, str]) -> Iterator[Finding]:
     if len(names) > 1:
         listing = "; ".join(f"{version} on {', '.join(truncate_names(each, 5))}" for version, each in sorted(names.items()))
         yield warning(f"processes run different versions: {listing}", "finish the upgrade; see docs/upgrading.md")
+
+
+def check_database(status: GetConfigStatusResponse) -> Iterator[Finding]:
+    """Report a database that fails, and the workers and gateways that refuse it or cannot save their copy."""
+    if status.problem:
+        yield broken(f"{status.database}: {status.problem}", "see `roost database status`, and docs/managing.md on the database")
+    for text in status.warnings:
+        yield warning(text, "see docs/managing.md on the database")
+    connected = [each for each in status.subscribers if each.is_connected]
+    if refusing := [each.subscriber.name for each in connected if each.is_refusing]:
+        fix = "correct the coordinator's --database, restore a backup, or run `roost database accept`"
+        yield broken(f"these follow another database, so no change reaches them: {', '.join(truncate_names(refusing))}", fix)
+    for each in connected:
+        if each.problem:
+            yield warning(f"{each.subscriber.name}: {each.problem}", "free some space there, or see its --state-dir")
 
 
 def check_keys(in_use: Mapping[str, str]) -> Iterator[Finding]:

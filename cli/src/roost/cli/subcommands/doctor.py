@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from contextlib import aclosing
+from contextlib import aclosing, suppress
 from dataclasses import asdict
 from functools import partial
 from pathlib import Path
@@ -13,7 +13,7 @@ import typer
 from rich.text import Text
 
 from roost.cli.connection import Connection, calls_cluster
-from roost.cli.doctor.findings import Finding, FindingSeverity
+from roost.cli.doctor.findings import Finding, FindingSeverity, check_database
 from roost.cli.doctor.gpu_findings import LocalGpu
 from roost.cli.doctor.probes import check_local_files, run_checks
 from roost.cli.exits import ExitCode
@@ -21,6 +21,7 @@ from roost.cli.extras import missing_extra
 from roost.cli.options import OPERATE, AsJson, Timeout, examples
 from roost.cli.output.tables import console_for_stdout
 from roost.cli.runner import Json, print_json, print_stderr, require_extras, run
+from roost.cluster.errors import RoostError
 from roost.cluster.names import printable
 
 _STYLE = {FindingSeverity.BROKEN: "red", FindingSeverity.WARNING: "yellow"}
@@ -73,7 +74,7 @@ def doctor(
     """Diagnose a cluster from this machine and suggest fixes. Exits with 1 if something is broken.
 
     Queries each given scheduler and calls each worker as a client would. Checks versions, clocks, addresses, memory, models, certificates,
-    gossip keys, and the servers' tokens and tenants files. Lists this machine's GPUs, and warns if llama.cpp cannot use them.
+    the database, gossip keys, and the servers' tokens and tenants files. Lists this machine's GPUs, and warns if llama.cpp cannot use them.
 
     --gpu needs no cluster. It loads a model twice, compares the GPU memory that Roost counts with what the driver measures, and checks that
     unloading frees it. The default model is a 270 MB download. Exits with 1 if there is no GPU.
@@ -94,6 +95,9 @@ def doctor(
         checks = run_checks(connection, models, prometheus=prometheus, grafana=grafana, timeout_s=timeout, gateways=gateway or ())
         async with aclosing(checks) as found:
             findings += [finding async for finding in found]
+        with suppress(RoostError):  # a sidecar has no database, and `run_checks` reports a coordinator that does not answer
+            async with connection.client(timeout_s=timeout) as client:
+                findings += check_database(await client.admin.status())
         if not as_json:
             for each in gpus:
                 _print(str(each))

@@ -25,7 +25,7 @@ _sym_db = _symbol_database.Default()
 from roost.v1 import worker_pb2 as roost_dot_v1_dot_worker__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x14roost/v1/admin.proto\x12\x08roost.v1\x1a\x15roost/v1/worker.proto\"\x99\x02\n\x0b\x43onfigEntry\x12\x0c\n\x04kind\x18\x01 \x01(\t\x12\x0c\n\x04name\x18\x02 \x01(\t\x12\x15\n\rsettings_json\x18\x03 \x01(\t\x12\x14\n\x0c\x64\x65tails_json\x18\x04 \x01(\t\x12\x10\n\x08revision\x18\x05 \x01(\x04\x12\x0e\n\x06origin\x18\x06 \x01(\t\x12\x12\n\nupdated_at\x18\x07 \x01(\x01\x12\x12\n\nupdated_by\x18\x08 \x01(\t\x12\x0f\n\x07workers\x18\t \x03(\t\x12\x35\n\x08refusals\x18\n \x03(\x0b\x32#.roost.v1.ConfigEntry.RefusalsEntry\x1a/\n\rRefusalsEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\"?\n\x12ListEntriesRequest\x12\x0c\n\x04kind\x18\x01 \x01(\t\x12\x0c\n\x04name\x18\x02 \x01(\t\x12\r\n\x05\x61\x66ter\x18\x03 \x01(\t\"O\n\x13ListEntriesResponse\x12&\n\x07\x65ntries\x18\x01 \x03(\x0b\x32\x15.roost.v1.ConfigEntry\x12\x10\n\x08has_more\x18\x02 \x01(\x08\"V\n\x0fPutEntryRequest\x12\x0c\n\x04kind\x18\x01 \x01(\t\x12\x0c\n\x04name\x18\x02 \x01(\t\x12\x15\n\rsettings_json\x18\x03 \x01(\t\x12\x10\n\x08revision\x18\x04 \x01(\x04\"Z\n\x10PutEntryResponse\x12$\n\x05\x65ntry\x18\x01 \x01(\x0b\x32\x15.roost.v1.ConfigEntry\x12\x0e\n\x06secret\x18\x02 \x01(\t\x12\x10\n\x08warnings\x18\x03 \x03(\t\"B\n\x12\x44\x65leteEntryRequest\x12\x0c\n\x04kind\x18\x01 \x01(\t\x12\x0c\n\x04name\x18\x02 \x01(\t\x12\x10\n\x08revision\x18\x03 \x01(\x04\"\'\n\x13\x44\x65leteEntryResponse\x12\x10\n\x08warnings\x18\x01 \x03(\t\"@\n\x0cUploadedFile\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x12\n\nsize_bytes\x18\x02 \x01(\x04\x12\x0e\n\x06sha256\x18\x03 \x01(\t\"J\n\x12UploadFilesRequest\x12%\n\x05\x66iles\x18\x01 \x03(\x0b\x32\x16.roost.v1.UploadedFile\x12\r\n\x05piece\x18\x02 \x01(\x0c\"%\n\x13UploadFilesResponse\x12\x0e\n\x06source\x18\x01 \x01(\t\"5\n\x13\x44ownloadFileRequest\x12\x0e\n\x06source\x18\x01 \x01(\t\x12\x0e\n\x06offset\x18\x02 \x01(\x04\"@\n\x14\x44ownloadFileResponse\x12(\n\x04part\x18\x01 \x01(\x0b\x32\x1a.roost.v1.CopyFileResponse\"_\n\nSubscriber\x12\x0c\n\x04role\x18\x01 \x01(\t\x12\x0c\n\x04name\x18\x02 \x01(\t\x12\x0f\n\x07presets\x18\x03 \x03(\t\x12\x13\n\x0bis_trusting\x18\x04 \x01(\x08\x12\x0f\n\x07is_open\x18\x05 \x01(\x08\"\x9a\x01\n\rConfigReceipt\x12\x0e\n\x06serial\x18\x01 \x01(\x04\x12\x37\n\x08refusals\x18\x02 \x03(\x0b\x32%.roost.v1.ConfigReceipt.RefusalsEntry\x12\x0f\n\x07presets\x18\x03 \x03(\t\x1a/\n\rRefusalsEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\"M\n\x0cWorkerAnswer\x12\n\n\x02id\x18\x01 \x01(\x04\x12\x0c\n\x04text\x18\x02 \x01(\t\x12\x0f\n\x07problem\x18\x03 \x01(\t\x12\x12\n\nis_invalid\x18\x04 \x01(\x08\"\x9c\x01\n\x12WatchConfigRequest\x12%\n\x05hello\x18\x01 \x01(\x0b\x32\x14.roost.v1.SubscriberH\x00\x12*\n\x07receipt\x18\x02 \x01(\x0b\x32\x17.roost.v1.ConfigReceiptH\x00\x12(\n\x06\x61nswer\x18\x03 \x01(\x0b\x32\x16.roost.v1.WorkerAnswerH\x00\x42\t\n\x07message\"p\n\x0e\x43onfigSnapshot\x12\x0e\n\x06serial\x18\x01 \x01(\x04\x12\x10\n\x08revision\x18\x02 \x01(\x04\x12&\n\x07\x65ntries\x18\x03 \x03(\x0b\x32\x15.roost.v1.ConfigEntry\x12\x14\n\x0cis_unchanged\x18\x04 \x01(\x08\"H\n\x0bWorkerQuery\x12\n\n\x02id\x18\x01 \x01(\x04\x12\x10\n\x06source\x18\x02 \x01(\tH\x00\x12\x10\n\x06log_of\x18\x03 \x01(\tH\x00\x42\t\n\x07subject\"v\n\x13WatchConfigResponse\x12,\n\x08snapshot\x18\x01 \x01(\x0b\x32\x18.roost.v1.ConfigSnapshotH\x00\x12&\n\x05query\x18\x02 \x01(\x0b\x32\x15.roost.v1.WorkerQueryH\x00\x42\t\n\x07message\"\x18\n\x16GetConfigStatusRequest\"w\n\x10SubscriberStatus\x12(\n\nsubscriber\x18\x01 \x01(\x0b\x32\x14.roost.v1.Subscriber\x12\x10\n\x08revision\x18\x02 \x01(\x04\x12\x11\n\tis_behind\x18\x03 \x01(\x08\x12\x14\n\x0cis_connected\x18\x04 \x01(\x08\"\x7f\n\x17GetConfigStatusResponse\x12\x10\n\x08revision\x18\x01 \x01(\x04\x12\x10\n\x08\x64\x61tabase\x18\x02 \x01(\t\x12\x0f\n\x07problem\x18\x03 \x01(\t\x12/\n\x0bsubscribers\x18\x04 \x03(\x0b\x32\x1a.roost.v1.SubscriberStatus\"$\n\x13GetModelLogsRequest\x12\r\n\x05model\x18\x01 \x01(\t\"{\n\x14GetModelLogsResponse\x12\x36\n\x04logs\x18\x01 \x03(\x0b\x32(.roost.v1.GetModelLogsResponse.LogsEntry\x1a+\n\tLogsEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\"\x0f\n\rBackUpRequest\"\x1f\n\x0e\x42\x61\x63kUpResponse\x12\r\n\x05piece\x18\x01 \x01(\x0c\"\x1f\n\x0eRestoreRequest\x12\r\n\x05piece\x18\x01 \x01(\x0c\"\"\n\x0fRestoreResponse\x12\x0f\n\x07\x65ntries\x18\x01 \x01(\r2\xf9\x05\n\x05\x41\x64min\x12J\n\x0bListEntries\x12\x1c.roost.v1.ListEntriesRequest\x1a\x1d.roost.v1.ListEntriesResponse\x12\x41\n\x08PutEntry\x12\x19.roost.v1.PutEntryRequest\x1a\x1a.roost.v1.PutEntryResponse\x12J\n\x0b\x44\x65leteEntry\x12\x1c.roost.v1.DeleteEntryRequest\x1a\x1d.roost.v1.DeleteEntryResponse\x12L\n\x0bUploadFiles\x12\x1c.roost.v1.UploadFilesRequest\x1a\x1d.roost.v1.UploadFilesResponse(\x01\x12O\n\x0c\x44ownloadFile\x12\x1d.roost.v1.DownloadFileRequest\x1a\x1e.roost.v1.DownloadFileResponse0\x01\x12N\n\x0bWatchConfig\x12\x1c.roost.v1.WatchConfigRequest\x1a\x1d.roost.v1.WatchConfigResponse(\x01\x30\x01\x12V\n\x0fGetConfigStatus\x12 .roost.v1.GetConfigStatusRequest\x1a!.roost.v1.GetConfigStatusResponse\x12M\n\x0cGetModelLogs\x12\x1d.roost.v1.GetModelLogsRequest\x1a\x1e.roost.v1.GetModelLogsResponse\x12=\n\x06\x42\x61\x63kUp\x12\x17.roost.v1.BackUpRequest\x1a\x18.roost.v1.BackUpResponse0\x01\x12@\n\x07Restore\x12\x18.roost.v1.RestoreRequest\x1a\x19.roost.v1.RestoreResponse(\x01\x42)\n\x08roost.v1P\x01Z\x10roost/v1;roostv1\xaa\x02\x08Roost.V1b\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x14roost/v1/admin.proto\x12\x08roost.v1\x1a\x15roost/v1/worker.proto\"\x99\x02\n\x0b\x43onfigEntry\x12\x0c\n\x04kind\x18\x01 \x01(\t\x12\x0c\n\x04name\x18\x02 \x01(\t\x12\x15\n\rsettings_json\x18\x03 \x01(\t\x12\x14\n\x0c\x64\x65tails_json\x18\x04 \x01(\t\x12\x10\n\x08revision\x18\x05 \x01(\x04\x12\x0e\n\x06origin\x18\x06 \x01(\t\x12\x12\n\nupdated_at\x18\x07 \x01(\x01\x12\x12\n\nupdated_by\x18\x08 \x01(\t\x12\x0f\n\x07workers\x18\t \x03(\t\x12\x35\n\x08refusals\x18\n \x03(\x0b\x32#.roost.v1.ConfigEntry.RefusalsEntry\x1a/\n\rRefusalsEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\"?\n\x12ListEntriesRequest\x12\x0c\n\x04kind\x18\x01 \x01(\t\x12\x0c\n\x04name\x18\x02 \x01(\t\x12\r\n\x05\x61\x66ter\x18\x03 \x01(\t\"O\n\x13ListEntriesResponse\x12&\n\x07\x65ntries\x18\x01 \x03(\x0b\x32\x15.roost.v1.ConfigEntry\x12\x10\n\x08has_more\x18\x02 \x01(\x08\"V\n\x0fPutEntryRequest\x12\x0c\n\x04kind\x18\x01 \x01(\t\x12\x0c\n\x04name\x18\x02 \x01(\t\x12\x15\n\rsettings_json\x18\x03 \x01(\t\x12\x10\n\x08revision\x18\x04 \x01(\x04\"Z\n\x10PutEntryResponse\x12$\n\x05\x65ntry\x18\x01 \x01(\x0b\x32\x15.roost.v1.ConfigEntry\x12\x0e\n\x06secret\x18\x02 \x01(\t\x12\x10\n\x08warnings\x18\x03 \x03(\t\"B\n\x12\x44\x65leteEntryRequest\x12\x0c\n\x04kind\x18\x01 \x01(\t\x12\x0c\n\x04name\x18\x02 \x01(\t\x12\x10\n\x08revision\x18\x03 \x01(\x04\"\'\n\x13\x44\x65leteEntryResponse\x12\x10\n\x08warnings\x18\x01 \x03(\t\"@\n\x0cUploadedFile\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x12\n\nsize_bytes\x18\x02 \x01(\x04\x12\x0e\n\x06sha256\x18\x03 \x01(\t\"J\n\x12UploadFilesRequest\x12%\n\x05\x66iles\x18\x01 \x03(\x0b\x32\x16.roost.v1.UploadedFile\x12\r\n\x05piece\x18\x02 \x01(\x0c\"%\n\x13UploadFilesResponse\x12\x0e\n\x06source\x18\x01 \x01(\t\"5\n\x13\x44ownloadFileRequest\x12\x0e\n\x06source\x18\x01 \x01(\t\x12\x0e\n\x06offset\x18\x02 \x01(\x04\"@\n\x14\x44ownloadFileResponse\x12(\n\x04part\x18\x01 \x01(\x0b\x32\x1a.roost.v1.CopyFileResponse\"\x14\n\x12ListUploadsRequest\"/\n\x06Upload\x12%\n\x05\x66iles\x18\x01 \x03(\x0b\x32\x16.roost.v1.UploadedFile\"I\n\x13ListUploadsResponse\x12!\n\x07uploads\x18\x01 \x03(\x0b\x32\x10.roost.v1.Upload\x12\x0f\n\x07missing\x18\x02 \x03(\t\"\x83\x01\n\nSubscriber\x12\x0c\n\x04role\x18\x01 \x01(\t\x12\x0c\n\x04name\x18\x02 \x01(\t\x12\x0f\n\x07presets\x18\x03 \x03(\t\x12\x13\n\x0bis_trusting\x18\x04 \x01(\x08\x12\x0f\n\x07is_open\x18\x05 \x01(\x08\x12\x10\n\x08\x64\x61tabase\x18\x06 \x01(\t\x12\x10\n\x08revision\x18\x07 \x01(\x04\"\xab\x01\n\rConfigReceipt\x12\x0e\n\x06serial\x18\x01 \x01(\x04\x12\x37\n\x08refusals\x18\x02 \x03(\x0b\x32%.roost.v1.ConfigReceipt.RefusalsEntry\x12\x0f\n\x07presets\x18\x03 \x03(\t\x12\x0f\n\x07problem\x18\x04 \x01(\t\x1a/\n\rRefusalsEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\"M\n\x0cWorkerAnswer\x12\n\n\x02id\x18\x01 \x01(\x04\x12\x0c\n\x04text\x18\x02 \x01(\t\x12\x0f\n\x07problem\x18\x03 \x01(\t\x12\x12\n\nis_invalid\x18\x04 \x01(\x08\"\x9c\x01\n\x12WatchConfigRequest\x12%\n\x05hello\x18\x01 \x01(\x0b\x32\x14.roost.v1.SubscriberH\x00\x12*\n\x07receipt\x18\x02 \x01(\x0b\x32\x17.roost.v1.ConfigReceiptH\x00\x12(\n\x06\x61nswer\x18\x03 \x01(\x0b\x32\x16.roost.v1.WorkerAnswerH\x00\x42\t\n\x07message\"\x94\x01\n\x0e\x43onfigSnapshot\x12\x0e\n\x06serial\x18\x01 \x01(\x04\x12\x10\n\x08revision\x18\x02 \x01(\x04\x12&\n\x07\x65ntries\x18\x03 \x03(\x0b\x32\x15.roost.v1.ConfigEntry\x12\x14\n\x0cis_unchanged\x18\x04 \x01(\x08\x12\x10\n\x08\x64\x61tabase\x18\x05 \x01(\t\x12\x10\n\x08replaces\x18\x06 \x03(\t\"H\n\x0bWorkerQuery\x12\n\n\x02id\x18\x01 \x01(\x04\x12\x10\n\x06source\x18\x02 \x01(\tH\x00\x12\x10\n\x06log_of\x18\x03 \x01(\tH\x00\x42\t\n\x07subject\"v\n\x13WatchConfigResponse\x12,\n\x08snapshot\x18\x01 \x01(\x0b\x32\x18.roost.v1.ConfigSnapshotH\x00\x12&\n\x05query\x18\x02 \x01(\x0b\x32\x15.roost.v1.WorkerQueryH\x00\x42\t\n\x07message\"\x18\n\x16GetConfigStatusRequest\"\x9d\x01\n\x10SubscriberStatus\x12(\n\nsubscriber\x18\x01 \x01(\x0b\x32\x14.roost.v1.Subscriber\x12\x10\n\x08revision\x18\x02 \x01(\x04\x12\x11\n\tis_behind\x18\x03 \x01(\x08\x12\x14\n\x0cis_connected\x18\x04 \x01(\x08\x12\x13\n\x0bis_refusing\x18\x05 \x01(\x08\x12\x0f\n\x07problem\x18\x06 \x01(\t\"\xa3\x01\n\x17GetConfigStatusResponse\x12\x10\n\x08revision\x18\x01 \x01(\x04\x12\x10\n\x08\x64\x61tabase\x18\x02 \x01(\t\x12\x0f\n\x07problem\x18\x03 \x01(\t\x12/\n\x0bsubscribers\x18\x04 \x03(\x0b\x32\x1a.roost.v1.SubscriberStatus\x12\x10\n\x08identity\x18\x05 \x01(\t\x12\x10\n\x08warnings\x18\x06 \x03(\t\"$\n\x13GetModelLogsRequest\x12\r\n\x05model\x18\x01 \x01(\t\"{\n\x14GetModelLogsResponse\x12\x36\n\x04logs\x18\x01 \x03(\x0b\x32(.roost.v1.GetModelLogsResponse.LogsEntry\x1a+\n\tLogsEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\"\x0f\n\rBackUpRequest\"\x1f\n\x0e\x42\x61\x63kUpResponse\x12\r\n\x05piece\x18\x01 \x01(\x0c\"\x1f\n\x0eRestoreRequest\x12\r\n\x05piece\x18\x01 \x01(\x0c\"4\n\x0fRestoreResponse\x12\x0f\n\x07\x65ntries\x18\x01 \x01(\r\x12\x10\n\x08warnings\x18\x02 \x03(\t\"\x17\n\x15\x41\x63\x63\x65ptDatabaseRequest\";\n\x16\x41\x63\x63\x65ptDatabaseResponse\x12\x0f\n\x07\x65ntries\x18\x01 \x01(\r\x12\x10\n\x08warnings\x18\x02 \x03(\t2\x9a\x07\n\x05\x41\x64min\x12J\n\x0bListEntries\x12\x1c.roost.v1.ListEntriesRequest\x1a\x1d.roost.v1.ListEntriesResponse\x12\x41\n\x08PutEntry\x12\x19.roost.v1.PutEntryRequest\x1a\x1a.roost.v1.PutEntryResponse\x12J\n\x0b\x44\x65leteEntry\x12\x1c.roost.v1.DeleteEntryRequest\x1a\x1d.roost.v1.DeleteEntryResponse\x12L\n\x0bUploadFiles\x12\x1c.roost.v1.UploadFilesRequest\x1a\x1d.roost.v1.UploadFilesResponse(\x01\x12O\n\x0c\x44ownloadFile\x12\x1d.roost.v1.DownloadFileRequest\x1a\x1e.roost.v1.DownloadFileResponse0\x01\x12N\n\x0bWatchConfig\x12\x1c.roost.v1.WatchConfigRequest\x1a\x1d.roost.v1.WatchConfigResponse(\x01\x30\x01\x12V\n\x0fGetConfigStatus\x12 .roost.v1.GetConfigStatusRequest\x1a!.roost.v1.GetConfigStatusResponse\x12M\n\x0cGetModelLogs\x12\x1d.roost.v1.GetModelLogsRequest\x1a\x1e.roost.v1.GetModelLogsResponse\x12=\n\x06\x42\x61\x63kUp\x12\x17.roost.v1.BackUpRequest\x1a\x18.roost.v1.BackUpResponse0\x01\x12@\n\x07Restore\x12\x18.roost.v1.RestoreRequest\x1a\x19.roost.v1.RestoreResponse(\x01\x12S\n\x0e\x41\x63\x63\x65ptDatabase\x12\x1f.roost.v1.AcceptDatabaseRequest\x1a .roost.v1.AcceptDatabaseResponse\x12J\n\x0bListUploads\x12\x1c.roost.v1.ListUploadsRequest\x1a\x1d.roost.v1.ListUploadsResponseB)\n\x08roost.v1P\x01Z\x10roost/v1;roostv1\xaa\x02\x08Roost.V1b\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -65,42 +65,52 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_DOWNLOADFILEREQUEST']._serialized_end=1010
   _globals['_DOWNLOADFILERESPONSE']._serialized_start=1012
   _globals['_DOWNLOADFILERESPONSE']._serialized_end=1076
-  _globals['_SUBSCRIBER']._serialized_start=1078
-  _globals['_SUBSCRIBER']._serialized_end=1173
-  _globals['_CONFIGRECEIPT']._serialized_start=1176
-  _globals['_CONFIGRECEIPT']._serialized_end=1330
+  _globals['_LISTUPLOADSREQUEST']._serialized_start=1078
+  _globals['_LISTUPLOADSREQUEST']._serialized_end=1098
+  _globals['_UPLOAD']._serialized_start=1100
+  _globals['_UPLOAD']._serialized_end=1147
+  _globals['_LISTUPLOADSRESPONSE']._serialized_start=1149
+  _globals['_LISTUPLOADSRESPONSE']._serialized_end=1222
+  _globals['_SUBSCRIBER']._serialized_start=1225
+  _globals['_SUBSCRIBER']._serialized_end=1356
+  _globals['_CONFIGRECEIPT']._serialized_start=1359
+  _globals['_CONFIGRECEIPT']._serialized_end=1530
   _globals['_CONFIGRECEIPT_REFUSALSENTRY']._serialized_start=292
   _globals['_CONFIGRECEIPT_REFUSALSENTRY']._serialized_end=339
-  _globals['_WORKERANSWER']._serialized_start=1332
-  _globals['_WORKERANSWER']._serialized_end=1409
-  _globals['_WATCHCONFIGREQUEST']._serialized_start=1412
-  _globals['_WATCHCONFIGREQUEST']._serialized_end=1568
-  _globals['_CONFIGSNAPSHOT']._serialized_start=1570
-  _globals['_CONFIGSNAPSHOT']._serialized_end=1682
-  _globals['_WORKERQUERY']._serialized_start=1684
-  _globals['_WORKERQUERY']._serialized_end=1756
-  _globals['_WATCHCONFIGRESPONSE']._serialized_start=1758
-  _globals['_WATCHCONFIGRESPONSE']._serialized_end=1876
-  _globals['_GETCONFIGSTATUSREQUEST']._serialized_start=1878
-  _globals['_GETCONFIGSTATUSREQUEST']._serialized_end=1902
-  _globals['_SUBSCRIBERSTATUS']._serialized_start=1904
-  _globals['_SUBSCRIBERSTATUS']._serialized_end=2023
-  _globals['_GETCONFIGSTATUSRESPONSE']._serialized_start=2025
-  _globals['_GETCONFIGSTATUSRESPONSE']._serialized_end=2152
-  _globals['_GETMODELLOGSREQUEST']._serialized_start=2154
-  _globals['_GETMODELLOGSREQUEST']._serialized_end=2190
-  _globals['_GETMODELLOGSRESPONSE']._serialized_start=2192
-  _globals['_GETMODELLOGSRESPONSE']._serialized_end=2315
-  _globals['_GETMODELLOGSRESPONSE_LOGSENTRY']._serialized_start=2272
-  _globals['_GETMODELLOGSRESPONSE_LOGSENTRY']._serialized_end=2315
-  _globals['_BACKUPREQUEST']._serialized_start=2317
-  _globals['_BACKUPREQUEST']._serialized_end=2332
-  _globals['_BACKUPRESPONSE']._serialized_start=2334
-  _globals['_BACKUPRESPONSE']._serialized_end=2365
-  _globals['_RESTOREREQUEST']._serialized_start=2367
-  _globals['_RESTOREREQUEST']._serialized_end=2398
-  _globals['_RESTORERESPONSE']._serialized_start=2400
-  _globals['_RESTORERESPONSE']._serialized_end=2434
-  _globals['_ADMIN']._serialized_start=2437
-  _globals['_ADMIN']._serialized_end=3198
+  _globals['_WORKERANSWER']._serialized_start=1532
+  _globals['_WORKERANSWER']._serialized_end=1609
+  _globals['_WATCHCONFIGREQUEST']._serialized_start=1612
+  _globals['_WATCHCONFIGREQUEST']._serialized_end=1768
+  _globals['_CONFIGSNAPSHOT']._serialized_start=1771
+  _globals['_CONFIGSNAPSHOT']._serialized_end=1919
+  _globals['_WORKERQUERY']._serialized_start=1921
+  _globals['_WORKERQUERY']._serialized_end=1993
+  _globals['_WATCHCONFIGRESPONSE']._serialized_start=1995
+  _globals['_WATCHCONFIGRESPONSE']._serialized_end=2113
+  _globals['_GETCONFIGSTATUSREQUEST']._serialized_start=2115
+  _globals['_GETCONFIGSTATUSREQUEST']._serialized_end=2139
+  _globals['_SUBSCRIBERSTATUS']._serialized_start=2142
+  _globals['_SUBSCRIBERSTATUS']._serialized_end=2299
+  _globals['_GETCONFIGSTATUSRESPONSE']._serialized_start=2302
+  _globals['_GETCONFIGSTATUSRESPONSE']._serialized_end=2465
+  _globals['_GETMODELLOGSREQUEST']._serialized_start=2467
+  _globals['_GETMODELLOGSREQUEST']._serialized_end=2503
+  _globals['_GETMODELLOGSRESPONSE']._serialized_start=2505
+  _globals['_GETMODELLOGSRESPONSE']._serialized_end=2628
+  _globals['_GETMODELLOGSRESPONSE_LOGSENTRY']._serialized_start=2585
+  _globals['_GETMODELLOGSRESPONSE_LOGSENTRY']._serialized_end=2628
+  _globals['_BACKUPREQUEST']._serialized_start=2630
+  _globals['_BACKUPREQUEST']._serialized_end=2645
+  _globals['_BACKUPRESPONSE']._serialized_start=2647
+  _globals['_BACKUPRESPONSE']._serialized_end=2678
+  _globals['_RESTOREREQUEST']._serialized_start=2680
+  _globals['_RESTOREREQUEST']._serialized_end=2711
+  _globals['_RESTORERESPONSE']._serialized_start=2713
+  _globals['_RESTORERESPONSE']._serialized_end=2765
+  _globals['_ACCEPTDATABASEREQUEST']._serialized_start=2767
+  _globals['_ACCEPTDATABASEREQUEST']._serialized_end=2790
+  _globals['_ACCEPTDATABASERESPONSE']._serialized_start=2792
+  _globals['_ACCEPTDATABASERESPONSE']._serialized_end=2851
+  _globals['_ADMIN']._serialized_start=2854
+  _globals['_ADMIN']._serialized_end=3776
 # @@protoc_insertion_point(module_scope)

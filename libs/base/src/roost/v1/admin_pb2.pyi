@@ -412,6 +412,77 @@ class DownloadFileResponse(_message.Message):
 Global___DownloadFileResponse: _TypeAlias = DownloadFileResponse  # noqa: Y015
 
 @_typing.final
+class ListUploadsRequest(_message.Message):
+    """A request for the uploads."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    def __init__(
+        self,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ListUploadsRequest: _TypeAlias = ListUploadsRequest  # noqa: Y015
+
+@_typing.final
+class Upload(_message.Message):
+    """The files of one model."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    FILES_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def files(self) -> _containers.RepeatedCompositeFieldContainer[Global___UploadedFile]:
+        """As in UploadFilesRequest."""
+
+    def __init__(
+        self,
+        *,
+        files: _abc.Iterable[Global___UploadedFile] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["files", b"files"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Upload: _TypeAlias = Upload  # noqa: Y015
+
+@_typing.final
+class ListUploadsResponse(_message.Message):
+    """The uploads that the database's models name."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    UPLOADS_FIELD_NUMBER: _builtins.int
+    MISSING_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def uploads(self) -> _containers.RepeatedCompositeFieldContainer[Global___Upload]:
+        """Those that this coordinator has."""
+
+    @_builtins.property
+    def missing(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The models whose upload it lacks."""
+
+    def __init__(
+        self,
+        *,
+        uploads: _abc.Iterable[Global___Upload] | None = ...,
+        missing: _abc.Iterable[_builtins.str] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["missing", b"missing", "uploads", b"uploads"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ListUploadsResponse: _TypeAlias = ListUploadsResponse  # noqa: Y015
+
+@_typing.final
 class Subscriber(_message.Message):
     """A worker or gateway that receives the configuration."""
 
@@ -422,6 +493,8 @@ class Subscriber(_message.Message):
     PRESETS_FIELD_NUMBER: _builtins.int
     IS_TRUSTING_FIELD_NUMBER: _builtins.int
     IS_OPEN_FIELD_NUMBER: _builtins.int
+    DATABASE_FIELD_NUMBER: _builtins.int
+    REVISION_FIELD_NUMBER: _builtins.int
     role: _builtins.str
     """"worker" or "gateway"."""
     name: _builtins.str
@@ -430,6 +503,10 @@ class Subscriber(_message.Message):
     """True: the worker accepts entries that run programs (--cluster-models trusted)."""
     is_open: _builtins.bool
     """True: the gateway also serves callers without a key."""
+    database: _builtins.str
+    """The identity of the database that its copy is from. Empty: unknown."""
+    revision: _builtins.int
+    """The revision of its copy. 0: it has none, and takes any database."""
     @_builtins.property
     def presets(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The presets whose server a worker can start."""
@@ -442,10 +519,12 @@ class Subscriber(_message.Message):
         presets: _abc.Iterable[_builtins.str] | None = ...,
         is_trusting: _builtins.bool = ...,
         is_open: _builtins.bool = ...,
+        database: _builtins.str = ...,
+        revision: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["is_open", b"is_open", "is_trusting", b"is_trusting", "name", b"name", "presets", b"presets", "role", b"role"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["database", b"database", "is_open", b"is_open", "is_trusting", b"is_trusting", "name", b"name", "presets", b"presets", "revision", b"revision", "role", b"role"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -480,8 +559,11 @@ class ConfigReceipt(_message.Message):
     SERIAL_FIELD_NUMBER: _builtins.int
     REFUSALS_FIELD_NUMBER: _builtins.int
     PRESETS_FIELD_NUMBER: _builtins.int
+    PROBLEM_FIELD_NUMBER: _builtins.int
     serial: _builtins.int
     """As in ConfigSnapshot."""
+    problem: _builtins.str
+    """Why the snapshot is not on the subscriber's disk. Empty: it is."""
     @_builtins.property
     def refusals(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
         """Why the worker cannot serve a model, by name."""
@@ -496,10 +578,11 @@ class ConfigReceipt(_message.Message):
         serial: _builtins.int = ...,
         refusals: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
         presets: _abc.Iterable[_builtins.str] | None = ...,
+        problem: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["presets", b"presets", "refusals", b"refusals", "serial", b"serial"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["presets", b"presets", "problem", b"problem", "refusals", b"refusals", "serial", b"serial"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -587,15 +670,23 @@ class ConfigSnapshot(_message.Message):
     REVISION_FIELD_NUMBER: _builtins.int
     ENTRIES_FIELD_NUMBER: _builtins.int
     IS_UNCHANGED_FIELD_NUMBER: _builtins.int
+    DATABASE_FIELD_NUMBER: _builtins.int
+    REPLACES_FIELD_NUMBER: _builtins.int
     serial: _builtins.int
     """Identifies the snapshot in a receipt."""
     revision: _builtins.int
-    """The database's revision. It can go down after a restore, so a subscriber takes every snapshot. 0: no database, or no write yet."""
+    """The database's revision. It never goes down, not even after a restore. 0: no database, or no write yet."""
     is_unchanged: _builtins.bool
     """True: the entries are those of the stream's previous snapshot."""
+    database: _builtins.str
+    """The database's identity. A subscriber refuses another one, or a lower revision. Empty: no database, or a coordinator of 0.2.0."""
     @_builtins.property
     def entries(self) -> _containers.RepeatedCompositeFieldContainer[Global___ConfigEntry]:
         """All of the role's entries, unless is_unchanged."""
+
+    @_builtins.property
+    def replaces(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The identities in whose place an operator has put this database, by a restore or AcceptDatabase."""
 
     def __init__(
         self,
@@ -604,10 +695,12 @@ class ConfigSnapshot(_message.Message):
         revision: _builtins.int = ...,
         entries: _abc.Iterable[Global___ConfigEntry] | None = ...,
         is_unchanged: _builtins.bool = ...,
+        database: _builtins.str = ...,
+        replaces: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["entries", b"entries", "is_unchanged", b"is_unchanged", "revision", b"revision", "serial", b"serial"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["database", b"database", "entries", b"entries", "is_unchanged", b"is_unchanged", "replaces", b"replaces", "revision", b"revision", "serial", b"serial"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -704,12 +797,18 @@ class SubscriberStatus(_message.Message):
     REVISION_FIELD_NUMBER: _builtins.int
     IS_BEHIND_FIELD_NUMBER: _builtins.int
     IS_CONNECTED_FIELD_NUMBER: _builtins.int
+    IS_REFUSING_FIELD_NUMBER: _builtins.int
+    PROBLEM_FIELD_NUMBER: _builtins.int
     revision: _builtins.int
     """The revision that it has confirmed."""
     is_behind: _builtins.bool
     """True: it lacks a change that concerns it."""
     is_connected: _builtins.bool
     """False: it disconnected within the last hour."""
+    is_refusing: _builtins.bool
+    """True: its copy is from another database or a later revision, so it takes no change until AcceptDatabase."""
+    problem: _builtins.str
+    """As in ConfigReceipt."""
     @_builtins.property
     def subscriber(self) -> Global___Subscriber:
         """Who it is."""
@@ -721,10 +820,12 @@ class SubscriberStatus(_message.Message):
         revision: _builtins.int = ...,
         is_behind: _builtins.bool = ...,
         is_connected: _builtins.bool = ...,
+        is_refusing: _builtins.bool = ...,
+        problem: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["subscriber", b"subscriber"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["is_behind", b"is_behind", "is_connected", b"is_connected", "revision", b"revision", "subscriber", b"subscriber"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["is_behind", b"is_behind", "is_connected", b"is_connected", "is_refusing", b"is_refusing", "problem", b"problem", "revision", b"revision", "subscriber", b"subscriber"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -740,15 +841,23 @@ class GetConfigStatusResponse(_message.Message):
     DATABASE_FIELD_NUMBER: _builtins.int
     PROBLEM_FIELD_NUMBER: _builtins.int
     SUBSCRIBERS_FIELD_NUMBER: _builtins.int
+    IDENTITY_FIELD_NUMBER: _builtins.int
+    WARNINGS_FIELD_NUMBER: _builtins.int
     revision: _builtins.int
     """As in ConfigSnapshot."""
     database: _builtins.str
     """"sqlite" or "postgresql". Empty: the coordinator has no database."""
     problem: _builtins.str
     """Why the database cannot be used at present. Empty: it can."""
+    identity: _builtins.str
+    """The database's identity. Empty: none is in use."""
     @_builtins.property
     def subscribers(self) -> _containers.RepeatedCompositeFieldContainer[Global___SubscriberStatus]:
         """Sorted by role and name."""
+
+    @_builtins.property
+    def warnings(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """What else needs the operator's attention, such as an entry that cannot be read."""
 
     def __init__(
         self,
@@ -757,10 +866,12 @@ class GetConfigStatusResponse(_message.Message):
         database: _builtins.str = ...,
         problem: _builtins.str = ...,
         subscribers: _abc.Iterable[Global___SubscriberStatus] | None = ...,
+        identity: _builtins.str = ...,
+        warnings: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["database", b"database", "problem", b"problem", "revision", b"revision", "subscribers", b"subscribers"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["database", b"database", "identity", b"identity", "problem", b"problem", "revision", b"revision", "subscribers", b"subscribers", "warnings", b"warnings"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -900,17 +1011,68 @@ class RestoreResponse(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     ENTRIES_FIELD_NUMBER: _builtins.int
+    WARNINGS_FIELD_NUMBER: _builtins.int
     entries: _builtins.int
     """How many entries the database now has."""
+    @_builtins.property
+    def warnings(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """What the operator should know, such as which models lack their upload."""
+
     def __init__(
         self,
         *,
         entries: _builtins.int = ...,
+        warnings: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["entries", b"entries"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["entries", b"entries", "warnings", b"warnings"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___RestoreResponse: _TypeAlias = RestoreResponse  # noqa: Y015
+
+@_typing.final
+class AcceptDatabaseRequest(_message.Message):
+    """An operator's consent to the coordinator's database."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    def __init__(
+        self,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___AcceptDatabaseRequest: _TypeAlias = AcceptDatabaseRequest  # noqa: Y015
+
+@_typing.final
+class AcceptDatabaseResponse(_message.Message):
+    """The result of the consent."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    ENTRIES_FIELD_NUMBER: _builtins.int
+    WARNINGS_FIELD_NUMBER: _builtins.int
+    entries: _builtins.int
+    """As in RestoreResponse."""
+    @_builtins.property
+    def warnings(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """As in RestoreResponse."""
+
+    def __init__(
+        self,
+        *,
+        entries: _builtins.int = ...,
+        warnings: _abc.Iterable[_builtins.str] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["entries", b"entries", "warnings", b"warnings"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___AcceptDatabaseResponse: _TypeAlias = AcceptDatabaseResponse  # noqa: Y015

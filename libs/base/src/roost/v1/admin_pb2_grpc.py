@@ -85,6 +85,16 @@ class AdminStub:
                 request_serializer=roost_dot_v1_dot_admin__pb2.RestoreRequest.SerializeToString,
                 response_deserializer=roost_dot_v1_dot_admin__pb2.RestoreResponse.FromString,
                 _registered_method=True)
+        self.AcceptDatabase = channel.unary_unary(
+                '/roost.v1.Admin/AcceptDatabase',
+                request_serializer=roost_dot_v1_dot_admin__pb2.AcceptDatabaseRequest.SerializeToString,
+                response_deserializer=roost_dot_v1_dot_admin__pb2.AcceptDatabaseResponse.FromString,
+                _registered_method=True)
+        self.ListUploads = channel.unary_unary(
+                '/roost.v1.Admin/ListUploads',
+                request_serializer=roost_dot_v1_dot_admin__pb2.ListUploadsRequest.SerializeToString,
+                response_deserializer=roost_dot_v1_dot_admin__pb2.ListUploadsResponse.FromString,
+                _registered_method=True)
 
 
 class AdminServicer:
@@ -161,6 +171,20 @@ class AdminServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def AcceptDatabase(self, request, context):
+        """Consents to the coordinator's database in place of the one that it, its workers or its gateways used before.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def ListUploads(self, request, context):
+        """Lists the uploads that the database's models name.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
 
 def add_AdminServicer_to_server(servicer, server):
     rpc_method_handlers = {
@@ -213,6 +237,16 @@ def add_AdminServicer_to_server(servicer, server):
                     servicer.Restore,
                     request_deserializer=roost_dot_v1_dot_admin__pb2.RestoreRequest.FromString,
                     response_serializer=roost_dot_v1_dot_admin__pb2.RestoreResponse.SerializeToString,
+            ),
+            'AcceptDatabase': grpc.unary_unary_rpc_method_handler(
+                    servicer.AcceptDatabase,
+                    request_deserializer=roost_dot_v1_dot_admin__pb2.AcceptDatabaseRequest.FromString,
+                    response_serializer=roost_dot_v1_dot_admin__pb2.AcceptDatabaseResponse.SerializeToString,
+            ),
+            'ListUploads': grpc.unary_unary_rpc_method_handler(
+                    servicer.ListUploads,
+                    request_deserializer=roost_dot_v1_dot_admin__pb2.ListUploadsRequest.FromString,
+                    response_serializer=roost_dot_v1_dot_admin__pb2.ListUploadsResponse.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
@@ -486,6 +520,60 @@ class Admin:
             '/roost.v1.Admin/Restore',
             roost_dot_v1_dot_admin__pb2.RestoreRequest.SerializeToString,
             roost_dot_v1_dot_admin__pb2.RestoreResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def AcceptDatabase(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/roost.v1.Admin/AcceptDatabase',
+            roost_dot_v1_dot_admin__pb2.AcceptDatabaseRequest.SerializeToString,
+            roost_dot_v1_dot_admin__pb2.AcceptDatabaseResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ListUploads(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/roost.v1.Admin/ListUploads',
+            roost_dot_v1_dot_admin__pb2.ListUploadsRequest.SerializeToString,
+            roost_dot_v1_dot_admin__pb2.ListUploadsResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -53,6 +53,10 @@ class AdminStub:
     """Streams a backup of the database, which can be restored into SQLite or PostgreSQL."""
     Restore: _grpc.StreamUnaryMultiCallable[_admin_pb2.RestoreRequest, _admin_pb2.RestoreResponse]
     """Replaces the database's content with a backup, in one transaction."""
+    AcceptDatabase: _grpc.UnaryUnaryMultiCallable[_admin_pb2.AcceptDatabaseRequest, _admin_pb2.AcceptDatabaseResponse]
+    """Consents to the coordinator's database in place of the one that it, its workers or its gateways used before."""
+    ListUploads: _grpc.UnaryUnaryMultiCallable[_admin_pb2.ListUploadsRequest, _admin_pb2.ListUploadsResponse]
+    """Lists the uploads that the database's models name."""
 
 @_typing.type_check_only
 class AdminAsyncStub(AdminStub):
@@ -79,6 +83,10 @@ class AdminAsyncStub(AdminStub):
     """Streams a backup of the database, which can be restored into SQLite or PostgreSQL."""
     Restore: _aio.StreamUnaryMultiCallable[_admin_pb2.RestoreRequest, _admin_pb2.RestoreResponse]  # type: ignore[assignment]
     """Replaces the database's content with a backup, in one transaction."""
+    AcceptDatabase: _aio.UnaryUnaryMultiCallable[_admin_pb2.AcceptDatabaseRequest, _admin_pb2.AcceptDatabaseResponse]  # type: ignore[assignment]
+    """Consents to the coordinator's database in place of the one that it, its workers or its gateways used before."""
+    ListUploads: _aio.UnaryUnaryMultiCallable[_admin_pb2.ListUploadsRequest, _admin_pb2.ListUploadsResponse]  # type: ignore[assignment]
+    """Lists the uploads that the database's models name."""
 
 class AdminServicer(metaclass=_abc_1.ABCMeta):
     """Served by the leading coordinator. Writes need its --database, and are durable once they return."""
@@ -162,5 +170,21 @@ class AdminServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_admin_pb2.RestoreResponse, _abc.Awaitable[_admin_pb2.RestoreResponse]]:
         """Replaces the database's content with a backup, in one transaction."""
+
+    @_abc_1.abstractmethod
+    def AcceptDatabase(
+        self,
+        request: _admin_pb2.AcceptDatabaseRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_admin_pb2.AcceptDatabaseResponse, _abc.Awaitable[_admin_pb2.AcceptDatabaseResponse]]:
+        """Consents to the coordinator's database in place of the one that it, its workers or its gateways used before."""
+
+    @_abc_1.abstractmethod
+    def ListUploads(
+        self,
+        request: _admin_pb2.ListUploadsRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_admin_pb2.ListUploadsResponse, _abc.Awaitable[_admin_pb2.ListUploadsResponse]]:
+        """Lists the uploads that the database's models name."""
 
 def add_AdminServicer_to_server(servicer: AdminServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

@@ -20,15 +20,17 @@ from roost.client.transport.cluster_caller import ClusterCaller
 from roost.cluster.config_entries import ConfigEntry
 from roost.cluster.errors import InvalidField, NotServedHere
 from roost.service.config.codec import entry_from_wire
+from roost.service.config.upload_folder import PIECE_BYTES as PIECE_BYTES  # noqa: PLC0414
+from roost.service.config.upload_folder import beside, copy_upload, read_pieces, uploads_in, whole_files
 from roost.v1 import admin_pb2 as wire
 from roost.v1.admin_pb2_grpc import AdminStub
 
-PIECE_BYTES: Final = 512 * 1024
 WRITE_TIMEOUT_S: Final = 60.0  # a write may wait for a model's metadata and for the workers
 TRANSFER_TIMEOUT_S: Final = 86_400.0
 
 T = TypeVar("T")
 Progress = Callable[[int], None]
+OnUpload = Callable[[Sequence[wire.UploadedFile]], None]
 
 
 @dataclass(frozen=True, slots=True)
@@ -115,7 +117,10 @@ class AdminClient:
 
         `on_progress` gets the bytes sent so far. The files keep their names, as `uploaded_name` spells them.
         """
-        first = wire.UploadFilesRequest(files=[await asyncio.to_thread(_describe, path) for path in paths])
+        return await self._upload([await asyncio.to_thread(_describe, path) for path in paths], paths, on_progress)
+
+    async def _upload(self, files: Sequence[wire.UploadedFile], paths: Sequence[Path], on_progress: Progress) -> str:
+        first = wire.UploadFilesRequest(files=files)
         if source := (await self.call("UploadFiles", _Pieces([], wire.UploadFilesRequest, first), WRITE_TIMEOUT_S)).source:
             return str(source)
         return str((await self.call("UploadFiles", _Pieces(paths, wire.UploadFilesRequest, first, on_progress), TRANSFER_TIMEOUT_S)).source)
@@ -135,10 +140,40 @@ class AdminClient:
         except (OSError, EOFError, zlib.error) as error:
             raise InvalidField("file", f"{path} was not written: {getattr(error, 'strerror', None) or error}") from error
 
-    async def restore(self, path: Path) -> int:
-        """Replace the database's content with a backup, and return the number of its entries."""
+    async def back_up_uploads(self, path: Path, on_upload: OnUpload = lambda _: None) -> tuple[str, ...]:
+        """Copy the models' uploads into the folder beside the backup `path`. Return the models whose upload the coordinator lacks."""
+        listed = await self.call("ListUploads", wire.ListUploadsRequest())
+        try:
+            for upload in listed.uploads:
+                on_upload(upload.files)
+                await copy_upload(beside(path), upload.files, self._download)
+        except OSError as error:
+            raise InvalidField("file", f"{beside(path)} was not written: {error.strerror}") from error
+        return tuple(listed.missing)
+
+    async def _download(self, source: str) -> AsyncIterator[bytes]:
+        request = wire.DownloadFileRequest(source=source)
+        parts = self._caller.stream(lambda channel: AdminStub(channel).DownloadFile, request, timeout_s=TRANSFER_TIMEOUT_S)
+        async with aclosing(parts):
+            async for response in parts:
+                yield response.part.piece
+
+    async def restore(self, path: Path, on_warning: Callable[[str], None] = lambda _: None, on_upload: OnUpload = lambda _: None) -> int:
+        """Replace the database's content with a backup, and return the number of its entries. Uploads beside it are stored first."""
         await asyncio.to_thread(_describe, path)
-        return int((await self.call("Restore", _Pieces([path], wire.RestoreRequest), TRANSFER_TIMEOUT_S)).entries)
+        for folder in await asyncio.to_thread(uploads_in, beside(path)):
+            if files := await asyncio.to_thread(whole_files, folder):
+                on_upload(files)
+                await self._upload(files, [folder / file.name for file in files], lambda _: None)
+        response = await self.call("Restore", _Pieces([path], wire.RestoreRequest), TRANSFER_TIMEOUT_S)
+        for warning in response.warnings:
+            on_warning(warning)
+        return int(response.entries)
+
+    async def accept_database(self) -> wire.AcceptDatabaseResponse:
+        """Make the cluster use the coordinator's database in place of the one that it used before, with that one's keys and models."""
+        response: wire.AcceptDatabaseResponse = await self.call("AcceptDatabase", wire.AcceptDatabaseRequest(), WRITE_TIMEOUT_S)
+        return response
 
 
 def uploaded_name(path: Path) -> str:
@@ -177,10 +212,8 @@ class _Pieces(Generic[T]):
             yield self.first
         sent_bytes = 0
         try:
-            for path in self.paths:
-                with await asyncio.to_thread(path.open, "rb") as file:
-                    while piece := await asyncio.to_thread(file.read, PIECE_BYTES):
-                        yield self.message(piece=piece)
-                        self.on_progress(sent_bytes := sent_bytes + len(piece))
+            async for piece in read_pieces(*self.paths):
+                yield self.message(piece=piece)
+                self.on_progress(sent_bytes := sent_bytes + len(piece))
         except OSError:  # the coordinator then reports a truncated file; raising would only cancel the call
             return

@@ -14,11 +14,12 @@ from typing import TYPE_CHECKING, Final
 
 from prometheus_client import CollectorRegistry
 
-from roost.cluster.errors import NotLeading
+from roost.cluster.errors import DatabaseUnavailable, NotLeading
 from roost.cluster.view import ClusterView
 from roost.coordinator.admin.config import ClusterConfig
 from roost.coordinator.admin.records_servicer import RecordsServicer
 from roost.coordinator.admin.servicer import ConfigServicer
+from roost.coordinator.admin.uploads import Uploads
 from roost.coordinator.connections import Connections, Welcome
 from roost.coordinator.lease.election import Election
 from roost.coordinator.lease.kubernetes import LeaseElection, in_cluster_api_server
@@ -92,7 +93,8 @@ async def coordinator(settings: CoordinatorSettings, *, warmup_s: float | None =
         recorded, spans = stack.enter_context(to_file), stack.enter_context(export_spans("coordinator"))
         parts = _build(settings, metrics, stop, recorded, spans, database)
         if database is not None and database.path is not None:  # a PostgreSQL server may be slow or down
-            await parts.config.refresh()
+            with contextlib.suppress(DatabaseUnavailable):
+                await parts.config.refresh()
         events, services = parts.events, parts.services
         listening = rpc_server(
             host=settings.host,
@@ -116,6 +118,7 @@ async def coordinator(settings: CoordinatorSettings, *, warmup_s: float | None =
                     _update_health(server, stop, parts, WARMUP_S if warmup_s is None else warmup_s, is_alone=settings.is_alone),
                     parts.shadow_decisions.run(),
                     parts.config.run(is_alone=settings.is_alone),
+                    parts.admin.run(),
                     parts.records.run(),
                     *(election.run() for election in elections),
                     service_metrics.measure_event_loop_lag(),
@@ -161,6 +164,7 @@ class _Parts:
     console_source: SchedulerConsoleSource
     shadow_decisions: ShadowDecisions
     config: ClusterConfig
+    admin: ConfigServicer
     records: RecordsServicer
 
 
@@ -208,9 +212,10 @@ def _build(
     operations = Operations(shell, streams, metrics=metrics.commands, log=log)
     sidecars = Sidecars()
     tenants = Tenants(settings.tenants)
-    cluster_config = ClusterConfig(database, catalogue, tenants, view, leadership)
     state_dir = None if database is None else settings.state_dir or (database.path and database.path.parent)
-    admin = ConfigServicer(cluster_config, state_dir, leadership.check, stop)
+    cluster_config = ClusterConfig(database, state_dir, catalogue, tenants, view, leadership)
+    uploads = Uploads(state_dir and state_dir / "uploads", settings.keep_uploads_days)
+    admin = ConfigServicer(cluster_config, uploads, state_dir, leadership.check, stop)
     records = RecordsServicer(cluster_config, view, leadership, settings.keep_records_days)
     api = SchedulerApi(
         shell,
@@ -229,7 +234,9 @@ def _build(
     )
     console_source = SchedulerConsoleSource(shell, "coordinator", scheduler_pb2.PLANE_CENTRAL, metrics)
     shadow_decisions = ShadowDecisions(shell, sidecars, metrics, tls=settings.tls)
-    return _Parts(events, streams, dispatcher, services, catalogue, leadership, console_source, shadow_decisions, cluster_config, records)
+    return _Parts(
+        events, streams, dispatcher, services, catalogue, leadership, console_source, shadow_decisions, cluster_config, admin, records
+    )
 
 
 def _elections(settings: CoordinatorSettings, leadership: Leadership, port: int) -> Sequence[Election | LeaseElection]:

@@ -66,7 +66,12 @@ class CoordinatorSettings(SchedulerSettings):
     keep_records_days: float = Field(
         default=30.0, gt=0, le=36_500, description="how long the database keeps each request, load and unload; daily totals stay"
     )
-    state_dir: Path | None = Field(default=None, description="folder for uploaded model files; default: that of the SQLite file")
+    keep_uploads_days: float = Field(
+        default=7.0, gt=0, le=36_500, description="how long an uploaded model file is kept after its model's removal"
+    )
+    state_dir: Path | None = Field(
+        default=None, description="folder for uploaded model files and the database's identity; default: that of the SQLite file"
+    )
 
     @property
     def etcd_servers(self) -> tuple[str, ...]:

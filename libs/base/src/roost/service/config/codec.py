@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from roost.cluster.config_entries import MODEL, ConfigEntry
+from roost.cluster.lineage import Lineage
 from roost.cluster.values import attributes
 from roost.v1 import admin_pb2
 
@@ -19,6 +20,11 @@ def entry_to_wire(entry: ConfigEntry) -> admin_pb2.ConfigEntry:
 def entry_from_wire(wire: admin_pb2.ConfigEntry) -> ConfigEntry:
     """Decode an entry."""
     return ConfigEntry(**attributes(wire, *_SCALARS), workers=tuple(wire.workers), refusals=dict(wire.refusals))
+
+
+def lineage_of(snapshot: admin_pb2.ConfigSnapshot) -> Lineage:
+    """Return the database that a snapshot is from."""
+    return Lineage(snapshot.database, snapshot.revision, tuple(snapshot.replaces))
 
 
 def entry_json(entry: ConfigEntry) -> dict[str, Any]:

@@ -1,6 +1,6 @@
 """Receive the cluster's configuration from the leading coordinator, and keep the last snapshot on disk for an outage.
 
-Every snapshot is taken, whatever its revision, because a restored or replaced database may have a lower one.
+A snapshot is taken only if its database continues the one of the last snapshot: see `roost.cluster.lineage`.
 """
 
 from __future__ import annotations
@@ -10,12 +10,15 @@ import hashlib
 import itertools
 import random
 from collections.abc import Awaitable, Callable, Sequence
+from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
 import grpc
 from google.protobuf.message import DecodeError
 
+from roost.cluster.lineage import Lineage
+from roost.service.config.codec import lineage_of
 from roost.service.files import PRIVATE_FOLDER, make_folder, replace_private, state_home
 from roost.service.process.startup import CannotStart
 from roost.service.rpc.channels import open_channel
@@ -27,7 +30,10 @@ from roost.v1.admin_pb2 import ConfigEntry, ConfigReceipt, WatchConfigRequest, W
 HEADER: Final = b"roost snapshot 1\n"  # a serialized ConfigSnapshot follows
 RETRY_S: Final = 0.5  # after every coordinator has been tried
 REFUSED_RETRY_S: Final = 30.0  # for a server that lacks the call, or denies it
+SAVE_RETRY_S: Final = 5.0
 _REFUSALS: Final = (grpc.StatusCode.UNIMPLEMENTED, grpc.StatusCode.PERMISSION_DENIED, grpc.StatusCode.UNAUTHENTICATED)
+
+Apply = Callable[[Sequence[ConfigEntry]], Awaitable[None]]
 
 log = get_logger()
 
@@ -43,6 +49,7 @@ class ConfigFollower:
     - `apply` puts a snapshot's entries into effect.
     - `receipt` describes the result to the coordinator. Call `confirm` if that changes for another reason.
     - `answer` handles the coordinator's queries.
+    - `last` is the database that the copy is from.
     """
 
     def __init__(self, coordinators: Sequence[str], tls: TlsFiles | None, folder: Path) -> None:
@@ -51,9 +58,12 @@ class ConfigFollower:
         self._coordinators = coordinators
         self._tls = tls
         self._file = folder / "snapshot"
-        self._serial = 0
-        self._outbox: asyncio.Queue[WatchConfigRequest] | None = None
-        self._problem = ""
+        self.last = Lineage()
+        self._serials: dict[asyncio.Queue[WatchConfigRequest], int] = {}  # of the snapshot in effect, by the outbox of its stream
+        self._taking = asyncio.Lock()
+        self._unsaved: admin_pb2.ConfigSnapshot | None = None
+        self._save_problem = ""
+        self._warned: dict[str, str] = {}
 
     def saved(self) -> Sequence[ConfigEntry] | None:
         """Return the entries of the last snapshot on disk, or None if there is no usable one."""
@@ -61,23 +71,41 @@ class ConfigFollower:
             content = self._file.read_bytes()
             if not content.startswith(HEADER):
                 raise DecodeError("it is damaged, or from a newer version")  # noqa: TRY301
-            return admin_pb2.ConfigSnapshot.FromString(content[len(HEADER) :]).entries
+            snapshot = admin_pb2.ConfigSnapshot.FromString(content[len(HEADER) :])
         except (OSError, DecodeError) as error:
             if not isinstance(error, FileNotFoundError):
                 log.warning("snapshot_ignored", file=str(self._file), why=str(error))
             return None
+        self.last = lineage_of(snapshot)
+        return snapshot.entries
 
     def confirm(self) -> None:
         """Send a receipt for the current snapshot, if there is one."""
-        if self._outbox is not None and self._serial:
+        for outbox, serial in self._serials.items():
             receipt = self.receipt()
-            receipt.serial = self._serial
-            self._outbox.put_nowait(WatchConfigRequest(receipt=receipt))
+            receipt.serial, receipt.problem = serial, self._save_problem
+            outbox.put_nowait(WatchConfigRequest(receipt=receipt))
 
-    async def run(self, hello: admin_pb2.Subscriber, apply: Callable[[Sequence[ConfigEntry]], Awaitable[None]]) -> None:
-        """Follow whichever coordinator leads, until cancelled."""
-        refused_until = dict.fromkeys(self._coordinators, 0.0)
-        for at, address in enumerate(itertools.cycle(self._coordinators), 1):
+    async def run(self, hello: admin_pb2.Subscriber, apply: Apply) -> None:
+        """Follow whichever coordinator leads, until cancelled.
+
+        A gateway keeps calling all coordinators, so that a frozen leader cannot delay a revocation through the next one.
+        """
+        if not self._coordinators:
+            return
+        groups = [[address] for address in self._coordinators] if hello.role == "gateway" else [self._coordinators]
+        async with asyncio.TaskGroup() as tasks:
+            for addresses in groups:
+                tasks.create_task(self._follow_any(addresses, hello, apply))
+            while True:
+                await asyncio.sleep(SAVE_RETRY_S)
+                async with self._taking:
+                    if self._unsaved is not None and await self._save(self._unsaved, hello):
+                        self.confirm()
+
+    async def _follow_any(self, addresses: Sequence[str], hello: admin_pb2.Subscriber, apply: Apply) -> None:
+        refused_until = dict.fromkeys(addresses, 0.0)
+        for at, address in enumerate(itertools.cycle(addresses), 1):
             if (now := asyncio.get_running_loop().time()) >= refused_until[address]:
                 try:
                     await self._follow(address, hello, apply)
@@ -89,13 +117,13 @@ class ConfigFollower:
                             self._warn("cluster_config_denied", f"{address}: {error.details()}")
                 if (task := asyncio.current_task()) is not None and task.cancelling():  # a call that fails meanwhile hides that
                     raise asyncio.CancelledError
-            if at % len(self._coordinators) == 0:
+            if at % len(addresses) == 0:
                 await asyncio.sleep(RETRY_S * random.uniform(0.5, 1.5))  # noqa: S311 - spreads reconnects
 
-    async def _follow(self, address: str, hello: admin_pb2.Subscriber, apply: Callable[[Sequence[ConfigEntry]], Awaitable[None]]) -> None:
+    async def _follow(self, address: str, hello: admin_pb2.Subscriber, apply: Apply) -> None:
         outbox: asyncio.Queue[WatchConfigRequest] = asyncio.Queue()
+        hello.database, hello.revision = self.last.identity, self.last.revision
         outbox.put_nowait(WatchConfigRequest(hello=hello))
-        self._outbox, self._serial = outbox, 0
         async with open_channel(address, tls=self._tls, has_retries=False) as channel, asyncio.TaskGroup() as tasks:
             call = admin_pb2_grpc.AdminStub(channel).WatchConfig()
 
@@ -112,29 +140,68 @@ class ConfigFollower:
                 outbox.put_nowait(WatchConfigRequest(answer=answer))
 
             sending = tasks.create_task(send())
+            entries: Sequence[ConfigEntry] = ()
             try:
                 while isinstance(message := await call.read(), admin_pb2.WatchConfigResponse):
                     if message.HasField("query"):
                         tasks.create_task(respond(message.query))
                     elif message.HasField("snapshot"):
                         if not message.snapshot.is_unchanged:
-                            await apply(message.snapshot.entries)
-                            await asyncio.to_thread(self._save, message.snapshot)
-                        self._serial = message.snapshot.serial
-                        self.confirm()
+                            entries = message.snapshot.entries
+                        async with self._taking:
+                            await self._take(message.snapshot, entries, outbox, hello, apply)
             finally:
-                self._outbox = None
+                self._serials.pop(outbox, None)
                 sending.cancel()
 
-    def _save(self, snapshot: admin_pb2.ConfigSnapshot) -> None:
+    async def _take(
+        self,
+        snapshot: admin_pb2.ConfigSnapshot,
+        entries: Sequence[ConfigEntry],
+        outbox: asyncio.Queue[WatchConfigRequest],
+        hello: admin_pb2.Subscriber,
+        apply: Apply,
+    ) -> None:
+        """Put a snapshot into effect, save it and confirm it, unless it is from another database. `entries` are its stream's latest."""
+        offered = lineage_of(snapshot)
+        if not offered.continues(self.last):
+            self._serials.pop(outbox, None)
+            fix = f"check its --database. To follow it, run `roost database accept`, or delete {self._file} and restart"
+            self._warn("database_refused", f"this {hello.role} keeps its copy of {self.last}, but the coordinator has {offered}; {fix}")
+            return
+        is_same = snapshot.is_unchanged and outbox in self._serials and offered.identity in ("", self.last.identity)
+        self.last = Lineage(offered.identity or self.last.identity, offered.revision)
+        if not is_same:
+            await apply(entries)
+            await self._save(admin_pb2.ConfigSnapshot(entries=entries, database=self.last.identity, revision=self.last.revision), hello)
+        self._serials = {outbox: snapshot.serial}
+        self.confirm()
+
+    async def _save(self, snapshot: admin_pb2.ConfigSnapshot, hello: admin_pb2.Subscriber) -> bool:
         try:
-            if snapshot.entries or self._file.exists():
-                make_folder(self._file.parent, PRIVATE_FOLDER)
-                replace_private(self._file, HEADER + snapshot.SerializeToString())
+            await asyncio.to_thread(self._write, snapshot, is_stale_unsafe=hello.role == "gateway")
         except OSError as error:
-            self._warn("snapshot_not_saved", f"{error}; a restart while the coordinator is down uses the older one. See --state-dir")
+            self._unsaved, self._save_problem = snapshot, f"it cannot save its copy in {self._file.parent}: {error.strerror}"
+            self._warn("snapshot_not_saved", f"{self._save_problem}, so it needs the coordinator after a restart. See --state-dir")
+            return False
+        self._unsaved, self._save_problem = None, ""
+        return True
+
+    def _write(self, snapshot: admin_pb2.ConfigSnapshot, *, is_stale_unsafe: bool) -> None:
+        if not (snapshot.entries or self._save_problem or self._file.exists()):
+            return
+        content = HEADER + snapshot.SerializeToString()
+        try:
+            make_folder(self._file.parent, PRIVATE_FOLDER)
+            replace_private(self._file, content)
+        except OSError:
+            if not is_stale_unsafe:
+                raise
+            with suppress(OSError):  # after a restart, the old copy would accept revoked keys; its space may also be enough
+                self._file.unlink()
+            replace_private(self._file, content)
 
     def _warn(self, event: str, why: str) -> None:
-        if why != self._problem:
-            self._problem = why
+        if why != self._warned.get(event):
+            self._warned[event] = why
             log.warning(event, why=why)

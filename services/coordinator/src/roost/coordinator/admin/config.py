@@ -8,15 +8,18 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from functools import partial
-from typing import TYPE_CHECKING, Final
+from pathlib import Path
+from typing import IO, TYPE_CHECKING, Final, TypeVar
 
 from roost.cluster.config_entries import BUILT_IN, FILE, GROUP, KEY, MODEL, TENANT, ConfigEntry
 from roost.cluster.config_entries import WORKER as FROM_WORKER
 from roost.cluster.errors import DatabaseUnavailable, NotServedHere, UnknownWorker
+from roost.cluster.lineage import Lineage
 from roost.cluster.view import ClusterView
-from roost.cluster.worker_state import CatalogueModel
+from roost.cluster.worker_state import CatalogueModel, Liveness
+from roost.coordinator.admin.last_database import WrongDatabase, read_last, write_last
 from roost.coordinator.admin.stored import EntryId, Stored
-from roost.coordinator.admin.subscribers import GATEWAY, WORKER, ConfigSubscriber, Subscribers
+from roost.coordinator.admin.subscribers import GATEWAY, NAME_GATEWAYS_S, WORKER, ConfigSubscriber, Subscribers
 from roost.coordinator.admin.validation import WriteRules
 from roost.coordinator.lease.leadership import Leadership
 from roost.service.auth.tenants import Tenants
@@ -24,26 +27,43 @@ from roost.service.scheduler.catalogue import SchedulerCatalogue
 from roost.service.telemetry.logs import get_logger
 
 if TYPE_CHECKING:
+    from sqlalchemy import Connection
+
     from roost.coordinator.database.connection import Database
 
 POLL_S: Final = 0.5  # for the writes of other coordinators, and the database's return
 ALONE_POLL_S: Final = 5.0  # only for a database that is restored, or fails
 REPORT_S: Final = 0.5
-_EMPTY: Final = Stored(0, "", {})
+REMEMBER_EVERY_S: Final = 60.0
+_EMPTY: Final = Stored(Lineage(), "", {})
+
+T = TypeVar("T")
 
 log = get_logger()
 
 
 class ClusterConfig:
-    """The entries of the coordinator's files and of its `database`, if it has one. `problem` says why that cannot be used at present."""
+    """The entries of the coordinator's files and of its `database`, if it has one. `problem` says why that cannot be used at present.
+
+    A database that does not continue the one last used with the state `folder` counts as unavailable.
+    """
 
     def __init__(
-        self, database: Database | None, catalogue: SchedulerCatalogue, tenants: Tenants, view: ClusterView, leadership: Leadership
+        self,
+        database: Database | None,
+        folder: Path | None,
+        catalogue: SchedulerCatalogue,
+        tenants: Tenants,
+        view: ClusterView,
+        leadership: Leadership,
     ) -> None:
         self.subscribers = Subscribers()
         self.problem = ""
         self.stored = _EMPTY
         self.optional_database = database
+        self._folder = folder
+        self._last = read_last(folder)
+        self._found = _EMPTY  # the last read, which may be of a wrong database
         self._catalogue = catalogue
         self._tenants = tenants
         self._view = view
@@ -67,41 +87,124 @@ class ClusterConfig:
 
     async def run(self, *, is_alone: bool = False) -> None:
         """Keep reading the database's changes, until cancelled. `is_alone`: no other coordinator writes to it."""
-        while self.optional_database is not None:
-            await self.refresh()
-            await asyncio.sleep(ALONE_POLL_S if is_alone and not self.problem else POLL_S)
+        if self.optional_database is None:
+            return
+        if self.database.warning:
+            log.warning("database_at_risk", why=self.database.warning)
+        async with asyncio.TaskGroup() as tasks:
+            tasks.create_task(self._remember_gateways())
+            while True:
+                with suppress(DatabaseUnavailable):
+                    await self.refresh()
+                await asyncio.sleep(ALONE_POLL_S if is_alone and not self.problem else POLL_S)
 
-    async def refresh(self) -> str:
-        """Read the database if it has changed. Return the `problem`, if there is one. Raises NotServedHere."""
+    async def refresh(self) -> None:
+        """Read the database if it has changed, and update `problem`. Raises NotServedHere or DatabaseUnavailable."""
         database = self.database
-        from roost.coordinator.database import entries  # noqa: PLC0415 - SQLAlchemy takes 0.2 s to import
+        from roost.coordinator.database import entries, gateways  # noqa: PLC0415 - SQLAlchemy takes 0.2 s to import
 
         async with self._accessing:
             was_leading = self._leadership.is_leading
             self._is_current &= was_leading
             try:
-                self._apply(await database.run(partial(entries.read, known=self.stored)))
+                self._found = await database.run(partial(entries.read, known=self._found))
+                _check_continues(self._found.lineage, self._last)
+                await self._apply(self._found)
+                if was_leading and not self._is_current:
+                    self.subscribers.recall(await database.run(gateways.last_seen))
+                    self._is_current = True
+                    self.subscribers.resume()
             except DatabaseUnavailable as error:
-                if not self.problem:
-                    log.warning("database_unavailable", why=str(error))
-                self.problem = str(error)
-                return self.problem
-            if self.problem:
-                log.info("database_available")
-            self.problem = ""
-            if was_leading and not self._is_current:
-                self._is_current = True
-                self.subscribers.resume()
-            return ""
+                self._report(str(error))
+                raise
+            self._report(await database.write_problem())
+
+    def _report(self, problem: str) -> None:
+        if problem and not self.problem:
+            log.error("database_unavailable", why=problem)
+        elif self.problem and not problem:
+            log.info("database_available")
+        self.problem = problem
+
+    async def transact(self, work: Callable[[Connection], T], *, writes: bool = False, **limit: float) -> T:
+        """Run `work` like `Database.run`, but only on the right database. Raises NotServedHere or DatabaseUnavailable."""
+        database, last = self.database, self._last
+        from roost.coordinator.database.entries import read_lineage  # noqa: PLC0415
+
+        def checked(connection: Connection) -> T:
+            _check_continues(read_lineage(connection)[0], last)
+            return work(connection)
+
+        try:
+            return await database.run(checked, writes=writes, **limit)
+        except DatabaseUnavailable as error:
+            if writes and not isinstance(error, WrongDatabase):  # `refresh` reports that, unless it concerns only one sender
+                self._report(str(error))
+            raise
 
     async def write(self, which: EntryId, decide: Callable[[Stored], ConfigEntry | None]) -> ConfigEntry | None:
         """Store what `decide` makes of the current entries, and return it. Raises its errors, NotServedHere or DatabaseUnavailable."""
-        database = self.database
+        _ = self.database
         from roost.coordinator.database import entries  # noqa: PLC0415
 
         async with self._accessing:
-            self._apply(await database.run(partial(entries.write, known=self.stored, which=which, decide=decide), writes=True))
+            if (witness := self.subscribers.witness_of_wrong_database()) is not None:
+                raise WrongDatabase(self.stored.lineage, witness.follows, f"the {witness.hello.role} {witness.hello.name}")
+            self._found = await self.transact(partial(entries.write, known=self._found, which=which, decide=decide), writes=True)
+            await self._apply(self._found)
             return self.stored.entries.get(which)
+
+    async def accept(self) -> None:
+        """Use the database in place of any that this coordinator or its subscribers used. Raises NotServedHere or DatabaseUnavailable."""
+        database = self.database
+        from roost.coordinator.database.entries import take_place_of  # noqa: PLC0415
+
+        await database.run(partial(take_place_of, others=self._followed()), writes=True)
+        await self.refresh()
+
+    async def restore(self, file: IO[bytes]) -> int:
+        """Replace the database's content with a backup, accept it, and return the number of entries. Also raises InvalidField."""
+        database = self.database
+        from roost.coordinator.database.backup import restore  # noqa: PLC0415
+
+        count = await database.rewrite(partial(restore, file=file, in_place_of=self._followed()))
+        with suppress(DatabaseUnavailable):  # the restore has happened all the same
+            await self.refresh()
+        return count
+
+    def _followed(self) -> list[Lineage]:
+        return [self._last, *(each.follows for each in self.subscribers.listed())]
+
+    async def _remember_gateways(self) -> None:
+        """Store the connected gateways' names, for whichever coordinator leads next."""
+        from roost.coordinator.database.gateways import remember  # noqa: PLC0415
+
+        while True:
+            with suppress(TimeoutError):
+                await asyncio.wait_for(self.subscribers.has_new_gateway.wait(), REMEMBER_EVERY_S)
+            self.subscribers.has_new_gateway.clear()
+            revisions, now = {each.hello.name: each.revision for each in self.subscribers.connected(GATEWAY)}, time.time()
+            with suppress(DatabaseUnavailable):
+                if revisions:
+                    await self.transact(partial(remember, revisions=revisions, now=now, forget_before=now - NAME_GATEWAYS_S), writes=True)
+
+    def warnings(self) -> list[str]:
+        """Return what is wrong with the database, although it can be used."""
+        unreadable = [
+            f"The {kind} {name!r} is ignored, so replace or remove it: {why}" for (kind, name), why in self.stored.unreadable.items()
+        ]
+        if self.optional_database is not None and self.optional_database.warning:
+            return [self.optional_database.warning, *unreadable[:20]]
+        return unreadable[:20]
+
+    def models_in_use(self) -> list[ConfigEntry]:
+        """Return the models of the database and of the coordinator's file."""
+        return [*self.stored.of_kind(MODEL), *(entry for entry in self._in_file.values() if entry.kind == MODEL)]
+
+    def unsubscribed_workers(self) -> list[str]:
+        """Return the live workers that do not receive the configuration."""
+        subscribed = {each.hello.name for each in self.subscribers.connected(WORKER)}
+        return [name for name, entry in self._view.entries.items() if entry.liveness is Liveness.LIVE and name not in subscribed]
 
     async def wait_reported(self, name: str) -> None:
         """Wait briefly until the scheduler knows a model on exactly the workers that serve it. Their reports take another stream."""
@@ -157,7 +260,7 @@ class ClusterConfig:
         self._in_file = {which: ConfigEntry(*which, json.dumps(table), origin=FILE) for which, table in tables.items()}
         self._publish()
 
-    def _apply(self, stored: Stored) -> None:
+    async def _apply(self, stored: Stored) -> None:
         before, self.stored = self.stored, stored
         if stored is before:
             return
@@ -165,9 +268,19 @@ class ClusterConfig:
             self._catalogue.distribute(models)
         if (tenants := stored.of_kind(TENANT)) != before.of_kind(TENANT):
             self._tenants.distribute({entry.name: entry.settings for entry in tenants})
+        for kind, name in stored.unreadable.keys() - before.unreadable.keys():
+            log.warning("entry_ignored", kind=kind, name=name, why=stored.unreadable[kind, name])
         self._publish()
+        if stored.revision and stored.lineage[:2] != self._last[:2]:
+            self._last = stored.lineage
+            await asyncio.to_thread(write_last, self._folder, stored.lineage)
 
     def _publish(self) -> None:
         in_file = {name for _, name in self._in_file}
         models = [*self._in_file.values(), *(entry for entry in self.stored.of_kind(MODEL, GROUP) if entry.name not in in_file)]
-        self.subscribers.publish(self.stored.revision, {WORKER: models, GATEWAY: self.stored.of_kind(KEY, TENANT)})
+        self.subscribers.publish(self.stored.lineage, {WORKER: models, GATEWAY: self.stored.of_kind(KEY, TENANT)})
+
+
+def _check_continues(found: Lineage, last: Lineage) -> None:
+    if not found.continues(last):
+        raise WrongDatabase(found, last)

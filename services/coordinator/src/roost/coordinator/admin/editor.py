@@ -10,11 +10,11 @@ from dataclasses import replace
 from typing import Final, NamedTuple
 
 from roost.cluster.config_entries import GROUP, KEY, MODEL, ConfigEntry, parse_settings
-from roost.cluster.errors import DatabaseUnavailable, InvalidField
+from roost.cluster.errors import InvalidField
 from roost.cluster.models.sources import is_fetched
 from roost.coordinator.admin.config import ClusterConfig
 from roost.coordinator.admin.stored import EntryId, Stored
-from roost.coordinator.admin.subscribers import GATEWAY, WORKER
+from roost.coordinator.admin.subscribers import GATEWAY, NAME_GATEWAYS_S, REMEMBER_S, WORKER
 from roost.coordinator.admin.uploads import Uploads
 from roost.service.auth.api_keys import new_key
 from roost.service.catalogue_file import truncate_names
@@ -44,12 +44,12 @@ class ConfigEditor:
         """Create or replace an entry, whose `revision` is that of the one that it replaces."""
         config, which, secret = self._config, (entry.kind, entry.name), ""
         warnings: list[str] = []
-        if await config.refresh():
-            raise DatabaseUnavailable(config.problem)
+        await config.refresh()
         rules, checked = config.rules(), config.stored
         current = checked.entries.get(which)
-        entry = replace(entry, settings_json=json.dumps(parse_settings(entry.settings_json), ensure_ascii=False), updated_at=time.time())
+        entry = replace(rules.normalized(entry), updated_at=time.time())
         spec = await asyncio.to_thread(rules.check_put, checked, entry)
+        warnings += await asyncio.to_thread(rules.warnings, checked, entry)
         if (
             current is not None
             and current.details
@@ -75,6 +75,7 @@ class ConfigEditor:
 
     async def delete(self, which: EntryId, revision: int) -> list[str]:
         """Remove an entry, and return warnings. Also raises UnknownEntry."""
+        await self._config.refresh()
         rules, current = self._config.rules(), self._config.stored.entries.get(which)
         await self._config.write(which, lambda stored: rules.check_delete(stored, which, revision))
         return await self._distribute(which, current)
@@ -82,8 +83,10 @@ class ConfigEditor:
     async def _inspect(self, source: str, warnings: list[str]) -> str:
         """Have a worker read the model's size and context, since workers have the hub's token and the network to reach it."""
         if source.startswith("upload:"):
-            self._uploads.find(source)
+            await asyncio.to_thread(self._uploads.find, source)
         workers, problem = self._config.subscribers.connected(WORKER), "no worker is connected"
+        if not workers and (older := self._config.unsubscribed_workers()):
+            problem = f"these workers take no entries, and may need an upgrade: {', '.join(truncate_names(older))}"
         answers = []
         for worker in random.sample(workers, min(INSPECTORS, len(workers))):
             answers.append(answer := await self._config.subscribers.ask(worker, WorkerQuery(source=source), INSPECT_S))
@@ -101,17 +104,37 @@ class ConfigEditor:
     async def _distribute(self, which: EntryId, replaced: ConfigEntry | None) -> list[str]:
         """Wait for the subscribers that a change concerns, and return warnings about them."""
         subscribers, role = self._config.subscribers, WORKER if which[0] in (MODEL, GROUP) else GATEWAY
+        warnings = []
+        if which[0] == MODEL:
+            warnings += await asyncio.to_thread(self._uploads.release, replaced, self._config.models_in_use())
         await subscribers.wait_confirmed(role, CONFIRM_S)
         if role == WORKER:
             await self._config.wait_reported(which[1])
-        if which[0] == MODEL:
-            sources = [
-                str(entry.settings.get("source")) for entry in self._config.stored.of_kind(MODEL) if "upload:" in entry.settings_json
-            ]
-            await asyncio.to_thread(self._uploads.prune, sources, "" if replaced is None else str(replaced.settings.get("source")))
-        listed, warnings = [each for each in subscribers.listed() if each.hello.role == role], []
-        if behind := [each.hello.name + " (disconnected)" * (each.left_at is not None) for each in listed if subscribers.is_behind(each)]:
-            warnings.append(f"These {role}s do not have the change yet: {', '.join(truncate_names(behind))}.")
-        if which[0] == KEY and (open_ones := [each.hello.name for each in listed if each.hello.is_open and each.left_at is None]):
-            warnings.append(f"These gateways also serve callers without a key: {', '.join(truncate_names(open_ones))}. See --require-keys.")
+        takes_rights = which[0] == KEY and replaced is not None
+        warnings += self._unreached(role, NAME_GATEWAYS_S if takes_rights else REMEMBER_S)
+        if which[0] == KEY and (open_ones := [each.hello.name for each in subscribers.connected(GATEWAY) if each.hello.is_open]):
+            names = ", ".join(truncate_names(sorted(open_ones)))
+            warnings.append(f"These gateways also serve callers without a key: {names}. See --require-keys.")
         return warnings
+
+    async def settle(self) -> list[str]:
+        """Wait until the subscribers have a restored or accepted database, and return warnings about them and about it."""
+        config = self._config
+        await asyncio.to_thread(self._uploads.release, None, config.models_in_use())
+        await asyncio.gather(*(config.subscribers.wait_confirmed(role, CONFIRM_S) for role in (WORKER, GATEWAY)))
+        missing = await asyncio.to_thread(self._uploads.warnings, config.models_in_use())
+        return [*missing, *config.warnings(), *self._unreached(WORKER, REMEMBER_S), *self._unreached(GATEWAY, NAME_GATEWAYS_S)]
+
+    def _unreached(self, role: str, within_s: float) -> list[str]:
+        subscribers, behind, unsaved = self._config.subscribers, [], []
+        for each in subscribers.listed(within_s):
+            if each.hello.role != role:
+                continue
+            if subscribers.is_refusing(each):
+                behind.append(f"{each.hello.name} (follows another database)")
+            elif subscribers.is_behind(each):
+                behind.append(each.hello.name if each.left_at is None else f"{each.hello.name} (disconnected)")
+            elif each.problem:
+                unsaved.append(f"{each.hello.name} ({each.problem})")
+        sentences = (("do not have the change yet", behind), ("may lose the change at a restart", unsaved))
+        return [f"These {role}s {what}: {', '.join(truncate_names(names))}." for what, names in sentences if names]

@@ -10,9 +10,11 @@ from functools import partial
 from typing import TYPE_CHECKING, Final, TypeVar
 
 from roost.cluster.errors import DatabaseUnavailable, InvalidField, NotAllowed
+from roost.cluster.lineage import Lineage
 from roost.cluster.view import ClusterView
 from roost.cluster.worker_state import Liveness
 from roost.coordinator.admin.config import ClusterConfig
+from roost.coordinator.admin.last_database import WrongDatabase
 from roost.coordinator.admin.servicer import Context
 from roost.coordinator.lease.leadership import Leadership
 from roost.service.auth.callers import caller, check_worker_identity
@@ -28,6 +30,7 @@ if TYPE_CHECKING:
 UPKEEP_S: Final = 2.0  # also the time that a restarted worker has to send the last events of its previous run
 REMOVE_EVERY_S: Final = 60.0
 REMOVE_PAUSE_S: Final = 0.05  # lets other writers in
+READ_TIMEOUT_S: Final = 60.0
 MAX_READS: Final = 2  # leaves threads for writes
 
 T = TypeVar("T")
@@ -43,17 +46,21 @@ class RecordsServicer(records_pb2_grpc.RecordsServicer):
 
     async def AddRecords(self, request: wire.AddRecordsRequest, context: Context) -> wire.AddRecordsResponse:
         self._leadership.check()
-        if (database := self._config.optional_database) is None:
+        if self._config.optional_database is None:
             return wire.AddRecordsResponse()
-        from roost.coordinator.database import record_reads, record_writes  # noqa: PLC0415 - SQLAlchemy takes 0.2 s to import
+        from roost.coordinator.database import entries, record_reads, record_writes  # noqa: PLC0415 - SQLAlchemy takes 0.2 s to import
 
         _check_batches(request)
         names = {record.model for batch in request.batches for record in batch.requests}
         models, known = {name: self._view.resolve_alias(name) for name in names}, self._view.catalogue() if names else {}
         listed = {name for name in names if models[name] in known}
 
+        followed = Lineage(request.database[:64], request.revision)
+
         def add(connection: Connection) -> wire.AddRecordsResponse:
-            now = time.time()
+            now, found = time.time(), entries.read_lineage(connection)[0]
+            if not found.continues(followed):  # the sender keeps the batches
+                raise WrongDatabase(found, followed, "the sender")
             # Totals stay for ever, so a name that a client has made up must not get one.
             record_writes.store(
                 connection, request.batches, now, lambda name, worker: models.get(name, name) if worker or name in listed else ""
@@ -62,7 +69,7 @@ class RecordsServicer(records_pb2_grpc.RecordsServicer):
             return wire.AddRecordsResponse(totals=totals, as_of=now)
 
         async with self._writing:
-            return await database.run(add, writes=bool(request.batches))
+            return await self._config.transact(add, writes=bool(request.batches))
 
     async def GetUsage(self, request: wire.GetUsageRequest, context: Context) -> wire.GetUsageResponse:
         self._check(request.filter)
@@ -104,16 +111,16 @@ class RecordsServicer(records_pb2_grpc.RecordsServicer):
 
     async def _read(self, query: Callable[[Connection], T]) -> T:
         async with self._reads:
-            return await self._config.database.run(query)
+            return await self._config.transact(query, timeout_s=READ_TIMEOUT_S)
 
     async def run(self) -> None:
         """Record the unloads of workers that were lost, and remove old records, until cancelled."""
-        if (database := self._config.optional_database) is None:
+        if self._config.optional_database is None:
             return
-        from roost.coordinator.database.record_writes import record_lost, remove_old  # noqa: PLC0415
+        from roost.coordinator.database.record_writes import record_lost, record_returned, remove_old  # noqa: PLC0415
 
         handled: dict[str, tuple[int, bool]] = {}
-        remove_at = 0.0
+        remove_at, transact = 0.0, self._config.transact
         while True:
             runs = {name: (entry.state.epoch, entry.liveness is Liveness.DEAD) for name, entry in self._view.entries.items()}
             now = time.time()
@@ -122,10 +129,12 @@ class RecordsServicer(records_pb2_grpc.RecordsServicer):
             lost_at = {name: now if run[1] else run[0] / 1e9 for name, run in runs.items() if handled.get(name) != run}
             with suppress(DatabaseUnavailable):  # ClusterConfig logs that
                 if self._leadership.is_leading and lost_at:
-                    await database.run(partial(record_lost, lost_at=lost_at), writes=True)
+                    started_at = {name: at for name, at in lost_at.items() if not runs[name][1]}
+                    await transact(partial(record_returned, started_at=started_at), writes=True)
+                    await transact(partial(record_lost, lost_at=lost_at), writes=True)
                     handled = runs
                 if self._leadership.is_leading and now >= remove_at:
-                    while await database.run(partial(remove_old, before=now - self._keep_s, now=now), writes=True):  # noqa: ASYNC110
+                    while await transact(partial(remove_old, before=now - self._keep_s, now=now), writes=True):  # noqa: ASYNC110
                         await asyncio.sleep(REMOVE_PAUSE_S)
                     remove_at = now + min(REMOVE_EVERY_S, self._keep_s)
 

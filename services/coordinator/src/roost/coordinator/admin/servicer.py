@@ -17,12 +17,15 @@ from grpc import aio
 from roost.cluster.config_entries import API, FILE, KEY, MODEL, ConfigEntry, check_kind
 from roost.cluster.errors import DatabaseUnavailable, UnknownEntry
 from roost.cluster.names import check_model_name, nearest_names
+from roost.cluster.redaction import without_secrets
 from roost.coordinator.admin.config import POLL_S, ClusterConfig
 from roost.coordinator.admin.editor import ConfigEditor
 from roost.coordinator.admin.subscribers import WORKER
-from roost.coordinator.admin.uploads import PIECE_BYTES, Uploads
+from roost.coordinator.admin.uploads import Uploads
 from roost.service.auth.callers import caller
+from roost.service.auth.roles import Role
 from roost.service.config.codec import entry_to_wire
+from roost.service.config.upload_folder import PIECE_BYTES
 from roost.service.files import PRIVATE_FOLDER, make_folder
 from roost.service.rpc.incoming import Incoming
 from roost.service.rpc.streams import PeerGone, StopSignal, open_writer, stream_tasks
@@ -31,20 +34,31 @@ from roost.v1 import admin_pb2_grpc
 
 PAGE_BYTES: Final = 2_000_000
 LOGS_TIMEOUT_S: Final = 5.0
+PRUNE_EVERY_S: Final = 3600.0
 
 Context = aio.ServicerContext[Any, Any]
 
 
 class ConfigServicer(admin_pb2_grpc.AdminServicer):
-    """Serves the Admin RPCs. `check_leads` raises NotLeading, and `folder` takes uploads and temporary files."""
+    """Serves the Admin RPCs. `check_leads` raises NotLeading, and `folder` takes temporary files."""
 
-    def __init__(self, config: ClusterConfig, folder: Path | None, check_leads: Callable[[], object], stop: StopSignal) -> None:
+    def __init__(
+        self, config: ClusterConfig, uploads: Uploads, folder: Path | None, check_leads: Callable[[], object], stop: StopSignal
+    ) -> None:
         self._config = config
         self._folder = folder
-        self._uploads = Uploads(None if folder is None else folder / "uploads")
+        self._uploads = uploads
         self._editor = ConfigEditor(config, self._uploads)
         self._check_leads = check_leads
         self._stop = stop
+
+    async def run(self) -> None:
+        """Delete the uploads that have had their time, until cancelled."""
+        while self._config.optional_database is not None:
+            with suppress(DatabaseUnavailable):
+                await self._config.refresh()
+                await asyncio.to_thread(self._uploads.prune, self._config.models_in_use())
+            await asyncio.sleep(PRUNE_EVERY_S)
 
     async def ListEntries(self, request: wire.ListEntriesRequest, context: Context) -> wire.ListEntriesResponse:
         self._check_leads()
@@ -80,6 +94,11 @@ class ConfigServicer(admin_pb2_grpc.AdminServicer):
         files = (await anext(messages, wire.UploadFilesRequest())).files
         return wire.UploadFilesResponse(source=await self._uploads.receive(files, Incoming(messages, lambda message: message.piece)))
 
+    async def ListUploads(self, request: wire.ListUploadsRequest, context: Context) -> wire.ListUploadsResponse:
+        self._check_leads()
+        await self._config.refresh()
+        return await asyncio.to_thread(self._uploads.listed, self._config.models_in_use())
+
     async def DownloadFile(self, request: wire.DownloadFileRequest, context: Context) -> None:  # type: ignore[override]  # see `streams`
         with suppress(PeerGone):
             await self._uploads.send(request.source, request.offset, await open_writer(context))
@@ -105,9 +124,16 @@ class ConfigServicer(admin_pb2_grpc.AdminServicer):
             revision=config.stored.revision,
             database="" if config.optional_database is None else config.database.kind,
             problem=config.problem,
+            identity=config.stored.lineage.identity,
+            warnings=config.warnings(),
             subscribers=[
                 wire.SubscriberStatus(
-                    subscriber=each.hello, revision=each.revision, is_behind=subscribers.is_behind(each), is_connected=each.left_at is None
+                    subscriber=each.hello,
+                    revision=each.revision,
+                    is_behind=subscribers.is_behind(each),
+                    is_connected=each.left_at is None,
+                    is_refusing=config.is_ready() and subscribers.is_refusing(each),
+                    problem=each.problem,
                 )
                 for each in subscribers.listed()
             ],
@@ -123,11 +149,11 @@ class ConfigServicer(admin_pb2_grpc.AdminServicer):
 
     async def BackUp(self, request: wire.BackUpRequest, context: Context) -> None:  # type: ignore[override]
         self._check_leads()
-        database = self._config.database
+        await self._config.refresh()  # a backup of the wrong database must not replace a good one
         from roost.coordinator.database.backup import back_up  # noqa: PLC0415 - SQLAlchemy takes 0.2 s to import
 
         with self._temporary_file() as file, suppress(PeerGone):
-            await database.run(partial(back_up, file=file))
+            await self._config.database.run(partial(back_up, file=file), timeout_s=None)
             file.seek(0)
             write = await open_writer(context)
             while piece := await asyncio.to_thread(file.read, PIECE_BYTES):
@@ -135,16 +161,17 @@ class ConfigServicer(admin_pb2_grpc.AdminServicer):
 
     async def Restore(self, request_iterator: AsyncIterable[wire.RestoreRequest], context: Context) -> wire.RestoreResponse:
         self._check_leads()
-        database = self._config.database
-        from roost.coordinator.database.backup import restore  # noqa: PLC0415
-
+        _ = self._config.database
         with self._temporary_file() as file:
             async for piece in Incoming(request_iterator, lambda message: message.piece):
                 await asyncio.to_thread(file.write, piece)
-            file.seek(0)
-            count = await database.run(partial(restore, file=file), writes=True)
-        await self._config.refresh()
-        return wire.RestoreResponse(entries=count)
+            count = await self._config.restore(file)
+        return wire.RestoreResponse(entries=count, warnings=await self._editor.settle())
+
+    async def AcceptDatabase(self, request: wire.AcceptDatabaseRequest, context: Context) -> wire.AcceptDatabaseResponse:
+        self._check_leads()
+        await self._config.accept()
+        return wire.AcceptDatabaseResponse(entries=len(self._config.stored.entries), warnings=await self._editor.settle())
 
     @contextmanager
     def _temporary_file(self) -> Iterator[IO[bytes]]:
@@ -158,7 +185,9 @@ class ConfigServicer(admin_pb2_grpc.AdminServicer):
 
 
 def _shown(entry: ConfigEntry) -> wire.ConfigEntry:
-    """Encode an entry for a listing, without a key's hash."""
+    """Encode an entry for a listing, without a key's hash. A monitor does not get the secrets in a source's URL either."""
+    if (identity := caller.get()) is not None and identity.role is Role.MONITOR:
+        entry = replace(entry, settings_json=without_secrets(entry.settings_json))
     if entry.kind == KEY:
         entry = replace(entry, details_json=json.dumps({"starts_with": entry.details.get("starts_with", "")}))
     return entry_to_wire(entry)

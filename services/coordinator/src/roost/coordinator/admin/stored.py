@@ -3,20 +3,44 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from types import MappingProxyType
 from typing import NamedTuple
 
-from roost.cluster.config_entries import ConfigEntry
+from roost.cluster.config_entries import GROUP, TENANT, ConfigEntry, check_kind
+from roost.cluster.errors import InvalidField
+from roost.cluster.lineage import Lineage
+from roost.service.auth.tenants import Tenants
 
 EntryId = tuple[str, str]  # kind and name
 
 
 class Stored(NamedTuple):
-    """The entries by kind and name, least recently changed first. `token` differs between any 2 states of any database."""
+    """The entries by kind and name, least recently changed first. `token` differs between any 2 states of any database.
 
-    revision: int
+    `unreadable` says what is wrong with some entries. They can be replaced or removed, but are not used.
+    """
+
+    lineage: Lineage
     token: str
     entries: Mapping[EntryId, ConfigEntry]
+    unreadable: Mapping[EntryId, str] = MappingProxyType({})
+
+    @property
+    def revision(self) -> int:
+        return self.lineage.revision
 
     def of_kind(self, *kinds: str) -> list[ConfigEntry]:
-        """Return the entries of these kinds."""
-        return [entry for entry in self.entries.values() if entry.kind in kinds]
+        """Return the readable entries of these kinds."""
+        return [entry for which, entry in self.entries.items() if entry.kind in kinds and which not in self.unreadable]
+
+
+def check_readable(entry: ConfigEntry) -> None:
+    """Raise InvalidField for an entry that no release could have stored, and that would make its readers fail."""
+    check_kind(entry.kind)
+    settings, details = entry.settings, entry.details
+    if not all(type(details.get(key, 0)) is int for key in ("size_bytes", "context_tokens")):
+        raise InvalidField("details", "must have whole numbers as size_bytes and context_tokens")
+    if entry.kind == GROUP and not (isinstance(models := settings.get("models"), list) and all(isinstance(each, str) for each in models)):
+        raise InvalidField("models", "must be a list of names")
+    if entry.kind == TENANT:
+        Tenants(None).distribute({entry.name: settings})

@@ -12,6 +12,7 @@ from typing import Final, NamedTuple
 
 from roost.cluster.config_entries import ConfigEntry
 from roost.cluster.errors import InvalidField, NoCapacity, NotAllowed
+from roost.cluster.lineage import Lineage
 from roost.service.auth.callers import caller, check_worker_identity
 from roost.service.auth.roles import Role
 from roost.service.rpc.streams import Write
@@ -20,6 +21,8 @@ from roost.v1.admin_pb2 import WatchConfigRequest, WatchConfigResponse, WorkerAn
 
 WORKER, GATEWAY = Role.WORKER.value, Role.GATEWAY.value
 REMEMBER_S: Final = 3600.0  # how long a subscriber that has disconnected is listed
+NAME_GATEWAYS_S: Final = 86_400.0  # how long a revocation names a gateway that has disconnected
+RECONNECT_S: Final = 2.0  # for the gateways to find a new leader
 MAX_SUBSCRIBERS: Final = 50_000
 MAX_NAME: Final = 300
 
@@ -34,11 +37,13 @@ class _Part(NamedTuple):
 
 @dataclass(eq=False, slots=True)
 class ConfigSubscriber:
-    """A worker or gateway, and what it has confirmed."""
+    """A worker or gateway, and what it has confirmed. `follows` is the database of its copy, and `problem` says why that is not saved."""
 
     hello: admin_pb2.Subscriber
+    follows: Lineage
     serial: int = 0
     revision: int = 0
+    problem: str = ""
     refusals: Mapping[str, str] = field(default_factory=dict)
     left_at: float | None = None
     queries: list[WorkerQuery] = field(default_factory=list)
@@ -52,16 +57,19 @@ class Subscribers:
     def __init__(self) -> None:
         self._all: dict[tuple[str, str], ConfigSubscriber] = {}
         self._parts: dict[str, _Part] = {}
-        self._serial = self._revision = 0
+        self.has_new_gateway = asyncio.Event()
+        self._serial = 0
+        self._lineage = Lineage()
+        self._reconnected_by = 0.0
         self._query_ids = itertools.count(1)
         self._confirmed = asyncio.Event()
 
-    def publish(self, revision: int, by_role: Mapping[str, Sequence[ConfigEntry]]) -> None:
+    def publish(self, lineage: Lineage, by_role: Mapping[str, Sequence[ConfigEntry]]) -> None:
         """Send a new snapshot, unless nothing has changed."""
         changed = {role: entries for role, entries in by_role.items() if role not in self._parts or self._parts[role].entries != entries}
-        if not changed and revision == self._revision:
+        if not changed and lineage == self._lineage:
             return
-        self._serial, self._revision = self._serial + 1, revision
+        self._serial, self._lineage = self._serial + 1, lineage
         for role, entries in changed.items():
             encoded = admin_pb2.ConfigSnapshot()
             for each in entries:
@@ -69,6 +77,29 @@ class Subscribers:
             self._parts[role] = _Part(entries, self._serial, encoded)
         for subscriber in self._all.values():
             subscriber.has_news.set()
+
+    def recall(self, last_seen: Mapping[str, tuple[int, float]]) -> None:
+        """List the gateways of earlier leaders as disconnected, given each one's revision and the Unix time at which it was seen."""
+        now = time.monotonic()
+        for name, (revision, seen_at) in last_seen.items():
+            if (known := self._all.get((GATEWAY, name))) is None or known.left_at is not None:
+                serial = self._serial if revision == self._lineage.revision else 0
+                hello, left_at = admin_pb2.Subscriber(role=GATEWAY, name=name), now - max(0.0, time.time() - seen_at)
+                self._all[GATEWAY, name] = ConfigSubscriber(hello, Lineage(), serial, revision, left_at=left_at)
+                self._reconnected_by = now + RECONNECT_S
+
+    def is_refusing(self, subscriber: ConfigSubscriber) -> bool:
+        """Return whether the subscriber keeps its copy of another database, or of a later revision."""
+        return not self._lineage.continues(subscriber.follows)
+
+    def witness_of_wrong_database(self) -> ConfigSubscriber | None:
+        """Return a connected subscriber whose copy shows that the database is new in place of another, or has lost changes.
+
+        A stray subscriber of another cluster, or any worker, must not be able to block a revocation.
+        """
+        if self._lineage.revision == 0:
+            return next(filter(self.is_refusing, (*self.connected(GATEWAY), *self.connected(WORKER))), None)
+        return next((each for each in self.connected(GATEWAY) if self._lineage.is_older_copy_of(each.follows)), None)
 
     def connected(self, role: str) -> list[ConfigSubscriber]:
         """Return the subscribers of a role that are connected."""
@@ -78,27 +109,33 @@ class Subscribers:
         """Return whether the subscriber lacks a change of its role's entries."""
         return (part := self._parts.get(subscriber.hello.role)) is not None and subscriber.serial < part.changed_in
 
-    def listed(self) -> list[ConfigSubscriber]:
-        """Return the subscribers that are connected or were so recently, sorted by role and name."""
-        oldest = time.monotonic() - REMEMBER_S
-        self._all = {key: each for key, each in self._all.items() if each.left_at is None or each.left_at > oldest}
-        return [self._all[key] for key in sorted(self._all)]
+    def listed(self, within_s: float = REMEMBER_S) -> list[ConfigSubscriber]:
+        """Return the subscribers that are connected or were so `within_s`, sorted by role and name."""
+        now, kept_s = time.monotonic(), {WORKER: REMEMBER_S, GATEWAY: NAME_GATEWAYS_S}
+        self._all = {key: each for key, each in self._all.items() if each.left_at is None or each.left_at > now - kept_s[key[0]]}
+        return [each for _, each in sorted(self._all.items()) if each.left_at is None or each.left_at > now - within_s]
 
     async def wait_confirmed(self, role: str, timeout_s: float) -> None:
         """Wait until the connected subscribers of a role have its entries, or for `timeout_s`."""
-        waiting = self.connected(role)
         with suppress(TimeoutError):
             async with asyncio.timeout(timeout_s):
+                while role == GATEWAY and time.monotonic() < self._reconnected_by and self._misses_gateway():  # noqa: ASYNC110
+                    await asyncio.sleep(RECONNECT_S / 100)
+                waiting = self.connected(role)
                 while waiting:
-                    if waiting[-1].left_at is None and self.is_behind(waiting[-1]):
+                    if waiting[-1].left_at is None and self.is_behind(waiting[-1]) and not self.is_refusing(waiting[-1]):
                         await self._confirmed.wait()
                     else:
                         waiting.pop()
+
+    def _misses_gateway(self) -> bool:
+        return any(each.left_at is not None and each.hello.role == GATEWAY for each in self._all.values())
 
     def with_verdicts(self, entry: ConfigEntry, workers: Sequence[ConfigSubscriber]) -> ConfigEntry:
         """Add to a model which of the `workers` can serve it."""
         refusals = {each.hello.name: why for each in workers if (why := each.refusals.get(entry.name))}
         refusals |= {each.hello.name: "it has not confirmed the last change yet" for each in workers if self.is_behind(each)}
+        refusals |= {each.hello.name: "it follows another database" for each in workers if self.is_refusing(each)}
         return replace(
             entry, workers=tuple(sorted(each.hello.name for each in workers if each.hello.name not in refusals)), refusals=refusals
         )
@@ -122,7 +159,7 @@ class Subscribers:
         """Serve one stream until the subscriber ends it. No snapshot is sent unless `is_ready`. Raises InvalidField, NotAllowed."""
         hello = (await anext(messages, WatchConfigRequest())).hello
         subscriber = self._register(hello)
-        sent = {0: 0}  # the revisions of the unconfirmed snapshots, by serial number
+        sent: dict[int, Lineage] = {}  # the databases of the unconfirmed snapshots, by serial number
         try:
             async with asyncio.TaskGroup() as tasks:
                 sending = tasks.create_task(self._send(subscriber, write, is_ready, sent))
@@ -130,7 +167,10 @@ class Subscribers:
                     if message.HasField("answer") and (waiter := subscriber.answers.get(message.answer.id)) and not waiter.done():
                         waiter.set_result(message.answer)
                     elif message.HasField("receipt") and (serial := message.receipt.serial) in sent:
-                        subscriber.serial, subscriber.revision, subscriber.refusals = serial, sent[serial], dict(message.receipt.refusals)
+                        if hello.role == GATEWAY and not subscriber.serial:
+                            self.has_new_gateway.set()
+                        subscriber.serial, subscriber.follows, subscriber.revision = serial, sent[serial], sent[serial].revision
+                        subscriber.refusals, subscriber.problem = dict(message.receipt.refusals), message.receipt.problem[:1000]
                         hello.presets[:] = message.receipt.presets
                         for older in [each for each in sent if each < serial]:
                             del sent[older]
@@ -153,11 +193,13 @@ class Subscribers:
             if hello.role == WORKER or (other := self._all.get((hello.role, hello.name))) is None or other.left_at is not None:
                 break
             hello.name = f"{name} ({number})"
-        subscriber = self._all[hello.role, hello.name] = ConfigSubscriber(hello)
+        subscriber = self._all[hello.role, hello.name] = ConfigSubscriber(hello, Lineage(hello.database[:64], hello.revision))
+        if hello.role == GATEWAY:
+            self.has_new_gateway.set()
         return subscriber
 
     async def _send(
-        self, to: ConfigSubscriber, write: Write[WatchConfigResponse], is_ready: Callable[[], bool], sent: dict[int, int]
+        self, to: ConfigSubscriber, write: Write[WatchConfigResponse], is_ready: Callable[[], bool], sent: dict[int, Lineage]
     ) -> None:
         serial = 0
         while True:
@@ -170,7 +212,9 @@ class Subscribers:
                     snapshot=part.encoded if serial < part.changed_in else admin_pb2.ConfigSnapshot(is_unchanged=True)
                 )
                 serial = message.snapshot.serial = self._serial
-                sent[serial] = message.snapshot.revision = self._revision
+                lineage = sent[serial] = self._lineage
+                message.snapshot.database, message.snapshot.revision = lineage.identity, lineage.revision
+                message.snapshot.replaces.extend(lineage.replaces)
                 await write(message)
             await to.has_news.wait()
 

@@ -3,34 +3,32 @@
 from __future__ import annotations
 
 import asyncio
-import os
-import sqlite3
+import tempfile
 import threading
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, closing
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Final, TypeVar
 
-from sqlalchemy import URL, Connection, Engine, create_engine, event, func, make_url, select
-from sqlalchemy.exc import ArgumentError, DBAPIError, SQLAlchemyError
+from sqlalchemy import Connection, func, select
+from sqlalchemy.exc import DBAPIError, SQLAlchemyError
 
 from roost.cluster.errors import DatabaseUnavailable
-from roost.coordinator.database.schema import NewerSchema, migrate
-from roost.service.files import PRIVATE_FOLDER, make_folder, open_file
+from roost.coordinator.database.location import SETTING, parse_location
+from roost.coordinator.database.migrations import migrate
+from roost.coordinator.database.postgresql import PostgresServer
+from roost.coordinator.database.schema import NewerSchema
+from roost.coordinator.database.sqlite_file import SqliteFile, is_damage
+from roost.service.files import PRIVATE_FOLDER, make_folder
 from roost.service.process.startup import CannotStart
 
 THREADS: Final = 4
 LOCK_TIMEOUT_S: Final = 10
-_SETTING: Final = "database (--database, ROOST_COORDINATOR_DATABASE)"
+TIMEOUT_S: Final = LOCK_TIMEOUT_S + 5.0  # for a transaction on PostgreSQL
 _MIGRATION_LOCK: Final = 0x526F6F7374  # any number that all coordinators share
-# Without these, a server that vanishes or a coordinator that freezes in a transaction would block writes for hours.
-_POSTGRESQL: Final = {
-    "connect_timeout": 5,
-    "keepalives_idle": 5,
-    "keepalives_interval": 2,
-    "keepalives_count": 3,
-    "tcp_user_timeout": 10_000,
-}
+# Without these, a coordinator that freezes in a transaction would block the others' writes.
 _LIMIT_LOCKS: Final = select(
     func.set_config("lock_timeout", f"{LOCK_TIMEOUT_S}s", True), func.set_config("idle_in_transaction_session_timeout", "60s", True)
 )
@@ -38,94 +36,152 @@ _LIMIT_LOCKS: Final = select(
 T = TypeVar("T")
 
 
+class DamagedDatabase(DatabaseUnavailable):
+    """The SQLite file is corrupt or gone, so only a restore can help."""
+
+
+@dataclass(eq=False, slots=True)
+class _Job:
+    writes: bool
+    thread: int | None = None
+    is_abandoned: bool = False
+
+
 class Database:
     """A SQLite file or a PostgreSQL database. `kind` is "sqlite" or "postgresql", and `path` is SQLite's file."""
 
     def __init__(self, location: str) -> None:
         """Prepare to connect to a path or URL. Raises CannotStart."""
-        url = _url_of(location)
-        self.kind = url.get_backend_name()
-        self.path = Path(url.database or "").expanduser().absolute() if self.kind == "sqlite" else None
-        self._engine = _postgresql(url) if self.path is None else _sqlite(self.path)
+        where = parse_location(location)
+        try:
+            self._store = SqliteFile(where, LOCK_TIMEOUT_S) if isinstance(where, Path) else PostgresServer(where)
+        except OSError as error:
+            raise CannotStart(f"{SETTING}: {where} cannot be created: {error.strerror}") from error
+        self._file = self._store if isinstance(self._store, SqliteFile) else None
+        self.kind = "postgresql" if self._file is None else "sqlite"
+        self.path = None if self._file is None else self._file.path
+        self.warning = "" if self._file is None else self._file.warning()
         self._threads = ThreadPoolExecutor(THREADS, "database")
-        self._migrating = threading.Lock()
+        self._permits = threading.Semaphore(THREADS)  # whoever replaces the file takes them all
+        self._jobs: set[_Job] = set()
+        self._migrating, self._replacing = threading.Lock(), threading.Lock()
         self._is_migrated = False
+        self._failed_write = ""
 
     async def check(self) -> None:
-        """Raise CannotStart for a newer schema or an unusable SQLite file. A PostgreSQL server may still come up later."""
+        """Raise CannotStart for a newer schema, or a file that is no SQLite database. Other failures can be repaired while Roost runs."""
         try:
             await self.run(lambda _: None)
         except DatabaseUnavailable as error:
-            if self.path is not None or isinstance(error, NewerSchema):
-                raise CannotStart(f"{_SETTING}: {self.path or 'PostgreSQL'}: {error}") from error
+            if isinstance(error, NewerSchema) or (self.path is not None and not isinstance(error, DamagedDatabase)):
+                raise CannotStart(f"{SETTING}: {self.path or 'PostgreSQL'}: {error}") from error
+            if getattr(getattr(error.__cause__, "orig", None), "sqlite_errorname", "") == "SQLITE_NOTADB":
+                raise CannotStart(f"{SETTING}: {self.path}: {error} with --database") from error
 
-    async def run(self, work: Callable[[Connection], T], *, writes: bool = False) -> T:
+    async def write_problem(self) -> str:
+        """Return why the last write failed or the next one will, or ""."""
+        if (file := self._file) is not None and (why := await asyncio.to_thread(lambda: file.why_lost() or file.why_full())):
+            return why
+        return self._failed_write
+
+    async def run(self, work: Callable[[Connection], T], *, writes: bool = False, timeout_s: float | None = TIMEOUT_S) -> T:
         """Run `work` in one transaction, which an exception rolls back. Raises DatabaseUnavailable."""
-        return await asyncio.get_running_loop().run_in_executor(self._threads, self._run, work, writes)
-
-    def _run(self, work: Callable[[Connection], T], writes: bool) -> T:  # noqa: FBT001
+        job, limit = _Job(writes), asyncio.timeout(timeout_s if self._file is None else None)
         try:
-            with self._migrating:
-                if not self._is_migrated:
-                    self._transact(self._migrate, writes=True)
-                    self._is_migrated = True
-            return self._transact(work, writes=writes)
-        except SQLAlchemyError as error:
-            self._is_migrated = False  # an empty database may have replaced it
-            why = " ".join(str(error.orig if isinstance(error, DBAPIError) else error).split())
-            raise DatabaseUnavailable(f"the database cannot be used: {why[:300]}") from error
+            async with limit:
+                result = await asyncio.get_running_loop().run_in_executor(self._threads, self._run, work, job)
+        except TimeoutError as error:
+            if not limit.expired():
+                raise
+            self._abandon(job)
+            raise DatabaseUnavailable(f"the database did not answer within {timeout_s:g} s") from error
+        except DatabaseUnavailable as error:
+            if isinstance(error, DamagedDatabase) or (writes and isinstance(error.__cause__, SQLAlchemyError)):
+                self._failed_write = str(error)
+            raise
+        if writes:
+            self._failed_write = ""
+        return result
 
-    def _transact(self, work: Callable[[Connection], T], *, writes: bool) -> T:
-        with self._engine.begin() as connection:
-            if self.path is not None:
+    async def rewrite(self, work: Callable[[Connection], T]) -> T:
+        """Run a write that needs none of the present content, without a timeout. A damaged file is moved aside once it has succeeded."""
+        try:
+            return await self.run(work, writes=True, timeout_s=None)
+        except DamagedDatabase:
+            if self._file is None:
+                raise
+            try:
+                result = await asyncio.to_thread(self._rewrite_beside, self._file, work)
+            except OSError as error:
+                raise DatabaseUnavailable(f"the damaged {self.path} cannot be replaced: {error.strerror}") from error
+        self._failed_write = ""
+        return result
+
+    def _rewrite_beside(self, file: SqliteFile, work: Callable[[Connection], T]) -> T:
+        make_folder(file.path.parent, PRIVATE_FOLDER)
+        with self._replacing, tempfile.TemporaryDirectory(dir=file.path.parent, prefix=".restore-") as folder, ExitStack() as alone:
+            with closing(Database(str(whole := Path(folder, file.path.name)))) as fresh:
+                result = fresh._run(work, _Job(writes=True))  # noqa: SLF001
+            for _ in range(THREADS):
+                alone.enter_context(self._permits)
+            file.replace_with(whole)
+            return result
+
+    def _run(self, work: Callable[[Connection], T], job: _Job) -> T:
+        job.thread = threading.get_ident()
+        self._jobs.add(job)
+        try:
+            with self._permits:
+                with self._migrating:
+                    if not self._is_migrated:
+                        self._transact(self._migrate, job, writes=True)
+                        self._is_migrated = True
+                return self._transact(work, job, writes=job.writes)
+        except SQLAlchemyError as error:
+            cause = error.orig if isinstance(error, DBAPIError) else error
+            why = f"the database cannot be used: {' '.join(str(cause).split())[:300]}"
+            if self._file is None:
+                self._is_migrated = False  # an empty database may have replaced it
+            elif lost := self._file.why_lost():
+                raise DamagedDatabase(lost) from error
+            elif is_damage(cause):
+                raise DamagedDatabase(f"{why}; run `roost database restore FILE`") from error
+            raise DatabaseUnavailable(why) from error
+        finally:
+            job.thread = None
+            self._jobs.discard(job)
+
+    def _transact(self, work: Callable[[Connection], T], job: _Job, *, writes: bool) -> T:
+        self._check_wanted(job, writes=writes)
+        with self._store.engine.begin() as connection:
+            if self._file is not None:
                 connection.exec_driver_sql("BEGIN IMMEDIATE" if writes else "BEGIN")
             elif writes:
                 connection.execute(_LIMIT_LOCKS)
-            return work(connection)
+            result = work(connection)
+            self._check_wanted(job, writes=writes)
+            return result
+
+    def _check_wanted(self, job: _Job, *, writes: bool) -> None:
+        if job.is_abandoned:
+            raise DatabaseUnavailable("the database did not answer in time")
+        if writes and self._file is not None and (lost := self._file.why_lost()):
+            raise DamagedDatabase(lost)
 
     def _migrate(self, connection: Connection) -> None:
-        if self.path is None:
+        if self._file is None:
             connection.execute(select(func.pg_advisory_xact_lock(_MIGRATION_LOCK)))
         migrate(connection)
 
+    def _abandon(self, job: _Job) -> None:
+        job.is_abandoned = True
+        if isinstance(self._store, PostgresServer) and (thread := job.thread) is not None:
+            self._store.interrupt(thread)
+
     def close(self) -> None:
-        """Wait for the running transactions, and close the connections. Blocks."""
-        self._threads.shutdown(cancel_futures=True)
-        self._engine.dispose()
-
-
-def _url_of(location: str) -> URL:
-    if "://" not in location:
-        return URL.create("sqlite", database=location)
-    try:
-        url = make_url(location)
-    except (ArgumentError, ValueError):
-        url = URL.create("")  # the message must not quote a password
-    if url.drivername == "sqlite" and url.database not in (None, "", ":memory:"):
-        return url
-    if url.drivername not in ("postgres", "postgresql", "postgresql+psycopg"):
-        raise CannotStart(f"{_SETTING}: must be the path of a SQLite file, or postgresql://USER:PASSWORD@HOST:PORT/NAME")
-    return url.set(drivername="postgresql+psycopg")
-
-
-def _postgresql(url: URL) -> Engine:
-    unset = {name: value for name, value in _POSTGRESQL.items() if name not in url.query}
-    return create_engine(
-        url, connect_args={**unset, "prepare_threshold": None}, pool_pre_ping=True
-    )  # PgBouncer may lack prepared statements
-
-
-def _sqlite(path: Path) -> Engine:
-    try:
-        make_folder(path.parent, PRIVATE_FOLDER)
-        if not path.exists():  # closing a descriptor would drop this process's locks on the file
-            os.close(open_file(path, os.O_RDWR, 0o600))
-    except OSError as error:
-        raise CannotStart(f"{_SETTING}: {path} cannot be created: {error.strerror}") from error
-    engine = create_engine(URL.create("sqlite", database=str(path)), connect_args={"timeout": LOCK_TIMEOUT_S, "isolation_level": None})
-
-    @event.listens_for(engine, "connect")
-    def configure(connection: sqlite3.Connection, _: object) -> None:
-        connection.executescript("PRAGMA journal_mode = WAL; PRAGMA synchronous = FULL; PRAGMA journal_size_limit = 67108864")
-
-    return engine
+        """Roll the running transactions back, and close the connections. Blocks."""
+        self._threads.shutdown(wait=False, cancel_futures=True)
+        for job in tuple(self._jobs):
+            self._abandon(job)
+        self._threads.shutdown()
+        self._store.engine.dispose()

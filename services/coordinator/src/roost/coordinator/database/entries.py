@@ -1,45 +1,67 @@
-"""Read and write the configuration's entries. Each function runs within a transaction."""
+"""Read and write the configuration's entries, and the database's lineage. Each function runs within a transaction."""
 
 from __future__ import annotations
 
+import json
 import secrets
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from dataclasses import replace
 
 from sqlalchemy import Connection, select
 
 from roost.cluster.config_entries import ConfigEntry
+from roost.cluster.errors import InvalidField
+from roost.cluster.lineage import Lineage
 from roost.cluster.values import attributes
-from roost.coordinator.admin.stored import EntryId, Stored
+from roost.coordinator.admin.stored import EntryId, Stored, check_readable
+from roost.coordinator.database.migrations import new_identity
 from roost.coordinator.database.schema import ENTRIES, META, VERSION, NewerSchema
 
 
-def read(connection: Connection, known: Stored | None) -> Stored:
+def read_lineage(connection: Connection, *, locks: bool = False) -> tuple[Lineage, str]:
+    """Return the database's lineage and token. With `locks`, no other write can come between. Raises NewerSchema."""
+    meta = connection.execute(select(META).with_for_update() if locks else select(META)).one()
+    if meta.version > VERSION:
+        raise NewerSchema(meta.version)
+    return Lineage(meta.identity, meta.revision, tuple(json.loads(meta.replaces_json))), meta.token
+
+
+def read(connection: Connection, known: Stored | None, *, locks: bool = False) -> Stored:
     """Return the database's entries, or `known` itself if they are unchanged. Raises NewerSchema."""
-    version, revision, token = connection.execute(select(META.c.version, META.c.revision, META.c.token)).one()
-    if version > VERSION:
-        raise NewerSchema(version)
-    if known is not None and known.token == token:
+    lineage, token = read_lineage(connection, locks=locks)
+    if known is not None and (known.token, known.lineage) == (token, lineage):
         return known
-    entries = (ConfigEntry(**row) for row in connection.execute(select(ENTRIES).order_by(ENTRIES.c.revision)).mappings())
-    return Stored(revision, token, {(entry.kind, entry.name): entry for entry in entries})
+    rows = connection.execute(select(ENTRIES).order_by(ENTRIES.c.revision)).mappings()
+    entries, unreadable = {(row["kind"], row["name"]): ConfigEntry(**row) for row in rows}, {}
+    for which, entry in entries.items():
+        try:
+            if known is None or known.entries.get(which) != entry or which in known.unreadable:
+                check_readable(entry)
+        except InvalidField as error:
+            entries[which], unreadable[which] = replace(entry, settings_json="{}", details_json="{}"), str(error)
+    return Stored(lineage, token, entries, unreadable)
 
 
 def write(connection: Connection, known: Stored | None, which: EntryId, decide: Callable[[Stored], ConfigEntry | None]) -> Stored:
     """Replace one entry with what `decide` makes of the current ones, or remove it for None. No other write can come between."""
-    connection.execute(select(META.c.revision).with_for_update())
-    before = read(connection, known)
-    entry, revision = decide(before), before.revision + 1
+    before = read(connection, known, locks=True)
+    entry, lineage = decide(before), before.lineage._replace(revision=before.revision + 1)
     entries = {other: each for other, each in before.entries.items() if other != which}
     connection.execute(ENTRIES.delete().where(ENTRIES.c.kind == which[0], ENTRIES.c.name == which[1]))
     if entry is not None:
-        entries[which] = entry = replace(entry, revision=revision)
+        entries[which] = entry = replace(entry, revision=lineage.revision)
         connection.execute(ENTRIES.insert(), attributes(entry, *ENTRIES.columns.keys()))
-    return Stored(revision, advance(connection, revision), entries)
+    unreadable = {other: why for other, why in before.unreadable.items() if other != which}
+    return Stored(lineage, _advance(connection, lineage), entries, unreadable)
 
 
-def advance(connection: Connection, revision: int) -> str:
-    """Record that the entries have changed, and return the new token."""
-    token = secrets.token_hex(8)
-    connection.execute(META.update().values(revision=revision, token=token))
+def take_place_of(connection: Connection, others: Iterable[Lineage], min_revision: int = 0) -> None:
+    """Give the database a new identity and a revision above `min_revision`, so that whoever has followed it or `others` follows it."""
+    own = read_lineage(connection, locks=True)[0]
+    _advance(connection, own._replace(revision=max(own.revision, min_revision)).succeeded_by(new_identity(), others))
+
+
+def _advance(connection: Connection, lineage: Lineage) -> str:
+    token, replaces_json = secrets.token_hex(8), json.dumps(lineage.replaces)
+    connection.execute(META.update().values(revision=lineage.revision, token=token, identity=lineage.identity, replaces_json=replaces_json))
     return token

@@ -63,7 +63,8 @@ def model_events(connection: Connection, request: wire.ListModelEventsRequest) -
 
 
 def _named(table: Table, chosen: wire.RecordFilter) -> Terms:
-    return [table.c[name] == getattr(chosen, name) for name in ("key", "tenant", "model") if getattr(chosen, name) and name in table.c]
+    names = [name for name in ("key", "tenant", "model") if getattr(chosen, name) or (name == "tenant" and chosen.without_tenant)]
+    return [table.c[name] == getattr(chosen, name) for name in names if name in table.c]
 
 
 def _page(

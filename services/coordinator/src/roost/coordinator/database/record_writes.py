@@ -51,7 +51,7 @@ def _is_new(connection: Connection, batch: RecordBatch, now: float) -> bool:
     seen = {"sequence": batch.sequence, "seen_at": now}
     insert = _insert(connection, SOURCES).values(source=batch.source, **seen)
     advance = insert.on_conflict_do_update(index_elements=["source"], set_=seen, where=SOURCES.c.sequence < batch.sequence)
-    return connection.execute(advance.returning(SOURCES.c.sequence)).first() is not None
+    return connection.execute(advance, execution_options={"preserve_rowcount": True}).rowcount > 0  # RETURNING needs SQLite 3.35
 
 
 def _rows(table: Table, records: Iterable[Message], now: float) -> list[Row]:
@@ -112,6 +112,13 @@ def record_lost(connection: Connection, lost_at: Mapping[str, float]) -> None:
         ]
     if lost:
         connection.execute(MODEL_EVENTS.insert(), _rows(MODEL_EVENTS, lost, max(lost_at.values())))
+
+
+def record_returned(connection: Connection, started_at: Mapping[str, float]) -> None:
+    """Withdraw the unloads of `record_lost` for workers that were only cut off. `started_at` has each one's start, by name."""
+    events = MODEL_EVENTS.c
+    for worker, at in started_at.items():
+        connection.execute(MODEL_EVENTS.delete().where(events.worker == worker, events.reason == "worker_lost", events.at > at))
 
 
 def remove_old(connection: Connection, before: float, now: float) -> bool:

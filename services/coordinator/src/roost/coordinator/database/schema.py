@@ -1,30 +1,15 @@
-"""The database's tables and their version."""
+"""The database's tables, as the last of its migrations leaves them."""
 
 from __future__ import annotations
 
-import secrets
 from typing import Any, Final
 
-from sqlalchemy import (
-    BigInteger,
-    Boolean,
-    Column,
-    Connection,
-    Double,
-    Index,
-    Integer,
-    MetaData,
-    Table,
-    Text,
-    inspect,
-    literal_column,
-    select,
-)
+from sqlalchemy import BigInteger, Boolean, Column, Double, Index, Integer, MetaData, Table, Text, literal_column
 from sqlalchemy.types import TypeEngine
 
 from roost.cluster.errors import DatabaseUnavailable
 
-VERSION: Final = 1  # a change of the tables needs a higher one, and a step in `migrate` and in `backup.restore`
+VERSION: Final = 1  # a coordinator refuses a higher one; raise it only for a migration that older coordinators cannot work with
 
 TABLES: Final = MetaData()
 # One row, which every write of an entry locks. `token` is new after each, so it also tells a replaced database from an unchanged one.
@@ -34,6 +19,9 @@ META: Final = Table(
     Column("version", Integer, nullable=False),
     Column("revision", BigInteger, nullable=False),
     Column("token", Text, nullable=False),
+    Column("migration", Integer, nullable=False, server_default="1"),  # the last one that has run
+    Column("identity", Text, nullable=False, server_default=""),  # this and the next are the fields of a Lineage
+    Column("replaces_json", Text, nullable=False, server_default="[]"),
 )
 ENTRIES: Final = Table(
     "roost_entries",
@@ -106,21 +94,14 @@ KEY_TOKENS: Final = Table(
 SOURCES: Final = Table(
     "roost_sources", TABLES, *_columns(Text, "source", primary_key=True), *_columns(BigInteger, "sequence"), *_columns(Double, "seen_at")
 )
+# When each gateway was last connected, so that a new leader can name those that a revocation has not reached. Not in backups.
+GATEWAYS: Final = Table(
+    "roost_gateways", TABLES, *_columns(Text, "name", primary_key=True), *_columns(BigInteger, "revision"), *_columns(Double, "seen_at")
+)
 
 
 class NewerSchema(DatabaseUnavailable):
     """A newer version of Roost has written the database, or a backup."""
 
-    def __init__(self, version: int) -> None:
-        super().__init__(
-            f"its schema has version {version}, but this Roost reads up to {VERSION}; upgrade Roost, or restore an older backup"
-        )
-
-
-def migrate(connection: Connection) -> None:
-    """Create the tables in an empty database. Raises NewerSchema."""
-    if not inspect(connection).has_table(META.name):
-        TABLES.create_all(connection)
-        connection.execute(META.insert().values(version=VERSION, revision=0, token=secrets.token_hex(8)))
-    if (version := connection.execute(select(META.c.version)).scalar_one()) > VERSION:
-        raise NewerSchema(version)
+    def __init__(self, version: int, known: int = VERSION) -> None:
+        super().__init__(f"its schema has version {version}, but this Roost reads up to {known}; upgrade Roost, or restore an older backup")

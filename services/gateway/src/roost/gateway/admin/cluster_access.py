@@ -23,15 +23,15 @@ class ClusterAccess:
         coordinators = [str(target) for target in parse_schedulers(settings.cluster).coordinators]
         self.coordinators = coordinators
         self.folder = settings.state_dir or default_state_dir("gateway", coordinators, settings.http_port)
-        self._follower = ConfigFollower(coordinators, settings.cluster_tls, self.folder)
+        self.follower = ConfigFollower(coordinators, settings.cluster_tls, self.folder)
         self._is_open = not settings.access.authenticates
-        if (saved := self._follower.saved()) is not None or not coordinators:
+        if (saved := self.follower.saved()) is not None or not coordinators:
             self._set(saved or ())
 
     async def run(self, metrics_port: int) -> None:
         """Follow the coordinator's changes, until cancelled. The port tells this gateway from others on its machine."""
         hello = admin_pb2.Subscriber(role="gateway", name=f"{socket.gethostname()}:{metrics_port}", is_open=self._is_open)
-        await self._follower.run(hello, lambda entries: asyncio.to_thread(self._set, entries))
+        await self.follower.run(hello, lambda entries: asyncio.to_thread(self._set, entries))
 
     def _set(self, entries: Sequence[admin_pb2.ConfigEntry]) -> None:
         self.tenants.distribute({entry.name: parse_settings(entry.settings_json) for entry in entries if entry.kind == TENANT})

@@ -1,0 +1,43 @@
+"""Decide whether a database may take the place of the one that a process last used.
+
+Each database has a random identity, and a revision that only grows. A restore or an operator's consent gives it a new identity, and lists
+the ones that it replaces. So a mistyped location, an empty volume and an older copy are all refused, and none can revive a revoked key.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Final, NamedTuple
+
+UNKNOWN: Final = ""  # the identity in what release 0.2.0 stored or sends
+MAX_REPLACED: Final = 200
+
+
+class Lineage(NamedTuple):
+    """A database at one revision. `replaces` has the most recent identity first."""
+
+    identity: str = UNKNOWN
+    revision: int = 0
+    replaces: tuple[str, ...] = ()
+
+    def continues(self, last: Lineage) -> bool:
+        """Return whether a process that has used `last` may use this database."""
+        if last.revision == 0 or last.identity in self.replaces:
+            return True
+        return self._may_be(last) and self.revision >= last.revision
+
+    def is_older_copy_of(self, last: Lineage) -> bool:
+        """Return whether this database seems to be `last`, without its latest changes."""
+        return self._may_be(last) and not self.continues(last)
+
+    def succeeded_by(self, identity: str, others: Iterable[Lineage]) -> Lineage:
+        """Return this database under a new `identity`, which replaces its present one and those of `others`."""
+        lineages = [self, *others]
+        replaced = [UNKNOWN, *(each.identity for each in lineages), *(older for each in lineages for older in each.replaces)]
+        return Lineage(identity, self.revision + 1, tuple(dict.fromkeys(replaced))[:MAX_REPLACED])
+
+    def _may_be(self, other: Lineage) -> bool:
+        return self.identity == other.identity or UNKNOWN in (self.identity, other.identity)
+
+    def __str__(self) -> str:
+        return f"database {self.identity or 'without an identity'} at revision {self.revision}"

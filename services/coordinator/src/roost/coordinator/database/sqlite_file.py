@@ -1,0 +1,82 @@
+"""The SQLite side of a Database: connect to its file, notice when that is gone, and replace it when it is damaged."""
+
+from __future__ import annotations
+
+import os
+import shutil
+import sqlite3
+import time
+from contextlib import suppress
+from pathlib import Path
+from typing import Final
+
+from sqlalchemy import URL, Engine, create_engine, event
+
+from roost.coordinator.database.location import network_file_system
+from roost.service.files import PRIVATE_FOLDER, make_folder, open_file
+
+MIN_FREE_BYTES: Final = 100_000  # about what one transaction needs
+_ENDINGS: Final = ("-wal", "-shm", "")
+_DAMAGE: Final = (sqlite3.SQLITE_CORRUPT, sqlite3.SQLITE_NOTADB)
+
+
+class SqliteFile:
+    """A database file, which is created if it is missing. Its methods block. Raises OSError."""
+
+    def __init__(self, path: Path, lock_timeout_s: float) -> None:
+        self.path = path
+        make_folder(path.parent, PRIVATE_FOLDER)
+        if not path.exists():  # closing a descriptor would drop this process's locks on the file
+            os.close(open_file(path, os.O_RDWR, 0o600))
+        self._inode = path.stat().st_ino
+
+        def connect() -> sqlite3.Connection:  # mode=rw: an empty file must not take the place of a deleted one
+            return sqlite3.connect(f"{path.as_uri()}?mode=rw", lock_timeout_s, isolation_level=None, check_same_thread=False, uri=True)
+
+        self.engine: Engine = create_engine(URL.create("sqlite", database=str(path)), creator=connect)
+
+        @event.listens_for(self.engine, "connect")
+        def configure(connection: sqlite3.Connection, _: object) -> None:
+            connection.executescript("PRAGMA journal_mode = WAL; PRAGMA synchronous = FULL; PRAGMA journal_size_limit = 67108864")
+
+    def why_lost(self) -> str:
+        """Return why a write would not reach the file, or "". Open connections go on working on a deleted one."""
+        with suppress(OSError):
+            if self.path.stat().st_ino == self._inode:
+                return ""
+            return f"another file has replaced {self.path}; restart the coordinator"
+        return f"{self.path} has been deleted; before any restart, run `roost database backup FILE`, then `roost database restore FILE`"
+
+    def why_full(self) -> str:
+        """Return that the disk is full, or ""."""
+        with suppress(OSError):
+            if (usage := shutil.disk_usage(self.path.parent)).total and usage.free < MIN_FREE_BYTES:
+                return f"the disk of {self.path} is full"
+        return ""
+
+    def warning(self) -> str:
+        """Return a warning if the file is on a network file system, or ""."""
+        with suppress(OSError):
+            if kind := network_file_system(self.path.resolve(), Path("/proc/self/mounts").read_text(errors="replace")):
+                return f"{self.path} is on {kind}, where SQLite can corrupt it; use a local disk or PostgreSQL."
+        return ""
+
+    def replace_with(self, whole: Path) -> None:
+        """Move the file aside, and put a closed database in its place. No transaction may be running."""
+        self.engine.dispose()
+        aside = f"{self.path}.damaged-{time.strftime('%Y%m%dT%H%M%S')}"
+        for ending in _ENDINGS:
+            with suppress(FileNotFoundError):
+                Path(f"{self.path}{ending}").rename(aside + ending)
+        whole.rename(self.path)
+        self._inode = self.path.stat().st_ino
+        folder = os.open(self.path.parent, os.O_RDONLY)
+        try:
+            os.fsync(folder)
+        finally:
+            os.close(folder)
+
+
+def is_damage(error: BaseException | None) -> bool:
+    """Return whether SQLite has raised an error because its file is corrupt."""
+    return getattr(error, "sqlite_errorcode", 0) & 0xFF in _DAMAGE

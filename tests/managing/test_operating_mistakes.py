@@ -1,0 +1,191 @@
+"""Seeded sequences of edits, requests, restarts, outages, restores and wrong databases, on real processes and a stand-in server.
+
+After every step, no revoked key works, no acknowledged entry or upload is lost, and usage equals what the server did.
+"""
+
+import asyncio
+import random
+import shutil
+import sqlite3
+from collections import Counter
+from contextlib import closing
+from copy import deepcopy
+from dataclasses import dataclass, field
+
+import pytest
+from foreground import eventually
+from hang_timeout import HANG_TIMEOUT_S
+from managed_cluster import managed_cluster
+from scripted_server import scripted_server
+from tiny_gguf import write_tiny_gguf
+
+from roost.client import RoostClient
+from roost.cluster.errors import DatabaseUnavailable
+from roost.v1.records_pb2 import RecordFilter
+
+pytestmark = pytest.mark.slow
+
+
+@dataclass
+class Expected:
+    keys: dict = field(default_factory=dict)  # secrets by name
+    sources: dict = field(default_factory=dict)  # by model
+    tokens: Counter = field(default_factory=Counter)  # by key, as the server counted them
+
+
+class Operator:
+    def __init__(self, cluster, server, rng):
+        self.cluster, self.rng, self.state = cluster, rng, cluster.folder / "state"
+        self.expected, self.secrets, self.uploads, self.numbers = Expected(), [], {}, iter(range(10**6))
+        server.script = self.answer
+        cluster.start_worker("w", "--cluster-models=trusted")
+        self.gateway = cluster.start_gateway("--require-keys")
+        cluster.await_subscribers(2)
+        cluster.admin("put", "model", "chat", {"source": f"http://127.0.0.1:{server.server_port}/v1#upstream"})
+        for step in (self.create_key, self.add_model, self.back_up, self.create_key, self.chat):
+            step()
+
+    def answer(self, call):
+        usage = {"prompt_tokens": self.rng.randrange(1, 100), "completion_tokens": self.rng.randrange(1, 100)}
+        self.expected.tokens[call.request_seen.json["messages"][0]["content"]] += sum(usage.values())
+        choice = {"index": 0, "message": {"role": "assistant", "content": "hi"}, "finish_reason": "stop"}
+        call.reply({"object": "chat.completion", "choices": [choice], "usage": usage})
+
+    def create_key(self):
+        name = f"key-{next(self.numbers)}"
+        self.secrets.append(self.cluster.admin("put", "key", name, {}).secret)
+        self.expected.keys[name] = self.secrets[-1]
+
+    def revoke(self):
+        name = self.rng.choice(sorted(self.expected.keys))
+        self.create_key()
+        self.cluster.admin("delete", "key", name)
+        del self.expected.keys[name]
+
+    def add_model(self):
+        number = next(self.numbers)
+        file = write_tiny_gguf(self.cluster.folder / f"{number}.gguf")
+        self.uploads[source := self.cluster.admin("upload", [file])] = file
+        self.cluster.admin("put", "model", f"model-{number}", {"source": source})
+        self.expected.sources[f"model-{number}"] = source
+
+    def remove_model(self):
+        self.add_model()
+        self.cluster.admin("delete", "model", name := self.rng.choice(sorted(self.expected.sources)))
+        del self.expected.sources[name]
+
+    def chat(self):
+        name, secret = self.rng.choice(sorted(self.expected.keys.items()))
+        assert self.gateway.chat("chat", secret, messages=[{"role": "user", "content": name}]).status_code == 200
+
+    def back_up(self):
+        self.check()
+        self.cluster.admin("back_up", self.cluster.folder / "backup")
+        with closing(sqlite3.connect(self.state / "roost.db")) as live, closing(sqlite3.connect(self.cluster.folder / "copy.db")) as copy:
+            live.backup(copy)
+        self.backed_up = deepcopy(self.expected)
+        self.revoke()  # the backup and the copy now have a revoked key
+
+    def restore(self):
+        self.cluster.admin("restore", self.cluster.folder / "backup")
+        self.expected = deepcopy(self.backed_up)
+
+    def restore_lost_file_offline(self):
+        self.cluster.processes.kill("coordinator")
+        for file in self.state.glob("roost.db*"):
+            file.unlink()
+        self.cluster.roost("database", "restore", "backup", "--database", self.state / "roost.db", "--yes")
+        self.expected = deepcopy(self.backed_up)
+        self.start_coordinator()
+
+    def restart_gateway(self):
+        self.gateway.process.terminate()  # a kill may lose the records of the last second
+        self.gateway.process.wait(HANG_TIMEOUT_S)
+        self.gateway.start()
+
+    def restart_worker(self):
+        self.cluster.processes.kill("w")
+        connections = self.cluster.processes.log("w").count("coordinator_connected")
+        self.cluster.start_worker("w", "--cluster-models=trusted")
+        eventually(lambda: self.cluster.processes.log("w").count("coordinator_connected") > connections)
+
+    def outage(self):
+        self.chat()  # the gateway learns where the model is
+        self.cluster.processes.kill("coordinator")
+        self.serve_meanwhile()
+        self.start_coordinator()
+
+    def wrong_database(self, name, state):
+        self.chat()
+        self.cluster.processes.kill("coordinator")
+        self.start_coordinator(name, state)
+        eventually(lambda: sum(each.is_connected for each in self.cluster.admin("status").subscribers) == 2)
+        with pytest.raises(DatabaseUnavailable):
+            self.cluster.admin("put", "tenant", "lost", {})
+        self.serve_meanwhile()
+        self.cluster.processes.kill("coordinator")
+        self.start_coordinator()
+
+    def mistype_file(self):
+        self.wrong_database(self.state / "typo.db", self.state)
+
+    def mistype_folder(self):
+        self.wrong_database(self.cluster.folder / "typo/roost.db", self.cluster.folder / "typo")
+
+    def start_on_old_copy(self):
+        self.wrong_database(shutil.copy(self.cluster.folder / "copy.db", self.cluster.folder / f"old-{next(self.numbers)}.db"), self.state)
+
+    def serve_meanwhile(self):
+        self.chat()
+        if self.rng.random() < 0.5:
+            self.restart_gateway()
+        self.check_keys()
+
+    def start_coordinator(self, database=None, state=None):
+        self.cluster.processes.coordinator_args = (
+            f"--database={database or self.state / 'roost.db'}",
+            f"--state-dir={state or self.state}",
+        )
+        self.cluster.processes.start_coordinator()
+
+    def check_keys(self):
+        working = {each for each in self.secrets if self.gateway.request("GET", "/api/version", each).status_code != 401}
+        assert working == set(self.expected.keys.values())
+
+    def check(self):
+        cluster = self.cluster
+        cluster.await_subscribers(2)
+        self.check_keys()
+        assert {entry.name for entry in cluster.admin("entries", "key")} == self.expected.keys.keys()
+        sources = {entry.name: entry.settings["source"] for entry in cluster.admin("entries", "model") if entry.name.startswith("model-")}
+        assert sources == self.expected.sources
+        for source, file in self.uploads.items():
+            assert (self.state / "uploads" / source.removeprefix("upload:")).read_bytes() == file.read_bytes()
+        eventually(lambda: self.recorded().total() >= self.expected.tokens.total())
+        assert self.recorded() == self.expected.tokens
+
+    def recorded(self):
+        async def usage():
+            async with RoostClient(self.cluster.address, timeout_s=HANG_TIMEOUT_S) as client:
+                return await client.records.usage(RecordFilter(), by=["key"])
+
+        return Counter({each.key: each.prompt_tokens + each.output_tokens for each in asyncio.run(usage())})
+
+
+STEPS = (
+    *(Operator.create_key, Operator.revoke, Operator.add_model, Operator.remove_model, Operator.chat) * 2,
+    *(Operator.back_up, Operator.restore, Operator.restore_lost_file_offline, Operator.restart_gateway, Operator.restart_worker),
+    *(Operator.outage, Operator.mistype_file, Operator.mistype_folder, Operator.start_on_old_copy),
+)
+
+
+@pytest.mark.parametrize("seed", [1, 2])
+def test_no_mistake_revives_a_key_or_loses_an_entry_an_upload_or_a_token(tmp_path, seed):
+    rng = random.Random(seed)
+    with scripted_server() as server, managed_cluster(tmp_path) as cluster:
+        operator = Operator(cluster, server, rng)
+        operator.check()
+        for step in rng.sample(STEPS, len(STEPS)):
+            print(step.__name__)
+            step(operator)
+            operator.check()
