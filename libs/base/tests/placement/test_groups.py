@@ -172,7 +172,7 @@ def test_a_group_keeps_its_settings_in_reports_and_recordings():
         ('[groups.g]\nmodels = ["h"]\n[groups.h]\nmodels = ["a", "g"]', "groups.g.models", 11),
         ('[groups.g]\nmodels = ["g"]', "groups.g.models", 11),
         ('[groups.g]\nmodels = ["a", "a"]', "groups.g.models", 11),
-        ('[groups.g]\nmodels = 5', "groups.g.models", 11),
+        ("[groups.g]\nmodels = 5", "groups.g.models", 11),
         ("[groups.g]", "groups.g.models", 10),
         ('[groups.first]\nmodels = ["b"]', "groups.first", 10),
         ('[groups.v1.5]\nmodels = ["b"]', "groups.v1.5", 10),
@@ -187,3 +187,16 @@ def test_a_mistake_in_a_group_names_its_key_and_line(text, key, line):
     with pytest.raises(CatalogueError) as raised:
         parse_catalogue(TWO + text, "models.toml")
     assert (raised.value.problem.partition(":")[0], raised.value.line) == (key, line)
+
+
+@pytest.mark.parametrize("name", ["talk", "own"])
+def test_a_request_that_came_before_a_worker_reported_its_alias_or_group_does_not_stay_queued(name):
+    decider = cluster()
+    assert isinstance(ask(decider, model=name), Ticket)
+    catalogue = (replace(MODELS["large"], aliases=("talk",)), CatalogueModel("own", GROUP, 0, group=ModelGroup(("large",))))
+    decider.handle_event(Reported(replace(worker("w1", "large"), catalogue=catalogue), is_streamed=True), 2.0)
+    [result] = [each.result for each in decider.effects() if isinstance(each, ResultEffect)]
+    if name == "own":
+        assert isinstance(result, NoWorkers)
+        result = ask(decider, 2.1, model=name)
+    assert result.worker_id == "w1"

@@ -292,6 +292,14 @@ class Placer:
         holder = next(iter(self._fleet.ready_on(request.model).values()), None) or self._policy.loading_worker(request)
         return None if holder is None else self._estimates.replica_load_s(holder, request.model)
 
+    def stands_for_others(self, name: str) -> bool:
+        """Return whether the name is an alias or a group."""
+        return name in self._view.indirect_names and (self._view.resolve_alias(name) != name or self.is_group(name))
+
+    def is_group(self, name: str) -> bool:
+        """Return whether the name is a group."""
+        return self._view.group_of(name) is not None
+
     def may_take(self, node_id: str, model: str, excluded: AbstractSet[str]) -> bool:
         """Return whether the worker is available, not excluded, and able to run the model."""
         entry = self._view.entries.get(node_id)

@@ -171,6 +171,7 @@ class Dispatcher:
             or key[0] in ready
             or (skips_tick and not queue.is_stuck and not self._placer.fleet.has_ready(key[0]))
             or (gained_capability and queue.is_stuck and self._placer.may_take(changed, *key))
+            or (queue.is_stuck and self._placer.stands_for_others(key[0]))  # it was queued before a worker reported the name
         ]
         bound: list[Binding] = []
         if self._shares.is_contended:
@@ -275,8 +276,10 @@ class Dispatcher:
         bound.append(Binding(ticket, result))
         return True
 
-    def _try(self, queue: ModelQueue, ticket: Ticket, now: float) -> Decision | RoostError | None:
+    def _try(self, queue: ModelQueue, ticket: Ticket, now: float) -> Decision | RoostError | None:  # noqa: PLR0911
         request = self._placer.resolve_alias(ticket.request)  # the catalogues may have changed since its arrival
+        if queue.is_stuck and self._placer.is_group(request.model):  # the client's retry gets one of its models
+            return NoWorkers(f"the group {request.model} was not known yet")
         due_in_s = self._due_in_s(queue, request, now)
         try:
             if request.deadline_s:
