@@ -2,15 +2,17 @@
 
 import pytest
 from foreground import eventually
+from hang_timeout import HANG_TIMEOUT_S
 from managed_cluster import SIMULATED, managed_cluster
 from postgres import NEEDS_POSTGRES
 from tiny_gguf import write_tiny_gguf
 
 from roost.cluster.errors import DatabaseUnavailable
 
-pytestmark = [pytest.mark.slow, NEEDS_POSTGRES]
+pytestmark = pytest.mark.slow
 
 
+@NEEDS_POSTGRES
 def test_a_restarted_worker_and_gateway_serve_an_added_model_to_its_key_without_coordinator_and_database(tmp_path, postgres):
     with managed_cluster(tmp_path, database=postgres.new_database()) as cluster:
         sidecar = cluster.processes.start_sidecar("w")
@@ -49,6 +51,28 @@ def test_a_restarted_worker_and_gateway_serve_an_added_model_to_its_key_without_
         cluster.await_subscribers(3)
         cluster.roost("api-keys", "revoke", "ada")
         assert [each.chat("mine", key).status_code for each in (gateway, new)] == [401, 401]
+
+
+def test_a_gateway_that_restarts_while_the_only_coordinator_is_down_serves_a_limited_key(tmp_path):
+    with managed_cluster(tmp_path) as cluster:
+        cluster.start_worker("w")
+        gateway = cluster.start_gateway("--require-keys")
+        cluster.await_subscribers(2)
+        cluster.admin("put", "model", "mine", SIMULATED | {"aliases": ["other"]})
+        cluster.admin("put", "model", "forbidden", SIMULATED)
+        cluster.admin("put", "group", "any", {"models": ["other"]})
+        key = cluster.admin("put", "key", "ada", {"models": ["mine"]}).secret
+
+        def statuses():
+            return [gateway.chat(name, key).status_code for name in ("mine", "other", "any", "forbidden")]
+
+        eventually(lambda: statuses() == [200, 200, 200, 403])
+        cluster.processes.kill("coordinator")
+        assert statuses() == [200, 200, 200, 403]
+        gateway.process.terminate()
+        gateway.process.wait(HANG_TIMEOUT_S)
+        gateway.start()
+        assert statuses() == [200, 200, 200, 403]
 
 
 def test_a_revocation_names_the_gateway_that_missed_it(tmp_path):

@@ -1,9 +1,14 @@
 """Usage, quotas and history in a cluster of real processes."""
 
 import csv
+import inspect
 import io
 import json
+import sys
+import threading
 from collections import Counter
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
 
 import grpc
 import httpx
@@ -12,7 +17,7 @@ from engine_subjects import needs_xllamacpp
 from foreground import eventually
 from hang_timeout import HANG_TIMEOUT_S
 from managed_cluster import SIMULATED, managed_cluster
-from scripted_server import scripted_server
+from scripted_server import ScriptedServer, scripted_server
 from tiny_gguf import write_tiny_gguf
 
 from roost.sim.traces import read_trace
@@ -20,6 +25,16 @@ from roost.v1 import inference_pb2, inference_pb2_grpc
 
 pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("usage")]
 MESSAGES = [{"role": "user", "content": "hello there"}]
+CHAT_ONLY = """
+import sys
+sys.path.append(sys.argv[2])
+from scripted_server import ScriptedHandler, ScriptedServer
+
+server = ScriptedServer(("127.0.0.1", int(sys.argv[1])), ScriptedHandler)
+reply = {"choices": [{"message": {"content": "a"}, "finish_reason": "stop"}]}
+server.received, server.script = [], lambda call: call.reply(reply, 404 if call.path == "/v1/messages" else 200)
+server.serve_forever()
+"""
 FORMULA = "=1+<b>x"
 LARGE = SIMULATED | {"size": "600MB"}
 APIS = {
@@ -186,6 +201,79 @@ def test_a_key_reads_only_its_own_records_and_names_stay_text(cluster):
     assert FORMULA in cluster.roost("requests", "--since", "1h", "--tenant", "shop")
     metrics = gateway.request("GET", gateway.console.replace("console/", "metrics")).text
     assert 'roost_gateway_usage_tokens_total{kind="output",model="m",tenant="shop"} 6.0' in metrics
+
+
+def test_a_new_key_does_not_read_the_records_of_a_revoked_namesake(cluster):
+    for tenant in ({"tenant": "shop"}, {}, {}):
+        key = cluster.admin("put", "key", "heir", tenant).secret
+        assert past(cluster.gateway, key) == past(cluster.gateway, key, "until=2020-01-01") == []
+        assert all(not row["tenant"] for row in cluster.gateway.request("GET", "/admin/v1/usage?by=tenant", key).json()["usage"])
+        assert cluster.gateway.chat("m", key).status_code == 200
+        eventually(lambda key=key: len(past(cluster.gateway, key)) == 1)
+        cluster.admin("delete", "key", "heir")
+
+
+def test_choices_count_their_prompt_once(cluster):
+    key = cluster.admin("put", "key", "chooser", {}).secret
+    usage = cluster.gateway.chat("m", key, n=3).json()["usage"]
+    eventually(lambda: past(cluster.gateway, key))
+    [record] = past(cluster.gateway, key)
+    assert (record["prompt_tokens"], record["output_tokens"]) == (usage["prompt_tokens"], usage["completion_tokens"])
+
+
+def remote(server, name, **more):
+    return {"source": f"http://127.0.0.1:{server.server_port}/v1#{name}", "options": {"listing": "incomplete"}, **more}
+
+
+def answer(call):
+    usage = {"prompt_tokens": 100, "completion_tokens": 100}
+    call.reply({"choices": [{"message": {"content": "a"}, "finish_reason": "stop"}], "usage": usage})
+
+
+def test_queued_requests_end_when_the_quota_is_spent_and_a_running_one_does_not(cluster):
+    gateway, may_answer = cluster.gateway, threading.Event()
+    key = cluster.admin("put", "key", "batch", {"tokens_per_day": 200}).secret
+
+    with scripted_server() as server, ThreadPoolExecutor(4) as pool:
+        server.script = lambda call: (call.request_seen.json["model"] == "free" or may_answer.wait(HANG_TIMEOUT_S), answer(call))
+        cluster.admin("put", "model", "narrow", remote(server, "narrow", limits={"parallel": 1}))
+        cluster.admin("put", "model", "free", remote(server, "free"))
+        try:
+            running = pool.submit(gateway.chat, "narrow", key)
+            eventually(lambda: any(each.method == "POST" for each in server.received))
+            waiting = [pool.submit(gateway.chat, "narrow", key) for _ in range(3)]
+            eventually(lambda: "roost_gateway_running 4.0" in gateway.request("GET", gateway.console.replace("console/", "metrics")).text)
+            assert gateway.chat("free", key).status_code == 200
+            assert [each.result().status_code for each in waiting] == [429] * 3
+        finally:
+            may_answer.set()
+        assert running.result().status_code == 200
+    eventually(lambda: len(past(gateway, key)) == 5)
+    assert sum(each["prompt_tokens"] + each["output_tokens"] for each in past(gateway, key)) == 400
+
+
+def test_a_limited_key_cannot_follow_an_alias_that_has_just_moved(cluster):
+    with scripted_server() as server:
+        server.script = answer
+        cluster.admin("put", "model", "open", remote(server, "open", aliases=["talk"]))
+        cluster.admin("put", "model", "secret", remote(server, "secret"))
+        key = cluster.admin("put", "key", "limited", {"models": ["open"]}).secret
+        assert cluster.gateway.chat("talk", key).status_code == 200
+        for name, aliases in (("open", []), ("secret", ["talk"])):
+            revision = cluster.admin("get", "model", name).revision
+            cluster.admin("put", "model", name, remote(server, name, aliases=aliases), revision=revision)
+        assert cluster.gateway.chat("talk", key).status_code == 403
+
+
+def test_a_translated_request_keeps_its_cold_start(cluster, tmp_path):
+    (tmp_path / "chat_only.py").write_text(CHAT_ONLY)
+    command = [sys.executable, "-I", "-S", str(tmp_path / "chat_only.py"), "{port}", str(Path(inspect.getfile(ScriptedServer)).parent)]
+    cluster.admin("put", "model", "cold", {"command": command, "size": "30MB"})
+    key = cluster.admin("put", "key", "agent", {}).secret
+    assert cluster.gateway.request("POST", "/v1/messages", key, json={"model": "cold", **APIS["/v1/messages"]}).status_code == 200
+    eventually(lambda: past(cluster.gateway, key))
+    [record] = past(cluster.gateway, key)
+    assert record["load_s"] > 0
 
 
 def test_a_cancelled_stream_counts_what_it_used(cluster):

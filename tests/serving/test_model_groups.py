@@ -26,7 +26,14 @@ FAILURES = {
     "busy": (429, {"error": {"message": "slow down"}}),
     "short": (400, {"error": {"message": "This model's maximum context length is 8 tokens."}}),
     "picky": (400, {"error": {"message": "temperature is out of range"}}),
+    "deleted": (404, {"error": {"message": "This deployment does not exist."}}),
+    "retired": (410, {"error": {"message": "This model is no longer offered."}}),
+    "toolless": (400, {"error": {"message": "toolless does not support tools"}}),
+    "blind": (400, {"error": {"message": "blind is not a multimodal model"}}),
 }
+NAMES = (*FAILURES, "cut", "late", "mute", "chat-only")
+TOOLS = [{"type": "function", "function": {"name": "tide", "parameters": {"type": "object"}}}]
+PICTURE = [{"role": "user", "content": [{"type": "image_url", "image_url": {"url": "data:image/png;base64,AAAA"}}]}]
 
 
 def respond(call):
@@ -35,6 +42,9 @@ def respond(call):
         call.reply({}, 404)
     elif model in FAILURES:
         call.reply(FAILURES[model][1], FAILURES[model][0])
+    elif model in ("late", "mute"):
+        role = {"model": model, "choices": [{"delta": {"role": "assistant", "content": ""}}]}
+        call.stream([role, {"error": {"message": "overloaded"}} if model == "late" else {"choices": [{"finish_reason": "stop"}]}])
     elif call.request_seen.json.get("stream"):
         first, last = ({"model": model, "choices": [choice]} for choice in ({"delta": {"content": model}}, {"finish_reason": "stop"}))
         call.stream([first] if model == "cut" else [first, last, b"data: [DONE]\n\n"], is_whole=model != "cut")
@@ -47,8 +57,8 @@ def running(tmp_path_factory):
     folder, port, metrics_port = tmp_path_factory.mktemp("groups"), free_port(), free_port()
     with scripted_server() as server:
         server.script, url = respond, f"http://127.0.0.1:{server.server_port}/v1"
-        text = "".join(f'[models.{name}]\nsource = "{url}#{name}"\noptions.listing = "incomplete"\n' for name in (*FAILURES, "cut", "good"))
-        text += "".join(f'[groups.{name}-first]\nmodels = ["{name}", "good"]\n' for name in (*FAILURES, "cut"))
+        text = "".join(f'[models.{name}]\nsource = "{url}#{name}"\noptions.listing = "incomplete"\n' for name in (*NAMES, "good"))
+        text += "".join(f'[groups.{name}-first]\nmodels = ["{name}", "good"]\n' for name in NAMES)
         text += '[groups.hopeless]\nmodels = ["broken", "short"]\n[groups.fake]\nmodels = ["simulated", "good"]\nmax_wait_s = 100\n'
         (folder / "models.toml").write_text(text + '[models.simulated]\nengine = "simulated"\nsource = "published"\nsize = "1MB"\n')
         cluster = LocalCluster(folder, policy="expected-wait")  # only the worker's file has the groups
@@ -93,6 +103,34 @@ async def test_a_failure_before_the_first_token_falls_back_on_the_same_worker(ru
 
 def chat(http, model, **fields):
     return http.post("/v1/chat/completions", json={"model": model, "messages": MESSAGES, **fields})
+
+
+@pytest.mark.parametrize("path", ["/v1/chat/completions", "/v1/messages", "/v1/responses", "/api/chat"])
+@pytest.mark.parametrize("failure", ["deleted", "retired", "toolless", "blind", "late"])
+def test_a_model_that_is_gone_unfit_or_fails_after_an_empty_event_is_passed_over(running, failure, path):
+    fields = {"input": "Hi"} if "responses" in path else {"messages": MESSAGES, "max_tokens": 9}
+    text = running[1].post(path, json={"model": f"{failure}-first", "stream": True, **fields}).raise_for_status().text
+    objects = [json.loads(line.removeprefix("data:")) for line in text.splitlines() if line.startswith(("{", "data: {"))]
+    assert set().union(*map(models_named, objects)) == {"good"}
+
+
+def test_a_stream_without_a_token_arrives_and_a_missing_route_is_translated_for_the_same_model(running):
+    assert '"assistant"' in (text := chat(running[1], "mute-first", stream=True).text)
+    assert '"stop"' in text
+    response = running[1].post("/v1/messages", json={"model": "chat-only-first", "messages": MESSAGES, "max_tokens": 9})
+    assert response.json()["model"] == "chat-only"
+
+
+@pytest.mark.parametrize("fields", [{"tools": TOOLS}, {"messages": PICTURE}])
+def test_tools_and_pictures_skip_a_model_that_is_known_to_lack_them(running, fields):
+    response = chat(running[1], "fake", **fields)
+    assert response.json()["model"] == "good"
+
+    async def chosen():
+        async with RoostClient(running[0].address) as client:
+            return [each.model for each in await client.explain(response.headers["x-request-id"])]
+
+    assert asyncio.run(chosen()) == ["good"]
 
 
 def test_a_clients_mistake_and_the_last_models_error_reach_the_client(running):
