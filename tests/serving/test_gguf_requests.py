@@ -169,6 +169,21 @@ def test_every_choice_of_a_chat_counts(roost, fields):
     assert (record.prompt_tokens, record.output_tokens, record.is_estimate) == (prompt_tokens, 3 * output_tokens, "logprobs" in fields)
 
 
+def test_a_prompt_counts_once_when_its_choices_exceed_the_slots(roost):
+    body = {"model": "fast", "prompt": "hello", "max_tokens": 2, "temperature": 0}
+    one, eight = (roost.record(roost.http.post("/v1/completions", json=body | {"n": n}).headers["x-request-id"]) for n in (1, 8))
+    assert (eight.prompt_tokens, eight.output_tokens) == (one.prompt_tokens, 8 * one.output_tokens)
+
+
+def test_a_batch_keeps_last_tokens_that_could_begin_a_stop_string(roost):
+    body = {"model": "fast", "prompt": [300, 301], "max_tokens": 5, "ignore_eos": True, "temperature": 0}
+    text = ok(roost.http.post("/v1/completions", json=body))["choices"][0]["text"]
+    response = roost.http.post("/v1/completions", json=body | {"prompt": [[300], [300, 301], [302] * 50], "stop": [f"{text[-1]}<end>"]})
+    assert ok(response)["choices"][1]["text"] == text
+    record = roost.record(response.headers["x-request-id"])
+    assert (record.prompt_tokens, record.output_tokens, record.is_estimate) == (53, 15, True)
+
+
 def test_each_of_several_choices_has_the_form_of_a_single_one(roost):
     for path, body in ((CHAT, EIGHT_CHOICES), ("/v1/completions", {"model": "fast", "prompt": "a", "max_tokens": 4})):
         one, two = (ok(roost.http.post(path, json=body | {"n": n, "temperature": 0})) for n in (1, 2))

@@ -1,7 +1,8 @@
 """Count every choice and prompt of a llama.cpp response that has several. No IO.
 
 llama.cpp counts each choice alone. A stream has those counts after each choice, but a whole response has only the first choice's. So the
-worker asks for a stream, and joins it into one response if the client did not ask for one.
+worker asks for a stream, and joins it into one response if the client did not ask for one. Where a stream could lack a part of
+the response, the worker takes the whole one and estimates the counts.
 """
 
 from __future__ import annotations
@@ -11,6 +12,7 @@ from typing import Any, Final
 import msgspec
 
 from roost.cluster.errors import InvalidField
+from roost.cluster.prefix import TOKEN_BYTES
 from roost.cluster.values import table
 from roost.relay.json_fields import join_object, raw, split_object, value_of
 from roost.relay.messages import MAX_RESPONSE_BYTES
@@ -28,7 +30,7 @@ class LlamaChoicesRelay(ResponseRelay):
 
     def __init__(self, request: UpstreamBody, inner: ResponseRelay) -> None:
         super().__init__(request.client_model, request.route.stream)
-        self._inner = inner
+        self._request, self._inner = request, inner
         self._choices = max(1, int(request.choices))
         self._is_chat = request.route is CHAT
         self._totals = (0, 0, 0)  # prompt, cached and output tokens
@@ -37,7 +39,9 @@ class LlamaChoicesRelay(ResponseRelay):
         self._joined_choices: dict[int, dict[str, Any]] = {}
         self._joined_bytes = 0
         # A chat's stream lacks the logprobs of tokens without visible text, and llama.cpp rejects one with both logprobs and tools.
-        self._joins = not (request.http.is_stream or (self._is_chat and request.field("logprobs", bool)))
+        # A stream that reaches `max_tokens` lacks its last tokens if they could begin a stop string.
+        is_lossy = request.field("stop", object) or (self._is_chat and request.field("logprobs", object))
+        self._joins = not (request.http.is_stream or is_lossy)
         self.request_fields = {**inner.request_fields, "stream": True} if self._joins else inner.request_fields
 
     @property
@@ -101,21 +105,35 @@ class LlamaChoicesRelay(ResponseRelay):
         return msgspec.json.encode({**self._joined, "object": kind, "choices": choices, "usage": self.usage})
 
     def whole_body(self, body: bytes, model_field: str) -> bytes:
-        """Estimate the output from the choices' logprobs, or else from the first choice."""
+        """Add an estimate for each further choice and prompt to the counts of the first."""
         if (fields := self.check_whole(body)) is None or self.completion_tokens < 0:
             return self._inner.whole_body(body, model_field)
         choices, first = value_of(fields, "choices", list[dict[str, Any]]) or [], self.completion_tokens
         if len(choices) > 1:
-            output = first + sum(_logprob_count(choice) or first for choice in choices[1:])
-            prompts, cached = max(1, len(choices) // self._choices), max(0, prompt_reuse(self.usage, self.timings).reused)
-            self._set_totals(max(0, self.prompt_tokens) * prompts, cached, output)
+            output = first + sum(_output_tokens(choice, self._request.max_tokens) for choice in choices[1:])
+            prompts = self._request.field("prompt", list) if len(choices) > self._choices else None
+            prompt = max(0, self.prompt_tokens) + sum(map(_prompt_tokens, (prompts or [])[1:]))
+            self._set_totals(prompt, max(0, prompt_reuse(self.usage, self.timings).reused), output)
             self.timings, self.is_estimate, body = None, True, join_object({**fields, "usage": raw(self.usage)})
         return self._inner.whole_body(body, model_field)
 
 
-def _logprob_count(choice: dict[str, Any]) -> int:
-    entries = table(choice.get("logprobs")).get("content")
-    return len(entries) if isinstance(entries, list) else 0
+def _output_tokens(choice: dict[str, Any], max_tokens: int) -> int:
+    """Estimate a choice by its logprobs, or else by its text."""
+    if (entries := table(choice.get("logprobs")).get("content")) and isinstance(entries, list):
+        return len(entries)
+    message = table(choice.get("message"))
+    parts = [choice.get("text"), *(value for name, value in message.items() if name != "role")]
+    size_bytes = sum(len(part.encode() if isinstance(part, str) else msgspec.json.encode(part)) for part in parts if part)
+    is_at_limit = max_tokens and choice.get("finish_reason") == "length"  # or at the context's end, so its bytes bound it
+    tokens = max(1, size_bytes if is_at_limit else -(-size_bytes // TOKEN_BYTES))
+    return min(tokens, max_tokens or tokens)
+
+
+def _prompt_tokens(prompt: object) -> int:
+    """Estimate a prompt of texts and token ids."""
+    parts = prompt if isinstance(prompt, list) else [table(prompt).get("prompt_string", prompt)]
+    return sum(-(-len(part.encode()) // TOKEN_BYTES) if isinstance(part, str) else 1 for part in parts)
 
 
 def _merge(whole: dict[str, Any], piece: dict[str, Any]) -> None:
