@@ -88,6 +88,11 @@ async def test_a_request_cannot_make_the_server_seem_to_stream_unasked(stub, eng
         forward(stub, await load(stub, engine, "vllm"), PATHS[1], **fields)
 
 
+@pytest.mark.parametrize("fields", [{"stream": 0}, {"stream": "False"}, {"stream": None}, {"Stream": False}])
+async def test_another_spelling_of_no_stream_is_left_to_the_server(stub, engine, fields):
+    assert fields.items() <= (await sent(stub, forward(stub, await load(stub, engine, "vllm"), PATHS[1], **fields))).items()
+
+
 async def test_a_reranker_that_gives_only_a_total_is_counted(stub, engine):
     model = await load(stub, engine, "vllm")
     stub.responses["/v1/rerank"] = 200, '{"results": [], "usage": {"total_tokens": 56}}'

@@ -26,6 +26,7 @@ RESERVED_FIELDS: Final = ("id_slot", "lora", "lora_path")  # they select resourc
 COMPLETION_TOKENS: Final = 4096  # for a completion without max_tokens on llama-server, since a base model may never stop
 PLAIN_PROMPT_ROUTES: Final = (COMPLETIONS, LLAMA_COMPLETION, INFILL)  # they need no chat template
 _BATCH: Final = re.compile(rb"\[(?!\s*\d)")  # a list that starts with a token id is one prompt
+_NOT_STREAMED: Final = (b"null", b"false", b"0", b'"false"', b'"0"')
 _LLAMA_MAX_TOKENS: Final = "n_predict"  # takes precedence over max_tokens in llama.cpp
 _HEADER_NAME: Final = re.compile(r"[a-z0-9!#$%&'*+.^_`|~-]+")
 _HEADER_VALUE: Final = re.compile(r"[\t\x20-\x7e\x80-\xff]*")
@@ -186,7 +187,8 @@ def _check_stream(fields: Fields) -> None:
     vLLM takes 1 or "true" for true, and Go servers take "Stream". The server would seem to stream unasked, and lose its forwarding.
     """
     for name in fields:
-        if name.casefold() == "stream" and is_set(fields, name) and (name != "stream" or value_of(fields, name, bool) is None):
+        is_asked = name.casefold() == "stream" and bytes(memoryview(fields[name])).lower() not in _NOT_STREAMED
+        if is_asked and not (name == "stream" and value_of(fields, name, bool)):
             raise InvalidField(name, 'must be written as "stream": true or "stream": false')
 
 
