@@ -122,6 +122,13 @@ def test_a_bad_value_in_a_models_file_is_reported_with_its_line(line: str) -> No
     assert rejection.value.line == 3 + line.count("\n")
 
 
+@pytest.mark.parametrize("written", ["8k", "8K", "8 k"])
+def test_a_context_in_k_is_rejected_with_both_readings(written: str) -> None:
+    with pytest.raises(CatalogueError, match=r"8192.*8000"):
+        parse_catalogue(f'{SERVER}limits.context_tokens = "{written}"', "models.toml")
+    assert parse_catalogue(f'{SERVER}limits.context_tokens = "8Ki"', "models.toml").get("m").context_tokens == 8192
+
+
 @pytest.mark.parametrize("value", [f"[{HUGE}]", "9" * 5000, "[" * 2000 + "]" * 2000], ids=lambda value: value[:4])
 def test_huge_and_deeply_nested_values_are_rejected(value: str, tmp_path: Path) -> None:
     with pytest.raises(CatalogueError):

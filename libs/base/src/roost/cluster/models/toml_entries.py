@@ -66,6 +66,7 @@ def normalized_model(entry: Table) -> dict[str, Any]:
         normal["keep_warm"] = [normal["keep_warm"]]
     if isinstance(limits := normal.get("limits"), dict):
         normal["limits"] = with_setting_names(limits, _LIMIT_KEYS, "limits.")
+        _convert(normal["limits"], ("context_tokens",), _context_tokens, "limits.")
         _convert(normal["limits"], _LIMIT_KEYS, parse_count, "limits.")
     if isinstance(options := normal.get("options"), dict):
         normal["options"] = with_setting_names(options, [setting_name(key) for key in options], "options.")
@@ -88,6 +89,14 @@ def _convert(table: dict[str, Any], keys: Iterable[str], parse: Callable[[object
 
 def _seconds(value: object, key: str) -> float:
     return 0 if key == "idle_unload_s" and means_no_limit(value) else _plain(parse_duration(value, key))
+
+
+def _context_tokens(value: object, key: str) -> int:
+    """Parse a context's length. A model card's 8K is 8,192, but its 200K is 200,000."""
+    tokens = parse_count(value, key)
+    if isinstance(value, str) and value.strip()[-1] in "kK":
+        raise InvalidField(key, f"{value!r:.80} is ambiguous; write {tokens * 1024 // 1000} or {tokens}")
+    return tokens
 
 
 def _plain(number: float) -> float:
