@@ -193,6 +193,7 @@ def test_a_mistake_in_a_group_names_its_key_and_line(text, key, line):
 def test_a_request_that_came_before_a_worker_reported_its_alias_or_group_does_not_stay_queued(name):
     decider = cluster()
     assert isinstance(ask(decider, model=name), Ticket)
+    decider.dispatcher.bind(1.5)
     catalogue = (replace(MODELS["large"], aliases=("talk",)), CatalogueModel("own", GROUP, 0, group=ModelGroup(("large",))))
     decider.handle_event(Reported(replace(worker("w1", "large"), catalogue=catalogue), is_streamed=True), 2.0)
     [result] = [each.result for each in decider.effects() if isinstance(each, ResultEffect)]

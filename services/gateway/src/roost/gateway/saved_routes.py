@@ -13,7 +13,7 @@ import msgspec
 from roost.client import RoostClient
 from roost.cluster.errors import InvalidField
 from roost.flow.known_workers import KnownWorker
-from roost.gateway.forwarding.model_directory import ListedModel, ModelDirectory
+from roost.gateway.forwarding.model_directory import DirectoryEntry, ModelDirectory
 from roost.service.files import PRIVATE_FOLDER, make_folder, replace_private
 from roost.service.telemetry.logs import get_logger
 
@@ -22,7 +22,7 @@ SAVE_S: Final = 0.5  # between checks for a change
 
 
 class _Routes(msgspec.Struct):
-    models: tuple[ListedModel, ...] = ()
+    models: tuple[DirectoryEntry, ...] = ()
     workers: tuple[KnownWorker, ...] = ()
 
 

@@ -12,6 +12,7 @@ import msgspec
 from roost.client import ModelSnapshot, RoostClient
 from roost.client.forwarding import Forward
 from roost.cluster.chat import Chat
+from roost.cluster.embedding import Input
 from roost.cluster.model_spec import may_have_http_server
 from roost.cluster.models.aliases import canonical_name, names_by_alias
 from roost.cluster.models.groups import GROUP, MAX_MEMBERS, ModelGroup, members_of
@@ -22,7 +23,7 @@ FIRST_LIST_S: Final = 1.0  # how long a request waits for a new list
 RETRY_FORWARDING_S: Final = 30.0  # after a worker could not forward, as during an upgrade
 
 
-class ListedModel(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
+class DirectoryEntry(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
     """What the gateway keeps of a model, or of a group with its `members`. It is also stored in a file."""
 
     name: str
@@ -33,11 +34,11 @@ class ListedModel(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
     lacks_pictures: bool = False
 
 
-def _listed(snapshot: ModelSnapshot) -> ListedModel:
+def _listed(snapshot: ModelSnapshot) -> DirectoryEntry:
     model = snapshot.model
     members = () if model.group is None else model.group.models
     lacks_tools = model.lacks_tools or not may_have_http_server(model.engine)
-    return ListedModel(model.name, model.engine, model.aliases, members, lacks_tools, model.lacks_pictures)
+    return DirectoryEntry(model.name, model.engine, model.aliases, members, lacks_tools, model.lacks_pictures)
 
 
 class ModelDirectory:
@@ -50,8 +51,8 @@ class ModelDirectory:
     def __init__(self, client: RoostClient, clock: Callable[[], float]) -> None:
         self._client = client
         self._clock = clock
-        self.listed: tuple[ListedModel, ...] = ()
-        self._models: dict[str, ListedModel] = {}
+        self.listed: tuple[DirectoryEntry, ...] = ()
+        self._models: dict[str, DirectoryEntry] = {}
         self._engines: dict[str, str] = {}
         self._aliases: dict[str, str] = {}
         self._groups: dict[str, ModelGroup] = {}
@@ -69,7 +70,7 @@ class ModelDirectory:
                 self.restore(listed)
         return models
 
-    def restore(self, listed: tuple[ListedModel, ...]) -> None:
+    def restore(self, listed: tuple[DirectoryEntry, ...]) -> None:
         """Use this list until a scheduler sends another. Raises InvalidField."""
         self._groups = {model.name: ModelGroup(model.members) for model in listed if model.members}
         self.listed, self._models = listed, {model.name: model for model in listed}
@@ -120,11 +121,12 @@ class ModelDirectory:
         task.add_done_callback(self._refreshed)
         return task
 
-    async def choose(self, name: str, request_id: str) -> str:
+    async def choose(self, name: str, request_id: str, prompt: Input) -> str:
         """Return the model that a request for a group would get now, or the name itself if it is no group. Raises as `schedule` does."""
         if name not in self._groups:
             return name
-        return (await self._client.schedule(name, request_id=request_id, dry_run=True)).model or name
+        unfit = self.unfit_models(name, prompt) if isinstance(prompt, Chat) else ()
+        return (await self._client.schedule(name, request_id=request_id, dry_run=True, unfit_models=unfit)).model or name
 
     async def engine_of(self, name: str) -> str:
         """Return the model's engine name, or "" if unknown. On a cache miss, wait up to FIRST_LIST_S for a new model list.
