@@ -60,6 +60,7 @@ def running(tmp_path_factory):
         text = "".join(f'[models.{name}]\nsource = "{url}#{name}"\noptions.listing = "incomplete"\n' for name in (*NAMES, "good"))
         text += "".join(f'[groups.{name}-first]\nmodels = ["{name}", "good"]\n' for name in NAMES)
         text += '[groups.hopeless]\nmodels = ["broken", "short"]\n[groups.fake]\nmodels = ["simulated", "good"]\nmax_wait_s = 100\n'
+        text += '[groups.unforwarded]\nmodels = ["simulated", "mute"]\nmax_wait_s = 100\n'  # mute streams unasked
         (folder / "models.toml").write_text(text + '[models.simulated]\nengine = "simulated"\nsource = "published"\nsize = "1MB"\n')
         cluster = LocalCluster(folder, policy="expected-wait")  # only the worker's file has the groups
         try:
@@ -131,6 +132,11 @@ def test_tools_and_pictures_skip_a_model_that_is_known_to_lack_them(running, fie
             return [each.model for each in await client.explain(response.headers["x-request-id"])]
 
     assert asyncio.run(chosen()) == ["good"]
+
+
+@pytest.mark.parametrize("fields", [{"tools": TOOLS}, {"messages": PICTURE}])
+def test_choices_that_run_one_by_one_skip_a_model_that_is_known_to_be_unfit(running, fields):
+    assert chat(running[1], "unforwarded", n=2, **fields).json().get("model") == "mute"
 
 
 def test_a_clients_mistake_and_the_last_models_error_reach_the_client(running):

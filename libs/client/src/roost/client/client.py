@@ -144,11 +144,12 @@ class RoostClient:
         deadline_s: float = 0.0,
         allow_queueing: bool = False,
         dry_run: bool = False,
+        unfit_models: Sequence[str] = (),
     ) -> Decision:
         """Choose a worker for a request to `model`. `deadline_s` is the longest acceptable time to first token; 0 means no limit.
 
         With `dry_run`, nothing is reserved or counted, and the decision has no id. An older scheduler ignores `dry_run`, so check
-        `is_dry_run` in the result.
+        `is_dry_run` in the result. If `model` is a group, its `unfit_models` are not chosen.
 
         Raises InvalidField, UnknownModel, NoWorkers, NoCapacity, ModelTooLarge, DeadlineImpossible, ClusterUnreachable.
         """
@@ -161,6 +162,7 @@ class RoostClient:
             deadline_s=deadline_s,
             excluded=frozenset(excluded),
             may_queue=allow_queueing,
+            failed_models=tuple(unfit_models),
         )
         schedule_request = request_to_wire(request)
         schedule_request.dry_run = dry_run

@@ -43,7 +43,7 @@ async def run_builtin(generations: Generations, models: ModelDirectory, call: Ht
         generations.log_rejection(call.protocol, call.request_id, error)
         raise
     if parsed.choices > 1:  # all must come from the same model
-        parsed = replace(parsed, model=await models.choose(parsed.model, call.request_id))
+        parsed = replace(parsed, model=await models.choose(parsed.model, call.request_id, parsed.prompts[0]))
     parsed.options["priority"] = summary.priority
     if summary.has_deadline:
         parsed.options["timeout_s"] = time_left_s(call, is_stream=summary.is_stream)
