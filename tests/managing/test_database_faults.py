@@ -1,9 +1,12 @@
 """A database that is old, damaged, frozen or read-only, and backups that are bad, on SQLite and on a real PostgreSQL."""
 
+import asyncio
 import gzip
 import io
 import json
 import signal
+import threading
+import time
 from contextlib import closing, contextmanager, suppress
 from functools import partial
 from pathlib import Path
@@ -12,16 +15,20 @@ import psutil
 import psycopg
 import pytest
 import sqlalchemy
+from hang_timeout import HANG_TIMEOUT_S
 from postgres import NEEDS_POSTGRES
 from unique_ports import free_port
 
 from roost.cluster.config_entries import ConfigEntry
 from roost.cluster.errors import DatabaseUnavailable, InvalidField
-from roost.coordinator.database import backup, entries, migrations
+from roost.coordinator.admin.last_database import write_last
+from roost.coordinator.database import backup, entries, migrations, record_writes
 from roost.coordinator.database.connection import Database
 from roost.coordinator.database.location import network_file_system, parse_location
 from roost.coordinator.database.schema import ENTRIES, TABLES
+from roost.coordinator.offline import OfflineAdmin
 from roost.service.process.startup import CannotStart
+from roost.v1.records_pb2 import RecordBatch, RecordedRequest
 
 
 @pytest.fixture
@@ -133,6 +140,19 @@ async def test_a_corrupt_file_lets_the_coordinator_start_and_only_a_good_backup_
     assert corrupt in [each.read_bytes() for each in tmp_path.glob("roost.db.damaged-*")]
 
 
+async def test_an_offline_backup_of_the_wrong_database_does_not_replace_a_good_one(tmp_path):
+    admin = OfflineAdmin(location := str(tmp_path / "roost.db"), None)
+    with closing(Database(location)) as database:
+        write_last(tmp_path, (await put(database, "shop")).lineage)
+    await admin.back_up(file := tmp_path / "nightly")
+    good = file.read_bytes()
+    (tmp_path / "roost.db").write_bytes(b"")  # what a coordinator creates in place of a deleted file
+    with pytest.raises(DatabaseUnavailable):
+        await admin.back_up(file)
+    assert file.read_bytes() == good
+    await admin.back_up(tmp_path / "other")
+
+
 async def test_a_failed_write_stays_a_problem_although_reads_work(opened):
     with pytest.raises(DatabaseUnavailable):
         await opened.run(lambda connection: connection.exec_driver_sql("INSERT INTO missing VALUES (1)"), writes=True)
@@ -179,6 +199,42 @@ async def test_connections_to_a_server_that_has_become_read_only_are_replaced(po
         with pytest.raises(DatabaseUnavailable):
             await put(database, "shop")
         assert (await put(database, "shop")).revision == 1
+
+
+@NEEDS_POSTGRES
+async def test_a_read_only_server_can_be_read_and_backed_up(postgres):
+    with closing(Database(url := postgres.new_database())) as database:
+        before = await put(database, "shop")
+    with psycopg.connect(url) as connection:
+        connection.execute(f"ALTER DATABASE {connection.info.dbname} SET default_transaction_read_only = on")
+    with closing(Database(url)) as database:
+        assert await read(database) == before
+        await backed_up(database)
+
+
+@NEEDS_POSTGRES
+async def test_records_that_arrive_during_a_restore_wait_for_it(postgres):
+    def add(connection, sequence):
+        batch = RecordBatch(source="g", sequence=sequence, requests=[RecordedRequest(at=now, key="ada", model="m", output_tokens=1)])
+        record_writes.store(connection, [batch], now, lambda model, _: model)
+
+    def restore_slowly(connection, file):
+        @sqlalchemy.event.listens_for(connection, "after_cursor_execute", named=True)
+        def pause(statement, **_):
+            if statement == "DELETE FROM roost_requests":
+                is_halfway.set()
+                time.sleep(1.3)  # longer than deadlock_timeout, so that a deadlock would cost the restore
+
+        backup.restore(connection, file)
+
+    now, is_halfway = time.time(), threading.Event()
+    with closing(Database(postgres.new_database())) as database:
+        await database.run(partial(add, sequence=1), writes=True)
+        restoring = asyncio.create_task(database.rewrite(partial(restore_slowly, file=await backed_up(database))))
+        assert await asyncio.to_thread(is_halfway.wait, HANG_TIMEOUT_S)
+        await database.run(partial(add, sequence=2), writes=True)
+        await restoring
+        assert await database.run(lambda connection: connection.exec_driver_sql("SELECT requests FROM roost_usage").scalar_one()) == 2
 
 
 @NEEDS_POSTGRES

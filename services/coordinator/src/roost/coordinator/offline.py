@@ -12,7 +12,7 @@ from pathlib import Path
 
 from roost.cluster.config_entries import MODEL, ConfigEntry
 from roost.cluster.errors import InvalidField
-from roost.coordinator.admin.last_database import read_last
+from roost.coordinator.admin.last_database import WrongDatabase, read_last
 from roost.coordinator.admin.uploads import Uploads
 from roost.coordinator.database import backup, entries
 from roost.coordinator.database.connection import Database
@@ -45,8 +45,11 @@ class OfflineAdmin:
             yield database
 
     async def back_up(self, path: Path) -> None:
-        """Write a backup. An existing file is replaced only by a whole one."""
+        """Write a backup. An existing file is replaced only by a whole one, of the database that the coordinator last used."""
         with self._database() as database, _as_invalid_field(), tempfile.TemporaryDirectory(dir=path.parent, prefix=".roost-") as folder:
+            found, last = (await database.run(entries.read_lineage))[0], read_last(self._folder)
+            if not found.continues(last) and await asyncio.to_thread(path.exists):
+                raise WrongDatabase(found, last, f"the coordinator of {self._folder}")
             with os.fdopen(os.open(whole := Path(folder, path.name), os.O_WRONLY | os.O_CREAT, 0o600), "wb") as file:
                 await database.run(partial(backup.back_up, file=file), timeout_s=None)
                 file.flush()

@@ -117,8 +117,8 @@ class Uploads:
                     (staging / name).replace(folder / name)
             else:
                 (staging / UNUSED).touch()
-                (staging / IN_PROGRESS).unlink()
                 staging.rename(folder)
+                (folder / IN_PROGRESS).unlink()  # any earlier, `_remove_partial` could take a new lock and delete the files
 
     def find(self, source: str) -> tuple[Path, FileHeader]:
         """Return an uploaded file and its description. Blocks. Raises InvalidField."""

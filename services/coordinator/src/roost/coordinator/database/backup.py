@@ -22,7 +22,7 @@ from roost.coordinator.admin.stored import check_readable
 from roost.coordinator.admin.validation import MAX_ROLE_BYTES
 from roost.coordinator.database.entries import read_lineage, take_place_of
 from roost.coordinator.database.migrations import LATEST
-from roost.coordinator.database.schema import ENTRIES, GATEWAYS, META, TABLES, VERSION, NewerSchema
+from roost.coordinator.database.schema import ENTRIES, GATEWAYS, META, SOURCES, TABLES, VERSION, NewerSchema
 from roost.service.auth.tenants import parse_limits
 
 FORMAT: Final = "roost-backup"
@@ -61,6 +61,8 @@ def restore(connection: Connection, file: IO[bytes], in_place_of: Sequence[Linea
         source = _read_header(next(parts))
         others = (source, *in_place_of)
         take_place_of(connection, others, source.revision)  # a revision is never used twice
+        if connection.dialect.name == "postgresql":  # every write of records starts there, and would else deadlock with the restore
+            connection.exec_driver_sql(f"LOCK TABLE {SOURCES.name} IN EXCLUSIVE MODE")
         for table in _DATA.values():
             connection.execute(table.delete())
         entry_characters = 0

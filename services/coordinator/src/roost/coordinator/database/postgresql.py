@@ -19,8 +19,8 @@ _DEFAULTS: Final = {
     "keepalives_interval": 2,
     "keepalives_count": 3,
     "tcp_user_timeout": 10_000,
-    "target_session_attrs": "read-write",  # skips the standbys among several hosts
 }
+_SKIP_STANDBYS: Final = {"target_session_attrs": "read-write"}  # only among several hosts: a lone read-only server can still be read
 _READ_ONLY: Final = "25006"
 
 
@@ -28,7 +28,9 @@ class PostgresServer:
     """A pool of connections, which knows the one that each thread uses."""
 
     def __init__(self, url: URL) -> None:
-        unset = {name: value for name, value in _DEFAULTS.items() if name not in url.query}
+        hosts = ",".join(url.normalized_query.get("host") or url.normalized_query.get("hostaddr", ()))
+        defaults = _DEFAULTS | _SKIP_STANDBYS if "," in hosts else _DEFAULTS
+        unset = {name: value for name, value in defaults.items() if name not in url.query}
         self.engine: Engine = create_engine(url, connect_args={**unset, "prepare_threshold": None})  # PgBouncer may lack those
         self._in_use: dict[int, Any] = {}
         self._lock = threading.Lock()
