@@ -248,6 +248,17 @@ def test_joining_through_a_host_that_the_coordinators_certificate_lacks_is_rejec
         first.issuer.respond(messages.JOIN_PATH, first.request(server="alias.test"), "10.0.0.2")
 
 
+def test_a_machine_that_joins_another_cluster_drops_its_copy_of_the_first_ones_database(first, tmp_path):
+    snapshot = first.join("a", "10.0.0.2")[0].path / "worker/snapshot"
+    snapshot.parent.mkdir()
+    snapshot.touch()
+    first.join("a", "10.0.0.2")
+    assert snapshot.exists()
+    with first_machine_in(tmp_path / "other") as other:
+        other.join("a", "10.0.0.2")
+    assert not snapshot.exists()
+
+
 def test_a_name_belongs_to_the_key_that_joined_with_it(first):
     first.join("a", "10.0.0.2")
     first.join("a", "10.0.0.5")

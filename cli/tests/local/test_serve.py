@@ -143,6 +143,8 @@ def test_keys_and_usage_survive_a_stop_in_a_database_that_was_named_once(models,
         key = f"Bearer {served.roost('api-keys', 'create', 'ada').strip()}"
         assert served.complete("tiny", authorization=key).is_success
         assert_only_its_owner_manages(served, tmp_path)
+    with serving(tmp_path, models, "--require-keys", ROOST_COORDINATOR_DATABASE=str(tmp_path / "mistyped.db")) as served:
+        assert served.complete("tiny", authorization=key).is_success
     with serving(tmp_path, models, "--require-keys") as served:
         assert "ada" in served.roost("usage")
         assert [served.complete("tiny").status_code, served.complete("tiny", authorization=key).status_code] == [401, 200]

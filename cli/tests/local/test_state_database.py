@@ -2,12 +2,16 @@
 
 from __future__ import annotations
 
+from types import SimpleNamespace
+
 import pytest
 
+from roost.cli.local import state_database
 from roost.cli.local.plan import ClusterOptions, plan_cluster
 from roost.cli.local.serve_settings import ServeOptions, serve_settings
 from roost.cli.local.state_database import DATABASE_VARIABLE, LOCATION_FILE, choose_database, remember_database
 from roost.cluster.errors import InvalidField
+from roost.v1.admin_pb2 import GetConfigStatusResponse
 
 URL = "postgresql://roost:hunter2@db.test/roost"
 
@@ -54,3 +58,14 @@ def test_an_unreadable_note_is_an_error_until_the_database_is_named_again(conten
     assert "hunter2" not in str(caught.value)
     remember_database(tmp_path, choose_database(tmp_path, URL))
     assert choose_database(tmp_path) == URL
+
+
+async def test_a_database_is_remembered_only_once_the_coordinator_has_read_it(tmp_path, monkeypatch):
+    async def status():
+        assert choose_database(tmp_path) != URL
+        return GetConfigStatusResponse(database="postgresql", **answers.pop(0))
+
+    answers = [{}, {"problem": "connection timeout expired"}, {"identity": "a"}]
+    monkeypatch.setattr(state_database, "POLL_S", 0)
+    await state_database.remember_once_used(SimpleNamespace(admin=SimpleNamespace(status=status)), tmp_path, URL)
+    assert (choose_database(tmp_path), answers) == (URL, [])

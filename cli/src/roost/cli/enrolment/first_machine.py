@@ -32,13 +32,11 @@ from roost.cli.local.cluster import StartFailed, is_listening
 from roost.cli.local.lifecycle import example_model
 from roost.cli.local.plan import PlannedPort, ProcessPlan
 from roost.cli.local.processes import find_port_error
-from roost.cli.local.state_database import remember_database
+from roost.cli.local.state_database import remember_once_used
 from roost.cli.local.supervisor import supervise
-from roost.cli.runner import print_stderr
 from roost.cli.subcommands.credentials import OPERATOR, TOKENS
 from roost.client.client import RoostClient
-from roost.cluster.errors import InvalidField, RoostError
-from roost.cluster.names import printable
+from roost.cluster.errors import InvalidField
 from roost.service.auth.roles import Role
 from roost.service.auth.tenants import read_tenants
 from roost.service.auth.tokens import line_for, new_token
@@ -51,7 +49,6 @@ CLUSTER_FILE: Final = "cluster.json"
 API_KEY_FILE: Final = "api.token"
 ENVIRONMENT_FILE: Final = "operator.env"
 FIRST_TOKEN_TTL_S: Final = 86400.0
-DATABASE_POLL_S: Final = 1.0
 CONSOLE_PORT: Final = "9180"  # the default of the gateway's --metrics-port
 
 
@@ -176,19 +173,8 @@ def _operator_environment(folder: StateFolder, config: FirstMachineConfig) -> st
 
 
 async def _remember_once_used(folder: StateFolder, config: FirstMachineConfig, database: str) -> None:
-    """Wait until the coordinator uses its database, and remember `database`. Until then, print why it does not."""
-    printed = ""
     async with RoostClient(join(local_host(config), config.coordinator_port), tls=tls_files(folder.path, OPERATOR)) as client:
-        while True:
-            with suppress(RoostError):  # the coordinator is starting
-                problem = (await client.admin.status()).problem
-                if not problem:
-                    break
-                if problem != printed:
-                    print_stderr(f"roost: {printable(problem)}\nA database is remembered for later runs only once it works.")
-                    printed = problem
-            await asyncio.sleep(DATABASE_POLL_S if printed else READY_POLL_S)
-    await asyncio.to_thread(remember_database, folder.path, database)
+        await remember_once_used(client, folder.path, database)
 
 
 async def _announce(folder: StateFolder, config: FirstMachineConfig) -> None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import Sequence
+from contextlib import suppress
 from functools import partial
 from typing import Final
 
@@ -14,7 +15,7 @@ from roost.cli.enrolment.client import EnrolmentClient
 from roost.cli.enrolment.errors import NotAMember
 from roost.cli.enrolment.hosts import canonical_hosts
 from roost.cli.enrolment.join_token import JoinToken
-from roost.cli.enrolment.services import NODE_KEY_FILE, enter_directory_of, plan_joined_machine, tls_files
+from roost.cli.enrolment.services import NODE_KEY_FILE, WORKER_FOLDER, enter_directory_of, plan_joined_machine, tls_files
 from roost.cli.enrolment.state import AUTHORITY_FILE, GOSSIP_KEYS_FILE, LOG_FOLDER, JoinedMachineConfig, StateFolder, WorkerFlags
 from roost.cli.exits import ExitCode
 from roost.cli.local.supervisor import supervise
@@ -22,6 +23,7 @@ from roost.cli.runner import print_stderr
 from roost.client.transport.targets import parse_target
 from roost.cluster.errors import InvalidField, RoostError
 from roost.service.auth.roles import Role
+from roost.service.config.follower import SNAPSHOT_FILE
 from roost.service.files import SHARED
 from roost.service.process.addresses import join, reachable_host
 
@@ -59,6 +61,9 @@ def enrol(
         worker_flags=worker_flags,
         grant=grant,
     )
+    with suppress(OSError, InvalidField):
+        if folder.authority() != authority:  # with its copy of the previous cluster's database, the worker would refuse this one's
+            (folder.path / WORKER_FOLDER / SNAPSHOT_FILE).unlink()
     replace_file(folder.path / AUTHORITY_FILE, certificate_pem(authority), SHARED)
     _save(folder, config, overwrite_gossip_keys=True)
     return config

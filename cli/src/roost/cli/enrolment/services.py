@@ -24,6 +24,7 @@ if TYPE_CHECKING:
     from roost.worker.settings import WorkerSettings
 
 NODE_KEY_FILE: Final = "node.key"  # a joined machine's only private key
+WORKER_FOLDER: Final = "worker"  # the worker's --state-dir
 _MANAGED_SETTINGS: Final = (
     "node_id", "advertise", "coordinator_host", "coordinator_port", "sidecar",
     "tls_certificate", "tls_key", "tls_authority", "trust_domain",
@@ -142,7 +143,7 @@ def _worker(machine: _Machine, coordinator_host: str, coordinator_port: int, own
 
     arguments = [
         *flags_of(node_id=machine.name, host=bind_address(machine.hosts)),
-        *flags_of(coordinator_host=coordinator_host, coordinator_port=coordinator_port, state_dir=str(machine.folder / "worker")),
+        *flags_of(coordinator_host=coordinator_host, coordinator_port=coordinator_port, state_dir=str(machine.folder / WORKER_FOLDER)),
         *machine.tls_flags("worker"),
         *own,
     ]

@@ -19,7 +19,7 @@ from roost.cli.extras import with_package_installed
 from roost.cli.local.cluster import StartFailed, preparing, start, state_or_none, wait_listening, wait_registered
 from roost.cli.local.plan import METRICS_TOKEN_FILE, SIDECAR_METRICS_OFFSET, WILDCARDS, ClusterOptions, ProcessPlan
 from roost.cli.local.processes import Child, Processes, local_processes
-from roost.cli.local.state_database import choose_database, remember_database
+from roost.cli.local.state_database import choose_database, remember_once_used
 from roost.cli.output.json_views import generation_json, state_json
 from roost.cli.output.screens import Screen, screen_for
 from roost.cli.output.tables import console_for, summary_table, totals_line
@@ -169,6 +169,7 @@ class ClusterLifecycle:
 
     async def _start_and_watch(self, processes: Processes) -> None:
         async with RoostClient(self._cluster.targets, timeout_s=STATE_TIMEOUT_S) as client:
+            remembering = asyncio.create_task(self._remember_database())
             try:
                 if self._options.model:
                     async with preparing(self._options.model, self._cluster.scheduler_models) as progress:
@@ -181,8 +182,16 @@ class ClusterLifecycle:
                 with screen_for(self._console) as screen:
                     await self._watch(processes, client, screen)
             finally:
+                remembering.cancel()
+                await asyncio.wait([remembering])
                 if self._run_summary.started_at:
                     await self._record_final_state(client)
+
+    async def _remember_database(self) -> None:
+        if self._cluster.state_dir and self._cluster.mode.has_coordinator:
+            folder = Path(self._cluster.state_dir)
+            async with RoostClient(self._cluster.coordinator_addresses, timeout_s=STATE_TIMEOUT_S) as client:
+                await remember_once_used(client, folder, choose_database(folder))
 
     async def _record_final_state(self, client: RoostClient) -> None:
         self._run_summary.ended_at = time.monotonic()
@@ -201,9 +210,6 @@ class ClusterLifecycle:
                 timeout_s=self._options.start_timeout_s,
                 on_progress=lambda live: status.update(f"{live} of {workers} workers have registered"),
             )
-        if self._cluster.state_dir:  # only now, so that a database that stops the coordinator is not remembered
-            folder = Path(self._cluster.state_dir)
-            await asyncio.to_thread(lambda: remember_database(folder, choose_database(folder)))
         if self._cluster.gateway_port:
             address = (self._cluster.dialled_host, self._cluster.gateway_port)
             await wait_listening(processes, address, timeout_s=self._options.start_timeout_s)

@@ -23,7 +23,7 @@ from roost.cli.local.cluster import state_or_none
 from roost.cli.local.lifecycle import example_model
 from roost.cli.local.plan import LOOPBACK, WILDCARDS
 from roost.cli.local.serve_settings import ServeOptions, ServeSettings, serve_settings
-from roost.cli.local.state_database import remember_database
+from roost.cli.local.state_database import remember_once_used
 from roost.cli.runner import print_stderr
 from roost.client.client import RoostClient
 from roost.client.results import ClusterState
@@ -94,8 +94,7 @@ async def _serve(settings: ServeSettings, log_file: Path, signals: Signals, *, s
         asyncio.TaskGroup() as tasks,
     ):
         settings = settings.connected_to(scheduler.port)
-        await asyncio.to_thread(remember_database, log_file.parent, settings.coordinator.database)
-        background = [tasks.create_task(_rotate(log_file))]
+        background = [tasks.create_task(_rotate(log_file)), tasks.create_task(_remember_database(settings, log_file.parent))]
         if stops_on_hangup:
             background.append(tasks.create_task(_stop_on_hangup(signals)))
         usable: list[str] = []
@@ -149,6 +148,11 @@ async def _wait_for_worker(settings: WorkerSettings) -> ClusterState:
             if state is not None and any(each.liveness is Liveness.LIVE for each in state.workers):
                 return state
             await asyncio.sleep(READY_POLL_S)
+
+
+async def _remember_database(settings: ServeSettings, folder: Path) -> None:
+    async with RoostClient(settings.worker.coordinator, tls=settings.worker.coordinator_tls) as client:
+        await remember_once_used(client, folder, settings.coordinator.database)
 
 
 async def _stop_on_hangup(signals: Signals) -> None:

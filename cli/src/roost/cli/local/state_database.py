@@ -6,19 +6,27 @@ read, passed to the coordinator in its environment, and never printed.
 
 from __future__ import annotations
 
+import asyncio
 import json
 import os
+from contextlib import suppress
 from pathlib import Path
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
-from roost.cluster.errors import InvalidField
+from roost.cli.runner import print_stderr
+from roost.cluster.errors import InvalidField, RoostError
+from roost.cluster.names import printable
 from roost.service.environment import strip_quotes
 from roost.service.files import PRIVATE_FOLDER, make_folder, replace_private
+
+if TYPE_CHECKING:
+    from roost.client.client import RoostClient
 
 DATABASE_VARIABLE: Final = "ROOST_COORDINATOR_DATABASE"
 SQLITE_FILE: Final = "roost.db"
 LOCATION_FILE: Final = "database-location.json"
 VERSION: Final = 1
+POLL_S: Final = 0.25
 
 
 def choose_database(folder: Path, flag: str = "") -> str:
@@ -60,6 +68,24 @@ def remember_database(folder: Path, location: str) -> None:
         replace_private(file, content)
     except OSError as error:
         raise InvalidField("database", f"cannot be remembered in {file}: {error.strerror}") from error
+
+
+async def remember_once_used(client: RoostClient, folder: Path, location: str) -> None:
+    """Remember `location` once the coordinator uses it, so that a mistyped one does not replace the right one. Print any problem."""
+    printed = ""
+    while True:
+        with suppress(RoostError):  # the coordinator is starting
+            status = await client.admin.status()
+            if status.identity and not status.problem:  # it has neither until PostgreSQL answers or times out
+                break
+            if status.problem and status.problem != printed:
+                print_stderr(f"roost: {printable(status.problem)}\nA database is remembered for later runs only once it works.")
+                printed = status.problem
+        await asyncio.sleep(POLL_S)
+    try:
+        await asyncio.to_thread(remember_database, folder, location)
+    except InvalidField as error:
+        print_stderr(f"roost: {error}")
 
 
 def _own_file(folder: Path) -> str:

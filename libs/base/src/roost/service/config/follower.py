@@ -27,6 +27,7 @@ from roost.service.tls import TlsFiles
 from roost.v1 import admin_pb2, admin_pb2_grpc
 from roost.v1.admin_pb2 import ConfigEntry, ConfigReceipt, WatchConfigRequest, WorkerAnswer, WorkerQuery
 
+SNAPSHOT_FILE: Final = "snapshot"
 HEADER: Final = b"roost snapshot 1\n"  # a serialized ConfigSnapshot follows
 RETRY_S: Final = 0.5  # after every coordinator has been tried
 REFUSED_RETRY_S: Final = 30.0  # for a server that lacks the call, or denies it
@@ -57,7 +58,7 @@ class ConfigFollower:
         self.answer: Callable[[WorkerQuery], Awaitable[WorkerAnswer]] | None = None
         self._coordinators = coordinators
         self._tls = tls
-        self._file = folder / "snapshot"
+        self._file = folder / SNAPSHOT_FILE
         self.last = Lineage()
         self._serials: dict[asyncio.Queue[WatchConfigRequest], int] = {}  # of the snapshot in effect, by the outbox of its stream
         self._taking = asyncio.Lock()
