@@ -111,7 +111,8 @@ class GatewaySettings(ServiceSettings):
         default=False, description="reject callers without an API key (`roost api-keys`), also without --tokens or --tls-authority"
     )
     state_dir: Path | None = Field(
-        default=None, description="folder for the last copy of the cluster's keys and tenants; default: one under ~/.local/state/roost"
+        default=None,
+        description="folder for the keys, routes and unsent records that outlast an outage; default: one under ~/.local/state/roost",
     )
     log_requests: float = Field(default=1.0, ge=0, le=1, description="fraction of requests to log (never their text); 0 for none")
 
