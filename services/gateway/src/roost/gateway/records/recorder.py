@@ -31,6 +31,7 @@ from roost.v1.records_pb2 import AddRecordsRequest, AddRecordsResponse, KeyToken
 HEADER: Final = b"roost key totals 1\n"  # a serialized AddRecordsResponse follows
 REFRESH_S: Final = 60.0  # of all totals, which a restore of the database may have lowered
 FIRST_ANSWER_S: Final = 1.0  # requests with a quota wait for the coordinator's totals until this long after the first question
+SAVED_ANSWER_S: Final = 0.2  # the same, if the gateway has started with saved totals
 START_NEWS_S: Final = 0.05  # a request may just have got the slot of the one that spent the quota; its worker reports that in this time
 
 T = TypeVar("T")
@@ -82,6 +83,7 @@ class RequestRecorder(RecordSender):
         with suppress(OSError, DecodeError):  # the coordinator has them too
             if (content := self._file.read_bytes()).startswith(HEADER):
                 self._totals.stored = _by_period(AddRecordsResponse.FromString(content[len(HEADER) :]))
+        self._answer_s = SAVED_ANSWER_S if self._totals.stored else FIRST_ANSWER_S
         for batch in filter(None, map(self.spool.read, self.spool.waiting)):
             self._totals.add(batch.requests)
 
@@ -95,7 +97,7 @@ class RequestRecorder(RecordSender):
             if not self._has_asked.is_set():
                 self._asked_at = self._asked_at or time.monotonic()
                 self._is_due.set()
-                if (left_s := self._asked_at + FIRST_ANSWER_S - time.monotonic()) > 0:
+                if (left_s := self._asked_at + self._answer_s - time.monotonic()) > 0:
                     with suppress(TimeoutError):
                         await asyncio.wait_for(self._has_asked.wait(), left_s)
             self._check(identity.name)
