@@ -244,12 +244,33 @@ def test_uploads_travel_with_a_backup_and_a_restore_names_missing_ones(tmp_path)
     with managed_cluster(tmp_path) as cluster:
         cluster.admin("restore", tmp_path / "bare", (warnings := []).append)
         assert ["mine" in each for each in warnings] == [True]
+        assert list(cluster.admin("status").warnings) == warnings
+        shown = run("roost.cli", "models", "show", "mine", f"--coordinator={cluster.address}", environment=clean_environment())
+        assert warnings[0].partition(".")[0] in shown.stderr
+        with pytest.raises(InvalidField):
+            cluster.admin("back_up", tmp_path / "state/roost.db")
         cluster.admin("restore", tmp_path / "full", (warnings := []).append)
         assert not warnings
         cluster.roost("database", "backup", "again", "--uploads", "--state-dir", "state")
         cluster.roost("database", "restore", "again", "--database", "offline/roost.db", "--yes")
-    for folder in ("state", "offline"):
+        cluster.roost("database", "restore", "again", "--state-dir", "new", "--yes")
+    for folder in ("state", "offline", "new"):
         assert [each.read_bytes() == file.read_bytes() for each in (tmp_path / folder).glob("uploads/*/mine.gguf")] == [True]
+
+
+def test_a_key_takes_a_list_of_models_and_is_named_when_one_is_removed(tmp_path):
+    with managed_cluster(tmp_path) as cluster:
+        for name in ("a", "b", "a,c"):
+            cluster.admin("put", "model", name, SIMULATED | {"aliases": [f"{name}-alias"]})
+        cluster.roost("api-keys", "create", "ada", "--model", "a,b-alias", "--model", "a,c", "--tenant", "Sales")
+        cluster.roost("api-keys", "create", "bob", "--model", ",", code=2)
+        key = cluster.admin("get", "key", "ada")
+        assert key.settings["models"] == ["a", "b-alias", "a,c"]
+        assert not cluster.admin("put", "key", "ada", key.settings | {"tenant": "sales"}, revision=key.revision).warnings
+        with pytest.raises(InvalidField):
+            cluster.admin("put", "key", "bob", {"tenant": "Sales"})
+        for name in ("a", "b"):
+            assert ["ada" in each for each in cluster.admin("delete", "model", name)] == [True]
 
 
 def test_a_restarted_coordinator_names_the_gateway_that_a_revocation_has_not_reached(tmp_path):

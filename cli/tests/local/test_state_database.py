@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from types import SimpleNamespace
 
 import pytest
@@ -63,9 +64,11 @@ def test_an_unreadable_note_is_an_error_until_the_database_is_named_again(conten
 async def test_a_database_is_remembered_only_once_the_coordinator_has_read_it(tmp_path, monkeypatch):
     async def status():
         assert choose_database(tmp_path) != URL
+        assert checked.is_set() == (len(answers) == 1)  # only after the problem was printed
         return GetConfigStatusResponse(database="postgresql", **answers.pop(0))
 
     answers = [{}, {"problem": "connection timeout expired"}, {"identity": "a"}]
+    checked = asyncio.Event()
     monkeypatch.setattr(state_database, "POLL_S", 0)
-    await state_database.remember_once_used(SimpleNamespace(admin=SimpleNamespace(status=status)), tmp_path, URL)
+    await state_database.remember_once_used(SimpleNamespace(admin=SimpleNamespace(status=status)), tmp_path, URL, checked)
     assert (choose_database(tmp_path), answers) == (URL, [])

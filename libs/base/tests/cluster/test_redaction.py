@@ -21,6 +21,9 @@ URL = "https://me:SECRET@files.example/a.gguf?token=SECRET"
         ("https://SECRET@host/v1#model", "https://host/v1#model"),
         ("https://me:SEC@RET@host:8/v1", "https://host:8/v1"),
         ("https://me:SE/C?RET@host/v1", "https://host/v1"),
+        ("postgresql://u:12/ab@h/db", "postgresql://h/db"),
+        ("https://h:8080/a@b,postgres://u:12/a?b@c@h:5/db", "https://h:8080/a@b,postgres://h:5/db"),
+        ("postgresql://h:5432/db?password=SEC@RET", "postgresql://h:5432/db?..."),
         ("https://host/a?SECRET'SECRET", "https://host/a?..."),
         ("http://a:1/x,postgresql://me:SECRET@[::1]:5/db?password=SECRET", "http://a:1/x,postgresql://[::1]:5/db?..."),
         (

@@ -17,6 +17,7 @@ from roost.cluster.sizes import MAX_SIZE_BYTES, format_size, parse_size
         ("253113024", 253_113_024),
         (253_113_024, 253_113_024),
         ("512B", 512),
+        ("+2000", 2000),
         ("1KB", 1_000),
         ("1kb", 1_000),
         ("1KiB", 1_024),

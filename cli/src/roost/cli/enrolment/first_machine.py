@@ -132,14 +132,15 @@ async def run_first_machine(folder: StateFolder, config: FirstMachineConfig, dat
     own = replace(tls_files(folder.path, "coordinator"), authority=None)  # joining machines have no client certificate yet
     server = EnrolmentServer(issuer, server_context(own, "http/1.1"))
     print(f"Starting {', '.join(plan.name for plan in plans)}; state and logs in {folder.path}", flush=True)
+    database_checked = asyncio.Event()
     with listening_socket(host, config.port) as listener:
         return await supervise(
             plans,
             folder.path / LOG_FOLDER,
             partial(server.serve, listener),
             partial(keep_renewed, folder.path / f"{OPERATOR}.pem", issuer.renew_own),
-            partial(_announce, folder, config),
-            partial(_remember_once_used, folder, config, database),
+            partial(_announce, folder, config, database_checked),
+            partial(_remember_once_used, folder, config, database, database_checked),
         )
 
 
@@ -172,17 +173,18 @@ def _operator_environment(folder: StateFolder, config: FirstMachineConfig) -> st
     return "".join([*lines, f'export ROOST_API_KEY="$(cat {shlex.quote(str(folder.path / API_KEY_FILE))})"\n'])
 
 
-async def _remember_once_used(folder: StateFolder, config: FirstMachineConfig, database: str) -> None:
+async def _remember_once_used(folder: StateFolder, config: FirstMachineConfig, database: str, checked: asyncio.Event) -> None:
     async with RoostClient(join(local_host(config), config.coordinator_port), tls=tls_files(folder.path, OPERATOR)) as client:
-        await remember_once_used(client, folder.path, database)
+        await remember_once_used(client, folder.path, database, checked)
 
 
-async def _announce(folder: StateFolder, config: FirstMachineConfig) -> None:
+async def _announce(folder: StateFolder, config: FirstMachineConfig, database_checked: asyncio.Event) -> None:
     """Wait until the services respond, then print how to join, call and operate the cluster."""
     host, worker = local_host(config), config.name if config.has_worker else ""
     state = await wait_until_ready(join(host, config.coordinator_port), tls_files(folder.path, OPERATOR), worker, folder.path / LOG_FOLDER)
     while not await is_listening(host, config.gateway_port):  # noqa: ASYNC110 - another process opens the port
         await asyncio.sleep(READY_POLL_S)
+    await database_checked.wait()
     with folder.registry() as registry:
         is_new = not registry.tokens and not registry.nodes
     if is_new and not _prints_to_journal():

@@ -70,9 +70,12 @@ def remember_database(folder: Path, location: str) -> None:
         raise InvalidField("database", f"cannot be remembered in {file}: {error.strerror}") from error
 
 
-async def remember_once_used(client: RoostClient, folder: Path, location: str) -> None:
-    """Remember `location` once the coordinator uses it, so that a mistyped one does not replace the right one. Print any problem."""
-    printed = ""
+async def remember_once_used(client: RoostClient, folder: Path, location: str, checked: asyncio.Event | None = None) -> None:
+    """Remember `location` once the coordinator uses it, so that a mistyped one does not replace the right one. Print any problem.
+
+    `checked` is set once the database works or its problem has been printed.
+    """
+    printed, checked = "", checked or asyncio.Event()
     while True:
         with suppress(RoostError):  # the coordinator is starting
             status = await client.admin.status()
@@ -81,7 +84,9 @@ async def remember_once_used(client: RoostClient, folder: Path, location: str) -
             if status.problem and status.problem != printed:
                 print_stderr(f"roost: {printable(status.problem)}\nA database is remembered for later runs only once it works.")
                 printed = status.problem
+                checked.set()
         await asyncio.sleep(POLL_S)
+    checked.set()
     try:
         await asyncio.to_thread(remember_database, folder, location)
     except InvalidField as error:

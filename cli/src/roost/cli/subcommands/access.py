@@ -68,7 +68,13 @@ def create(
 
     async def main() -> None:
         settings = _changed(
-            {}, models=model, tenant=tenant, expires=expires, role=role, tokens_per_day=tokens_per_day, tokens_per_month=tokens_per_month
+            {},
+            models=await _split_lists(connection, model),
+            tenant=tenant,
+            expires=expires,
+            role=role,
+            tokens_per_day=tokens_per_day,
+            tokens_per_month=tokens_per_month,
         )
         async with connection.client() as client:
             result = await client.admin.put(KEY, name, settings)
@@ -102,7 +108,7 @@ def set_key(
             entry = await client.admin.get(KEY, name)
             settings = _changed(
                 entry.settings,
-                models=model,
+                models=await _split_lists(connection, model),
                 tenant=tenant,
                 expires=expires,
                 role=role,
@@ -113,6 +119,16 @@ def set_key(
         show_written(result, [f"Changed the key {name}.{_expiry_note(result.entry)}"], as_json=as_json)
 
     run(main, as_json=as_json)
+
+
+async def _split_lists(connection: Connection, models: list[str] | None) -> list[str] | None:
+    """Split each --model at its commas, unless the cluster has a model, alias or group with that whole name."""
+    if not models or not any("," in each for each in models):
+        return models
+    async with connection.client() as client:
+        known = {name for each in (await client.state()).models for name in (each.model.name, *each.model.aliases)}
+    # An empty name stays, to be rejected: an empty list would allow all models.
+    return [name.strip() for each in models for name in ([each] if each in known else each.split(","))]
 
 
 def _changed(settings: dict[str, Any], **given: Any) -> dict[str, Any]:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import time
 from collections.abc import Iterator
+from contextlib import suppress
 from pathlib import Path
 from typing import Annotated, Any, Final
 
@@ -18,10 +19,11 @@ from roost.cli.runner import print_json, print_stderr, run
 from roost.cli.subcommands.cluster_entries import Assignments, assigned, show_warnings, show_written, time_text
 from roost.client.admin import AdminClient, uploaded_name
 from roost.cluster.config_entries import API, GROUP, MODEL, ConfigEntry
-from roost.cluster.errors import EditConflict, InvalidField, UnknownEntry
+from roost.cluster.errors import EditConflict, InvalidField, RoostError, UnknownEntry
 from roost.cluster.names import printable
 from roost.service.catalogue_file import truncate_names
 from roost.service.config.codec import entry_json
+from roost.v1.admin_pb2 import ListUploadsRequest
 from roost.worker.engines.gguf.header import BadGguf, first_shard_of, read_header, shards_of
 
 PROGRESS_S: Final = 5.0
@@ -80,6 +82,7 @@ def show(
         async with connection.client(timeout_s=timeout) as client:
             admin = client.admin
             entries = [await _find(admin, name)] if name else [*await admin.entries(MODEL), *await admin.entries(GROUP)]
+            missing = await _missing_uploads(admin, entries)
         if as_json:
             print_json(entry_json(entries[0]) if name else {"entries": [entry_json(entry) for entry in entries]})
         elif name:
@@ -94,8 +97,16 @@ def show(
                 counts = (str(len(each)) if entry.workers or entry.refusals else "-" for each in (entry.workers, entry.refusals))
                 rows.add_row(entry.name, entry.origin, source, size_text(entry.details.get("size_bytes", 0)), *counts)
             console_for_stdout().print(rows)
+        show_warnings(f"The coordinator lacks the uploaded files of {each}. See `roost database status`." for each in missing)
 
     run(main, as_json=as_json)
+
+
+async def _missing_uploads(admin: AdminClient, entries: list[ConfigEntry]) -> list[str]:
+    if uploaded := {entry.name for entry in entries if "upload:" in entry.settings_json}:
+        with suppress(RoostError):  # the listing also works for a monitor, with an older coordinator and without the database
+            return sorted(uploaded.intersection((await admin.call("ListUploads", ListUploadsRequest())).missing))
+    return []
 
 
 async def _find(admin: AdminClient, name: str) -> ConfigEntry:

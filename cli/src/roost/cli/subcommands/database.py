@@ -168,11 +168,16 @@ def _offline_admin(database: str, state_dir: Path | None) -> OfflineAdmin:
     """Open the database that the flags, the coordinator's variables or the state folder name, in this order."""
     require_extras("roost.coordinator")
     from roost.cli.enrolment.commands import stored_database  # noqa: PLC0415 - only these commands need them
+    from roost.cli.local.state_database import SQLITE_FILE  # noqa: PLC0415
     from roost.coordinator.offline import OfflineAdmin  # noqa: PLC0415
 
+    default = ""
+    if state_dir is not None:
+        state_dir = Path(os.path.expanduser(state_dir)).absolute()  # noqa: PTH111 - Path.expanduser may raise
+        default = str(state_dir / SQLITE_FILE)
     if state_dir is None and (variable := os.environ.get("ROOST_COORDINATOR_STATE_DIR")):
         state_dir = Path(variable)
-    remembered, folder = stored_database(state_dir) or ("", state_dir)
+    remembered, folder = stored_database(state_dir) or (default, state_dir)
     if not (location := database or os.environ.get("ROOST_COORDINATOR_DATABASE") or remembered):
         raise InvalidField("database", f"none is known in {state_dir or 'the folder of `roost init`'}; give --database or --state-dir")
     admin = OfflineAdmin(location, folder)

@@ -19,7 +19,7 @@ _FACTORS: Final = {
     **{f"{letter}i": 1024**power for power, letter in enumerate("KMGTP", start=1)},
 }
 _FACTOR_BY_FOLDED: Final = {unit.casefold(): factor for unit, factor in _FACTORS.items()}
-_WRITTEN: Final = re.compile(rf"({DIGITS})\s*([A-Za-z]*)")
+_WRITTEN: Final = re.compile(rf"\+?({DIGITS})\s*([A-Za-z]*)")
 _HINT: Final = 'write bytes or a number with a unit, such as 253113024, "300MB", "13.48GB" or "2GiB"'
 
 

@@ -152,6 +152,11 @@ def test_an_invalid_file_is_rejected_with_the_line_and_key(tmp_path, text, named
         tenants(tmp_path, text)
 
 
+def test_a_stored_number_is_read_as_the_release_that_stored_it_did():
+    (known := Tenants(None)).distribute({"shop": {"at_once": "1.000", "weight": "2.500"}})
+    assert known.limits("shop") == TenantLimits(weight=2.5, at_once=1)
+
+
 def test_priority_orders_a_tenants_own_requests_and_passes_other_tenants_only_if_granted(tmp_path):
     known = tenants(tmp_path, "[flood]\n[quiet]\n[vip]\npriority = 9")
     shares = Shares()

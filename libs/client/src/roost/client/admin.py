@@ -21,7 +21,7 @@ from roost.cluster.config_entries import ConfigEntry
 from roost.cluster.errors import InvalidField, NotServedHere
 from roost.service.config.codec import entry_from_wire
 from roost.service.config.upload_folder import PIECE_BYTES as PIECE_BYTES  # noqa: PLC0414
-from roost.service.config.upload_folder import beside, copy_upload, read_pieces, uploads_in, whole_files
+from roost.service.config.upload_folder import beside, check_replaceable, copy_upload, read_pieces, uploads_in, whole_files
 from roost.v1 import admin_pb2 as wire
 from roost.v1.admin_pb2_grpc import AdminStub
 
@@ -126,8 +126,9 @@ class AdminClient:
         return str((await self.call("UploadFiles", _Pieces(paths, wire.UploadFilesRequest, first, on_progress), TRANSFER_TIMEOUT_S)).source)
 
     async def back_up(self, path: Path) -> None:
-        """Write a backup of the database to a file that only its owner can read. An existing file is replaced only by a whole backup."""
+        """Write a backup of the database to a file that only its owner can read. It replaces only a backup, and only once it is whole."""
         try:
+            await asyncio.to_thread(check_replaceable, path)
             with tempfile.TemporaryDirectory(dir=path.parent, prefix=f".{path.name}.") as folder:
                 with os.fdopen(os.open(partial := Path(folder, path.name), os.O_WRONLY | os.O_CREAT, 0o600), "wb") as file:
                     parts = self._caller.stream(

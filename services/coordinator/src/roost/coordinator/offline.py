@@ -17,7 +17,7 @@ from roost.coordinator.admin.uploads import Uploads
 from roost.coordinator.database import backup, entries
 from roost.coordinator.database.connection import Database
 from roost.coordinator.database.location import parse_location
-from roost.service.config.upload_folder import beside, copy_upload, read_pieces, uploads_in, whole_files
+from roost.service.config.upload_folder import beside, check_replaceable, copy_upload, read_pieces, uploads_in, whole_files
 from roost.service.process.startup import CannotStart
 from roost.v1.admin_pb2 import UploadedFile
 
@@ -45,7 +45,9 @@ class OfflineAdmin:
             yield database
 
     async def back_up(self, path: Path) -> None:
-        """Write a backup. An existing file is replaced only by a whole one, of the database that the coordinator last used."""
+        """Write a backup. An existing one is replaced only by a whole one, of the database that the coordinator last used."""
+        with _as_invalid_field():  # before SQLite opens the file, since closing it here would release SQLite's locks
+            await asyncio.to_thread(check_replaceable, path)
         with self._database() as database, _as_invalid_field(), tempfile.TemporaryDirectory(dir=path.parent, prefix=".roost-") as folder:
             found, last = (await database.run(entries.read_lineage))[0], read_last(self._folder)
             if not found.continues(last) and await asyncio.to_thread(path.exists):

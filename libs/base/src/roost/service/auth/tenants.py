@@ -223,7 +223,12 @@ def normalized_tenant(tenant: str, table: object) -> dict[str, Any]:
 
 def stored_limits(settings: Table) -> TenantLimits:
     """Parse a tenant of the database, in any spelling. Settings that this version lacks are ignored. Raises InvalidField."""
-    return parse_limits("", {key: value for key, value in settings.items() if setting_name(key) in _BOUNDS})
+    return parse_limits("", {key: _stored_number(value) for key, value in settings.items() if setting_name(key) in _BOUNDS})
+
+
+def _stored_number(value: object) -> object:
+    """Read a quoted number as release 0.2.0 did, which stored it as typed. So "1.000" is 1."""
+    return float(value) if isinstance(value, str) and re.fullmatch(r"\s*\d+(\.\d+)?\s*", value) else value
 
 
 def _limit(key: str, value: object) -> float:

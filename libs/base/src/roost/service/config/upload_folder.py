@@ -6,12 +6,15 @@ An upload is a folder that is named after the hash of its MANIFEST, which lists 
 from __future__ import annotations
 
 import asyncio
+import gzip
 import hashlib
 import json
 import os
 import re
 import tempfile
+import zlib
 from collections.abc import AsyncIterator, Callable, Sequence
+from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
@@ -23,6 +26,7 @@ from roost.v1.admin_pb2 import UploadedFile
 MANIFEST: Final = ".manifest"
 MAX_FILES: Final = 1000
 PIECE_BYTES: Final = 512 * 1024
+_BACKUP_START: Final = b'{"format": "roost-backup"'
 
 
 def manifest_of(files: Sequence[UploadedFile]) -> bytes:
@@ -59,6 +63,16 @@ def uploads_in(root: Path) -> list[Path]:
 def beside(backup: Path) -> Path:
     """Return the folder for a backup's uploads."""
     return backup.with_name(f"{backup.name}.uploads")
+
+
+def check_replaceable(backup: Path) -> None:
+    """Raise InvalidField if writing a backup would destroy another kind of file, such as the database. Blocks. Also raises OSError."""
+    if not backup.is_file() or not backup.stat().st_size:
+        return
+    with suppress(gzip.BadGzipFile, EOFError, zlib.error), gzip.open(backup) as content:
+        if content.read(len(_BACKUP_START)) == _BACKUP_START:
+            return
+    raise InvalidField("file", f"{backup} exists and is not a Roost backup, so it is not replaced; choose another name")
 
 
 async def read_pieces(*paths: Path) -> AsyncIterator[bytes]:

@@ -77,8 +77,12 @@ class ConfigEditor:
         """Remove an entry, and return warnings. Also raises UnknownEntry."""
         await self._config.refresh()
         rules, current = self._config.rules(), self._config.stored.entries.get(which)
+        is_model = which[0] in (MODEL, GROUP) and which not in self._config.stored.unreadable
         await self._config.write(which, lambda stored: rules.check_delete(stored, which, revision))
-        return await self._distribute(which, current)
+        warnings = await self._distribute(which, current)
+        if is_model and current is not None and (keys := await asyncio.to_thread(_keys_listing, self._config.stored, current)):
+            warnings.append(f"These keys still list it: {', '.join(truncate_names(keys))}. Change them with `roost api-keys set`.")
+        return warnings
 
     async def _inspect(self, source: str, warnings: list[str]) -> str:
         """Have a worker read the model's size and context, since workers have the hub's token and the network to reach it."""
@@ -138,3 +142,13 @@ class ConfigEditor:
                 unsaved.append(f"{each.hello.name} ({each.problem})")
         sentences = (("do not have the change yet", behind), ("may lose the change at a restart", unsaved))
         return [f"These {role}s {what}: {', '.join(truncate_names(names))}." for what, names in sentences if names]
+
+
+def _keys_listing(stored: Stored, model: ConfigEntry) -> list[str]:
+    """Return the keys that list a model or group, by its name or an alias."""
+
+    def listed(entry: ConfigEntry, setting: str) -> set[str]:
+        return set(map(str, names)) if isinstance(names := entry.settings.get(setting), list) else set()
+
+    names = {model.name} | listed(model, "aliases")
+    return sorted(key.name for key in stored.of_kind(KEY) if names & listed(key, "models"))

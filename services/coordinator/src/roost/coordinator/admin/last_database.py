@@ -20,10 +20,16 @@ class WrongDatabase(DatabaseUnavailable):
 
     def __init__(self, found: Lineage, last: Lineage, user: str = "this coordinator") -> None:
         what = "an older copy of the database" if found.is_older_copy_of(last) else "another database"
-        super().__init__(
+        message = (
             f"--database names {what} ({found}) than the one that {user} last used ({last}), so it is not used. Correct --database, "
             "restore a backup, or run `roost database accept` to use its keys and models instead"
         )
+        if found.revision == 0:
+            message = (
+                f"the database is new and empty, so it is not used: the one that {user} last used ({last}) is missing, or --database is "
+                "mistyped. Restore a backup, correct --database, or run `roost database accept` to start without keys and models"
+            )
+        super().__init__(message)
 
 
 def read_last(folder: Path | None) -> Lineage:

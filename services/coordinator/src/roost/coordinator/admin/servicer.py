@@ -120,12 +120,13 @@ class ConfigServicer(admin_pb2_grpc.AdminServicer):
     async def GetConfigStatus(self, request: wire.GetConfigStatusRequest, context: Context) -> wire.GetConfigStatusResponse:
         self._check_leads()
         config, subscribers = self._config, self._config.subscribers
+        missing = await asyncio.to_thread(self._uploads.warnings, config.models_in_use())
         return wire.GetConfigStatusResponse(
             revision=config.stored.revision,
             database="" if config.optional_database is None else config.database.kind,
             problem=config.problem,
             identity=config.stored.lineage.identity,
-            warnings=config.warnings(),
+            warnings=[*config.warnings(), *missing],
             subscribers=[
                 wire.SubscriberStatus(
                     subscriber=each.hello,

@@ -53,16 +53,19 @@ class WriteRules:
     def warnings(self, stored: Stored, entry: ConfigEntry) -> list[str]:
         """Warn of a valid write that names a new tenant, if that looks like a typo. `stored` is from before the write."""
         name = entry.name if entry.kind == TENANT else entry.settings.get("tenant") if entry.kind == KEY else ""
-        if not name or name in (known := self._tenants(stored)) or not (nearest := nearest_names(name, known - {OTHERS})):
+        if not name or name in self._tenants(stored):
             return []
-        return [f"The tenant {name!r} is new; did you mean {nearest[0]!r}?"]
+        nearest = nearest_names(name, self._tenants(stored, entry) - {OTHERS})
+        return [f"The tenant {name!r} is new; did you mean {nearest[0]!r}?"] if nearest else []
 
-    def _tenants(self, stored: Stored) -> set[str]:
-        return {name for kind, name in (*stored.entries, *self.read_only) if kind == TENANT} | _tenants_of_keys(stored)
+    def _tenants(self, stored: Stored, without: ConfigEntry | None = None) -> set[str]:
+        """Return the tenants that have settings or a key, apart from the key that `without` replaces."""
+        key = without.name if without is not None and without.kind == KEY else ""
+        of_keys = {_tenant_of(each.settings_json) for each in stored.of_kind(KEY) if each.name != key} - {""}
+        return {name for kind, name in (*stored.entries, *self.read_only) if kind == TENANT} | of_keys
 
-    def _check_tenant_name(self, stored: Stored, name: str, field: str) -> None:
-        known = self._tenants(stored)
-        if name not in known and (same := [each for each in known if each.lower() == name.lower()]):
+    def _check_tenant_name(self, stored: Stored, entry: ConfigEntry, name: str, field: str) -> None:
+        if name not in self._tenants(stored) and (same := [each for each in self._tenants(stored, entry) if each.lower() == name.lower()]):
             raise InvalidField(field, f"{name!r} differs from the tenant {min(same)!r} only in case; write that, or choose another name")
 
     def check_put(self, stored: Stored, entry: ConfigEntry) -> ModelSpec | None:
@@ -78,7 +81,7 @@ class WriteRules:
             raise InvalidField("name", f"would exceed the limit of {limit} {entry.kind}s; remove some")
         if entry.kind == TENANT:
             parse_limits(entry.name, entry.settings)
-            self._check_tenant_name(stored, entry.name, "name")
+            self._check_tenant_name(stored, entry, entry.name, "name")
         elif entry.kind == KEY:
             self._check_key(stored, entry, {} if current is None else current.settings)
         else:
@@ -109,7 +112,7 @@ class WriteRules:
         settings = entry.settings
         key = read_key(entry.name, settings)
         if key.caller.tenant:
-            self._check_tenant_name(stored, key.caller.tenant, "tenant")
+            self._check_tenant_name(stored, entry, key.caller.tenant, "tenant")
         if added := (key.models or frozenset()) - (read_key(entry.name, before).models or frozenset()):
             check_listed(sorted(added), self.known | {each.name for each in stored.of_kind(MODEL, GROUP)}, "models")
         if settings.get("expires") not in (None, before.get("expires")) and parse_time(settings["expires"], "expires") <= self.now:
@@ -144,10 +147,6 @@ class WriteRules:
 
 def _size_bytes(entry: ConfigEntry) -> int:
     return len(f"{entry.name}{entry.settings_json}{entry.details_json}".encode()) + _ENTRY_BYTES
-
-
-def _tenants_of_keys(stored: Stored) -> set[str]:
-    return {_tenant_of(key.settings_json) for key in stored.of_kind(KEY)} - {""}
 
 
 @lru_cache(maxsize=MAX_KEYS)  # every write of a key reads all keys
