@@ -64,7 +64,7 @@ def layout(connection):
 
 async def test_the_migrations_lead_to_the_tables_of_a_new_database_and_older_coordinators_can_go_on(opened):
     def as_first_release(connection):
-        for column in ("migration", "identity", "replaces_json"):
+        for column in ("migration", "identity", "replaces_json", "since"):
             connection.exec_driver_sql(f"ALTER TABLE roost_meta DROP COLUMN {column}")
         connection.exec_driver_sql("DROP TABLE roost_gateways")
 
@@ -80,7 +80,7 @@ async def test_the_migrations_lead_to_the_tables_of_a_new_database_and_older_coo
 
 
 async def test_a_backup_with_anything_unusable_changes_nothing(opened):
-    before, good = await put(opened, "shop"), ["tenant", "a", "{}", "{}", 1, 1.0, ""]
+    before, good = await put(opened, "shop"), ["tenant", "a", '{"at_once": "1.000"}', "{}", 1, 1.0, ""]
     bomb = io.BytesIO(gzip.compress(b"[" + b"[]," * backup.MAX_LINE_VALUES + b"[]]", 1))
     for bad in (
         backup_of(good, ["tenant", "b", '{"weight": 0}', "{}", 2, 1.0, ""]),
@@ -145,9 +145,12 @@ async def test_an_offline_backup_of_the_wrong_database_does_not_replace_a_good_o
     with closing(Database(location)) as database:
         write_last(tmp_path, (await put(database, "shop")).lineage)
     await admin.back_up(file := tmp_path / "nightly")
+    await admin.back_up(file)
+    with pytest.raises(InvalidField):
+        await admin.back_up(Path(location))
     good = file.read_bytes()
     (tmp_path / "roost.db").write_bytes(b"")  # what a coordinator creates in place of a deleted file
-    with pytest.raises(DatabaseUnavailable):
+    with pytest.raises(DatabaseUnavailable, match=r"new and empty.*roost database accept"):
         await admin.back_up(file)
     assert file.read_bytes() == good
     await admin.back_up(tmp_path / "other")

@@ -135,6 +135,11 @@ class Operator:
     def start_on_old_copy(self):
         self.wrong_database(shutil.copy(self.cluster.folder / "copy.db", self.cluster.folder / f"old-{next(self.numbers)}.db"), self.state)
 
+    def start_on_earlier_move(self):
+        """The backup was restored elsewhere, but the cluster went on with its database."""
+        self.cluster.roost("database", "restore", "backup", "--database", moved := self.cluster.folder / "moved/roost.db", "--yes")
+        self.wrong_database(moved, self.state)
+
     def serve_meanwhile(self):
         self.chat()
         if self.rng.random() < 0.5:
@@ -175,7 +180,7 @@ class Operator:
 STEPS = (
     *(Operator.create_key, Operator.revoke, Operator.add_model, Operator.remove_model, Operator.chat) * 2,
     *(Operator.back_up, Operator.restore, Operator.restore_lost_file_offline, Operator.restart_gateway, Operator.restart_worker),
-    *(Operator.outage, Operator.mistype_file, Operator.mistype_folder, Operator.start_on_old_copy),
+    *(Operator.outage, Operator.mistype_file, Operator.mistype_folder, Operator.start_on_old_copy, Operator.start_on_earlier_move),
 )
 
 

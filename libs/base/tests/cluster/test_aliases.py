@@ -51,7 +51,7 @@ def test_composed_and_decomposed_accents_are_equivalent() -> None:
             "line 6: models.b.aliases: has 'x', .*alias of a\\b",
         ),
         (f'[models.a]\n{ENTRY}aliases = ["x", "x"]', "line 3: models.a.aliases: has 'x', .*alias of a\\b"),
-        (f'[models.a]\n{ENTRY}aliases = 5', "line 3: models.a.aliases: must be a list"),
+        (f"[models.a]\n{ENTRY}aliases = 5", "line 3: models.a.aliases: must be a list"),
         (f'[models.a]\n{ENTRY}aliases = [""]', "line 3: models.a.aliases: is empty"),
         (f"[models.a]\n{ENTRY}aliases = {[str(n) for n in range(33)]}", "line 3: models.a.aliases: has 33 entries; at most 32"),
     ],

@@ -48,7 +48,7 @@ def test_without_a_schedule_replicas_are_always_kept() -> None:
         ("min_copies = true", "models.a.min_copies: must be a whole number"),
         ("min_copies = 3\nmax_copies = 2", "models.a.max_copies: .*min_copies"),
         ('keep_warm = ["* * * * *"]', "models.a.keep_warm: .*min_copies"),
-        ('min_copies = 1\nkeep_warm = 5', "models.a.keep_warm: must be a list"),
+        ("min_copies = 1\nkeep_warm = 5", "models.a.keep_warm: must be a list"),
         ('min_copies = 1\nkeep_warm = ["8-17"]', "models.a.keep_warm: has '8-17'; a pattern has five fields"),
         ('min_copies = 1\nkeep_warm = ["* 8-25 * * *"]', "models.a.keep_warm: has '8-25' as hour.*0-23"),
         ('min_copies = 1\nkeep_warm = ["* 17-8 * * *"]', "models.a.keep_warm: has '17-8' as hour.*0-23"),

@@ -115,7 +115,7 @@ class RecordSender:
             self._batch.source = _new_source()
         if count == len(held) and not request.ListFields():
             return False
-        request.database, request.revision, _ = self._followed()
+        request.database, request.revision = self._followed()[:2]
         response = await self._call(request)
         await self.answered(request, response, is_last=not held and count == len(self.spool.waiting))
         if response is not None:

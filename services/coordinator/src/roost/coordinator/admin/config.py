@@ -282,5 +282,5 @@ class ClusterConfig:
 
 
 def _check_continues(found: Lineage, last: Lineage) -> None:
-    if not found.continues(last):
+    if not found.includes(last):
         raise WrongDatabase(found, last)

@@ -15,7 +15,7 @@ from typing import IO, Any, Final
 from sqlalchemy import Connection, Table, func, select
 from sqlalchemy.exc import DataError, IntegrityError
 
-from roost.cluster.config_entries import TENANT, ConfigEntry
+from roost.cluster.config_entries import ConfigEntry
 from roost.cluster.errors import InvalidField
 from roost.cluster.lineage import Lineage
 from roost.coordinator.admin.stored import check_readable
@@ -23,7 +23,6 @@ from roost.coordinator.admin.validation import MAX_ROLE_BYTES
 from roost.coordinator.database.entries import read_lineage, take_place_of
 from roost.coordinator.database.migrations import LATEST
 from roost.coordinator.database.schema import ENTRIES, GATEWAYS, META, SOURCES, TABLES, VERSION, NewerSchema
-from roost.service.auth.tenants import parse_limits
 
 FORMAT: Final = "roost-backup"
 ROWS: Final = 2000
@@ -60,7 +59,7 @@ def restore(connection: Connection, file: IO[bytes], in_place_of: Sequence[Linea
         parts = _parts(file)
         source = _read_header(next(parts))
         others = (source, *in_place_of)
-        take_place_of(connection, others, source.revision)  # a revision is never used twice
+        take_place_of(connection, others)
         if connection.dialect.name == "postgresql":  # every write of records starts there, and would else deadlock with the restore
             connection.exec_driver_sql(f"LOCK TABLE {SOURCES.name} IN EXCLUSIVE MODE")
         for table in _DATA.values():
@@ -119,8 +118,6 @@ def _check_entry(row: dict[str, Any]) -> int:
     entry = ConfigEntry(**row)
     try:
         check_readable(entry)
-        if entry.kind == TENANT:
-            parse_limits(entry.name, entry.settings)
         if not 0 < entry.revision < MAX_REVISION:
             raise InvalidField("revision", "is out of range")  # noqa: TRY301
     except InvalidField as error:

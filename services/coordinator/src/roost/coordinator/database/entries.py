@@ -23,7 +23,7 @@ def read_lineage(connection: Connection, *, locks: bool = False) -> tuple[Lineag
     meta = connection.execute(select(META).with_for_update() if locks else select(META)).one()
     if meta.version > VERSION:
         raise NewerSchema(meta.version)
-    return Lineage(meta.identity, meta.revision, tuple(json.loads(meta.replaces_json))), meta.token
+    return Lineage(meta.identity, meta.revision, tuple(json.loads(meta.replaces_json)), meta.since), meta.token
 
 
 def read(connection: Connection, known: Stored | None, *, locks: bool = False) -> Stored:
@@ -55,13 +55,14 @@ def write(connection: Connection, known: Stored | None, which: EntryId, decide: 
     return Stored(lineage, _advance(connection, lineage), entries, unreadable)
 
 
-def take_place_of(connection: Connection, others: Iterable[Lineage], min_revision: int = 0) -> None:
-    """Give the database a new identity and a revision above `min_revision`, so that whoever has followed it or `others` follows it."""
+def take_place_of(connection: Connection, others: Iterable[Lineage]) -> None:
+    """Give the database a new identity, so that whoever has followed it or `others` follows it."""
     own = read_lineage(connection, locks=True)[0]
-    _advance(connection, own._replace(revision=max(own.revision, min_revision)).succeeded_by(new_identity(), others))
+    _advance(connection, own.succeeded_by(new_identity(), others))
 
 
 def _advance(connection: Connection, lineage: Lineage) -> str:
     token, replaces_json = secrets.token_hex(8), json.dumps(lineage.replaces)
-    connection.execute(META.update().values(revision=lineage.revision, token=token, identity=lineage.identity, replaces_json=replaces_json))
+    values = {"revision": lineage.revision, "identity": lineage.identity, "replaces_json": replaces_json, "since": lineage.since}
+    connection.execute(META.update().values(token=token, **values))
     return token

@@ -26,7 +26,7 @@ def _add_column(connection: Connection, column: Column[Any]) -> None:
 
 
 def _add_identity(connection: Connection) -> None:
-    for column in (META.c.migration, META.c.identity, META.c.replaces_json):
+    for column in (META.c.migration, META.c.identity, META.c.replaces_json, META.c.since):
         _add_column(connection, column)
     connection.execute(META.update().values(identity=new_identity()))
 

@@ -20,8 +20,9 @@ META: Final = Table(
     Column("revision", BigInteger, nullable=False),
     Column("token", Text, nullable=False),
     Column("migration", Integer, nullable=False, server_default="1"),  # the last one that has run
-    Column("identity", Text, nullable=False, server_default=""),  # this and the next are the fields of a Lineage
+    Column("identity", Text, nullable=False, server_default=""),  # this and the next 2 are the fields of a Lineage
     Column("replaces_json", Text, nullable=False, server_default="[]"),
+    Column("since", BigInteger, nullable=False, server_default="0"),
 )
 ENTRIES: Final = Table(
     "roost_entries",
