@@ -36,8 +36,8 @@ from roost.placement.decision import Decision
 from roost.placement.explain.records import DecisionRecords
 from roost.placement.inputs import Reported
 from roost.placement.request import PlacementRequest
-from roost.service.scheduler.recorder import recording
-from roost.service.scheduler.shell import DeciderShell
+from roost.scheduler.recorder import recording
+from roost.scheduler.shell import DeciderShell
 
 SIZES = (10, 1_000)
 POLICIES = ("weighted-score", "expected-wait")

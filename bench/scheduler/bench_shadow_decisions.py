@@ -33,10 +33,10 @@ from roost.placement.config import SchedulerConfig
 from roost.placement.decider import Decider
 from roost.placement.inputs import Reported
 from roost.placement.request import PlacementRequest
+from roost.scheduler.shell import DeciderShell
+from roost.scheduler.sidecars import Sidecars
 from roost.service.codec.workers import catalogue_to_wire, state_to_wire
 from roost.service.rpc.channels import open_channel
-from roost.service.scheduler.shell import DeciderShell
-from roost.service.scheduler.sidecars import Sidecars
 from roost.v1 import gossip_pb2, gossip_pb2_grpc
 
 Publish = aio.StreamStreamCall[gossip_pb2.PublishRequest, gossip_pb2.PublishResponse]

@@ -37,6 +37,7 @@ from roost.cluster.worker_state import (
     ModelTiming,
     WorkerState,
 )
+from roost.console.pages import console
 from roost.coordinator.connections import Connections, Welcome
 from roost.coordinator.metrics import CoordinatorMetrics
 from roost.coordinator.servicer import CoordinatorServicer
@@ -46,19 +47,18 @@ from roost.placement.config import SchedulerConfig
 from roost.placement.decider import Decider
 from roost.placement.explain.records import DecisionRecords
 from roost.placement.placer import Placer
-from roost.service.admin.operations import Operations
+from roost.scheduler.admin.operations import Operations
+from roost.scheduler.api import SchedulerApi
+from roost.scheduler.console_source import SchedulerConsoleSource
+from roost.scheduler.servicer import SchedulerServicer
+from roost.scheduler.shell import DeciderShell
+from roost.scheduler.sidecars import Sidecars
 from roost.service.auth.guard import AccessConfig
-from roost.service.console.pages import console
 from roost.service.process.lifecycle import freeze_after_start, set_mmap_threshold
 from roost.service.rpc.eager import eager
 from roost.service.rpc.listeners import DEFAULT_FRONT, Front
 from roost.service.rpc.server import ServiceBinding, rpc_server
 from roost.service.rpc.streams import StopSignal
-from roost.service.scheduler.api import SchedulerApi
-from roost.service.scheduler.console_source import SchedulerConsoleSource
-from roost.service.scheduler.servicer import SchedulerServicer
-from roost.service.scheduler.shell import DeciderShell
-from roost.service.scheduler.sidecars import Sidecars
 from roost.service.telemetry.exposition import MetricsEndpoint, serve_metrics
 from roost.service.telemetry.logs import configure, get_logger
 from roost.service.telemetry.metrics import GrpcMetrics

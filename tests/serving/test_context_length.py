@@ -10,7 +10,7 @@ from tiny_gguf import write_tiny_gguf
 
 from roost.cluster.catalogue import parse_catalogue
 from roost.v1 import worker_pb2
-from roost.worker.context.memory_plan import MemoryPlan, estimate_file_memory
+from roost.worker.plans.memory import MemoryPlan, estimate_file_memory
 
 pytestmark = [pytest.mark.slow, needs_xllamacpp]
 TRAINED = 12_288

@@ -21,15 +21,15 @@ from tier_reports import tiered_worker
 
 from roost.cluster.view import ClusterView
 from roost.cluster.worker_state import ModelPhase, ModelStatus, WorkerState
+from roost.console.pages import console
 from roost.placement.config import SchedulerConfig
 from roost.placement.decider import Decider
 from roost.placement.inputs import Reported, StreamLost
+from roost.scheduler.console_source import SchedulerConsoleSource
+from roost.scheduler.shell import DeciderShell
 from roost.service.auth.guard import AccessConfig
 from roost.service.auth.roles import Role
 from roost.service.auth.tokens import line_for, new_token
-from roost.service.console.pages import console
-from roost.service.scheduler.console_source import SchedulerConsoleSource
-from roost.service.scheduler.shell import DeciderShell
 from roost.service.telemetry.exposition import MetricsEndpoint, serve_metrics
 from roost.v1 import coordinator_pb2, scheduler_pb2, state_pb2
 

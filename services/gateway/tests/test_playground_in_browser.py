@@ -13,9 +13,9 @@ from gateways import gateway_for
 from hang_timeout import HANG_TIMEOUT_S
 from unique_ports import free_gateway_port, free_ports
 
+from roost.console.playground import MAX_BODY_BYTES
 from roost.service.auth.roles import Role
 from roost.service.auth.tokens import line_for, new_token
-from roost.service.console.playground import MAX_BODY_BYTES
 
 pytestmark = [pytest.mark.slow, *IN_BROWSER]
 

@@ -10,17 +10,17 @@ from roost.cluster.chat import Chat, ChatMessage
 from roost.cluster.errors import InvalidField
 from roost.cluster.worker_state import CacheResult
 from roost.v1 import worker_pb2
-from roost.worker.codec import (
+from roost.worker.core.request_status import GenerationPhase, RequestStatus
+from roost.worker.engines.interface import FinishReason, ResumePolicy
+from roost.worker.requests.generation import AcceptedEvent, CompletedEvent, GenerationRequest, PhaseTimes, StartedEvent
+from roost.worker.requests.resume_point import UNKNOWN_REASON, Generated
+from roost.worker.rpc.codec import (
     generated_from_wire,
     generation_event_to_wire,
     generation_request_from_wire,
     generation_request_to_wire,
     request_status_to_wire,
 )
-from roost.worker.core.request_status import GenerationPhase, RequestStatus
-from roost.worker.engines.interface import FinishReason, ResumePolicy
-from roost.worker.requests.generation import AcceptedEvent, CompletedEvent, GenerationRequest, PhaseTimes, StartedEvent
-from roost.worker.requests.resume_point import UNKNOWN_REASON, Generated
 
 names = st.text(st.characters(codec="utf-8", categories=["L", "N", "P"]), min_size=1, max_size=20)
 texts = st.text(st.characters(codec="utf-8"), max_size=50)

@@ -19,7 +19,7 @@ from roost.placement.recording.events import Event, Origin, RecordingHeader
 from roost.placement.recording.reader import BadRecording, RecordingReader
 from roost.placement.recording.replay import Verified, verify
 from roost.placement.registry import policy_factory
-from roost.service.scheduler.state_codec import record_to_wire
+from roost.scheduler.state_codec import record_to_wire
 from roost.v1 import scheduler_pb2
 
 MAX_EXPLAINED: Final = 1_000  # decisions kept per request ID; the latest win

@@ -8,9 +8,9 @@ from pathlib import Path
 import pytest
 
 from roost.placement.inputs import CatalogueChanged
+from roost.scheduler.catalogue import SchedulerCatalogue
 from roost.service.catalogue_file import MAX_CATALOGUE_BYTES, CatalogueChanges, CatalogueFile, read_catalogue, truncate_names
 from roost.service.process.startup import CannotStart
-from roost.service.scheduler.catalogue import SchedulerCatalogue
 from roost.service.telemetry.logs import get_logger
 
 

@@ -16,8 +16,8 @@ from unique_ports import free_port
 from roost.cluster.errors import RoostError, WorkerUnreachable
 from roost.gossip.command_routing import OtherSidecars, SidecarCommandRouter
 from roost.gossip.wire.record_format import sidecar_of
-from roost.service.admin.commands import Drain
-from roost.service.admin.streams import CommandIds
+from roost.scheduler.admin.commands import Drain
+from roost.scheduler.admin.streams import CommandIds
 from roost.service.errors import from_rpc_error
 from roost.service.process.startup import CannotStart
 from roost.service.tls import TlsFiles

@@ -14,7 +14,6 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from roost.cluster.catalogue import Catalogue, LiveCatalogue, ModelSpec, parse_catalogue
-from roost.worker.context.memory_plan import MemoryPlan, estimate_file_memory, fit_to_budget
 from roost.worker.engines.context import EngineContext
 from roost.worker.engines.gguf.header import Array, BadGguf, Header, read_header, read_shape, shards_of
 from roost.worker.engines.gguf.memory import MemoryNeeds, estimate_memory, kv_cache_bytes
@@ -23,6 +22,7 @@ from roost.worker.engines.llama_server.engine import LlamaServerModel
 from roost.worker.engines.llamacpp.engine import LlamaCppModel
 from roost.worker.engines.registry import build_engines
 from roost.worker.model_files.store.model_store import ModelStore
+from roost.worker.plans.memory import MemoryPlan, estimate_file_memory, fit_to_budget
 
 MB = 1_000_000
 NEEDS = MemoryNeeds(weights=253 * MB, context=300 * MB, process=95 * MB)

@@ -4,7 +4,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from roost.worker.context.shapes import Shape, choose_shape
+from roost.worker.plans.shapes import Shape, choose_shape
 
 START = Shape(2048, 4)
 

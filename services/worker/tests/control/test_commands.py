@@ -12,9 +12,9 @@ from worker_world import generate, world
 from roost.cluster.errors import HandedOver
 from roost.cluster.limits import REROUTE_ATTEMPTS
 from roost.cluster.worker_state import CacheResult
-from roost.service.admin.codec import command_to_wire
-from roost.service.admin.commands import Action, Cancel, Command, Drain, LoadModel, RerouteRequests, UnloadModel, UnpinModel
-from roost.service.admin.streams import MAX_COMMANDS
+from roost.scheduler.admin.codec import command_to_wire
+from roost.scheduler.admin.commands import Action, Cancel, Command, Drain, LoadModel, RerouteRequests, UnloadModel, UnpinModel
+from roost.scheduler.admin.streams import MAX_COMMANDS
 from roost.v1 import coordinator_pb2
 from roost.worker.control.commands import CommandHandler
 

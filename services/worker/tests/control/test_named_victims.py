@@ -11,8 +11,8 @@ from worker_world import World, generate, world
 from roost.cluster.errors import InvalidField
 from roost.cluster.memory.victims import Victims
 from roost.cluster.names import MAX_NAMED_VICTIMS
-from roost.service.admin.codec import command_to_wire
-from roost.service.admin.commands import Command, LoadModel
+from roost.scheduler.admin.codec import command_to_wire
+from roost.scheduler.admin.commands import Command, LoadModel
 from roost.worker.control.commands import CommandHandler
 from roost.worker.requests.generation import GenerationRequest
 

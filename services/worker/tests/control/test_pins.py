@@ -12,8 +12,8 @@ from hang_timeout import HANG_TIMEOUT_S
 from steered_engine import SteeredEngine
 from worker_world import serving, settings_for
 
-from roost.service.admin.codec import command_to_wire
-from roost.service.admin.commands import Action, Command, LoadModel, UnloadModel, UnpinModel
+from roost.scheduler.admin.codec import command_to_wire
+from roost.scheduler.admin.commands import Action, Command, LoadModel, UnloadModel, UnpinModel
 from roost.worker.app import RunningWorker
 from roost.worker.control import pins
 from roost.worker.control.commands import CommandHandler

@@ -13,7 +13,7 @@ from worker_world import generate, serving, settings_for, world
 from roost.cluster.errors import EngineFailed, ModelLoadFailed
 from roost.cluster.worker_state import CacheResult
 from roost.worker.app import worker
-from roost.worker.runtime import Runtime
+from roost.worker.execution.runtime import Runtime
 
 BROKEN = """
 [models.pk]

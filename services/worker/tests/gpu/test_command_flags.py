@@ -6,7 +6,7 @@ from types import SimpleNamespace
 import pytest
 
 from roost.cluster.model_spec import ModelSpec
-from roost.worker.gpu.planner import GpuPlanner
+from roost.worker.plans.gpu_placement import GpuPlanner
 
 
 def planned(command, size, **keys):

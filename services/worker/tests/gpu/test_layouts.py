@@ -7,7 +7,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from roost.cluster.memory.pools import Footprint
-from roost.worker.gpu.layouts import ALL_LAYERS, GpuSpace, LayerSizes, LlamaNeeds, llama_footprint, llama_layout, server_gpus
+from roost.worker.plans.layouts import ALL_LAYERS, GpuSpace, LayerSizes, LlamaNeeds, llama_footprint, llama_layout, server_gpus
 
 CONTEXT = 50
 # 10 blocks of 80 bytes with 20 of KV cache each. With the context, each GPU has 80 bytes of overhead.

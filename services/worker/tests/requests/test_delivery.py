@@ -14,10 +14,10 @@ from worker_world import World, world
 from roost.cluster.errors import HandedOver, NoCapacity, ReaderStalled, StaleAttempt
 from roost.v1 import worker_pb2
 from roost.worker.engines.interface import ResumePolicy
-from roost.worker.requests.delivery import EXPORT_TIMEOUT_S, PROGRESS_INTERVAL_S, Deliveries
+from roost.worker.execution.kv_transfer import KvTransfer
 from roost.worker.requests.generation import GenerationRequest
-from roost.worker.requests.kv_transfer import KvTransfer
 from roost.worker.requests.resume_point import Generated
+from roost.worker.rpc.delivery import EXPORT_TIMEOUT_S, PROGRESS_INTERVAL_S, Deliveries
 
 G = b"g" * 16
 

@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 
 from roost.v1.worker_pb2 import ExportStateResponse as Part
 from roost.v1.worker_pb2 import GenerationState
-from roost.worker.engines.byte_chunks import CHUNK_BYTES
+from roost.worker.byte_chunks import CHUNK_BYTES
 from roost.worker.engines.interface import KvCache
 from roost.worker.requests.kv_chunks import BadKvCache, IncomingKvCache, split_kv_cache
 

@@ -11,8 +11,8 @@ from roost.service.auth.callers import Caller, caller
 from roost.service.auth.roles import Role
 from roost.service.auth.tenants import Tenants
 from roost.v1 import worker_pb2
-from roost.worker.codec import forward_request_from_wire, generation_request_from_wire
 from roost.worker.requests.tenancy import TenantResolver
+from roost.worker.rpc.codec import forward_request_from_wire, generation_request_from_wire
 
 GATEWAY, SHOP = Caller(Role.GATEWAY, "gateway"), Caller(Role.CLIENT, "sam", tenant="shop")
 LOCAL, REMOTE = "ipv4:127.0.0.1:5000", "ipv4:192.0.2.1:5000"

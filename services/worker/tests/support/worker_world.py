@@ -19,11 +19,11 @@ from roost.worker.app import RunningWorker, worker
 from roost.worker.core.worker_core import Capacity, WorkerCore
 from roost.worker.driver import EffectDriver
 from roost.worker.engines.interface import Exported
+from roost.worker.execution.runtime import Runtime
+from roost.worker.hosting.model_host import ModelHost
 from roost.worker.metrics import WorkerMetrics
-from roost.worker.model_host import ModelHost
 from roost.worker.requests.generation import AcceptedEvent, CompletedEvent, GenerationEvent, GenerationRequest, NumberedToken
 from roost.worker.requests.preflight import PreflightChecks
-from roost.worker.runtime import Runtime
 from roost.worker.settings import WorkerSettings
 
 BESIDE = ("progress", "started")

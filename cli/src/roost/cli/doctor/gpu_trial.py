@@ -28,12 +28,12 @@ from roost.service.process.startup import CannotStart
 from roost.service.settings import read_settings
 from roost.service.telemetry.logs import configure
 from roost.worker.app import worker
+from roost.worker.execution.runtime import Runtime
 from roost.worker.gpu.devices import GpuReader, GpuUnreadable
 from roost.worker.gpu.discovery import FoundGpus
 from roost.worker.gpu.monitor import SAMPLE_S, STEP_SHARE
 from roost.worker.model_files.store.model_store import ModelStore
 from roost.worker.requests.generation import GenerationRequest, NumberedToken
-from roost.worker.runtime import Runtime
 from roost.worker.settings import WorkerSettings
 
 DEFAULT_MODEL: Final = "smollm2-135m"

@@ -14,7 +14,7 @@ from roost.service.catalogue_file import read_catalogue
 from roost.service.process.startup import CannotStart
 from roost.worker.gpu.devices import GpuDevice, setup_on
 from roost.worker.gpu.discovery import FoundGpus, find_gpus
-from roost.worker.gpu.planner import GpuPlanner
+from roost.worker.plans.gpu_placement import GpuPlanner
 
 _NO_GPU = WorkerGpus(share=0)
 

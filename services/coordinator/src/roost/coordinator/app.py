@@ -16,6 +16,7 @@ from prometheus_client import CollectorRegistry
 
 from roost.cluster.errors import DatabaseUnavailable, NotLeading
 from roost.cluster.view import ClusterView
+from roost.console.pages import console
 from roost.coordinator.admin.config import ClusterConfig
 from roost.coordinator.admin.records_servicer import RecordsServicer
 from roost.coordinator.admin.servicer import ConfigServicer
@@ -35,22 +36,21 @@ from roost.placement.decider import Decider
 from roost.placement.effects import CommandEffect
 from roost.placement.explain.records import DecisionRecords
 from roost.placement.plans.registry import parse_plans
-from roost.service.admin.dispatch import CommandDispatcher
-from roost.service.admin.operations import Operations
+from roost.scheduler.admin.dispatch import CommandDispatcher
+from roost.scheduler.admin.operations import Operations
+from roost.scheduler.api import SchedulerApi
+from roost.scheduler.catalogue import SchedulerCatalogue
+from roost.scheduler.console_source import SchedulerConsoleSource
+from roost.scheduler.observers import Observer
+from roost.scheduler.recorder import StartJournal, recording
+from roost.scheduler.servicer import SchedulerServicer
+from roost.scheduler.shell import DeciderShell
+from roost.scheduler.sidecars import Sidecars
 from roost.service.auth.callers import is_local_peer
 from roost.service.auth.tenants import Tenants
-from roost.service.console.pages import console
 from roost.service.process.startup import CannotStart
 from roost.service.rpc.server import RpcServer, ServiceBinding, rpc_server
 from roost.service.rpc.streams import StopSignal
-from roost.service.scheduler.api import SchedulerApi
-from roost.service.scheduler.catalogue import SchedulerCatalogue
-from roost.service.scheduler.console_source import SchedulerConsoleSource
-from roost.service.scheduler.observers import Observer
-from roost.service.scheduler.recorder import StartJournal, recording
-from roost.service.scheduler.servicer import SchedulerServicer
-from roost.service.scheduler.shell import DeciderShell
-from roost.service.scheduler.sidecars import Sidecars
 from roost.service.telemetry.exposition import serve_metrics
 from roost.service.telemetry.logs import get_logger
 from roost.service.telemetry.metrics import GAUGES_EVERY_S, ServiceMetrics

@@ -13,8 +13,8 @@ from typing import Final
 from roost.cluster.worker_state import WorkerState
 from roost.coordinator.worker_events import WorkerEvents
 from roost.coordinator.worker_streams import WorkerStreams
-from roost.service.admin.commands import Command
-from roost.service.admin.streams import WorkerMessage, first_report, serve_stream
+from roost.scheduler.admin.commands import Command
+from roost.scheduler.admin.streams import WorkerMessage, first_report, serve_stream
 from roost.service.rpc.incoming import Incoming
 from roost.service.rpc.streams import StopSignal, Write
 

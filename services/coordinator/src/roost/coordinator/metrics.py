@@ -12,7 +12,7 @@ from roost.cluster.errors import WorkerSuperseded
 from roost.cluster.worker_state import Liveness
 from roost.placement.autoscaling import WorkersWanted
 from roost.placement.decider import Decider
-from roost.service.scheduler.metrics import ClusterGpuMetrics, CommandMetrics, DecisionMetrics
+from roost.scheduler.metrics import ClusterGpuMetrics, CommandMetrics, DecisionMetrics
 from roost.service.telemetry.collectors import FastCounter
 
 REGRET_BUCKETS_S: Final = (0.001, 0.01, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 30.0, 60.0, 300.0)  # the range of request wait times

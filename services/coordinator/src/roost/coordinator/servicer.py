@@ -10,17 +10,17 @@ from grpc import aio
 from roost.cluster.errors import InvalidField
 from roost.coordinator.connections import Connections, MessageToWorker, Welcome
 from roost.coordinator.worker_events import WorkerEvents
-from roost.service.admin.codec import command_to_wire, result_from_wire
-from roost.service.admin.operations import Operations
-from roost.service.admin.servicer import AdminServicer
-from roost.service.admin.streams import WorkerMessage
+from roost.scheduler.admin.codec import command_to_wire, result_from_wire
+from roost.scheduler.admin.operations import Operations
+from roost.scheduler.admin.servicer import AdminServicer
+from roost.scheduler.admin.streams import WorkerMessage
+from roost.scheduler.sidecars import Sidecars
 from roost.service.auth.callers import check_worker_identity
 from roost.service.codec.report_deltas import ReportReader
 from roost.service.codec.workers import check_address, state_from_wire
 from roost.service.rpc.eager import eager
 from roost.service.rpc.incoming import Incoming
 from roost.service.rpc.streams import open_writer
-from roost.service.scheduler.sidecars import Sidecars
 from roost.v1 import coordinator_pb2
 
 ConnectContext = aio.ServicerContext[coordinator_pb2.ConnectRequest, coordinator_pb2.ConnectResponse]

@@ -18,11 +18,11 @@ from roost.coordinator.metrics import CoordinatorMetrics
 from roost.placement.decision import Decision
 from roost.placement.explain.regret import regret_s
 from roost.placement.request import PlacementRequest
+from roost.scheduler.shell import DeciderShell
+from roost.scheduler.sidecars import Sidecars
 from roost.service.codec.decisions import request_to_wire
 from roost.service.process.startup import CannotStart
 from roost.service.rpc.channels import open_channel
-from roost.service.scheduler.shell import DeciderShell
-from roost.service.scheduler.sidecars import Sidecars
 from roost.service.telemetry.logs import get_logger
 from roost.service.tls import TlsFiles
 from roost.v1 import scheduler_pb2_grpc

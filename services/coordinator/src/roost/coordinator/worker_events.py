@@ -11,8 +11,8 @@ from roost.coordinator.metrics import CoordinatorMetrics
 from roost.coordinator.worker_streams import WorkerStreams
 from roost.placement.effects import Effect, LivenessEffect, WorkerChangedEffect
 from roost.placement.inputs import Reported, ReportTimeoutCheck, SchedulerInput, Stopping, StreamEnded, StreamLost
-from roost.service.scheduler.observers import Observer
-from roost.service.scheduler.shell import DeciderShell
+from roost.scheduler.observers import Observer
+from roost.scheduler.shell import DeciderShell
 from roost.service.telemetry.logs import Logger
 
 WARN_EVERY_S: Final = 60.0  # per worker; a rejected duplicate reconnects every 2 s

@@ -13,6 +13,7 @@ from typing import Final
 from prometheus_client import CollectorRegistry
 
 from roost.client import RoostClient
+from roost.console.pages import console
 from roost.gateway.admin.cluster_access import ClusterAccess
 from roost.gateway.admin.model_limits import ModelLimits
 from roost.gateway.admin.routes import AdminRoutes
@@ -37,7 +38,6 @@ from roost.gateway.settings import DEFAULT_DRAIN_TIMEOUT_S, GatewaySettings
 from roost.gateway.shutdown import drain
 from roost.gateway.upstreams import UpstreamPicker
 from roost.service.auth.audit import Audit
-from roost.service.console.pages import console
 from roost.service.rpc.h2.client.channel import open_native_channel
 from roost.service.rpc.server import ServiceBinding, rpc_server
 from roost.service.telemetry.exposition import serve_metrics

@@ -8,10 +8,10 @@ from collections.abc import Callable, Sequence
 from roost.client import RoostClient
 from roost.client.results import ClusterState
 from roost.cluster.worker_state import CacheCounters
+from roost.console.snapshots import ConsoleSnapshot, ConsoleWorker, RecentRequest
+from roost.console.traffic import TrafficSummary
 from roost.gateway.generations import Generations, ServedRequest
 from roost.service.auth.delegation import authenticated_operator
-from roost.service.console.snapshots import ConsoleSnapshot, ConsoleWorker, RecentRequest
-from roost.service.console.traffic import TrafficSummary
 from roost.v1 import scheduler_pb2
 
 

@@ -31,6 +31,8 @@ from roost.cluster.embedding import Embedding, Input
 from roost.cluster.errors import InvalidField, NoCapacity, NotAllowed, NotIdentified, QuotaExceeded, RoostError
 from roost.cluster.names import PRIORITIES
 from roost.cluster.values import value
+from roost.console.snapshots import LAST_DECISIONS
+from roost.console.traffic import TrafficWindow
 from roost.flow.config import MAX_ADMISSION_S
 from roost.flow.flow import MIN_TIMEOUT_S
 from roost.gateway.admin.model_limits import ModelLimits
@@ -46,8 +48,6 @@ from roost.relay.messages import HttpChunk
 from roost.service.auth.api_keys import KeyRing
 from roost.service.auth.callers import caller
 from roost.service.auth.tenants import Tenants, tenant_of_caller
-from roost.service.console.snapshots import LAST_DECISIONS
-from roost.service.console.traffic import TrafficWindow
 from roost.service.errors import status_of
 from roost.service.process.request_memory import RequestMemory
 from roost.service.records.queries import NOT_FAILED

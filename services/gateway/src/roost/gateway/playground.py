@@ -11,11 +11,11 @@ from typing import Final
 from roost.client import Accepted, Completed, Event, Progress, Resumed, RoostClient, Scheduled, Token
 from roost.client.requests import GenerateOptions
 from roost.cluster.chat import Chat, ChatMessage
+from roost.console.playground import PlaygroundPrompt
+from roost.console.view_model import Json
 from roost.gateway.errors import REQUEST_MEMORY_FACTOR
 from roost.gateway.generations import GatewayRequest, Generations
 from roost.gateway.open_requests import OpenRequests
-from roost.service.console.playground import PlaygroundPrompt
-from roost.service.console.view_model import Json
 
 PROTOCOL: Final = "playground"  # the label in metrics and logs
 

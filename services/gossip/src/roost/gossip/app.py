@@ -15,6 +15,7 @@ from typing import Final
 from prometheus_client import CollectorRegistry
 
 from roost.cluster.view import NEVER_S, ClusterView
+from roost.console.pages import console
 from roost.gossip.admin import SidecarAdmin
 from roost.gossip.command_routing import OtherSidecars, SidecarCommandRouter
 from roost.gossip.core.local_view import LocalView, sidecar_scheduler_config
@@ -40,21 +41,20 @@ from roost.placement.decider import Decider
 from roost.placement.explain.records import DecisionRecords
 from roost.placement.plans.registry import parse_plans
 from roost.placement.request import PlacementRequest
-from roost.service.admin.dispatch import CommandDispatcher
-from roost.service.admin.operations import Operations
-from roost.service.admin.streams import CommandIds
+from roost.scheduler.admin.dispatch import CommandDispatcher
+from roost.scheduler.admin.operations import Operations
+from roost.scheduler.admin.streams import CommandIds
+from roost.scheduler.api import SchedulerApi
+from roost.scheduler.catalogue import SchedulerCatalogue
+from roost.scheduler.console_source import SchedulerConsoleSource
+from roost.scheduler.observers import Observer
+from roost.scheduler.recorder import StartJournal, recording
+from roost.scheduler.servicer import SchedulerServicer
+from roost.scheduler.shell import DeciderShell
 from roost.service.auth.tenants import tenant_of_caller
-from roost.service.console.pages import console
 from roost.service.process.addresses import join
 from roost.service.rpc.server import RpcServer, ServiceBinding, rpc_server
 from roost.service.rpc.streams import StopSignal
-from roost.service.scheduler.api import SchedulerApi
-from roost.service.scheduler.catalogue import SchedulerCatalogue
-from roost.service.scheduler.console_source import SchedulerConsoleSource
-from roost.service.scheduler.observers import Observer
-from roost.service.scheduler.recorder import StartJournal, recording
-from roost.service.scheduler.servicer import SchedulerServicer
-from roost.service.scheduler.shell import DeciderShell
 from roost.service.telemetry.exposition import serve_metrics
 from roost.service.telemetry.logs import get_logger
 from roost.service.telemetry.metrics import GAUGES_EVERY_S, ServiceMetrics

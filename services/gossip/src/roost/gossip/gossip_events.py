@@ -17,9 +17,9 @@ from roost.gossip.protocol.events import (
 )
 from roost.gossip.protocol.node import Node
 from roost.placement.inputs import SchedulerInput, Stopping, TimePassed
+from roost.scheduler.shell import DeciderShell
+from roost.scheduler.watchers import ChangeNotifier
 from roost.service.process.addresses import join
-from roost.service.scheduler.shell import DeciderShell
-from roost.service.scheduler.watchers import ChangeNotifier
 from roost.service.telemetry.logs import Logger
 
 NAME: Final = "this sidecar"

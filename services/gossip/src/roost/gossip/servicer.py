@@ -13,14 +13,14 @@ from roost.cluster.errors import InvalidField, NotServedHere
 from roost.gossip.admin import SidecarAdmin
 from roost.gossip.gossip_events import GossipEvents
 from roost.gossip.local_worker import LocalWorker
-from roost.service.admin.codec import command_from_wire, command_to_wire, result_from_wire, result_to_wire
-from roost.service.admin.commands import Command
-from roost.service.admin.servicer import AdminServicer
-from roost.service.admin.streams import WorkerMessage, first_report, serve_stream
+from roost.scheduler.admin.codec import command_from_wire, command_to_wire, result_from_wire, result_to_wire
+from roost.scheduler.admin.commands import Command
+from roost.scheduler.admin.servicer import AdminServicer
+from roost.scheduler.admin.streams import WorkerMessage, first_report, serve_stream
+from roost.scheduler.codec import watch_interval
 from roost.service.codec.report_deltas import ReportReader
 from roost.service.rpc.incoming import Incoming
 from roost.service.rpc.streams import StopSignal, Write, open_writer, stream_tasks
-from roost.service.scheduler.codec import watch_interval
 from roost.v1 import coordinator_pb2, gossip_pb2, gossip_pb2_grpc
 
 PublishContext = aio.ServicerContext[gossip_pb2.PublishRequest, gossip_pb2.PublishResponse]

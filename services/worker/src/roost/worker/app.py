@@ -38,7 +38,6 @@ from roost.worker.control.peers import CoordinatorStream, SidecarAddresses, Side
 from roost.worker.control.pins import keep_pinned
 from roost.worker.control.report_link import LinkTiming, ReportLink, ReportPeer, ReportSource
 from roost.worker.control.reporter import Clocks, Reporter
-from roost.worker.control.restart import MIGRATION_TIMEOUT_S
 from roost.worker.conversations.store import ConversationStore
 from roost.worker.conversations.transfer import ConversationTransfer
 from roost.worker.core.reporting.report_schedule import MIN_GAP_S, ReconnectBackoff, ReportSchedule
@@ -47,17 +46,18 @@ from roost.worker.driver import EffectDriver
 from roost.worker.engines import boundary
 from roost.worker.engines.gguf.installed import runnable_builtin_catalogue
 from roost.worker.engines.interface import Engine
+from roost.worker.execution.kv_transfer import KvTransfer
+from roost.worker.execution.pins import SavedPins, pins_file
+from roost.worker.execution.restart import MIGRATION_TIMEOUT_S
+from roost.worker.execution.runtime import Runtime
 from roost.worker.gpu.discovery import FoundGpus, find_gpus
 from roost.worker.gpu.monitor import GpuMonitor
+from roost.worker.hosting.model_host import ModelHost
 from roost.worker.metrics import WorkerMetrics
-from roost.worker.model_host import ModelHost
-from roost.worker.pins import SavedPins, pins_file
-from roost.worker.requests.delivery import Deliveries
-from roost.worker.requests.kv_transfer import KvTransfer
 from roost.worker.requests.preflight import PreflightChecks
 from roost.worker.requests.tenancy import TenantResolver
-from roost.worker.runtime import Runtime
-from roost.worker.servicer import WorkerServicer
+from roost.worker.rpc.delivery import Deliveries
+from roost.worker.rpc.servicer import WorkerServicer
 from roost.worker.settings import MODELS_VARIABLE, WorkerSettings
 from roost.worker.tasks import task_scope, wait_at_most
 

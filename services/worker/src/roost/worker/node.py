@@ -33,7 +33,7 @@ from roost.service.rpc.channels import open_channel
 from roost.service.settings import parse_settings
 from roost.v1 import scheduler_pb2_grpc
 from roost.worker.app import RunningWorker, worker
-from roost.worker.runtime import LoadResult
+from roost.worker.execution.runtime import LoadResult
 from roost.worker.settings import WorkerSettings
 
 START_TIMEOUT_S = 30.0  # startup opens 2 ports and probes the GPU, which can take seconds on a busy machine

@@ -7,10 +7,10 @@ from engine_subjects import llama_server_spec
 from tiny_gguf import write_tiny_hybrid_gguf
 
 from roost.cluster.model_spec import COMMAND
-from roost.worker.context.memory_plan import estimate_file_memory
 from roost.worker.engines.command.command_line import template_of
-from roost.worker.engines.gguf.gpu_needs import llama_needs
-from roost.worker.gpu.layouts import ALL_LAYERS, llama_footprint
+from roost.worker.plans.gpu_needs import llama_needs
+from roost.worker.plans.layouts import ALL_LAYERS, llama_footprint
+from roost.worker.plans.memory import estimate_file_memory
 
 STATE = 4 * 64 * 2  # of the tiny model's recurrent block
 VARIABLE = "LLAMA_ARG_CTX_CHECKPOINTS"

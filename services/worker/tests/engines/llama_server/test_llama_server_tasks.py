@@ -21,10 +21,10 @@ from tiny_gguf import write_tiny_gguf
 from roost.cluster.catalogue import Catalogue, ModelSpec
 from roost.cluster.errors import InvalidField, ModelLoadFailed
 from roost.relay.messages import HttpChunk, HttpRequest
-from roost.worker.context.memory_plan import MemoryPlan
 from roost.worker.engines.llama_server.engine import LlamaServerEngine, LlamaServerModel
 from roost.worker.engines.upstream.request_body import UpstreamBody
 from roost.worker.model_files.store.model_store import ModelStore
+from roost.worker.plans.memory import MemoryPlan
 
 pytestmark = [needs_xllamacpp, pytest.mark.slow]
 CHAT = "/v1/chat/completions"

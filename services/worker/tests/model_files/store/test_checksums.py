@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from roost.worker.model_files.store.checksums import HashingCancelled, cached_sha256, hash_file
+from roost.worker.checksums import HashingCancelled, cached_sha256, hash_file
 
 
 @pytest.fixture

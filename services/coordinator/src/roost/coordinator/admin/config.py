@@ -22,8 +22,8 @@ from roost.coordinator.admin.stored import EntryId, Stored
 from roost.coordinator.admin.subscribers import GATEWAY, NAME_GATEWAYS_S, WORKER, ConfigSubscriber, Subscribers
 from roost.coordinator.admin.validation import WriteRules
 from roost.coordinator.lease.leadership import Leadership
+from roost.scheduler.catalogue import SchedulerCatalogue
 from roost.service.auth.tenants import Tenants
-from roost.service.scheduler.catalogue import SchedulerCatalogue
 from roost.service.telemetry.logs import get_logger
 
 if TYPE_CHECKING:

@@ -17,12 +17,12 @@ from roost.cluster.errors import InvalidField, NotAllowed, RoostError
 from roost.cluster.models.toml_entries import check_keys
 from roost.cluster.setting_names import setting_name, with_setting_names
 from roost.cluster.worker_state import Liveness, ModelPhase
+from roost.console.admin_relay import AdminCall, AdminReply
 from roost.gateway.admin.record_routes import OWN_RECORDS, RecordRoutes
 from roost.gateway.http.errors import ApiError, api_error_of
 from roost.service.auth.audit import Audit
 from roost.service.auth.roles import Role
 from roost.service.config.codec import entry_json
-from roost.service.console.admin_relay import AdminCall, AdminReply
 
 _KINDS: Final = {f"{kind}s": kind for kind in KINDS}
 

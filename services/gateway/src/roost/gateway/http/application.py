@@ -14,6 +14,7 @@ from starlette.types import Receive, Scope, Send
 
 from roost.cluster.errors import InvalidField, NotAllowed, NotIdentified, UnknownModel
 from roost.cluster.names import nearest_names
+from roost.console.admin_relay import AdminCall, Respond
 from roost.gateway.forwarding.backend import Backend
 from roost.gateway.generations import Generations
 from roost.gateway.http.call import JSON, FullResponse, HttpCall, Reply
@@ -24,7 +25,6 @@ from roost.gateway.translation.ollama import ollama_handlers
 from roost.gateway.translation.responses import responses_handlers
 from roost.relay.routes import ROUTES, Route, find_route
 from roost.service.auth.callers import caller
-from roost.service.console.admin_relay import AdminCall, Respond
 from roost.service.telemetry.tracing import enter_trace
 
 HEALTH_PATHS: Final = ("/", "/health", "/healthz", "/v2/health/live", "/v2/health/ready")

@@ -28,7 +28,7 @@ from roost.worker.core.effects import STATE_CHANGED, Effect
 from roost.worker.driver import EffectDriver
 from roost.worker.engines.adapter_model import NO_ADAPTERS, AdapterModel, ServesAdapters
 from roost.worker.engines.context import FileSource
-from roost.worker.model_host import ModelHost
+from roost.worker.hosting.model_host import ModelHost
 
 DEFAULT_START_ADAPTERS: Final = 128  # of options.max_adapters; each adds about 10 ms to the start of llama-server
 

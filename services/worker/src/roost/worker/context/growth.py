@@ -22,14 +22,14 @@ from roost.cluster.models.builtin_models import unlisted_names
 from roost.cluster.worker_state import CacheResult
 from roost.service.telemetry.logs import get_logger
 from roost.worker.context.demand import ContextDemand
-from roost.worker.context.memory_plan import estimate_file_memory, longest_context
-from roost.worker.context.shapes import Shape, choose_shape, step_for
 from roost.worker.core.cache.residency import Residency
 from roost.worker.core.effects import STATE_CHANGED, Close, Effect
 from roost.worker.driver import EffectDriver
 from roost.worker.engines.context import FileSource
-from roost.worker.engines.gguf.gpu_needs import grown_mask_bytes
 from roost.worker.engines.gguf.header import BadGguf
+from roost.worker.plans.gpu_needs import grown_mask_bytes
+from roost.worker.plans.memory import estimate_file_memory, longest_context
+from roost.worker.plans.shapes import Shape, choose_shape, step_for
 
 START_TOKENS: Final = 8192  # before any request, if memory is spare: a short prompt and a long answer then need no restart
 HOPELESS_FACTOR: Final = 2  # a prompt whose estimate is this many times the longest context does not grow the model

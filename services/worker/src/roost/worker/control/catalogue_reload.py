@@ -10,7 +10,7 @@ from roost.service.catalogue_file import CatalogueFile, truncate_names
 from roost.service.process.startup import CannotStart
 from roost.service.telemetry.logs import get_logger
 from roost.worker.core.cache.residency import Cause
-from roost.worker.runtime import Runtime
+from roost.worker.execution.runtime import Runtime
 
 log = get_logger()
 

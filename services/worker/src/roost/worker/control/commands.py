@@ -9,14 +9,14 @@ from typing import Final
 from google.rpc import code_pb2
 
 from roost.cluster.errors import NoCapacity, RoostError
-from roost.service.admin.codec import command_from_wire
-from roost.service.admin.commands import Action, Cancel, Command, Drain, LoadModel, RerouteRequests, UnloadModel, UnpinModel
-from roost.service.admin.streams import MAX_COMMANDS
+from roost.scheduler.admin.codec import command_from_wire
+from roost.scheduler.admin.commands import Action, Cancel, Command, Drain, LoadModel, RerouteRequests, UnloadModel, UnpinModel
+from roost.scheduler.admin.streams import MAX_COMMANDS
 from roost.service.errors import to_refusal
 from roost.service.telemetry.logs import get_logger
 from roost.v1 import coordinator_pb2
-from roost.worker.model_history import commanded_by
-from roost.worker.runtime import Runtime
+from roost.worker.execution.runtime import Runtime
+from roost.worker.hosting.model_history import commanded_by
 from roost.worker.tasks import until
 
 log: Final = get_logger()

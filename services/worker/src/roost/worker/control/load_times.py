@@ -19,10 +19,10 @@ from roost.cluster.catalogue import ModelSpec
 from roost.cluster.worker_state import MAX_DURATION_S
 from roost.service.files import SHARED, make_folder, write_file
 from roost.service.telemetry.logs import get_logger
+from roost.worker.checksums import short_digest, version_of
 from roost.worker.control.model_sizes import FOLDER, identity_of
 from roost.worker.core.effects import Effect, StartLoad
 from roost.worker.driver import EffectDriver
-from roost.worker.model_files.store.checksums import short_digest, version_of
 from roost.worker.model_files.store.model_store import ModelStore
 from roost.worker.requests.replaced_files import files_of
 

@@ -19,14 +19,14 @@ from roost.cluster.memory.pools import Footprint
 from roost.cluster.model_spec import COMMAND
 from roost.service.files import make_folder
 from roost.service.telemetry.logs import get_logger
-from roost.worker.context.memory_plan import MemoryPlan
+from roost.worker.checksums import short_digest
 from roost.worker.core.cache.peaks import HEADROOM, MemoryPeaks
 from roost.worker.engines.command.command_line import reserves_gpu_memory, reserves_ram
 from roost.worker.engines.command.presets import BATCHING_PARALLEL
 from roost.worker.engines.context import RUN_ENDED, FileSource, MemoryUse
 from roost.worker.engines.interface import Engine, ExternalEngine
-from roost.worker.gpu.planner import GpuPlanner
-from roost.worker.model_files.store.checksums import short_digest
+from roost.worker.plans.gpu_placement import GpuPlanner
+from roost.worker.plans.memory import MemoryPlan
 
 FOLDER: Final = "measured"
 FORMER_PARALLEL: Final = 16  # earlier releases saved measurements under this default of `limits.parallel`

@@ -31,17 +31,17 @@ from roost.worker.engines.logs import ModelLogs
 from roost.worker.engines.managed.managed_server import ManagedServers
 from roost.worker.engines.openai.engine import OpenAIEngine
 from roost.worker.engines.registry import build_engines
+from roost.worker.execution.kv_transfer import SchedulerLink
+from roost.worker.execution.runtime import Runtime
 from roost.worker.gpu.discovery import FoundGpus
-from roost.worker.gpu.loads import GpuLoads
 from roost.worker.gpu.monitor import GpuMonitor
-from roost.worker.gpu.planner import GpuPlanner
+from roost.worker.hosting.gpu_loads import GpuLoads
 from roost.worker.model_files.fetcher import Fetcher
 from roost.worker.model_files.peers.file_server import FileServer
 from roost.worker.model_files.peers.peer_copy import PeerCopier
 from roost.worker.model_files.store.model_store import ModelStore
-from roost.worker.requests.kv_transfer import SchedulerLink
+from roost.worker.plans.gpu_placement import GpuPlanner
 from roost.worker.requests.replaced_files import ReplacedFiles
-from roost.worker.runtime import Runtime
 from roost.worker.settings import WorkerSettings
 
 

@@ -9,7 +9,7 @@ from typing import Final
 from roost.cluster.errors import RoostError
 from roost.placement.state.failures import backoff_s
 from roost.service.telemetry.logs import get_logger
-from roost.worker.runtime import Runtime
+from roost.worker.execution.runtime import Runtime
 from roost.worker.tasks import task_scope
 
 CHECK_S: Final = 1.0

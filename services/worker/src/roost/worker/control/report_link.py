@@ -24,8 +24,8 @@ from roost.v1 import state_pb2
 from roost.worker.control.reporter import Reporter
 from roost.worker.core.reporting.outcomes import Outcomes
 from roost.worker.core.reporting.report_schedule import ReconnectBackoff, ReportSchedule
+from roost.worker.execution.runtime import Runtime
 from roost.worker.metrics import WorkerMetrics
-from roost.worker.runtime import Runtime
 from roost.worker.tasks import task_scope, wait_at_most
 from roost.worker.timeouts import scaled_timeout
 

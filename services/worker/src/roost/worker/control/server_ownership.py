@@ -19,7 +19,7 @@ from roost.worker.control.report_link import ReportPeer
 from roost.worker.control.server_claims import OwnerElection, PeerSurvey, WorkerClaim
 from roost.worker.control.server_identity import WorkerLocation, is_loopback, locate_worker, resolve_host, server_identity
 from roost.worker.engines.managed.managed_server import ManagedServer, ManagedServers
-from roost.worker.requests.kv_transfer import SchedulerLink
+from roost.worker.execution.kv_transfer import SchedulerLink
 from roost.worker.settings import WorkerSettings
 from roost.worker.tasks import wait_at_most
 

@@ -25,7 +25,7 @@ from roost.worker.engines.managed.control_api import ControlError
 from roost.worker.engines.managed.endpoints import ServerModelState
 from roost.worker.engines.managed.managed_server import ManagedServer, ManagedServers, endpoints_of
 from roost.worker.engines.upstream.server import Server
-from roost.worker.runtime import Runtime
+from roost.worker.execution.runtime import Runtime
 from roost.worker.tasks import task_scope, wait_at_most
 
 SYNC_S: Final = 2.0

@@ -21,9 +21,9 @@ from pathlib import Path
 from typing import Final, Protocol
 
 from roost.service.telemetry.logs import get_logger
+from roost.worker.byte_chunks import CHUNK_BYTES
 from roost.worker.conversations.files import SlotFolder, close_later, wait_closed
 from roost.worker.conversations.matching import MIN_TOKENS, Conversation, Owner
-from roost.worker.engines.byte_chunks import CHUNK_BYTES
 
 EXPIRY_S: Final = 6 * 3600.0  # since a conversation's last use: it outlasts a long break, but not the night
 MAX_SAVED: Final = 256  # each holds a file descriptor

@@ -16,7 +16,7 @@ from roost.cluster.chat import Prompt
 from roost.cluster.embedding import Embedding, Input
 from roost.relay.messages import HttpChunk
 from roost.relay.prompt_reuse import PromptReuse
-from roost.worker.engines.byte_chunks import ByteChunks
+from roost.worker.byte_chunks import ByteChunks
 from roost.worker.engines.upstream.request_body import UpstreamBody
 from roost.worker.engines.upstream.slots import NO_ORIGIN, RequestOrigin
 

@@ -36,13 +36,13 @@ from roost.worker.engines.interface import (
     Stalled,
 )
 from roost.worker.engines.upstream.request_body import UpstreamBody
+from roost.worker.execution.kv_transfer import PendingKvCache
 from roost.worker.execution.preparation import ModelPreparation
 from roost.worker.execution.stream_recorder import StreamRecorder
 from roost.worker.execution.waiters import Waiters
+from roost.worker.hosting.model_host import ModelHost
 from roost.worker.metrics import WorkerMetrics
-from roost.worker.model_host import ModelHost
 from roost.worker.requests.generation import AcceptedEvent, DequeuedEvent, GenerationEvent, GenerationRequest
-from roost.worker.requests.kv_transfer import PendingKvCache
 from roost.worker.requests.progress import RequestProgress
 
 

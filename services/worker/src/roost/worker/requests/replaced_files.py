@@ -18,11 +18,11 @@ from typing import Final
 
 from roost.cluster.catalogue import ModelSpec
 from roost.service.telemetry.logs import get_logger
+from roost.worker.checksums import FileVersion, version_of
 from roost.worker.core.cache.residency import Residency, Stage
 from roost.worker.core.effects import Effect, StartLoad
 from roost.worker.driver import EffectDriver
 from roost.worker.engines.gguf.header import shards_of
-from roost.worker.model_files.store.checksums import FileVersion, version_of
 from roost.worker.model_files.store.model_store import ModelStore
 
 CHECK_S: Final = 0.5

@@ -12,12 +12,12 @@ import httpx
 
 from roost.cluster.errors import EngineFailed, ModelLoadFailed
 from roost.cluster.model_spec import AdapterFile
+from roost.worker.checksums import short_digest
 from roost.worker.engines.adapter_model import NO_ADAPTERS
 from roost.worker.engines.command.presets import AdapterEndpoints
 from roost.worker.engines.managed.control_api import ControlApi, ControlError
 from roost.worker.engines.managed.endpoints import ControlCall
 from roost.worker.engines.openai.model import OpenAIModel
-from roost.worker.model_files.store.checksums import short_digest
 
 CALL_TIMEOUT_S: Final = 600.0  # the server may have to download the adapter
 

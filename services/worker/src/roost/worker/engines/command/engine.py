@@ -29,8 +29,6 @@ from roost.cluster.redaction import without_secrets
 from roost.relay.stream_rules import CONTINUES_BY_OWNER, Continues
 from roost.worker.conversations.files import SlotFolder
 from roost.worker.conversations.matching import Owner
-from roost.worker.conversations.slot_calls import SlotCalls
-from roost.worker.conversations.slots import ServerSlots
 from roost.worker.engines.command.adapter_calls import AdapterCalls
 from roost.worker.engines.command.command_line import (
     CommandLine,
@@ -66,13 +64,15 @@ from roost.worker.engines.openai.model import OpenAIModel
 from roost.worker.engines.openai.wire import ListedModel
 from roost.worker.engines.process.model_process import expected_load_s
 from roost.worker.engines.process.spinning import with_short_spin
+from roost.worker.engines.slots.calls import SlotCalls
+from roost.worker.engines.slots.server_slots import ServerSlots
 from roost.worker.engines.text import MAX_CHARACTERS_PER_TOKEN
 from roost.worker.engines.upstream.connections import authorization, new_client
 from roost.worker.engines.upstream.pool import ConnectionPool
 from roost.worker.engines.upstream.server import Server
 from roost.worker.engines.upstream.ttft_limit import TtftLimit
 from roost.worker.engines.upstream.watch import ServerWatch
-from roost.worker.gpu.layouts import ALL_LAYERS
+from roost.worker.plans.layouts import ALL_LAYERS
 from roost.worker.tasks import task_scope
 
 DEFAULT_STOP_TIMEOUT_S: Final = 10.0

@@ -11,7 +11,6 @@ from typing import Final
 from roost.cluster.catalogue import ModelSpec
 from roost.cluster.errors import EngineFailed, RoostError
 from roost.cluster.model_spec import AdapterFile
-from roost.worker.conversations.slots import ServerSlots
 from roost.worker.engines.adapter_model import NO_ADAPTERS, AdapterModel, ServesAdapters
 from roost.worker.engines.command.adapter_calls import AdapterCalls
 from roost.worker.engines.command.freeze_check import FreezeCheck
@@ -20,6 +19,7 @@ from roost.worker.engines.command.sleep_calls import SleepCalls
 from roost.worker.engines.context import RUN_ENDED, MemoryUse
 from roost.worker.engines.interface import UnloadFailed
 from roost.worker.engines.openai.model import OpenAIModel
+from roost.worker.engines.slots.server_slots import ServerSlots
 from roost.worker.engines.upstream.client import ServerOwner
 from roost.worker.engines.wrapped_model import WrappedModel
 from roost.worker.tasks import task_scope, wait_at_most

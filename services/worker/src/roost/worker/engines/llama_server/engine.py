@@ -26,8 +26,6 @@ from roost.cluster.fingerprints import ADAPTER
 from roost.cluster.model_spec import LLAMA_SERVER, AdapterFile
 from roost.relay.routes import CHAT, EMBEDDINGS, INFILL, MESSAGES, Route, Task
 from roost.worker.conversations.files import SlotFolder
-from roost.worker.conversations.slot_calls import SlotCalls
-from roost.worker.conversations.slots import ServerSlots
 from roost.worker.conversations.store import ConversationStore
 from roost.worker.engines.adapter_model import NO_ADAPTERS, AdapterModel, ServesAdapters
 from roost.worker.engines.context import DEFAULT_STALL_TIMEOUT_S, EngineContext, FileSource
@@ -46,6 +44,8 @@ from roost.worker.engines.process.frames import Message, get_str
 from roost.worker.engines.process.launcher import ChildLauncher
 from roost.worker.engines.process.model_process import ModelProcess
 from roost.worker.engines.process.stall_detection import CHECK_S
+from roost.worker.engines.slots.calls import SlotCalls
+from roost.worker.engines.slots.server_slots import ServerSlots
 from roost.worker.engines.upstream.client import ServerOwner
 from roost.worker.engines.upstream.pool import CONNECT_TIMEOUT_S, ConnectionPool
 from roost.worker.engines.upstream.request_body import UpstreamBody

@@ -10,7 +10,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import Final
 
-from roost.worker.engines.byte_chunks import ByteChunks
+from roost.worker.byte_chunks import ByteChunks
 from roost.worker.engines.interface import PREFILL_PROGRESS_S, FinishReason, GeneratedToken, Sampling
 from roost.worker.engines.llamacpp.bindings import UNFINISHED, LlamaContext, Sampler, Weights
 from roost.worker.engines.llamacpp.kv_cache import ExportedContext, pack_context, restore_prefix

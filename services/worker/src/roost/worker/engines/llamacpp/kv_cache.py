@@ -9,7 +9,7 @@ import struct
 from collections.abc import Sequence
 from typing import Final, NamedTuple
 
-from roost.worker.engines.byte_chunks import ByteChunks, split_at
+from roost.worker.byte_chunks import ByteChunks, split_at
 from roost.worker.engines.llamacpp.bindings import LlamaContext
 
 _COUNT: Final = struct.Struct("<I")

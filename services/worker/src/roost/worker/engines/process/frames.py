@@ -11,7 +11,7 @@ from collections.abc import Iterator, Mapping
 from typing import Final, cast
 
 from roost.cluster.limits import MAX_STATE_BYTES
-from roost.worker.engines.byte_chunks import ByteChunks, split_at
+from roost.worker.byte_chunks import ByteChunks, split_at
 
 MAX_FRAME_BYTES: Final = 64 * 1024 * 1024 + MAX_STATE_BYTES  # a prompt is at most 8 MiB, and JSON escapes can take 6 bytes per character
 PAYLOAD: Final = "payload"

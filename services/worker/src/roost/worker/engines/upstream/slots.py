@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Final, NamedTuple, Protocol
 
-from roost.worker.engines.byte_chunks import ByteChunks
+from roost.worker.byte_chunks import ByteChunks
 
 
 class RequestOrigin(NamedTuple):

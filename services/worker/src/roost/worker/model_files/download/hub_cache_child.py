@@ -23,6 +23,7 @@ from huggingface_hub.file_download import repo_folder_name
 from huggingface_hub.utils import build_hf_headers  # type: ignore[attr-defined]  # it is public by the library's documents
 
 from roost.cluster.errors import message_of
+from roost.worker.checksums import hash_file
 from roost.worker.model_files.download.http_download import (
     DownloadFailed,
     check_disk_space,
@@ -32,7 +33,6 @@ from roost.worker.model_files.download.http_download import (
     request_hooks,
 )
 from roost.worker.model_files.download.hub_weights import weight_files
-from roost.worker.model_files.store.checksums import hash_file
 
 TRANSFERS: Final = 4
 PROGRESS_S: Final = 0.25

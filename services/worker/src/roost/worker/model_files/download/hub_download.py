@@ -26,6 +26,7 @@ from huggingface_hub.utils import build_hf_headers  # type: ignore[attr-defined]
 from roost.cluster.errors import message_of
 from roost.cluster.models.sources import HubFile
 from roost.cluster.values import Table, table
+from roost.worker.checksums import hash_file, short_digest
 from roost.worker.model_files.convert.llama_shape import llama_shape
 from roost.worker.model_files.convert.model_config import UnsupportedModel, parse_json_object
 from roost.worker.model_files.convert.pre_tokenizer import pre_tokenizer
@@ -39,7 +40,6 @@ from roost.worker.model_files.download.http_download import (
     fetch_file,
     request_hooks,
 )
-from roost.worker.model_files.store.checksums import hash_file, short_digest
 
 Fetched = tuple[Path, str]  # the path and its sha256, or "" if the Hub has none
 

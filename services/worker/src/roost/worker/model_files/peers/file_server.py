@@ -10,9 +10,9 @@ from typing import Final, TypeVar
 
 from roost.cluster.errors import InvalidField
 from roost.v1 import worker_pb2
+from roost.worker.checksums import has_stamp
 from roost.worker.model_files.fetch_job import FetchJob
 from roost.worker.model_files.peers.election import FileState
-from roost.worker.model_files.store.checksums import has_stamp
 from roost.worker.model_files.store.model_store import ModelStore
 
 PIECE_BYTES: Final = 512 * 1024  # small enough that a piece delays the tokens of running streams by under 1 ms

@@ -22,11 +22,11 @@ from roost.service.rpc.channels import open_channel
 from roost.service.telemetry.logs import get_logger
 from roost.service.tls import TlsFiles
 from roost.v1 import worker_pb2, worker_pb2_grpc
+from roost.worker.checksums import hash_file
 from roost.worker.model_files.fetch_job import BadCopy, Cancelled, FetchAborted, FetchJob, WantedFile
 from roost.worker.model_files.peers.election import DownloadElection, FileState, PeerFile
 from roost.worker.model_files.peers.file_server import FileServer
 from roost.worker.model_files.peers.uploads import ReadPart, UploadReader
-from roost.worker.model_files.store.checksums import hash_file
 
 CALL_TIMEOUT_S: Final = 3.0
 PEER_STALL_S: Final = 30.0  # without progress, after which another worker takes over from a peer; at most half of --fetch-stall

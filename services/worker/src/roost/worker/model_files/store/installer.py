@@ -23,11 +23,7 @@ from roost.cluster.errors import ModelLoadFailed
 from roost.cluster.models.sources import is_fetched, is_hub_repository, projector_sources
 from roost.cluster.sizes import format_size
 from roost.service.files import SHARED, make_folder, open_file, write_file
-from roost.worker.engines.gguf.header import shards_of
-from roost.worker.engines.gguf.installed import CONVERTING_MISSING
-from roost.worker.model_files.builder import POLL_S, ModelBuilder, convert, fetch, quantize
-from roost.worker.model_files.fetch_job import FetchAborted, FetchJob, WantedFile
-from roost.worker.model_files.store.checksums import (
+from roost.worker.checksums import (
     has_stamp,
     hash_file,
     is_stamped,
@@ -37,6 +33,10 @@ from roost.worker.model_files.store.checksums import (
     stamp_of,
     write_stamp,
 )
+from roost.worker.engines.gguf.header import shards_of
+from roost.worker.engines.gguf.installed import CONVERTING_MISSING
+from roost.worker.model_files.builder import POLL_S, ModelBuilder, convert, fetch, quantize
+from roost.worker.model_files.fetch_job import FetchAborted, FetchJob, WantedFile
 from roost.worker.model_files.store.confinement import check_confined
 from roost.worker.model_files.store.disk_space import DiskSpace
 from roost.worker.model_files.store.inventory import STAGING, folder_bytes

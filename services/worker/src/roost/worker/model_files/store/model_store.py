@@ -17,13 +17,13 @@ from roost.cluster.errors import ModelLoadFailed, RoostError
 from roost.cluster.model_spec import LLAMA_SERVER
 from roost.cluster.models.sources import file_name, is_fetched
 from roost.cluster.sizes import format_size
-from roost.worker.engines.gguf.header import shards_of
-from roost.worker.model_files.fetch_job import STALL_S, FetchJob, Report
-from roost.worker.model_files.store.checksums import (
+from roost.worker.checksums import (
     cached_sha256,
     is_stamped,
     stamp_of,
 )
+from roost.worker.engines.gguf.header import shards_of
+from roost.worker.model_files.fetch_job import STALL_S, FetchJob, Report
 from roost.worker.model_files.store.confinement import check_confined
 from roost.worker.model_files.store.disk_space import DiskSpace
 from roost.worker.model_files.store.installer import FileInstaller

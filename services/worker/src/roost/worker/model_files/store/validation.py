@@ -8,11 +8,11 @@ from typing import Final
 
 from roost.cluster.catalogue import ModelSpec
 from roost.cluster.errors import ModelLoadFailed
+from roost.worker.checksums import FileVersion, version_of
 from roost.worker.engines.gguf.architectures import is_known
 from roost.worker.engines.gguf.engine import projector_of
 from roost.worker.engines.gguf.header import BadGguf, Header, later_shard_number, read_header, shards_of
 from roost.worker.engines.gguf.installed import PACKAGES
-from roost.worker.model_files.store.checksums import FileVersion, version_of
 
 MAX_HEADERS: Final = 1024  # cached headers; each has a few dozen values
 MIN_HOLE_BYTES: Final = 1024 * 1024  # smaller holes are legitimate zeros in a sparse copy, such as unused token rows

@@ -1,0 +1,195 @@
+"""Serve the web console's playground, a form that runs one prompt: check the HTTP request, and relay the generation's events.
+
+Only a gateway has a playground, because only a gateway enforces the API's limits. Other processes link to a gateway's console.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import queue
+import threading
+from collections.abc import AsyncGenerator, Generator, Sequence
+from contextlib import aclosing
+from typing import Final, NamedTuple, Protocol
+from wsgiref.types import WSGIEnvironment
+
+from roost.cluster.errors import InvalidField, NoCapacity, NotAllowed, RoostError, ServerStopping
+from roost.cluster.names import check_model_name
+from roost.console.snapshot_cache import run_in_loop, start_in_loop
+from roost.console.view_model import Json
+from roost.service.auth import callers
+from roost.service.auth.callers import Caller
+from roost.service.auth.guard import AccessConfig
+from roost.service.auth.http_guard import HttpCaller
+from roost.service.telemetry.logs import get_logger
+
+RUN_METHOD: Final = "/roost.v1.Inference/Chat"  # a role that may call this method may use the playground, as for the HTTP API
+MAX_BODY_BYTES: Final = 64 * 1024
+MAX_DISCARDED_BYTES: Final = 4 * MAX_BODY_BYTES  # read of a body that is too large
+MAX_TOKENS: Final = 2048
+MAX_RESPONSE_BYTES: Final = 1024 * 1024  # of all events of one prompt; bounds the queue if a model server ignores `max_tokens`
+MAX_RUNNING: Final = 8  # each running prompt has a thread
+MAX_LISTED_MODELS: Final = 1000
+KEEPALIVE_S: Final = 0.25  # only a failed write reveals that the browser has stopped a prompt that has no tokens yet
+
+
+class PlaygroundPrompt(NamedTuple):
+    """A prompt from the playground form. `is_chat`: send `text` as a user's chat message, not as raw text to continue."""
+
+    model: str
+    text: str
+    max_tokens: int
+    is_chat: bool
+
+
+class PlaygroundBackend(Protocol):
+    """Runs the playground's prompts in the event loop. `max_body_bytes` is the limit of the gateway's API on a request's size."""
+
+    max_body_bytes: int
+
+    async def models(self) -> Sequence[str]:
+        """Return the names of the models that the current caller may use, loaded ones first. Raises RoostError."""
+        ...
+
+    def run(self, prompt: PlaygroundPrompt) -> AsyncGenerator[dict[str, Json], None]:
+        """Run a prompt for the current caller, and yield the events for the page. Close the generator to cancel. Raises RoostError."""
+        ...
+
+
+class PlaygroundRelay:
+    """Connects the console's HTTP threads to a PlaygroundBackend. Create it in the event loop; call it from other threads."""
+
+    def __init__(self, backend: PlaygroundBackend) -> None:
+        self._backend = backend
+        self._loop = asyncio.get_running_loop()
+        self._slots = threading.BoundedSemaphore(MAX_RUNNING)
+        self.max_body_bytes = min(MAX_BODY_BYTES, backend.max_body_bytes)
+
+    def models(self, caller: Caller) -> Sequence[str]:
+        """Return the names of the models that the caller may use. Raises RoostError."""
+
+        async def as_caller() -> Sequence[str]:
+            callers.caller.set(caller)  # in this task's own context
+            return await self._backend.models()
+
+        return run_in_loop(self._loop, as_caller())
+
+    def form(self, caller: Caller) -> bytes:
+        """Return the model names and size limits for the web console's prompt form, as JSON. Raises RoostError."""
+        models = self.models(caller)
+        return json.dumps({"models": models[:MAX_LISTED_MODELS], "max_tokens": MAX_TOKENS, "max_bytes": self.max_body_bytes}).encode()
+
+    def run(self, prompt: PlaygroundPrompt, caller: Caller) -> Generator[bytes, None, None]:
+        """Yield a prompt's events as JSON, and b"" after each KEEPALIVE_S without one. Close the generator to cancel the prompt.
+
+        Raises RoostError, including NoCapacity if MAX_RUNNING prompts are running.
+        """
+        if not self._slots.acquire(blocking=False):
+            raise NoCapacity(f"the playground is already running {MAX_RUNNING} prompts", 1.0)
+        try:
+            yield from self._relay(prompt, caller)
+        finally:
+            self._slots.release()
+
+    def _relay(self, prompt: PlaygroundPrompt, caller: Caller) -> Generator[bytes, None, None]:
+        events: queue.SimpleQueue[bytes | None] = queue.SimpleQueue()
+        future = start_in_loop(self._loop, self._produce(prompt, caller, events))
+        future.add_done_callback(lambda _: events.put(None))
+        try:
+            while (event := _next_event(events)) is not None:
+                yield event
+            if future.cancelled():
+                raise ServerStopping("this process")
+            future.result()
+        finally:
+            future.cancel()
+
+    async def _produce(self, prompt: PlaygroundPrompt, caller: Caller, events: queue.SimpleQueue[bytes | None]) -> None:
+        callers.caller.set(caller)  # in this task's own context; the caller's tenant determines the limits
+        size_bytes = 0
+        async with aclosing(self._backend.run(prompt)) as generation:
+            async for event in generation:
+                encoded = json.dumps(event).encode()
+                size_bytes += len(encoded)
+                if size_bytes > MAX_RESPONSE_BYTES:
+                    raise InvalidField("max_tokens", f"the response exceeds the playground's {MAX_RESPONSE_BYTES} bytes; use the API")
+                events.put(encoded)
+
+
+def _next_event(events: queue.SimpleQueue[bytes | None]) -> bytes | None:
+    try:
+        return events.get(timeout=KEEPALIVE_S)
+    except queue.Empty:
+        return b""
+
+
+def check_reachable(browser: HttpCaller, config: AccessConfig) -> None:
+    """Raise NotAllowed if a remote browser uses the prompt playground of a gateway that has no authentication.
+
+    The metrics port is often open to a network that the API is not. A host name in the URL may be an attacker's (DNS rebinding).
+    """
+    if not config.authenticates and not browser.is_local:
+        raise NotAllowed(
+            "a browser",
+            "use the playground from another machine, by host name or through a proxy without authentication: open the console at "
+            "127.0.0.1 (ssh -L), or start the gateway with --tokens and --metrics-tls",
+        )
+
+
+def check_same_origin(environ: WSGIEnvironment) -> None:
+    """Prevent cross-site request forgery: raise NotAllowed if a page of another origin sent the request."""
+    site, origin = environ.get("HTTP_SEC_FETCH_SITE"), environ.get("HTTP_ORIGIN")
+    origin_matches = origin is None or origin.partition("://")[2] == environ.get("HTTP_HOST")  # for browsers that send no Sec-Fetch-Site
+    if not (origin_matches if site is None else site == "same-origin"):
+        raise NotAllowed("a page of another origin", "use the console: call the gateway's API instead")
+
+
+def log_denial(method: str, browser: HttpCaller, error: RoostError) -> None:
+    """Log that a browser was not allowed to make a request, with the same fields as a denied API call."""
+    unidentified = "unknown token" if browser.authorization else "nobody"
+    caller = error.caller if isinstance(error, NotAllowed) else unidentified
+    get_logger().warning("call_refused", method=method, caller=caller, peer=browser.address)
+
+
+def read_body(environ: WSGIEnvironment, max_bytes: int) -> bytes:
+    """Read the body of a playground request. Raises InvalidField if it exceeds `max_bytes`.
+
+    Call it before any rejection: closing a connection with unread data resets it, and the client may then miss the response.
+    """
+    length = environ.get("CONTENT_LENGTH", "")
+    size_bytes = int(length) if length.isdecimal() and len(length) < 20 else 0
+    try:
+        body: bytes = environ["wsgi.input"].read(min(size_bytes, MAX_DISCARDED_BYTES))
+    except OSError as error:
+        raise InvalidField("body", "did not arrive in time") from error
+    if size_bytes > max_bytes:
+        raise InvalidField("body", f"has {size_bytes} bytes; at most {max_bytes} are allowed. Use the API for longer prompts")
+    return body
+
+
+def check_is_json(content_type: str) -> None:
+    """Raise InvalidField for another content type. Another site can send JSON only after a CORS preflight, which the console rejects."""
+    if content_type.partition(";")[0].strip().lower() != "application/json":
+        raise InvalidField("Content-Type", "must be application/json")
+
+
+def parse_prompt(body: bytes, content_type: str) -> PlaygroundPrompt:
+    """Validate the JSON body of a playground request. Raises InvalidField."""
+    check_is_json(content_type)
+    try:
+        fields = json.loads(body)
+    except (ValueError, RecursionError):
+        fields = None
+    if not isinstance(fields, dict):
+        raise InvalidField("body", "must be a JSON object, sent with a Content-Length")
+    model, text, max_tokens, is_chat = fields.get("model"), fields.get("prompt"), fields.get("max_tokens"), fields.get("chat", True)
+    if not isinstance(model, str):
+        raise InvalidField("model", "is required, as a string")
+    if not isinstance(text, str) or not text:
+        raise InvalidField("prompt", "is required, as a string")
+    if type(max_tokens) is not int or not 1 <= max_tokens <= MAX_TOKENS:
+        raise InvalidField("max_tokens", f"must be a whole number from 1 to {MAX_TOKENS}")
+    if not isinstance(is_chat, bool):
+        raise InvalidField("chat", "must be true or false")
+    return PlaygroundPrompt(check_model_name(model), text.encode("utf-8", "replace").decode(), max_tokens, is_chat)

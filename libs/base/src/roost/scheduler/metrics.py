@@ -1,0 +1,169 @@
+"""Prometheus metrics of scheduling decisions and of commands to workers, shared by the coordinator and the gossip sidecar."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping, Sequence
+from typing import Final
+
+from prometheus_client import CollectorRegistry, Counter, Gauge, Histogram
+
+from roost.cluster.errors import RoostError
+from roost.cluster.names import PRIORITIES
+from roost.cluster.tracking.worker_entry import WorkerEntry
+from roost.placement.decision import Action, Decision
+from roost.placement.effects import Effect, ResultEffect
+from roost.placement.inputs import SchedulerInput
+from roost.placement.queueing.fairness import Tenant
+from roost.placement.queueing.model_queue import Ticket
+from roost.placement.request import PlacementRequest
+from roost.scheduler.observers import Observer
+from roost.service.auth.tenants import OTHERS
+from roost.service.telemetry.collectors import FastCounter, FastHistogram
+from roost.service.telemetry.labels import BoundedLabels
+
+# A decision costs from under a microsecond (an index) to milliseconds (a scan of 10,000 workers).
+DECISION_BUCKETS_S: Final = (1e-6, 2e-6, 5e-6, 1e-5, 2e-5, 5e-5, 1e-4, 2e-4, 5e-4, 1e-3, 2e-3, 5e-3, 1e-2)
+
+# Up to the scheduler's maximum queueing time.
+WAIT_BUCKETS_S: Final = (0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 30.0, 60.0, 120.0, 300.0, 600.0)
+
+_SERVE: Final = Action.SERVE  # avoids a Python-level enum lookup and hash per decision
+
+
+class DecisionMetrics(Observer):
+    """Records scheduling decisions as Prometheus metrics, each labelled with the routing policy's name, `policy`."""
+
+    def __init__(self, registry: CollectorRegistry, policy: str) -> None:
+        decisions = FastCounter("roost_decisions", "Requests assigned to a worker, by policy and action.", ["policy", "action"], registry)
+        self._decisions = {action: decisions.series(policy, action.value) for action in Action}
+        self._served = self._decisions[_SERVE]
+        self._rejections = Counter("roost_refusals", "Requests rejected by the scheduler, by reason.", ["reason"], registry=registry)
+        self.rejected = 0  # all reasons together, for the web console
+        self._decision_seconds = FastHistogram(
+            "roost_decision_seconds",
+            "Time to make one scheduling decision, excluding RPC overhead.",
+            registry,
+            bounds=DECISION_BUCKETS_S,
+        ).series()
+
+        waits = Histogram(
+            "roost_decider_wait_seconds",
+            "Time that requests spent in the scheduler's queue before assignment; excludes requests that never queued.",
+            ["priority"],
+            buckets=WAIT_BUCKETS_S,
+            registry=registry,
+        )
+        self._waits = [waits.labels(priority) for priority in range(PRIORITIES)]
+        self._tenants = BoundedLabels()
+        self._tenant_requests = Counter(
+            "roost_tenant_requests",
+            "Requests by tenant and result (placed, or the rejection reason). Requests without a tenant count as others.",
+            ["tenant", "result"],
+            registry=registry,
+        )
+        self._tenant_wait_seconds = Counter(
+            "roost_tenant_waited_seconds", "Total time that each tenant's requests spent queued.", ["tenant"], registry=registry
+        )
+        self._recording = Gauge("roost_recording", "1 while decisions are being written to the --record file.", registry=registry)
+        self._recorded_bytes = Counter("roost_recorded_bytes", "Bytes written to the --record file.", registry=registry)
+        prewarms = Counter(
+            "roost_prewarm",
+            "Models loaded ahead of demand, by whether a request arrived before eviction (used) or not (wasted).",
+            ["result"],
+            registry=registry,
+        )
+        self._prewarms = {result: prewarms.labels(result) for result in ("used", "wasted")}
+        self._prewarmed: Mapping[str, int] = {}
+
+    @property
+    def placed(self) -> int:
+        """The number of requests that have been assigned a worker."""
+        return sum(series.value for series in self._decisions.values())
+
+    def update_prewarms(self, prewarmed: Mapping[str, int]) -> None:
+        """Update the counters of model loads made ahead of predicted demand. `prewarmed` holds the "used" and "wasted" totals so far."""
+        for result, counter in self._prewarms.items():
+            counter.inc(prewarmed.get(result, 0) - self._prewarmed.get(result, 0))
+        self._prewarmed = dict(prewarmed)
+
+    def update_recording(self, is_on: bool, more_bytes: int) -> None:  # noqa: FBT001  # the recorder passes both positionally
+        """Update the metrics of the decision log file: whether it is being written, and the bytes added. Thread-safe."""
+        self._recording.set(is_on)
+        self._recorded_bytes.inc(more_bytes)
+
+    def record_request(self, request: PlacementRequest, now: float, outcome: Decision | Ticket | RoostError, elapsed_s: float) -> None:
+        del now
+        if request.tenant is not None and not isinstance(outcome, Ticket):
+            self._count_tenant(request.tenant, outcome)
+        if type(outcome) is Decision:
+            (self._served if outcome.action is _SERVE else self._decisions[outcome.action]).count()
+            self._decision_seconds.observe(elapsed_s)
+        elif isinstance(outcome, RoostError):
+            self._count_rejection(outcome)
+
+    def record_event(self, event: SchedulerInput, now: float, effects: Sequence[Effect]) -> None:
+        del event
+        if effects:
+            self.record_timer(now, effects)
+
+    def record_timer(self, now: float, effects: Sequence[Effect]) -> None:
+        for effect in effects:
+            if isinstance(effect, ResultEffect):
+                self._count_dequeued(effect, now)
+
+    def _count_dequeued(self, effect: ResultEffect, now: float) -> None:
+        """Count a request that left the scheduler's queue, because it was assigned a worker or rejected."""
+        ticket, result = effect
+        tenant = ticket.request.tenant
+        if tenant is not None:
+            self._count_tenant(tenant, result, now - ticket.since)
+        if isinstance(result, RoostError):
+            self._count_rejection(result)
+            return
+        self._waits[ticket.request.priority].observe(now - ticket.since)
+        self._decisions[result.action].count()
+
+    def _count_rejection(self, error: RoostError) -> None:
+        self.rejected += 1
+        self._rejections.labels(error.reason).inc()
+
+    def _count_tenant(self, tenant: Tenant, result: Decision | RoostError, waited_s: float = 0.0) -> None:
+        label = self._tenants.label_for(tenant.name or OTHERS)
+        self._tenant_requests.labels(label, result.reason.lower() if isinstance(result, RoostError) else "placed").inc()
+        self._tenant_wait_seconds.labels(label).inc(waited_s)
+
+
+class ClusterGpuMetrics:
+    """Prometheus gauges summed over the GPUs of all serving workers. They have no per-GPU labels, as each worker exports those itself."""
+
+    def __init__(self, registry: CollectorRegistry) -> None:
+        self._gpus = Gauge("roost_cluster_gpus", "GPUs of live workers that are not draining.", registry=registry)
+        self._bytes = Gauge(
+            "roost_cluster_gpu_bytes",
+            "Memory of those GPUs, by kind: capacity (for models), used (by models), other (programs), largest_free (on one GPU).",
+            ["kind"],
+            registry=registry,
+        )
+
+    def measure(self, entries: Iterable[WorkerEntry]) -> None:
+        """Update the gauges, in O(workers + GPUs)."""
+        gpus = [pool for entry in entries if entry.state.pools and entry.is_available for pool in entry.state.pools[1:]]
+        self._gpus.set(len(gpus))
+        if not gpus:
+            self._bytes.clear()
+            return
+        self._bytes.labels("capacity").set(sum(pool.capacity_bytes for pool in gpus))
+        self._bytes.labels("used").set(sum(pool.used_bytes for pool in gpus))
+        self._bytes.labels("other").set(sum(pool.other_bytes for pool in gpus))
+        self._bytes.labels("largest_free").set(max(max(0, pool.capacity_bytes - pool.used_bytes) for pool in gpus))
+
+
+class CommandMetrics:
+    """Counts commands by type and result."""
+
+    def __init__(self, registry: CollectorRegistry) -> None:
+        self._commands = Counter("roost_commands", "Commands to workers, by type and result.", ["command", "result"], registry=registry)
+
+    def record_command(self, command: str, outcome: object) -> None:
+        """Count a finished command. `outcome` is a RoostError if the command failed."""
+        self._commands.labels(command, outcome.reason.lower() if isinstance(outcome, RoostError) else "ok").inc()

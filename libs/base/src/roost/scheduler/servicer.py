@@ -1,0 +1,90 @@
+"""gRPC handlers of `roost.v1.Scheduler`, which translate between protobuf and `SchedulerApi`."""
+
+from __future__ import annotations
+
+import itertools
+import time
+from collections.abc import AsyncIterable, Awaitable
+
+from grpc import aio
+
+from roost.cluster.errors import RoostError
+from roost.cluster.names import check_request_id
+from roost.scheduler.api import SchedulerApi
+from roost.scheduler.codec import ScheduleStreamCodec, watch_interval
+from roost.scheduler.spans import ScheduleSpans, export_schedule_span
+from roost.scheduler.state_codec import SchedulerState, cluster_state_to_wire, record_to_wire
+from roost.service.codec.decisions import decision_to_wire, request_from_wire
+from roost.service.rpc.eager import eager
+from roost.service.rpc.incoming import Incoming
+from roost.service.rpc.streams import open_poster, open_writer
+from roost.service.telemetry.tracing import Spans
+from roost.v1 import scheduler_pb2, scheduler_pb2_grpc
+
+UnaryContext = aio.ServicerContext[scheduler_pb2.ScheduleRequest, scheduler_pb2.ScheduleResponse]
+StreamContext = aio.ServicerContext[scheduler_pb2.ScheduleStreamRequest, scheduler_pb2.ScheduleStreamResponse]
+StateContext = aio.ServicerContext[scheduler_pb2.GetClusterStateRequest, scheduler_pb2.GetClusterStateResponse]
+ExplainContext = aio.ServicerContext[scheduler_pb2.ExplainDecisionRequest, scheduler_pb2.ExplainDecisionResponse]
+WatchContext = aio.ServicerContext[scheduler_pb2.WatchClusterStateRequest, scheduler_pb2.WatchClusterStateResponse]
+
+
+class SchedulerServicer(scheduler_pb2_grpc.SchedulerServicer):
+    """The gRPC handlers of `roost.v1.Scheduler`. `plane` tells clients whether a coordinator or a gossip sidecar responded."""
+
+    def __init__(self, api: SchedulerApi, *, plane: scheduler_pb2.Plane.ValueType, spans: Spans | None = None) -> None:
+        self._api = api
+        self._plane = plane
+        self._spans = Spans() if spans is None else spans
+        self._request_numbers = itertools.count(1)
+
+    @eager
+    async def Schedule(self, request: scheduler_pb2.ScheduleRequest, context: UnaryContext) -> scheduler_pb2.ScheduleResponse:
+        if request.traceparent and self._spans.is_sampled(request.traceparent):
+            return await self._traced(request, context)
+        placement_request = request_from_wire(request, "" if request.request_id else f"r{next(self._request_numbers)}")
+        decision = self._api.preview(placement_request) if request.dry_run else await self._api.schedule(placement_request)
+        return decision_to_wire(decision, self._plane)
+
+    async def _traced(self, request: scheduler_pb2.ScheduleRequest, context: UnaryContext) -> scheduler_pb2.ScheduleResponse:
+        began_s, traceparent, response, error_reason = time.time(), request.traceparent, scheduler_pb2.ScheduleResponse(), "cancelled"
+        request.traceparent = ""
+        try:
+            response, error_reason = await self.Schedule(request, context), ""
+        except RoostError as error:
+            error_reason = error.reason
+            raise
+        finally:
+            export_schedule_span(self._spans, traceparent, began_s, response, error_reason)
+        return response
+
+    async def ScheduleStream(  # type: ignore[override]  # a coroutine, not a generator: see `streams`
+        self, request_iterator: AsyncIterable[scheduler_pb2.ScheduleStreamRequest], context: StreamContext
+    ) -> None:
+        stream = ScheduleStreamCodec(await open_poster(context), self._plane, ScheduleSpans(self._spans))
+        await self._api.stream(Incoming(request_iterator, stream.read).each, stream.post)
+
+    async def GetClusterState(
+        self, request: scheduler_pb2.GetClusterStateRequest, context: StateContext
+    ) -> scheduler_pb2.GetClusterStateResponse:
+        state = self._api.state()
+        return cluster_state_to_wire(state, self._plane, request)
+
+    async def WatchClusterState(  # type: ignore[override]  # a coroutine, not a generator: see `streams`
+        self, request: scheduler_pb2.WatchClusterStateRequest, context: WatchContext
+    ) -> None:
+        interval_s = watch_interval(request.interval_s)
+        send = await open_writer(context)
+
+        def write(state: SchedulerState) -> Awaitable[None]:
+            return send(scheduler_pb2.WatchClusterStateResponse(state=cluster_state_to_wire(state, self._plane)))
+
+        await self._api.watch(interval_s, write)
+
+    async def ExplainDecision(
+        self, request: scheduler_pb2.ExplainDecisionRequest, context: ExplainContext
+    ) -> scheduler_pb2.ExplainDecisionResponse:
+        records = self._api.explain(check_request_id(request.request_id))
+        wall_offset_s = time.time() - self._api.now
+        return scheduler_pb2.ExplainDecisionResponse(
+            records=[record_to_wire(record, self._plane, wall_offset_s=wall_offset_s) for record in records]
+        )

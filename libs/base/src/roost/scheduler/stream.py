@@ -1,0 +1,141 @@
+"""Handle the requests of one scheduling stream, independent of protobuf.
+
+Most requests get their response before the next is read. Queued requests wait concurrently. Once MAX_IN_FLIGHT are queued, reading pauses,
+which applies backpressure to the client.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from functools import partial
+from typing import Final
+
+from roost.cluster.errors import InvalidField, RoostError
+from roost.cluster.values import value
+from roost.placement.decision import Decision
+from roost.placement.queueing.model_queue import Ticket
+from roost.placement.request import PlacementRequest
+from roost.scheduler.shell import DeciderShell, QueuePosition
+from roost.scheduler.sidecars import Sidecars
+from roost.service.rpc.streams import Continuation
+
+MAX_IN_FLIGHT: Final = 1_000  # queued requests per stream; equal to the process's queue capacity
+
+
+@value
+class StreamedRequest:
+    """One decoded message of a client's ScheduleStream RPC. `request` is the scheduling request, or its validation error.
+
+    A non-zero `number` identifies the request on its stream, and enables queue position updates. `is_withdrawn` cancels the request with
+    that number. `is_dry_run` only previews the decision.
+    """
+
+    request_id: str
+    request: PlacementRequest | RoostError
+    is_dry_run: bool = False
+    number: int = 0
+    is_withdrawn: bool = False
+
+    @property
+    def key(self) -> str | int:
+        """The key that identifies the request among those in flight."""
+        return self.number or self.request_id
+
+
+@value
+class StreamedResponse:
+    """One message from the scheduler to a client. `result` is a decision, an error, a queue position or a list of sidecar addresses."""
+
+    request_id: str
+    result: Decision | RoostError | QueuePosition | tuple[str, ...]
+    number: int = 0
+
+
+class ScheduleSession:
+    """Serves one client's stream of scheduling requests. Each request that has to queue gets its own task in the `waiting` task group."""
+
+    def __init__(
+        self,
+        decide: Callable[[StreamedRequest, PlacementRequest], Decision | Ticket],
+        post: Callable[[StreamedResponse], Continuation | None],
+        *,
+        shell: DeciderShell,
+        sidecars: Sidecars,
+        waiting: asyncio.TaskGroup,
+    ) -> None:
+        self._decide = decide
+        self._post = post
+        self._shell = shell
+        self._sidecars = sidecars
+        self._waiting = waiting
+        self._sent_sidecars_version = 0
+        self._tickets: dict[str | int, Ticket] = {}
+        self._slot_freed = asyncio.Event()
+
+    def handle(self, streamed: StreamedRequest) -> Continuation | None:
+        """Handle one scheduling request. Raises PeerGone if the client has disconnected.
+
+        If the stream must wait, as for backpressure, return an async function. The caller must await it before reading the next request.
+        """
+        if streamed.is_withdrawn:
+            if (ticket := self._tickets.get(streamed.key)) is not None:
+                self._shell.withdraw(ticket)
+            return None
+        if streamed.number and self._sent_sidecars_version != self._sidecars.version:
+            return partial(self._send_sidecars_then_handle, streamed)
+        result = self._decide_now(streamed)
+        if not isinstance(result, Ticket):
+            return self._post(StreamedResponse(streamed.request_id, result, streamed.number))
+        self._tickets[streamed.key] = result
+        task = self._waiting.create_task(self._respond_when_decided(streamed, result))
+        task.add_done_callback(lambda _: self._finish(streamed.key, result))  # a task cancelled before it starts runs no cleanup
+        return self._wait_for_slot if len(self._tickets) >= MAX_IN_FLIGHT else None
+
+    def _decide_now(self, streamed: StreamedRequest) -> Decision | RoostError | Ticket:
+        request = streamed.request
+        if not isinstance(request, PlacementRequest):
+            return request
+        if not streamed.request_id:
+            return InvalidField("request_id", "is empty; on a stream each request needs one, to match its response")
+        if self._tickets and streamed.key in self._tickets:
+            field = "number" if streamed.number else "request_id"
+            return InvalidField(field, f"{streamed.key!r} is in flight on this stream; wait for its response or use another")
+        try:
+            return self._decide(streamed, request)
+        except RoostError as rejection:
+            return rejection
+
+    async def _send_sidecars_then_handle(self, streamed: StreamedRequest) -> None:
+        self._sent_sidecars_version = self._sidecars.version
+        await self._write(StreamedResponse("", self._sidecars.addresses()))
+        if (continuation := self.handle(streamed)) is not None:
+            await continuation()
+
+    async def _respond_when_decided(self, streamed: StreamedRequest, ticket: Ticket) -> None:
+        try:
+            result: Decision | RoostError = await self._shell.wait_for_decision(
+                ticket, partial(self._respond, streamed) if streamed.number else None
+            )
+        except RoostError as rejection:
+            result = rejection
+        await self._respond(streamed, result)
+        self._finish(streamed.key, ticket)
+
+    async def _respond(self, streamed: StreamedRequest, result: Decision | RoostError | QueuePosition) -> None:
+        await self._write(StreamedResponse(streamed.request_id, result, streamed.number))
+
+    async def _write(self, response: StreamedResponse) -> None:
+        if (continuation := self._post(response)) is not None:
+            await continuation()
+
+    def _finish(self, key: str | int, ticket: Ticket) -> None:
+        if self._tickets.get(key) is ticket:
+            del self._tickets[key]
+            self._shell.release_ticket(ticket)
+            self._slot_freed.set()
+
+    async def _wait_for_slot(self) -> None:
+        while len(self._tickets) >= MAX_IN_FLIGHT:
+            self._slot_freed.clear()
+            await self._slot_freed.wait()

@@ -1,0 +1,1 @@
+"""Save and restore the conversations in a llama.cpp server's slots."""

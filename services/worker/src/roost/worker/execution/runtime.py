@@ -1,0 +1,221 @@
+"""Assemble the asyncio side of a worker, and carry out operations on it: load, unload, unpin, re-route and drain."""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from collections.abc import Callable
+from dataclasses import dataclass
+
+from roost.cluster.catalogue import LiveCatalogue
+from roost.cluster.errors import ModelInUse, RoostError, WorkerDraining
+from roost.cluster.memory.victims import NO_PREFERRED_VICTIMS, Victims
+from roost.cluster.worker_state import CacheResult
+from roost.worker.adapters.manager import AdapterManager
+from roost.worker.core.cache.residency import Cause
+from roost.worker.core.effects import Effect, ReportChange
+from roost.worker.core.jobs import Preload
+from roost.worker.driver import EffectDriver
+from roost.worker.engines.context import FileSource
+from roost.worker.execution.pins import SavedPins
+from roost.worker.execution.preparation import ModelPreparation
+from roost.worker.execution.restart import Restart
+from roost.worker.execution.runner import RequestRunner
+from roost.worker.execution.waiters import Waiters
+from roost.worker.hosting.model_host import ModelHost
+from roost.worker.metrics import WorkerMetrics
+from roost.worker.requests.preflight import PreflightChecks
+
+
+@dataclass(frozen=True, slots=True)
+class LoadResult:
+    """The result of a load command: whether the model was a cache hit or miss, and the seconds waited (0.0 if already loaded)."""
+
+    cache_result: CacheResult
+    elapsed_s: float
+
+
+_UNNAMED = Cause("operator")
+_PINNED = Cause("pinned")
+
+
+class Runtime:
+    """The worker's asyncio API for running requests and loading models. It wraps the synchronous state machine `WorkerCore`."""
+
+    def __init__(
+        self,
+        driver: EffectDriver,
+        host: ModelHost,
+        checks: PreflightChecks,
+        metrics: WorkerMetrics,
+        *,
+        clock: Callable[[], float],
+        pins: SavedPins | None = None,
+    ) -> None:
+        self.pins = pins or SavedPins()
+        self.core = driver.core
+        self.host = host
+        self.preparation = ModelPreparation(driver, checks)
+        self.restart = Restart()
+        self._driver = driver
+        self._metrics = metrics
+        self._clock = clock
+        self._waiters = Waiters(driver, clock=clock)
+        self._listeners: list[Callable[[], None]] = []
+        self._idle = asyncio.Event()
+        self._changed = asyncio.Event()
+        driver.add_observer(self._handle_effect)
+        driver.add_observer(metrics.observe_effect)
+        # Bound methods, so that a request does not pass through this class.
+        runner = RequestRunner(driver, host, self.preparation, self._waiters, metrics, clock=clock)
+        self.generate = runner.generate
+        self.request_status = runner.request_status
+        self.count_rejections = runner.count_rejections
+
+    def subscribe(self, listener: Callable[[], None]) -> None:
+        """Register a listener that is called whenever the worker's reported state changes."""
+        self._listeners.append(listener)
+
+    def serve_adapters(self, catalogue: LiveCatalogue, files: FileSource) -> None:
+        """Enable the LoRA adapters configured in `catalogue`, with files from the model store `files`. Call before the first request."""
+        self.preparation.adapters = AdapterManager(self._driver, self.host, catalogue, files)
+
+    async def load(
+        self, name: str, *, is_pinned: bool = False, leaving: Victims = NO_PREFERRED_VICTIMS, cause: Cause = _UNNAMED
+    ) -> LoadResult:
+        """Load a model and wait until it is ready. Raises UnknownModel, ModelTooLarge, NoCapacity, ModelLoadFailed, WorkerDraining."""
+        started = self._clock()
+        spec = self.core.catalogue.get(name)
+        await self.preparation.preflight(spec)
+        lacks_adapter = bool(spec.base) and not self.preparation.adapters_for(spec).is_loaded(spec)
+        with self.host.history.loading(spec.base or spec.name, cause):
+            result = await self._wait_loaded(self.core.commands.preload(name, started, is_pinned=is_pinned, leaving=leaving))
+        if is_pinned and (resident := self.core.cache.get(spec.base or spec.name)) is not None and resident.is_pinned:
+            self.pins.add(resident.name)
+            await self.pins.save()
+        if spec.base:
+            while (adapter := await self.preparation.adapters_for(spec).acquire(self.core.catalogue.get(name))) is None:
+                await self._wait_loaded(self.core.commands.preload(name, self._clock(), restarts=True))
+            adapter.release()
+        if lacks_adapter and result is CacheResult.HIT:
+            result = CacheResult.COLD_START
+        return LoadResult(result, 0.0 if result is CacheResult.HIT else self._clock() - started)
+
+    async def restore_pin(self, name: str) -> None:
+        """Load and pin a model of `pins`. Raises the errors of `load`.
+
+        A failure is reported with the worker's state, which is how a scheduler knows to send this worker an unpin or unload of the model.
+        """
+        try:
+            await self.preparation.preflight(self.core.catalogue.get(name))
+            if name in self.pins.names:  # it may have been unpinned meanwhile
+                with self.host.history.loading(name, _PINNED):
+                    await self._wait_loaded(self.core.commands.preload(name, self._clock(), is_pinned=True))
+        except RoostError as error:
+            if name not in self.pins.names or isinstance(error, WorkerDraining):
+                return
+            if name not in self.core.failures.snapshot:
+                self.core.failures.load_failed(name, error)
+                self._driver.dispatch()
+            raise
+
+    async def _wait_loaded(self, preload: Preload) -> CacheResult:
+        ready = self._waiters.wait(preload)
+        try:
+            await ready
+        finally:
+            self._waiters.release(preload)
+        return preload.cache_result
+
+    async def unload(self, name: str, *, when_free: bool = False, migrates: bool = False, cause: Cause = _UNNAMED) -> bool:
+        """Unload a model. Return False if it was not resident. Raises UnknownModel, or ModelInUse unless an option below is set.
+
+        `when_free` waits until no request uses the model. `migrates` also waits, and migrates resumable streams to other workers.
+        The model's pin ends too, unless the model only moves or has new settings.
+        """
+        if migrates:
+            with self.core.migrating(name):
+                return await self._unload(name, cause, when_free=True, keeps_pin=True)
+        if cause.reason == "removed":  # also if it is in use
+            self.pins.discard(name)
+        try:
+            return await self._unload(name, cause, when_free=when_free, keeps_pin=cause.reason == "changed")
+        finally:
+            await self.pins.save()
+
+    async def _unload(self, name: str, cause: Cause, *, when_free: bool, keeps_pin: bool) -> bool:
+        while True:
+            self._changed.clear()
+            try:
+                closing = self.core.commands.unload(name, self._clock(), cause)
+            except ModelInUse:
+                if not when_free:
+                    raise
+            else:
+                break
+            await self._changed.wait()
+        self._driver.dispatch()
+        spec = self.core.catalogue.get(name)
+        if not keeps_pin:
+            self.pins.discard(spec.name)
+        if spec.base:
+            return await self.preparation.adapters_for(spec).unload(spec)
+        if closing is None:
+            return False
+        await self.host.wait_closed(closing)
+        return True
+
+    def unload_idle(self) -> None:
+        """Unload models that have been idle for their `idle_unload_s`."""
+        self.core.commands.unload_idle(self._clock())
+        self._driver.dispatch()
+
+    def cancel_load(self, name: str) -> None:
+        """Cancel a model's load, unless another caller is waiting for it."""
+        self.core.commands.cancel_load(name, self._clock())
+        self._driver.dispatch()
+
+    def unpin(self, name: str) -> bool:
+        """Make a pinned model evictable. Return False if it was not pinned. Follow it with `pins.save`. Raises UnknownModel."""
+        spec = self.core.catalogue.get(name)
+        self.pins.discard(spec.base or spec.name)
+        was_pinned = self.core.commands.unpin(name, self._clock())
+        self._driver.dispatch()
+        return was_pinned
+
+    def clear_failures(self) -> None:
+        """Clear the recorded model failures, so that schedulers try those models here again."""
+        self.core.failures.clear()
+        self._driver.dispatch()
+
+    def reroute(self, name: str, requests: int) -> None:
+        """Return up to `requests` queued requests for model `name` to their clients, to retry on other workers. Raises UnknownModel."""
+        for _ in range(self.core.reroute(name, requests, self._clock())):
+            self._metrics.migrated("queue", is_handed_over=True)
+        self._driver.dispatch()
+
+    def drain(self, *, resume: bool, grace_s: float | None = None, restarts: bool = False) -> int:
+        """Stop accepting new requests, and return the number of unfinished ones.
+
+        - `resume`: end the drain and accept requests again.
+        - `grace_s`: requests still running after this many seconds migrate to other workers.
+        - `restarts`: restart the worker process once it is idle. A later call can cancel the restart.
+        """
+        unfinished = self.core.drain(resume=resume, until=math.inf if grace_s is None else self._clock() + grace_s)
+        self.restart.set_requested(is_wanted=restarts, grace_s=grace_s)
+        self._driver.dispatch()
+        return unfinished
+
+    async def wait_idle(self) -> None:
+        """Wait until no request is running or queued."""
+        while self.core.slots.unfinished:
+            self._idle.clear()
+            await self._idle.wait()
+
+    def _handle_effect(self, effect: Effect) -> None:
+        if isinstance(effect, ReportChange):
+            self._changed.set()
+            if not self.core.slots.unfinished:
+                self._idle.set()
+            for listener in self._listeners:
+                listener()

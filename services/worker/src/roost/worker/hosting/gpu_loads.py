@@ -1,0 +1,198 @@
+"""Start and stop models on a worker's GPUs: set each model's visible devices, measure its memory, and recover from out-of-memory errors."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from dataclasses import replace
+from functools import partial
+from operator import lt
+from typing import Final
+
+from roost.cluster.catalogue import LiveCatalogue
+from roost.cluster.errors import ModelLoadFailed
+from roost.cluster.memory.pools import Footprint, Holding
+from roost.cluster.model_spec import GpuSetup, ModelSpec
+from roost.cluster.sizes import format_size
+from roost.service.telemetry.logs import get_logger
+from roost.worker.control.model_sizes import ModelSizes
+from roost.worker.core.cache.residency import Residency
+from roost.worker.engines.command.declaration import sleeping_host_bytes
+from roost.worker.engines.context import EngineContext
+from roost.worker.engines.interface import InProcess, LoadedModel, Sleepable, UnloadFailed
+from roost.worker.gpu.devices import setup_on
+from roost.worker.gpu.monitor import GpuMonitor, ModelGpuUsage
+from roost.worker.gpu.shares import with_share
+from roost.worker.plans.gpu_placement import NO_FILE_YET, GpuPlanner
+
+# As CUDA, HIP, Vulkan, PyTorch, llama.cpp, vLLM and SGLang word it. A context that is too long for the model's `size` is left out,
+# since no eviction helps it.
+_OUT_OF_MEMORY: Final = re.compile(
+    r"out of (\w+ )?memory(?!\?)|OutOf(Device)?Memory|ALLOC_FAILED|(failed|unable) to allocate|less than desired GPU memory"
+    r"|less than the engine's budget|No available memory for the cache|Error in memory profiling"
+    r"|leave no GPU memory|Not enough (GPU )?memory|Error: The memory capacity is unbalanced",
+    re.IGNORECASE,
+)
+# What a sleeping server is expected to keep of each GPU until that is measured. vLLM keeps 1-2 GiB.
+LEFTOVER_BYTES: Final = 2 * 1024**3
+LEFTOVER_SHARE: Final = 0.125
+
+log = get_logger()
+
+
+class WrongMemoryEstimate(Exception):
+    """The memory reserved for a model load was wrong, so the load must be queued again. `holding` is the corrected amount.
+
+    `is_retry` is true if an earlier attempt ran out of GPU memory.
+    """
+
+    def __init__(self, holding: Holding, *, is_retry: bool) -> None:
+        super().__init__()
+        self.holding = holding
+        self.is_retry = is_retry
+
+
+class GpuLoads:
+    """Wraps model loads and unloads on a worker with GPUs, to assign GPUs, measure their memory and handle out-of-memory errors."""
+
+    def __init__(
+        self, monitor: GpuMonitor, planner: GpuPlanner, sizes: ModelSizes, catalogue: LiveCatalogue, context: EngineContext
+    ) -> None:
+        self._monitor = monitor
+        self._planner = planner
+        self._sizes = sizes
+        self._catalogue = catalogue
+        self._context = context
+        self._usages: dict[int, ModelGpuUsage] = {}  # by the key of the model's cache entry
+
+    async def load(self, residency: Residency, spec: ModelSpec, load: Callable[[ModelSpec], Awaitable[LoadedModel]]) -> LoadedModel:
+        """Load a model onto the GPUs assigned to it. The callback `load` does the loading, and gets a `spec` limited to those GPUs.
+
+        Raises ModelLoadFailed, or WrongMemoryEstimate if the memory reserved for the model must be corrected first.
+        """
+        if spec.footprint == NO_FILE_YET and (planned := self._sizes.replan(spec.name)).footprint != NO_FILE_YET:  # a user's file is new
+            raise WrongMemoryEstimate(Holding(planned.memory_bytes, planned.footprint), is_retry=False)
+        reader, held = self._monitor.reader, residency.footprint or NO_FILE_YET
+        cards, wanted = held.cards, spec.footprint or NO_FILE_YET
+        if wanted.gpus != len(cards) or (wanted.gpu_bytes > held.gpu_bytes and not residency.is_retry):  # the plan has just changed
+            raise WrongMemoryEstimate(Holding(spec.memory_bytes, spec.footprint), is_retry=residency.is_retry)
+        setup = setup_on(cards, replace(spec.gpu_setup or GpuSetup(), is_retry=residency.is_retry), reader.cards, reader.variable)
+        spec = replace(spec, gpu_setup=setup)
+        if not cards:
+            if spec.footprint not in (None, NO_FILE_YET):
+                log.warning("model_on_cpu", model=spec.name, why="no GPU has enough free memory for one of its layers")
+            self._planner.set_started(spec)
+            return await load(spec)
+        capacities = self._monitor.capacities(cards)
+        await self._monitor.sample()
+        if not residency.is_retry and any(map(lt, self._monitor.capacities(cards), capacities)):  # another program has just taken memory
+            planned = self._sizes.replan(spec.name, is_loaded=False)
+            raise WrongMemoryEstimate(Holding(planned.memory_bytes, planned.footprint), is_retry=False)
+        free_bytes = self._monitor.free_bytes(cards) - self._planner.space.context_bytes
+        setup = with_share(spec, setup, free_bytes, is_whole=self._sizes.is_whole(spec.name))
+        return await self._load_on(residency, replace(spec, gpu_setup=setup), cards, load)
+
+    async def _load_on(
+        self, residency: Residency, spec: ModelSpec, cards: tuple[int, ...], load: Callable[[ModelSpec], Awaitable[LoadedModel]]
+    ) -> LoadedModel:
+        self._planner.set_started(spec)
+        first_line = output.count if (output := self._context.logs.get(spec.name)) else 0
+        usage = ModelGpuUsage(cards, (spec.footprint or NO_FILE_YET).gpu_bytes, partial(self._measured, spec))
+        model = None
+        try:
+            with self._monitor.loading(usage):
+                model = await load(spec)
+            if isinstance(model, InProcess):
+                usage.pid, usage.has_served = model.pid, lambda: model.has_served
+            self._usages[residency.key] = usage
+            await self._monitor.sample()
+        except BaseException as error:
+            with self._monitor.unloading(usage), suppress(UnloadFailed):
+                if model is not None:
+                    await model.close()
+                await self._monitor.wait_released(usage)
+            await self._monitor.sample()
+            if isinstance(error, ModelLoadFailed) and self._is_out_of_memory(error, spec.name, first_line):
+                raise self._after_out_of_memory(residency, spec, cards, error) from error
+            raise
+        self._sizes.replan(spec.name, is_forced=True)  # a retry had its GPUs to itself
+        names = [self._monitor.reader.cards[gpu].name for gpu in cards]
+        log.info("model_on_gpus", model=spec.name, gpus=names, layers=spec.gpu_setup.layers if spec.gpu_setup else 0)
+        return model
+
+    def _measured(self, started: ModelSpec, gpu_bytes: int, is_complete: bool) -> None:  # noqa: FBT001
+        if self._planner.measured(started, gpu_bytes, is_complete=is_complete):
+            self._sizes.replan(started.name)
+
+    def _is_out_of_memory(self, error: ModelLoadFailed, name: str, first_line: int) -> bool:
+        """Return whether a failed load ran out of GPU memory, judging by `error` and the model server's log from line `first_line` on."""
+        output = self._context.logs.get(name)
+        lines = output.of_last_run() if output and output.count > first_line else ()
+        return any(map(_OUT_OF_MEMORY.search, (error.why, *lines)))
+
+    def _after_out_of_memory(self, residency: Residency, spec: ModelSpec, cards: tuple[int, ...], error: ModelLoadFailed) -> Exception:
+        """Handle a model load that ran out of GPU memory: increase the model's memory estimate, and return the exception to raise.
+
+        The first failure gives WrongMemoryEstimate, which makes the worker retry the load. A second failure, or a model too large for the
+        GPUs, gives ModelLoadFailed.
+        """
+        free_bytes, names = self._monitor.free_bytes(cards), ", ".join(self._monitor.reader.cards[gpu].name for gpu in cards)
+        self._planner.ran_out_of_memory(spec, free_bytes)
+        planned = self._sizes.replan(spec.name, is_loaded=False)
+        log.warning("gpu_out_of_memory", model=spec.name, gpus=names, free_bytes=free_bytes, was_retry=residency.is_retry)
+        footprint, space = planned.footprint, self._planner.space
+        if residency.is_retry or footprint is None or footprint.gpu_bytes > space.capacity_of(footprint.gpus):
+            fix = "raise its `size` or `gpus`, or lower its context length or n_gpu_layers"
+            return ModelLoadFailed(spec.name, f"out of memory on {names}, with {format_size(free_bytes)} free; {fix}: {error.why}")
+        # The true size is unknown, so evict all it could need. The rest holds no model, and lets the capacity vary while the retry waits.
+        gpu_bytes = max(footprint.gpu_bytes, space.capacity_of(footprint.gpus) - space.context_bytes // 2)
+        return WrongMemoryEstimate(Holding(planned.memory_bytes, footprint._replace(gpu_bytes=gpu_bytes)), is_retry=True)
+
+    async def close(self, residency: Residency, close: Callable[[], Awaitable[None]]) -> None:
+        """Unload a model through the callback `close`, and wait until its GPU memory is free. Raises UnloadFailed."""
+        if (usage := self._usages.get(residency.key)) is None:
+            await close()
+            return
+        await self._monitor.sample()  # or memory that another program has just taken would look like the model's
+        with self._monitor.unloading(usage):
+            await close()
+            await self._monitor.wait_released(usage)
+        await self._monitor.sample()  # growth that could not be measured was counted as another program's
+
+    def asleep_estimate(self, residency: Residency, spec: ModelSpec) -> Holding | None:
+        """Estimate the memory that a loaded model would use in sleep mode, or return None if sleep is not configured for it.
+
+        Unless the host memory for sleep is configured, all of the model's GPU memory is assumed to move to host RAM.
+        """
+        held, stated_bytes = residency.footprint, sleeping_host_bytes(spec)
+        if held is None or not held.cards or stated_bytes is None:
+            return None
+        gpu_bytes = min(held.gpu_bytes, max(self._planner.space.context_bytes, min(LEFTOVER_BYTES, round(LEFTOVER_SHARE * held.gpu_bytes))))
+        host_bytes = stated_bytes or held.host_bytes + held.gpus * (held.gpu_bytes - gpu_bytes)
+        return _holding(held, gpu_bytes, host_bytes)
+
+    async def sleep(self, residency: Residency, model: Sleepable, expected: Holding) -> Holding:
+        """Put a model in sleep mode, which frees most of its GPU memory. Return the memory that it still uses. Raises EngineFailed."""
+        host_bytes, held = 0, expected.footprint or NO_FILE_YET
+
+        async def sleep() -> None:
+            nonlocal host_bytes
+            host_bytes = await model.sleep()
+
+        gpu_bytes = await self._monitor.shrink(self._usages[residency.key], sleep, held.gpu_bytes)
+        return _holding(held, gpu_bytes, host_bytes or held.host_bytes)
+
+    async def wake(self, residency: Residency, model: Sleepable) -> None:
+        """Wake a sleeping model on its GPUs. Raises EngineFailed."""
+        await self._monitor.grow(self._usages[residency.key], model.wake)
+
+    def ended(self, residency: Residency) -> None:
+        """Stop tracking a model that was unloaded or failed to load, and update the estimate of how much GPU memory its next load needs."""
+        self._usages.pop(residency.key, None)
+        if residency.name in self._catalogue:
+            self._sizes.replan(residency.name)
+
+
+def _holding(placed: Footprint, gpu_bytes: int, host_bytes: int) -> Holding:
+    return Holding(placed.gpus * gpu_bytes + host_bytes, placed._replace(gpu_bytes=gpu_bytes, host_bytes=host_bytes))

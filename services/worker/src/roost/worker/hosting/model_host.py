@@ -1,0 +1,313 @@
+"""Load and unload models as the worker's state machine (`WorkerCore`) directs, with one asyncio task for each model's lifetime."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Callable, Mapping
+from contextlib import asynccontextmanager
+from dataclasses import dataclass, field, replace
+from functools import partial
+
+from roost.cluster.catalogue import ModelSpec
+from roost.cluster.errors import EngineFailed, ModelLoadFailed
+from roost.cluster.memory.pools import Holding, MemoryPool
+from roost.cluster.model_spec import COMMAND, LLAMA_SERVER, engine_kind
+from roost.cluster.worker_state import CacheResult
+from roost.service.telemetry.logs import get_logger
+from roost.worker.core.cache.residency import Cause, Residency, Stage
+from roost.worker.core.effects import Close, Effect, StartLoad
+from roost.worker.core.jobs import Job
+from roost.worker.driver import EffectDriver
+from roost.worker.engines import boundary
+from roost.worker.engines.interface import Adoptable, Engine, LoadedModel, Sleepable, UnloadFailed
+from roost.worker.engines.logs import ModelLogs
+from roost.worker.gpu.devices import WITHOUT_GPUS
+from roost.worker.gpu.shares import on_unified_memory
+from roost.worker.hosting.gpu_loads import GpuLoads, WrongMemoryEstimate
+from roost.worker.hosting.gpu_turns import GpuTurns
+from roost.worker.hosting.model_history import ModelHistory
+from roost.worker.hosting.model_sleep import ModelSleep, SleepSignals
+from roost.worker.metrics import WorkerMetrics
+from roost.worker.tasks import task_scope, until
+
+CLOSE_TIMEOUT_S = 30.0  # killing a child process takes milliseconds. An external engine has its own limits
+UNLOAD_RETRY_S = 10.0
+
+log = get_logger()
+
+
+@dataclass(slots=True)
+class _HostedModel:
+    """A loaded model, and the signals that control the asyncio task that owns the model."""
+
+    spec: ModelSpec
+    end: asyncio.Event = field(default_factory=asyncio.Event)  # set to unload the model
+    closing: asyncio.Future[str] = field(default_factory=lambda: asyncio.get_running_loop().create_future())  # the unload error, or ""
+    model: LoadedModel | None = None
+    sleep: SleepSignals | None = None  # of its latest sleep
+
+    def request_close(self) -> None:
+        self.end.set()
+        if self.sleep is not None:
+            self.sleep.interrupt.set()
+
+
+class ModelHost:
+    """Loads and unloads models when the worker's state machine requests it, and reports each result back."""
+
+    def __init__(
+        self,
+        driver: EffectDriver,
+        engines: Mapping[str, Engine],
+        metrics: WorkerMetrics,
+        *,
+        clock: Callable[[], float],
+        load_timeout_s: float,
+        logs: ModelLogs | None = None,
+    ) -> None:
+        self.logs = logs or ModelLogs()
+        self.gpus: GpuLoads | None = None  # set on a worker with GPUs, before its first load
+        self.hides_gpus = False  # set on a worker that must leave the machine's GPUs alone
+        self.unified_bytes: Callable[[ModelSpec], int] | None = None  # set if the GPU shares RAM: how much a server may take
+        self.on_load_timed: Callable[[ModelSpec], None] = lambda _: None
+        self.history = ModelHistory(metrics, clock)
+        self._turns = GpuTurns()
+        self._driver = driver
+        self._core = driver.core
+        self._engines = engines
+        self._metrics = metrics
+        self._clock = clock
+        self._load_timeout_s = load_timeout_s
+        self._hosted: dict[int, _HostedModel] = {}
+        self._loading: dict[Residency, asyncio.Timeout] = {}
+        self._tasks: asyncio.TaskGroup | None = None
+        driver.add_observer(self._handle_effect)
+
+    @asynccontextmanager
+    async def running(self) -> AsyncIterator[None]:
+        """Allow model loads inside the block, and close all models on exit."""
+        async with task_scope() as tasks:
+            self._tasks = tasks
+            try:
+                yield
+            finally:
+                self._tasks = None
+                for hosted in self._hosted.values():
+                    hosted.request_close()
+
+    @property
+    def is_changing(self) -> bool:
+        """Whether a model is loading or has a GPU to itself. Each such step has its own timeout."""
+        return bool(self._loading) or self._turns.is_busy
+
+    def model(self, job: Job) -> LoadedModel:
+        """Return the loaded model of a running request. Raises EngineFailed if the model has just crashed."""
+        hosted = self._hosted.get(job.lease.residency.key)
+        if hosted is None or hosted.model is None:
+            raise EngineFailed(job.model, "the model was lost", is_model_lost=True)
+        return hosted.model
+
+    def loaded_spec(self, job: Job) -> ModelSpec:
+        """Return the settings with which a running request's model was loaded. The catalogue may have newer ones."""
+        hosted = self._hosted.get(job.lease.residency.key)
+        return self._core.catalogue.get(job.model) if hosted is None else hosted.spec
+
+    def model_of(self, residency: Residency) -> LoadedModel | None:
+        """Return the loaded model of a cache entry, or None if it is not loaded."""
+        hosted = self._hosted.get(residency.key)
+        return None if hosted is None else hosted.model
+
+    def fingerprint(self, job: Job) -> str:
+        """Return the string that identifies the engine, weights and settings of the request's model, or "" until the model is loaded."""
+        hosted = self._hosted.get(job.lease.residency.key)
+        return "" if hosted is None or hosted.model is None else hosted.model.fingerprint
+
+    def fingerprints(self) -> dict[str, str]:
+        """Return each loaded model's fingerprint (the string that identifies its engine, weights and settings), by model name."""
+        return {hosted.spec.name: hosted.model.fingerprint for hosted in self._hosted.values() if hosted.model is not None}
+
+    def mark_lost(self, residency: Residency, why: str, reason: str = "crashed") -> None:
+        """Mark a loaded model as unusable, for example after its server crashed, so that the model is unloaded. Idempotent."""
+        if self._core.lifecycle.lost(residency, self._clock(), Cause(reason, why)):
+            log.warning("model_lost", model=residency.name, why=why)
+        self._driver.dispatch()
+
+    async def wait_closed(self, residency: Residency) -> None:
+        """Wait until a closing model's memory is free. Raises EngineFailed if its server does not unload it."""
+        if why := await asyncio.shield(self._hosted[residency.key].closing):
+            raise EngineFailed(residency.name, f"it was not unloaded: {why}")
+
+    def resize(self, spec: ModelSpec) -> None:
+        """Change the memory reserved for a model to the amount in `spec`. This may evict other models."""
+        self._core.lifecycle.resize(spec.name, Holding(spec.memory_bytes, spec.footprint), self._clock())
+        self._driver.dispatch()
+
+    def shed_memory(self, name: str) -> None:
+        """Stop a model's server once its running requests have ended. Its queued requests wait for a new server."""
+        residency = self._core.cache.get(name)
+        if residency is None or residency.stage is not Stage.READY or residency.is_fixed:
+            return
+        if residency.is_in_use or self._core.cache.find(name) is not CacheResult.HIT:
+            self._core.lifecycle.restart_when_free(residency, self._clock())
+        else:
+            self._core.commands.unload(name, self._clock(), Cause("low_memory"))
+        self._driver.dispatch()
+
+    def discount_download(self, name: str, seconds: float) -> None:
+        """Take time that a starting server spent downloading out of its load time, and add it to the load's timeout."""
+        for residency, timeout in self._loading.items():
+            if residency.name == name and not timeout.expired():
+                residency.load_started_at += seconds
+                timeout.reschedule((timeout.when() or 0.0) + seconds)
+
+    def set_pools(self, pools: tuple[MemoryPool, ...]) -> None:
+        """Pass newly measured host RAM and GPU memory capacities to the worker's model cache."""
+        self._core.lifecycle.set_pools(pools, self._clock())
+        self._driver.dispatch()
+
+    # --- effects ----------------------------------------------------------------------------------
+
+    def _handle_effect(self, effect: Effect) -> None:
+        match effect:
+            case StartLoad(residency):
+                self._start(residency)
+            case Close(residency):
+                self._hosted[residency.key].request_close()
+
+    def _start(self, residency: Residency) -> None:
+        if (sleeper := self._hosted.get(residency.key)) is not None and sleeper.sleep is not None:
+            sleeper.sleep.interrupt.set()
+            return
+        if self._tasks is None:
+            self._core.lifecycle.failed(residency, ModelLoadFailed(residency.name, "the worker is stopping"), self._clock())
+            return
+        hosted = self._hosted[residency.key] = _HostedModel(self._core.catalogue.get(residency.name))
+        self._tasks.create_task(self._run_model(residency, hosted), name=f"model {residency.name}")
+
+    async def _run_model(self, residency: Residency, hosted: _HostedModel) -> None:
+        """Load the model, wait until the model is unloaded or crashes, then release its memory."""
+        try:
+            hosted.model = await until(hosted.end, self._load(residency, hosted.spec))
+        except WrongMemoryEstimate as needs:
+            self._remove(residency, hosted)
+            self._core.lifecycle.requeue(residency, needs.holding, self._clock(), is_retry=needs.is_retry)
+            self._driver.dispatch()
+            return
+        except ModelLoadFailed as error:
+            self._metrics.load_ended(residency.name, is_ok=False, seconds=0.0)
+            log.warning("model_load_failed", model=residency.name, why=error.why)
+            self.history.load_failed(residency, error.why)
+            self._remove(residency, hosted)
+            self._core.lifecycle.failed(residency, error, self._clock())
+            self._ended(residency)
+            return
+        if (model := hosted.model) is not None:
+            is_timed = not (isinstance(model, Adoptable) and model.was_resident)
+            can_sleep = isinstance(model, Sleepable) and model.can_sleep
+            asleep = self.gpus.asleep_estimate(residency, hosted.spec) if self.gpus is not None and can_sleep else None
+            self.history.loaded(residency, model.max_parallel)
+            self._core.lifecycle.loaded(residency, model.max_parallel, self._clock(), is_timed=is_timed, asleep=asleep)
+            if is_timed:
+                self.on_load_timed(hosted.spec)
+            self._driver.dispatch()
+            await self._hold_then_close(residency, hosted, model)
+        self._remove(residency, hosted)
+        if residency.stage is Stage.LOADING:  # it failed to wake, so its requests wait for a new server
+            spec = self._core.catalogue.get(residency.name)
+            self._core.lifecycle.requeue(residency, Holding(spec.memory_bytes, spec.footprint), self._clock(), is_retry=False)
+        else:
+            if model is not None or residency.is_evicted:
+                self.history.unloaded(residency)
+            self._core.lifecycle.closed(residency, self._clock())
+        self._ended(residency)
+
+    def _ended(self, residency: Residency) -> None:
+        if self.gpus is not None:
+            self.gpus.ended(residency)
+        self._driver.dispatch()
+
+    @asynccontextmanager
+    async def _turn(self, residency: Residency, spec: ModelSpec, *, is_start: bool = False) -> AsyncIterator[None]:
+        """Wait until no other model is changing the memory of this model's GPUs. The time of a load or wake (`is_start`) begins then."""
+        cards = residency.footprint.cards if residency.footprint else ()
+        if self.unified_bytes is not None and spec.engine in (COMMAND, LLAMA_SERVER) and spec.gpus != 0:
+            cards = (0,)
+        async with self._turns.take(cards):
+            if cards and is_start:
+                residency.load_started_at = self._clock()
+            yield
+
+    async def _load(self, residency: Residency, spec: ModelSpec) -> LoadedModel:
+        async with self._turn(residency, spec, is_start=True):
+            return await self._load_now(residency, spec)
+
+    async def _load_now(self, residency: Residency, spec: ModelSpec) -> LoadedModel:
+        started = self._clock()
+        engine = self._engines.get(spec.engine)
+        if engine is None:
+            raise ModelLoadFailed(spec.name, f"this worker has no engine named {spec.engine}")
+        if self.hides_gpus:
+            spec = replace(spec, gpu_setup=WITHOUT_GPUS)
+        elif self.unified_bytes is not None:
+            spec = on_unified_memory(spec, self.unified_bytes(spec))
+        try:
+            async with asyncio.timeout(self._load_timeout_s) as self._loading[residency]:
+                load = partial(boundary.load, engine)
+                model = await (load(spec) if self.gpus is None else self.gpus.load(residency, spec, load))
+        except TimeoutError:
+            why, output = f"the load timed out after {self._load_timeout_s:g} s (--load-timeout)", self.logs.get(spec.name)
+            raise ModelLoadFailed(spec.name, why if output is None else output.with_last_lines(why)) from None
+        finally:
+            del self._loading[residency]
+        elapsed_s = self._clock() - started
+        self._metrics.load_ended(residency.name, is_ok=True, seconds=elapsed_s)
+        log.info("model_loaded", model=residency.name, elapsed_s=round(elapsed_s, 3), size_bytes=residency.size_bytes)
+        return model
+
+    async def _hold_then_close(self, residency: Residency, hosted: _HostedModel, model: LoadedModel) -> None:
+        """Wait until the model must be unloaded or has crashed, then close it. Return once its memory is free, or the worker stops."""
+        while True:
+            if (why := await until(hosted.end, boundary.wait_lost(model, residency.name))) is not None:
+                self.mark_lost(residency, why)
+            if residency.awake is not None and await self._sleep_then_wake(residency, hosted, model):
+                continue
+            while (failure := await self._close(residency, hosted.spec, model)) is not None and self._tasks is not None:
+                log.warning("model_unload_failed", model=residency.name, why=str(failure))
+                hosted.closing.set_result(str(failure))
+                hosted.closing, hosted.end = asyncio.get_running_loop().create_future(), asyncio.Event()
+                self._core.lifecycle.close_failed(residency, self._clock(), is_usable=failure.is_usable)
+                self._driver.dispatch()
+                if failure.is_usable:
+                    asyncio.get_running_loop().call_later(UNLOAD_RETRY_S, self._allow_eviction, residency)
+                    break
+                await until(hosted.end, asyncio.sleep(UNLOAD_RETRY_S))
+            else:
+                return
+
+    async def _sleep_then_wake(self, residency: Residency, hosted: _HostedModel, model: LoadedModel) -> bool:
+        if self.gpus is None or self._tasks is None:
+            return False
+        hosted.end = asyncio.Event()
+        hosted.sleep = SleepSignals(hosted.end)
+        turn = partial(self._turn, residency, hosted.spec)
+        sleep = ModelSleep(self._driver, self.gpus, clock=self._clock, timeout_s=self._load_timeout_s, turn=turn)
+        return await sleep.sleep_then_wake(residency, model, hosted.sleep, self.history)
+
+    async def _close(self, residency: Residency, spec: ModelSpec, model: LoadedModel) -> UnloadFailed | None:
+        try:
+            async with self._turn(residency, spec), asyncio.timeout(None if engine_kind(spec.engine).is_external else CLOSE_TIMEOUT_S):
+                close = partial(boundary.close, model, spec.name)
+                await (close() if self.gpus is None else self.gpus.close(residency, close))
+        except TimeoutError:
+            log.warning("model_close_stuck", model=spec.name, timeout_s=CLOSE_TIMEOUT_S)
+        except UnloadFailed as failure:
+            return failure
+        return None
+
+    def _allow_eviction(self, residency: Residency) -> None:
+        self._core.lifecycle.allow_eviction(residency, self._clock())
+        self._driver.dispatch()
+
+    def _remove(self, residency: Residency, hosted: _HostedModel) -> None:
+        del self._hosted[residency.key]
+        hosted.closing.set_result("")

@@ -1,0 +1,166 @@
+"""gRPC handlers of roost.v1.Worker."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterable, Callable, Iterable
+from contextlib import AbstractContextManager, aclosing, nullcontext
+
+import grpc
+
+from roost.cluster.errors import InvalidField
+from roost.cluster.names import check_model_name
+from roost.scheduler.admin.codec import grace_from_wire
+from roost.service.auth.callers import caller_name
+from roost.service.codec.workers import catalogue_model_to_wire, model_to_wire, state_to_wire
+from roost.service.process.request_memory import RequestMemory
+from roost.service.telemetry.tracing import Spans
+from roost.v1 import worker_pb2, worker_pb2_grpc
+from roost.worker.control.log_reader import LogReader
+from roost.worker.control.reporter import Reporter
+from roost.worker.conversations.transfer import ConversationTransfer
+from roost.worker.execution.kv_transfer import KvTransfer
+from roost.worker.execution.runtime import Runtime
+from roost.worker.hosting.model_history import commanded_by
+from roost.worker.model_files.peers.file_server import FileServer
+from roost.worker.requests.generation import GenerationRequest
+from roost.worker.requests.memory import memory_of
+from roost.worker.requests.tenancy import TenantResolver
+from roost.worker.rpc.codec import CACHE_RESULTS, forward_request_from_wire, generation_id_from_wire, generation_request_from_wire
+from roost.worker.rpc.delivery import Deliveries, Write
+from roost.worker.rpc.spans import generation_spans
+
+
+class WorkerServicer(worker_pb2_grpc.WorkerServicer):
+    """Decodes each RPC, calls the runtime and encodes the result. Also enforces the request memory limit."""
+
+    def __init__(  # noqa: PLR0913 - one component for each group of RPCs
+        self,
+        runtime: Runtime,
+        reporter: Reporter,
+        deliveries: Deliveries,
+        kv_transfer: KvTransfer,
+        *,
+        claims: Callable[[], Iterable[worker_pb2.ServerClaim]],
+        files: FileServer,
+        conversations: ConversationTransfer,
+        request_memory_bytes: int,
+        spans: Spans,
+        tenants: TenantResolver,
+    ) -> None:
+        self._runtime = runtime
+        self._reporter = reporter
+        self._deliveries = deliveries
+        self._kv_transfer = kv_transfer
+        self._claims = claims
+        self._files = files
+        self._conversations = conversations
+        self._logs = LogReader(runtime.host.logs, runtime.core.catalogue)
+        self._spans = spans
+        self._tenants = tenants
+        self._request_memory = RequestMemory(request_memory_bytes)
+
+    async def Generate(  # type: ignore[override]  # uses context.write, which the stubs do not model
+        self,
+        request: worker_pb2.GenerateRequest,
+        context: grpc.aio.ServicerContext[worker_pb2.GenerateRequest, worker_pb2.GenerateResponse],
+    ) -> None:
+        with self._runtime.count_rejections(request.model, request.decision_id):
+            generation = generation_request_from_wire(request, None, self._tenants.resolve(request, context.peer))
+            held = self._request_memory.holding(*memory_of(generation))
+        parent = request.traceparent
+        del request  # free the duplicate of the prompt
+        with held, self._traced(generation, parent, context.write) as write:
+            await self._deliveries.deliver(generation, write)
+
+    async def Forward(  # type: ignore[override]  # as Generate
+        self,
+        request: worker_pb2.ForwardRequest,
+        context: grpc.aio.ServicerContext[worker_pb2.ForwardRequest, worker_pb2.GenerateResponse],
+    ) -> None:
+        envelope = request.envelope
+        with self._runtime.count_rejections(envelope.model, envelope.decision_id):
+            generation = forward_request_from_wire(request, self._tenants.resolve(envelope, context.peer))
+            held = self._request_memory.holding(*memory_of(generation))
+        parent = envelope.traceparent
+        del request, envelope  # free the duplicate of the body
+        with held, self._traced(generation, parent, context.write) as write:
+            await self._deliveries.deliver(generation, write)
+
+    def _traced(self, generation: GenerationRequest, parent: str, write: Write) -> AbstractContextManager[Write]:
+        return generation_spans(self._spans, generation, parent, write) if parent else nullcontext(write)
+
+    async def LoadModel(
+        self, request: worker_pb2.WorkerLoadModelRequest, context: grpc.ServicerContext
+    ) -> worker_pb2.WorkerLoadModelResponse:
+        name = check_model_name(request.model)
+        try:
+            result = await self._runtime.load(name, is_pinned=request.pin, cause=commanded_by(caller_name()))
+        except asyncio.CancelledError:  # the caller disconnected
+            self._runtime.cancel_load(name)
+            raise
+        return worker_pb2.WorkerLoadModelResponse(cache_result=CACHE_RESULTS[result.cache_result], elapsed_s=result.elapsed_s)
+
+    async def UnloadModel(
+        self, request: worker_pb2.WorkerUnloadModelRequest, context: grpc.ServicerContext
+    ) -> worker_pb2.WorkerUnloadModelResponse:
+        was_resident = await self._runtime.unload(
+            check_model_name(request.model), when_free=request.when_free, cause=commanded_by(caller_name())
+        )
+        return worker_pb2.WorkerUnloadModelResponse(was_resident=was_resident)
+
+    async def ListModels(self, request: worker_pb2.ListModelsRequest, context: grpc.ServicerContext) -> worker_pb2.ListModelsResponse:
+        resident = self._reporter.state().models
+        return worker_pb2.ListModelsResponse(
+            catalogue=map(catalogue_model_to_wire, self._runtime.core.catalogue_models()),
+            resident=[model_to_wire(resident[name]) for name in sorted(resident)],
+        )
+
+    async def GetState(self, request: worker_pb2.GetStateRequest, context: grpc.ServicerContext) -> worker_pb2.GetStateResponse:
+        return worker_pb2.GetStateResponse(
+            report=state_to_wire(self._reporter.state()), fingerprints=self._runtime.host.fingerprints(), server_claims=self._claims()
+        )
+
+    async def Drain(self, request: worker_pb2.DrainRequest, context: grpc.ServicerContext) -> worker_pb2.DrainResponse:
+        return worker_pb2.DrainResponse(unfinished=self._runtime.drain(resume=request.resume, grace_s=grace_from_wire(request)))
+
+    async def ExportState(  # type: ignore[override]  # uses context.write, which the stubs do not model
+        self,
+        request: worker_pb2.ExportStateRequest,
+        context: grpc.aio.ServicerContext[worker_pb2.ExportStateRequest, worker_pb2.ExportStateResponse],
+    ) -> None:
+        await self._kv_transfer.send(generation_id_from_wire(request.generation_id), context.write)
+
+    async def ExportConversation(  # type: ignore[override]  # as ExportState
+        self,
+        request: worker_pb2.ExportConversationRequest,
+        context: grpc.aio.ServicerContext[worker_pb2.ExportConversationRequest, worker_pb2.ExportConversationResponse],
+    ) -> None:
+        await self._conversations.send(request, lambda part: context.write(worker_pb2.ExportConversationResponse(part=part)))
+
+    async def ImportConversation(
+        self, request_iterator: AsyncIterable[worker_pb2.ImportConversationRequest], context: grpc.ServicerContext
+    ) -> worker_pb2.ImportConversationResponse:
+        async with aclosing(request.part async for request in request_iterator) as parts:
+            try:
+                await self._conversations.receive(parts)
+            except TimeoutError:
+                raise InvalidField("part", "did not arrive in time") from None
+        return worker_pb2.ImportConversationResponse()
+
+    async def FindFile(self, request: worker_pb2.FindFileRequest, context: grpc.ServicerContext) -> worker_pb2.FindFileResponse:
+        return self._files.find(request.key)
+
+    async def CopyFile(  # type: ignore[override]  # as ExportState
+        self,
+        request: worker_pb2.CopyFileRequest,
+        context: grpc.aio.ServicerContext[worker_pb2.CopyFileRequest, worker_pb2.CopyFileResponse],
+    ) -> None:
+        await self._files.send(request, context.write)
+
+    async def GetLogs(  # type: ignore[override]  # as ExportState
+        self,
+        request: worker_pb2.GetLogsRequest,
+        context: grpc.aio.ServicerContext[worker_pb2.GetLogsRequest, worker_pb2.GetLogsResponse],
+    ) -> None:
+        await self._logs.send(request, context.write)
