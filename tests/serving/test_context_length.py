@@ -6,11 +6,11 @@ import pytest
 from engine_subjects import needs_cyllama, needs_xllamacpp
 from example_cluster import ONE_AT_A_TIME, WORKER, example_cluster, needs, ok
 from installed_servers import SEARCH_PATH, eventually
+from planning import estimate_file_memory, planned_spec
 from tiny_gguf import write_tiny_gguf
 
 from roost.cluster.catalogue import parse_catalogue
 from roost.v1 import worker_pb2
-from roost.worker.plans.memory import MemoryPlan, estimate_file_memory
 
 pytestmark = [pytest.mark.slow, needs_xllamacpp]
 TRAINED = 12_288
@@ -31,7 +31,7 @@ def letters(tokens):
 
 
 def default_spec(file):
-    return MemoryPlan(lambda _: file, 10**9)(parse_catalogue(entry(file), "").get("m"))
+    return planned_spec(parse_catalogue(entry(file), "").get("m"), file)
 
 
 def complete(roost, tokens, model="m", **fields):

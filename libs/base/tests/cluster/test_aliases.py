@@ -63,7 +63,9 @@ def test_a_bad_alias_is_reported_with_its_key_and_line(text: str, error_text: st
 
 def test_a_removed_model_that_is_still_in_use_releases_its_aliases() -> None:
     live = LiveCatalogue(parse_catalogue(f'[models.old]\n{ENTRY}aliases = ["chat"]', "models.toml"))
-    live.replace_with(parse_catalogue(f'[models.new]\n{ENTRY}aliases = ["chat"]', "models.toml"), keep=["old"])
+    entries = parse_catalogue(f'[models.new]\n{ENTRY}aliases = ["chat"]', "models.toml")
+    live.put(entries.get("new"))
+    live.set_names(entries)
     assert (live.get("chat").name, live.get("old").name) == ("new", "old")
 
 

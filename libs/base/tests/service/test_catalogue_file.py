@@ -87,8 +87,8 @@ def test_a_changed_file_is_compared_by_name(tmp_path: Path) -> None:
     found, changes = file.read()
     assert changes == CatalogueChanges(added=("d",), removed=("a",), changed=("b",))
     assert len(file.catalogue) == 3
-    file.apply(found, keep=["a", "never-there"])
-    assert list(file.catalogue.names) == ["a", "b", "c", "d"]
+    file.apply(found)
+    assert list(file.catalogue.names) == list(found.names)
     assert file.catalogue.get("b").size_bytes == 41_000_000
     assert file.read()[1] == CatalogueChanges(removed=("a",))
     assert not CatalogueFile(path, "X").read()[1]

@@ -3,6 +3,7 @@
 import asyncio
 import errno
 from contextlib import AsyncExitStack
+from types import SimpleNamespace
 
 import grpc
 import pytest
@@ -70,6 +71,7 @@ async def following(tmp_path, monkeypatch):
     async def apply(entries):
         applied.append([entry.name for entry in entries])
 
+    user = SimpleNamespace(apply=apply, receipt=admin_pb2.ConfigReceipt)
     monkeypatch.setattr(module, "SAVE_RETRY_S", 0.02)
     coordinators, addresses, applied = (StandInCoordinator(), StandInCoordinator()), [], []
     async with AsyncExitStack() as cleanup:
@@ -78,7 +80,7 @@ async def following(tmp_path, monkeypatch):
             addresses.append(f"127.0.0.1:{server.add_insecure_port('127.0.0.1:0')}")
             await server.start()
             cleanup.push_async_callback(server.stop, 0)
-        task = asyncio.create_task(ConfigFollower(addresses, None, tmp_path).run(admin_pb2.Subscriber(role="gateway", name="g"), apply))
+        task = asyncio.create_task(ConfigFollower(addresses, None, tmp_path).run(admin_pb2.Subscriber(role="gateway", name="g"), user))
         yield *coordinators, applied
         task.cancel()
         await asyncio.wait([task])

@@ -12,8 +12,10 @@ import tiny_gguf
 from engine_subjects import llamacpp_spec, needs_cyllama, needs_xllamacpp
 from hypothesis import given
 from hypothesis import strategies as st
+from planning import estimate_file_memory, planned_spec
 
 from roost.cluster.catalogue import Catalogue, LiveCatalogue, ModelSpec, parse_catalogue
+from roost.worker.control.model_sizes import ModelSizes
 from roost.worker.engines.context import EngineContext
 from roost.worker.engines.gguf.header import Array, BadGguf, Header, read_header, read_shape, shards_of
 from roost.worker.engines.gguf.memory import MemoryNeeds, estimate_memory, kv_cache_bytes
@@ -22,7 +24,9 @@ from roost.worker.engines.llama_server.engine import LlamaServerModel
 from roost.worker.engines.llamacpp.engine import LlamaCppModel
 from roost.worker.engines.registry import build_engines
 from roost.worker.model_files.store.model_store import ModelStore
-from roost.worker.plans.memory import MemoryPlan, estimate_file_memory, fit_to_budget
+from roost.worker.plans.facts import Machine
+from roost.worker.plans.memory import fit_to_budget
+from roost.worker.plans.model_plans import ModelPlans
 
 MB = 1_000_000
 NEEDS = MemoryNeeds(weights=253 * MB, context=300 * MB, process=95 * MB)
@@ -30,6 +34,14 @@ NEEDS = MemoryNeeds(weights=253 * MB, context=300 * MB, process=95 * MB)
 
 def spec(**changes: object) -> ModelSpec:
     return llamacpp_spec(Path("/m.gguf"), **{"size_bytes": 0, "max_parallel": 8, **changes})
+
+
+def plans_of(entries, folder):
+    catalogue, machine = LiveCatalogue(), Machine(10**9, 10**9)
+    plans = ModelPlans(catalogue, ModelStore(catalogue, folder), ModelSizes(folder, machine, lambda _: None), machine)
+    for entry in entries:
+        plans.set_entry(entry)
+    return plans
 
 
 def shape(**values: Array | int) -> Header:
@@ -116,22 +128,22 @@ engine = "llamacpp"
 source = "path:later.gguf"
 limits = {{ context_tokens = 256 }}
 """
-    catalogue = LiveCatalogue(parse_catalogue(text, "models.toml"))
-    catalogue.complete_with(MemoryPlan(ModelStore(catalogue, tmp_path).existing_file, 10**9))
+    plans = plans_of(parse_catalogue(text, "models.toml"), tmp_path)
+    catalogue = plans.catalogue
     here = catalogue.get("here")
     assert here.size_bytes == tiny.stat().st_size
     assert here.memory_bytes == estimate_file_memory(tiny, here).total(2)
     assert [model.size_bytes for model in catalogue.catalogue_models()] == [here.memory_bytes]
     assert catalogue.get("later").memory_bytes == 0
     (tmp_path / "later.gguf").write_bytes(tiny.read_bytes())
+    plans.check_files("later")
     assert catalogue.get("later").size_bytes == tiny.stat().st_size
     assert [spec.name for spec in catalogue] == ["here", "later"]
 
 
 def test_the_default_context_is_the_training_context(tiny: Path) -> None:
-    plan = MemoryPlan(lambda _: tiny, 10**9)
     stated = [ModelSpec("m", "llama-server", f"path:{tiny}"), llamacpp_spec(tiny, context_tokens=4096)]
-    assert [plan(entry).context_tokens for entry in stated] == [tiny_gguf.CONTEXT_TOKENS, 4096]
+    assert [planned_spec(entry, tiny).context_tokens for entry in stated] == [tiny_gguf.CONTEXT_TOKENS, 4096]
 
 
 def test_a_context_is_shortened_to_leave_memory_for_its_process(tiny: Path) -> None:
@@ -139,16 +151,16 @@ def test_a_context_is_shortened_to_leave_memory_for_its_process(tiny: Path) -> N
     whole = estimate_file_memory(tiny, entry).total(1)
     for share in (0.80, 0.85, 0.90, 0.95, 0.99):
         budget = int(share * whole)
-        planned = MemoryPlan(lambda _, tiny=tiny: tiny, budget)(entry)  # type: ignore[misc]
+        planned = planned_spec(entry, tiny, budget)
         assert estimate_file_memory(tiny, planned).total(1) <= 1.08 * budget
         assert (planned.context_tokens < 8192) == (whole > 1.08 * budget)
-    assert MemoryPlan(lambda _: tiny, whole)(entry).context_tokens == 8192
+    assert planned_spec(entry, tiny, whole).context_tokens == 8192
 
 
 def test_an_invalid_file_leaves_the_entry_unchanged(tmp_path: Path) -> None:
     (tmp_path / "m.gguf").write_bytes(b"GGUF")
     entry = llamacpp_spec(tmp_path / "m.gguf")
-    assert MemoryPlan(ModelStore(Catalogue(), tmp_path).existing_file, MB)(entry) == entry
+    assert plans_of([entry], tmp_path)[entry.name].spec == entry
 
 
 @needs_cyllama

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import asyncio
 from pathlib import Path
 
 import pytest
+from foreground import eventually
 from grpc.aio import AioRpcError
 from hang_timeout import HANG_TIMEOUT_S
 from steered_engine import SteeredEngine
@@ -47,7 +49,7 @@ async def test_an_added_model_is_reported_and_served(models: Path) -> None:
         assert len(peer.streams) == 1
 
 
-async def test_an_idle_model_that_was_removed_or_changed_is_unloaded(models: Path) -> None:
+async def test_an_idle_model_is_unloaded_if_it_was_removed_and_restarted_if_it_was_changed(models: Path) -> None:
     engine = SteeredEngine()
     async with listening() as (peer, port), serving(settings_for(models=models, coordinator_port=port), engine) as (running, _):
         await running.runtime.load("a")
@@ -55,12 +57,10 @@ async def test_an_idle_model_that_was_removed_or_changed_is_unloaded(models: Pat
         write(models, entry("b", "30MB"))
         await running.reload()
         await until_catalogue(peer, "b")
-        assert engine.memory_mb == 0
-        await running.runtime.load("b")
-        assert engine.memory_mb == 30
+        await peer.until_reported(lambda _: engine.memory_mb == 30 and running.runtime.core.cache.pinned_bytes == 30_000_000)
 
 
-async def test_a_busy_model_that_was_removed_stays_until_it_is_unloaded(models: Path) -> None:
+async def test_a_busy_model_that_was_removed_stays_until_its_requests_have_ended(models: Path) -> None:
     engine = SteeredEngine()
     async with serving(settings_for(models=models), engine) as (running, stub):
         engine.hold_tokens()
@@ -71,9 +71,8 @@ async def test_a_busy_model_that_was_removed_stays_until_it_is_unloaded(models: 
         await running.reload()
         engine.let_tokens()
         assert [event.WhichOneof("event") async for event in events][-2:] == ["token", "completion"]
-        assert await running.runtime.unload("a")
-        await running.reload()
-        assert running.runtime.core.catalogue.names == ("b",)
+        await asyncio.to_thread(eventually, lambda: running.runtime.core.catalogue.names == ("b",))
+        assert engine.memory_mb == 0
 
 
 async def test_a_mistake_in_the_file_changes_nothing(models: Path) -> None:

@@ -12,7 +12,7 @@ from roost.cluster.model_spec import engine_kind, engine_names
 from roost.cluster.models import toml_entries
 from roost.cluster.models.distribution import NotData
 from roost.service.catalogue_file import CatalogueFile
-from roost.worker.control.cluster_models import ClusterModels
+from roost.worker.control.entry_check import EntryCheck
 from roost.worker.engines.command.command_line import template_of
 from roost.worker.engines.command.presets import PRESETS
 from roost.worker.settings import WorkerSettings
@@ -70,8 +70,7 @@ def take(tmp_path):
     (own := tmp_path / "own.toml").write_text("".join(f'[presets."{name}"]\nprogram = "/opt/server"\n' for name in PRESETS))
 
     def take(*entries, name="m", **flags):
-        file = CatalogueFile(own, "", worker="w")
-        ClusterModels(WorkerSettings(models=own, models_dir=models, state_dir=tmp_path / "state", **flags), file)
+        file = CatalogueFile(own, "", worker="w", check=EntryCheck(WorkerSettings(models=own, models_dir=models, **flags)))
         names = [*(f"base-{number}" for number in range(len(entries) - 1)), name]
         file.distribute([ConfigEntry("model", each, json.dumps(entry)) for each, entry in zip(names, entries, strict=True)])
         catalogue, _ = file.read()

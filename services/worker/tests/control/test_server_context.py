@@ -33,7 +33,7 @@ def test_the_scheduler_lists_what_any_worker_has_learned(*, is_own: bool) -> Non
     worker, known = LiveCatalogue(written), KnownModels(written.catalogue_models() if is_own else ())
     known.share(worker.as_reported(lambda _: 0.0), None)  # another worker, which has not checked the model
     assert [worker.set_server_context(spec, 8192) for spec in (LIMITED, REMOTE, REMOTE)] == [False, True, False]
-    worker.replace_with(written)
+    worker.set_names(written)
     shared = known.share(worker.as_reported(lambda _: 0.0), None)
     assert {name: model.context_tokens for name, model in known.union().items()} == {"limited": 100, "remote": 8192}
     assert worker.get("remote") == REMOTE

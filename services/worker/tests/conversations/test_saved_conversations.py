@@ -27,7 +27,9 @@ from tiny_gguf import TINY_KINDS, write_tiny_gguf
 
 from roost.placement.queueing.fairness import Tenant
 from roost.relay.messages import HttpChunk, HttpRequest
-from roost.worker.conversations import files, slot_calls, slots, store, transfer
+from roost.worker.conversations import files, store, transfer
+from roost.worker.engines.slots import calls as slot_calls
+from roost.worker.engines.slots import server_slots as slots
 from roost.worker.requests.generation import GenerationRequest
 
 pytestmark = [needs_xllamacpp, pytest.mark.slow]

@@ -6,15 +6,17 @@ from types import SimpleNamespace
 import pytest
 
 from roost.cluster.model_spec import ModelSpec
-from roost.worker.plans.gpu_placement import GpuPlanner
+from roost.worker.plans.facts import Facts
+from roost.worker.plans.gpu_placement import place_on_gpus, uses_gpu
+from roost.worker.plans.layouts import GpuSpace
 
 
 def planned(command, size, **keys):
     """Return the footprint on 3 GPUs that each hold 95 bytes of weights, or None on the CPU."""
     card = SimpleNamespace(total_bytes=100, context_bytes=5, margin_bytes=0, is_mig=False)
-    planner = GpuPlanner([card] * 3, lambda _: None, is_builtin_on_gpu=True)
+    space = GpuSpace.of([card] * 3, runs_builtin=True)
     spec = ModelSpec("m", "command", "", command=(*shlex.split(command), "{port}"), **keys)
-    return planner.plan(spec, size).footprint if planner.uses_gpu(spec) else None
+    return place_on_gpus(spec, Facts(), space, size, 0, is_whole=False).footprint if uses_gpu(spec, space) else None
 
 
 @pytest.mark.parametrize(

@@ -99,6 +99,7 @@ class SteeredModel:
     async def close(self) -> None:
         if self._engine.close_fails_with is not None:
             raise self._engine.close_fails_with
+        await asyncio.sleep(self._engine.close_s)
         self.is_closed = True
         self._engine.memory_mb -= self.spec.size_bytes // MB
         self._engine.wake()
@@ -128,6 +129,7 @@ class SteeredEngine:
         self.breaks_at: int | None = None
         self.breaks_with: Exception | None = None
         self.close_fails_with: Exception | None = None
+        self.close_s = 0.002  # a real close takes time, during which requests arrive
         self.is_silent = False
         self.exports_kv_cache = False
         self.delta = ""

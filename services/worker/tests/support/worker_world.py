@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import time
 from collections.abc import AsyncIterator, Callable
 from contextlib import aclosing, asynccontextmanager
 from dataclasses import dataclass, field
@@ -14,16 +13,17 @@ from prometheus_client import CollectorRegistry
 from steered_engine import MB, SteeredEngine, catalogue_of
 
 from roost.cluster.catalogue import Catalogue
+from roost.service.catalogue_file import CatalogueFile
 from roost.v1 import worker_pb2, worker_pb2_grpc
 from roost.worker.app import RunningWorker, worker
-from roost.worker.core.worker_core import Capacity, WorkerCore
-from roost.worker.driver import EffectDriver
+from roost.worker.control.assembly import Surroundings, WorkerModels
+from roost.worker.control.cluster_models import ClusterEntries
+from roost.worker.control.entry_check import EntryCheck
 from roost.worker.engines.interface import Exported
 from roost.worker.execution.runtime import Runtime
-from roost.worker.hosting.model_host import ModelHost
+from roost.worker.gpu.discovery import FoundGpus
 from roost.worker.metrics import WorkerMetrics
 from roost.worker.requests.generation import AcceptedEvent, CompletedEvent, GenerationEvent, GenerationRequest, NumberedToken
-from roost.worker.requests.preflight import PreflightChecks
 from roost.worker.settings import WorkerSettings
 
 BESIDE = ("progress", "started")
@@ -61,16 +61,15 @@ async def world(
 ) -> AsyncIterator[World]:
     """Create a runtime with a steered engine. The default is models a, b and c of 40 MB each in 100 MB of memory."""
     registry = CollectorRegistry()
-    metrics = WorkerMetrics(registry)
-    engine = SteeredEngine(max_parallel=max_parallel)
-    capacity = Capacity(budget_mb * MB, slots, queue_capacity)
-    core = WorkerCore("worker-1", catalogue or catalogue_of(a=40, b=40, c=40), capacity, unmeasured_load_s=engine.expected_load_s)
-    driver = EffectDriver(core)
-    host = ModelHost(driver, {"simulated": engine}, metrics, clock=time.monotonic, load_timeout_s=load_timeout_s)
-    runtime = Runtime(driver, host, PreflightChecks({"simulated": engine}, clock=time.monotonic), metrics, clock=time.monotonic)
+    metrics, engine = WorkerMetrics(registry), SteeredEngine(max_parallel=max_parallel)
+    limits = {"memory": budget_mb * MB, "slots": slots, "queue_capacity": queue_capacity, "load_timeout_s": load_timeout_s}
+    settings = settings_for(**limits, eviction="lru")
+    file = CatalogueFile(None, "", default=lambda: catalogue or catalogue_of(a=40, b=40, c=40))
+    around = Surroundings(FoundGpus(), None, metrics, lambda _: None, tuple)
+    runtime = WorkerModels(settings, ClusterEntries(settings, file, EntryCheck(settings)), {"simulated": engine}, around).runtime
     made = World(runtime, engine, metrics, registry)
     runtime.subscribe(made.changed.set)
-    async with host.running():
+    async with runtime.host.running():
         yield made
 
 

@@ -14,7 +14,8 @@ from roost.service.catalogue_file import read_catalogue
 from roost.service.process.startup import CannotStart
 from roost.worker.gpu.devices import GpuDevice, setup_on
 from roost.worker.gpu.discovery import FoundGpus, find_gpus
-from roost.worker.plans.gpu_placement import GpuPlanner
+from roost.worker.plans.gpu_placement import uses_gpu
+from roost.worker.plans.layouts import GpuSpace
 
 _NO_GPU = WorkerGpus(share=0)
 
@@ -85,8 +86,8 @@ def _read_models(models: Path | None) -> list[ModelSpec]:
 def _gpu_models(specs: Sequence[ModelSpec], found: FoundGpus) -> list[ModelSpec]:
     if found.reader is None:
         return [spec for spec in specs if found.is_builtin_on_gpu and spec.engine == LLAMA_SERVER and spec.gpus != 0]
-    planner = GpuPlanner(found.reader.cards, lambda _: None, is_builtin_on_gpu=found.is_builtin_on_gpu)
-    return list(filter(planner.uses_gpu, specs))
+    space = GpuSpace.of(found.reader.cards, runs_builtin=found.is_builtin_on_gpu)
+    return [spec for spec in specs if uses_gpu(spec, space)]
 
 
 def _describe_share(cards: Sequence[GpuDevice], chosen: range, sharers: int) -> str:

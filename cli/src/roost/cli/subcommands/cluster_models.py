@@ -6,6 +6,7 @@ import os
 import time
 from collections.abc import Iterator
 from contextlib import suppress
+from dataclasses import replace
 from pathlib import Path
 from typing import Annotated, Any, Final
 
@@ -13,10 +14,12 @@ import typer
 
 from roost.cli.catalogue_text import entries_text
 from roost.cli.connection import Connection, calls_cluster
+from roost.cli.exits import ExitCode
 from roost.cli.options import AsJson, Timeout
 from roost.cli.output.tables import console_for_stdout, size_text, table
 from roost.cli.runner import print_json, print_stderr, run
 from roost.cli.subcommands.cluster_entries import Assignments, assigned, show_warnings, show_written, time_text
+from roost.cli.subcommands.model_changes import describe, follow, has_failed
 from roost.client.admin import AdminClient, uploaded_name
 from roost.cluster.config_entries import API, GROUP, MODEL, ConfigEntry
 from roost.cluster.errors import EditConflict, InvalidField, RoostError, UnknownEntry
@@ -56,14 +59,20 @@ async def remove_from_cluster(connection: Connection, name: str) -> None:
 
 @calls_cluster
 def set_(name: Name, assignments: Assignments = None, *, connection: Connection, as_json: AsJson = False) -> None:
-    """Change a model or group of the cluster. Running requests finish as they began, and the model restarts if it must."""
+    """Change a model or group of the cluster. Running requests finish as they began.
 
-    async def main() -> None:
+    If the model must restart, its replicas do so one at a time. If the first fails to load, all keep their previous settings, and the
+    command exits with 1.
+    """
+
+    async def main() -> ExitCode:
         async with connection.client() as client:
             entry = await _find(client.admin, name)
             await _upload_source(client.admin, settings := assigned(entry, assignments))
             result = await client.admin.put(entry.kind, name, settings, revision=entry.revision)
+            result = replace(result, entry=await follow(client.admin, result.entry))
         show_written(result, _report("Changed", result.entry), as_json=as_json)
+        return ExitCode.FAILED if has_failed(result.entry) else ExitCode.OK
 
     run(main, as_json=as_json)
 
@@ -87,7 +96,7 @@ def show(
             print_json(entry_json(entries[0]) if name else {"entries": [entry_json(entry) for entry in entries]})
         elif name:
             entry = entries[0]
-            changed = f", changed {time_text(entry.updated_at)} UTC by {entry.updated_by or 'an operator'}" * bool(entry.updated_at)
+            changed = f", changed {time_text(entry.updated_at)} UTC by {entry.updated_by or 'an operator'}" if entry.updated_at else ""
             text = entries_text({name: entry.settings}, f"{entry.kind}s") if entry.settings else ""
             print(printable("\n".join([f"# origin: {entry.origin}{changed}", text, *_verdicts(entry)]).strip()))
         else:
@@ -97,6 +106,9 @@ def show(
                 counts = (str(len(each)) if entry.workers or entry.refusals else "-" for each in (entry.workers, entry.refusals))
                 rows.add_row(entry.name, entry.origin, source, size_text(entry.details.get("size_bytes", 0)), *counts)
             console_for_stdout().print(rows)
+            show_warnings(
+                f"The last change of {each.name} failed; see `roost models show {each.name}`." for each in entries if has_failed(each)
+            )
         show_warnings(f"The coordinator lacks the uploaded files of {each}. See `roost database status`." for each in missing)
 
     run(main, as_json=as_json)
@@ -165,6 +177,7 @@ def _report(verb: str, entry: ConfigEntry) -> Iterator[str]:
 def _verdicts(entry: ConfigEntry) -> Iterator[str]:
     if entry.workers:
         yield f"Can serve it: {', '.join(truncate_names(entry.workers))}"
+    yield from describe(entry)
     by_reason: dict[str, list[str]] = {}
     for worker, why in sorted(entry.refusals.items()):
         by_reason.setdefault(why, []).append(worker)

@@ -172,17 +172,30 @@ class Catalogue:
 
 
 class LiveCatalogue(Catalogue):
-    """A model catalogue that can be reloaded at runtime. Each model's memory use is filled in once its files are available."""
+    """A worker's models as they would run now. Unlike a Catalogue, it changes, one model at a time."""
 
-    def __init__(self, catalogue: Iterable[ModelSpec]) -> None:
+    def __init__(self, catalogue: Iterable[ModelSpec] = ()) -> None:
         super().__init__(catalogue, catalogue.groups if isinstance(catalogue, Catalogue) else {})
-        self._complete: Callable[[ModelSpec], ModelSpec] = lambda spec: spec
-        self._server_contexts: dict[tuple[str, str], int] = {}  # by name and source
+        self._server_contexts: dict[str, tuple[str, int]] = {}  # by name: the source, and the length that its server advertises
         self.withheld: frozenset[str] = frozenset()  # models that this worker does not offer, because another worker owns their server
 
     def put(self, spec: ModelSpec) -> None:
-        """Update a model's memory requirements by replacing its entry with `spec`. The change lasts until the catalogue is reloaded."""
+        """Add or replace a model."""
         self._specs[spec.name] = spec
+
+    def remove(self, name: str) -> None:
+        """Drop a model."""
+        del self._specs[name]
+        self._server_contexts.pop(name, None)
+        self._reported.pop(name, None)
+        if name in self.retired:
+            self.retired -= {name}
+
+    def set_names(self, entries: Catalogue) -> None:
+        """Take the aliases and groups of `entries`. The models that it lacks become `retired`."""
+        self.retired = frozenset(self._specs.keys() - entries._specs.keys())  # noqa: SLF001
+        self._aliases = entries._aliases  # noqa: SLF001
+        self.groups = {name: group for name, group in entries.groups.items() if name not in self.retired}
 
     def as_reported(self, load_s: Callable[[str], float]) -> tuple[CatalogueModel, ...]:
         """Return the models that this worker advertises to schedulers, sorted by name, with load times from `load_s`."""
@@ -193,40 +206,22 @@ class LiveCatalogue(Catalogue):
 
         The length is for display only: the spec keeps no limit, because the server enforces its own.
         """
-        if spec.context_tokens or self._server_contexts.get((spec.name, spec.source), 0) == tokens:
+        if spec.context_tokens or spec.name not in self or self._server_context(spec) == tokens:
             return False
-        self._server_contexts = {key: known for key, known in self._server_contexts.items() if key[0] != spec.name and key[0] in self}
-        self._server_contexts[spec.name, spec.source] = tokens
+        self._server_contexts[spec.name] = spec.source, tokens
         return True
+
+    def _server_context(self, spec: ModelSpec) -> int:
+        source, tokens = self._server_contexts.get(spec.name, ("", 0))
+        return tokens if source == spec.source else 0
 
     def _reported_entry(self, spec: ModelSpec, load_time_s: float) -> CatalogueModel:
         entry = super()._reported_entry(spec, load_time_s)
         if entry.context_tokens:
             return entry
         base = self.get(spec.base) if spec.base in self else spec
-        return replace(entry, context_tokens=base.context_limit or self._server_contexts.get((base.name, base.source), 0))
-
-    def complete_with(self, complete: Callable[[ModelSpec], ModelSpec]) -> None:
-        """Set the callback that fills in a GGUF model's memory needs (KV cache and engine process) when the model is looked up."""
-        self._complete = complete
-
-    def get(self, name: str) -> ModelSpec:
-        """Return the spec for a model name or alias, filling in its memory use if that is still unknown. Raises UnknownModel."""
-        spec = super().get(name)
-        if spec.has_file and not spec.context_bytes:
-            spec = self._specs[spec.name] = self._complete(spec)
-        return spec
-
-    def __iter__(self) -> Iterator[ModelSpec]:
-        return (self.get(name) for name in self.names)
-
-    def replace_with(self, catalogue: Catalogue, *, keep: Iterable[str] = ()) -> None:
-        """Replace all model entries with those of `catalogue`. Removed models named in `keep` stay as `retired`, without aliases."""
-        kept = {name: self._specs[name] for name in keep if name in self._specs}
-        self._specs = {**kept, **{spec.name: spec for spec in catalogue}}
-        self.retired = frozenset(name for name in kept if name not in catalogue)
-        self._aliases = names_by_alias(catalogue)
-        self.groups = {name: group for name, group in catalogue.groups.items() if name not in kept}
+        tokens = base.context_limit or self._server_context(base)
+        return replace(entry, context_tokens=tokens) if tokens else entry
 
 
 def check_listed(names: Iterable[str], known: Collection[str], field: str) -> None:

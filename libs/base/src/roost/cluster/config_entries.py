@@ -11,8 +11,19 @@ from roost.cluster.errors import InvalidField
 
 MODEL, GROUP, KEY, TENANT = KINDS = ("model", "group", "key", "tenant")
 API, FILE, BUILT_IN, WORKER = "api", "file", "built-in", "worker"  # where an entry comes from
+WAITING, DOWNLOADING, DRAINING, LOADING, FAILED = "waiting", "downloading", "draining", "loading", "failed"  # the stages of a change
 MAX_SETTINGS_CHARACTERS: Final = 100_000  # fits a long chat template
 MAX_NESTING: Final = 16  # settings need 3 levels; far more would exhaust the stack of whatever walks them
+
+
+@dataclass(frozen=True, slots=True)
+class ModelChange:
+    """How far a worker is with a change that needs a model to restart. The fields are those of `ModelChange` in admin.proto."""
+
+    worker: str
+    stage: str
+    error: str = ""
+    previous: tuple[str, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)
@@ -29,6 +40,7 @@ class ConfigEntry:
     updated_by: str = ""
     workers: tuple[str, ...] = ()
     refusals: Mapping[str, str] = field(default_factory=dict, hash=False)
+    changes: tuple[ModelChange, ...] = ()
 
     @property
     def settings(self) -> dict[str, Any]:

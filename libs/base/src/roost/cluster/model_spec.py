@@ -165,6 +165,7 @@ class ModelSpec:
     - `max_context_tokens`: set by a worker: how far that context can grow, given the model's training and the memory; 0 until known.
     - `workers`: the names of the workers that may serve the model, which may have wildcards; empty for all.
     - `is_encoder`: set by a worker: the model's file shows that it cannot generate text.
+    - `embeds`: set by a worker: whether the server must compute embeddings, if it cannot do all its tasks at once; None until it matters.
     - `confined_to`: set by a worker for a distributed entry that it does not trust: the only folders whose files the entry may name.
     """
 
@@ -198,6 +199,7 @@ class ModelSpec:
     workers: tuple[str, ...] = ()
     is_encoder: bool = False
     confined_to: tuple[str, ...] = ()
+    embeds: bool | None = None
 
     def __post_init__(self) -> None:
         check_model_name(self.name, "name")

@@ -25,6 +25,7 @@ from roost.placement.recording.events import Event, RecordingHeader
 from roost.placement.recording.journal import Journal
 from roost.placement.recording.writer import MARK, RecordingWriter
 from roost.service.files import PRIVATE, open_file
+from roost.service.process.gil import PAUSE_S
 from roost.service.process.startup import CannotStart
 from roost.service.telemetry.logs import Logger
 
@@ -35,7 +36,6 @@ WRITE_INTERVAL_S: Final = 0.05  # write interval, and so the most that a killed 
 # The thread encodes BATCH events, then sleeps for PAUSE_S. Without the sleep it would retake the GIL before the event loop wakes up. It
 # does not sleep once NO_PAUSE_BACKLOG events are queued.
 BATCH: Final = 8
-PAUSE_S: Final = 0.0005
 NO_PAUSE_BACKLOG: Final = 5_000
 CLOSE_TIMEOUT_S: Final = 5.0
 _FILE_PREFIX: Final = f'{{"{MARK}"'.encode()

@@ -4,26 +4,17 @@ from __future__ import annotations
 
 import errno
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from dataclasses import dataclass, replace
-from functools import cache
+from dataclasses import dataclass
+from functools import cache, partial
 from pathlib import Path
 from typing import Final
 
-from roost.cluster.catalogue import (
-    MAX_CATALOGUE_CHARACTERS,
-    MAX_MODELS,
-    Catalogue,
-    CatalogueError,
-    LiveCatalogue,
-    ModelSpec,
-    parse_catalogue,
-)
+from roost.cluster.catalogue import MAX_CATALOGUE_CHARACTERS, MAX_MODELS, Catalogue, CatalogueError, ModelSpec, parse_catalogue
 from roost.cluster.config_entries import ConfigEntry
 from roost.cluster.encodings import decoded
 from roost.cluster.errors import InvalidField
 from roost.cluster.models.builtin_models import builtin_catalogue
-from roost.cluster.models.distribution import Check, Overlay, overlay
-from roost.cluster.models.replica_bounds import NO_REPLICA_BOUNDS
+from roost.cluster.models.distribution import Overlay, overlay
 from roost.service.files import Version, version_of
 from roost.service.model_folder import MAX_DEPTH, MAX_ENTRIES, FolderListing, find_models, is_model_path, list_files
 from roost.service.process.startup import CannotStart
@@ -40,12 +31,6 @@ class CatalogueChanges:
     removed: tuple[str, ...] = ()
     changed: tuple[str, ...] = ()
     has_changed_groups: bool = False
-    retuned: tuple[str, ...] = ()  # of `changed`, those whose loaded server is still right
-
-    @property
-    def outdated(self) -> tuple[str, ...]:
-        """The names of the models that a reload of the model catalogue removed, or changed so that they must restart."""
-        return (*self.removed, *(name for name in self.changed if name not in self.retuned))
 
     def __bool__(self) -> bool:
         return bool(self.added or self.removed or self.changed or self.has_changed_groups)
@@ -54,15 +39,24 @@ class CatalogueChanges:
 class CatalogueFile:
     """Holds the last valid model list read from models.toml or a model folder, and detects changes. An invalid edit is ignored.
 
-    `check_distributed` raises InvalidField for a distributed model that this process does not take, and `refusals` holds those errors.
+    `catalogue` is the active list, and `own` the file's part of it. `refusals` says why each distributed model that it lacks is left out.
     """
 
-    def __init__(self, path: Path | None, variable: str, *, default: Callable[[], Catalogue] = builtin_catalogue, worker: str = "") -> None:
+    def __init__(
+        self,
+        path: Path | None,
+        variable: str,
+        *,
+        default: Callable[[], Catalogue] = builtin_catalogue,
+        worker: str = "",
+        check: Callable[[Catalogue, ModelSpec], tuple[str, ...]] | None = None,
+    ) -> None:
         """Read the model list or, without a path, call `default` once to get it. With `worker`, leave out the models for other workers.
 
+        A worker's `check` gets `own` and a distributed model, and raises InvalidField or returns the folders that the model is confined to.
         Raises CannotStart with a message that names `variable`, the setting that gave the path.
         """
-        self.check_distributed: Check = lambda _: None
+        self._check = check
         self.refusals: Mapping[str, InvalidField] = {}
         self._adopted: Sequence[ModelSpec] = ()
         self._distributed: Sequence[ConfigEntry] = ()
@@ -75,14 +69,8 @@ class CatalogueFile:
         self._version = self._seen = self._current_version()
         self._is_pipe = path is not None and path.expanduser().is_fifo()
         self.own = self._default() if path is None else read_catalogue(path, variable)
-        self._written = self._merged()
-        self.catalogue = LiveCatalogue(self._written)
-        self._scheduled_models = _with_keep_warm(self._written)
-
-    @property
-    def written(self) -> Catalogue:
-        """The model definitions as the user configured them, without the details that a worker discovers later."""
-        return self._written
+        self.catalogue = self._merged()
+        self._scheduled_models = _with_keep_warm(self.catalogue)
 
     @property
     def scheduled_models(self) -> tuple[ModelSpec, ...]:
@@ -104,9 +92,9 @@ class CatalogueFile:
         """Add models that were discovered on external model servers. They appear in the next `read()`; the file wins a name conflict."""
         self._adopted, self._has_additions = specs, True
 
-    def distribute(self, entries: Sequence[ConfigEntry] | None = None) -> None:
-        """Set the models and groups from the coordinator, or keep them for None. They appear in the next `read()`; the file wins."""
-        self._distributed, self._has_additions = self._distributed if entries is None else entries, True
+    def distribute(self, entries: Sequence[ConfigEntry]) -> None:
+        """Set the models and groups from the coordinator. They appear in the next `read()`; the file wins."""
+        self._distributed, self._has_additions = entries, True
 
     @property
     def is_builtin(self) -> bool:
@@ -121,7 +109,8 @@ class CatalogueFile:
             own.presets = self.own.presets
         if self._adopted:
             own, own.presets = _with_adopted(own, self._adopted), own.presets
-        return overlay(own, entries, is_builtin=self.is_builtin and len(self._default()) > 0, check=self.check_distributed)
+        check = None if self._check is None else partial(self._check, self.own)
+        return overlay(own, entries, is_builtin=self.is_builtin and len(self._default()) > 0, check=check)
 
     def _merged(self) -> Catalogue:
         found, refusals = self.overlay(self._distributed)
@@ -151,7 +140,7 @@ class CatalogueFile:
         if not (is_for_additions or self._path is None):
             self.own = self._read_file()
         found = self._merged()
-        return found, changes_between(self._written, found)
+        return found, changes_between(self.catalogue, found)
 
     def _read_file(self) -> Catalogue:
         if self._is_pipe:
@@ -161,12 +150,10 @@ class CatalogueFile:
             raise CannotStart(f"{self._path} is empty (is the disk full?); to serve no models, put a comment in the file")
         return read_catalogue(self._path, self._variable, may_be_empty=True)
 
-    def apply(self, found: Catalogue, *, keep: Iterable[str] = ()) -> None:
-        """Make `found` the active model list. The models named in `keep` stay even if `found` omits them."""
-        kept = (replace(self._written.get(name), aliases=()) for name in keep if name in self._written)
-        self.catalogue.replace_with(found, keep=keep)
-        self._written = Catalogue([*kept, *found], self.catalogue.groups)
-        self._scheduled_models = _with_keep_warm(self._written)
+    def apply(self, found: Catalogue) -> None:
+        """Make `found` the active model list."""
+        self.catalogue = found
+        self._scheduled_models = _with_keep_warm(found)
 
 
 def _with_adopted(written: Catalogue, adopted: Iterable[ModelSpec]) -> Catalogue:
@@ -198,23 +185,18 @@ def changes_between(old: Catalogue, new: Catalogue) -> CatalogueChanges:
     A model that is quantized from another also counts as changed if that other model's source or checksum changed.
     """
 
-    def fingerprint(catalogue: Catalogue, name: str) -> tuple[str | ModelSpec, ...]:
+    def fingerprint(catalogue: Catalogue, name: str) -> tuple[object, ...]:
         spec = catalogue.get(name)
         if spec.quantized_from is None:
-            return (spec,)
+            return spec, spec.has_adapters
         base = catalogue.get(spec.quantized_from[0])
-        return spec, base.source, base.sha256
-
-    def as_started(catalogue: Catalogue, name: str) -> tuple[object, ...]:
-        spec = replace(catalogue.get(name), aliases=(), copies=NO_REPLICA_BOUNDS, idle_unload_s=0, cold_start_worth_s=0, workers=())
-        return spec, *fingerprint(catalogue, name)[1:]
+        return spec, spec.has_adapters, base.source, base.sha256
 
     changed = tuple(name for name in new.names if name in old and fingerprint(new, name) != fingerprint(old, name))
     return CatalogueChanges(
         added=tuple(name for name in new.names if name not in old),
         removed=tuple(name for name in old.names if name not in new),
         changed=changed,
-        retuned=tuple(name for name in changed if as_started(new, name) == as_started(old, name)),
         has_changed_groups=old.groups != new.groups,
     )
 

@@ -55,6 +55,7 @@ class ConfigEntry(_message.Message):
     UPDATED_BY_FIELD_NUMBER: _builtins.int
     WORKERS_FIELD_NUMBER: _builtins.int
     REFUSALS_FIELD_NUMBER: _builtins.int
+    CHANGES_FIELD_NUMBER: _builtins.int
     kind: _builtins.str
     """"model", "group", "key" or "tenant"."""
     name: _builtins.str
@@ -79,6 +80,10 @@ class ConfigEntry(_message.Message):
     def refusals(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
         """For a model in a response: why each other connected worker cannot, by its node_id."""
 
+    @_builtins.property
+    def changes(self) -> _containers.RepeatedCompositeFieldContainer[Global___ModelChange]:
+        """For a model in a response: the workers that do not run it with these settings yet."""
+
     def __init__(
         self,
         *,
@@ -92,14 +97,55 @@ class ConfigEntry(_message.Message):
         updated_by: _builtins.str = ...,
         workers: _abc.Iterable[_builtins.str] | None = ...,
         refusals: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
+        changes: _abc.Iterable[Global___ModelChange] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["details_json", b"details_json", "kind", b"kind", "name", b"name", "origin", b"origin", "refusals", b"refusals", "revision", b"revision", "settings_json", b"settings_json", "updated_at", b"updated_at", "updated_by", b"updated_by", "workers", b"workers"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["changes", b"changes", "details_json", b"details_json", "kind", b"kind", "name", b"name", "origin", b"origin", "refusals", b"refusals", "revision", b"revision", "settings_json", b"settings_json", "updated_at", b"updated_at", "updated_by", b"updated_by", "workers", b"workers"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___ConfigEntry: _TypeAlias = ConfigEntry  # noqa: Y015
+
+@_typing.final
+class ModelChange(_message.Message):
+    """How far a worker is with a change that needs a model to restart."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    MODEL_FIELD_NUMBER: _builtins.int
+    WORKER_FIELD_NUMBER: _builtins.int
+    STAGE_FIELD_NUMBER: _builtins.int
+    ERROR_FIELD_NUMBER: _builtins.int
+    PREVIOUS_FIELD_NUMBER: _builtins.int
+    model: _builtins.str
+    """The model's name."""
+    worker: _builtins.str
+    """The worker's node_id. Empty in a receipt."""
+    stage: _builtins.str
+    """"waiting" for its turn, "downloading", "draining" its running requests, "loading", or "failed": it keeps the previous settings."""
+    error: _builtins.str
+    """Why the change has failed. Empty: it has not."""
+    @_builtins.property
+    def previous(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """What each changed setting was, such as "limits.parallel was 4"."""
+
+    def __init__(
+        self,
+        *,
+        model: _builtins.str = ...,
+        worker: _builtins.str = ...,
+        stage: _builtins.str = ...,
+        error: _builtins.str = ...,
+        previous: _abc.Iterable[_builtins.str] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["error", b"error", "model", b"model", "previous", b"previous", "stage", b"stage", "worker", b"worker"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ModelChange: _TypeAlias = ModelChange  # noqa: Y015
 
 @_typing.final
 class ListEntriesRequest(_message.Message):
@@ -560,6 +606,7 @@ class ConfigReceipt(_message.Message):
     REFUSALS_FIELD_NUMBER: _builtins.int
     PRESETS_FIELD_NUMBER: _builtins.int
     PROBLEM_FIELD_NUMBER: _builtins.int
+    CHANGES_FIELD_NUMBER: _builtins.int
     serial: _builtins.int
     """As in ConfigSnapshot."""
     problem: _builtins.str
@@ -572,6 +619,10 @@ class ConfigReceipt(_message.Message):
     def presets(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """As in Subscriber."""
 
+    @_builtins.property
+    def changes(self) -> _containers.RepeatedCompositeFieldContainer[Global___ModelChange]:
+        """A worker's changes that have not succeeded yet."""
+
     def __init__(
         self,
         *,
@@ -579,10 +630,11 @@ class ConfigReceipt(_message.Message):
         refusals: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
         presets: _abc.Iterable[_builtins.str] | None = ...,
         problem: _builtins.str = ...,
+        changes: _abc.Iterable[Global___ModelChange] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["presets", b"presets", "problem", b"problem", "refusals", b"refusals", "serial", b"serial"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["changes", b"changes", "presets", b"presets", "problem", b"problem", "refusals", b"refusals", "serial", b"serial"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -672,6 +724,7 @@ class ConfigSnapshot(_message.Message):
     IS_UNCHANGED_FIELD_NUMBER: _builtins.int
     DATABASE_FIELD_NUMBER: _builtins.int
     REPLACES_FIELD_NUMBER: _builtins.int
+    GIVES_TURNS_FIELD_NUMBER: _builtins.int
     serial: _builtins.int
     """Identifies the snapshot in a receipt."""
     revision: _builtins.int
@@ -680,6 +733,8 @@ class ConfigSnapshot(_message.Message):
     """True: the entries are those of the stream's previous snapshot."""
     database: _builtins.str
     """The database's identity. A subscriber refuses another one, or a lower revision. Empty: no database, or a coordinator of 0.2.0."""
+    gives_turns: _builtins.bool
+    """True: a worker waits for its turn before it restarts a model for a change. False: an older coordinator, which gives no turns."""
     @_builtins.property
     def entries(self) -> _containers.RepeatedCompositeFieldContainer[Global___ConfigEntry]:
         """All of the role's entries, unless is_unchanged."""
@@ -697,10 +752,11 @@ class ConfigSnapshot(_message.Message):
         is_unchanged: _builtins.bool = ...,
         database: _builtins.str = ...,
         replaces: _abc.Iterable[_builtins.str] | None = ...,
+        gives_turns: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["database", b"database", "entries", b"entries", "is_unchanged", b"is_unchanged", "replaces", b"replaces", "revision", b"revision", "serial", b"serial"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["database", b"database", "entries", b"entries", "gives_turns", b"gives_turns", "is_unchanged", b"is_unchanged", "replaces", b"replaces", "revision", b"revision", "serial", b"serial"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -746,6 +802,9 @@ class WatchConfigResponse(_message.Message):
 
     SNAPSHOT_FIELD_NUMBER: _builtins.int
     QUERY_FIELD_NUMBER: _builtins.int
+    TURN_FIELD_NUMBER: _builtins.int
+    turn: _builtins.str
+    """The model whose waiting change the worker may begin now."""
     @_builtins.property
     def snapshot(self) -> Global___ConfigSnapshot:
         """Sent at the start and after each change."""
@@ -759,12 +818,13 @@ class WatchConfigResponse(_message.Message):
         *,
         snapshot: Global___ConfigSnapshot | None = ...,
         query: Global___WorkerQuery | None = ...,
+        turn: _builtins.str = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["message", b"message", "query", b"query", "snapshot", b"snapshot"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["message", b"message", "query", b"query", "snapshot", b"snapshot", "turn", b"turn"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["message", b"message", "query", b"query", "snapshot", b"snapshot"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["message", b"message", "query", b"query", "snapshot", b"snapshot", "turn", b"turn"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_message: _TypeAlias = _typing.Literal["snapshot", "query"]  # noqa: Y015
+    _WhichOneofReturnType_message: _TypeAlias = _typing.Literal["snapshot", "query", "turn"]  # noqa: Y015
     _WhichOneofArgType_message: _TypeAlias = _typing.Literal["message", b"message"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_message) -> _WhichOneofReturnType_message | None: ...
 

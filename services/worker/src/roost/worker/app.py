@@ -14,8 +14,7 @@ from typing import Final
 
 from prometheus_client import CollectorRegistry
 
-from roost.cluster.catalogue import Catalogue, ModelSpec
-from roost.cluster.memory.pools import MemoryPool
+from roost.cluster.catalogue import Catalogue
 from roost.cluster.model_spec import COMMAND, LLAMA_SERVER
 from roost.cluster.sizes import format_size
 from roost.service.auth.tenants import Tenants
@@ -30,10 +29,11 @@ from roost.service.telemetry.tracing import export_spans
 from roost.v1 import coordinator_pb2, gossip_pb2, worker_pb2, worker_pb2_grpc
 from roost.v1.records_pb2 import ModelEvent
 from roost.worker.control.advertised_address import advertised_address
+from roost.worker.control.assembly import Surroundings, WorkerModels
 from roost.worker.control.catalogue_reload import CatalogueReload
-from roost.worker.control.cluster_models import ClusterModels
+from roost.worker.control.cluster_models import ClusterEntries
 from roost.worker.control.commands import CommandHandler
-from roost.worker.control.model_sources import ModelSources
+from roost.worker.control.entry_check import EntryCheck
 from roost.worker.control.peers import CoordinatorStream, SidecarAddresses, SidecarStream, TermFence
 from roost.worker.control.pins import keep_pinned
 from roost.worker.control.report_link import LinkTiming, ReportLink, ReportPeer, ReportSource
@@ -41,20 +41,15 @@ from roost.worker.control.reporter import Clocks, Reporter
 from roost.worker.conversations.store import ConversationStore
 from roost.worker.conversations.transfer import ConversationTransfer
 from roost.worker.core.reporting.report_schedule import MIN_GAP_S, ReconnectBackoff, ReportSchedule
-from roost.worker.core.worker_core import Capacity, WorkerCore
-from roost.worker.driver import EffectDriver
 from roost.worker.engines import boundary
 from roost.worker.engines.gguf.installed import runnable_builtin_catalogue
 from roost.worker.engines.interface import Engine
 from roost.worker.execution.kv_transfer import KvTransfer
-from roost.worker.execution.pins import SavedPins, pins_file
 from roost.worker.execution.restart import MIGRATION_TIMEOUT_S
 from roost.worker.execution.runtime import Runtime
 from roost.worker.gpu.discovery import FoundGpus, find_gpus
 from roost.worker.gpu.monitor import GpuMonitor
-from roost.worker.hosting.model_host import ModelHost
 from roost.worker.metrics import WorkerMetrics
-from roost.worker.requests.preflight import PreflightChecks
 from roost.worker.requests.tenancy import TenantResolver
 from roost.worker.rpc.delivery import Deliveries
 from roost.worker.rpc.servicer import WorkerServicer
@@ -96,12 +91,10 @@ async def worker(settings: WorkerSettings, engines: Mapping[str, Engine] | None 
     `engines` replaces the built-in engines, by name. Raises CannotStart (PortTaken if a port is in use) before listening.
     """
     default = Catalogue if settings.adopt else runnable_builtin_catalogue
-    file = CatalogueFile(settings.models, MODELS_VARIABLE, default=default, worker=settings.name)
-    cluster = ClusterModels(settings, file)
-    async with (
-        _gpus(settings, file.written) as (gpus, monitor),
-        _worker(settings, ModelSources(settings, file, cluster, engines, gpus, monitor), cluster, monitor) as running,
-    ):
+    check = EntryCheck(settings)
+    file = CatalogueFile(settings.models, MODELS_VARIABLE, default=default, worker=settings.name, check=check)
+    cluster = ClusterEntries(settings, file, check)
+    async with _gpus(settings, file.catalogue) as (gpus, monitor), _worker(settings, cluster, engines, gpus, monitor) as running:
         yield running
 
 
@@ -126,28 +119,29 @@ async def _gpus(settings: WorkerSettings, catalogue: Catalogue) -> AsyncIterator
 
 @asynccontextmanager
 async def _worker(
-    settings: WorkerSettings, sources: ModelSources, cluster: ClusterModels, monitor: GpuMonitor | None
+    settings: WorkerSettings, cluster: ClusterEntries, engines: Mapping[str, Engine] | None, gpus: FoundGpus, monitor: GpuMonitor | None
 ) -> AsyncIterator[RunningWorker]:
     service_metrics = ServiceMetrics("worker", CollectorRegistry())
     metrics = WorkerMetrics(service_metrics.registry)
-    runtime = build_runtime(settings, sources, () if monitor is None else monitor.pools, metrics)
+    records = RecordSender(
+        settings.coordinators, settings.coordinator_tls, cluster.folder, service_metrics.registry, lambda: cluster.follower.last
+    )
+    models = WorkerModels(
+        settings, cluster, engines, Surroundings(gpus, monitor, metrics, partial(_add_record, records, settings), lambda: links)
+    )
+    runtime, reload = models.runtime, models.reload
     clocks = Clocks(monotonic=time.monotonic, wall=time.time)
     addresses = {"http_address": settings.http_address, "peer_address": settings.peer_address}
     reporter = Reporter(
         runtime.core, lambda: None if monitor is None else monitor.utilization, epoch=time.time_ns(), clocks=clocks, **addresses
     )
-    links = build_links(settings, runtime, reporter, metrics)
-    reload = sources.connect(runtime, links)
+    links: Links = build_links(settings, runtime, reporter, metrics)
     kv_transfer = KvTransfer(settings.name, links, settings.worker_tls, metrics, clock=time.monotonic, limit_bytes=settings.state_memory)
-    store = sources.conversations
-    conversations = ConversationTransfer(settings.name, store, partial(sources.ownership.peer_reports, links), settings.worker_tls)
+    store = models.conversations
+    conversations = ConversationTransfer(settings.name, store, partial(models.ownership.peer_reports, links), settings.worker_tls)
     store.fetch = conversations.fetch
     metrics.watch_conversations(store)
     deliveries = Deliveries(runtime, kv_transfer, metrics, clock=time.monotonic, reader_timeout_s=settings.reader_timeout_s)
-    records = RecordSender(
-        settings.coordinators, settings.coordinator_tls, sources.state_dir, service_metrics.registry, lambda: cluster.follower.last
-    )
-    runtime.host.history.on_event = partial(_add_record, records, settings)
     with (
         export_spans("worker") as spans,
         serve_metrics(service_metrics.registry, settings.metrics_endpoint) as metrics_server,
@@ -157,8 +151,8 @@ async def _worker(
             reporter,
             deliveries,
             kv_transfer,
-            claims=sources.ownership.claims,
-            files=sources.file_server,
+            claims=models.ownership.claims,
+            files=models.file_server,
             conversations=conversations,
             request_memory_bytes=settings.request_memory,
             spans=spans,
@@ -167,17 +161,18 @@ async def _worker(
         listening = _build_server(settings, servicer, service_metrics)
         async with (
             records.running(),
-            _closing(sources.engines),
+            _closing(models.engines),
             runtime.host.running(),
+            models.reconciler.running(),
             _saving(store),
             listening as server,
             task_scope() as tasks,
         ):
             reporter.address = await asyncio.to_thread(advertised_address, settings, server.port)
-            source_tasks = await sources.start(tasks, reporter.address)
+            model_tasks = await models.start(tasks, reporter.address)
             link_tasks = [(link, tasks.create_task(link.run(), name="scheduler link")) for link in links]
             background = [
-                *source_tasks,
+                *model_tasks,
                 *([] if monitor is None else [tasks.create_task(monitor.run(), name="gpu")]),
                 tasks.create_task(keep_pinned(runtime), name="pins"),
                 tasks.create_task(deliveries.run(), name="deliveries"),
@@ -213,33 +208,6 @@ def _build_server(settings: WorkerSettings, servicer: WorkerServicer, metrics: S
         access=replace(settings.access, has_tenants=settings.tenants is not None),
         front=settings.front,
     )
-
-
-def build_runtime(settings: WorkerSettings, sources: ModelSources, pools: tuple[MemoryPool, ...], metrics: WorkerMetrics) -> Runtime:
-    """Build the `Runtime`, which queues and runs requests and depends on neither gRPC nor a scheduler."""
-    catalogue, engines = sources.catalogue, sources.engines
-
-    def unmeasured_load_s(spec: ModelSpec) -> float:
-        engine = engines.get(spec.engine)
-        return 0.0 if engine is None else engine.expected_load_s(spec)
-
-    capacity = Capacity(
-        sources.budgets.total_bytes,
-        settings.slots,
-        settings.queue_capacity,
-        settings.aging_s,
-        settings.eviction,
-        pools,
-        settings.max_sleepers,
-    )
-    driver = EffectDriver(WorkerCore(settings.name, catalogue, capacity, unmeasured_load_s=unmeasured_load_s))
-    sources.attach_fetcher(driver)
-    host = ModelHost(driver, engines, metrics, clock=time.monotonic, load_timeout_s=settings.load_timeout_s, logs=sources.logs)
-    has_own_folder = settings.state_dir is not None or settings.port != 0  # workers on "any free port" share their default folder
-    pins = SavedPins(pins_file(sources.state_dir, settings.node_id) if has_own_folder else None)
-    checks = PreflightChecks(engines, clock=time.monotonic)
-    checks.add_observer(host.history.check_failed)
-    return Runtime(driver, host, checks, metrics, clock=time.monotonic, pins=pins)
 
 
 def build_links(settings: WorkerSettings, runtime: Runtime, reporter: Reporter, metrics: WorkerMetrics) -> Links:

@@ -22,6 +22,11 @@ class EffectDriver:
         """Register a callback that receives every action of the worker's state machine, such as "load this model"."""
         self._observers.append(observer)
 
+    def catalogue_changed(self) -> None:
+        """Send the list of models to the schedulers again."""
+        self.core.catalogue_changed()
+        self.dispatch()
+
     def dispatch(self) -> None:
         """Deliver the pending actions of the worker's state machine, such as "load this model", to the registered callbacks.
 

@@ -8,12 +8,14 @@ import json
 import struct
 from collections.abc import AsyncIterator
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 import gguf
 import pytest
 from engine_subjects import llama_server_spec, needs_xllamacpp
+from planning import planned_spec
 from stub_hub import stub_hub
 from tiny_encoders import write_tiny_bert, write_tiny_projector
 from tiny_gguf import write_tiny_gguf
@@ -24,7 +26,6 @@ from roost.relay.messages import HttpChunk, HttpRequest
 from roost.worker.engines.llama_server.engine import LlamaServerEngine, LlamaServerModel
 from roost.worker.engines.upstream.request_body import UpstreamBody
 from roost.worker.model_files.store.model_store import ModelStore
-from roost.worker.plans.memory import MemoryPlan
 
 pytestmark = [needs_xllamacpp, pytest.mark.slow]
 CHAT = "/v1/chat/completions"
@@ -134,7 +135,7 @@ async def test_a_projector_beside_the_model_makes_the_reply_depend_on_the_image(
 async def test_a_missing_or_wrong_projector_fails_the_check(served: Served, tiny_model: Path, name: str) -> None:
     spec = ModelSpec("tiny", "llama-server", f"path:{tiny_model}", options={"mmproj": name})
     with pytest.raises(ModelLoadFailed, match=r"options\.mmproj"):
-        await served.engine.check(MemoryPlan(lambda _: tiny_model, 10**9)(spec))
+        await served.engine.check(planned_spec(spec, tiny_model))
 
 
 @pytest.mark.parametrize("name", ["hf:org/repo/mmproj.gguf", "mmproj", "a\0.gguf"])
@@ -145,7 +146,7 @@ def test_a_projector_must_be_a_gguf_path(tiny_model: Path, name: str) -> None:
 
 def test_a_projector_counts_against_the_memory_budget(tiny_model: Path, tmp_path: Path) -> None:
     projector, spec = write_tiny_projector(tmp_path / "mmproj.gguf"), llama_server_spec(tiny_model, size_bytes=0)
-    plan = MemoryPlan(lambda _: tiny_model, 10**9)
+    plan = partial(planned_spec, path=tiny_model)
     assert plan(replace(spec, options={"mmproj": str(projector)})).memory_bytes > plan(spec).memory_bytes + projector.stat().st_size
 
 

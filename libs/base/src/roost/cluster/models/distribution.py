@@ -30,7 +30,7 @@ _SOURCE_KINDS: Final = ("hf", "https", "upload", "path", "quantize", "published"
 _PLAIN_WORD: Final = re.compile(r"\w")  # a server would read a word that starts otherwise as a flag or a local path
 _FIX: Final = "put the entry in the workers' own files, or start them with --cluster-models trusted"
 
-Check = Callable[[ModelSpec], tuple[str, ...] | None]
+Check = Callable[[ModelSpec], tuple[str, ...]]
 """Raises InvalidField to leave a distributed model out. Returns the folders that the model is confined to, if it is not trusted."""
 
 
@@ -79,7 +79,7 @@ class Overlay(NamedTuple):
     refusals: dict[str, InvalidField]
 
 
-def overlay(own: Catalogue, entries: Iterable[ConfigEntry], *, is_builtin: bool, check: Check = lambda _: None) -> Overlay:
+def overlay(own: Catalogue, entries: Iterable[ConfigEntry], *, is_builtin: bool, check: Check | None = None) -> Overlay:
     """Add `entries` to `own`. Its names win, unless it is the built-in catalogue."""
     merge = _Merge(own, is_builtin=is_builtin, check=check)
     ranked = sorted((_rank(entry.kind, entry.settings_json), at, entry) for at, entry in enumerate(entries))
@@ -114,14 +114,14 @@ def _read_confined(name: str, settings_json: str, size_bytes: int, presets_json:
 
 
 class _Merge:
-    def __init__(self, own: Catalogue, *, is_builtin: bool, check: Check) -> None:
+    def __init__(self, own: Catalogue, *, is_builtin: bool, check: Check | None) -> None:
         self.specs = {} if is_builtin else {spec.name: spec for spec in own}
         self.groups: dict[str, ModelGroup] = dict(own.groups)
         self.refusals: dict[str, InvalidField] = {}
         self._aliases = names_by_alias(self.specs.values())
         self._own = {*self.specs, *self.groups}
         self._presets_json = json.dumps(dict(own.presets))
-        self._check = check
+        self._check: Check = check or (lambda _: ())
 
     def add(self, entries: Iterable[ConfigEntry]) -> None:
         for entry in entries:
@@ -155,7 +155,7 @@ class _Merge:
         if _rank(entry.kind, entry.settings_json) == 2:
             base = base_model_of(entry.settings, self.specs, self._aliases, [each.name for each in self.specs.values() if each.base])
             spec = read_adapter(entry.name, entry.settings, base)
-            spec = replace(spec, confined_to=self._check(spec) or ())
+            spec = replace(spec, confined_to=self._check(spec))
         else:
             size_bytes = 0 if entry.details_json == "{}" else entry.details.get("size_bytes", 0)
             distributed, spec = _read(entry.name, entry.settings_json, size_bytes, self._presets_json)

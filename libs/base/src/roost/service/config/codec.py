@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+from dataclasses import asdict
 from typing import Any
 
-from roost.cluster.config_entries import MODEL, ConfigEntry
+from roost.cluster.config_entries import MODEL, ConfigEntry, ModelChange
 from roost.cluster.lineage import Lineage
 from roost.cluster.values import attributes
 from roost.v1 import admin_pb2
@@ -14,12 +15,19 @@ _SCALARS = ("kind", "name", "settings_json", "details_json", "revision", "origin
 
 def entry_to_wire(entry: ConfigEntry) -> admin_pb2.ConfigEntry:
     """Encode an entry."""
-    return admin_pb2.ConfigEntry(**attributes(entry, *_SCALARS), workers=entry.workers, refusals=entry.refusals)
+    changes = [admin_pb2.ModelChange(model=entry.name, **asdict(each)) for each in entry.changes]
+    return admin_pb2.ConfigEntry(**attributes(entry, *_SCALARS), workers=entry.workers, refusals=entry.refusals, changes=changes)
 
 
 def entry_from_wire(wire: admin_pb2.ConfigEntry) -> ConfigEntry:
     """Decode an entry."""
-    return ConfigEntry(**attributes(wire, *_SCALARS), workers=tuple(wire.workers), refusals=dict(wire.refusals))
+    changes = tuple(change_from_wire(each, each.worker) for each in wire.changes)
+    return ConfigEntry(**attributes(wire, *_SCALARS), workers=tuple(wire.workers), refusals=dict(wire.refusals), changes=changes)
+
+
+def change_from_wire(wire: admin_pb2.ModelChange, worker: str) -> ModelChange:
+    """Decode a worker's progress with a change."""
+    return ModelChange(worker, wire.stage, wire.error, tuple(wire.previous))
 
 
 def lineage_of(snapshot: admin_pb2.ConfigSnapshot) -> Lineage:
@@ -29,5 +37,6 @@ def lineage_of(snapshot: admin_pb2.ConfigSnapshot) -> Lineage:
 
 def entry_json(entry: ConfigEntry) -> dict[str, Any]:
     """Return an entry as the CLI and the JSON routes show it."""
-    verdicts = {"workers": list(entry.workers), "refusals": dict(entry.refusals)} if entry.kind == MODEL else {}
+    changes = [{**asdict(each), "previous": list(each.previous)} for each in entry.changes]
+    verdicts = {"workers": list(entry.workers), "refusals": dict(entry.refusals), "changes": changes} if entry.kind == MODEL else {}
     return {**attributes(entry, "kind", "name", "settings", "details", "revision", "origin", "updated_at", "updated_by"), **verdicts}

@@ -9,10 +9,10 @@ import asyncio
 import hashlib
 import itertools
 import random
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
-from typing import Final
+from typing import Final, Protocol
 
 import grpc
 from google.protobuf.message import DecodeError
@@ -34,9 +34,23 @@ REFUSED_RETRY_S: Final = 30.0  # for a server that lacks the call, or denies it
 SAVE_RETRY_S: Final = 5.0
 _REFUSALS: Final = (grpc.StatusCode.UNIMPLEMENTED, grpc.StatusCode.PERMISSION_DENIED, grpc.StatusCode.UNAUTHENTICATED)
 
-Apply = Callable[[Sequence[ConfigEntry]], Awaitable[None]]
-
 log = get_logger()
+
+
+class ConfigUser(Protocol):
+    """A gateway or worker that uses the configuration."""
+
+    async def apply(self, entries: Sequence[ConfigEntry]) -> None:
+        """Put a snapshot's entries into effect."""
+
+    def receipt(self) -> ConfigReceipt:
+        """Describe the result to the coordinator."""
+
+    async def answer(self, query: WorkerQuery) -> WorkerAnswer:
+        """Answer a query of the coordinator."""
+
+    def begin_change(self, model: str) -> None:
+        """Take the turn to restart a model with its changed entry."""
 
 
 def default_state_dir(role: str, coordinators: Sequence[str], port: int) -> Path:
@@ -47,15 +61,11 @@ def default_state_dir(role: str, coordinators: Sequence[str], port: int) -> Path
 class ConfigFollower:
     """Keeps a worker's or gateway's copy of the configuration current.
 
-    - `apply` puts a snapshot's entries into effect.
-    - `receipt` describes the result to the coordinator. Call `confirm` if that changes for another reason.
-    - `answer` handles the coordinator's queries.
-    - `last` is the database that the copy is from.
+    `last` is the database that the copy is from. `gives_turns` is that of the latest snapshot.
     """
 
     def __init__(self, coordinators: Sequence[str], tls: TlsFiles | None, folder: Path) -> None:
-        self.receipt: Callable[[], ConfigReceipt] = ConfigReceipt
-        self.answer: Callable[[WorkerQuery], Awaitable[WorkerAnswer]] | None = None
+        self.gives_turns = False
         self._coordinators = coordinators
         self._tls = tls
         self._file = folder / SNAPSHOT_FILE
@@ -80,14 +90,14 @@ class ConfigFollower:
         self.last = lineage_of(snapshot)
         return snapshot.entries
 
-    def confirm(self) -> None:
+    def confirm(self, user: ConfigUser) -> None:
         """Send a receipt for the current snapshot, if there is one."""
         for outbox, serial in self._serials.items():
-            receipt = self.receipt()
+            receipt = user.receipt()
             receipt.serial, receipt.problem = serial, self._save_problem
             outbox.put_nowait(WatchConfigRequest(receipt=receipt))
 
-    async def run(self, hello: admin_pb2.Subscriber, apply: Apply) -> None:
+    async def run(self, hello: admin_pb2.Subscriber, user: ConfigUser) -> None:
         """Follow whichever coordinator leads, until cancelled.
 
         A gateway keeps calling all coordinators, so that a frozen leader cannot delay a revocation through the next one.
@@ -97,19 +107,19 @@ class ConfigFollower:
         groups = [[address] for address in self._coordinators] if hello.role == "gateway" else [self._coordinators]
         async with asyncio.TaskGroup() as tasks:
             for addresses in groups:
-                tasks.create_task(self._follow_any(addresses, hello, apply))
+                tasks.create_task(self._follow_any(addresses, hello, user))
             while True:
                 await asyncio.sleep(SAVE_RETRY_S)
                 async with self._taking:
                     if self._unsaved is not None and await self._save(self._unsaved, hello):
-                        self.confirm()
+                        self.confirm(user)
 
-    async def _follow_any(self, addresses: Sequence[str], hello: admin_pb2.Subscriber, apply: Apply) -> None:
+    async def _follow_any(self, addresses: Sequence[str], hello: admin_pb2.Subscriber, user: ConfigUser) -> None:
         refused_until = dict.fromkeys(addresses, 0.0)
         for at, address in enumerate(itertools.cycle(addresses), 1):
             if (now := asyncio.get_running_loop().time()) >= refused_until[address]:
                 try:
-                    await self._follow(address, hello, apply)
+                    await self._follow(address, hello, user)
                 except* (grpc.aio.AioRpcError, CannotStart) as errors:
                     error = errors.exceptions[0]
                     if isinstance(error, grpc.aio.AioRpcError) and error.code() in _REFUSALS:
@@ -121,7 +131,7 @@ class ConfigFollower:
             if at % len(addresses) == 0:
                 await asyncio.sleep(RETRY_S * random.uniform(0.5, 1.5))  # noqa: S311 - spreads reconnects
 
-    async def _follow(self, address: str, hello: admin_pb2.Subscriber, apply: Apply) -> None:
+    async def _follow(self, address: str, hello: admin_pb2.Subscriber, user: ConfigUser) -> None:
         outbox: asyncio.Queue[WatchConfigRequest] = asyncio.Queue()
         hello.database, hello.revision = self.last.identity, self.last.revision
         outbox.put_nowait(WatchConfigRequest(hello=hello))
@@ -136,7 +146,7 @@ class ConfigFollower:
                     pass
 
             async def respond(query: WorkerQuery) -> None:
-                answer = WorkerAnswer(problem="this process answers no queries") if self.answer is None else await self.answer(query)
+                answer = await user.answer(query)
                 answer.id = query.id
                 outbox.put_nowait(WatchConfigRequest(answer=answer))
 
@@ -146,11 +156,14 @@ class ConfigFollower:
                 while isinstance(message := await call.read(), admin_pb2.WatchConfigResponse):
                     if message.HasField("query"):
                         tasks.create_task(respond(message.query))
+                    elif message.HasField("turn"):
+                        user.begin_change(message.turn)
+                        self.confirm(user)
                     elif message.HasField("snapshot"):
                         if not message.snapshot.is_unchanged:
                             entries = message.snapshot.entries
                         async with self._taking:
-                            await self._take(message.snapshot, entries, outbox, hello, apply)
+                            await self._take(message.snapshot, entries, outbox, hello, user)
             finally:
                 self._serials.pop(outbox, None)
                 sending.cancel()
@@ -161,7 +174,7 @@ class ConfigFollower:
         entries: Sequence[ConfigEntry],
         outbox: asyncio.Queue[WatchConfigRequest],
         hello: admin_pb2.Subscriber,
-        apply: Apply,
+        user: ConfigUser,
     ) -> None:
         """Put a snapshot into effect, save it and confirm it, unless it is from another database. `entries` are its stream's latest."""
         offered = lineage_of(snapshot)
@@ -172,11 +185,12 @@ class ConfigFollower:
             return
         is_same = snapshot.is_unchanged and outbox in self._serials and offered.identity in ("", self.last.identity)
         self.last = Lineage(offered.identity or self.last.identity, offered.revision)
+        self.gives_turns = snapshot.gives_turns
         if not is_same:
-            await apply(entries)
+            await user.apply(entries)
             await self._save(admin_pb2.ConfigSnapshot(entries=entries, database=self.last.identity, revision=self.last.revision), hello)
         self._serials = {outbox: snapshot.serial}
-        self.confirm()
+        self.confirm(user)
 
     async def _save(self, snapshot: admin_pb2.ConfigSnapshot, hello: admin_pb2.Subscriber) -> bool:
         try:

@@ -10,11 +10,14 @@ from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from typing import Final, NamedTuple
 
-from roost.cluster.config_entries import ConfigEntry
+from roost.cluster.config_entries import WAITING, ConfigEntry, ModelChange
 from roost.cluster.errors import InvalidField, NoCapacity, NotAllowed
 from roost.cluster.lineage import Lineage
+from roost.cluster.values import attributes
+from roost.coordinator.admin.turns import next_turn
 from roost.service.auth.callers import caller, check_worker_identity
 from roost.service.auth.roles import Role
+from roost.service.config.codec import change_from_wire
 from roost.service.rpc.streams import Write
 from roost.v1 import admin_pb2
 from roost.v1.admin_pb2 import WatchConfigRequest, WatchConfigResponse, WorkerAnswer, WorkerQuery
@@ -45,8 +48,10 @@ class ConfigSubscriber:
     revision: int = 0
     problem: str = ""
     refusals: Mapping[str, str] = field(default_factory=dict)
+    changes: Mapping[str, ModelChange] = field(default_factory=dict)  # by model
+    turns: set[str] = field(default_factory=set)  # the models for which it has a turn, but still reports waiting
     left_at: float | None = None
-    queries: list[WorkerQuery] = field(default_factory=list)
+    outbox: list[WatchConfigResponse] = field(default_factory=list)
     answers: dict[int, asyncio.Future[WorkerAnswer]] = field(default_factory=dict)
     has_news: asyncio.Event = field(default_factory=asyncio.Event)
 
@@ -57,6 +62,7 @@ class Subscribers:
     def __init__(self) -> None:
         self._all: dict[tuple[str, str], ConfigSubscriber] = {}
         self._parts: dict[str, _Part] = {}
+        self._changing: set[ConfigSubscriber] = set()  # the connected workers that have changes
         self.has_new_gateway = asyncio.Event()
         self._serial = 0
         self._lineage = Lineage()
@@ -73,7 +79,7 @@ class Subscribers:
         for role, entries in changed.items():
             encoded = admin_pb2.ConfigSnapshot()
             for each in entries:
-                encoded.entries.add(kind=each.kind, name=each.name, settings_json=each.settings_json, details_json=each.details_json)
+                encoded.entries.add(**attributes(each, "kind", "name", "settings_json", "details_json", "revision"))
             self._parts[role] = _Part(entries, self._serial, encoded)
         for subscriber in self._all.values():
             subscriber.has_news.set()
@@ -132,20 +138,20 @@ class Subscribers:
         return any(each.left_at is not None and each.hello.role == GATEWAY for each in self._all.values())
 
     def with_verdicts(self, entry: ConfigEntry, workers: Sequence[ConfigSubscriber]) -> ConfigEntry:
-        """Add to a model which of the `workers` can serve it."""
+        """Return a model with the `workers` that can serve it, why the others cannot, and how far each is with its last change."""
         refusals = {each.hello.name: why for each in workers if (why := each.refusals.get(entry.name))}
         refusals |= {each.hello.name: "it has not confirmed the last change yet" for each in workers if self.is_behind(each)}
         refusals |= {each.hello.name: "it follows another database" for each in workers if self.is_refusing(each)}
-        return replace(
-            entry, workers=tuple(sorted(each.hello.name for each in workers if each.hello.name not in refusals)), refusals=refusals
-        )
+        serving = tuple(sorted(each.hello.name for each in workers if each.hello.name not in refusals))
+        changes = sorted((each.changes[entry.name] for each in self._changing if entry.name in each.changes), key=lambda each: each.worker)
+        return replace(entry, workers=serving, refusals=refusals, changes=tuple(changes))
 
     async def ask(self, worker: ConfigSubscriber, query: WorkerQuery, timeout_s: float) -> WorkerAnswer:
         """Return a worker's answer, or one that says that there was none."""
         number = next(self._query_ids)
         answer = worker.answers[number] = asyncio.get_running_loop().create_future()
-        worker.queries.append(WorkerQuery(id=number))
-        worker.queries[-1].MergeFrom(query)
+        worker.outbox.append(WatchConfigResponse(query=query))
+        worker.outbox[-1].query.id = number
         worker.has_news.set()
         try:
             await asyncio.wait({answer}, timeout=timeout_s)
@@ -172,13 +178,31 @@ class Subscribers:
                         subscriber.serial, subscriber.follows, subscriber.revision = serial, sent[serial], sent[serial].revision
                         subscriber.refusals, subscriber.problem = dict(message.receipt.refusals), message.receipt.problem[:1000]
                         hello.presets[:] = message.receipt.presets
+                        self._set_changes(subscriber, message.receipt.changes)
                         for older in [each for each in sent if each < serial]:
                             del sent[older]
                         self._wake()
                 sending.cancel()
         finally:
             subscriber.left_at = time.monotonic()
+            self._set_changes(subscriber, ())
             self._wake()
+
+    def _set_changes(self, worker: ConfigSubscriber, reported: Sequence[admin_pb2.ModelChange]) -> None:
+        """Record a worker's progress with its changes, and give the turns that this frees."""
+        before, worker.changes = worker.changes, {each.model: change_from_wire(each, worker.hello.name) for each in reported}
+        worker.turns &= {model for model, change in worker.changes.items() if change.stage == WAITING}
+        if worker.changes:
+            self._changing.add(worker)
+        else:
+            self._changing.discard(worker)
+        for model in {*before, *worker.changes}:
+            involved = {each.hello.name: each for each in self._changing if model in each.changes}
+            granted = [name for name, each in involved.items() if model in each.turns or self.is_behind(each)]
+            if (name := next_turn([each.changes[model] for each in involved.values()], granted)) is not None:
+                involved[name].turns.add(model)
+                involved[name].outbox.append(WatchConfigResponse(turn=model))
+                involved[name].has_news.set()
 
     def _register(self, hello: admin_pb2.Subscriber) -> ConfigSubscriber:
         if hello.role not in (WORKER, GATEWAY) or not (0 < len(hello.name) <= MAX_NAME and hello.name.isprintable()):
@@ -204,8 +228,8 @@ class Subscribers:
         serial = 0
         while True:
             to.has_news.clear()
-            while to.queries:
-                await write(WatchConfigResponse(query=to.queries.pop(0)))
+            while to.outbox:
+                await write(to.outbox.pop(0))
             if serial < self._serial and is_ready():
                 part = self._parts[to.hello.role]
                 message = WatchConfigResponse(
@@ -214,6 +238,7 @@ class Subscribers:
                 serial = message.snapshot.serial = self._serial
                 lineage = sent[serial] = self._lineage
                 message.snapshot.database, message.snapshot.revision = lineage.identity, lineage.revision
+                message.snapshot.gives_turns = True
                 message.snapshot.replaces.extend(lineage.replaces)
                 await write(message)
             await to.has_news.wait()

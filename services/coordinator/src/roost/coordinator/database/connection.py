@@ -80,9 +80,8 @@ class Database:
 
     async def write_problem(self) -> str:
         """Return why the last write failed or the next one will, or ""."""
-        if (file := self._file) is not None and (why := await asyncio.to_thread(lambda: file.why_lost() or file.why_full())):
-            return why
-        return self._failed_write
+        found = "" if self._file is None else await asyncio.to_thread(self._file.problem)
+        return found or self._failed_write
 
     async def run(self, work: Callable[[Connection], T], *, writes: bool = False, timeout_s: float | None = TIMEOUT_S) -> T:
         """Run `work` in one transaction, which an exception rolls back. Raises DatabaseUnavailable."""

@@ -47,12 +47,12 @@ class SqliteFile:
             return f"another file has replaced {self.path}; restart the coordinator"
         return f"{self.path} has been deleted; before any restart, run `roost database backup FILE`, then `roost database restore FILE`"
 
-    def why_full(self) -> str:
-        """Return that the disk is full, or ""."""
+    def problem(self) -> str:
+        """Return why the next write will fail, or ""."""
         with suppress(OSError):
             if (usage := shutil.disk_usage(self.path.parent)).total and usage.free < MIN_FREE_BYTES:
                 return f"the disk of {self.path} is full"
-        return ""
+        return self.why_lost()
 
     def warning(self) -> str:
         """Return a warning if the file is on a network file system, or ""."""

@@ -31,7 +31,19 @@ class ClusterAccess:
     async def run(self, metrics_port: int) -> None:
         """Follow the coordinator's changes, until cancelled. The port tells this gateway from others on its machine."""
         hello = admin_pb2.Subscriber(role="gateway", name=f"{socket.gethostname()}:{metrics_port}", is_open=self._is_open)
-        await self.follower.run(hello, lambda entries: asyncio.to_thread(self._set, entries))
+        await self.follower.run(hello, self)
+
+    async def apply(self, entries: Sequence[admin_pb2.ConfigEntry]) -> None:
+        await asyncio.to_thread(self._set, entries)
+
+    def receipt(self) -> admin_pb2.ConfigReceipt:
+        return admin_pb2.ConfigReceipt()
+
+    async def answer(self, query: admin_pb2.WorkerQuery) -> admin_pb2.WorkerAnswer:
+        return admin_pb2.WorkerAnswer(id=query.id, problem="a gateway answers no queries")
+
+    def begin_change(self, model: str) -> None:
+        """Ignore a turn, since a gateway runs no model."""
 
     def _set(self, entries: Sequence[admin_pb2.ConfigEntry]) -> None:
         self.tenants.distribute({entry.name: parse_settings(entry.settings_json) for entry in entries if entry.kind == TENANT})

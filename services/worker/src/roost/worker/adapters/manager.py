@@ -12,10 +12,8 @@ import asyncio
 from collections import defaultdict
 from collections.abc import Mapping
 from contextlib import suppress
-from dataclasses import replace
 from typing import Final
 
-from roost.cluster.catalogue import LiveCatalogue
 from roost.cluster.errors import EngineFailed, ModelLoadFailed
 from roost.cluster.model_spec import AdapterFile, ModelSpec
 from roost.cluster.models.tiers import StorageTier, StoredModel
@@ -29,6 +27,7 @@ from roost.worker.driver import EffectDriver
 from roost.worker.engines.adapter_model import NO_ADAPTERS, AdapterModel, ServesAdapters
 from roost.worker.engines.context import FileSource
 from roost.worker.hosting.model_host import ModelHost
+from roost.worker.plans.model_plans import ModelPlans
 
 DEFAULT_START_ADAPTERS: Final = 128  # of options.max_adapters; each adds about 10 ms to the start of llama-server
 
@@ -38,13 +37,14 @@ log = get_logger()
 class AdapterManager:
     """Loads and unloads one worker's LoRA adapters. In its methods, `spec` is an adapter's configuration and `base` its base model's."""
 
-    def __init__(self, driver: EffectDriver, host: ModelHost, catalogue: LiveCatalogue, files: FileSource) -> None:
+    def __init__(self, driver: EffectDriver, host: ModelHost, plans: ModelPlans, files: FileSource) -> None:
         self._driver = driver
         self._core = driver.core
         self._host = host
-        self._catalogue = catalogue
+        self._plans = plans
+        self._catalogue = plans.catalogue
         self._files = AdapterFiles(files)
-        # A catalogue reload makes new entries, so comparing entries by identity expires these 2 tables.
+        # Comparing entries by identity expires these 2 tables when an entry changes.
         self._used: dict[str, tuple[ModelSpec, AdapterFile]] = {}  # least recently used first
         self._unloaded: dict[str, ModelSpec] = {}  # by an operator; left out of the base model's next start
         self._listed: dict[str, Mapping[str, AdapterFile]] = {}  # what reports list, by base model
@@ -120,7 +120,6 @@ class AdapterManager:
                 raise ModelLoadFailed(spec.name, f"{why} of the worker's memory; raise --memory")
             async with self._choosing[base.name]:
                 await self._choose(base.name, spec.name)
-        log.info("model_restarting", model=base.name, why=f"its server was started without the adapter {spec.name}")
 
     async def _choose(self, name: str, wanted: str) -> None:
         """Choose the LoRA adapters that the base model `name` will start with, within its adapter limit and the free memory.
@@ -137,8 +136,8 @@ class AdapterManager:
                 if file is not None and file.size_bytes <= free_bytes:
                     chosen.append(file)
                     free_bytes -= file.size_bytes
-        if name in self._catalogue:
-            self._catalogue.put(replace(self._catalogue.get(name), adapter_files=tuple(chosen)))
+        if name in self._plans:
+            self._plans.set_adapters(name, tuple(chosen))
 
     async def _recheck(self, spec: ModelSpec, base: ModelSpec) -> AdapterFile | None:
         """Return the adapter's file as it is on disk now, or None if it is absent or unusable."""

@@ -1,8 +1,7 @@
-"""Decide, for one running request, whether to restart its model with a longer context or to send it again with a lower output limit."""
+"""Decide, for one running request, whether its model needs a longer context, or it must be sent again with a lower output limit."""
 
 from __future__ import annotations
 
-import enum
 from dataclasses import replace
 from typing import Final
 
@@ -20,20 +19,13 @@ from roost.worker.engines.upstream.request_body import UpstreamBody
 MAX_ERROR_BYTES: Final = 8192  # of a response that are searched; some servers repeat the prompt
 
 
-class Remedy(enum.Enum):
-    """What to do before the request is sent to the engine."""
-
-    SEND = "send"
-    RESTART = "restart"  # the catalogue has a longer context than the loaded model
-
-
 class RequestFit:
     """Fits one request and its model's context to each other. `resumed_tokens` counts the output from before a failover.
 
     Every remedy doubles the context or lowers the output limit, so a request is sent only a few times.
     """
 
-    def __init__(self, growth: ContextGrowth | None, prompt: Input | UpstreamBody, sampling: Sampling, resumed_tokens: int) -> None:
+    def __init__(self, growth: ContextGrowth, prompt: Input | UpstreamBody, sampling: Sampling, resumed_tokens: int) -> None:
         self.sampling = sampling
         self._growth = growth
         self._prompt = prompt
@@ -41,33 +33,32 @@ class RequestFit:
 
     @property
     def _demand(self) -> ContextDemand:
-        return demand_of(self._prompt, self.sampling.max_tokens * self.sampling.max_tokens_is_explicit)
+        return demand_of(self._prompt, self.sampling.max_tokens if self.sampling.max_tokens_is_explicit else 0)
 
-    def before_start(self, loaded: ModelSpec, *, is_idle: bool) -> Remedy:
-        """Return how to begin on the model that was loaded as `loaded`. `is_idle`: it runs no other request."""
-        if self._growth is None or not loaded.grows_context:
-            return Remedy.SEND
-        return Remedy.RESTART if self._growth.grows_for(loaded, self._demand, is_idle=is_idle) else Remedy.SEND
+    def before_start(self, loaded: ModelSpec, *, is_idle: bool) -> None:
+        """Ask for a longer context than `loaded` has, if the request is likely to need it. `is_idle`: the model runs no other request."""
+        if loaded.grows_context:
+            self._growth.grow_for(loaded, self._demand, is_idle=is_idle)
 
-    def after_response(self, loaded: ModelSpec, chunk: HttpChunk) -> Remedy | HttpChunk:
-        """Return the remedy for a server's error response, or else the response for the client."""
-        if (remedy := self._remedy(loaded, chunk.body[:MAX_ERROR_BYTES].decode("latin-1"))) is not None:
-            return remedy
+    def after_response(self, loaded: ModelSpec, chunk: HttpChunk) -> HttpChunk | None:
+        """Return a server's error response for the client, or None if the request is to be sent again."""
+        if self._remedy(loaded, chunk.body[:MAX_ERROR_BYTES].decode("latin-1")):
+            return None
         if loaded.context_limit <= loaded.context_tokens:
             return chunk
         return replace(chunk, body=with_context(chunk.body.decode("latin-1"), loaded.context_limit).encode("latin-1"))
 
-    def after_error(self, loaded: ModelSpec, error: InvalidField) -> Remedy:
-        """Return the remedy for an engine's rejection. Raises InvalidField if there is none."""
-        if (remedy := self._remedy(loaded, error.problem)) is not None:
-            return remedy
+    def after_error(self, loaded: ModelSpec, error: InvalidField) -> None:
+        """Raise InvalidField for an engine's rejection, unless the request is to be sent again."""
+        if self._remedy(loaded, error.problem):
+            return
         if loaded.context_limit <= loaded.context_tokens or rejected_prompt_tokens(error.problem) is None:
             raise error
         raise InvalidField(error.field, with_context(error.problem, loaded.context_limit)) from error
 
     def finished(self, loaded: ModelSpec, reason: FinishReason | None, prompt_tokens: int, completion_tokens: int) -> None:
         """Record whether the context cut the answer short. `prompt_tokens` is 0 if the server did not count them."""
-        if self._growth is None or not loaded.grows_context or not completion_tokens:
+        if not loaded.grows_context or not completion_tokens:
             return
         if prompt_tokens:
             is_full = prompt_tokens + completion_tokens >= loaded.context_tokens - 1
@@ -76,19 +67,20 @@ class RequestFit:
         if is_full and not 0 < self._demand.max_tokens <= completion_tokens:
             self._growth.record_cut(loaded)
 
-    def _remedy(self, loaded: ModelSpec, message: str) -> Remedy | None:
+    def _remedy(self, loaded: ModelSpec, message: str) -> bool:
+        """Put the cause of a rejection right, and return whether that was possible."""
         demand = self._demand
-        if self._growth is not None and loaded.grows_context and (tokens := rejected_prompt_tokens(message)) is not None:
-            return Remedy.RESTART if self._growth.grows_after_rejection(loaded, demand, tokens) else None
+        if loaded.grows_context and (tokens := rejected_prompt_tokens(message)) is not None:
+            return self._growth.grows_after_rejection(loaded, demand, tokens)
         sent = demand.max_tokens - self._resumed_tokens
         if (
             sent <= 1
             or not engine_kind(loaded.engine).is_external
             or not (tokens := lowered_max_tokens(message, sent, demand.prompt_tokens))
         ):
-            return None
+            return False
         if isinstance(self._prompt, UpstreamBody):
             self._prompt.bound_output(self._resumed_tokens + tokens, only_given=True)
         else:
             self.sampling = replace(self.sampling, max_tokens=self._resumed_tokens + tokens)
-        return Remedy.SEND
+        return True

@@ -1,79 +1,107 @@
-"""Reload the model catalogue (models.toml) at run time, apply it to loaded models and report it to schedulers."""
+"""Read the catalogue again, and pass on what has changed. The work for the unchanged models happens off the event loop."""
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Iterable
+import time
+from collections.abc import Callable, Iterator, Sequence
+from typing import Final
 
-from roost.cluster.errors import EngineFailed, ModelInUse
-from roost.service.catalogue_file import CatalogueFile, truncate_names
+from roost.cluster.catalogue import Catalogue
+from roost.service.catalogue_file import CatalogueChanges, CatalogueFile, truncate_names
 from roost.service.process.startup import CannotStart
 from roost.service.telemetry.logs import get_logger
-from roost.worker.core.cache.residency import Cause
-from roost.worker.execution.runtime import Runtime
+from roost.worker.control.reconciler import Reconciler
+from roost.worker.driver import EffectDriver
+from roost.worker.plans.entry_changes import EntryChanges
+from roost.worker.plans.model_plans import ModelPlans
+
+SLICE_S: Final = 0.01  # of planning, before requests get the event loop again
 
 log = get_logger()
 
 
 class CatalogueReload:
-    """A callable that reloads the model catalogue and clears recorded model failures. An invalid file is logged and changes nothing."""
+    """A callable that reloads models.toml. An invalid file is logged and changes nothing.
+
+    `forget_failures` gives every model a fresh start, since an operator who reloads may have removed their causes.
+    """
 
     def __init__(
-        self, file: CatalogueFile, runtime: Runtime, on_applied: Callable[[], None], on_outdated: Callable[[str], None] = lambda _: None
+        self,
+        file: CatalogueFile,
+        driver: EffectDriver,
+        plans: ModelPlans,
+        changes: EntryChanges,
+        reconciler: Reconciler,
+        forget_failures: Callable[[], None],
     ) -> None:
-        self._on_applied = on_applied
-        self._on_outdated = on_outdated
-        self._reloading = asyncio.Lock()
         self._file = file
-        self._runtime = runtime
+        self._driver = driver
+        self._plans = plans
+        self._changes = changes
+        self._reconciler = reconciler
+        self._forget_failures = forget_failures
+        self._reloading = asyncio.Lock()
+        self._watchers: list[Callable[[], None]] = []
+
+    def watch(self, watcher: Callable[[], None]) -> None:
+        """Call `watcher` after each reload."""
+        self._watchers.append(watcher)
+
+    def add_all(self) -> None:
+        """Plan the models that the worker starts with. Blocks."""
+        for _ in self._apply(self._file.catalogue, CatalogueChanges(added=self._file.catalogue.names), takes_turns=False):
+            pass
 
     def is_due(self) -> bool:
-        """Return whether the model configuration file has changed since it was last read, or a removed model has finished its requests."""
-        core = self._runtime.core
-        if retired := self._file.catalogue.retired:
-            in_use = {each.name for each in (*core.cache.resident, *core.cache.waiting) if each.is_in_use} | core.tiers.fetches.keys()
-            if retired - in_use:
-                self._file.distribute()
-        return self._file.has_changed()
+        """Return whether the file or the adopted models have changed since they were last read."""
+        return not self._reloading.locked() and self._file.has_changed()
 
     async def __call__(self) -> None:
-        """Reload models.toml, and unload the idle models that were changed or removed. Running requests finish as they began."""
+        """Reload the file. If nothing has changed, the changes that have failed are tried again."""
+        changes = await self.reload(takes_turns=False, forgives=True)
+        if changes is not None and not changes:
+            for name in [name for name in self._changes.pending if name in self._file.own]:
+                self._reconciler.retry(name, waits_for_turn=False)
+
+    async def reload(self, *, takes_turns: bool, forgives: bool = False) -> CatalogueChanges | None:
+        """Apply the present entries, and return what has changed. With `takes_turns`, the coordinator says when each model may restart."""
+        return await asyncio.shield(self._reload(takes_turns=takes_turns, forgives=forgives))  # half of a change would never be completed
+
+    async def _reload(self, *, takes_turns: bool, forgives: bool) -> CatalogueChanges | None:
         async with self._reloading:
-            await self._reload()
+            try:
+                found, changes = await asyncio.to_thread(self._file.read)
+            except CannotStart as error:
+                log.error("catalogue_not_reloaded", why=str(error))  # noqa: TRY400  # a config error needs no traceback
+                return None
+            if forgives:
+                self._forget_failures()
+            self._file.apply(found)
+            pause_at = time.monotonic() + SLICE_S
+            for _ in self._apply(found, changes, takes_turns=takes_turns):
+                if time.monotonic() > pause_at:
+                    await asyncio.sleep(0)
+                    pause_at = time.monotonic() + SLICE_S
+        names = {key: truncate_names(getattr(changes, key)) for key in ("added", "removed", "changed")}
+        log.info("catalogue_reloaded", models=len(found), **names)
+        for watcher in self._watchers:
+            watcher()
+        return changes
 
-    async def _reload(self) -> None:
-        try:
-            found, changes = self._file.read()
-        except CannotStart as error:
-            log.error("catalogue_not_reloaded", why=str(error))  # noqa: TRY400  # a config error needs no traceback
-            return
-        busy = [
-            name
-            for name in changes.outdated
-            if not await self._try_unload(name, Cause("removed" if name in changes.removed else "changed"))
-        ]
-        self._file.apply(found, keep=self._resident(changes.removed))
-        for name in set(busy).difference(changes.removed):
-            self._on_outdated(name)
-        self._runtime.clear_failures()
-        self._on_applied()
-        log.info(
-            "catalogue_reloaded",
-            models=len(found),
-            added=truncate_names(changes.added),
-            removed=truncate_names(changes.removed),
-            changed=truncate_names(changes.changed),
-            busy=truncate_names(busy),
-        )
+    def _apply(self, found: Catalogue, changes: CatalogueChanges, *, takes_turns: bool) -> Iterator[None]:
+        """Put each change into effect, and yield after it."""
+        for name in _bases_first(found, (*changes.added, *changes.changed)):
+            is_distributed = self._file.is_builtin or name not in self._file.own
+            self._reconciler.put(found.get(name), waits_for_turn=takes_turns and is_distributed)
+            yield
+        self._plans.catalogue.set_names(found)
+        for name in changes.removed:
+            self._reconciler.remove(name)
+            yield
+        self._driver.catalogue_changed()
 
-    async def _try_unload(self, name: str, cause: Cause) -> bool:
-        try:
-            await self._runtime.unload(name, cause=cause)
-        except (ModelInUse, EngineFailed):
-            return False
-        return True
 
-    def _resident(self, names: Iterable[str]) -> list[str]:
-        cache = self._runtime.core.cache
-        held = {residency.name for residency in (*cache.resident, *cache.waiting)} | self._runtime.core.tiers.fetches.keys()
-        return [name for name in names if name in held]
+def _bases_first(catalogue: Catalogue, names: Sequence[str]) -> list[str]:
+    return sorted(names, key=lambda name: bool(catalogue.get(name).base or catalogue.get(name).quantized_from))

@@ -19,12 +19,11 @@ from roost.cluster.catalogue import ModelSpec
 from roost.cluster.worker_state import MAX_DURATION_S
 from roost.service.files import SHARED, make_folder, write_file
 from roost.service.telemetry.logs import get_logger
-from roost.worker.checksums import short_digest, version_of
+from roost.worker.checksums import short_digest
 from roost.worker.control.model_sizes import FOLDER, identity_of
 from roost.worker.core.effects import Effect, StartLoad
 from roost.worker.driver import EffectDriver
-from roost.worker.model_files.store.model_store import ModelStore
-from roost.worker.requests.replaced_files import files_of
+from roost.worker.plans.model_plans import ModelPlans
 
 VERSION: Final = 1
 
@@ -46,10 +45,10 @@ class SavedLoadTimes:
     """
 
     def __init__(
-        self, driver: EffectDriver, store: ModelStore, cached_bytes: Callable[[ModelSpec], int], models_dir: Path, gpus: Iterable[str]
+        self, driver: EffectDriver, plans: ModelPlans, cached_bytes: Callable[[ModelSpec], int], models_dir: Path, gpus: Iterable[str]
     ) -> None:
         self._times = driver.core.times
-        self._store = store
+        self._plans = plans
         self._cached_bytes = cached_bytes
         self._folder = models_dir / FOLDER / "loads"
         self._gpus = sorted(set(gpus))
@@ -59,27 +58,26 @@ class SavedLoadTimes:
         self._unsaved: dict[_LoadKey, float] = {}
         self._has_unsaved = asyncio.Event()
         driver.add_observer(self._handle_effect)
+        plans.watch_entries(self._entry_changed)
 
     def weights_bytes(self, spec: ModelSpec) -> int:
         """Return the size of a model's weights on disk, else its configured `size`, else 0."""
         return self._weights_bytes.get(spec.name, 0)
 
-    def catalogue_applied(self, configured: Iterable[ModelSpec]) -> None:
-        """Apply the model list from models.toml."""
-        specs = {spec.name: spec for spec in configured}
-        for name in self._keys.keys() - specs.keys():
-            del self._keys[name], self._weights_bytes[name]
+    def _entry_changed(self, name: str) -> None:
+        if name in self._plans:
+            self._refresh(self._plans[name].entry)
+        elif self._keys.pop(name, None) is not None:
+            del self._weights_bytes[name]
             self._loading.pop(name, None)
             self._times.set_load_s(name, 0.0)
-        for spec in specs.values():
-            self.refresh(spec)
 
-    def refresh(self, configured: ModelSpec) -> None:
+    def _refresh(self, configured: ModelSpec) -> None:
         """If a model's configuration or weights have changed, replace its load time with the one saved for the new ones, if any."""
         if configured.is_simulated or configured.base:
             return
         name, cached_bytes = configured.name, self._cached_bytes(configured)
-        versions = filter(None, map(version_of, set(files_of(configured, self._store))))
+        versions = filter(None, self._plans[name].facts.versions.values())
         files = sorted((each.size_bytes, each.modified_ns) for each in versions)
         self._weights_bytes[name] = cached_bytes + sum(size for size, _ in files) or configured.size_bytes
         identity = f"{identity_of(configured)} {configured.has_adapters} {self._gpus}"

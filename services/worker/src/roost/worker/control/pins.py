@@ -35,7 +35,7 @@ async def _keep(runtime: Runtime, name: str) -> None:
         resident, waited_s = core.cache.get(name), time.monotonic() - attempted_at
         is_pinned = resident is not None and resident.is_pinned
         if not is_pinned and name in core.catalogue and not core.is_draining:
-            # A reload of the catalogue clears the failures, and may have removed their cause.
+            # A reload or a change of its entry clears the failures, and may have removed their cause.
             attempts = attempts if name in core.failures.snapshot else 0
             if waited_s >= backoff_s(attempts):
                 try:

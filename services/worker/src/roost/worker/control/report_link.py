@@ -148,7 +148,7 @@ class ReportLink(Generic[Up, Down]):
         self._wake = asyncio.Event()
         self._closing = asyncio.Event()
         self._last_logged = ""
-        self._is_catalogue_new = False
+        self._core, self._catalogue_version = source.runtime.core, source.runtime.core.catalogue_version
         self._known_epoch = 0
         source.runtime.subscribe(self._on_change)
         metrics.connected(stream.name, is_connected=False)
@@ -182,11 +182,6 @@ class ReportLink(Generic[Up, Down]):
         """Send the scheduler a final report of the worker's state, and make `run` return."""
         self._closing.set()
         self._wake.set()
-
-    def resend_catalogue(self) -> None:
-        """Send the scheduler a new state report with the worker's full list of configured models. Call this when that list changes."""
-        self._is_catalogue_new = True
-        self._on_change()
 
     def _try_raise_epoch(self) -> bool:
         """Advance this process's start timestamp (epoch) if the clock was set back during a restart. Return whether it changed.
@@ -266,7 +261,8 @@ class ReportLink(Generic[Up, Down]):
 
     async def _report(self, session: _Session[Up, Down], *, has_catalogue: bool = False) -> None:
         outcomes = self._outcomes.unsent()
-        has_catalogue, self._is_catalogue_new = has_catalogue or self._is_catalogue_new, False
+        has_catalogue |= self._catalogue_version != self._core.catalogue_version
+        self._catalogue_version = self._core.catalogue_version
         follows = session.last.sequence if session.accepts_deltas and session.last is not None else 0
         state = self._reporter.next_report(has_catalogue=has_catalogue, outcomes=outcomes, follows=follows)
         report = delta_to_wire(state, session.last)

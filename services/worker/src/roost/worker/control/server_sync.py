@@ -15,10 +15,11 @@ from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from typing import Final
 
-from roost.cluster.catalogue import LiveCatalogue, ModelSpec
+from roost.cluster.catalogue import ModelSpec
 from roost.cluster.errors import ModelLoadFailed, ModelTooLarge, NoCapacity, RoostError
 from roost.cluster.memory.victims import Victims
 from roost.service.telemetry.logs import get_logger
+from roost.worker.driver import EffectDriver
 from roost.worker.engines.context import MemoryUse
 from roost.worker.engines.interface import UnloadFailed
 from roost.worker.engines.managed.control_api import ControlError
@@ -26,6 +27,7 @@ from roost.worker.engines.managed.endpoints import ServerModelState
 from roost.worker.engines.managed.managed_server import ManagedServer, ManagedServers, endpoints_of
 from roost.worker.engines.upstream.server import Server
 from roost.worker.execution.runtime import Runtime
+from roost.worker.plans.model_plans import ModelPlans
 from roost.worker.tasks import task_scope, wait_at_most
 
 SYNC_S: Final = 2.0
@@ -38,41 +40,42 @@ log = get_logger()
 class ServerSync:
     """Polls external model servers, such as Ollama, to keep the worker's list of loaded models accurate.
 
-    It takes 3 callbacks:
+    It takes 2 callbacks:
 
     - `on_memory` receives each model's memory use, as reported by its server.
-    - `on_offer_change` runs when the set of models that this worker can serve changes.
     - `find_peer_owner` returns the name of the remote worker that controls a server, or "" if none does.
     """
 
     def __init__(
         self,
         servers: ManagedServers,
-        catalogue: LiveCatalogue,
+        plans: ModelPlans,
+        driver: EffectDriver,
         runtime: Runtime,
         *,
         on_memory: Callable[[ModelSpec, MemoryUse], None],
-        on_offer_change: Callable[[], None],
         find_peer_owner: Callable[[ManagedServer], Awaitable[str]],
     ) -> None:
         self._servers = servers
-        self._catalogue = catalogue
+        self._plans = plans
+        self._catalogue = plans.catalogue
         self._runtime = runtime
         self._on_memory = on_memory
-        self._on_offer_change = on_offer_change
+        self._driver = driver
         self._find_peer_owner = find_peer_owner
-        self._specs: Sequence[ModelSpec] = ()
+        self._specs: dict[str, ModelSpec] = {}  # the models that the worker loads and unloads in such servers
         self._rounds: dict[ManagedServer, asyncio.Task[None]] = {}
         self._sized: set[ManagedServer] = set()
         self._withheld: dict[ManagedServer, list[str]] = {}
         self._problems: dict[str, str] = {}  # the last one logged, by server
         self._has_synced = asyncio.Event()
-        self.catalogue_changed()
+        plans.watch_entries(self._entry_changed)
 
-    def catalogue_changed(self) -> None:
-        """After a configuration reload, update the list of models that the worker loads and unloads in external servers such as Ollama."""
-        self._specs = [spec for spec in self._catalogue if endpoints_of(spec) is not None]
-        self._sized.clear()
+    def _entry_changed(self, name: str) -> None:
+        self._specs.pop(name, None)
+        if name in self._plans and endpoints_of(entry := self._plans[name].entry) is not None:
+            self._specs[name] = entry
+            self._sized.clear()
 
     async def wait_first_round(self) -> None:
         """Wait until every external model server has been polled once for its loaded models, but at most FIRST_ROUND_S seconds."""
@@ -89,7 +92,7 @@ class ServerSync:
         async with task_scope() as tasks:
             while True:
                 by_server: defaultdict[ManagedServer, list[ModelSpec]] = defaultdict(list)
-                for spec in self._specs:
+                for spec in list(self._specs.values()):
                     with suppress(ModelLoadFailed):  # a request for the model reports this
                         by_server[await self._servers.of(spec)].append(spec)
                 self._rounds = {server: task for server, task in self._rounds.items() if not task.done()}
@@ -153,4 +156,4 @@ class ServerSync:
         withheld = frozenset(name for held in self._withheld.values() for name in held)
         if withheld != self._catalogue.withheld:
             self._catalogue.withheld = withheld
-            self._on_offer_change()
+            self._driver.catalogue_changed()

@@ -26,6 +26,7 @@ from roost.worker.conversations.files import SlotFolder, close_later, wait_close
 from roost.worker.conversations.matching import MIN_TOKENS, Conversation, Owner
 
 EXPIRY_S: Final = 6 * 3600.0  # since a conversation's last use: it outlasts a long break, but not the night
+UNLOAD_SAVE_S: Final = 20.0  # the longest that saving may delay an unload; the worker allows a close 30 s
 MAX_SAVED: Final = 256  # each holds a file descriptor
 FREE_BYTES: Final = 2_000_000_000  # left free on the disk, for downloads and logs
 TEMPORARY_BYTES: Final = 512_000_000  # the budget if the models folder is read-only, because the temporary folder may be in RAM

@@ -24,8 +24,7 @@ from roost.v1 import state_pb2, worker_pb2, worker_pb2_grpc
 from roost.worker.byte_chunks import CHUNK_BYTES
 from roost.worker.conversations.files import close_later, wait_closed
 from roost.worker.conversations.matching import BYTES_PER_TOKEN, MAX_TEXT_BYTES, MIN_TOKENS, Conversation, Owner
-from roost.worker.conversations.store import ConversationStore, SavedConversation, copy_limit_s
-from roost.worker.engines.slots.server_slots import UNLOAD_SAVE_S
+from roost.worker.conversations.store import UNLOAD_SAVE_S, ConversationStore, SavedConversation, copy_limit_s
 from roost.worker.timeouts import scaled_timeout
 
 MESSAGE_TIMEOUT_S: Final = 5.0  # for each part; a request then does its prefill instead

@@ -16,8 +16,6 @@ from roost.worker.core.jobs import Holder, Job, Preload
 from roost.worker.core.outbox import CoreOutbox
 from roost.worker.core.slots import Slots
 
-_RESTARTED = Cause("restarted", "for new settings, an adapter or another context length")
-
 
 class JobDispatcher:
     """Tracks the unfinished requests and load commands by their leases. Call `advance` after a change to the model cache or the slots.
@@ -39,7 +37,7 @@ class JobDispatcher:
         self.numbers = itertools.count(1)  # the order of arrival
         self.holders: dict[Lease, Holder] = {}
         self.preloads: list[Preload] = []
-        self._outdated: list[Residency] = []  # models that restart once their running requests have ended
+        self._outdated: dict[Residency, Cause] = {}  # models that restart once their running requests have ended
         self._catalogue = catalogue
         self._cache = cache
         self._slots = slots
@@ -100,21 +98,21 @@ class JobDispatcher:
             self.preloads.remove(holder)
         self._outbox.effects.append(Reject(holder, error))
 
-    def mark_outdated(self, residency: Residency) -> None:
+    def mark_outdated(self, residency: Residency, cause: Cause) -> None:
         """Start no more requests on a model, and restart it once its running requests have ended."""
         if not residency.is_outdated:
             residency.is_outdated = True
-            self._outdated.append(residency)
+            self._outdated[residency] = cause
 
     def _restart_outdated(self, now: float) -> None:
-        """Restart each model that must pick up a new LoRA adapter, once the model has no running request."""
+        """Restart each model that is outdated and has no running request, if a request or load command waits for it."""
         for residency in [each for each in self._outdated if not each.running]:
-            self._outdated.remove(residency)
+            cause = self._outdated.pop(residency)
             residency.is_outdated = False
             if residency.stage is Stage.READY and residency.leases:
                 spec, lease, was_pinned = self._catalogue.get(residency.name), next(iter(residency.leases)), residency.is_pinned
-                self.apply_cache_effects(self._cache.lost(residency, now, _RESTARTED))
-                self.apply_cache_effects(self._cache.resize(spec.name, Holding(spec.memory_bytes, spec.footprint), now))
+                self.apply_cache_effects(self._cache.lost(residency, now, cause))
+                self.apply_cache_effects(self._cache.resize(spec.name, Holding(spec.memory_bytes, spec.footprint), now, is_for_next=True))
                 if was_pinned:
                     self.apply_cache_effects(self._cache.pin(lease, now))
 

@@ -26,7 +26,7 @@ from roost.placement.queueing.fairness import NO_TENANT, Tenant
 from roost.worker.core.admission.deadlines import DeadlineAdmission
 from roost.worker.core.cache.eviction import EVICTIONS
 from roost.worker.core.cache.model_cache import ModelCache
-from roost.worker.core.cache.residency import Stage
+from roost.worker.core.cache.residency import Cause, Stage
 from roost.worker.core.cache.statuses import Statuses
 from roost.worker.core.concurrency import CPU_SLOTS
 from roost.worker.core.dispatcher import JobDispatcher, arrival_order
@@ -76,6 +76,7 @@ class WorkerCore:
     def __init__(self, node_id: str, catalogue: Catalogue, capacity: Capacity, *, unmeasured_load_s: Callable[[ModelSpec], float]) -> None:
         self.node_id = node_id
         self.catalogue = catalogue
+        self.catalogue_version = 0  # grows whenever schedulers need the list of models again
         self._migrate_at = math.inf
         self._migrating_models: Counter[str] = Counter()  # models being unloaded with migration
         self.times = MeasuredTimes()
@@ -224,8 +225,8 @@ class WorkerCore:
         self._dispatcher.apply_cache_effects(self.cache.release(holder.lease, now))
         self._dispatcher.advance(now)
 
-    def restart_for(self, job: Job, now: float) -> None:
-        """Restart a model's server to add the LoRA adapter that the request `job` needs. Some servers accept adapters only at startup.
+    def restart_for(self, job: Job, now: float, cause: Cause) -> None:
+        """Restart a model's server before the request `job` runs.
 
         The request returns to the queue, and the restart waits for the model's other running requests. Raises EngineFailed if the model has
         crashed, or NoCapacity if the queue is full.
@@ -234,7 +235,7 @@ class WorkerCore:
             raise EngineFailed(job.model, "the model was lost", is_model_lost=True)
         if self.slots.is_full:
             raise self.slots.queue_full_error(self._queue_space_in_s(now))
-        self._dispatcher.mark_outdated(job.lease.residency)
+        self._dispatcher.mark_outdated(job.lease.residency, cause)
         self.cache.pause(job.lease)
         self.slots.release(job)
         job.granted_at = None
@@ -286,6 +287,11 @@ class WorkerCore:
             return None
         spec = self.catalogue.get(name)
         return MigrationReason.UNLOAD if spec.name in self._migrating_models or spec.base in self._migrating_models else None
+
+    def catalogue_changed(self) -> None:
+        """Have the next report carry the list of models."""
+        self.catalogue_version += 1
+        self._outbox.has_changes = True
 
     # --- LoRA adapters ---
 

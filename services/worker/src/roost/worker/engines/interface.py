@@ -250,8 +250,8 @@ class Embedder(Protocol):
 class HasModes(Protocol):
     """A loaded model whose server cannot do all its tasks with the same settings."""
 
-    async def switch_for(self, prompt: Input | UpstreamBody) -> bool:
-        """Return whether the model must restart for this request. If so, its next start has the settings for it."""
+    async def mode_for(self, prompt: Input | UpstreamBody) -> bool | None:
+        """Return the `ModelSpec.embeds` with which the model must restart for this request, or None if it can serve it as it is."""
 
 
 @runtime_checkable

@@ -11,19 +11,22 @@ from roost.relay.routes import CHAT
 from roost.worker.adapters.manager import AdapterManager
 from roost.worker.context.demand import demand_of
 from roost.worker.context.growth import ContextGrowth
+from roost.worker.core.cache.residency import Cause, Stage
 from roost.worker.driver import EffectDriver
 from roost.worker.engines.upstream.request_body import UpstreamBody
+from roost.worker.hosting.model_host import ModelHost
+from roost.worker.plans.model_plans import ModelPlans
 from roost.worker.requests.preflight import PreflightChecks
-from roost.worker.requests.replaced_files import ReplacedFiles
 
 
 class ModelPreparation:
     """The steps that come before the admission of both requests and load commands."""
 
-    def __init__(self, driver: EffectDriver, checks: PreflightChecks) -> None:
-        self.contexts: ContextGrowth | None = None  # set before the first request
-        self.files: ReplacedFiles | None = None  # likewise
-        self.adapters: AdapterManager | None = None  # likewise
+    def __init__(self, driver: EffectDriver, host: ModelHost, plans: ModelPlans, checks: PreflightChecks, adapters: AdapterManager) -> None:
+        self.plans = plans
+        self.contexts = ContextGrowth(driver, plans)
+        self.adapters = adapters
+        self._host = host
         self._driver = driver
         self._core = driver.core
         self._checks = checks
@@ -35,24 +38,24 @@ class ModelPreparation:
             self._checks.check_prompt(spec, prompt)
         adapter = ""
         if spec.base:
-            await self.adapters_for(spec).check(spec)
+            await self.adapters.check(spec)
             spec, adapter = self._core.catalogue.get(spec.base), spec.name
         if self._core.cache.find(spec.name) is CacheResult.COLD_START and not self._core.is_draining:
-            if self.files is not None:
-                self.files.prepare_start(spec.name)
+            cause = self.restart_cause(spec.name)
+            if cause is not None and (sleeper := self._core.cache.get(spec.name)) is not None and sleeper.stage is Stage.ASLEEP:
+                self._host.mark_lost(sleeper, cause.detail, "changed")
             await self._checks.check_model(spec)
             if isinstance(prompt, Chat) or (isinstance(prompt, UpstreamBody) and prompt.route is CHAT):
                 await self._checks.check_chat(spec)
-            if spec.has_adapters and self.adapters is not None:
+            if spec.has_adapters:
                 await self.adapters.prepare_start(spec, adapter)
-            if spec.grows_context and self.contexts is not None:
+            if spec.grows_context:
                 self.contexts.prepare_start(spec.name, demand_of(prompt, max_tokens) if prompt else None)
 
-    def adapters_for(self, spec: ModelSpec) -> AdapterManager:
-        """Return the manager of the LoRA adapter `spec`. Raises ModelLoadFailed if this worker serves no adapters."""
-        if self.adapters is None:
-            raise ModelLoadFailed(spec.name, "this worker does not serve LoRA adapters")
-        return self.adapters
+    def restart_cause(self, name: str) -> Cause | None:
+        """Return why a model in memory must restart, given its files as they are now."""
+        self.plans.check_files(name)
+        return self.plans.restart_cause(name)
 
     def _on_preflight_failure(self, error: ModelLoadFailed) -> None:
         self._core.failures.load_failed(error.name, error)

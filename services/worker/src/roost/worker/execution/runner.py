@@ -22,7 +22,9 @@ from roost.cluster.errors import (
 )
 from roost.cluster.model_spec import engine_kind
 from roost.relay.messages import HttpChunk
-from roost.worker.context.request_fit import Remedy, RequestFit
+from roost.service.telemetry.logs import get_logger
+from roost.worker.context.request_fit import RequestFit
+from roost.worker.core.cache.residency import Cause
 from roost.worker.core.jobs import Job
 from roost.worker.core.request_status import RequestStatus, waiting_status
 from roost.worker.driver import EffectDriver
@@ -31,6 +33,7 @@ from roost.worker.engines.adapter_model import AdapterModel
 from roost.worker.engines.interface import (
     Exported,
     GeneratedToken,
+    LoadedModel,
     Resume,
     Sampling,
     Stalled,
@@ -44,6 +47,8 @@ from roost.worker.hosting.model_host import ModelHost
 from roost.worker.metrics import WorkerMetrics
 from roost.worker.requests.generation import AcceptedEvent, DequeuedEvent, GenerationEvent, GenerationRequest
 from roost.worker.requests.progress import RequestProgress
+
+log = get_logger()
 
 
 @dataclass(slots=True)
@@ -60,6 +65,29 @@ class RejectionCounter:
     def __exit__(self, _kind: object, error: BaseException | None, _traceback: object) -> None:
         if isinstance(error, RoostError):
             self.reject(self.model, self.decision_id)
+
+
+@dataclass(slots=True)
+class _Run:
+    """An admitted request. `spec` is the model or adapter that it names, and `adapter` its hold on that adapter."""
+
+    request: GenerationRequest
+    spec: ModelSpec
+    engine_input: Input | UpstreamBody
+    job: Job
+    fit: RequestFit
+    progress: RequestProgress
+    adapter: AdapterModel | None = None
+
+    def release_adapter(self) -> None:
+        if self.adapter is not None:
+            self.adapter.release()
+            self.adapter = None
+
+
+def lacks_adapter_cause(name: str) -> Cause:
+    """Return the cause for restarting a server that cannot add an adapter while it runs."""
+    return Cause("restarted", f"it was started without the adapter {name}")
 
 
 class RequestRunner:
@@ -92,7 +120,7 @@ class RequestRunner:
         self._core.reject_decision(decision_id)
         self._count_rejection(model)
 
-    async def generate(  # noqa: C901, PLR0912, PLR0915
+    async def generate(
         self, request: GenerationRequest, progress: RequestProgress | None = None, state: PendingKvCache | None = None
     ) -> AsyncGenerator[GenerationEvent | Exported, None]:
         """Run one request. Yield AcceptedEvent, optionally StartedEvent, the tokens, then CompletedEvent (or Exported on migration).
@@ -106,16 +134,14 @@ class RequestRunner:
         """
         with self.count_rejections(request.model, request.decision_id):
             spec = self._core.catalogue.get(request.model)
-            if spec.name in self._core.catalogue.retired:
-                raise UnknownModel(request.model)
-            engine_input = _engine_input(request, spec)
+            engine_input = self._engine_input(request, spec)
             await self._preparation.preflight(spec, engine_input, request.max_tokens)
         job, sampling, position = self._admit(request)
-        granted = self._waiters.wait(job)
-        progress = progress or RequestProgress()
+        granted, progress = self._waiters.wait(job), progress or RequestProgress()
         progress.accepted(job, request.generated.first_index)
         progress.approximate_because = request.generated.approximate_because
-        result, adapter = "failed", None
+        fit = RequestFit(self._preparation.contexts, engine_input, sampling, request.generated.first_index)
+        run, result = _Run(request, spec, engine_input, job, fit, progress), "failed"
         try:
             accepted = self._accepted(request, job, sampling, position, is_waiting=request.reports_start and not granted.done())
             # Most callers of Forward need nothing from this event, and it would cost both sides a wake-up.
@@ -124,70 +150,94 @@ class RequestRunner:
             await granted
             if accepted.is_waiting:
                 yield DequeuedEvent()
-            if (files := self._preparation.files) is not None and files.must_restart(job.lease.residency):
-                await self._restart_for(job)
-            fit = RequestFit(self._preparation.contexts, engine_input, sampling, request.generated.first_index)
-            loaded = self._host.loaded_spec(job)
-            remedy: Remedy | None = fit.before_start(loaded, is_idle=job.lease.residency.running == 1)
-            while remedy is not None:  # again if the engine rejects the request for a length that can be put right
-                if remedy is Remedy.RESTART:
-                    if adapter is not None:
-                        adapter.release()
-                        adapter = None
-                    await self._restart_for(job)
-                if job.adapter and adapter is None:
-                    adapter = await self._acquire_adapter(job, spec)
-                if boundary.has_modes(base := self._host.model(job)) and await base.switch_for(engine_input):
-                    remedy = Remedy.RESTART
-                    continue
-                progress.granted(self._clock(), job.lease.residency.ready_at)
-                model, loaded, remedy = adapter or self._host.model(job), self._host.loaded_spec(job), None
-                resume = await _attach_kv_cache(request.resume, state)
-                try:
-                    async with aclosing(boundary.start(model, engine_input, fit.sampling, resume)) as events:
-                        async for event in events:
-                            if isinstance(event, HttpChunk):
-                                chunk = event if event.status < 400 else fit.after_response(loaded, event)
-                                if isinstance(chunk, Remedy):
-                                    remedy = chunk
-                                    break
-                                yield self._recorder.count_chunk(request, job, progress, chunk)
-                            elif isinstance(event, GeneratedToken):
-                                yield self._recorder.count_token(request, job, progress, event)
-                            elif isinstance(event, Stalled):
-                                self._recorder.handle_stall(request, job, progress, event)
-                            elif (outgoing := self._recorder.handle_event(event, progress, accepted, model.fingerprint)) is not None:
-                                yield outgoing
-                except InvalidField as error:
-                    if progress.tokens_here:
-                        raise
-                    remedy = fit.after_error(loaded, error)
-                except RoostError:
-                    raise
-                except Exception as error:
-                    raise boundary.failure(job.model, error) from error
-            fit.finished(loaded, progress.reason, progress.prompt_tokens, progress.completion_tokens)
+            async with aclosing(self._stream(run, accepted, state)) as events:
+                async for event in events:
+                    yield event
             completed = self._recorder.complete(request, job, progress)
             result = "refused" if progress.is_rejected else "ok"
-        except EngineFailed as error:
-            self._core.failures.request_failed(job.model if error.is_model_lost else spec.name, request.request_id, error, self._clock())
-            if error.is_model_lost:
-                self._host.mark_lost(job.lease.residency, error.why)
-            raise
-        except (InvalidField, NoCapacity, DeadlineImpossible) as error:  # rejections, not failures: prompt too long, server busy, too late
-            result = "refused"
-            if isinstance(error, NoCapacity) and progress.is_granted:  # unusable free slots would attract more requests
-                self._core.failures.request_failed(job.model, request.request_id, error, self._clock())
-            raise
-        except (HandedOver, asyncio.CancelledError, GeneratorExit):  # the caller has disconnected or moves to another worker
-            result = "cancelled"
+        except BaseException as error:
+            result = self._record_failure(run, error)
             raise
         finally:
-            if adapter is not None:
-                adapter.release()
+            run.release_adapter()
             self._waiters.release(job, is_ok=result == "ok")
             self._metrics.request_ended(job.model, result, self._clock() - job.accepted_at)
         yield completed  # after releasing the slot, so that a slow reader does not hold it
+
+    async def _stream(
+        self, run: _Run, accepted: AcceptedEvent, state: PendingKvCache | None
+    ) -> AsyncGenerator[GenerationEvent | Exported, None]:
+        """Send a request to its model and yield the response. Send it again if it is rejected for a length that can be put right."""
+        request, job, fit, progress, recorder = run.request, run.job, run.fit, run.progress, self._recorder
+        await self._reconcile(run)
+        fit.before_start(self._host.loaded_spec(job), is_idle=job.lease.residency.running == 1)
+        is_answered = False
+        while not is_answered:
+            model = await self._ready_model(run)
+            progress.granted(self._clock(), job.lease.residency.ready_at)
+            loaded, resume, is_answered = self._host.loaded_spec(job), await _attach_kv_cache(request.resume, state), True
+            try:
+                async with aclosing(boundary.start(model, run.engine_input, fit.sampling, resume)) as events:
+                    async for event in events:
+                        if isinstance(event, HttpChunk):
+                            if (chunk := event if event.status < 400 else fit.after_response(loaded, event)) is None:
+                                is_answered = False
+                                break
+                            yield recorder.count_chunk(request, job, progress, chunk)
+                        elif isinstance(event, GeneratedToken):
+                            yield recorder.count_token(request, job, progress, event)
+                        elif isinstance(event, Stalled):
+                            recorder.handle_stall(request, job, progress, event)
+                        elif (outgoing := recorder.handle_event(event, progress, accepted, model.fingerprint)) is not None:
+                            yield outgoing
+            except Exception as error:  # noqa: BLE001 - it is raised unless it can be put right
+                _remedy_or_raise(run, loaded, error)
+                is_answered = False
+        fit.finished(loaded, progress.reason, progress.prompt_tokens, progress.completion_tokens)
+
+    async def _reconcile(self, run: _Run) -> None:
+        """Restart the request's model if it does not run as planned."""
+        if (cause := self._preparation.restart_cause(run.job.model)) is not None:
+            await self._restart_for(run, cause)
+
+    async def _ready_model(self, run: _Run) -> LoadedModel | AdapterModel:
+        """Return the model or adapter to send a request to, after any restart for the context, adapter or mode that it needs."""
+        job, plans = run.job, self._preparation.plans
+        if plans[job.model].spec.context_tokens > self._host.loaded_spec(job).context_tokens:
+            await self._reconcile(run)
+        while True:
+            if job.adapter and run.adapter is None:
+                run.adapter = await self._preparation.adapters.acquire(self._core.catalogue.get(run.spec.name))
+                if run.adapter is None:
+                    await self._restart_for(run, lacks_adapter_cause(run.spec.name))
+                    continue
+            if not boundary.has_modes(base := self._host.model(job)) or (embeds := await base.mode_for(run.engine_input)) is None:
+                return run.adapter or self._host.model(job)
+            plans.set_embeds(job.model, embeds=embeds)
+            await self._reconcile(run)
+
+    async def _restart_for(self, run: _Run, cause: Cause) -> None:
+        """Restart the request's model with its present plan, and wait until the request may run again."""
+        run.release_adapter()
+        if not run.job.lease.residency.is_outdated:
+            log.info("model_restarting", model=run.job.model, why=cause.detail)
+        self._core.restart_for(run.job, self._clock(), cause)
+        await self._waiters.wait(run.job)
+
+    def _record_failure(self, run: _Run, error: BaseException) -> str:
+        """Count an error against the model if it is at fault, and return the request's result for the metrics."""
+        job, request_id = run.job, run.request.request_id
+        if isinstance(error, EngineFailed):
+            self._core.failures.request_failed(job.model if error.is_model_lost else run.spec.name, request_id, error, self._clock())
+            if error.is_model_lost:
+                self._host.mark_lost(job.lease.residency, error.why)
+        elif isinstance(error, InvalidField | NoCapacity | DeadlineImpossible):  # prompt too long, server busy, too late
+            if isinstance(error, NoCapacity) and run.progress.is_granted:  # unusable free slots would attract more requests
+                self._core.failures.request_failed(job.model, request_id, error, self._clock())
+            return "refused"
+        elif isinstance(error, HandedOver | asyncio.CancelledError | GeneratorExit):  # the caller has left, or moves to another worker
+            return "cancelled"
+        return "failed"
 
     def request_status(self, progress: RequestProgress) -> RequestStatus | None:
         """Return a request's phase and progress, or None before it is accepted."""
@@ -228,29 +278,29 @@ class RequestRunner:
             is_waiting=is_waiting,
         )
 
-    async def _acquire_adapter(self, job: Job, spec: ModelSpec) -> AdapterModel:
-        """Load the LoRA adapter of a request that is about to run. If the base model must restart for that, requeue the request."""
-        while (adapter := await self._preparation.adapters_for(spec).acquire(self._core.catalogue.get(spec.name))) is None:
-            await self._restart_for(job)
-        return adapter
-
-    async def _restart_for(self, job: Job) -> None:
-        """Restart the request's model with the catalogue's present settings, and wait until the request may run again."""
-        self._core.restart_for(job, self._clock())
-        await self._waiters.wait(job)
-
     def _count_rejection(self, model: str) -> None:
         self._metrics.record_rejection(model if model in self._core.catalogue else "other")
         self._driver.dispatch()
 
+    def _engine_input(self, request: GenerationRequest, spec: ModelSpec) -> Input | UpstreamBody:
+        """Return the engine's input for the request. Raises UnknownModel, NotServedHere or InvalidField."""
+        if spec.name in self._core.catalogue.retired:
+            raise UnknownModel(request.model)
+        if request.http is None:
+            return request.engine_input
+        if engine_kind(spec.engine).routes is None:
+            raise NotServedHere(f"{spec.name} runs on the {spec.engine} engine, which has no HTTP server", "call Generate")
+        return UpstreamBody(request.http, request.model, spec, request.origin)
 
-def _engine_input(request: GenerationRequest, spec: ModelSpec) -> Input | UpstreamBody:
-    """Return the engine's input for the request. Raises NotServedHere or InvalidField for an HTTP request that cannot be forwarded."""
-    if request.http is None:
-        return request.engine_input
-    if engine_kind(spec.engine).routes is None:
-        raise NotServedHere(f"{spec.name} runs on the {spec.engine} engine, which has no HTTP server", "call Generate")
-    return UpstreamBody(request.http, request.model, spec, request.origin)
+
+def _remedy_or_raise(run: _Run, loaded: ModelSpec, error: Exception) -> None:
+    """Raise an engine's error as a RoostError, unless the request is to be sent again."""
+    if isinstance(error, InvalidField) and not run.progress.tokens_here:
+        run.fit.after_error(loaded, error)
+    elif isinstance(error, RoostError):
+        raise error
+    else:
+        raise boundary.failure(run.job.model, error) from error
 
 
 async def _attach_kv_cache(resume: Resume | None, state: PendingKvCache | None) -> Resume | None:

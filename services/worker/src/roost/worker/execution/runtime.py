@@ -7,24 +7,20 @@ import math
 from collections.abc import Callable
 from dataclasses import dataclass
 
-from roost.cluster.catalogue import LiveCatalogue
 from roost.cluster.errors import ModelInUse, RoostError, WorkerDraining
 from roost.cluster.memory.victims import NO_PREFERRED_VICTIMS, Victims
 from roost.cluster.worker_state import CacheResult
-from roost.worker.adapters.manager import AdapterManager
 from roost.worker.core.cache.residency import Cause
 from roost.worker.core.effects import Effect, ReportChange
 from roost.worker.core.jobs import Preload
 from roost.worker.driver import EffectDriver
-from roost.worker.engines.context import FileSource
 from roost.worker.execution.pins import SavedPins
 from roost.worker.execution.preparation import ModelPreparation
 from roost.worker.execution.restart import Restart
-from roost.worker.execution.runner import RequestRunner
+from roost.worker.execution.runner import RequestRunner, lacks_adapter_cause
 from roost.worker.execution.waiters import Waiters
 from roost.worker.hosting.model_host import ModelHost
 from roost.worker.metrics import WorkerMetrics
-from roost.worker.requests.preflight import PreflightChecks
 
 
 @dataclass(frozen=True, slots=True)
@@ -46,16 +42,16 @@ class Runtime:
         self,
         driver: EffectDriver,
         host: ModelHost,
-        checks: PreflightChecks,
+        preparation: ModelPreparation,
         metrics: WorkerMetrics,
         *,
         clock: Callable[[], float],
-        pins: SavedPins | None = None,
+        pins: SavedPins,
     ) -> None:
-        self.pins = pins or SavedPins()
+        self.pins = pins
         self.core = driver.core
         self.host = host
-        self.preparation = ModelPreparation(driver, checks)
+        self.preparation = preparation
         self.restart = Restart()
         self._driver = driver
         self._metrics = metrics
@@ -76,10 +72,6 @@ class Runtime:
         """Register a listener that is called whenever the worker's reported state changes."""
         self._listeners.append(listener)
 
-    def serve_adapters(self, catalogue: LiveCatalogue, files: FileSource) -> None:
-        """Enable the LoRA adapters configured in `catalogue`, with files from the model store `files`. Call before the first request."""
-        self.preparation.adapters = AdapterManager(self._driver, self.host, catalogue, files)
-
     async def load(
         self, name: str, *, is_pinned: bool = False, leaving: Victims = NO_PREFERRED_VICTIMS, cause: Cause = _UNNAMED
     ) -> LoadResult:
@@ -87,19 +79,25 @@ class Runtime:
         started = self._clock()
         spec = self.core.catalogue.get(name)
         await self.preparation.preflight(spec)
-        lacks_adapter = bool(spec.base) and not self.preparation.adapters_for(spec).is_loaded(spec)
+        lacks_adapter = bool(spec.base) and not self.preparation.adapters.is_loaded(spec)
         with self.host.history.loading(spec.base or spec.name, cause):
             result = await self._wait_loaded(self.core.commands.preload(name, started, is_pinned=is_pinned, leaving=leaving))
         if is_pinned and (resident := self.core.cache.get(spec.base or spec.name)) is not None and resident.is_pinned:
             self.pins.add(resident.name)
             await self.pins.save()
         if spec.base:
-            while (adapter := await self.preparation.adapters_for(spec).acquire(self.core.catalogue.get(name))) is None:
-                await self._wait_loaded(self.core.commands.preload(name, self._clock(), restarts=True))
+            while (adapter := await self.preparation.adapters.acquire(self.core.catalogue.get(name))) is None:
+                await self.reload(name, lacks_adapter_cause(name))
             adapter.release()
         if lacks_adapter and result is CacheResult.HIT:
             result = CacheResult.COLD_START
         return LoadResult(result, 0.0 if result is CacheResult.HIT else self._clock() - started)
+
+    async def reload(self, name: str, cause: Cause | None) -> None:
+        """Wait until a model is loaded. With a `cause`, one that is ready first drains and restarts. Raises the errors of `load`."""
+        spec = self.core.catalogue.get(name)
+        with self.host.history.loading(spec.base or spec.name, cause or _UNNAMED):
+            await self._wait_loaded(self.core.commands.preload(name, self._clock(), restart=cause))
 
     async def restore_pin(self, name: str) -> None:
         """Load and pin a model of `pins`. Raises the errors of `load`.
@@ -159,7 +157,7 @@ class Runtime:
         if not keeps_pin:
             self.pins.discard(spec.name)
         if spec.base:
-            return await self.preparation.adapters_for(spec).unload(spec)
+            return await self.preparation.adapters.unload(spec)
         if closing is None:
             return False
         await self.host.wait_closed(closing)
@@ -182,11 +180,6 @@ class Runtime:
         was_pinned = self.core.commands.unpin(name, self._clock())
         self._driver.dispatch()
         return was_pinned
-
-    def clear_failures(self) -> None:
-        """Clear the recorded model failures, so that schedulers try those models here again."""
-        self.core.failures.clear()
-        self._driver.dispatch()
 
     def reroute(self, name: str, requests: int) -> None:
         """Return up to `requests` queued requests for model `name` to their clients, to retry on other workers. Raises UnknownModel."""

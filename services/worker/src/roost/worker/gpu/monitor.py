@@ -50,14 +50,14 @@ class ModelGpuUsage:
 
 
 class GpuMonitor:
-    """Periodically measures GPU memory, and passes the amounts available to models to the callback `on_pools`.
+    """Periodically measures GPU memory, and passes the amounts available to models to its watchers.
 
     `share` is the fraction of each GPU's memory that the worker may use.
     """
 
     def __init__(self, reader: GpuReader, host_bytes: int, share: float) -> None:
         self.reader = reader
-        self.on_pools: Callable[[tuple[MemoryPool, ...]], None] = lambda _: None
+        self._watchers: list[Callable[[tuple[MemoryPool, ...]], None]] = []
         self.samples: Sequence[GpuSample] = [GpuSample(0)] * len(reader.cards)
         self._host_bytes = host_bytes
         self._share = share
@@ -115,7 +115,7 @@ class GpuMonitor:
             if str(error) != self._problem:
                 log.warning("gpu_unreadable", why=str(error))
             self.samples, self._problem = [replace(seen, utilization=None) for seen in self.samples], str(error)
-            self.on_pools(self.pools)
+            self._notify()
             return False
         roots = [usage.pid for usage in self._usages if usage.pid] if any(seen.by_pid for seen in samples) else []
         families = await asyncio.to_thread(lambda: {pid: _family(pid) for pid in roots}) if roots else {}
@@ -128,8 +128,16 @@ class GpuMonitor:
             other_bytes = max(0, self._surplus_bytes[gpu])
             if abs(other_bytes - self._other_bytes[gpu]) >= STEP_SHARE * self.reader.cards[gpu].total_bytes:
                 self._other_bytes[gpu] = other_bytes
-        self.on_pools(self.pools)
+        self._notify()
         return True
+
+    def watch(self, watcher: Callable[[tuple[MemoryPool, ...]], None]) -> None:
+        """Call `watcher` with the memory available to models after each measurement."""
+        self._watchers.append(watcher)
+
+    def _notify(self) -> None:
+        for watcher in self._watchers:
+            watcher(self.pools)
 
     def _measure(self, usage: ModelGpuUsage, pids: Sequence[int], steady: set[int], *, has_served: bool) -> None:
         by_process = {gpu: sum(self.samples[gpu].by_pid.get(pid, 0) for pid in pids) for gpu in usage.cards}

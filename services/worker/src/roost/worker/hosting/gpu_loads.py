@@ -10,21 +10,22 @@ from functools import partial
 from operator import lt
 from typing import Final
 
-from roost.cluster.catalogue import LiveCatalogue
 from roost.cluster.errors import ModelLoadFailed
-from roost.cluster.memory.pools import Footprint, Holding
+from roost.cluster.memory.pools import Footprint, Holding, MemoryPool
 from roost.cluster.model_spec import GpuSetup, ModelSpec
 from roost.cluster.sizes import format_size
 from roost.service.telemetry.logs import get_logger
-from roost.worker.control.model_sizes import ModelSizes
 from roost.worker.core.cache.residency import Residency
 from roost.worker.engines.command.declaration import sleeping_host_bytes
-from roost.worker.engines.context import EngineContext
 from roost.worker.engines.interface import InProcess, LoadedModel, Sleepable, UnloadFailed
+from roost.worker.engines.logs import ModelLogs
 from roost.worker.gpu.devices import setup_on
 from roost.worker.gpu.monitor import GpuMonitor, ModelGpuUsage
 from roost.worker.gpu.shares import with_share
-from roost.worker.plans.gpu_placement import NO_FILE_YET, GpuPlanner
+from roost.worker.plans.gpu_placement import NO_FILE_YET, after_measurement, after_out_of_memory, after_start
+from roost.worker.plans.layouts import GpuSpace
+from roost.worker.plans.model_plans import ModelPlans
+from roost.worker.plans.plan import Plan
 
 # As CUDA, HIP, Vulkan, PyTorch, llama.cpp, vLLM and SGLang word it. A context that is too long for the model's `size` is left out,
 # since no eviction helps it.
@@ -56,48 +57,48 @@ class WrongMemoryEstimate(Exception):
 class GpuLoads:
     """Wraps model loads and unloads on a worker with GPUs, to assign GPUs, measure their memory and handle out-of-memory errors."""
 
-    def __init__(
-        self, monitor: GpuMonitor, planner: GpuPlanner, sizes: ModelSizes, catalogue: LiveCatalogue, context: EngineContext
-    ) -> None:
+    def __init__(self, monitor: GpuMonitor, plans: ModelPlans, space: GpuSpace, logs: ModelLogs) -> None:
         self._monitor = monitor
-        self._planner = planner
-        self._sizes = sizes
-        self._catalogue = catalogue
-        self._context = context
+        self._plans = plans
+        self._space = space
+        self._logs = logs
         self._usages: dict[int, ModelGpuUsage] = {}  # by the key of the model's cache entry
 
-    async def load(self, residency: Residency, spec: ModelSpec, load: Callable[[ModelSpec], Awaitable[LoadedModel]]) -> LoadedModel:
+    def set_pools(self, pools: tuple[MemoryPool, ...]) -> None:
+        """Plan with a new measurement of the memory available to models."""
+        self._space = self._space.with_pools(pools)
+        self._plans.set_machine(replace(self._plans.machine, gpus=self._space))
+
+    async def load(self, residency: Residency, plan: Plan, load: Callable[[ModelSpec], Awaitable[LoadedModel]]) -> LoadedModel:
         """Load a model onto the GPUs assigned to it. The callback `load` does the loading, and gets a `spec` limited to those GPUs.
 
         Raises ModelLoadFailed, or WrongMemoryEstimate if the memory reserved for the model must be corrected first.
         """
-        if spec.footprint == NO_FILE_YET and (planned := self._sizes.replan(spec.name)).footprint != NO_FILE_YET:  # a user's file is new
-            raise WrongMemoryEstimate(Holding(planned.memory_bytes, planned.footprint), is_retry=False)
-        reader, held = self._monitor.reader, residency.footprint or NO_FILE_YET
+        spec, reader, held = plan.spec, self._monitor.reader, residency.footprint or NO_FILE_YET
         cards, wanted = held.cards, spec.footprint or NO_FILE_YET
         if wanted.gpus != len(cards) or (wanted.gpu_bytes > held.gpu_bytes and not residency.is_retry):  # the plan has just changed
-            raise WrongMemoryEstimate(Holding(spec.memory_bytes, spec.footprint), is_retry=residency.is_retry)
+            raise WrongMemoryEstimate(self._plans[spec.name].holding, is_retry=residency.is_retry)
         setup = setup_on(cards, replace(spec.gpu_setup or GpuSetup(), is_retry=residency.is_retry), reader.cards, reader.variable)
         spec = replace(spec, gpu_setup=setup)
         if not cards:
             if spec.footprint not in (None, NO_FILE_YET):
                 log.warning("model_on_cpu", model=spec.name, why="no GPU has enough free memory for one of its layers")
-            self._planner.set_started(spec)
+            self._set_started(spec)
             return await load(spec)
         capacities = self._monitor.capacities(cards)
         await self._monitor.sample()
         if not residency.is_retry and any(map(lt, self._monitor.capacities(cards), capacities)):  # another program has just taken memory
-            planned = self._sizes.replan(spec.name, is_loaded=False)
-            raise WrongMemoryEstimate(Holding(planned.memory_bytes, planned.footprint), is_retry=False)
-        free_bytes = self._monitor.free_bytes(cards) - self._planner.space.context_bytes
-        setup = with_share(spec, setup, free_bytes, is_whole=self._sizes.is_whole(spec.name))
+            self._plans.replan(spec.name)
+            raise WrongMemoryEstimate(self._plans[spec.name].holding, is_retry=False)
+        free_bytes = self._monitor.free_bytes(cards) - self._space.context_bytes
+        setup = with_share(spec, setup, free_bytes, is_whole=plan.takes_whole_gpus)
         return await self._load_on(residency, replace(spec, gpu_setup=setup), cards, load)
 
     async def _load_on(
         self, residency: Residency, spec: ModelSpec, cards: tuple[int, ...], load: Callable[[ModelSpec], Awaitable[LoadedModel]]
     ) -> LoadedModel:
-        self._planner.set_started(spec)
-        first_line = output.count if (output := self._context.logs.get(spec.name)) else 0
+        self._set_started(spec)
+        first_line = output.count if (output := self._logs.get(spec.name)) else 0
         usage = ModelGpuUsage(cards, (spec.footprint or NO_FILE_YET).gpu_bytes, partial(self._measured, spec))
         model = None
         try:
@@ -116,18 +117,21 @@ class GpuLoads:
             if isinstance(error, ModelLoadFailed) and self._is_out_of_memory(error, spec.name, first_line):
                 raise self._after_out_of_memory(residency, spec, cards, error) from error
             raise
-        self._sizes.replan(spec.name, is_forced=True)  # a retry had its GPUs to itself
         names = [self._monitor.reader.cards[gpu].name for gpu in cards]
         log.info("model_on_gpus", model=spec.name, gpus=names, layers=spec.gpu_setup.layers if spec.gpu_setup else 0)
         return model
 
     def _measured(self, started: ModelSpec, gpu_bytes: int, is_complete: bool) -> None:  # noqa: FBT001
-        if self._planner.measured(started, gpu_bytes, is_complete=is_complete):
-            self._sizes.replan(started.name)
+        history = self._plans[started.name].facts.gpu
+        self._plans.set_gpu_history(started.name, after_measurement(history, started, gpu_bytes, is_complete=is_complete))
+
+    def _set_started(self, spec: ModelSpec) -> None:
+        if self._plans.describes_running(spec.name):
+            self._plans.set_gpu_history(spec.name, after_start(self._plans[spec.name].facts.gpu, spec))
 
     def _is_out_of_memory(self, error: ModelLoadFailed, name: str, first_line: int) -> bool:
         """Return whether a failed load ran out of GPU memory, judging by `error` and the model server's log from line `first_line` on."""
-        output = self._context.logs.get(name)
+        output = self._logs.get(name)
         lines = output.of_last_run() if output and output.count > first_line else ()
         return any(map(_OUT_OF_MEMORY.search, (error.why, *lines)))
 
@@ -138,10 +142,10 @@ class GpuLoads:
         GPUs, gives ModelLoadFailed.
         """
         free_bytes, names = self._monitor.free_bytes(cards), ", ".join(self._monitor.reader.cards[gpu].name for gpu in cards)
-        self._planner.ran_out_of_memory(spec, free_bytes)
-        planned = self._sizes.replan(spec.name, is_loaded=False)
+        self._plans.set_gpu_history(spec.name, after_out_of_memory(self._plans[spec.name].facts.gpu, spec, free_bytes))
+        planned = self._plans[spec.name].spec
         log.warning("gpu_out_of_memory", model=spec.name, gpus=names, free_bytes=free_bytes, was_retry=residency.is_retry)
-        footprint, space = planned.footprint, self._planner.space
+        footprint, space = planned.footprint, self._space
         if residency.is_retry or footprint is None or footprint.gpu_bytes > space.capacity_of(footprint.gpus):
             fix = "raise its `size` or `gpus`, or lower its context length or n_gpu_layers"
             return ModelLoadFailed(spec.name, f"out of memory on {names}, with {format_size(free_bytes)} free; {fix}: {error.why}")
@@ -168,7 +172,7 @@ class GpuLoads:
         held, stated_bytes = residency.footprint, sleeping_host_bytes(spec)
         if held is None or not held.cards or stated_bytes is None:
             return None
-        gpu_bytes = min(held.gpu_bytes, max(self._planner.space.context_bytes, min(LEFTOVER_BYTES, round(LEFTOVER_SHARE * held.gpu_bytes))))
+        gpu_bytes = min(held.gpu_bytes, max(self._space.context_bytes, min(LEFTOVER_BYTES, round(LEFTOVER_SHARE * held.gpu_bytes))))
         host_bytes = stated_bytes or held.host_bytes + held.gpus * (held.gpu_bytes - gpu_bytes)
         return _holding(held, gpu_bytes, host_bytes)
 
@@ -188,10 +192,8 @@ class GpuLoads:
         await self._monitor.grow(self._usages[residency.key], model.wake)
 
     def ended(self, residency: Residency) -> None:
-        """Stop tracking a model that was unloaded or failed to load, and update the estimate of how much GPU memory its next load needs."""
+        """Stop tracking a model that was unloaded or failed to load."""
         self._usages.pop(residency.key, None)
-        if residency.name in self._catalogue:
-            self._sizes.replan(residency.name)
 
 
 def _holding(placed: Footprint, gpu_bytes: int, host_bytes: int) -> Holding:

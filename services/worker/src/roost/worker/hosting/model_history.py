@@ -26,8 +26,8 @@ def commanded_by(operator: str) -> Cause:
 class ModelHistory:
     """Passes each event to `on_event`, which fills in the worker's own fields. `clock` is that of the residencies' times."""
 
-    def __init__(self, metrics: WorkerMetrics, clock: Callable[[], float]) -> None:
-        self.on_event: Callable[[ModelEvent], None] = lambda _: None
+    def __init__(self, metrics: WorkerMetrics, clock: Callable[[], float], on_event: Callable[[ModelEvent], None]) -> None:
+        self.on_event = on_event
         self._metrics = metrics
         self._clock = clock
         self._asked: list[tuple[str, Cause]] = []

@@ -10,7 +10,7 @@ from functools import partial
 
 from roost.cluster.catalogue import ModelSpec
 from roost.cluster.errors import EngineFailed, ModelLoadFailed
-from roost.cluster.memory.pools import Holding, MemoryPool
+from roost.cluster.memory.pools import MemoryPool
 from roost.cluster.model_spec import COMMAND, LLAMA_SERVER, engine_kind
 from roost.cluster.worker_state import CacheResult
 from roost.service.telemetry.logs import get_logger
@@ -28,23 +28,42 @@ from roost.worker.hosting.gpu_turns import GpuTurns
 from roost.worker.hosting.model_history import ModelHistory
 from roost.worker.hosting.model_sleep import ModelSleep, SleepSignals
 from roost.worker.metrics import WorkerMetrics
+from roost.worker.plans.entry_changes import EntryChanges
+from roost.worker.plans.file_facts import overwritten
+from roost.worker.plans.model_plans import ModelPlans
+from roost.worker.plans.plan import Plan
 from roost.worker.tasks import task_scope, until
 
 CLOSE_TIMEOUT_S = 30.0  # killing a child process takes milliseconds. An external engine has its own limits
 UNLOAD_RETRY_S = 10.0
+FILE_CHECK_S = 0.5
 
 log = get_logger()
+
+
+@dataclass(frozen=True, slots=True)
+class LoadReports:
+    """Where the results of loads go. `on_timed` gets each model whose load time has just been measured."""
+
+    history: ModelHistory
+    metrics: WorkerMetrics
+    logs: ModelLogs
+    on_timed: Callable[[ModelSpec], None]
 
 
 @dataclass(slots=True)
 class _HostedModel:
     """A loaded model, and the signals that control the asyncio task that owns the model."""
 
-    spec: ModelSpec
+    plan: Plan
     end: asyncio.Event = field(default_factory=asyncio.Event)  # set to unload the model
     closing: asyncio.Future[str] = field(default_factory=lambda: asyncio.get_running_loop().create_future())  # the unload error, or ""
     model: LoadedModel | None = None
     sleep: SleepSignals | None = None  # of its latest sleep
+
+    @property
+    def spec(self) -> ModelSpec:
+        return self.plan.spec
 
     def request_close(self) -> None:
         self.end.set()
@@ -53,35 +72,39 @@ class _HostedModel:
 
 
 class ModelHost:
-    """Loads and unloads models when the worker's state machine requests it, and reports each result back."""
+    """Loads and unloads models when the worker's state machine requests it, and reports each result back. `gpus` is None without one."""
 
-    def __init__(
+    def __init__(  # noqa: PLR0913
         self,
         driver: EffectDriver,
         engines: Mapping[str, Engine],
-        metrics: WorkerMetrics,
+        plans: ModelPlans,
+        changes: EntryChanges,
+        gpus: GpuLoads | None,
+        reports: LoadReports,
         *,
         clock: Callable[[], float],
         load_timeout_s: float,
-        logs: ModelLogs | None = None,
     ) -> None:
-        self.logs = logs or ModelLogs()
-        self.gpus: GpuLoads | None = None  # set on a worker with GPUs, before its first load
-        self.hides_gpus = False  # set on a worker that must leave the machine's GPUs alone
-        self.unified_bytes: Callable[[ModelSpec], int] | None = None  # set if the GPU shares RAM: how much a server may take
-        self.on_load_timed: Callable[[ModelSpec], None] = lambda _: None
-        self.history = ModelHistory(metrics, clock)
+        self.logs = reports.logs
+        self.history = reports.history
+        self.gpus = gpus
+        self._plans = plans
+        self._changes = changes
+        self._on_timed = reports.on_timed
+        self._shares_ram = plans.machine.has_unified_memory and gpus is None
         self._turns = GpuTurns()
         self._driver = driver
         self._core = driver.core
         self._engines = engines
-        self._metrics = metrics
+        self._metrics = reports.metrics
         self._clock = clock
         self._load_timeout_s = load_timeout_s
         self._hosted: dict[int, _HostedModel] = {}
         self._loading: dict[Residency, asyncio.Timeout] = {}
         self._tasks: asyncio.TaskGroup | None = None
         driver.add_observer(self._handle_effect)
+        plans.watch_plans(self._plan_changed)
 
     @asynccontextmanager
     async def running(self) -> AsyncIterator[None]:
@@ -137,10 +160,23 @@ class ModelHost:
         if why := await asyncio.shield(self._hosted[residency.key].closing):
             raise EngineFailed(residency.name, f"it was not unloaded: {why}")
 
-    def resize(self, spec: ModelSpec) -> None:
-        """Change the memory reserved for a model to the amount in `spec`. This may evict other models."""
-        self._core.lifecycle.resize(spec.name, Holding(spec.memory_bytes, spec.footprint), self._clock())
-        self._driver.dispatch()
+    async def watch_files(self) -> None:
+        """Keep stopping the models whose files are written to while they run requests. llama.cpp maps them, so that corrupts output."""
+        while True:
+            await asyncio.sleep(FILE_CHECK_S)
+            for residency in [each for each in self._core.cache.resident if each.running and each.name in self._plans.running]:
+                if (path := overwritten(self._plans.running[residency.name].facts.versions)) is not None:
+                    self._plans.check_files(residency.name)
+                    self.mark_lost(residency, f"{path} was overwritten while in use; write a new file and rename it instead", "changed")
+
+    def _plan_changed(self, name: str) -> None:
+        self._reserve(name)
+        self._driver.catalogue_changed()
+
+    def _reserve(self, name: str) -> None:
+        """Reserve the memory of a model's plan, which may evict other models. An outdated server keeps what it has."""
+        is_for_next = not self._plans.describes_running(name)
+        self._core.lifecycle.resize(name, self._plans[name].holding, self._clock(), is_for_next=is_for_next)
 
     def shed_memory(self, name: str) -> None:
         """Stop a model's server once its running requests have ended. Its queued requests wait for a new server."""
@@ -148,7 +184,7 @@ class ModelHost:
         if residency is None or residency.stage is not Stage.READY or residency.is_fixed:
             return
         if residency.is_in_use or self._core.cache.find(name) is not CacheResult.HIT:
-            self._core.lifecycle.restart_when_free(residency, self._clock())
+            self._core.lifecycle.restart_when_free(residency, self._clock(), Cause("restarted", "it was far above the memory budget"))
         else:
             self._core.commands.unload(name, self._clock(), Cause("low_memory"))
         self._driver.dispatch()
@@ -161,7 +197,9 @@ class ModelHost:
                 timeout.reschedule((timeout.when() or 0.0) + seconds)
 
     def set_pools(self, pools: tuple[MemoryPool, ...]) -> None:
-        """Pass newly measured host RAM and GPU memory capacities to the worker's model cache."""
+        """Pass newly measured host RAM and GPU memory capacities to the plans and the model cache."""
+        if self.gpus is not None:
+            self.gpus.set_pools(pools)  # first, so that a waiting load gets fewer layers instead of an error
         self._core.lifecycle.set_pools(pools, self._clock())
         self._driver.dispatch()
 
@@ -181,79 +219,91 @@ class ModelHost:
         if self._tasks is None:
             self._core.lifecycle.failed(residency, ModelLoadFailed(residency.name, "the worker is stopping"), self._clock())
             return
-        hosted = self._hosted[residency.key] = _HostedModel(self._core.catalogue.get(residency.name))
+        hosted = self._hosted[residency.key] = _HostedModel(self._plans.start(residency.name))
+        self._changes.load_began(hosted.plan)
         self._tasks.create_task(self._run_model(residency, hosted), name=f"model {residency.name}")
 
     async def _run_model(self, residency: Residency, hosted: _HostedModel) -> None:
         """Load the model, wait until the model is unloaded or crashes, then release its memory."""
         try:
-            hosted.model = await until(hosted.end, self._load(residency, hosted.spec))
+            hosted.model = await until(hosted.end, self._load(residency, hosted.plan))
         except WrongMemoryEstimate as needs:
             self._remove(residency, hosted)
             self._core.lifecycle.requeue(residency, needs.holding, self._clock(), is_retry=needs.is_retry)
-            self._driver.dispatch()
+            self._ended(residency)
             return
         except ModelLoadFailed as error:
             self._metrics.load_ended(residency.name, is_ok=False, seconds=0.0)
             log.warning("model_load_failed", model=residency.name, why=error.why)
             self.history.load_failed(residency, error.why)
+            self._changes.load_failed(hosted.plan.entry, error.why)
             self._remove(residency, hosted)
-            self._core.lifecycle.failed(residency, error, self._clock())
+            if self._plans.restart_cause(residency.name) is None:
+                self._core.lifecycle.failed(residency, error, self._clock())
+            else:  # its requests wait for the plan that has replaced this one
+                self._requeue(residency)
             self._ended(residency)
             return
         if (model := hosted.model) is not None:
             is_timed = not (isinstance(model, Adoptable) and model.was_resident)
             can_sleep = isinstance(model, Sleepable) and model.can_sleep
             asleep = self.gpus.asleep_estimate(residency, hosted.spec) if self.gpus is not None and can_sleep else None
+            self._plans.started(residency.name)
+            self._changes.load_succeeded(hosted.plan)
+            if residency.is_retry:  # it had its GPUs to itself
+                self._reserve(residency.name)
             self.history.loaded(residency, model.max_parallel)
             self._core.lifecycle.loaded(residency, model.max_parallel, self._clock(), is_timed=is_timed, asleep=asleep)
             if is_timed:
-                self.on_load_timed(hosted.spec)
+                self._on_timed(hosted.spec)
             self._driver.dispatch()
             await self._hold_then_close(residency, hosted, model)
         self._remove(residency, hosted)
         if residency.stage is Stage.LOADING:  # it failed to wake, so its requests wait for a new server
-            spec = self._core.catalogue.get(residency.name)
-            self._core.lifecycle.requeue(residency, Holding(spec.memory_bytes, spec.footprint), self._clock(), is_retry=False)
+            self._requeue(residency)
         else:
             if model is not None or residency.is_evicted:
                 self.history.unloaded(residency)
             self._core.lifecycle.closed(residency, self._clock())
         self._ended(residency)
 
+    def _requeue(self, residency: Residency) -> None:
+        self._core.lifecycle.requeue(residency, self._plans[residency.name].holding, self._clock(), is_retry=False)
+
     def _ended(self, residency: Residency) -> None:
         if self.gpus is not None:
             self.gpus.ended(residency)
+        self._plans.stopped(residency.name)
         self._driver.dispatch()
 
     @asynccontextmanager
     async def _turn(self, residency: Residency, spec: ModelSpec, *, is_start: bool = False) -> AsyncIterator[None]:
         """Wait until no other model is changing the memory of this model's GPUs. The time of a load or wake (`is_start`) begins then."""
         cards = residency.footprint.cards if residency.footprint else ()
-        if self.unified_bytes is not None and spec.engine in (COMMAND, LLAMA_SERVER) and spec.gpus != 0:
+        if self._shares_ram and spec.engine in (COMMAND, LLAMA_SERVER) and spec.gpus != 0:
             cards = (0,)
         async with self._turns.take(cards):
             if cards and is_start:
                 residency.load_started_at = self._clock()
             yield
 
-    async def _load(self, residency: Residency, spec: ModelSpec) -> LoadedModel:
-        async with self._turn(residency, spec, is_start=True):
-            return await self._load_now(residency, spec)
+    async def _load(self, residency: Residency, plan: Plan) -> LoadedModel:
+        async with self._turn(residency, plan.spec, is_start=True):
+            return await self._load_now(residency, plan)
 
-    async def _load_now(self, residency: Residency, spec: ModelSpec) -> LoadedModel:
-        started = self._clock()
+    async def _load_now(self, residency: Residency, plan: Plan) -> LoadedModel:
+        started, spec = self._clock(), plan.spec
         engine = self._engines.get(spec.engine)
         if engine is None:
             raise ModelLoadFailed(spec.name, f"this worker has no engine named {spec.engine}")
-        if self.hides_gpus:
+        if self._plans.machine.hides_gpus:
             spec = replace(spec, gpu_setup=WITHOUT_GPUS)
-        elif self.unified_bytes is not None:
-            spec = on_unified_memory(spec, self.unified_bytes(spec))
+        elif self._shares_ram:
+            spec = on_unified_memory(spec, plan.allowed_bytes)
         try:
             async with asyncio.timeout(self._load_timeout_s) as self._loading[residency]:
                 load = partial(boundary.load, engine)
-                model = await (load(spec) if self.gpus is None else self.gpus.load(residency, spec, load))
+                model = await (load(spec) if self.gpus is None else self.gpus.load(residency, plan, load))
         except TimeoutError:
             why, output = f"the load timed out after {self._load_timeout_s:g} s (--load-timeout)", self.logs.get(spec.name)
             raise ModelLoadFailed(spec.name, why if output is None else output.with_last_lines(why)) from None

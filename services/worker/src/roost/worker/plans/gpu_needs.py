@@ -2,31 +2,27 @@
 
 from __future__ import annotations
 
-import re
-from functools import cache
-from pathlib import Path
 from typing import Final
 
 from roost.cluster.catalogue import ModelSpec
 from roost.cluster.model_spec import DEFAULT_CONTEXT_TOKENS
-from roost.worker.engines.gguf.engine import batch_tokens_of, cache_types_of, checkpoints_of, keeps_windows_only, projector_of
-from roost.worker.engines.gguf.header import read_header, read_shape, shards_of
-from roost.worker.engines.gguf.memory import FLOAT_BYTES, estimate_server_memory, projector_compute_bytes
+from roost.worker.engines.gguf.engine import batch_tokens_of, cache_types_of, checkpoints_of, keeps_windows_only
+from roost.worker.engines.gguf.memory import FLOAT_BYTES, estimate_server_memory
 from roost.worker.engines.gguf.pooling import takes_whole_inputs
-from roost.worker.plans.layouts import LayerSizes, LlamaNeeds
+from roost.worker.plans.facts import GgufFile
+from roost.worker.plans.layouts import LlamaNeeds
 
 GPU_BATCH_TOKENS: Final = 512  # llama.cpp's default
 INPUT_BYTES: Final = 2  # at most, per weight of the token embeddings
-_BLOCK: Final = re.compile(r"blk\.(\d+)\.")
 
 
-def llama_needs(path: Path, spec: ModelSpec) -> LlamaNeeds:
-    """Estimate the GPU and host memory of the GGUF model at `path` with the settings in `spec`. Raises BadGguf, OSError."""
-    header, options, projector = read_shape(path), spec.options, projector_of(spec, path)
+def llama_needs(file: GgufFile, spec: ModelSpec) -> LlamaNeeds:
+    """Estimate the GPU and host memory of a GGUF model with the settings in `spec`."""
+    header, options = file.header, spec.options
     batch_tokens = min(batch_tokens_of(spec, header), spec.context_tokens * spec.max_parallel)
     on_cpu = estimate_server_memory(
         header,
-        weights_bytes=sum(part.stat().st_size for part in shards_of(path)),
+        weights_bytes=file.weights_bytes,
         context_tokens=spec.context_tokens,
         batch_tokens=batch_tokens,
         cache_types=cache_types_of(spec),
@@ -43,9 +39,9 @@ def llama_needs(path: Path, spec: ModelSpec) -> LlamaNeeds:
         kv_cache=(on_cpu.context - on_cpu.checkpoints) * spec.max_parallel,
         blocks=header.get_int("block_count"),
         compute=on_cpu.compute + logits_bytes + grown_mask_bytes(spec),
-        projector=0 if projector is None else projector.stat().st_size + projector_compute_bytes(read_shape(projector)),
+        projector=file.projector_bytes + file.projector_compute_bytes,
         process=on_cpu.process + on_cpu.checkpoints * spec.max_parallel,
-        read_layers=cache(lambda: _layer_sizes(path)),
+        read_layers=file.layers,
     )
 
 
@@ -53,13 +49,3 @@ def grown_mask_bytes(spec: ModelSpec) -> int:
     """Return what the attention mask of a batch takes on each GPU for the part of the context that has grown."""
     grown_tokens = max(0, spec.context_tokens - DEFAULT_CONTEXT_TOKENS) if spec.grows_context else 0
     return grown_tokens * int(spec.options.get("batch_tokens", GPU_BATCH_TOKENS)) * FLOAT_BYTES
-
-
-def _layer_sizes(path: Path) -> LayerSizes:
-    tensors = {name: size for part in shards_of(path) for name, size in read_header(part).tensor_bytes.items()}
-    blocks: dict[int, int] = {}
-    for name, size in tensors.items():
-        if found := _BLOCK.match(name):
-            blocks[int(found[1])] = blocks.get(int(found[1]), 0) + size
-    output = tensors.get("output.weight") or tensors.get("token_embd.weight", 0)  # many models use the same weights for both
-    return LayerSizes([blocks[number] for number in sorted(blocks)], output)

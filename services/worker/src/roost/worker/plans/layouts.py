@@ -8,12 +8,11 @@ from __future__ import annotations
 
 from bisect import bisect_right
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
-from typing import Final
+from dataclasses import dataclass, replace
 
-from roost.cluster.memory.pools import Footprint
-
-ALL_LAYERS: Final = 999  # more than any model has
+from roost.cluster.memory.pools import Footprint, MemoryPool
+from roost.worker.engines.gguf.memory import ALL_LAYERS
+from roost.worker.gpu.devices import GpuDevice
 
 
 @dataclass(frozen=True, slots=True)
@@ -32,6 +31,18 @@ class GpuSpace:
     context_bytes: int  # each process's fixed overhead per GPU
     margin_bytes: int = 0  # a safety margin that the capacities exclude
     can_split: bool = True  # if false, a model gets 1 GPU unless it is configured for more
+    runs_builtin: bool = True  # the built-in `llama-server` engine has GPU support
+
+    @classmethod
+    def of(cls, cards: Sequence[GpuDevice], *, runs_builtin: bool) -> GpuSpace:
+        """Return the space of GPUs that nothing else uses."""
+        context_bytes, margin_bytes = max(gpu.context_bytes for gpu in cards), min(gpu.margin_bytes for gpu in cards)
+        can_split = not any(gpu.is_mig for gpu in cards)  # a CUDA process uses one MIG instance
+        return cls([gpu.total_bytes for gpu in cards], context_bytes, margin_bytes, can_split, runs_builtin)
+
+    def with_pools(self, pools: Sequence[MemoryPool]) -> GpuSpace:
+        """Return the space with the capacities of a measurement, whose first pool is the host's."""
+        return replace(self, capacities=sorted((pool.capacity_bytes for pool in pools[1:]), reverse=True))
 
     @property
     def max_gpus(self) -> int:

@@ -11,9 +11,10 @@ restarts its model only a few times. The stronger the reason for a longer contex
 from __future__ import annotations
 
 from collections.abc import Callable
+from dataclasses import replace
 from typing import NamedTuple
 
-from roost.cluster.model_spec import DEFAULT_CONTEXT_TOKENS
+from roost.cluster.model_spec import DEFAULT_CONTEXT_TOKENS, ModelSpec
 
 
 class Shape(NamedTuple):
@@ -21,6 +22,16 @@ class Shape(NamedTuple):
 
     context_tokens: int
     parallel: int
+
+
+def shape_of(spec: ModelSpec) -> Shape:
+    """Return a model's context length and slots."""
+    return Shape(spec.context_tokens, spec.max_parallel)
+
+
+def shaped(spec: ModelSpec, shape: Shape) -> ModelSpec:
+    """Return `spec` with another context length and number of slots."""
+    return replace(spec, context_tokens=shape.context_tokens, max_parallel=shape.parallel)
 
 
 def step_for(tokens: int, limit: int) -> int:

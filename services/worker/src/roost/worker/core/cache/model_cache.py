@@ -339,11 +339,14 @@ class ModelCache:
             self._table.changed[residency.name] = None
         return self._planner.plan(now)
 
-    def resize(self, name: str, holding: Holding, now: float) -> tuple[CacheEffect, ...]:
-        """Set a model's memory requirement to `holding`, and evict models if that exceeds the budget. A loaded model stays on its GPUs."""
+    def resize(self, name: str, holding: Holding, now: float, *, is_for_next: bool = False) -> tuple[CacheEffect, ...]:
+        """Set a model's memory requirement to `holding`, and evict models if that exceeds the budget. A loaded model stays on its GPUs.
+
+        With `is_for_next`, this concerns only a load that waits, and not the server in memory.
+        """
         if (waiting := self._table.waiting.get(name)) is not None and not waiting.is_retry:
             waiting.size_bytes, waiting.footprint = holding
-        resident, footprint = self._table.resident.get(name), holding.footprint
+        resident, footprint = None if is_for_next else self._table.resident.get(name), holding.footprint
         cards = () if resident is None or resident.footprint is None else resident.footprint.cards
         if resident is not None and len(cards) == (0 if footprint is None else footprint.gpus):
             placed = Holding(holding.size_bytes, None if footprint is None else footprint._replace(cards=cards))

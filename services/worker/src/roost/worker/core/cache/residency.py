@@ -54,7 +54,7 @@ class Residency:
     asleep: Holding | None = None  # what it would keep while asleep; None if it cannot sleep
     awake: Holding | None = None  # what it has when ready; set only from going to sleep until it has woken
     closing_since: float = 0.0
-    is_outdated: bool = False  # it lacks a LoRA adapter, so it starts no request and restarts once the running ones have ended
+    is_outdated: bool = False  # its plan has changed, so it starts no request and restarts once the running ones have ended
     is_stuck: bool = False  # its last unload failed
     port: int = 0  # the fixed port that its server listens on, or 0
     last_use: int = 0

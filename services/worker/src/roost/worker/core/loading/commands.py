@@ -28,14 +28,14 @@ class LoadCommands:
         self._tiers = fetches.tiers
 
     def preload(
-        self, name: str, now: float, *, is_pinned: bool = False, leaving: Victims = NO_PREFERRED_VICTIMS, restarts: bool = False
+        self, name: str, now: float, *, is_pinned: bool = False, leaving: Victims = NO_PREFERRED_VICTIMS, restart: Cause | None = None
     ) -> Preload:
         """Start loading a model ahead of any request. For a LoRA adapter, download it and load its base model.
 
         The result arrives later through `WorkerCore.effects`, as `Ready` or `Reject`, unless the caller cancels with `WorkerCore.release`.
 
         - `leaving`: which models to evict first, and whether others may be evicted too.
-        - `restarts`: reload the model if it is already loaded.
+        - `restart`: why to reload the model if it is already loaded.
 
         Raises UnknownModel, WorkerDraining, ModelTooLarge or NoCapacity.
         """
@@ -54,8 +54,8 @@ class LoadCommands:
             if adapter and self._fetches.must_fetch(adapter)
             else self._fetches.acquire(spec, now, in_place_of)
         )
-        if restarts and acquired.result is CacheResult.HIT:
-            self._dispatcher.mark_outdated(acquired.lease.residency)
+        if restart is not None and acquired.result is CacheResult.HIT:
+            self._dispatcher.mark_outdated(acquired.lease.residency, restart)
         preload = Preload(spec.name, now, acquired.result, acquired.lease, next(self._dispatcher.numbers), is_pinned, adapter)
         self._dispatcher.holders[acquired.lease] = preload
         self._dispatcher.preloads.append(preload)

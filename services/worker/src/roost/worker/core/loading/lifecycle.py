@@ -84,14 +84,14 @@ class ModelLifecycle:
         self._dispatcher.apply_cache_effects(self._cache.allow_eviction(residency, now))
         self._dispatcher.advance(now)
 
-    def restart_when_free(self, residency: Residency, now: float) -> None:
+    def restart_when_free(self, residency: Residency, now: float, cause: Cause) -> None:
         """Start no more requests on a model's server, and restart it for the queued ones once the running ones have ended."""
-        self._dispatcher.mark_outdated(residency)
+        self._dispatcher.mark_outdated(residency, cause)
         self._dispatcher.advance(now)
 
-    def resize(self, name: str, holding: Holding, now: float) -> None:
+    def resize(self, name: str, holding: Holding, now: float, *, is_for_next: bool = False) -> None:
         """Change how much memory is reserved for a model, and evict models if the worker's memory limit is then exceeded."""
-        self._dispatcher.apply_cache_effects(self._cache.resize(name, holding, now))
+        self._dispatcher.apply_cache_effects(self._cache.resize(name, holding, now, is_for_next=is_for_next))
         self._dispatcher.advance(now)
 
     def requeue(self, residency: Residency, holding: Holding, now: float, *, is_retry: bool) -> None:

@@ -68,6 +68,11 @@ class ModelFailures:
         if known is not None and known.lost_calls:
             self._store(model, ModelFailure(known.failed_loads, 0, known.why))
 
+    def forget(self, model: str) -> None:
+        """Reset the failure counts of a model whose entry has changed."""
+        if model in self.snapshot:
+            self._store(model, NO_FAILURE)
+
     def clear(self) -> None:
         """Reset the failure counts of all models, for example after models.toml was reloaded."""
         self.snapshot = NOTHING_FAILS

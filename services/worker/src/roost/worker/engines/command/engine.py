@@ -54,7 +54,7 @@ from roost.worker.engines.command.startup import wait_ready, watch_downloads
 from roost.worker.engines.context import EngineContext
 from roost.worker.engines.gguf.engine import FULL_WINDOWS, checkpoints_of, keeps_windows_only
 from roost.worker.engines.gguf.header import BadGguf, read_shape, shards_of
-from roost.worker.engines.gguf.memory import estimate_server_memory, saved_state_bytes
+from roost.worker.engines.gguf.memory import ALL_LAYERS, estimate_server_memory, saved_state_bytes
 from roost.worker.engines.interface import UnloadFailed
 from roost.worker.engines.managed.control_api import ControlApi
 from roost.worker.engines.managed.endpoints import SERVER_ENDPOINTS
@@ -72,7 +72,6 @@ from roost.worker.engines.upstream.pool import ConnectionPool
 from roost.worker.engines.upstream.server import Server
 from roost.worker.engines.upstream.ttft_limit import TtftLimit
 from roost.worker.engines.upstream.watch import ServerWatch
-from roost.worker.plans.layouts import ALL_LAYERS
 from roost.worker.tasks import task_scope
 
 DEFAULT_STOP_TIMEOUT_S: Final = 10.0

@@ -14,6 +14,7 @@ from typing import Final
 from roost.worker.engines.gguf.cache_layout import CONTEXT_CHECKPOINTS, layer_caches
 from roost.worker.engines.gguf.header import Header
 
+ALL_LAYERS: Final = 999  # to offload; more than any model has
 CONTEXT_STEP: Final = 256  # llama.cpp rounds context lengths up to a multiple of this
 FLOAT_BYTES: Final = 4  # activations are float32
 PROCESS_BYTES: Final = 33_000_000  # the Python interpreter and llama.cpp's code, measured

@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import Final
 
 from roost.cluster.model_spec import LLAMA_SERVER, ModelSpec
-from roost.worker.engines.gguf.header import Header, read_header, read_shape, shards_of
+from roost.worker.engines.gguf.header import Header, read_header, shards_of
 
 RANK: Final = "rank"
 _FILE_POOLINGS: Final = {1: "mean", 2: "cls", 3: "last", 4: RANK}  # llama.h, llama_pooling_type
@@ -24,18 +24,19 @@ def takes_whole_inputs(spec: ModelSpec, header: Header) -> bool:
     return spec.engine == LLAMA_SERVER and (not _is_causal(header) or pooling_of(spec, header) in ("cls", "mean"))
 
 
-def with_file_tasks(spec: ModelSpec, path: Path) -> ModelSpec:
-    """Return `spec` with what decides its routes: `is_encoder`, and `options.pooling` for a reranker. Raises BadGguf, OSError.
-
-    Most rerankers name no pooling type, and only their classification head shows what they are.
-    """
+def with_tasks(spec: ModelSpec, header: Header, *, is_reranker: bool) -> ModelSpec:
+    """Return `spec` with what decides its routes: `is_encoder`, and `options.pooling` for a reranker."""
     if spec.engine != LLAMA_SERVER:
         return spec
-    header = read_shape(path)
-    stated = _FILE_POOLINGS.get(header.get_int("pooling_type"))
-    if "pooling" not in spec.options and (stated == RANK or (stated is None and not _is_causal(header) and has_classifier(path))):
+    if is_reranker and "pooling" not in spec.options:
         spec = replace(spec, options={**spec.options, "pooling": RANK})
     return spec if _is_causal(header) else replace(spec, is_encoder=True)
+
+
+def is_reranker(path: Path, header: Header) -> bool:
+    """Tell a reranker by its pooling type or, since most name none, by its classification head. Raises BadGguf, OSError."""
+    stated = _FILE_POOLINGS.get(header.get_int("pooling_type"))
+    return stated == RANK or (stated is None and not _is_causal(header) and has_classifier(path))
 
 
 def has_classifier(path: Path) -> bool:

@@ -34,7 +34,7 @@ from roost.worker.engines.gguf.engine import GgufEngine, GgufModel, batch_tokens
 from roost.worker.engines.gguf.header import CHAT_TEMPLATE, Header, read_header
 from roost.worker.engines.gguf.installed import PACKAGES, SERVER_MISSING
 from roost.worker.engines.gguf.memory import saved_state_bytes
-from roost.worker.engines.gguf.pooling import RANK, has_classifier, pooling_of, with_file_tasks
+from roost.worker.engines.gguf.pooling import RANK, has_classifier, is_reranker, pooling_of, with_tasks
 from roost.worker.engines.interface import Events, Resume, Sampling
 from roost.worker.engines.logs import ModelLogs
 from roost.worker.engines.openai.dialects import LlamaServer
@@ -71,15 +71,13 @@ def adapter_fields(index: int | None) -> Mapping[str, object]:
 class LlamaServerModel(GgufModel, ServesAdapters, ServerOwner):
     """A model served by a llama-server child process, accessed through an OpenAI-compatible client.
 
-    With embeddings enabled, llama.cpp cuts the text of an /infill to one small batch. So the two need different starts, and `embeds` has
-    each model's latest need by name.
+    With embeddings enabled, llama.cpp cuts the text of an /infill to one small batch. So the two need different starts.
     """
 
     def __init__(
         self,
         spec: ModelSpec,
         store: ConversationStore,
-        embeds: dict[str, bool],
         *,
         stall_timeout_s: float,
         logs: ModelLogs | None,
@@ -90,7 +88,6 @@ class LlamaServerModel(GgufModel, ServesAdapters, ServerOwner):
         self._client: httpx.AsyncClient | None = None
         self._upstream: OpenAIModel | None = None
         self._store = store
-        self._wanted_embeds = embeds
         self._embeds = self._generates_with_embeddings = True
         self._is_reranker = self._has_pooling = False
         self._folder: SlotFolder | None = None
@@ -113,7 +110,7 @@ class LlamaServerModel(GgufModel, ServesAdapters, ServerOwner):
         key = secrets.token_urlsafe(KEY_BYTES)
         try:
             header = await asyncio.to_thread(read_header, path)
-            self._spec = await asyncio.to_thread(with_file_tasks, self._spec, path)
+            self._spec = with_tasks(self._spec, header, is_reranker=await asyncio.to_thread(is_reranker, path, header))
             lacks_head = self._spec.options.get("pooling") == RANK and not await asyncio.to_thread(has_classifier, path)
         except (ValueError, OSError) as error:
             raise ModelLoadFailed(self._spec.name, f"{path}: {error}") from error
@@ -126,7 +123,7 @@ class LlamaServerModel(GgufModel, ServesAdapters, ServerOwner):
             raise ModelLoadFailed(self._spec.name, f"cannot create a folder for its KV caches: {error}") from error
         command = load_command(self._spec, path, header, threads)
         self._has_pooling, self._generates_with_embeddings = bool(command["pooling"]), bool(command["embeds"])
-        self._embeds = self._has_pooling or self._wanted_embeds.get(self._spec.name, self._generates_with_embeddings)
+        self._embeds = self._has_pooling or (self._generates_with_embeddings if self._spec.embeds is None else self._spec.embeds)
         ready = await self._process.open({**command, "embeds": self._embeds, "key": key, "slot_folder": f"{folder.path}/"}, sha256)
         address = get_str(ready, "address")
         self._client = httpx.AsyncClient(
@@ -191,7 +188,7 @@ class LlamaServerModel(GgufModel, ServesAdapters, ServerOwner):
         self._check_task(request.route)
         return self._running().forward(request, request_id, resume)
 
-    async def switch_for(self, prompt: Input | UpstreamBody) -> bool:
+    async def mode_for(self, prompt: Input | UpstreamBody) -> bool | None:
         route = prompt.route if isinstance(prompt, UpstreamBody) else EMBEDDINGS if isinstance(prompt, Embedding) else CHAT
         if not self._embeds:
             must_switch = route is EMBEDDINGS
@@ -199,9 +196,7 @@ class LlamaServerModel(GgufModel, ServesAdapters, ServerOwner):
             must_switch = await self._can_infill()
         else:
             must_switch = route.task is Task.GENERATE and not self._generates_with_embeddings
-        if must_switch:
-            self._wanted_embeds[self._spec.name] = not self._embeds
-        return must_switch
+        return not self._embeds if must_switch else None
 
     async def _can_infill(self) -> bool:
         """Ask the server whether the model has fill-in-the-middle tokens. It checks that before it reads the body."""
@@ -309,7 +304,6 @@ class LlamaServerEngine(GgufEngine[LlamaServerModel]):
         self._stall_timeout_s = stall_timeout_s
         self._logs = logs
         self._conversations = conversations or ConversationStore()
-        self._embeds: dict[str, bool] = {}
         self._rejected: dict[str, dict[AdapterFile, str]] = {}  # by base model, so that only its first start pays for the search
 
     async def load(self, spec: ModelSpec) -> LlamaServerModel:
@@ -345,9 +339,7 @@ class LlamaServerEngine(GgufEngine[LlamaServerModel]):
         return ""
 
     def _model(self, spec: ModelSpec) -> LlamaServerModel:
-        return LlamaServerModel(
-            spec, self._conversations, self._embeds, stall_timeout_s=self._stall_timeout_s, logs=self._logs, launcher=self._launcher
-        )
+        return LlamaServerModel(spec, self._conversations, stall_timeout_s=self._stall_timeout_s, logs=self._logs, launcher=self._launcher)
 
 
 def create(context: EngineContext) -> LlamaServerEngine:

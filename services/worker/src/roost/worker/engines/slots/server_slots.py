@@ -29,7 +29,7 @@ from roost.worker.conversations.matching import (
     SlotContent,
     choose_slot,
 )
-from roost.worker.conversations.store import ConversationStore, SavedConversation, copy_limit_s
+from roost.worker.conversations.store import UNLOAD_SAVE_S, ConversationStore, SavedConversation, copy_limit_s
 from roost.worker.engines.slots.calls import SlotCalls
 from roost.worker.engines.upstream.slots import RequestOrigin
 from roost.worker.engines.upstream.sse import prompt_token_s, token_count
@@ -37,7 +37,6 @@ from roost.worker.timeouts import scaled_timeout
 
 SAVE_MULTIPLE: Final = 3.0  # recomputing must take this many times as long as saving; the restore takes about as long again
 SAVE_OVERHEAD_S: Final = 0.005
-UNLOAD_SAVE_S: Final = 20.0  # the longest that saving may delay an unload; the worker allows a close 30 s
 REUSED_SHARE: Final = 0.25  # of the expected tokens; a restore that gives fewer has not paid
 _TIMED_BYTES: Final = 8_000_000  # a smaller save says little about the disk's speed
 _NOT_OF_CACHES: Final = ("batch_tokens=", "context_tokens=", "threads=")  # a KV cache fits a server that differs in these

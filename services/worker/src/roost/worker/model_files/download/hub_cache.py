@@ -50,20 +50,19 @@ class HubCache:
 
     def __init__(self, environment: Mapping[str, str]) -> None:
         self._environment = environment
-        self._downloads: dict[str, _Download] = {}
-        self._left_to_server: set[str] = set()
+        self._left_to_server: set[tuple[str, str]] = set()  # by name and source
 
-    def __contains__(self, name: str) -> bool:
-        return name in self._downloads
+    def fetches(self, spec: ModelSpec) -> bool:
+        """Return whether the model's weights are fetched into its server's cache."""
+        return _download_of(spec, self._environment) is not None
 
-    def set_catalogue(self, specs: list[ModelSpec]) -> None:
-        """Apply the model list from models.toml."""
-        self._downloads = {spec.name: found for spec in specs if (found := _download_of(spec, self._environment))}
+    def forget_failures(self) -> None:
+        """Try again to fetch the weights that were left to their servers."""
         self._left_to_server = set()
 
     def size_on_disk(self, spec: ModelSpec) -> int | None:
         """Return the bytes of the model's cached weights, or None if they must be fetched first. Blocks."""
-        if (download := self._downloads.get(spec.name)) is None:
+        if (download := _download_of(spec, self._environment)) is None:
             return None
         folder = download.cache / f"models--{download.repository.replace('/', '--')}"
         with suppress(OSError, ValueError):
@@ -73,14 +72,14 @@ class HubCache:
             files = weight_files(names, lambda name: (snapshot / name).read_bytes(), prefers_mistral=download.prefers_mistral)
             if has_all_shards(files):
                 return sum((snapshot / name).stat().st_size for name in files)
-        return 0 if spec.name in self._left_to_server else None
+        return 0 if (spec.name, spec.source) in self._left_to_server else None
 
     def fetch(self, spec: ModelSpec, job: FetchJob) -> None:
         """Download the model's weights, resuming an earlier attempt. Blocks. Raises ModelLoadFailed, Cancelled.
 
         If the transfer cannot even begin, as without access to the hub, leave it to the server, which may have means of its own.
         """
-        if (download := self._downloads.get(spec.name)) is None:
+        if (download := _download_of(spec, self._environment)) is None:
             return
         why, first_bytes = "", None
         try:
@@ -98,7 +97,7 @@ class HubCache:
             raise ModelLoadFailed(spec.name, f"downloading {download.repository} failed: {why}")
         if self.size_on_disk(spec) is None:
             log.warning("model_fetch_left_to_server", model=spec.name, why=why or "the format of its weights is unknown")
-            self._left_to_server.add(spec.name)
+            self._left_to_server.add((spec.name, spec.source))
 
 
 def _download_of(spec: ModelSpec, inherited: Mapping[str, str]) -> _Download | None:

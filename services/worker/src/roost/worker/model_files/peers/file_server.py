@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import os
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable
 from pathlib import Path
 from typing import Final, TypeVar
 
@@ -31,7 +31,7 @@ class FileServer:
     """
 
     def __init__(self, store: ModelStore) -> None:
-        self.offered: Mapping[str, Path] = {}
+        self.offered: dict[str, Path] = {}
         self.pending: dict[str, tuple[FileState, FetchJob]] = {}
         self._store = store
         self._sending = asyncio.Semaphore(MAX_SENDING)

@@ -129,10 +129,10 @@ class ModelStore:
         firsts = [path for spec in specs if is_fetched(spec.source) for path in self._paths.built_files(spec)]
         return {key_of(part): part for first in firsts for part in shards_of(first)}
 
-    def keep_named_files(self, specs: Iterable[ModelSpec]) -> None:
+    def keep_named_files(self, specs: Iterable[ModelSpec], *, adds: bool = False) -> None:
         """Protect from disk cleanup the files that these models reference by local path, since they could not be downloaded again."""
         if self._space.budget_bytes:
-            self._space.kept = self.named_files(specs)
+            self._space.kept = self.named_files(specs).union(self._space.kept if adds else ())
 
     def named_files(self, specs: Iterable[ModelSpec]) -> frozenset[Path]:
         """Return the resolved paths of the files that these models' configurations reference by local path rather than by URL."""

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import os
 import time
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Mapping
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from typing import Final
@@ -18,12 +18,14 @@ from roost.worker.core.cache.residency import Residency
 from roost.worker.core.effects import Effect, StartFetch, StartLoad, StopFetch
 from roost.worker.core.tiers import ModelFiles
 from roost.worker.driver import EffectDriver
+from roost.worker.hosting.model_history import ModelHistory
 from roost.worker.model_files.download.hub_cache import HubCache
 from roost.worker.model_files.fetch_job import PeerFiles
 from roost.worker.model_files.peers.file_server import FileServer
 from roost.worker.model_files.store.inventory import FileLease
 from roost.worker.model_files.store.model_store import ModelStore
 from roost.worker.model_files.store.paths import is_built
+from roost.worker.plans.model_plans import ModelPlans
 
 MAX_RUNNING: Final = 4  # further fetches wait
 PROGRESS_S: Final = 0.5
@@ -36,56 +38,72 @@ log = get_logger()
 class Fetcher:
     """Runs a worker's model downloads, and protects the files of models in use from deletion.
 
-    - `replan`: called after a download, to recompute the model's memory requirement.
-    - `on_sizes`: called to send updated download sizes to the schedulers.
-    - `on_failed`: called with a failed download and its cause.
-    - `peers`: copies files from other workers, or None if that is disabled.
+    `peers` copies files from other workers, or is None if that is disabled.
     """
 
     def __init__(
-        self,
-        driver: EffectDriver,
-        store: ModelStore,
-        server: FileServer,
-        *,
-        replan: Callable[[str], None],
-        on_sizes: Callable[[], None],
-        on_failed: Callable[[Residency, str], None],
+        self, driver: EffectDriver, store: ModelStore, server: FileServer, plans: ModelPlans, history: ModelHistory, peers: PeerFiles | None
     ) -> None:
-        self.peers: PeerFiles | None = None
+        self._peers = peers
         self._driver = driver
         self._core = driver.core
         self._store = store
         self._hub_cache = HubCache(os.environ)
         self._server = server
-        self._replan = replan
-        self._on_sizes = on_sizes
-        self._on_failed = on_failed
-        self._specs: dict[str, ModelSpec] = {}  # the models that may need a fetch, as the catalogue file states them
-        self._adapters: dict[str, list[ModelSpec]] = {}  # by base model; their files are in use while the base model is
+        self._plans = plans
+        self._history = history
+        self._entries: dict[str, ModelSpec] = {}
+        self._specs: dict[str, ModelSpec] = {}  # those of them that may need a fetch
+        self._has_dropped = False  # an entry has gone, so fewer files may be on offer or kept
         self._files: dict[str, ModelFiles] = {}
         self._version = 0  # grows with each change that makes a running scan stale
-        self._leases: dict[str, FileLease] = {}
+        self._leases: dict[tuple[str, str], FileLease] = {}  # by name and source
         self._fetches: dict[Residency, asyncio.Task[None]] = {}
         self._running = asyncio.Semaphore(MAX_RUNNING)
         self._threads = ThreadPoolExecutor(2 * MAX_RUNNING, "fetch")  # not the default pool, which a long download would starve
         driver.add_observer(self._handle_effect)
+        plans.watch_entries(self._entry_changed)
 
-    def set_catalogue(self, configured: Iterable[ModelSpec]) -> None:
-        """Apply the model list from models.toml, and record which of those models have their files on disk."""
-        specs = list(configured)
-        self._hub_cache.set_catalogue(specs)
-        before, self._specs = self._specs, {spec.name: spec for spec in specs if is_built(spec) or spec.name in self._hub_cache}
-        self._adapters = {}
-        for spec in specs:
-            if spec.base:
-                self._adapters.setdefault(spec.base, []).append(spec)
-        self._server.offered = self._store.downloads_of(specs)
-        self._store.keep_named_files(specs)
-        self._core.fetches.set_files(dict.fromkeys(before.keys() - self._specs.keys()))
-        self._files = self._scan(self._specs)
-        self._set_files(self._files)
-        self._driver.dispatch()
+    def _entry_changed(self, name: str) -> None:
+        """Record whether a model's files are on disk."""
+        entry, before = self._plans[name].entry if name in self._plans else None, self._entries.pop(name, None)
+        self._has_dropped |= before not in (None, entry)
+        self._version += 1
+        if entry is not None:
+            self._entries[name] = entry
+            self._server.offered |= self._store.downloads_of([entry])
+            self._store.keep_named_files([entry], adds=True)
+        if entry is not None and self._may_fetch(entry):
+            self._specs[name] = entry
+            self._set_files(self._scan({name: entry}))
+        elif self._specs.pop(name, None) is not None:
+            del self._files[name]
+            self._core.fetches.set_files({name: None})
+
+    async def _drop_unnamed(self) -> None:
+        if self._has_dropped:
+            version, entries = self._version, list(self._entries.values())
+            offered = await asyncio.to_thread(self._store.downloads_of, entries)
+            if version == self._version:
+                self._has_dropped, self._server.offered = False, offered
+                self._store.keep_named_files(entries)
+
+    def _may_fetch(self, entry: ModelSpec) -> bool:
+        return is_built(entry) or self._hub_cache.fetches(entry)
+
+    def lacks_files(self, entry: ModelSpec) -> bool:
+        """Return whether an entry needs a download. Blocks."""
+        return self._may_fetch(entry) and self._keeper_of(entry).size_on_disk(entry) is None
+
+    async def prefetch(self, entry: ModelSpec) -> None:
+        """Download the files of the entry that a model in memory is to change to. Raises ModelLoadFailed."""
+        self._lease_files(entry)
+        async with self._running:
+            await self._fetch(entry)
+
+    def forget_failures(self) -> None:
+        """Try the downloads again that were left to the models' servers."""
+        self._hub_cache.forget_failures()
 
     def cached_bytes(self, spec: ModelSpec) -> int:
         """Return the size of a model's weights in its server's Hugging Face cache, or 0 if they are not there. Blocks."""
@@ -96,8 +114,9 @@ class Fetcher:
         try:
             while True:
                 self._update_leases()
+                await self._drop_unnamed()
                 version, started = self._version, time.monotonic()
-                found = await asyncio.to_thread(self._trim_and_scan, self._specs)
+                found = await asyncio.to_thread(self._trim_and_scan, dict(self._specs))
                 if version == self._version:
                     self._apply_scan(found)
                 await asyncio.sleep(min(60.0, max(SCAN_S, (time.monotonic() - started) / SCAN_SHARE)))
@@ -125,10 +144,9 @@ class Fetcher:
         if changed:
             for name, files in changed.items():
                 if files.is_on_disk and self._core.cache.get(name) is None:
-                    self._replan(name)
+                    self._plans.read_files(name)
             self._set_files(changed)
-            self._on_sizes()
-            self._driver.dispatch()
+            self._driver.catalogue_changed()
 
     def _set_files(self, files: Mapping[str, ModelFiles]) -> None:
         self._version += 1
@@ -151,17 +169,21 @@ class Fetcher:
                 self._fetches[residency].cancel()
 
     def _lease(self, name: str) -> None:
-        if name not in self._leases and name in self._core.catalogue:
-            self._leases[name] = self._store.lease([self._core.catalogue.get(name), *self._adapters.get(name, ())])
-        if name in self._leases:
-            self._leases[name].try_acquire()  # or at the next update
+        if name in self._entries:
+            self._lease_files(self._entries[name])
+
+    def _lease_files(self, entry: ModelSpec) -> None:
+        if (key := (entry.name, entry.source)) not in self._leases:
+            adapters = self._core.catalogue.adapters_of(entry.name) if entry.has_adapters else []  # they are in use while their base is
+            self._leases[key] = self._store.lease([entry, *adapters])
+        self._leases[key].try_acquire()  # or at the next update
 
     def _update_leases(self) -> None:
         """Hold file locks, which prevent deletion, for exactly the models that are loaded, asleep, waiting for memory or downloading."""
         cache = self._core.cache
         in_use = {residency.name for residency in (*cache.resident, *cache.waiting)} | self._core.tiers.fetches.keys()
-        for name in self._leases.keys() - in_use:
-            self._leases.pop(name).release()
+        for key in [key for key in self._leases if key[0] not in in_use]:
+            self._leases.pop(key).release()
         for name in in_use:
             self._lease(name)
 
@@ -177,12 +199,12 @@ class Fetcher:
             size_bytes = (spec and self._keeper_of(spec).size_on_disk(spec)) or 0
             if name in self._specs:
                 self._set_files({name: ModelFiles(is_on_disk=True, size_bytes=size_bytes)})
-            self._replan(name)
+            self._plans.read_files(name)
             self._check_fits(name)
             core.fetches.fetched(residency, size_bytes, time.monotonic())
             if name not in self._specs:
                 core.fetches.set_files({name: None})
-            self._on_sizes()
+            core.catalogue_changed()
         except RoostError as error:
             log.warning("model_fetch_failed", model=name, why=str(error))
             self._fail(residency, error)
@@ -192,7 +214,7 @@ class Fetcher:
         self._driver.dispatch()
 
     def _fail(self, residency: Residency, error: RoostError) -> None:
-        self._on_failed(residency, error.why if isinstance(error, ModelLoadFailed) else str(error))
+        self._history.load_failed(residency, error.why if isinstance(error, ModelLoadFailed) else str(error))
         self._core.fetches.fetch_failed(residency, error, time.monotonic())
 
     def _check_fits(self, name: str) -> None:
@@ -204,7 +226,7 @@ class Fetcher:
     async def _fetch(self, spec: ModelSpec) -> None:
         """Get the model's files onto the disk, reporting progress and learning the transfer rate. Raises ModelLoadFailed."""
         job = self._store.new_job(spec, lambda message: log.info("model_fetching", model=spec.name, status=message))
-        job.peers, started, reported = self.peers, time.monotonic(), (0, 0)
+        job.peers, started, reported = self._peers, time.monotonic(), (0, 0)
         work = asyncio.get_running_loop().run_in_executor(self._threads, self._keeper_of(spec).fetch, spec, job)
         try:
             while not (await asyncio.wait({work}, timeout=PROGRESS_S))[0]:

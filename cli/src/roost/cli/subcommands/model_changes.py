@@ -1,0 +1,50 @@
+"""Follow and describe a change of a model that its replicas take on one at a time."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Iterator
+from typing import Final
+
+from roost.cli.runner import print_stderr
+from roost.client.admin import AdminClient
+from roost.cluster.config_entries import DRAINING, FAILED, WAITING, ConfigEntry
+
+POLL_S: Final = 0.2
+MAX_DRAIN_WAIT_S: Final = 10.0  # a response may take minutes, and the change goes on without the command
+
+
+def has_failed(entry: ConfigEntry) -> bool:
+    """Return whether a worker has gone back to the model's previous settings."""
+    return any(each.stage == FAILED for each in entry.changes)
+
+
+async def follow(admin: AdminClient, entry: ConfigEntry) -> ConfigEntry:
+    """Print the progress of an entry's change until it has ended or waits for long responses. Return the entry as it is then."""
+    revision, shown, shown_at = entry.revision, None, time.monotonic()
+    while entry.changes and entry.revision == revision and not has_failed(entry):
+        active = next((each for each in entry.changes if each.stage != WAITING), None)
+        if active != shown:
+            shown, shown_at = active, time.monotonic()
+            if active is not None:
+                print_stderr(f"roost: {active.worker}: {active.stage}")
+        elif (active is None or active.stage == DRAINING) and time.monotonic() - shown_at > MAX_DRAIN_WAIT_S:
+            break
+        await asyncio.sleep(POLL_S)
+        entry = await admin.get(entry.kind, entry.name)
+    return entry
+
+
+def describe(entry: ConfigEntry) -> Iterator[str]:
+    """Yield a line for each worker that does not run the entry's settings yet."""
+    failed = [each for each in entry.changes if each.stage == FAILED]
+    for change in failed:
+        yield f"The change failed on {change.worker}: {change.error}"
+    if failed:
+        yield f"These workers keep serving the previous settings: {', '.join(each.worker for each in entry.changes)}"
+        yield from (f"  {each}" for each in failed[0].previous)
+        yield f"Correct or undo the change with `roost models set {entry.name}`; the same values try it again."
+    elif entry.changes:
+        stages = ", ".join(f"{each.worker} ({each.stage})" for each in entry.changes)
+        yield f"Still changing, one replica at a time: {stages}. `roost models show {entry.name}` has the result."

@@ -1,0 +1,74 @@
+"""Compare two entries of one model, in the keys of models.toml."""
+
+from __future__ import annotations
+
+import json
+from dataclasses import fields, replace
+from typing import Final, NamedTuple
+
+from roost.cluster.model_spec import ModelSpec
+from roost.cluster.redaction import without_secrets
+
+LIVE_SETTINGS: Final = ("aliases", "copies", "idle_unload_s", "cold_start_worth_s", "workers", "has_adapters")  # need no restart
+_KEYS: Final = {
+    "size_bytes": "size",
+    "context_tokens": "limits.context_tokens",
+    "grows_context": "limits.context_tokens",
+    "default_max_tokens": "limits.default_max_tokens",
+    "max_tokens": "limits.max_tokens",
+    "max_parallel": "limits.parallel",
+    "confined_to": "the folders that it may use",
+}
+_COMPARED: Final = tuple(each.name for each in fields(ModelSpec) if each.name not in (*LIVE_SETTINGS, "options"))
+MAX_VALUE_CHARACTERS: Final = 200
+
+
+class Difference(NamedTuple):
+    """A setting with its old and new value. None is not set."""
+
+    key: str
+    old: object
+    new: object
+
+
+def differences(old: ModelSpec, new: ModelSpec) -> list[Difference]:
+    """Return the differences that a running server cannot take on."""
+    if old is new:
+        return []
+    found = {
+        _KEYS.get(name, name): (_value(old, name), _value(new, name)) for name in _COMPARED if getattr(old, name) != getattr(new, name)
+    }
+    for name in sorted({*old.options, *new.options}):
+        if old.options.get(name) != new.options.get(name):
+            found[f"options.{name}"] = old.options.get(name), new.options.get(name)
+    return [Difference(key, *values) for key, values in found.items()]
+
+
+def _value(spec: ModelSpec, name: str) -> object:
+    if name in ("context_tokens", "grows_context"):
+        return None if spec.grows_context else spec.context_tokens
+    value = getattr(spec, name)
+    return value if name == "gpus" else value or None
+
+
+def with_live_settings(spec: ModelSpec, source: ModelSpec) -> ModelSpec:
+    """Return `spec` with those settings of `source` that need no restart."""
+    return replace(spec, **{name: getattr(source, name) for name in LIVE_SETTINGS})
+
+
+def describe(difference: Difference) -> str:
+    """Describe a difference for the history. Only numbers are quoted, since a command or a variable may have a secret."""
+    key, old, new = difference
+    if all(isinstance(each, int | float | None) for each in (old, new)):
+        return f"{key} from {_text(old)} to {_text(new)}"
+    return key
+
+
+def previous_value(difference: Difference) -> str:
+    """Say what a setting was, for the operator who has changed it."""
+    return f"{difference.key} was {_text(difference.old)}"
+
+
+def _text(value: object) -> str:
+    text = "unset" if value is None else without_secrets(json.dumps(value, ensure_ascii=False))
+    return text if len(text) <= MAX_VALUE_CHARACTERS else f"{text[:MAX_VALUE_CHARACTERS]}..."

@@ -1,0 +1,17 @@
+"""Decide which worker may restart a changed model next. No IO, and no state but what the workers report."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Sequence
+
+from roost.cluster.config_entries import WAITING, ModelChange
+
+
+def next_turn(changes: Sequence[ModelChange], granted: Collection[str]) -> str | None:
+    """Return the worker that may begin, given one model's changes and the workers that have a turn but have not said so yet.
+
+    Replicas change one at a time, and none begins after a failure, so a bad entry restarts at most one.
+    """
+    if not changes or any(each.stage != WAITING or each.worker in granted for each in changes):
+        return None
+    return min(each.worker for each in changes)

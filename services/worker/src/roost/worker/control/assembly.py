@@ -1,0 +1,214 @@
+"""Build everything that plans, fetches and runs a worker's models. It needs neither gRPC nor a scheduler."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import time
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
+
+from roost.cluster.catalogue import LiveCatalogue, ModelSpec
+from roost.cluster.model_spec import OPENAI, engine_kind
+from roost.service.process.cpu_limit import model_threads
+from roost.service.telemetry.logs import get_logger
+from roost.v1.records_pb2 import ModelEvent
+from roost.worker.adapters.manager import AdapterManager
+from roost.worker.control.adoption import Adoption
+from roost.worker.control.catalogue_reload import CatalogueReload
+from roost.worker.control.cluster_models import ClusterEntries, ClusterModels
+from roost.worker.control.load_times import SavedLoadTimes
+from roost.worker.control.model_sizes import ModelSizes
+from roost.worker.control.reconciler import Reconciler
+from roost.worker.control.server_ownership import ServerOwnership
+from roost.worker.control.server_sync import ServerSync
+from roost.worker.conversations.store import ConversationStore
+from roost.worker.core.worker_core import Capacity, WorkerCore
+from roost.worker.driver import EffectDriver
+from roost.worker.engines.context import EngineContext, MemoryUse
+from roost.worker.engines.interface import Engine, ExternalEngine
+from roost.worker.engines.logs import ModelLogs
+from roost.worker.engines.managed.managed_server import ManagedServers
+from roost.worker.engines.openai.engine import OpenAIEngine
+from roost.worker.engines.registry import build_engines
+from roost.worker.execution.kv_transfer import SchedulerLink
+from roost.worker.execution.pins import SavedPins, pins_file
+from roost.worker.execution.preparation import ModelPreparation
+from roost.worker.execution.runtime import Runtime
+from roost.worker.gpu.discovery import FoundGpus
+from roost.worker.gpu.monitor import GpuMonitor
+from roost.worker.hosting.fetcher import Fetcher
+from roost.worker.hosting.gpu_loads import GpuLoads
+from roost.worker.hosting.model_history import ModelHistory
+from roost.worker.hosting.model_host import LoadReports, ModelHost
+from roost.worker.metrics import WorkerMetrics
+from roost.worker.model_files.peers.file_server import FileServer
+from roost.worker.model_files.peers.peer_copy import PeerCopier
+from roost.worker.model_files.store.model_store import ModelStore
+from roost.worker.plans.entry_changes import EntryChanges
+from roost.worker.plans.facts import Machine
+from roost.worker.plans.layouts import GpuSpace
+from roost.worker.plans.model_plans import ModelPlans
+from roost.worker.requests.preflight import PreflightChecks
+from roost.worker.settings import WorkerSettings
+
+log = get_logger()
+
+
+@dataclass(frozen=True, slots=True)
+class Surroundings:
+    """What the models need from the rest of a worker. `monitor` has a first measurement, or is None without GPUs.
+
+    `links` returns the connections to the schedulers, which are made from these parts.
+    """
+
+    gpus: FoundGpus
+    monitor: GpuMonitor | None
+    metrics: WorkerMetrics
+    on_event: Callable[[ModelEvent], None]
+    links: Callable[[], Sequence[SchedulerLink]]
+
+
+def machine_of(settings: WorkerSettings, gpus: FoundGpus, monitor: GpuMonitor | None) -> Machine:
+    """Return the limits within which the worker plans."""
+    host_bytes, hides_gpus = settings.memory_budget_bytes, not settings.gpu_share
+    if monitor is None:
+        return Machine(host_bytes, host_bytes, None, gpus.has_unified_memory, hides_gpus)
+    space = GpuSpace.of(monitor.reader.cards, runs_builtin=gpus.is_builtin_on_gpu).with_pools(monitor.pools)
+    return Machine(settings.memory or monitor.max_bytes, host_bytes, space, gpus.has_unified_memory, hides_gpus)
+
+
+class WorkerModels:
+    """A worker's models, from their entries to their servers. `engines` replaces the installed engines, by name."""
+
+    def __init__(
+        self, settings: WorkerSettings, cluster: ClusterEntries, engines: Mapping[str, Engine] | None, around: Surroundings
+    ) -> None:
+        self._links, monitor, clock = around.links, around.monitor, time.monotonic
+        models_dir, machine, catalogue, logs = (
+            settings.models_dir.expanduser(),
+            machine_of(settings, around.gpus, monitor),
+            LiveCatalogue(),
+            ModelLogs(),
+        )
+        store = ModelStore(
+            catalogue, models_dir, packages=settings.allowed_packages, budget_bytes=settings.disk_budget, stall_s=settings.fetch_stall_s
+        )
+        self._sizes = ModelSizes(models_dir, machine, self._estimate_bytes)
+        plans = self._plans = ModelPlans(catalogue, store, self._sizes, machine)
+        changes = EntryChanges(plans)
+        pools = () if monitor is None else monitor.pools
+        capacity = Capacity(
+            machine.total_bytes, settings.slots, settings.queue_capacity, settings.aging_s, settings.eviction, pools, settings.max_sleepers
+        )
+        driver = self._driver = EffectDriver(WorkerCore(settings.name, catalogue, capacity, unmeasured_load_s=self._unmeasured_load_s))
+        self.conversations = ConversationStore(models_dir, settings.conversation_disk)
+        self.conversations.on_saving = driver.core.times.record_saving
+        self.engines = engines or build_engines(self._engine_context(settings, store, logs))
+        openai = self.engines.get(OPENAI)
+        servers = openai.servers if isinstance(openai, OpenAIEngine) else ManagedServers(os.environ)
+        servers.node_id = settings.name
+        self.ownership = ServerOwnership(settings, servers)
+
+        history, self.file_server = ModelHistory(around.metrics, clock, around.on_event), FileServer(store)
+        self._fetcher = Fetcher(driver, store, self.file_server, plans, history, self._peer_copier(settings, cluster))
+        self._load_times = SavedLoadTimes(driver, plans, self._fetcher.cached_bytes, models_dir, (pool.device for pool in pools[1:]))
+        gpus = None if monitor is None or machine.gpus is None else GpuLoads(monitor, plans, machine.gpus, logs)
+        reports = LoadReports(history, around.metrics, logs, self._load_times.loaded)
+        host = ModelHost(driver, self.engines, plans, changes, gpus, reports, clock=clock, load_timeout_s=settings.load_timeout_s)
+        if monitor is not None:
+            monitor.watch(host.set_pools)
+
+        checks = PreflightChecks(self.engines, clock=clock)
+        checks.add_observer(history.check_failed)
+        preparation = ModelPreparation(driver, host, plans, checks, AdapterManager(driver, host, plans, store))
+        has_own_folder = settings.state_dir is not None or settings.port != 0  # workers on "any free port" share their default folder
+        pins = SavedPins(pins_file(cluster.folder, settings.node_id) if has_own_folder else None)
+        runtime = self.runtime = Runtime(driver, host, preparation, around.metrics, clock=clock, pins=pins)
+
+        self._sync = ServerSync(servers, plans, driver, runtime, on_memory=self._measured, find_peer_owner=self.ownership.find_owner)
+        self._adoption = Adoption(settings.adopt.split(",") if settings.adopt else (), os.environ, cluster.file.adopt)
+        self._check = cluster.check
+        self.reconciler = Reconciler(runtime, plans, changes, self._fetcher)
+        self.reload = CatalogueReload(cluster.file, driver, plans, changes, self.reconciler, self._forget_failures)
+        self._cluster_models = ClusterModels(settings, cluster, runtime, changes, self.reconciler, self.reload)
+        self.reload.add_all()
+
+    async def start(self, tasks: asyncio.TaskGroup, address: str) -> list[asyncio.Task[None]]:
+        """Query the external model servers once, so that the worker starts with an accurate model list. Return the tasks that go on.
+
+        `address` is the worker's advertised HOST:PORT.
+        """
+        await self._adoption.refresh()
+        if self.reload.is_due():
+            await self.reload()
+        loops = {
+            "adoption": self._adoption.run(),
+            "server sync": self._sync.run(),
+            "server ownership": self.ownership.run(self._links(), address),
+            "fetches": self._fetcher.run(),
+            "overwritten files": self.runtime.host.watch_files(),
+            "load times": self._load_times.run(),
+            "cluster models": self._cluster_models.run(),
+        }
+        started = [tasks.create_task(loop, name=name) for name, loop in loops.items()]
+        await self._sync.wait_first_round()
+        return started
+
+    def _engine_context(self, settings: WorkerSettings, store: ModelStore, logs: ModelLogs) -> EngineContext:
+        return EngineContext(
+            files=store,
+            conversations=self.conversations,
+            threads=settings.threads or model_threads(settings.local_workers),
+            exact_threads=settings.threads or 1,
+            time_scale=settings.time_scale,
+            stall_timeout_s=settings.engine_silence_s,
+            logs=logs,
+            on_context=self._set_server_context,
+            on_memory=self._measured,
+            on_download=lambda spec, seconds: self.runtime.host.discount_download(spec.name, seconds),
+            allowed_bytes=lambda spec: (self._plans.running.get(spec.name) or self._plans[spec.name]).allowed_bytes,
+            weights_bytes=lambda spec: self._load_times.weights_bytes(spec),  # noqa: PLW0108 - it is built from the engines
+        )
+
+    def _peer_copier(self, settings: WorkerSettings, cluster: ClusterEntries) -> PeerCopier | None:
+        if not (settings.coordinators or settings.sidecar):
+            return None
+        return PeerCopier(
+            settings.name, lambda: self.ownership.list_peers(self._links()), self.file_server, settings.worker_tls, cluster.uploads
+        )
+
+    def _unmeasured_load_s(self, spec: ModelSpec) -> float:
+        engine = self.engines.get(spec.engine)
+        return 0.0 if engine is None else engine.expected_load_s(spec)
+
+    def _estimate_bytes(self, spec: ModelSpec) -> int | None:
+        return engine.estimate_bytes(spec) if (engine := self._external_engine(spec.engine)) is not None else None
+
+    def _external_engine(self, name: str) -> ExternalEngine | None:
+        engine: object = self.engines.get(name)
+        return engine if engine_kind(name).is_external and isinstance(engine, ExternalEngine) else None
+
+    def _measured(self, spec: ModelSpec, use: MemoryUse) -> None:
+        if spec.name not in self._plans:
+            return
+        before = self._plans[spec.name].spec.memory_bytes
+        if self._sizes.record(spec, use):
+            self.runtime.host.shed_memory(spec.name)
+        self._plans.replan(spec.name)
+        if (size_bytes := self._plans[spec.name].spec.memory_bytes) != before:
+            log.info("model_measured", model=spec.name, size_bytes=size_bytes)
+
+    def _set_server_context(self, spec: ModelSpec, tokens: int) -> None:
+        if self._plans.catalogue.set_server_context(spec, tokens):
+            self._driver.catalogue_changed()
+
+    def _forget_failures(self) -> None:
+        for engine in filter(None, map(self._external_engine, self.engines)):
+            engine.forget_failures()
+        self._check.forget()
+        self._fetcher.forget_failures()
+        self._plans.forgive()
+        for name in self._sizes.too_large():
+            self._plans.read_files(name)
+        self.runtime.core.failures.clear()

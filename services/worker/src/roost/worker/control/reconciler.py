@@ -1,0 +1,192 @@
+"""Bring the models in memory in line with their entries: restart those that have changed, and unload those that were removed."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Coroutine
+from contextlib import asynccontextmanager, suppress
+from typing import Final
+
+from roost.cluster import config_entries
+from roost.cluster.errors import EngineFailed, ModelInUse, ModelLoadFailed, RoostError, WorkerDraining
+from roost.cluster.model_spec import ModelSpec
+from roost.cluster.worker_state import CacheResult
+from roost.worker.core.cache.residency import Cause, Stage
+from roost.worker.execution.runtime import Runtime
+from roost.worker.hosting.fetcher import Fetcher
+from roost.worker.plans.entry_changes import ChangeStage, EntryChanges
+from roost.worker.plans.model_plans import ModelPlans
+from roost.worker.tasks import task_scope
+
+RETRY_S: Final = 1.0  # for an unload that has failed, or a model that is still being downloaded
+
+
+class Reconciler:
+    """Has at most one task for each model, which a later edit of that model replaces."""
+
+    def __init__(self, runtime: Runtime, plans: ModelPlans, changes: EntryChanges, fetcher: Fetcher) -> None:
+        self._runtime = runtime
+        self._core = runtime.core
+        self._plans = plans
+        self._changes = changes
+        self._fetcher = fetcher
+        self._group: asyncio.TaskGroup | None = None
+        self._tasks: dict[str, asyncio.Task[None]] = {}
+
+    @asynccontextmanager
+    async def running(self) -> AsyncIterator[None]:
+        """Restart and unload models during the block."""
+        async with task_scope() as group:
+            self._group = group
+            try:
+                yield
+            finally:
+                self._group = None
+                for task in self._tasks.values():
+                    task.cancel()
+
+    def put(self, entry: ModelSpec, *, waits_for_turn: bool) -> None:
+        """Add or change a model. With `waits_for_turn`, one that is serving restarts only after `begin`."""
+        name, resident = entry.name, self._core.cache.get(entry.name)
+        is_known = name in self._plans
+        if name in self._core.catalogue.retired:  # it is added again before it has left, and its old entry is not to be kept
+            resident = None
+        self._core.failures.forget(name)
+        self._changes.offer(entry, is_serving=resident is not None and resident.stage is Stage.READY and not entry.base)
+        if (change := self._changes.pending.get(name)) is None:
+            self._cancel(name)
+            if is_known and entry.base:
+                self._start(name, self._unload_adapter(name))
+            elif self._plans.restart_cause(name) is not None:
+                self._restart(name)
+        elif change.stage is ChangeStage.PREPARING or (change.stage is ChangeStage.WAITING and not waits_for_turn):
+            self._prepare(name)
+
+    def remove(self, name: str) -> None:
+        """Unload a model that the catalogue has retired once its requests have ended, and then forget it."""
+        self._changes.withdraw(name)
+        self._runtime.pins.discard(name)
+        if self._is_held(name) or self._plans[name].entry.base or self._plans[name].entry.has_adapters:
+            self._start(name, self._retire(name))
+        else:
+            self._cancel(name)
+            self._plans.remove(name)
+
+    def begin(self, name: str) -> None:
+        """Begin a model's change, if it is waiting."""
+        if (change := self._changes.pending.get(name)) is not None and change.stage is ChangeStage.WAITING:
+            self._prepare(name)
+
+    def retry(self, name: str, *, waits_for_turn: bool) -> None:
+        """Try a model's change again, if it has failed."""
+        if (change := self._changes.pending.get(name)) is not None and change.stage is ChangeStage.FAILED:
+            self._changes.advance(name, ChangeStage.WAITING)
+            if not waits_for_turn:
+                self.begin(name)
+
+    def stage_of(self, name: str) -> str:
+        """Return the stage of a pending change, as a ModelChange has it."""
+        match self._changes.pending[name].stage:
+            case ChangeStage.WAITING:
+                return config_entries.WAITING
+            case ChangeStage.PREPARING:
+                return config_entries.DOWNLOADING
+            case ChangeStage.ON_TRIAL:
+                return config_entries.DRAINING if self._plans.restart_cause(name) else config_entries.LOADING
+        return config_entries.FAILED
+
+    def _prepare(self, name: str) -> None:
+        """Get the new entry's files while the old server goes on serving."""
+        self._cancel(name)
+        wanted = self._changes.pending[name].wanted
+        if self._is_held(name) and self._fetcher.lacks_files(wanted):
+            self._changes.advance(name, ChangeStage.PREPARING)
+            self._start(name, self._download(wanted))
+        else:
+            self._try(wanted)
+
+    async def _download(self, wanted: ModelSpec) -> None:
+        try:
+            await self._fetcher.prefetch(wanted)
+        except RoostError as error:
+            self._changes.advance(wanted.name, ChangeStage.FAILED, _why(error))
+        else:
+            del self._tasks[wanted.name]
+            self._try(self._changes.pending[wanted.name].wanted)
+
+    def _try(self, wanted: ModelSpec) -> None:
+        name, cache = wanted.name, self._core.cache
+        resident = cache.get(name)
+        if cache.find(name) is CacheResult.COLD_START and (resident is None or resident.stage is not Stage.READY):
+            self._changes.complete(name)
+            self._restart(name)
+            return
+        holding, pinned = self._plans.preview(wanted).holding, [each for each in cache.resident if each.is_fixed and each.name != name]
+        if (error := cache.budget.too_large(name, holding)) is not None:
+            self._changes.advance(name, ChangeStage.FAILED, str(error))
+        elif not cache.budget.fits_beside(holding, pinned):
+            self._changes.advance(name, ChangeStage.FAILED, "it does not fit beside the pinned models")
+        else:
+            self._changes.advance(name, ChangeStage.ON_TRIAL)
+            self._restart(name)
+
+    def _restart(self, name: str) -> None:
+        resident, cause = self._core.cache.get(name), self._plans.restart_cause(name)
+        if resident is not None and resident.stage is Stage.ASLEEP and cause is not None:
+            self._runtime.host.mark_lost(resident, cause.detail, cause.reason)
+        elif name in self._changes.pending or self._core.cache.find(name) is not CacheResult.COLD_START:
+            self._start(name, self._settle(name))
+
+    async def _settle(self, name: str) -> None:
+        """Drain and restart a model until it runs as it is planned."""
+        while (cause := self._plans.restart_cause(name)) is not None or self._is_on_trial(name):
+            entry = self._plans[name].entry
+            try:
+                await self._runtime.reload(name, cause)
+            except WorkerDraining:  # the drain may be called off
+                await asyncio.sleep(RETRY_S)
+            except RoostError as error:
+                if not self._is_on_trial(name):
+                    return
+                self._changes.load_failed(entry, _why(error))
+                with suppress(RoostError):  # it was rejected before its load, so nothing has brought the previous settings back yet
+                    await self._runtime.reload(name, self._plans.restart_cause(name))
+            else:
+                if name in self._plans.running and self._plans.restart_cause(name) is None and self._is_on_trial(name):
+                    self._changes.load_succeeded(self._plans.running[name])
+
+    def _is_on_trial(self, name: str) -> bool:
+        return (change := self._changes.pending.get(name)) is not None and change.stage is ChangeStage.ON_TRIAL
+
+    async def _unload_adapter(self, name: str) -> None:
+        with suppress(ModelInUse, EngineFailed):  # its next request replaces it
+            await self._runtime.unload(name, cause=Cause("changed"))
+
+    async def _retire(self, name: str) -> None:
+        while True:
+            with suppress(EngineFailed):
+                await self._runtime.unload(name, when_free=True, cause=Cause("removed"))
+            if not (self._is_held(name) or (self._plans[name].entry.has_adapters and self._core.catalogue.adapters_of(name))):
+                break
+            await asyncio.sleep(RETRY_S)
+        self._plans.remove(name)
+
+    def _is_held(self, name: str) -> bool:
+        cache = self._core.cache
+        return cache.get(name) is not None or cache.find(name) is CacheResult.JOIN or name in self._core.tiers.fetches
+
+    def _start(self, name: str, work: Coroutine[None, None, None]) -> None:
+        self._cancel(name)
+        if self._group is None:  # the worker stops
+            work.close()
+            return
+        task = self._tasks[name] = self._group.create_task(work, name=f"reconcile {name}")
+        task.add_done_callback(lambda _: self._tasks.get(name) is task and self._tasks.pop(name))
+
+    def _cancel(self, name: str) -> None:
+        if (task := self._tasks.pop(name, None)) is not None:
+            task.cancel()
+
+
+def _why(error: RoostError) -> str:
+    return error.why if isinstance(error, ModelLoadFailed) else str(error)

@@ -1,0 +1,113 @@
+"""Keep a working model up while its entry changes. No IO but that of `ModelPlans`.
+
+A change that needs a restart is WAITING until the worker begins it, and meanwhile the working entry stays in effect. It is then ON_TRIAL
+until a load succeeds. If that load fails, the change has FAILED, and the working entry is in effect again.
+"""
+
+from __future__ import annotations
+
+import enum
+from collections.abc import Callable
+from dataclasses import dataclass
+
+from roost.cluster.model_spec import ModelSpec
+from roost.cluster.models.differences import differences, with_live_settings
+from roost.service.telemetry.logs import get_logger
+from roost.worker.plans.model_plans import ModelPlans
+from roost.worker.plans.plan import Plan
+
+log = get_logger()
+
+
+class ChangeStage(enum.Enum):
+    """How far a change has come."""
+
+    WAITING = "waiting"
+    PREPARING = "preparing"  # it has begun, but its files are not there yet
+    ON_TRIAL = "on trial"
+    FAILED = "failed"
+
+
+@dataclass(slots=True)
+class EntryChange:
+    """A change from the entry that has last `worked` to the `wanted` one. `error` says why it has failed."""
+
+    worked: ModelSpec
+    wanted: ModelSpec
+    stage: ChangeStage = ChangeStage.WAITING
+    error: str = ""
+
+
+class EntryChanges:
+    """Decides which entry of each model is in effect in `plans`. `pending` has the changes that have not succeeded yet, by model."""
+
+    def __init__(self, plans: ModelPlans) -> None:
+        self.pending: dict[str, EntryChange] = {}
+        self._plans = plans
+        self._watchers: list[Callable[[], None]] = []
+
+    def watch(self, watcher: Callable[[], None]) -> None:
+        """Call `watcher` whenever a pending change gets further, ends or fails."""
+        self._watchers.append(watcher)
+
+    def offer(self, entry: ModelSpec, *, is_serving: bool) -> None:
+        """Take a new or changed entry. Unless the model `is_serving` or has a pending change, there is nothing to keep up."""
+        name, plans = entry.name, self._plans
+        before, running = self.pending.pop(name, None), plans.running.get(name)
+        worked = before.worked if before is not None else running.entry if running is not None and is_serving else entry
+        if not differences(worked, entry):
+            plans.set_entry(entry)
+            return
+        change = self.pending[name] = EntryChange(with_live_settings(worked, entry), entry)
+        if before is not None and not differences(before.wanted, entry):
+            change.stage, change.error = before.stage, before.error
+        elif before is not None and before.stage in (ChangeStage.PREPARING, ChangeStage.ON_TRIAL):
+            change.stage = ChangeStage.PREPARING
+        plans.set_entry(with_live_settings(plans[name].entry, entry))
+
+    def withdraw(self, name: str) -> None:
+        """Forget the change of a model that was removed, or that the worker now refuses."""
+        self.pending.pop(name, None)
+
+    def advance(self, name: str, stage: ChangeStage, error: str = "") -> None:
+        """Move a pending change to `stage`, and put the entry for that stage into effect."""
+        change = self.pending[name]
+        change.stage, change.error = stage, error
+        if stage is ChangeStage.FAILED:
+            log.error("model_change_failed", model=name, why=error, fix="it keeps its previous settings; correct or undo the change")
+        entry = change.wanted if stage is ChangeStage.ON_TRIAL else change.worked
+        if stage is not ChangeStage.PREPARING and differences(self._plans[name].entry, entry):
+            self._plans.set_entry(entry)
+        self._notify()
+
+    def complete(self, name: str) -> None:
+        """Put a change into effect without a trial, because the model is not in memory."""
+        self._plans.set_entry(self.pending.pop(name).wanted)
+        self._notify()
+
+    def load_began(self, plan: Plan) -> None:
+        """Report that a model's load has begun."""
+        if plan.entry.name in self.pending:
+            self._notify()
+
+    def load_succeeded(self, plan: Plan) -> None:
+        """Record that a model works with this plan."""
+        if (change := self.pending.get(plan.entry.name)) is None:
+            return
+        if differences(plan.entry, change.wanted):
+            change.worked = with_live_settings(plan.entry, change.wanted)
+        else:
+            self.complete(plan.entry.name)
+
+    def load_failed(self, entry: ModelSpec, error: str) -> None:
+        """Record that a model did not load with this entry, and return to the one that has worked."""
+        if (change := self.pending.get(entry.name)) is None or not differences(entry, change.worked):
+            return
+        if not differences(entry, change.wanted):
+            self.advance(entry.name, ChangeStage.FAILED, error)
+        elif not differences(entry, self._plans[entry.name].entry):  # it was of a change that a later one has overtaken
+            self._plans.set_entry(change.worked)
+
+    def _notify(self) -> None:
+        for watcher in self._watchers:
+            watcher()

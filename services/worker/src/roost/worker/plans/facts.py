@@ -1,0 +1,76 @@
+"""What a worker knows of a model and of its machine. These values are immutable, and are all that a plan depends on."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, field
+from pathlib import Path
+
+from roost.cluster.model_spec import AdapterFile, ModelSpec
+from roost.worker.checksums import FileVersion
+from roost.worker.engines.context import MemoryUse
+from roost.worker.engines.gguf.header import Header
+from roost.worker.plans.layouts import GpuSpace, LayerSizes
+from roost.worker.plans.shapes import Shape
+
+Versions = Mapping[Path, FileVersion | None]  # None: the file is missing
+
+
+@dataclass(frozen=True, slots=True)
+class Machine:
+    """A worker's limits for models, in bytes: host plus GPUs, and host alone. `gpus` is None without a GPU that has memory of its own."""
+
+    total_bytes: int
+    host_bytes: int
+    gpus: GpuSpace | None = None
+    has_unified_memory: bool = False  # a GPU shares host RAM
+    hides_gpus: bool = False  # the worker must leave the machine's GPUs alone
+
+
+@dataclass(frozen=True, slots=True, eq=False)
+class GgufFile:
+    """A model's GGUF file with its shards and projector. Sizes are in bytes."""
+
+    header: Header
+    weights_bytes: int
+    is_reranker: bool
+    is_unquantized: bool  # it stands in for a quantized file that has not been built yet
+    projector_bytes: int
+    projector_compute_bytes: int
+    layers: Callable[[], LayerSizes]  # read at the first call, which comes only if the model must be split across devices
+
+
+@dataclass(frozen=True, slots=True)
+class ServerRam:
+    """The RAM of a server that is not part of Roost: its engine's estimate in bytes (0: unknown), and what was measured."""
+
+    estimate_bytes: int
+    measured: MemoryUse
+
+
+@dataclass(frozen=True, slots=True)
+class GpuHistory:
+    """What a model's loads with its present settings have shown about its GPU memory."""
+
+    factor: float = 1.0  # on the estimate, after it has proved too low
+    measured: Mapping[tuple[int, int], tuple[int, bool]] = field(default_factory=dict)  # (GPUs, layers) -> (peak per GPU, is final)
+    reserved_bytes: int = 0  # the measurements apply only to a server that reserves this much per GPU
+    started: ModelSpec | None = None  # of the server that is running, which keeps its GPUs and layers
+
+
+@dataclass(frozen=True, slots=True)
+class Facts:
+    """What is known of one model.
+
+    - `versions`: of all its files. `file` is None unless it runs on llama.cpp and its GGUF file can be read.
+    - `shape`: the context and slots that its requests have needed and the free memory has allowed, or None for its default ones.
+    - `adapters`, `embeds`: the LoRA adapters and the mode that its requests need.
+    """
+
+    versions: Versions = field(default_factory=dict)
+    file: GgufFile | None = None
+    ram: ServerRam | None = None
+    gpu: GpuHistory = field(default_factory=GpuHistory)
+    shape: Shape | None = None
+    adapters: tuple[AdapterFile, ...] = ()
+    embeds: bool | None = None

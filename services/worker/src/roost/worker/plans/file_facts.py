@@ -1,0 +1,82 @@
+"""Read the facts about a model's files. All functions block."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator
+from contextlib import suppress
+from functools import cache
+from pathlib import Path
+from typing import Final
+
+from roost.cluster.model_spec import COMMAND, ModelSpec
+from roost.worker.checksums import version_of
+from roost.worker.engines.command.command_line import preset_of
+from roost.worker.engines.gguf.engine import projector_of
+from roost.worker.engines.gguf.header import BadGguf, read_header, read_shape, shards_of
+from roost.worker.engines.gguf.memory import projector_compute_bytes
+from roost.worker.engines.gguf.pooling import is_reranker
+from roost.worker.model_files.store.model_store import ModelStore
+from roost.worker.plans.facts import GgufFile, Versions
+from roost.worker.plans.layouts import LayerSizes
+
+_WEIGHTS: Final = (".bin", ".gguf", ".joblib", ".onnx", ".pt", ".pth", ".safetensors")  # in a model's folder
+_GGUF_IN_TEXT: Final = re.compile(r"""[^\s"'=,]+\.gguf""")
+_BLOCK: Final = re.compile(r"blk\.(\d+)\.")
+
+
+def read_versions(entry: ModelSpec, store: ModelStore) -> Versions:
+    """Return the versions of the model's own files, and of the GGUF files that its command names, such as a projector or a draft model."""
+    return {path: version_of(path) for path in _paths_of(entry, store)}
+
+
+def _paths_of(entry: ModelSpec, store: ModelStore) -> Iterator[Path]:
+    for path in store.origins_of(entry):
+        with suppress(OSError):
+            yield from [each for each in path.iterdir() if each.suffix in _WEIGHTS] if path.is_dir() else [path]
+    for word in (*entry.command, *entry.args):
+        for name in {*_GGUF_IN_TEXT.findall(word), *([word] if word.endswith(".gguf") else ())}:
+            yield from shards_of(Path(name))
+
+
+def have_changed(versions: Versions) -> bool:
+    """Return whether a file has been replaced or has appeared. One that has gone does not count."""
+    return any((now := version_of(path)) != before and now is not None for path, before in versions.items())
+
+
+def overwritten(versions: Versions) -> Path | None:
+    """Return a GGUF file that was written to, as opposed to replaced by another file."""
+    for path, before in versions.items():
+        now = version_of(path) if path.suffix == ".gguf" else None
+        if before is not None and now is not None and before.inode == now.inode and before.modified_ns != now.modified_ns:
+            return path
+    return None
+
+
+def find_gguf(entry: ModelSpec, store: ModelStore) -> GgufFile | None:
+    """Read the file of a model that runs on llama.cpp. Return None for another model, or a file that its load will report."""
+    if entry.has_file or (entry.engine == COMMAND and entry.source and not entry.base and preset_of(entry).needs_gguf):
+        with suppress(BadGguf, OSError):
+            if (path := store.existing_file(entry)) is not None:
+                return read_gguf(path, entry, is_unquantized=bool(entry.quantized_from) and path != store.files_of(entry)[0])
+    return None
+
+
+def read_gguf(path: Path, entry: ModelSpec, *, is_unquantized: bool = False) -> GgufFile:
+    """Read a model's GGUF file. A projector that is missing counts as none. Raises BadGguf, OSError."""
+    header, projector_sizes = read_shape(path), (0, 0)
+    with suppress(BadGguf, OSError):
+        if (projector := projector_of(entry, path)) is not None:
+            projector_sizes = projector.stat().st_size, projector_compute_bytes(read_shape(projector))
+    weights_bytes = sum(part.stat().st_size for part in shards_of(path))
+    return GgufFile(header, weights_bytes, is_reranker(path, header), is_unquantized, *projector_sizes, cache(lambda: _layer_sizes(path)))
+
+
+def _layer_sizes(path: Path) -> LayerSizes:
+    tensors = {name: size for part in shards_of(path) for name, size in read_header(part).tensor_bytes.items()}
+    blocks: dict[int, int] = {}
+    for name, size in tensors.items():
+        if found := _BLOCK.match(name):
+            blocks[int(found[1])] = blocks.get(int(found[1]), 0) + size
+    output = tensors.get("output.weight") or tensors.get("token_embd.weight", 0)  # many models use the same weights for both
+    return LayerSizes([blocks[number] for number in sorted(blocks)], output)

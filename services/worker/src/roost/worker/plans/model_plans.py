@@ -1,0 +1,200 @@
+"""Hold each model's entry and facts, and keep its plan current. Everything else supplies facts, or reads plans."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import replace
+from typing import Protocol
+
+from roost.cluster.catalogue import LiveCatalogue
+from roost.cluster.model_spec import DEFAULT_CONTEXT_TOKENS, AdapterFile, ModelSpec
+from roost.cluster.models.differences import differences
+from roost.service.telemetry.logs import get_logger
+from roost.worker.core.cache.residency import Cause
+from roost.worker.model_files.store.model_store import ModelStore
+from roost.worker.plans.facts import Facts, GpuHistory, Machine, ServerRam
+from roost.worker.plans.file_facts import find_gguf, have_changed, read_versions
+from roost.worker.plans.memory import with_context
+from roost.worker.plans.plan import Plan, plan_for, restart_cause
+from roost.worker.plans.shapes import Shape
+
+log = get_logger()
+
+
+class RamFacts(Protocol):
+    """Knows the RAM of the servers that are not part of Roost."""
+
+    def ram_of(self, spec: ModelSpec) -> ServerRam | None:
+        """Return what is known of a server with these settings, or None for a model that has none."""
+
+    def forget(self, name: str) -> None:
+        """Drop what was estimated for a model."""
+
+
+class ModelPlans:
+    """The wanted plan of each model, and the one that each model in memory was started with. Only this class writes to `catalogue`."""
+
+    def __init__(self, catalogue: LiveCatalogue, store: ModelStore, ram: RamFacts, machine: Machine) -> None:
+        self.catalogue = catalogue
+        self.machine = machine
+        self.running: dict[str, Plan] = {}
+        self._store = store
+        self._ram = ram
+        self._wanted: dict[str, Plan] = {}
+        self._causes: dict[str, Cause | None] = {}  # of `restart_cause`, which each request asks for
+        self._entry_watchers: list[Callable[[str], None]] = []
+        self._plan_watchers: list[Callable[[str], None]] = []
+
+    def watch_entries(self, watcher: Callable[[str], None]) -> None:
+        """Call `watcher` with the name of each model that is added or removed, or whose entry or files have changed."""
+        self._entry_watchers.append(watcher)
+
+    def watch_plans(self, watcher: Callable[[str], None]) -> None:
+        """Call `watcher` with the name of each model whose plan is replaced by one with other settings or memory."""
+        self._plan_watchers.append(watcher)
+
+    def __contains__(self, name: str) -> bool:
+        return name in self._wanted
+
+    def __getitem__(self, name: str) -> Plan:
+        return self._wanted[name]
+
+    def preview(self, entry: ModelSpec) -> Plan:
+        """Return the plan that an entry would get, without putting it into effect. Blocks."""
+        return self._plan(entry, self._with_files(entry, Facts()))
+
+    def default_plan(self, name: str) -> Plan:
+        """Return the plan that a model would have with its default context."""
+        plan = self._wanted[name]
+        return plan if plan.facts.shape is None else self._plan(plan.entry, replace(plan.facts, shape=None, gpu=GpuHistory()))
+
+    # --- facts ---
+
+    def set_entry(self, entry: ModelSpec) -> None:
+        """Add a model, or change its entry. What is known of it stays as far as it still applies. Blocks."""
+        before, facts = self._wanted.get(entry.name), Facts()
+        if before is not None and not differences(before.entry, entry):
+            facts = before.facts
+        elif before is not None and (before.entry.engine, before.entry.source) == (entry.engine, entry.source):
+            facts = Facts(adapters=before.facts.adapters, embeds=before.facts.embeds)
+        self._set(entry, self._with_files(entry, facts), is_new_entry=True)
+
+    def remove(self, name: str) -> None:
+        """Drop a model that is not in memory."""
+        del self._wanted[name]
+        self._causes.pop(name, None)
+        self.catalogue.remove(name)
+        self._ram.forget(name)
+        for watcher in self._entry_watchers:
+            watcher(name)
+
+    def check_files(self, name: str) -> None:
+        """Read a model's files again if one has been replaced or has appeared."""
+        if (plan := self._wanted.get(name)) is not None and plan.facts.versions and have_changed(plan.facts.versions):
+            self.read_files(name)
+
+    def read_files(self, name: str) -> None:
+        """Read a model's files again. Blocks."""
+        if (plan := self._wanted.get(name)) is not None:
+            self._ram.forget(name)
+            self._set(plan.entry, self._with_files(plan.entry, plan.facts), is_new_entry=True)
+
+    def _with_files(self, entry: ModelSpec, facts: Facts) -> Facts:
+        if entry.base or entry.is_simulated:
+            return facts
+        versions = read_versions(entry, self._store)
+        if any(versions.get(path) not in (None, before) for path, before in facts.versions.items()):
+            facts = replace(facts, gpu=GpuHistory(), shape=None)  # they were for other weights
+        elif facts.file is not None and None in versions.values():
+            return facts  # a running server still has the file that has gone
+        return replace(facts, versions=versions, file=find_gguf(entry, self._store))
+
+    def set_shape(self, name: str, shape: Shape | None) -> None:
+        """Give a model another context, or its default one for None."""
+        if (plan := self._wanted[name]).facts.shape != shape:
+            self._set(plan.entry, replace(plan.facts, shape=shape, gpu=GpuHistory()))  # the measurements were of another KV cache
+
+    def set_adapters(self, name: str, adapters: tuple[AdapterFile, ...]) -> None:
+        """Record the LoRA adapters that a model's server must be started with."""
+        self._set(self._wanted[name].entry, replace(self._wanted[name].facts, adapters=adapters))
+
+    def set_embeds(self, name: str, *, embeds: bool) -> None:
+        """Record whether a model's server must compute embeddings."""
+        self._set(self._wanted[name].entry, replace(self._wanted[name].facts, embeds=embeds))
+
+    def set_gpu_history(self, name: str, history: GpuHistory) -> None:
+        """Record what a model's loads have shown about its GPU memory."""
+        if history != (plan := self._wanted[name]).facts.gpu:
+            self._set(plan.entry, replace(plan.facts, gpu=history))
+
+    def replan(self, name: str) -> None:
+        """Take in a new measurement of a model's RAM."""
+        if (plan := self._wanted.get(name)) is not None:
+            self._set(plan.entry, plan.facts)
+
+    def set_machine(self, machine: Machine) -> None:
+        """Replan the models that wait for GPUs, if their memory has changed."""
+        if machine != self.machine:
+            self.machine = machine
+            for name in [name for name, plan in self._wanted.items() if plan.spec.footprint is not None and name not in self.running]:
+                self.replan(name)
+
+    def forgive(self) -> None:
+        """Drop the corrections that failed runs have earned, since an operator may have removed their cause."""
+        for name in [name for name, plan in self._wanted.items() if plan.facts.gpu.factor != 1]:
+            self.set_gpu_history(name, replace(self._wanted[name].facts.gpu, factor=1.0))
+
+    def _plan(self, entry: ModelSpec, facts: Facts) -> Plan:
+        ram = None if entry.base else self._ram.ram_of(with_context(entry, facts.file, facts.shape, self.machine.total_bytes))
+        return plan_for(entry, facts if ram == facts.ram else replace(facts, ram=ram), self.machine)
+
+    def _set(self, entry: ModelSpec, facts: Facts, *, is_new_entry: bool = False) -> None:
+        name, before = entry.name, self._wanted.get(entry.name)
+        plan = self._wanted[name] = self._plan(entry, facts)
+        self._causes.pop(name, None)
+        self.catalogue.put(plan.spec)
+        if is_new_entry:
+            if DEFAULT_CONTEXT_TOKENS != entry.context_tokens > plan.spec.context_tokens:
+                log.warning("context_shortened", model=name, context_tokens=plan.spec.context_tokens, stated=entry.context_tokens)
+            for watcher in self._entry_watchers:
+                watcher(name)
+        if before is not None and self._wanted[name].spec != before.spec:
+            for watcher in self._plan_watchers:
+                watcher(name)
+
+    # --- the plans in memory ---
+
+    def start(self, name: str) -> Plan:
+        """Return the plan with which a model's load begins now, and remember it."""
+        self.check_files(name)
+        self._causes.pop(name, None)
+        plan = self.running[name] = self._wanted[name]
+        return plan
+
+    def started(self, name: str) -> None:
+        """Record that a model has loaded. The files that its load has made belong to its plan."""
+        plan = self.running[name]
+        if None in plan.facts.versions.values():
+            self.check_files(name)
+            made = self._wanted[name].facts.versions
+            versions = {path: version or made.get(path) for path, version in plan.facts.versions.items()}
+            self.running[name] = replace(plan, facts=replace(plan.facts, versions=versions))
+            self._causes.pop(name, None)
+
+    def stopped(self, name: str) -> None:
+        """Record that a model has freed its memory, so that its next load may use other GPUs."""
+        del self.running[name]
+        self._causes.pop(name, None)
+        if (plan := self._wanted.get(name)) is not None and plan.spec.footprint is not None:
+            self._set(plan.entry, replace(plan.facts, gpu=replace(plan.facts.gpu, started=None)))
+
+    def restart_cause(self, name: str) -> Cause | None:
+        """Return why a model in memory must restart to run as it is planned now, or None."""
+        if name not in self._causes:
+            self._causes[name] = restart_cause(self.running[name], self._wanted[name]) if name in self.running else None
+        return self._causes[name]
+
+    def describes_running(self, name: str) -> bool:
+        """Return whether the wanted plan's memory is that of the server in memory, if there is one."""
+        running = self.running.get(name)
+        return running is None or (self.restart_cause(name) is None and running.facts.shape == self._wanted[name].facts.shape)

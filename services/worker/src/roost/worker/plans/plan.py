@@ -1,0 +1,114 @@
+"""The one function that decides how a model runs, and the one rule that decides when a running model must restart. No IO."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, replace
+
+from roost.cluster.memory.pools import Footprint, Holding
+from roost.cluster.model_spec import COMMAND, ModelSpec
+from roost.cluster.models.differences import describe, differences
+from roost.worker.core.cache.residency import Cause
+from roost.worker.engines.command.command_line import reserves_gpu_memory, reserves_ram
+from roost.worker.plans.facts import Facts, Machine, ServerRam
+from roost.worker.plans.gpu_placement import place_on_gpus, uses_gpu
+from roost.worker.plans.layouts import GpuSpace
+from roost.worker.plans.memory import fit_file, with_context
+
+
+@dataclass(frozen=True, slots=True, eq=False)
+class Plan:
+    """How to run the model of `entry`, given `facts`.
+
+    - `spec`: what its engine gets: the settings, context, memory and placement.
+    - `allowed_bytes`: the RAM that its server may take. Measurements do not count, or each start would shift the next one's limit.
+    - `takes_whole_gpus`: its server reserves memory up front, and has no `size`.
+    """
+
+    entry: ModelSpec
+    facts: Facts
+    spec: ModelSpec
+    allowed_bytes: int
+    takes_whole_gpus: bool = False
+
+    @property
+    def holding(self) -> Holding:
+        """The memory to reserve for the model."""
+        return Holding(self.spec.memory_bytes, self.spec.footprint)
+
+
+def plan_for(entry: ModelSpec, facts: Facts, machine: Machine) -> Plan:
+    """Return the plan for a catalogue entry.
+
+    1. The context and slots are the entry's, or those that its requests have needed.
+    2. A GGUF model gets as many of those slots as the budget holds.
+    3. A server that is not part of Roost counts with its measured RAM, or else with an estimate, or else with the whole budget.
+    4. A model that can use GPUs takes the fewest that hold it.
+    """
+    if entry.base:  # a LoRA adapter runs within the plan of its base model
+        return Plan(entry, facts, entry, 0)
+    spec = with_context(entry, facts.file, facts.shape, machine.total_bytes)
+    allowed_bytes, space = spec.size_bytes or machine.host_bytes, machine.gpus
+    if space is not None and not uses_gpu(spec, space):
+        space = None
+    if spec.has_file and facts.file is not None:
+        spec = fit_file(spec, facts.file, machine.host_bytes if space is None else machine.total_bytes)
+    if facts.adapters or facts.embeds is not None:
+        spec = replace(spec, adapter_files=facts.adapters, embeds=facts.embeds)
+    if space is None:
+        return Plan(entry, facts, _on_host(spec, facts.ram, machine), allowed_bytes)
+    is_whole = facts.ram is not None and not spec.size_bytes and reserves_gpu_memory(spec)
+    return Plan(entry, facts, _on_gpus(spec, facts, machine, space, is_whole=is_whole), allowed_bytes, is_whole)
+
+
+def _on_host(spec: ModelSpec, ram: ServerRam | None, machine: Machine) -> ModelSpec:
+    if ram is not None:
+        # Such a server may hold RAM through the GPU, which no measurement of its processes shows.
+        is_unified = machine.has_unified_memory and machine.gpus is None and spec.engine == COMMAND and spec.gpus != 0
+        fills_its_share = reserves_ram(spec) or (is_unified and reserves_gpu_memory(spec))  # whatever the size of its files
+        estimate = spec.size_bytes or (0 if fills_its_share else ram.estimate_bytes)
+        size_bytes = (ram.measured.size_bytes if ram.measured.is_complete else max(ram.measured.size_bytes, estimate)) or machine.host_bytes
+        spec = replace(spec, size_bytes=max(size_bytes, estimate or machine.host_bytes) if is_unified else size_bytes)
+    if spec.gpus and machine.gpus is None and not (machine.has_unified_memory or spec.is_simulated):
+        # The worker must reject a model that is configured for GPUs, instead of running it on the CPU.
+        return replace(spec, footprint=Footprint(spec.gpus, -(-spec.memory_bytes // spec.gpus), 0))
+    return spec
+
+
+def _on_gpus(spec: ModelSpec, facts: Facts, machine: Machine, space: GpuSpace, *, is_whole: bool) -> ModelSpec:
+    ram = facts.ram
+    estimate, host_bytes = (spec.size_bytes, 0) if ram is None else (spec.size_bytes or ram.estimate_bytes, ram.measured.size_bytes)
+    spec = place_on_gpus(spec, facts, space, estimate, host_bytes, is_whole=is_whole)
+    if ram is None or (footprint := spec.footprint) is None:
+        return spec
+    size_bytes = footprint.gpus * max(0, footprint.gpu_bytes - space.context_bytes) + footprint.host_bytes
+    if not estimate or is_whole or (estimate <= machine.total_bytes and 0 < host_bytes <= machine.host_bytes):
+        size_bytes = min(size_bytes, machine.total_bytes)  # growth alone must not make a model too large
+    return replace(spec, size_bytes=max(1, size_bytes))
+
+
+def restart_cause(loaded: Plan, wanted: Plan) -> Cause | None:
+    """Return why a model that runs as `loaded` must restart to run as `wanted`, or None.
+
+    Memory and placement alone are no reason, since they follow from measurements of the running server. Neither is a file that has gone:
+    the server still has its only content.
+    """
+    if changed := differences(loaded.entry, wanted.entry):
+        return Cause("changed", ", ".join(map(describe, changed)))
+    if wanted.spec.quantized_from and loaded.facts.versions.keys() != wanted.facts.versions.keys():
+        return Cause("changed", f"the source of {wanted.spec.quantized_from[0]}")
+    for path, version in wanted.facts.versions.items():
+        before = loaded.facts.versions.get(path, version)
+        if None not in (before, version) and before != version:
+            return Cause("restarted", f"{path.name} was replaced")
+    return _unmet_need(loaded.spec, wanted.spec)
+
+
+def _unmet_need(old: ModelSpec, new: ModelSpec) -> Cause | None:
+    """Return what requests need of a model that it was not started with."""
+    if new.grows_context and new.context_tokens > old.context_tokens:
+        return Cause("restarted", f"its context grew from {old.context_tokens} to {new.context_tokens} tokens")
+    if lacking := [file.name for file in new.adapter_files if file not in old.adapter_files]:
+        return Cause("restarted", f"it was started without the adapter {lacking[0]}")
+    if new.embeds not in (None, old.embeds):
+        return Cause("restarted", f"it was started {'without' if new.embeds else 'with'} embeddings")
+    return None
