@@ -322,7 +322,7 @@ async def test_the_least_recently_used_go_first_and_all_expire(tmp_path, stores,
         assert stores[-1].size_bytes <= stores[-1].budget_bytes
         assert await talks[3].turn(running) > 0.9
         assert await talks[0].turn(running) < 0.1
-        monkeypatch.setattr(store, "EXPIRY_S", 0.0)
+        monkeypatch.setattr(store, "SAVED_FOR_S", 0.0)
         await eventually(lambda: stores[-1].size_bytes == 0)
 
 

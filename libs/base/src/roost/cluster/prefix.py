@@ -14,10 +14,14 @@ from functools import lru_cache
 from typing import Final, NamedTuple
 
 BLOCK_BYTES: Final = 512  # the smallest block
-TOKEN_BYTES: Final = 4  # about right for English
 BLOCKS_PER_SIZE: Final = 8
 MAX_BLOCKS: Final = 64
 MAX_HASHED_BYTES: Final = 64 * 1024 * 1024  # the longest prompt that MAX_BLOCKS cover
+
+TOKEN_BYTES: Final = 4  # of text that no tokenizer has counted; the rule of thumb for English (OpenAI, "What are tokens")
+# Which conversations workers save, and for how long. Schedulers predict it by the same rule.
+MIN_SAVED_TOKENS: Final = 256  # a shorter prefill is too quick to be worth a file
+SAVED_FOR_S: Final = 6 * 3600.0  # since a conversation's last use: it outlasts a long break, but not the night
 
 
 class PromptHashes(NamedTuple):

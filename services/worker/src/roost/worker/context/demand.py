@@ -8,11 +8,11 @@ from msgspec import Raw
 
 from roost.cluster.chat import Chat, text_of_prompt
 from roost.cluster.embedding import Embedding, Input
+from roost.cluster.prefix import TOKEN_BYTES
 from roost.relay.media import with_short_media
 from roost.relay.routes import COMPLETIONS, INFILL, LLAMA_COMPLETION, Task
 from roost.worker.engines.upstream.request_body import UpstreamBody
 
-BYTES_PER_TOKEN: Final = 4  # English prose
 DENSE_FACTOR: Final = 1.5  # code, JSON and other languages have up to this many more tokens per byte
 INFILL_TOKENS: Final = 2048  # to which llama.cpp cuts the text around the cursor
 SHORT_ANSWER_TOKENS: Final = 512
@@ -53,12 +53,12 @@ def demand_of(prompt: Input | UpstreamBody, max_tokens: int) -> ContextDemand:
         return NO_DEMAND
     if not isinstance(prompt, UpstreamBody):
         ignores_eos = isinstance(prompt, Chat) and prompt.option_values().get("ignore_eos") is True
-        return ContextDemand(len(text_of_prompt(prompt)) // BYTES_PER_TOKEN, max_tokens, ignores_eos)
+        return ContextDemand(len(text_of_prompt(prompt)) // TOKEN_BYTES, max_tokens, ignores_eos)
     if prompt.route.task is not Task.GENERATE:
         return NO_DEMAND
     is_batch = prompt.route in (COMPLETIONS, LLAMA_COMPLETION) and not prompt.is_one_generation
-    tokens = 0 if is_batch else len(with_short_media(prompt.http.body)) // BYTES_PER_TOKEN
+    tokens = 0 if is_batch else len(with_short_media(prompt.http.body)) // TOKEN_BYTES
     if prompt.route is INFILL:  # llama.cpp silently drops the `input_extra` that does not fit beside a whole batch and twice the output
         extra_bytes = len(prompt.field("input_extra", Raw) or b"")
-        tokens = INFILL_TOKENS + round(DENSE_FACTOR * extra_bytes / BYTES_PER_TOKEN) + 2 * prompt.max_tokens
+        tokens = INFILL_TOKENS + round(DENSE_FACTOR * extra_bytes / TOKEN_BYTES) + 2 * prompt.max_tokens
     return ContextDemand(tokens, prompt.max_tokens, prompt.ignores_eos)

@@ -9,8 +9,8 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Final, NamedTuple
 
-MIN_TOKENS: Final = 256  # a shorter prefill is too quick to be worth a file
-BYTES_PER_TOKEN: Final = 4  # of text, where no server has counted it
+from roost.cluster.prefix import MIN_SAVED_TOKENS, TOKEN_BYTES
+
 MIN_PREFIX_SHARE: Final = 0.1  # of a prompt; a shorter match does not justify overwriting another conversation
 MAX_TEXT_BYTES: Final = 2 * 1024 * 1024  # of each prompt, kept for matching
 
@@ -71,16 +71,16 @@ def choose_slot(free: Mapping[int, SlotContent], owner: Owner, text: bytes, save
     shared = {number: 0 if each.conversation is None else each.conversation.shared_tokens(owner, text) for number, each in free.items()}
     best = max(free, key=lambda number: (shared[number], not free[number].is_doubtful))
     # A short side request, such as for a title, leaves the long conversations alone. A long one can afford to wait for a save.
-    protects_long = not (can_save and len(text) >= MIN_TOKENS * BYTES_PER_TOKEN)
-    spare = min(free, key=lambda number: (protects_long and free[number].unsaved_tokens >= MIN_TOKENS, free[number] is not EMPTY))
-    if saved_tokens >= MIN_TOKENS + (0 if free[best].is_doubtful else shared[best]):
+    protects_long = not (can_save and len(text) >= MIN_SAVED_TOKENS * TOKEN_BYTES)
+    spare = min(free, key=lambda number: (protects_long and free[number].unsaved_tokens >= MIN_SAVED_TOKENS, free[number] is not EMPTY))
+    if saved_tokens >= MIN_SAVED_TOKENS + (0 if free[best].is_doubtful else shared[best]):
         return SlotChoice(spare, saved_tokens, restores=True)
     content = free[best].conversation
     if content is None or not shared[best]:
         best = spare
     elif shared[best] < content.tokens:  # the request would overwrite the rest
         lost = free[best].unsaved_tokens - shared[best]
-        is_costly = lost > shared[best] + free[spare].unsaved_tokens and not (can_save and shared[best] >= MIN_TOKENS)
+        is_costly = lost > shared[best] + free[spare].unsaved_tokens and not (can_save and shared[best] >= MIN_SAVED_TOKENS)
         if is_costly or common_prefix_length(text, content.text) < MIN_PREFIX_SHARE * len(text):
             best = spare
     return SlotChoice(best, shared[best], restores=False)

@@ -20,12 +20,12 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Final, Protocol
 
+from roost.cluster.prefix import MIN_SAVED_TOKENS, SAVED_FOR_S
 from roost.service.telemetry.logs import get_logger
 from roost.worker.byte_chunks import CHUNK_BYTES
 from roost.worker.conversations.files import SlotFolder, close_later, wait_closed
-from roost.worker.conversations.matching import MIN_TOKENS, Conversation, Owner
+from roost.worker.conversations.matching import Conversation, Owner
 
-EXPIRY_S: Final = 6 * 3600.0  # since a conversation's last use: it outlasts a long break, but not the night
 UNLOAD_SAVE_S: Final = 20.0  # the longest that saving may delay an unload; the worker allows a close 30 s
 MAX_SAVED: Final = 256  # each holds a file descriptor
 FREE_BYTES: Final = 2_000_000_000  # left free on the disk, for downloads and logs
@@ -154,7 +154,7 @@ class ConversationStore:
             return
         for other in self:
             old = other.conversation
-            if other.file >= 0 and old.owner == new.owner and old.tokens - old.shared_tokens(new.owner, new.text) < MIN_TOKENS:
+            if other.file >= 0 and old.owner == new.owner and old.tokens - old.shared_tokens(new.owner, new.text) < MIN_SAVED_TOKENS:
                 self.drop(other)
         self.reserved_bytes -= saved.size_bytes
         self._evict(self.budget_bytes - self.reserved_bytes - size_bytes)
@@ -243,8 +243,8 @@ class ConversationStore:
             saved.checksum.set_result(None)
 
     def expire(self) -> None:
-        """Delete the conversations that have been unused for EXPIRY_S. Call this periodically."""
-        while self._saved and self._clock() - (oldest := next(iter(self._saved))).used_at > EXPIRY_S:
+        """Delete the conversations that have been unused for SAVED_FOR_S. Call this periodically."""
+        while self._saved and self._clock() - (oldest := next(iter(self._saved))).used_at > SAVED_FOR_S:
             self.drop(oldest)
 
     def _evict(self, to_bytes: int, kept: SavedConversation | None = None) -> None:

@@ -15,6 +15,7 @@ import grpc
 
 from roost.cluster.errors import InvalidField, NoCapacity, RoostError, StateGone
 from roost.cluster.models.tiers import PEER_BYTES_PER_S
+from roost.cluster.prefix import MIN_SAVED_TOKENS, TOKEN_BYTES
 from roost.placement.plans.background import owner_of
 from roost.service.errors import from_rpc_error
 from roost.service.rpc.channels import open_channel
@@ -23,7 +24,7 @@ from roost.service.tls import TlsFiles
 from roost.v1 import state_pb2, worker_pb2, worker_pb2_grpc
 from roost.worker.byte_chunks import CHUNK_BYTES
 from roost.worker.conversations.files import close_later, wait_closed
-from roost.worker.conversations.matching import BYTES_PER_TOKEN, MAX_TEXT_BYTES, MIN_TOKENS, Conversation, Owner
+from roost.worker.conversations.matching import MAX_TEXT_BYTES, Conversation, Owner
 from roost.worker.conversations.store import UNLOAD_SAVE_S, ConversationStore, SavedConversation, copy_limit_s
 from roost.worker.timeouts import scaled_timeout
 
@@ -53,7 +54,7 @@ class ConversationTransfer:
 
         def is_continued(held: Conversation) -> bool:
             shared = held.shared_tokens(wanted.owner, wanted.text)
-            return held.tokens - MIN_TOKENS < shared >= wanted.tokens + MIN_TOKENS
+            return held.tokens - MIN_SAVED_TOKENS < shared >= wanted.tokens + MIN_SAVED_TOKENS
 
         for server in list(self._store.servers):
             await server.save_idle(is_continued)
@@ -120,7 +121,7 @@ class ConversationTransfer:
 
         `token_s` is the prefill time here, or 0.0 to go by the other worker's. A failure is only logged: the request does its prefill.
         """
-        began_at, guessed_tokens = time.monotonic(), len(wanted.text) // BYTES_PER_TOKEN - wanted.tokens
+        began_at, guessed_tokens = time.monotonic(), len(wanted.text) // TOKEN_BYTES - wanted.tokens
         try:
             async with AsyncExitStack() as held:
                 async with scaled_timeout(min(UNLOAD_SAVE_S, copy_limit_s(guessed_tokens, token_s))):  # the peer may have to save it first

@@ -11,9 +11,9 @@ from dataclasses import dataclass
 from typing import Final
 
 from roost.cluster.catalogue import ModelSpec
+from roost.cluster.prefix import TOKEN_BYTES
 
 GB: Final = 1e9
-BYTES_PER_TOKEN: Final = 4  # of English text, the common rule of thumb for byte-pair vocabularies (OpenAI, "What are tokens")
 
 # Read bandwidth for model weights, in bytes per second.
 BANDWIDTH_BY_TIER: Final[Mapping[str, float]] = {
@@ -114,4 +114,4 @@ def speed_of(spec: ModelSpec, time_scale: float) -> SimulatedSpeed:
 
 def estimated_tokens(text: str) -> int:
     """Estimate the token count as a quarter of the UTF-8 bytes, at least 1."""
-    return max(1, -(-len(text.encode("utf-8", "replace")) // BYTES_PER_TOKEN))
+    return max(1, -(-len(text.encode("utf-8", "replace")) // TOKEN_BYTES))

@@ -17,6 +17,7 @@ import zlib
 from dataclasses import replace
 from typing import Final
 
+from roost.cluster.prefix import MIN_SAVED_TOKENS, SAVED_FOR_S
 from roost.placement.cost.costs import CostModel
 from roost.placement.decision import CachedPrompt, Cost
 from roost.placement.plans.background import owner_of
@@ -26,9 +27,6 @@ from roost.placement.state.candidate import Candidate
 from roost.placement.state.fleet import Fleet
 from roost.placement.state.prefixes import MAX_HOLDERS, PrefixIndex, PrefixMatch, Visit
 
-# What workers save, and for how long.
-MIN_SAVED_TOKENS: Final = 256
-SAVED_FOR_S: Final = 6 * 3600.0
 RESTORE_BYTES_PER_S: Final = 1e9
 COPY_SETUP_S: Final = 0.02  # a call to the peer, whatever the size
 # A prefix on n replicas goes to one more after this many times n² conversations, so the share that pay its prefill keeps falling.

@@ -11,6 +11,7 @@ from typing import Final
 
 from roost.cluster.errors import EngineFailed, InvalidField, NotServedHere
 from roost.cluster.model_spec import ModelSpec
+from roost.cluster.prefix import TOKEN_BYTES
 from roost.cluster.values import table
 from roost.relay.json_fields import join_object, raw, split_object, value_of
 from roost.relay.messages import PRIVATE_RESPONSE_HEADERS, Headers, HttpChunk, HttpRequest, header_of
@@ -78,7 +79,7 @@ class Forwarder:
                         elif call.is_stalled:
                             yield stalled(self._client)
                 if running.is_exporting and not (relay.is_over or relay.is_whole):
-                    yield await running.export(len(request.http.body) // 4 + relay.events)
+                    yield await running.export(len(request.http.body) // TOKEN_BYTES + relay.events)
                     return
                 rest = await self._final_chunks(request, call)
             if rest and rest[0].status in (400, 422) and trial.should_retry(rest[0].body.decode(errors="replace")):

@@ -15,20 +15,11 @@ from pathlib import Path
 from typing import BinaryIO, Final
 
 from roost.cluster.model_spec import MAX_CONTEXT_TOKENS
+from roost.cluster.prefix import MIN_SAVED_TOKENS, TOKEN_BYTES
 from roost.service.telemetry.logs import get_logger
 from roost.worker.byte_chunks import CHUNK_BYTES, ByteChunks
 from roost.worker.conversations.files import wait_closed
-from roost.worker.conversations.matching import (
-    BYTES_PER_TOKEN,
-    EMPTY,
-    MAX_TEXT_BYTES,
-    MIN_TOKENS,
-    UNKNOWN,
-    Conversation,
-    Owner,
-    SlotContent,
-    choose_slot,
-)
+from roost.worker.conversations.matching import EMPTY, MAX_TEXT_BYTES, UNKNOWN, Conversation, Owner, SlotContent, choose_slot
 from roost.worker.conversations.store import UNLOAD_SAVE_S, ConversationStore, SavedConversation, copy_limit_s
 from roost.worker.engines.slots.calls import SlotCalls
 from roost.worker.engines.upstream.slots import RequestOrigin
@@ -66,7 +57,7 @@ class ServerSlots:
     def start_save(self, number: int, content: SlotContent, lost_tokens: int) -> SavedConversation | None:
         """Start saving a slot if recomputing `lost_tokens` of it would take several times as long. Call `wait_saved` before using it."""
         conversation, store = content.conversation, self.store
-        if conversation is None or min(lost_tokens, content.unsaved_tokens) < MIN_TOKENS or number in self._saving:
+        if conversation is None or min(lost_tokens, content.unsaved_tokens) < MIN_SAVED_TOKENS or number in self._saving:
             return None
         size_bytes = self.state_bytes(conversation.tokens)
         is_worth = not self.token_s or lost_tokens * self.token_s >= SAVE_MULTIPLE * (SAVE_OVERHEAD_S + size_bytes / store.bytes_per_s)
@@ -280,8 +271,8 @@ class Slot:
         cached, computed, predicted = (token_count(timings.get(name)) for name in ("cache_n", "prompt_n", "predicted_n"))
         slots.token_s = prompt_token_s(timings) or slots.token_s
         if self._restored_tokens and cached >= 0:
-            slots.store.record_reuse(request.owner, is_reused=cached >= min(MIN_TOKENS, REUSED_SHARE * self._restored_tokens))
-        prompt_tokens = len(request.text) // BYTES_PER_TOKEN if computed < 0 else max(0, cached) + computed
+            slots.store.record_reuse(request.owner, is_reused=cached >= min(MIN_SAVED_TOKENS, REUSED_SHARE * self._restored_tokens))
+        prompt_tokens = len(request.text) // TOKEN_BYTES if computed < 0 else max(0, cached) + computed
         return Conversation(request.owner, request.text, prompt_tokens, prompt_tokens + max(0, predicted))
 
 
