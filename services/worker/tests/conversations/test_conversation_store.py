@@ -3,6 +3,7 @@
 import os
 import tempfile
 import threading
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 
@@ -16,7 +17,7 @@ GB = 10**9
 def saving(tmp_path, monkeypatch):
     monkeypatch.setattr(store, "FREE_BYTES", -(10**15))  # only the budget counts
     monkeypatch.setattr(store, "_copy", lambda source, _target: os.close(source) or 0)
-    made = store.ConversationStore(tmp_path, 10 * GB)
+    made = store.ConversationStore(tmp_path, 10 * GB, Mock(), AsyncMock(), Mock())
     yield made
     made.close()
 

@@ -137,10 +137,7 @@ async def _worker(
     )
     links: Links = build_links(settings, runtime, reporter, metrics)
     kv_transfer = KvTransfer(settings.name, links, settings.worker_tls, metrics, clock=time.monotonic, limit_bytes=settings.state_memory)
-    store = models.conversations
-    conversations = ConversationTransfer(settings.name, store, partial(models.ownership.peer_reports, links), settings.worker_tls)
-    store.fetch = conversations.fetch
-    metrics.watch_conversations(store)
+    store, conversations = models.conversations, models.conversation_transfer
     deliveries = Deliveries(runtime, kv_transfer, metrics, clock=time.monotonic, reader_timeout_s=settings.reader_timeout_s)
     with (
         export_spans("worker") as spans,

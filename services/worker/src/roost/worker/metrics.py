@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter as Tally
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 
 from prometheus_client import CollectorRegistry, Counter, Gauge, Histogram
 
@@ -13,7 +13,6 @@ from roost.cluster.models.tiers import UNMEASURED_RATES, StorageTier
 from roost.cluster.names import PRIORITIES
 from roost.cluster.worker_state import CacheResult, GpuSource, ModelPhase, WorkerState
 from roost.service.telemetry.labels import MAX_LABELS, BoundedLabels, cache_children
-from roost.worker.conversations.store import ConversationStore
 from roost.worker.core.effects import Effect, Grant
 from roost.worker.requests.generation import CompletedEvent
 
@@ -143,12 +142,14 @@ class WorkerMetrics:
         cache_children(self._lookups, self._first_token, self._queue_wait, self._tokens, self._finished, self._prefill, self._per_token)
         cache_children(self._prompt_tokens, self._completion_tokens, self._requests, self._duration)
 
-    def watch_conversations(self, store: ConversationStore) -> None:
-        """Export the size and the events of the worker's saved conversations."""
-        self._saved_bytes.set_function(lambda: store.size_bytes)
-        store.on_event = lambda event: self._conversations.labels(event).inc()
+    def watch_conversations(self, size_bytes: Callable[[], int]) -> None:
+        """Export the size of the worker's saved conversations, and create the series of their events."""
+        self._saved_bytes.set_function(size_bytes)
         for event in ("saved", "restored", "copied", "evicted", "save_failed", "restore_failed", "not_reused"):
             self._conversations.labels(event)
+
+    def conversation_event(self, event: str) -> None:
+        self._conversations.labels(event).inc()
 
     def init_series(self, models: Collection[str]) -> None:
         """Create the models' counter series at 0, so that `rate()` sees their first increment.

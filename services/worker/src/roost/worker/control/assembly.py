@@ -22,7 +22,9 @@ from roost.worker.control.model_sizes import ModelSizes
 from roost.worker.control.reconciler import Reconciler
 from roost.worker.control.server_ownership import ServerOwnership
 from roost.worker.control.server_sync import ServerSync
+from roost.worker.conversations.matching import Conversation
 from roost.worker.conversations.store import ConversationStore
+from roost.worker.conversations.transfer import ConversationTransfer
 from roost.worker.core.worker_core import Capacity, WorkerCore
 from roost.worker.driver import EffectDriver
 from roost.worker.engines.context import EngineContext, MemoryUse
@@ -84,7 +86,7 @@ class WorkerModels:
     def __init__(
         self, settings: WorkerSettings, cluster: ClusterEntries, engines: Mapping[str, Engine] | None, around: Surroundings
     ) -> None:
-        self._links, monitor, clock = around.links, around.monitor, time.monotonic
+        self._links, monitor, metrics, clock = around.links, around.monitor, around.metrics, time.monotonic
         models_dir, machine, catalogue, logs = (
             settings.models_dir.expanduser(),
             machine_of(settings, around.gpus, monitor),
@@ -102,19 +104,23 @@ class WorkerModels:
             machine.total_bytes, settings.slots, settings.queue_capacity, settings.aging_s, settings.eviction, pools, settings.max_sleepers
         )
         driver = self._driver = EffectDriver(WorkerCore(settings.name, catalogue, capacity, unmeasured_load_s=self._unmeasured_load_s))
-        self.conversations = ConversationStore(models_dir, settings.conversation_disk)
-        self.conversations.on_saving = driver.core.times.record_saving
+        self.conversations = ConversationStore(
+            models_dir, settings.conversation_disk, driver.core.times.record_saving, self._fetch_conversation, metrics.conversation_event
+        )
+        metrics.watch_conversations(lambda: self.conversations.size_bytes)
         self.engines = engines or build_engines(self._engine_context(settings, store, logs))
         openai = self.engines.get(OPENAI)
-        servers = openai.servers if isinstance(openai, OpenAIEngine) else ManagedServers(os.environ)
-        servers.node_id = settings.name
+        servers = openai.servers if isinstance(openai, OpenAIEngine) else ManagedServers(os.environ, settings.name)
         self.ownership = ServerOwnership(settings, servers)
+        self.conversation_transfer = ConversationTransfer(
+            settings.name, self.conversations, lambda: self.ownership.peer_reports(self._links()), settings.worker_tls
+        )
 
-        history, self.file_server = ModelHistory(around.metrics, clock, around.on_event), FileServer(store)
+        history, self.file_server = ModelHistory(metrics, clock, around.on_event), FileServer(store)
         self._fetcher = Fetcher(driver, store, self.file_server, plans, history, self._peer_copier(settings, cluster))
         self._load_times = SavedLoadTimes(driver, plans, self._fetcher.cached_bytes, models_dir, (pool.device for pool in pools[1:]))
         gpus = None if monitor is None or machine.gpus is None else GpuLoads(monitor, plans, machine.gpus, logs)
-        reports = LoadReports(history, around.metrics, logs, self._load_times.loaded)
+        reports = LoadReports(history, metrics, logs, self._load_times.loaded)
         host = ModelHost(driver, self.engines, plans, changes, gpus, reports, clock=clock, load_timeout_s=settings.load_timeout_s)
         if monitor is not None:
             monitor.watch(host.set_pools)
@@ -124,7 +130,7 @@ class WorkerModels:
         preparation = ModelPreparation(driver, host, plans, checks, AdapterManager(driver, host, plans, store))
         has_own_folder = settings.state_dir is not None or settings.port != 0  # workers on "any free port" share their default folder
         pins = SavedPins(pins_file(cluster.folder, settings.node_id) if has_own_folder else None)
-        runtime = self.runtime = Runtime(driver, host, preparation, around.metrics, clock=clock, pins=pins)
+        runtime = self.runtime = Runtime(driver, host, preparation, metrics, clock=clock, pins=pins)
 
         self._sync = ServerSync(servers, plans, driver, runtime, on_memory=self._measured, find_peer_owner=self.ownership.find_owner)
         self._adoption = Adoption(settings.adopt.split(",") if settings.adopt else (), os.environ, cluster.file.adopt)
@@ -158,6 +164,7 @@ class WorkerModels:
     def _engine_context(self, settings: WorkerSettings, store: ModelStore, logs: ModelLogs) -> EngineContext:
         return EngineContext(
             files=store,
+            node_id=settings.name,
             conversations=self.conversations,
             threads=settings.threads or model_threads(settings.local_workers),
             exact_threads=settings.threads or 1,
@@ -177,6 +184,9 @@ class WorkerModels:
         return PeerCopier(
             settings.name, lambda: self.ownership.list_peers(self._links()), self.file_server, settings.worker_tls, cluster.uploads
         )
+
+    async def _fetch_conversation(self, peer: str, wanted: Conversation, token_s: float) -> None:
+        await self.conversation_transfer.fetch(peer, wanted, token_s)
 
     def _unmeasured_load_s(self, spec: ModelSpec) -> float:
         engine = self.engines.get(spec.engine)

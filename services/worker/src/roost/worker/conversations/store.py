@@ -65,10 +65,6 @@ def copy_limit_s(tokens: int, token_s: float) -> float:
     return max(MIN_COPY_S, COPY_SHARE * tokens * (token_s or UNMEASURED_TOKEN_S))
 
 
-async def _no_peers(_peer: str, _wanted: Conversation, _token_s: float) -> None:
-    pass
-
-
 class ConversationStore:
     """Holds up to `budget_bytes` of KV caches on the disk of `folder`. With 0 it saves nothing, and only provides slot folders.
 
@@ -80,17 +76,20 @@ class ConversationStore:
     - `on_event` is told what happens to a conversation, for metrics.
     """
 
-    def __init__(self, folder: Path | None = None, budget_bytes: int = 0, clock: Callable[[], float] = time.monotonic) -> None:
-        self.folder = folder or Path(tempfile.gettempdir())
-        self.budget_bytes = budget_bytes
-        self.on_saving: Callable[[str, int], None] = lambda _model, _token_bytes: None
-        self.fetch: Callable[[str, Conversation, float], Awaitable[None]] = _no_peers
-        self.on_event: Callable[[str], None] = lambda _: None
+    def __init__(
+        self,
+        folder: Path,
+        budget_bytes: int,
+        on_saving: Callable[[str, int], None],
+        fetch: Callable[[str, Conversation, float], Awaitable[None]],
+        on_event: Callable[[str], None],
+    ) -> None:
+        self.folder, self.budget_bytes = folder, budget_bytes
+        self.on_saving, self.fetch, self.on_event = on_saving, fetch, on_event
         self.servers: set[LiveSlots] = set()
         self.size_bytes = 0  # of the complete files
         self.reserved_bytes = 0  # for those that are being written
         self.bytes_per_s = 1e9  # of a save; measured
-        self._clock = clock
         self._saved: dict[SavedConversation, None] = {}  # least recently used first
         self._closing: dict[Future[None], int] = {}  # the sizes of the dropped files that may still be on the disk
         self._useless: Counter[tuple[str, str]] = Counter()  # by model and fingerprint
@@ -141,7 +140,7 @@ class ConversationStore:
     def begin(self, conversation: Conversation, token_s: float, size_bytes: int) -> SavedConversation:
         """Announce a conversation, and reserve `size_bytes` for it. Write it after `wait_closed`, and follow with `finish` or `drop`."""
         self._reserve(size_bytes)
-        saved = SavedConversation(conversation, token_s, self._clock(), size_bytes=size_bytes)
+        saved = SavedConversation(conversation, token_s, time.monotonic(), size_bytes=size_bytes)
         self._saved[saved] = None
         return saved
 
@@ -203,7 +202,7 @@ class ConversationStore:
     def touch(self, saved: SavedConversation) -> None:
         """Mark a conversation as just used."""
         if saved in self._saved:
-            saved.used_at = self._clock()
+            saved.used_at = time.monotonic()
             self._saved[saved] = self._saved.pop(saved)
 
     def record_reuse(self, owner: Owner, *, is_reused: bool) -> None:
@@ -244,7 +243,7 @@ class ConversationStore:
 
     def expire(self) -> None:
         """Delete the conversations that have been unused for SAVED_FOR_S. Call this periodically."""
-        while self._saved and self._clock() - (oldest := next(iter(self._saved))).used_at > SAVED_FOR_S:
+        while self._saved and time.monotonic() - (oldest := next(iter(self._saved))).used_at > SAVED_FOR_S:
             self.drop(oldest)
 
     def _evict(self, to_bytes: int, kept: SavedConversation | None = None) -> None:
@@ -258,6 +257,11 @@ class ConversationStore:
         self.budget_bytes = 0
         for saved in self:
             self.drop(saved)
+
+
+def disabled_store() -> ConversationStore:
+    """Return a store that saves nothing, for an engine that runs outside a worker."""
+    return ConversationStore(Path(tempfile.gettempdir()), 0, lambda *_: None, lambda *_: asyncio.sleep(0), lambda _: None)
 
 
 def _copy(source: int, target: int) -> int | None:

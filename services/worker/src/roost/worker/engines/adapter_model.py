@@ -17,9 +17,13 @@ NO_ADAPTERS: Final[Mapping[str, AdapterFile]] = MappingProxyType({})
 class AdapterModel(WrappedModel):
     """One request's handle to a loaded LoRA adapter. Call `release` when the request ends."""
 
-    def __init__(self, upstream: OpenAIModel, release: Callable[[], None] = lambda: None) -> None:
+    def __init__(self, upstream: OpenAIModel, release: Callable[[], None] | None) -> None:
         super().__init__(upstream)
-        self.release = release
+        self._release = release  # None if the server keeps the adapter whether or not it is in use
+
+    def release(self) -> None:
+        if self._release is not None:
+            self._release()
 
 
 class ServesAdapters(ABC):

@@ -9,10 +9,11 @@ from pathlib import Path
 from typing import Final, Protocol
 
 from roost.cluster.catalogue import ModelSpec
-from roost.worker.conversations.store import ConversationStore
+from roost.worker.conversations.store import ConversationStore, disabled_store
 from roost.worker.engines.logs import ModelLogs
 
 DEFAULT_STALL_TIMEOUT_S: Final = 3.0  # a healthy process gets some CPU time much sooner
+NO_NODE_ID: Final = "without a name"  # outside a worker
 
 
 class FileSource(Protocol):
@@ -51,6 +52,7 @@ class EngineContext:
     """The settings and services that a worker passes to each inference engine.
 
     - `files`: downloads and verifies model files.
+    - `node_id`: the worker's name.
     - `conversations`: keeps KV caches across unloads.
     - `threads`: the default CPU threads per model. `time_scale` multiplies simulated latencies.
     - `exact_threads`: the default for decoding whose output must be the same on every machine, because it depends on the thread count.
@@ -64,7 +66,8 @@ class EngineContext:
     """
 
     files: FileSource
-    conversations: ConversationStore = field(default_factory=ConversationStore)
+    node_id: str = NO_NODE_ID
+    conversations: ConversationStore = field(default_factory=disabled_store)
     threads: int = 1
     exact_threads: int = 1
     time_scale: float = 1.0

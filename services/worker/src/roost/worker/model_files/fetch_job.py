@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+import os
 import threading
 import time
 from collections.abc import Callable, Mapping
-from contextlib import AbstractContextManager
+from contextlib import AbstractContextManager, suppress
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Final, Protocol
+from typing import BinaryIO, Final, Protocol
 
 from roost.cluster.model_spec import ModelSpec
 from roost.cluster.sizes import format_size
@@ -71,7 +72,7 @@ class FetchJob:
     peer_bytes: int = 0
     is_representative: bool = True  # false if the elapsed time includes waiting, and so says nothing about the download speed
     progress: tuple[int, int] = (0, 0)  # bytes that have arrived, and bytes in all (0: unknown)
-    on_step: Callable[[], None] = lambda: None
+    lock: BinaryIO | None = None  # the build lock that the job took last; other processes watch its modification time
     _sizes: dict[str, tuple[int, int]] = field(default_factory=dict)
     _active_at: float = field(default_factory=time.monotonic)
     _reported: tuple[float, int] | None = None
@@ -79,7 +80,9 @@ class FetchJob:
     def step(self) -> None:
         """Record progress of any kind, which restarts the stall timeout."""
         self.steps, self._active_at = self.steps + 1, time.monotonic()
-        self.on_step()
+        if self.lock is not None:
+            with suppress(OSError, ValueError):  # the lock was released
+                os.utime(self.lock.fileno())
 
     def step_or_stop(self) -> bool:
         """Record progress, and return whether the job was cancelled."""

@@ -26,7 +26,7 @@ from roost.cluster.fingerprints import ADAPTER
 from roost.cluster.model_spec import LLAMA_SERVER, AdapterFile
 from roost.relay.routes import CHAT, EMBEDDINGS, INFILL, MESSAGES, Route, Task
 from roost.worker.conversations.files import SlotFolder
-from roost.worker.conversations.store import ConversationStore
+from roost.worker.conversations.store import ConversationStore, disabled_store
 from roost.worker.engines.adapter_model import NO_ADAPTERS, AdapterModel, ServesAdapters
 from roost.worker.engines.context import DEFAULT_STALL_TIMEOUT_S, EngineContext, FileSource
 from roost.worker.engines.gguf.cache_layout import CONTEXT_CHECKPOINTS
@@ -166,7 +166,7 @@ class LlamaServerModel(GgufModel, ServesAdapters, ServerOwner):
             return None
         if file.name not in self._loaded_adapters:
             self._loaded_adapters = {**self._loaded_adapters, file.name: file}
-        return AdapterModel(upstream)
+        return AdapterModel(upstream, release=None)
 
     async def unload_adapter(self, name: str) -> bool:
         """Stop reporting a LoRA adapter as loaded, and return whether it was. llama.cpp frees its memory only when the server exits."""
@@ -303,7 +303,7 @@ class LlamaServerEngine(GgufEngine[LlamaServerModel]):
         super().__init__(files, ChildLauncher(_CHILD, _MALLOC_SETTINGS), threads=threads)
         self._stall_timeout_s = stall_timeout_s
         self._logs = logs
-        self._conversations = conversations or ConversationStore()
+        self._conversations = conversations or disabled_store()
         self._rejected: dict[str, dict[AdapterFile, str]] = {}  # by base model, so that only its first start pays for the search
 
     async def load(self, spec: ModelSpec) -> LlamaServerModel:

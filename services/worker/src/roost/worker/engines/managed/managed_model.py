@@ -42,7 +42,6 @@ class ManagedModel(WrappedModel, ServesAdapters, ServerOwner):
         self._guarded_context = ref.observed.context_tokens if ref.server.endpoints.truncates else 0
         self._adapters = NO_ADAPTERS
         self._adapter_clients: dict[str, OpenAIModel] = {}
-        ref.on_lost = self._mark_lost
 
     @property
     def was_resident(self) -> bool:
@@ -56,7 +55,7 @@ class ManagedModel(WrappedModel, ServesAdapters, ServerOwner):
         if file.name not in self._adapter_clients:
             self._adapter_clients[file.name] = self._upstream.with_adapter(file.digest, {"model": file.path})
             self._adapters = {**self._adapters, file.name: file}
-        return AdapterModel(self._adapter_clients[file.name])
+        return AdapterModel(self._adapter_clients[file.name], release=None)
 
     async def unload_adapter(self, name: str) -> bool:
         if (client := self._adapter_clients.pop(name, None)) is not None:
@@ -130,12 +129,12 @@ class ManagedModel(WrappedModel, ServesAdapters, ServerOwner):
         if self._why_lost:
             raise EngineFailed(self._spec.name, self._why_lost, is_model_lost=True) from error
 
-    def _mark_lost(self, why: str) -> None:
+    def mark_lost(self, why: str) -> None:
         self._why_lost = self._why_lost or why
         self._upstream.watch.mark_lost(why)
 
     async def wait_lost(self) -> str:
-        self._mark_lost(await self._upstream.wait_lost())
+        self.mark_lost(await self._upstream.wait_lost())
         return self._why_lost
 
     async def close(self) -> None:

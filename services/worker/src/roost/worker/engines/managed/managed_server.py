@@ -65,7 +65,7 @@ class ServerModelRef:
     model: str
     observed: ServerModelState
     was_resident: bool
-    on_lost: Callable[[str], None] = lambda _: None
+    on_lost: Callable[[str], None]  # receives the reason if the server drops the model or goes down
 
 
 class ManagedServer:
@@ -116,7 +116,7 @@ class ManagedServer:
         if self.endpoints.key(model) not in known and Server.of(spec).lists_all:
             raise ModelLoadFailed(spec.name, f"{self.api.server} has no model {model!r}; it has {', '.join(sorted(known)[:10]) or 'none'}")
 
-    async def acquire(self, spec: ModelSpec) -> ServerModelRef:
+    async def acquire(self, spec: ModelSpec, on_lost: Callable[[str], None]) -> ServerModelRef:
         """Load the model into the server, wait until it is ready, and return a reference for `release`. Raises ModelLoadFailed."""
         if why := self.why_not_owned():
             raise ModelLoadFailed(spec.name, why)
@@ -133,7 +133,7 @@ class ManagedServer:
                     seen = await self._load(model)
             except ControlError as error:
                 raise ModelLoadFailed(spec.name, str(error)) from error
-            ref = ServerModelRef(self, model, seen, was_resident)
+            ref = ServerModelRef(self, model, seen, was_resident, on_lost)
             self._refs.setdefault(key, []).append(ref)
         return ref
 
@@ -310,8 +310,8 @@ class ManagedServer:
 class ManagedServers:
     """The external model servers in which this worker loads and unloads models, by address. `node_id` is this worker's name."""
 
-    def __init__(self, environment: Mapping[str, str]) -> None:
-        self.node_id = "without a name"
+    def __init__(self, environment: Mapping[str, str], node_id: str) -> None:
+        self._node_id = node_id
         self._environment = environment
         self._servers: dict[str, ManagedServer] = {}
 
@@ -323,9 +323,8 @@ class ManagedServers:
         server, endpoints = Server.of(spec), SERVER_ENDPOINTS[str(spec.options["residency"])]
         known = self._servers.get(server_id(server.root_url))
         if known is None:
-            created = ManagedServer(
-                ControlApi(server, endpoints.needs, await open_client(spec, self._environment)), endpoints, self.node_id
-            )
+            api = ControlApi(server, endpoints.needs, await open_client(spec, self._environment))
+            created = ManagedServer(api, endpoints, self._node_id)
             if (known := self._servers.setdefault(created.id, created)) is not created:
                 await created.close()
         if known.endpoints is not endpoints:

@@ -12,7 +12,7 @@ from dataclasses import replace
 
 from roost.cluster.catalogue import ModelSpec
 from roost.relay.stream_rules import CONTINUES_BY_OWNER, Continues
-from roost.worker.engines.context import EngineContext, MemoryUse
+from roost.worker.engines.context import NO_NODE_ID, EngineContext, MemoryUse
 from roost.worker.engines.interface import UnloadFailed
 from roost.worker.engines.managed.managed_model import ManagedModel
 from roost.worker.engines.managed.managed_server import ManagedServers, endpoints_of
@@ -37,6 +37,7 @@ class OpenAIEngine:
         self,
         *,
         environment: Mapping[str, str],
+        node_id: str = NO_NODE_ID,
         on_context: Callable[[ModelSpec, int], None] = lambda _spec, _tokens: None,
         on_memory: Callable[[ModelSpec, MemoryUse], None] = lambda _spec, _use: None,
     ) -> None:
@@ -44,7 +45,7 @@ class OpenAIEngine:
         self._on_memory = on_memory
         self._environment = environment
         self._models: set[OpenAIModel | ManagedModel] = set()
-        self.servers = ManagedServers(environment)
+        self.servers = ManagedServers(environment, node_id)
 
     def expected_load_s(self, spec: ModelSpec) -> float:
         """Return 0.0 (unknown), because external servers do not report model load times. Schedulers then estimate from the model's size."""
@@ -91,8 +92,8 @@ class OpenAIEngine:
             if endpoints is None:
                 self._on_context(spec, listed.context_tokens)
             else:
-                ref = await (await self.servers.of(spec)).acquire(spec)
-                model = ManagedModel(spec, upstream, ref)
+                ref = await (await self.servers.of(spec)).acquire(spec, lambda why: managed.mark_lost(why))  # noqa: PLW0108 - bound next
+                model = managed = ManagedModel(spec, upstream, ref)
                 self._on_context(spec, ref.observed.context_tokens or listed.context_tokens)
                 self._on_memory(spec, MemoryUse(ref.observed.size_bytes))
         except BaseException:
@@ -117,4 +118,6 @@ class OpenAIEngine:
 
 def create(context: EngineContext) -> OpenAIEngine:
     """Create the engine for a worker."""
-    return OpenAIEngine(environment=context.environment, on_context=context.on_context, on_memory=context.on_memory)
+    return OpenAIEngine(
+        environment=context.environment, node_id=context.node_id, on_context=context.on_context, on_memory=context.on_memory
+    )

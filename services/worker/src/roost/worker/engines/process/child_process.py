@@ -51,11 +51,9 @@ class ChildProcess:
     handlers of gRPC and other threaded libraries in the child, where they can crash.
     """
 
-    def __init__(self, process: subprocess.Popen[bytes]) -> None:
-        self._process = process
-        self._receive: Callable[[Message], None] = lambda _: None
-        self._died: Callable[[str], None] = lambda _: None
-        self._log: Callable[[bytes], None] = lambda _: None
+    def __init__(self, process: subprocess.Popen[bytes], receive: Callable[[Message], None], died: Callable[[str], None]) -> None:
+        self._process, self._receive, self._died = process, receive, died
+        self._log: Callable[[bytes], None] | None = None  # until the process has a model
         self._reader = FrameReader()
         self._stderr: deque[str] = deque(maxlen=STDERR_LINES)
         self._stdin: asyncio.WriteTransport | None = None
@@ -82,15 +80,12 @@ class ChildProcess:
             )
             on_failure.enter_context(process)  # closes the pipes and reaps the process
             on_failure.callback(process.kill)
-            child = cls(process)
-            child.report_to(receive, died)
+            child = cls(process, receive, died)
             await child._connect()
             on_failure.pop_all()
         return child
 
-    def report_to(
-        self, receive: Callable[[Message], None], died: Callable[[str], None], log: Callable[[bytes], None] = lambda _: None
-    ) -> None:
+    def report_to(self, receive: Callable[[Message], None], died: Callable[[str], None], log: Callable[[bytes], None]) -> None:
         """Set the callbacks for the child process: `receive` gets its messages, `died` its exit reason and `log` its stderr output."""
         self._receive, self._died, self._log = receive, died, log
 
@@ -152,7 +147,8 @@ class ChildProcess:
         return "; ".join(errors[-3:] or lines[-2:])
 
     def _on_stderr(self, data: bytes) -> None:
-        self._log(data)
+        if self._log is not None:
+            self._log(data)
         lines = data.decode("utf-8", "replace").splitlines()
         self._stderr.extend(line.strip()[:STDERR_LINE_CHARACTERS] for line in lines)
 

@@ -45,7 +45,7 @@ class Exchange:
         self.is_complete = False
         self.error: Exception | None = None
         self.on_data = on_data
-        self.close: Callable[[], object] = lambda: None
+        self.close: Callable[[], object]  # set by the sender, and again whenever the request moves to another connection
         self.resume_reading: Callable[[], object] | None = None  # set while the connection is paused
         self.buffered_bytes = 0
         self.was_read = False  # the reader has taken a part of the body

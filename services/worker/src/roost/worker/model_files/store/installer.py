@@ -158,7 +158,7 @@ class FileInstaller:
             if upload:
                 raise ModelLoadFailed(spec.name, f"{source} is on the coordinator, so only a worker of its cluster can get it")
             arrived_bytes = sum(part.stat().st_size if has_stamp(part) else folder_bytes(part.with_suffix(STAGING)) for part in parts)
-            self._space.reserve(max(0, spec.size_bytes * spec.has_file - arrived_bytes))  # a server's `size` is its memory, not its file
+            self._space.reserve(max(0, spec.size_bytes - arrived_bytes) if spec.has_file else 0)  # a server's `size` is its memory
             if is_hub_repository(source) and importlib.util.find_spec("gguf") is None:
                 raise ModelLoadFailed(spec.name, f"{source} cannot be converted to GGUF: {CONVERTING_MISSING}")
             job.report(f"{spec.name}: fetching {source}")
@@ -248,11 +248,6 @@ def _locked(target: Path, job: FetchJob) -> Iterator[None]:
                 job.is_representative = False
                 job.check()
                 job.cancelled.wait(POLL_S)
-
-        def touch() -> None:
-            with contextlib.suppress(OSError, ValueError):  # the lock was released
-                os.utime(lock.fileno())
-
-        job.on_step = touch
+        job.lock = lock
         job.step()
         yield
