@@ -30,7 +30,7 @@ class ContextDemand(NamedTuple):
     def after(self, prompt_tokens: int) -> int:
         """Return the context that holds a prompt of `prompt_tokens` and the output that is likely to follow it."""
         short = min(self.max_tokens or SHORT_ANSWER_TOKENS, SHORT_ANSWER_TOKENS)
-        return prompt_tokens + max(short, self.max_tokens * self.ignores_eos)
+        return prompt_tokens + max(short, self.max_tokens if self.ignores_eos else 0)
 
     @property
     def likely_tokens(self) -> int:

@@ -130,7 +130,8 @@ class Slots:
     def _run(self, job: Job, now: float) -> None:
         job.granted_at = now
         self.busy += 1
-        self._cpu_busy += job.model in self._cpu_models
+        if job.model in self._cpu_models:
+            self._cpu_busy += 1
         self._running[job.model] = self._running.get(job.model, 0) + 1
         self._changed[job.model] = None
 
@@ -139,7 +140,8 @@ class Slots:
         self._changed[job.model] = None
         if job.granted_at is not None:
             self.busy -= 1
-            self._cpu_busy -= job.model in self._cpu_models
+            if job.model in self._cpu_models:
+                self._cpu_busy -= 1
             _decrement(self._running, job.model)
         elif self.queue.remove(job):
             _decrement(self._queued, job.model)

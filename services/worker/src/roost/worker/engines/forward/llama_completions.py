@@ -107,7 +107,8 @@ class LlamaNativeRelay(ResponseRelay):
             self._finish(result)
             return msgspec.json.encode(result)
         self._open.add(token_count(result.get("index"), 0))
-        self.events += "prompt_progress" not in result
+        if "prompt_progress" not in result:
+            self.events += 1
         return data
 
     def _finish(self, result: dict[str, Any]) -> None:

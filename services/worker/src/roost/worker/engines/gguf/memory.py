@@ -74,7 +74,7 @@ def estimate_server_memory(  # noqa: PLR0913
         compute += batch_tokens * batch_tokens * MASK_BYTES
         process += batch_tokens * header.vocabulary * FLOAT_BYTES
     process += compute
-    context = kv_cache_bytes(header, context_tokens, cache_types, window_batch=batch_tokens * keeps_windows_only)
+    context = kv_cache_bytes(header, context_tokens, cache_types, window_batch=batch_tokens if keeps_windows_only else 0)
     copies = checkpoints * checkpoint_bytes(header, context_tokens, cache_types, keeps_windows_only=keeps_windows_only)
     return MemoryNeeds(weights_bytes, context + copies, process, compute, copies)
 

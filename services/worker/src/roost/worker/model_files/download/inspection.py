@@ -45,7 +45,8 @@ async def inspect_source(source: str, read: ReadStart) -> dict[str, int]:
     name = file_name(source)
     start, size_bytes = await read(source, HEAD_BYTES)
     for shard in shards_of(Path(name))[1:]:
-        size_bytes += size_bytes and (await read(source.replace(name, shard.name), 1))[1]
+        if size_bytes:  # otherwise the total is unknown
+            size_bytes += (await read(source.replace(name, shard.name), 1))[1]
     if name.endswith(".gguf") and not start.startswith(MAGIC):
         raise Uninspected(f"{name} is not a GGUF file", is_invalid=True)
     return {"size_bytes": size_bytes, "context_tokens": await asyncio.to_thread(_context_of, start)}

@@ -171,7 +171,8 @@ class ModelStore:
     def new_job(self, spec: ModelSpec, report: Report) -> FetchJob:
         """Create the object that tracks progress and cancellation for one `fetch` of a model's files. `report` gets progress messages."""
         files = sum(len(shards_of(path)) for path in self._paths.built_files(spec))
-        return FetchJob(spec.name, report, stall_s=self._stall_s, expected_bytes=spec.size_bytes * spec.has_file, files=max(1, files))
+        expected_bytes = spec.size_bytes if spec.has_file else 0
+        return FetchJob(spec.name, report, stall_s=self._stall_s, expected_bytes=expected_bytes, files=max(1, files))
 
     def prepare(self, spec: ModelSpec, report: Report, cancelled: threading.Event | None = None) -> Path:
         """Download or build the model's file if needed, verify it and return its path. `report` gets progress. Raises ModelLoadFailed."""

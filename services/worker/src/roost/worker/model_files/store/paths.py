@@ -55,7 +55,7 @@ class ModelPaths:
 
     def built_files(self, spec: ModelSpec) -> list[Path]:
         """Return the model's file and, if Roost downloads that too, its multimodal projector."""
-        return self.files_of(spec)[: 1 + self.downloads_projector(spec)]
+        return self.files_of(spec)[: 2 if self.downloads_projector(spec) else 1]
 
     def downloads_projector(self, spec: ModelSpec) -> bool:
         """Return whether Roost downloads the model's multimodal projector."""
