@@ -88,9 +88,9 @@ def test_a_changed_file_is_compared_by_name(tmp_path: Path) -> None:
     assert changes == CatalogueChanges(added=("d",), removed=("a",), changed=("b",))
     assert len(file.catalogue) == 3
     file.apply(found)
-    assert list(file.catalogue.names) == list(found.names)
+    assert list(file.catalogue.names) == ["b", "c", "d"]
     assert file.catalogue.get("b").size_bytes == 41_000_000
-    assert file.read()[1] == CatalogueChanges(removed=("a",))
+    assert not file.read()[1]
     assert not CatalogueFile(path, "X").read()[1]
 
 
@@ -152,8 +152,7 @@ async def test_the_scheduler_is_notified_when_a_models_replica_schedule_starts(t
     path, now = tmp_path / "models.toml", [0.0]
     notifications: list[CatalogueChanged] = []
     path.write_text(entry("a") + 'min_copies = 2\nkeep_warm = ["* 1-2 * * *"]\n')
-    catalogue = SchedulerCatalogue(path, "X", log=get_logger(), wall=lambda: now[0])
-    catalogue.on_change = notifications.append
+    catalogue = SchedulerCatalogue(path, "X", on_change=notifications.append, log=get_logger(), wall=lambda: now[0])
     for hour in (0, 1, 2, 3):
         now[0] = hour * 3600.0
         if catalogue.is_due():

@@ -45,6 +45,6 @@ def test_an_entrys_own_number_is_counted(path, fields, count):
 
 def test_checkpoints_of_a_model_on_a_gpu_take_host_ram(path):
     specs = [preset(path, args=("--ctx-checkpoints", count), max_parallel=2) for count in ("0", "5")]
-    none, five = (llama_footprint(llama_needs(read_gguf(path, spec := spec), 1, ALL_LAYERS, 0) for spec in specs), spec)
+    none, five = (llama_footprint(llama_needs(read_gguf(path, spec), spec), 1, ALL_LAYERS, 0) for spec in specs)
     assert five.gpu_bytes == none.gpu_bytes
     assert five.host_bytes - none.host_bytes == 2 * 5 * STATE

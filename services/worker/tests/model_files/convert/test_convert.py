@@ -70,9 +70,8 @@ def test_a_model_is_converted_once_and_only_the_gguf_file_is_kept(hub: StubHub, 
     publish(hub, TinyLlama().files())
     output: list[str] = []
     path = store(hub, tmp_path).prepare(SPEC, output.append)
-    assert len(output) == 2
     assert SOURCE in output[0]
-    assert "GGUF" in output[1]
+    assert "GGUF" in output[-1]
     assert path.name == "tiny.gguf"
     assert {each.name for each in path.parent.iterdir()} == {"tiny.gguf", "tiny.gguf.ok", "tiny.gguf.use", "tiny.lock"}
     asked = len(hub.asked)

@@ -33,8 +33,13 @@ function cells(entry) {
   ];
 }
 
-function workersOf({ workers = [], refusals = {} }) {
+function workersOf({ workers = [], refusals = {}, changes = [] }) {
   const reasons = reasonsOf(refusals);
+  const failed = changes.find(({ stage }) => stage === "failed");
+  if (failed) {
+    const lines = [`On ${failed.worker}: ${failed.error}`, "The previous settings still serve.", ...failed.previous];
+    return make("details", {}, make("summary", { class: "bad" }, "change failed"), ...lines.map((line) => make("p", {}, line)));
+  }
   if (!reasons.length) return workers.length ? `all ${workers.length}` : "";
   const summary = make("summary", { class: workers.length ? false : "bad" }, `${workers.length} of ${workers.length + Object.keys(refusals).length}`);
   return make("details", {}, summary, ...reasons.map((reason) => make("p", {}, reason)));
@@ -46,9 +51,10 @@ function reasonsOf(refusals) {
   return [...byReason].map(([why, workers]) => `Not on ${workers.join(", ")}: ${why}`);
 }
 
-function describe(verb, { kind, name, workers = [], refusals = {}, warnings }) {
+function describe(verb, { kind, name, workers = [], refusals = {}, changes = [], warnings }) {
   const served = workers.length ? `Can serve it: ${workers.join(", ")}.` : "No connected worker can serve it.";
-  return [`${verb} ${name}.`, ...(kind === "model" ? [served] : []), ...reasonsOf(refusals), ...warnings];
+  const restarting = changes.length ? ["Its replicas restart one at a time. If that fails, this page says so."] : [];
+  return [`${verb} ${name}.`, ...(kind === "model" ? [served] : []), ...reasonsOf(refusals), ...restarting, ...warnings];
 }
 
 async function change(doing, work) {

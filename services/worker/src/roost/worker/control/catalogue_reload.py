@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import Callable, Iterator, Sequence
+from itertools import chain
 from typing import Final
 
 from roost.cluster.catalogue import Catalogue
@@ -76,11 +77,9 @@ class CatalogueReload:
             except CannotStart as error:
                 log.error("catalogue_not_reloaded", why=str(error))  # noqa: TRY400  # a config error needs no traceback
                 return None
-            if forgives:
-                self._forget_failures()
             self._file.apply(found)
-            pause_at = time.monotonic() + SLICE_S
-            for _ in self._apply(found, changes, takes_turns=takes_turns):
+            steps, pause_at = self._apply(found, changes, takes_turns=takes_turns), time.monotonic() + SLICE_S
+            for _ in chain(steps, self._refresh()) if forgives else steps:
                 if time.monotonic() > pause_at:
                     await asyncio.sleep(0)
                     pause_at = time.monotonic() + SLICE_S
@@ -89,6 +88,14 @@ class CatalogueReload:
         for watcher in self._watchers:
             watcher()
         return changes
+
+    def _refresh(self) -> Iterator[None]:
+        """Give every model a fresh start and look at its files, and yield after each."""
+        self._forget_failures()
+        for name in self._plans.catalogue.names:
+            self._plans.check_files(name)
+            yield
+        self._driver.dispatch()
 
     def _apply(self, found: Catalogue, changes: CatalogueChanges, *, takes_turns: bool) -> Iterator[None]:
         """Put each change into effect, and yield after it."""

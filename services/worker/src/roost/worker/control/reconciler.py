@@ -138,21 +138,24 @@ class Reconciler:
             self._start(name, self._settle(name))
 
     async def _settle(self, name: str) -> None:
-        """Drain and restart a model until it runs as it is planned."""
+        """Drain and restart a model until it runs as it is planned. The host sees the result of each load."""
         while (cause := self._plans.restart_cause(name)) is not None or self._is_on_trial(name):
-            entry = self._plans[name].entry
             try:
                 await self._runtime.reload(name, cause)
             except WorkerDraining:  # the drain may be called off
                 await asyncio.sleep(RETRY_S)
-            except RoostError as error:
+            except ModelLoadFailed:  # an operator has unloaded it, or it has no settings that work
+                if self._is_on_trial(name):
+                    self._changes.complete(name)
+                return
+            except RoostError as error:  # it got no memory
                 if not self._is_on_trial(name):
                     return
-                self._changes.load_failed(entry, _why(error))
-                with suppress(RoostError):  # it was rejected before its load, so nothing has brought the previous settings back yet
+                self._changes.advance(name, ChangeStage.FAILED, str(error))
+                with suppress(RoostError):
                     await self._runtime.reload(name, self._plans.restart_cause(name))
             else:
-                if name in self._plans.running and self._plans.restart_cause(name) is None and self._is_on_trial(name):
+                if self._is_on_trial(name) and name in self._plans.running:
                     self._changes.load_succeeded(self._plans.running[name])
 
     def _is_on_trial(self, name: str) -> bool:

@@ -1,0 +1,67 @@
+"""A changed model's replicas restart one at a time, and a change that fails takes none of them down. The server is real llama.cpp."""
+
+import threading
+from collections import Counter
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
+
+import pytest
+from engine_subjects import needs_xllamacpp
+from foreground import eventually
+from managed_cluster import managed_cluster
+from tiny_gguf import write_tiny_gguf
+
+pytestmark = [pytest.mark.slow, needs_xllamacpp]
+WORKERS = ("w1", "w2")
+
+
+@contextmanager
+def traffic(gateway):
+    """Yield the count of each status, which grows while 3 clients keep asking."""
+
+    def ask():
+        while not is_over.wait(0.05):
+            statuses[gateway.chat("mine").status_code] += 1
+
+    statuses, is_over = Counter(), threading.Event()
+    with ThreadPoolExecutor(3) as pool:
+        clients = [pool.submit(ask) for _ in range(3)]
+        try:
+            yield statuses
+        finally:
+            is_over.set()
+    for client in clients:
+        client.result()
+
+
+def test_a_broken_change_fails_no_request_and_a_good_one_reaches_the_replicas_in_turn(tmp_path):
+    def events(kind, reason=""):
+        history = cluster.roost_json("models", "history", "mine")["events"]
+        return sorted((each["at"], each["worker"]) for each in history if each["event"] == kind and reason in ("", each["reason"]))
+
+    with managed_cluster(tmp_path) as cluster:
+        for name in WORKERS:
+            cluster.start_worker(name)
+        gateway = cluster.start_gateway()
+        cluster.await_subscribers(3)
+        cluster.roost("models", "add", "mine", "--cluster", "--source", write_tiny_gguf(tmp_path / "mine.gguf"))
+        cluster.roost("models", "set", "mine", "limits.parallel=2", "min_copies=2")
+        for name in WORKERS:
+            cluster.roost("load", "mine", "--worker", name)
+
+        with traffic(gateway) as statuses:
+            cluster.roost("models", "set", "mine", 'options.chat_template="{{ broken"', code=1)
+            eventually(lambda: [each.stage for each in cluster.admin("get", "model", "mine").changes] == ["failed", "waiting"])
+            failure = cluster.admin("get", "model", "mine").changes[0]
+            assert ("template" in failure.error, failure.previous) == (True, ("options.chat_template was unset",))
+            assert failure.previous[0] in cluster.roost("models", "show", "mine")
+            cluster.roost("models", "set", "mine", "limits.parallel=2", code=1)  # the same settings are tried again
+            eventually(lambda: [worker for _, worker in events("load_failed")] == ["w1", "w1"])
+
+            cluster.roost("models", "set", "mine", "options.chat_template=", "source=" + str(write_tiny_gguf(tmp_path / "new.gguf")))
+            eventually(lambda: not cluster.admin("get", "model", "mine").changes)
+            served = statuses.total()
+            eventually(lambda: statuses.total() > served)
+        assert statuses.keys() == {200}
+        [w2_stopped] = eventually(lambda: [at for at, worker in events("unloaded", "changed") if worker == "w2"])
+        assert max(at for at, worker in events("loaded") if worker == "w1") <= w2_stopped
