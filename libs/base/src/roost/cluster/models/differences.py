@@ -23,7 +23,7 @@ _COMPARED: Final = tuple(each.name for each in fields(ModelSpec) if each.name no
 MAX_VALUE_CHARACTERS: Final = 200
 
 
-class Difference(NamedTuple):
+class SettingChange(NamedTuple):
     """A setting with its old and new value. None is not set."""
 
     key: str
@@ -31,7 +31,7 @@ class Difference(NamedTuple):
     new: object
 
 
-def differences(old: ModelSpec, new: ModelSpec) -> list[Difference]:
+def differences(old: ModelSpec, new: ModelSpec) -> list[SettingChange]:
     """Return the differences that a running server cannot take on."""
     if old is new:
         return []
@@ -41,7 +41,7 @@ def differences(old: ModelSpec, new: ModelSpec) -> list[Difference]:
     for name in sorted({*old.options, *new.options}):
         if old.options.get(name) != new.options.get(name):
             found[f"options.{name}"] = old.options.get(name), new.options.get(name)
-    return [Difference(key, *values) for key, values in found.items()]
+    return [SettingChange(key, *values) for key, values in found.items()]
 
 
 def _value(spec: ModelSpec, name: str) -> object:
@@ -56,7 +56,7 @@ def with_live_settings(spec: ModelSpec, source: ModelSpec) -> ModelSpec:
     return replace(spec, **{name: getattr(source, name) for name in LIVE_SETTINGS})
 
 
-def describe(difference: Difference) -> str:
+def describe(difference: SettingChange) -> str:
     """Describe a difference for the history. Only numbers are quoted, since a command or a variable may have a secret."""
     key, old, new = difference
     if all(isinstance(each, int | float | None) for each in (old, new)):
@@ -64,7 +64,7 @@ def describe(difference: Difference) -> str:
     return key
 
 
-def previous_value(difference: Difference) -> str:
+def previous_value(difference: SettingChange) -> str:
     """Say what a setting was, for the operator who has changed it."""
     return f"{difference.key} was {_text(difference.old)}"
 

@@ -25,7 +25,7 @@ from roost.worker.gpu.shares import with_share
 from roost.worker.plans.gpu_placement import NO_FILE_YET, after_measurement, after_out_of_memory, after_start
 from roost.worker.plans.layouts import GpuSpace
 from roost.worker.plans.model_plans import ModelPlans
-from roost.worker.plans.plan import Plan
+from roost.worker.plans.plan import ModelPlan
 
 # As CUDA, HIP, Vulkan, PyTorch, llama.cpp, vLLM and SGLang word it. A context that is too long for the model's `size` is left out,
 # since no eviction helps it.
@@ -69,7 +69,7 @@ class GpuLoads:
         self._space = self._space.with_pools(pools)
         self._plans.set_machine(replace(self._plans.machine, gpus=self._space))
 
-    async def load(self, residency: Residency, plan: Plan, load: Callable[[ModelSpec], Awaitable[LoadedModel]]) -> LoadedModel:
+    async def load(self, residency: Residency, plan: ModelPlan, load: Callable[[ModelSpec], Awaitable[LoadedModel]]) -> LoadedModel:
         """Load a model onto the GPUs assigned to it. The callback `load` does the loading, and gets a `spec` limited to those GPUs.
 
         Raises ModelLoadFailed, or WrongMemoryEstimate if the memory reserved for the model must be corrected first.

@@ -31,7 +31,7 @@ from roost.worker.metrics import WorkerMetrics
 from roost.worker.plans.entry_changes import EntryChanges
 from roost.worker.plans.file_facts import overwritten
 from roost.worker.plans.model_plans import ModelPlans
-from roost.worker.plans.plan import Plan
+from roost.worker.plans.plan import ModelPlan
 from roost.worker.tasks import task_scope, until
 
 CLOSE_TIMEOUT_S = 30.0  # killing a child process takes milliseconds. An external engine has its own limits
@@ -55,7 +55,7 @@ class LoadReports:
 class _HostedModel:
     """A loaded model, and the signals that control the asyncio task that owns the model."""
 
-    plan: Plan
+    plan: ModelPlan
     end: asyncio.Event = field(default_factory=asyncio.Event)  # set to unload the model
     closing: asyncio.Future[str] = field(default_factory=lambda: asyncio.get_running_loop().create_future())  # the unload error, or ""
     model: LoadedModel | None = None
@@ -287,11 +287,11 @@ class ModelHost:
                 residency.load_started_at = self._clock()
             yield
 
-    async def _load(self, residency: Residency, plan: Plan) -> LoadedModel:
+    async def _load(self, residency: Residency, plan: ModelPlan) -> LoadedModel:
         async with self._turn(residency, plan.spec, is_start=True):
             return await self._load_now(residency, plan)
 
-    async def _load_now(self, residency: Residency, plan: Plan) -> LoadedModel:
+    async def _load_now(self, residency: Residency, plan: ModelPlan) -> LoadedModel:
         started, spec = self._clock(), plan.spec
         engine = self._engines.get(spec.engine)
         if engine is None:

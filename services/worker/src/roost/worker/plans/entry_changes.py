@@ -14,7 +14,7 @@ from roost.cluster.model_spec import ModelSpec
 from roost.cluster.models.differences import differences, with_live_settings
 from roost.service.telemetry.logs import get_logger
 from roost.worker.plans.model_plans import ModelPlans
-from roost.worker.plans.plan import Plan
+from roost.worker.plans.plan import ModelPlan
 
 log = get_logger()
 
@@ -85,12 +85,12 @@ class EntryChanges:
         self._plans.set_entry(self.pending.pop(name).wanted)
         self._notify()
 
-    def load_began(self, plan: Plan) -> None:
+    def load_began(self, plan: ModelPlan) -> None:
         """Report that a model's load has begun."""
         if plan.entry.name in self.pending:
             self._notify()
 
-    def load_succeeded(self, plan: Plan) -> None:
+    def load_succeeded(self, plan: ModelPlan) -> None:
         """Record that a model works with this plan."""
         if (change := self.pending.get(plan.entry.name)) is None:
             return

@@ -15,7 +15,7 @@ from roost.worker.model_files.store.model_store import ModelStore
 from roost.worker.plans.facts import Facts, GpuHistory, Machine, ServerRam
 from roost.worker.plans.file_facts import find_gguf, have_changed, read_versions
 from roost.worker.plans.memory import with_context
-from roost.worker.plans.plan import Plan, plan_for, restart_cause
+from roost.worker.plans.plan import ModelPlan, plan_for, restart_cause
 from roost.worker.plans.shapes import Shape
 
 log = get_logger()
@@ -37,10 +37,10 @@ class ModelPlans:
     def __init__(self, catalogue: LiveCatalogue, store: ModelStore, ram: RamFacts, machine: Machine) -> None:
         self.catalogue = catalogue
         self.machine = machine
-        self.running: dict[str, Plan] = {}
+        self.running: dict[str, ModelPlan] = {}
         self._store = store
         self._ram = ram
-        self._wanted: dict[str, Plan] = {}
+        self._wanted: dict[str, ModelPlan] = {}
         self._causes: dict[str, Cause | None] = {}  # of `restart_cause`, which each request asks for
         self._entry_watchers: list[Callable[[str], None]] = []
         self._plan_watchers: list[Callable[[str], None]] = []
@@ -56,14 +56,14 @@ class ModelPlans:
     def __contains__(self, name: str) -> bool:
         return name in self._wanted
 
-    def __getitem__(self, name: str) -> Plan:
+    def __getitem__(self, name: str) -> ModelPlan:
         return self._wanted[name]
 
-    def preview(self, entry: ModelSpec) -> Plan:
+    def preview(self, entry: ModelSpec) -> ModelPlan:
         """Return the plan that an entry would get, without putting it into effect. Blocks."""
         return self._plan(entry, self._with_files(entry, Facts()))
 
-    def default_plan(self, name: str) -> Plan:
+    def default_plan(self, name: str) -> ModelPlan:
         """Return the plan that a model would have with its default context."""
         plan = self._wanted[name]
         return plan if plan.facts.shape is None else self._plan(plan.entry, replace(plan.facts, shape=None, gpu=GpuHistory()))
@@ -144,7 +144,7 @@ class ModelPlans:
         for name in [name for name, plan in self._wanted.items() if plan.facts.gpu.factor != 1]:
             self.set_gpu_history(name, replace(self._wanted[name].facts.gpu, factor=1.0))
 
-    def _plan(self, entry: ModelSpec, facts: Facts) -> Plan:
+    def _plan(self, entry: ModelSpec, facts: Facts) -> ModelPlan:
         ram = None if entry.base else self._ram.ram_of(with_context(entry, facts.file, facts.shape, self.machine.total_bytes))
         return plan_for(entry, facts if ram == facts.ram else replace(facts, ram=ram), self.machine)
 
@@ -164,7 +164,7 @@ class ModelPlans:
 
     # --- the plans in memory ---
 
-    def start(self, name: str) -> Plan:
+    def start(self, name: str) -> ModelPlan:
         """Return the plan with which a model's load begins now, and remember it."""
         self.check_files(name)
         self._causes.pop(name, None)

@@ -16,7 +16,7 @@ from roost.worker.plans.memory import fit_file, with_context
 
 
 @dataclass(frozen=True, slots=True, eq=False)
-class Plan:
+class ModelPlan:
     """How to run the model of `entry`, given `facts`.
 
     - `spec`: what its engine gets: the settings, context, memory and placement.
@@ -36,7 +36,7 @@ class Plan:
         return Holding(self.spec.memory_bytes, self.spec.footprint)
 
 
-def plan_for(entry: ModelSpec, facts: Facts, machine: Machine) -> Plan:
+def plan_for(entry: ModelSpec, facts: Facts, machine: Machine) -> ModelPlan:
     """Return the plan for a catalogue entry.
 
     1. The context and slots are the entry's, or those that its requests have needed.
@@ -45,7 +45,7 @@ def plan_for(entry: ModelSpec, facts: Facts, machine: Machine) -> Plan:
     4. A model that can use GPUs takes the fewest that hold it.
     """
     if entry.base:  # a LoRA adapter runs within the plan of its base model
-        return Plan(entry, facts, entry, 0)
+        return ModelPlan(entry, facts, entry, 0)
     spec = with_context(entry, facts.file, facts.shape, machine.total_bytes)
     allowed_bytes, space = spec.size_bytes or machine.host_bytes, machine.gpus
     if space is not None and not uses_gpu(spec, space):
@@ -55,9 +55,9 @@ def plan_for(entry: ModelSpec, facts: Facts, machine: Machine) -> Plan:
     if facts.adapters or facts.embeds is not None:
         spec = replace(spec, adapter_files=facts.adapters, embeds=facts.embeds)
     if space is None:
-        return Plan(entry, facts, _on_host(spec, facts.ram, machine), allowed_bytes)
+        return ModelPlan(entry, facts, _on_host(spec, facts.ram, machine), allowed_bytes)
     is_whole = facts.ram is not None and not spec.size_bytes and reserves_gpu_memory(spec)
-    return Plan(entry, facts, _on_gpus(spec, facts, machine, space, is_whole=is_whole), allowed_bytes, is_whole)
+    return ModelPlan(entry, facts, _on_gpus(spec, facts, machine, space, is_whole=is_whole), allowed_bytes, is_whole)
 
 
 def _on_host(spec: ModelSpec, ram: ServerRam | None, machine: Machine) -> ModelSpec:
@@ -86,7 +86,7 @@ def _on_gpus(spec: ModelSpec, facts: Facts, machine: Machine, space: GpuSpace, *
     return replace(spec, size_bytes=max(1, size_bytes))
 
 
-def restart_cause(loaded: Plan, wanted: Plan) -> Cause | None:
+def restart_cause(loaded: ModelPlan, wanted: ModelPlan) -> Cause | None:
     """Return why a model that runs as `loaded` must restart to run as `wanted`, or None.
 
     Memory and placement alone are no reason, since they follow from measurements of the running server. Neither is a file that has gone:
