@@ -19,9 +19,8 @@ def reporter_of(here: World) -> Reporter:
 
 async def test_an_idle_worker_reports_its_identity() -> None:
     async with world() as here:
-        state = reporter_of(here).next_report(has_catalogue=True, outcomes=())
+        state = reporter_of(here).next_report(outcomes=())
         assert (state.epoch, state.sequence, state.timestamp) == (7, 1, 1_800_000_000.0)
-        assert [model.name for model in state.catalogue or ()] == ["a", "b", "c"]
         assert (state.models, state.memory_used_bytes, state.queue_depth) == ({}, 0, 0)
         assert (state.gpu_utilization, state.gpu_source) == (0.0, GpuSource.BUSY_SLOTS)
 
@@ -77,7 +76,7 @@ async def test_a_model_reports_its_concurrency_limit() -> None:
 async def test_the_reported_catalogue_has_estimated_and_then_measured_load_times() -> None:
     async with world(catalogue_of(a=50, b=25)) as here:
         here.runtime.core.times.loaded("b", 7.0)
-        catalogue = reporter_of(here).next_report(has_catalogue=True, outcomes=()).catalogue
+        catalogue = here.runtime.core.catalogue_models()
         assert [(model.name, model.load_time_s) for model in catalogue or ()] == [("a", pytest.approx(0.2)), ("b", 7.0)]
 
 

@@ -31,10 +31,10 @@ def test_the_context_length_is_read_from_the_model_list(fields: dict[str, object
 def test_the_scheduler_lists_what_any_worker_has_learned(*, is_own: bool) -> None:
     written = Catalogue([REMOTE, LIMITED])
     worker, known = LiveCatalogue(written), KnownModels(written.catalogue_models() if is_own else ())
-    known.share(worker.as_reported(lambda _: 0.0), None)  # another worker, which has not checked the model
+    known.share(tuple(worker.as_reported(lambda _: 0.0)), None)  # another worker, which has not checked the model
     assert [worker.set_server_context(spec, 8192) for spec in (LIMITED, REMOTE, REMOTE)] == [False, True, False]
     worker.set_names(written)
-    shared = known.share(worker.as_reported(lambda _: 0.0), None)
+    shared = known.share(tuple(worker.as_reported(lambda _: 0.0)), None)
     assert {name: model.context_tokens for name, model in known.union().items()} == {"limited": 100, "remote": 8192}
     assert worker.get("remote") == REMOTE
     known.release(shared)

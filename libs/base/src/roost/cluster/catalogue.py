@@ -8,6 +8,7 @@ from __future__ import annotations
 import re
 import tomllib
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
+from collections.abc import Set as AbstractSet
 from dataclasses import replace
 from importlib.resources import files
 from types import MappingProxyType
@@ -64,7 +65,7 @@ class Catalogue:
 
     presets: Mapping[str, Table] = MappingProxyType({})
     tables: Mapping[tuple[str, str], Table] = MappingProxyType({})
-    retired: frozenset[str] = frozenset()  # removed models that only finish their requests
+    retired: AbstractSet[str] = frozenset()  # removed models that only finish their requests
 
     def __init__(self, specs: Iterable[ModelSpec] = (), groups: Mapping[str, ModelGroup] = MappingProxyType({})) -> None:
         """Validate and index the model specs. Raises InvalidField, whose field names the model and its bad key as "NAME.KEY"."""
@@ -150,22 +151,27 @@ class Catalogue:
 
     def with_groups(self, models: tuple[CatalogueModel, ...]) -> tuple[CatalogueModel, ...]:
         """Add the groups to a list of models that is sorted by name."""
-        entries = [CatalogueModel(name, GROUP, 0, group=group) for name, group in self.groups.items()]
+        names = {model.name for model in models} if self.groups else ()  # a group may have replaced a model since the list was begun
+        entries = [CatalogueModel(name, GROUP, 0, group=group) for name, group in self.groups.items() if name not in names]
         return tuple(sorted((*models, *entries), key=lambda model: model.name)) if entries else models
 
-    def as_reported(self, load_s: Callable[[str], float]) -> tuple[CatalogueModel, ...]:
-        """Return the model list for a worker's state report, sorted by name. `load_s` maps each model to its expected load seconds.
+    def as_reported(self, load_s: Callable[[str], float]) -> Iterator[CatalogueModel]:
+        """Yield the model list for a worker's state report, sorted by name. `load_s` maps each model to its expected load seconds.
 
         Entries are cached, so that 1,000 simulated workers share them; building 2 million separate entries took 30 s and gigabytes.
         """
-        return tuple(self._reported_entry(spec, load_s(spec.name)) for spec in self)
+        return (self._reported_entry(self._specs[name], load_s(name)) for name in self.names if name in self._specs)
 
     def _reported_entry(self, spec: ModelSpec, load_time_s: float) -> CatalogueModel:
         cached_spec, entry = self._reported.get(spec.name, (None, None))
-        if entry is None or cached_spec is not spec or entry.load_time_s != load_time_s:
-            entry = replace(spec.to_catalogue_model(), load_time_s=load_time_s)
+        tokens = self._reported_context(spec)
+        if entry is None or cached_spec is not spec or entry.load_time_s != load_time_s or entry.context_tokens != tokens:
+            entry = replace(spec.to_catalogue_model(), load_time_s=load_time_s, context_tokens=tokens)
             self._reported[spec.name] = spec, entry
         return entry
+
+    def _reported_context(self, spec: ModelSpec) -> int:
+        return spec.context_limit
 
     def __repr__(self) -> str:
         return f"<Catalogue {len(self)} models, {sum(spec.is_simulated for spec in self)} simulated>"
@@ -177,6 +183,7 @@ class LiveCatalogue(Catalogue):
     def __init__(self, catalogue: Iterable[ModelSpec] = ()) -> None:
         super().__init__(catalogue, catalogue.groups if isinstance(catalogue, Catalogue) else {})
         self._server_contexts: dict[str, tuple[str, int]] = {}  # by name: the source, and the length that its server advertises
+        self.retired: set[str] = set()
         self.withheld: frozenset[str] = frozenset()  # models that this worker does not offer, because another worker owns their server
 
     def put(self, spec: ModelSpec) -> None:
@@ -188,18 +195,17 @@ class LiveCatalogue(Catalogue):
         del self._specs[name]
         self._server_contexts.pop(name, None)
         self._reported.pop(name, None)
-        if name in self.retired:
-            self.retired -= {name}
+        self.retired.discard(name)
 
     def set_names(self, entries: Catalogue) -> None:
         """Take the aliases and groups of `entries`. The models that it lacks become `retired`."""
-        self.retired = frozenset(self._specs.keys() - entries._specs.keys())  # noqa: SLF001
+        self.retired = self._specs.keys() - entries._specs.keys()  # noqa: SLF001
         self._aliases = entries._aliases  # noqa: SLF001
         self.groups = {name: group for name, group in entries.groups.items() if name not in self.retired}
 
-    def as_reported(self, load_s: Callable[[str], float]) -> tuple[CatalogueModel, ...]:
-        """Return the models that this worker advertises to schedulers, sorted by name, with load times from `load_s`."""
-        return tuple(entry for entry in super().as_reported(load_s) if entry.name not in self.withheld and entry.name not in self.retired)
+    def as_reported(self, load_s: Callable[[str], float]) -> Iterator[CatalogueModel]:
+        """Yield the models that this worker advertises to schedulers, sorted by name. A model that is removed meanwhile is skipped."""
+        return (entry for entry in super().as_reported(load_s) if entry.name not in self.withheld and entry.name not in self.retired)
 
     def set_server_context(self, spec: ModelSpec, tokens: int) -> bool:
         """Record the context length that a model's external server advertises. Return whether the worker's model list changed.
@@ -215,13 +221,9 @@ class LiveCatalogue(Catalogue):
         source, tokens = self._server_contexts.get(spec.name, ("", 0))
         return tokens if source == spec.source else 0
 
-    def _reported_entry(self, spec: ModelSpec, load_time_s: float) -> CatalogueModel:
-        entry = super()._reported_entry(spec, load_time_s)
-        if entry.context_tokens:
-            return entry
-        base = self.get(spec.base) if spec.base in self else spec
-        tokens = base.context_limit or self._server_context(base)
-        return replace(entry, context_tokens=tokens) if tokens else entry
+    def _reported_context(self, spec: ModelSpec) -> int:
+        base = self._specs.get(spec.base, spec)
+        return spec.context_limit or base.context_limit or self._server_context(base)
 
 
 def check_listed(names: Iterable[str], known: Collection[str], field: str) -> None:

@@ -6,6 +6,7 @@ import time
 from collections.abc import Callable, Sequence
 from pathlib import Path
 
+from roost.cluster.catalogue import Catalogue, ModelSpec
 from roost.cluster.config_entries import ConfigEntry
 from roost.cluster.worker_state import CatalogueModel
 from roost.placement.inputs import CatalogueChanged
@@ -17,16 +18,25 @@ from roost.service.telemetry.logs import Logger
 class SchedulerCatalogue:
     """The scheduler's list of model definitions, read from models.toml. Calling the object reloads it; a bad file is logged and ignored."""
 
-    def __init__(self, path: Path | None, variable: str, *, log: Logger, wall: Callable[[], float] = time.time) -> None:
-        """Read the file, or the built-in catalogue if `path` is None. `wall` returns Unix time in seconds.
+    def __init__(
+        self,
+        path: Path | None,
+        variable: str,
+        *,
+        on_change: Callable[[CatalogueChanged], object],
+        log: Logger,
+        wall: Callable[[], float] = time.time,
+    ) -> None:
+        """Read the file, or the built-in catalogue if `path` is None. `on_change` gets each later list; `wall` returns Unix seconds.
 
         Raises CannotStart, which names the environment `variable` if the file is unreadable.
         """
         self._wall = wall
         self.file = CatalogueFile(path, variable)
-        self.on_reload: Callable[[], None] = lambda: None
+        self._watchers: list[Callable[[], None]] = []
         self._log = log
-        self.on_change: Callable[[CatalogueChanged], object] | None = None  # set once the scheduler exists
+        self._on_change = on_change
+        self._scheduled = _with_keep_warm(self.file.catalogue)
         self._min_replicas = self._current_min_replicas()
         self._is_changed = False
 
@@ -35,9 +45,13 @@ class SchedulerCatalogue:
         """The configured models. A model with a `keep_warm` schedule has a minimum of 0 replicas outside the scheduled hours."""
         return tuple(self.file.catalogue.catalogue_models(self._wall()))
 
+    def watch(self, watcher: Callable[[], None]) -> None:
+        """Call `watcher` after each reload of the file."""
+        self._watchers.append(watcher)
+
     def _current_min_replicas(self) -> tuple[int, ...]:
         wall_s = self._wall()
-        return tuple(spec.copies.at_least_at(wall_s) for spec in self.file.scheduled_models)
+        return tuple(spec.copies.at_least_at(wall_s) for spec in self._scheduled)
 
     def is_due(self) -> bool:
         """Return whether to reload the model list: models.toml changed, or a model's `keep_warm` (preloading) period began or ended."""
@@ -54,7 +68,8 @@ class SchedulerCatalogue:
             self._log.error("catalogue_not_reloaded", why=str(error))
             return
         self.file.apply(found)
-        self.on_reload()
+        for watcher in self._watchers:
+            watcher()
         if changes:
             self._notify()
         self._log.info(
@@ -74,6 +89,10 @@ class SchedulerCatalogue:
             self._notify()
 
     def _notify(self) -> None:
+        self._scheduled = _with_keep_warm(self.file.catalogue)
         self._min_replicas = self._current_min_replicas()
-        if self.on_change is not None:
-            self.on_change(CatalogueChanged(self.models))
+        self._on_change(CatalogueChanged(self.models))
+
+
+def _with_keep_warm(catalogue: Catalogue) -> tuple[ModelSpec, ...]:
+    return tuple(spec for spec in catalogue if spec.copies.keep_warm)

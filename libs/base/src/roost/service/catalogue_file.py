@@ -70,12 +70,6 @@ class CatalogueFile:
         self._is_pipe = path is not None and path.expanduser().is_fifo()
         self.own = self._default() if path is None else read_catalogue(path, variable)
         self.catalogue = self._merged()
-        self._scheduled_models = _with_keep_warm(self.catalogue)
-
-    @property
-    def scheduled_models(self) -> tuple[ModelSpec, ...]:
-        """The models that are configured to stay loaded during certain time windows (`keep_warm`)."""
-        return self._scheduled_models
 
     def has_changed(self) -> bool:
         """Return whether the file has changed since the last read, and has been stable since the previous call.
@@ -153,7 +147,6 @@ class CatalogueFile:
     def apply(self, found: Catalogue) -> None:
         """Make `found` the active model list."""
         self.catalogue = found
-        self._scheduled_models = _with_keep_warm(found)
 
 
 def _with_adopted(written: Catalogue, adopted: Iterable[ModelSpec]) -> Catalogue:
@@ -173,10 +166,6 @@ def _with_adopted(written: Catalogue, adopted: Iterable[ModelSpec]) -> Catalogue
             taken.update(names)
             specs.append(spec)
     return Catalogue(specs, written.groups)
-
-
-def _with_keep_warm(catalogue: Catalogue) -> tuple[ModelSpec, ...]:
-    return tuple(spec for spec in catalogue if spec.copies.keep_warm)
 
 
 def changes_between(old: Catalogue, new: Catalogue) -> CatalogueChanges:

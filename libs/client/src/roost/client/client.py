@@ -16,7 +16,14 @@ from typing import Any, Self, Unpack, cast
 import grpc
 
 from roost.client.admin import AdminClient
-from roost.client.codec import cluster_state_from_wire, decision_from_wire, forecast_from_wire, outcome_from_wire, planned_from_wire
+from roost.client.codec import (
+    ModelListDecoder,
+    cluster_state_from_wire,
+    decision_from_wire,
+    forecast_from_wire,
+    outcome_from_wire,
+    planned_from_wire,
+)
 from roost.client.collector import EventCollector
 from roost.client.errors import ClusterUnreachable, Failure
 from roost.client.explain import ExplainedDecision, explained_from_wire
@@ -91,6 +98,7 @@ class RoostClient:
         dial_decider: Callable[[str], grpc.aio.Channel] | None = None,
     ) -> None:
         self._schedulers = parse_schedulers(targets)
+        self._model_lists = ModelListDecoder()
         self._timeout_s = timeout_s
         self._long_timeout_s = long_timeout_s
         self._rng: Rng = rng or random.Random()  # noqa: S311 - only retry jitter
@@ -288,7 +296,7 @@ class RoostClient:
             scheduler_pb2.GetClusterStateRequest(models_only=True),
             timeout_s=self._timeout_s,
         )
-        return cluster_state_from_wire(wire).models
+        return await self._model_lists.decode(wire.models)
 
     async def explain(self, request_id: str = "") -> tuple[ExplainedDecision, ...]:
         """Return the scheduling decisions that were made for a request, from all configured schedulers, oldest first.

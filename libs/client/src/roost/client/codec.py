@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
+
 from roost.client.results import (
     Accepted,
     ClusterState,
@@ -28,6 +30,7 @@ from roost.flow.transcript import ResumeState
 from roost.placement.decision import Action, Move
 from roost.service.codec.decisions import ACTION_OF
 from roost.service.codec.workers import LIVENESSES, group_from_wire, state_from_wire
+from roost.service.process.slices import collect_in_slices
 from roost.v1 import coordinator_pb2, scheduler_pb2, state_pb2, worker_pb2
 
 _PLANES = {scheduler_pb2.PLANE_CENTRAL: Plane.CENTRAL, scheduler_pb2.PLANE_GOSSIP: Plane.GOSSIP}
@@ -177,6 +180,23 @@ def cluster_state_from_wire(wire: scheduler_pb2.GetClusterStateResponse) -> Clus
         models=tuple(_model_from_wire(model) for model in wire.models),
         plane=_PLANES.get(wire.plane, Plane.UNKNOWN),
     )
+
+
+class ModelListDecoder:
+    """Decodes successive model lists. A model that is unchanged since the last list keeps its snapshot."""
+
+    def __init__(self) -> None:
+        self._last: dict[bytes, ModelSnapshot] = {}
+
+    async def decode(self, wires: Iterable[scheduler_pb2.ModelView]) -> tuple[ModelSnapshot, ...]:
+        """Decode a list without blocking the event loop. Raises InvalidField."""
+        decoded = await collect_in_slices(map(self._decode_model, wires))
+        self._last = dict(decoded)
+        return tuple(snapshot for _, snapshot in decoded)
+
+    def _decode_model(self, wire: scheduler_pb2.ModelView) -> tuple[bytes, ModelSnapshot]:
+        encoded = wire.SerializeToString()
+        return encoded, self._last.get(encoded) or _model_from_wire(wire)
 
 
 def planned_from_wire(wire: coordinator_pb2.PlannedStep) -> PlannedStep:

@@ -35,6 +35,7 @@ from roost.placement.config import SchedulerConfig
 from roost.placement.decider import Decider
 from roost.placement.effects import CommandEffect
 from roost.placement.explain.records import DecisionRecords
+from roost.placement.inputs import CatalogueChanged
 from roost.placement.plans.registry import parse_plans
 from roost.scheduler.admin.dispatch import CommandDispatcher
 from roost.scheduler.admin.operations import Operations
@@ -178,7 +179,11 @@ def _build(
 ) -> _Parts:
     epoch = time.time_ns()
     log = get_logger()
-    catalogue = SchedulerCatalogue(settings.models, "ROOST_COORDINATOR_MODELS", log=log)
+
+    def send_to_scheduler(change: CatalogueChanged) -> None:
+        shell.handle_event(change)
+
+    catalogue = SchedulerCatalogue(settings.models, "ROOST_COORDINATOR_MODELS", on_change=send_to_scheduler, log=log)
     view = ClusterView(
         dead_after_s=settings.dead_after_s,
         max_workers=settings.max_workers,
@@ -206,7 +211,6 @@ def _build(
             dispatcher.submit(command)
 
     shell = DeciderShell(decider, clock=time.monotonic, observers=observers, load=send_command)
-    catalogue.on_change = shell.handle_event
     events = WorkerEvents(shell, metrics=metrics, log=log)
     connections = Connections(events, streams, welcome=Welcome(epoch, settings.dead_after_s), stop=stop)
     operations = Operations(shell, streams, metrics=metrics.commands, log=log)

@@ -159,7 +159,8 @@ class ServedRequest:
         self.meter.add(event, now)
         if isinstance(event, HttpChunk):
             self.is_rejected = event.status >= 400
-            self.resumes += event.is_stream and self.tokens > 0
+            if event.is_stream and self.tokens > 0:
+                self.resumes += 1
             self.tokens = event.tokens + (self.tokens if event.is_continuation else 0)
         elif isinstance(event, Scheduled):
             self.attempts, self.model = event.attempt, event.decision.model or self.model

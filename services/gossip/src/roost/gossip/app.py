@@ -39,6 +39,7 @@ from roost.gossip.wire.keyring import BOOT_BYTES, Keyring
 from roost.gossip.wire.record_format import record_from_bytes, record_to_bytes
 from roost.placement.decider import Decider
 from roost.placement.explain.records import DecisionRecords
+from roost.placement.inputs import CatalogueChanged
 from roost.placement.plans.registry import parse_plans
 from roost.placement.request import PlacementRequest
 from roost.scheduler.admin.dispatch import CommandDispatcher
@@ -145,7 +146,11 @@ class _SidecarCore:
 
 def _core(settings: GossipSettings, sockets: Sockets, metrics: GossipMetrics, recorded: StartJournal | None) -> _SidecarCore:
     """Build the gossip node, the scheduler, and the adapter that feeds gossiped worker state to the scheduler. Raises CannotStart."""
-    catalogue = SchedulerCatalogue(settings.models, "ROOST_GOSSIP_MODELS", log=get_logger())
+
+    def send_to_scheduler(change: CatalogueChanged) -> None:
+        shell.handle_event(change)
+
+    catalogue = SchedulerCatalogue(settings.models, "ROOST_GOSSIP_MODELS", on_change=send_to_scheduler, log=get_logger())
     keyring = None if settings.key_file is None else _build_keyring(read_key_file(settings.key_file), settings.cluster, settings.name)
     address = advertised_address(settings.advertise, settings.host, sockets, settings.seed_addresses)
     config = Config(name=settings.name, address=address, epoch=time.time_ns() // 1_000_000, swim=settings.swim)
@@ -170,7 +175,6 @@ def _core(settings: GossipSettings, sockets: Sockets, metrics: GossipMetrics, re
     if recorded is not None:
         observers.append(recorded(decider))
     shell = DeciderShell(decider, clock=time.monotonic, observers=observers, load=commands.submit)
-    catalogue.on_change = shell.handle_event
     counters = Counters()
     local = LocalView(
         shell.handle_event, decider.view.entries, node, counters, read=record_from_bytes, wall_offset_s=time.time() - time.monotonic()

@@ -71,7 +71,7 @@ class ClusterConfig:
         self._in_file: dict[EntryId, ConfigEntry] = {}
         self._is_current = database is None  # the database has been read since this coordinator became the leader
         self._accessing = asyncio.Lock()  # results are applied in the order of their transactions
-        catalogue.on_reload = self._file_reloaded
+        catalogue.watch(self._file_reloaded)
         self._file_reloaded()
 
     @property

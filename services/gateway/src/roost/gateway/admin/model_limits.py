@@ -6,6 +6,7 @@ A LoRA adapter and its base are different models.
 
 from __future__ import annotations
 
+from itertools import compress
 from typing import Final
 
 from roost.client import ModelSnapshot
@@ -14,6 +15,7 @@ from roost.gateway.forwarding.model_directory import ModelDirectory
 from roost.service.auth.api_keys import KeyRing
 from roost.service.auth.callers import caller
 from roost.service.catalogue_file import truncate_names
+from roost.service.process.slices import collect_in_slices
 
 RECENT_S: Final = 1.0  # a list of this age may admit a request, but not reject it
 
@@ -59,7 +61,8 @@ class ModelLimits:
         if (listed := self.listed()) is None:
             return models
         allowed = self._allowed(listed)
-        return tuple(each for each in models if allowed.issuperset(self.directory.models_of(each.model.name)))
+        is_allowed = await collect_in_slices(allowed.issuperset(self.directory.models_of(each.model.name)) for each in models)
+        return tuple(compress(models, is_allowed))
 
     def _allowed(self, listed: frozenset[str]) -> set[str]:
         return {model for name in listed for model in self.directory.models_of(name)}

@@ -17,6 +17,7 @@ from roost.cluster.model_spec import may_have_http_server
 from roost.cluster.models.aliases import canonical_name, names_by_alias
 from roost.cluster.models.groups import GROUP, MAX_MEMBERS, ModelGroup, members_of
 from roost.gateway.forwarding.needs import has_pictures, has_tools
+from roost.service.process.slices import collect_in_slices
 
 REFRESH_S: Final = 5.0
 FIRST_LIST_S: Final = 1.0  # how long a request waits for a new list
@@ -64,9 +65,10 @@ class ModelDirectory:
         """Fetch the current model list from the scheduler, cache it and return it. Raises ClusterUnreachable."""
         asked_at = self._clock()
         models = await self._client.models()
+        listed = tuple(await collect_in_slices(map(_listed, models)))
         if asked_at >= self._current_at:
             self._current_at = asked_at
-            if (listed := tuple(map(_listed, models))) != self.listed:
+            if listed != self.listed:
                 self.restore(listed)
         return models
 

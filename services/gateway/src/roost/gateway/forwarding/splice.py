@@ -55,7 +55,8 @@ class SentChoices:
             for choice in _choices(data):
                 self.calls.update(key for key, _ in _tool_calls(choice))
                 outputs = list(_outputs(choice))
-                self.tokens += bool(outputs)
+                if outputs:
+                    self.tokens += 1
                 for key, parent, name in outputs:
                     pieces[key].append(_as_text(parent[name]))
         self.fields = {key: "".join(texts) for key, texts in pieces.items()}

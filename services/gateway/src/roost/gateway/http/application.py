@@ -7,17 +7,19 @@ import re
 from collections.abc import Awaitable, Mapping
 from contextlib import aclosing
 from functools import partial
+from itertools import starmap
 from typing import Final
 from urllib.parse import parse_qsl
 
 from starlette.types import Receive, Scope, Send
 
+from roost.client import ModelSnapshot
 from roost.cluster.errors import InvalidField, NotAllowed, NotIdentified, UnknownModel
 from roost.cluster.names import nearest_names
 from roost.console.admin_relay import AdminCall, Respond
 from roost.gateway.forwarding.backend import Backend
 from roost.gateway.generations import Generations
-from roost.gateway.http.call import JSON, FullResponse, HttpCall, Reply
+from roost.gateway.http.call import JSON, FullResponse, HttpCall, Reply, list_response
 from roost.gateway.http.endpoint import Handler, HttpEndpoint
 from roost.gateway.http.errors import ApiError, style_of
 from roost.gateway.translation.anthropic import anthropic_handlers
@@ -106,26 +108,30 @@ class HttpApplication:
         yield _json({"status": "stopping"}, 503) if self._generations.is_stopping else _json({"status": "ok"})
 
     async def _models(self, call: HttpCall) -> Reply:
-        """Serve /v1/models: list all models or describe one. The JSON's `root` is an alias's target, `parent` a LoRA adapter's base."""
-        entries = {
-            name: {
-                "id": name,
-                "object": "model",
-                "created": 0,
-                "owned_by": f"roost:{snapshot.model.engine}",
-                "root": snapshot.model.name,
-                "parent": snapshot.model.base or None,
-                "max_model_len": snapshot.model.context_tokens or None,
-                "loaded": bool(snapshot.ready_on),
-                **({} if snapshot.model.group is None else {"models": snapshot.model.group.models}),
-            }
-            for snapshot in await self._backend.visible_models()
-            for name in snapshot.names
-        }
+        """Serve /v1/models: list all models or describe one."""
+        models = {name: snapshot for snapshot in await self._backend.visible_models() for name in snapshot.names}
         name = call.path[len(_MODEL_PATH) :]
-        if name and name not in entries:
-            raise UnknownModel(name, nearest_names(name, entries))
-        yield _json(entries[name] if name else {"object": "list", "data": list(entries.values())})
+        if not name:
+            yield await list_response({"object": "list"}, "data", starmap(_model_entry, models.items()))
+        elif name in models:
+            yield _json(_model_entry(name, models[name]))
+        else:
+            raise UnknownModel(name, nearest_names(name, models))
+
+
+def _model_entry(name: str, snapshot: ModelSnapshot) -> dict[str, object]:
+    """Describe a model under one of its names. `root` is an alias's target, and `parent` a LoRA adapter's base."""
+    return {
+        "id": name,
+        "object": "model",
+        "created": 0,
+        "owned_by": f"roost:{snapshot.model.engine}",
+        "root": snapshot.model.name,
+        "parent": snapshot.model.base or None,
+        "max_model_len": snapshot.model.context_tokens or None,
+        "loaded": bool(snapshot.ready_on),
+        **({} if snapshot.model.group is None else {"models": snapshot.model.group.models}),
+    }
 
 
 async def _manage(respond: Respond, query: bytes, call: HttpCall) -> Reply:

@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import json
 import time
-from collections.abc import AsyncGenerator
+from collections.abc import AsyncGenerator, Iterable, Mapping
 from dataclasses import dataclass, field
 from typing import Final
+
+from roost.service.process.slices import collect_in_slices
 
 RawHeaders = list[tuple[bytes, bytes]]
 
@@ -59,3 +62,10 @@ class StreamStart:
 
 Reply = AsyncGenerator[FullResponse | StreamStart | bytes, None]
 """A `FullResponse`, or a `StreamStart` and then bytes. May raise RoostError or ApiError at any point. Closing it cancels the request."""
+
+
+async def list_response(fields: Mapping[str, object], key: str, entries: Iterable[object], *, end: str = "") -> FullResponse:
+    """Encode a JSON object with `fields` and a long list under `key`, without blocking the event loop. `end` follows it."""
+    start = json.dumps({**fields, key: []}).removesuffix("]}")
+    encoded = await collect_in_slices(map(json.dumps, entries))
+    return FullResponse(200, [JSON], [f"{start}{', '.join(encoded)}]}}{end}".encode()])

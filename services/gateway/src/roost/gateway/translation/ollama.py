@@ -15,7 +15,7 @@ from roost.cluster.errors import InvalidField, UnknownModel
 from roost.cluster.names import check_model_name, nearest_names
 from roost.gateway.forwarding.backend import Backend
 from roost.gateway.forwarding.truncation import embed_truncated
-from roost.gateway.http.call import JSON, FullResponse, HttpCall, RawHeaders, Reply, StreamStart
+from roost.gateway.http.call import JSON, FullResponse, HttpCall, RawHeaders, Reply, StreamStart, list_response
 from roost.gateway.http.endpoint import Handler
 from roost.gateway.http.errors import ApiError
 from roost.gateway.translation import ollama_models
@@ -122,7 +122,7 @@ class _OllamaRoutes:
         yield _json({"status": "success"})
 
     async def tags(self, _: HttpCall) -> Reply:
-        yield _json(ollama_models.tags(await self._backend.visible_models()))
+        yield await list_response({}, "models", ollama_models.tags(await self._backend.visible_models()), end="\n")
 
     async def running(self, _: HttpCall) -> Reply:
         yield _json(ollama_models.running(await self._backend.visible_models()))

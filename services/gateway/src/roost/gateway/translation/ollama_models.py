@@ -6,7 +6,7 @@ The gateway knows no file dates, quantization or expiry times. Clients require t
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from typing import Final
 
 from roost.client import ModelSnapshot
@@ -18,9 +18,9 @@ _NO_EXPIRY: Final = "2200-01-01T00:00:00Z"  # shown as "Forever"; a past time wo
 _FAMILY: Final = "roost"
 
 
-def tags(models: Iterable[ModelSnapshot]) -> Json:
-    """Build the response of Ollama's /api/tags (list models), with an entry for each model and for each of its alternative names."""
-    return {"models": [{**_entry(snapshot, name), "modified_at": _UNKNOWN_TIME} for snapshot in models for name in snapshot.names]}
+def tags(models: Iterable[ModelSnapshot]) -> Iterator[Json]:
+    """Yield the entries of Ollama's /api/tags (list models): one for each model and for each of its alternative names."""
+    return ({**_entry(snapshot, name), "modified_at": _UNKNOWN_TIME} for snapshot in models for name in snapshot.names)
 
 
 def running(models: Iterable[ModelSnapshot]) -> Json:

@@ -16,7 +16,9 @@ import grpc
 from roost.cluster.errors import WorkerSuperseded
 from roost.cluster.worker_state import WorkerState
 from roost.service.codec.report_deltas import CatalogueParts, delta_to_wire
+from roost.service.codec.workers import catalogue_model_to_wire
 from roost.service.errors import from_rpc_error
+from roost.service.process.slices import collect_in_slices
 from roost.service.rpc.channels import open_channel
 from roost.service.telemetry.logs import get_logger
 from roost.service.tls import TlsFiles, explain_connection_error
@@ -264,14 +266,21 @@ class ReportLink(Generic[Up, Down]):
         has_catalogue |= self._catalogue_version != self._core.catalogue_version
         self._catalogue_version = self._core.catalogue_version
         follows = session.last.sequence if session.accepts_deltas and session.last is not None else 0
-        state = self._reporter.next_report(has_catalogue=has_catalogue, outcomes=outcomes, follows=follows)
+        state = self._reporter.next_report(outcomes=outcomes, follows=follows)
         report = delta_to_wire(state, session.last)
-        session.parts.fit(report)
         session.last = state
         now = self._clock()
         self._schedule.sent(now, state.failing)
         self._outcomes.sent(len(outcomes), now)
+        if has_catalogue:
+            report.catalogue.CopyFrom(await self._encode_catalogue())
+        session.parts.fit(report)
         await session.write(self._stream.report(report))
+
+    async def _encode_catalogue(self) -> state_pb2.Catalogue:
+        """Encode the worker's models without pausing its streams. A change meanwhile raises the version, so another report follows."""
+        models = self._core.catalogue.with_groups(tuple(await collect_in_slices(self._core.reported_models())))
+        return state_pb2.Catalogue(models=await collect_in_slices(map(catalogue_model_to_wire, models)))
 
     # --- commands ---
 

@@ -61,10 +61,13 @@ class Reporter:
         """
         return self._reports.epoch_state.raise_above(known_epoch, int(self._clocks.wall() * 1e9))
 
-    def next_report(self, *, has_catalogue: bool, outcomes: tuple[DecisionOutcome, ...], follows: int = 0) -> WorkerState:
-        """Build the worker's next state report for a scheduler, with the changes since report number `follows` (0: no earlier report)."""
+    def next_report(self, *, outcomes: tuple[DecisionOutcome, ...], follows: int = 0) -> WorkerState:
+        """Build the worker's next state report for a scheduler, with the changes since report number `follows` (0: no earlier report).
+
+        It lacks the catalogue, which can take too long to build in one step.
+        """
         now, wall_s = self._clocks.monotonic(), self._clocks.wall()
-        return self._reports.next_report(now, wall_s, self._gpu(), has_catalogue=has_catalogue, outcomes=outcomes, follows=follows)
+        return self._reports.next_report(now, wall_s, self._gpu(), has_catalogue=False, outcomes=outcomes, follows=follows)
 
     def state(self) -> WorkerState:
         """Return a snapshot of the worker's state. Unlike `next_report`, do not advance the report sequence number."""

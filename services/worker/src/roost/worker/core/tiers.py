@@ -6,7 +6,7 @@ timeout does not waste it; the model is then stored but not loaded.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, replace
 from types import MappingProxyType
 
@@ -54,6 +54,7 @@ class Tiers:
         self.fetches: dict[str, Fetch] = {}
         self.missing: set[str] = set()  # the models that are not on disk
         self._files: dict[str, ModelFiles] = {}
+        self._last_marked: dict[str, tuple[CatalogueModel, CatalogueModel]] = {}  # an entry without and with its download size
         self._in_memory: dict[str, StoredModel] = {}  # sleeping models and loaded adapters
         self._stored: Mapping[str, StoredModel] | None = NOTHING_STORED
         self._is_measured = [False, False]
@@ -63,6 +64,7 @@ class Tiers:
         changed = {name: state for name, state in files.items() if state != self._files.get(name)}
         for name, state in changed.items():
             self._files.pop(name, None)
+            self._last_marked.pop(name, None)
             self.missing.discard(name)
             if state is not None:
                 self._files[name] = state
@@ -132,11 +134,14 @@ class Tiers:
             self._stored = MappingProxyType(stored) if stored else NOTHING_STORED
         return self._stored
 
-    def with_download_sizes(self, entries: tuple[CatalogueModel, ...]) -> tuple[CatalogueModel, ...]:
-        """Return the model list `entries` with `download_bytes` set on each model whose files have to be downloaded or built."""
-        return tuple(self._marked(entries)) if self._files else entries
-
-    def _marked(self, entries: tuple[CatalogueModel, ...]) -> Iterable[CatalogueModel]:
+    def with_download_sizes(self, entries: Iterable[CatalogueModel]) -> Iterator[CatalogueModel]:
+        """Yield `entries` with `download_bytes` set on each model whose files have to be downloaded or built."""
         for entry in entries:
-            files = self._files.get(entry.name)
-            yield entry if files is None else replace(entry, download_bytes=max(1, files.size_bytes))
+            if (files := self._files.get(entry.name)) is None:
+                yield entry
+                continue
+            unmarked, marked = self._last_marked.get(entry.name, (None, entry))
+            if unmarked is not entry:
+                marked = replace(entry, download_bytes=max(1, files.size_bytes))
+                self._last_marked[entry.name] = entry, marked
+            yield marked

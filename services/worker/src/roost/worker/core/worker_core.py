@@ -345,7 +345,11 @@ class WorkerCore:
 
     def catalogue_models(self) -> tuple[CatalogueModel, ...]:
         """Return the worker's configured models for reporting to schedulers: sorted by name, with expected load times."""
-        return self.catalogue.with_groups(self.tiers.with_download_sizes(self.catalogue.as_reported(self.expected.load_s)))
+        return self.catalogue.with_groups(tuple(self.reported_models()))
+
+    def reported_models(self) -> Iterator[CatalogueModel]:
+        """Yield `catalogue_models` one at a time, without the groups."""
+        return self.tiers.with_download_sizes(self.catalogue.as_reported(self.expected.load_s))
 
     # --- tenants ---
 
