@@ -61,17 +61,24 @@ class CatalogueReload:
 
     async def __call__(self) -> None:
         """Reload the file. If nothing has changed, the changes that have failed are tried again."""
-        changes = await self.reload(takes_turns=False, forgives=True)
+        changes = await asyncio.shield(self._reload(None, takes_turns=False, forgives=True))
         if changes is not None and not changes:
             for name in [name for name in self._changes.pending if name in self._file.own]:
                 self._reconciler.retry(name, waits_for_turn=False)
 
-    async def reload(self, *, takes_turns: bool, forgives: bool = False) -> CatalogueChanges | None:
-        """Apply the present entries, and return what has changed. With `takes_turns`, the coordinator says when each model may restart."""
-        return await asyncio.shield(self._reload(takes_turns=takes_turns, forgives=forgives))  # half of a change would never be completed
+    async def distribute(self, take: Callable[[], bool], *, takes_turns: bool) -> None:
+        """Apply the coordinator's entries. With `takes_turns`, it says when each model may restart.
 
-    async def _reload(self, *, takes_turns: bool, forgives: bool) -> CatalogueChanges | None:
+        `take` passes them to the file, in a thread, and returns whether they have changed. No other reload may see them first, since it
+        would not wait for turns.
+        """
+        await asyncio.shield(self._reload(take, takes_turns=takes_turns, forgives=False))
+
+    async def _reload(self, take: Callable[[], bool] | None, *, takes_turns: bool, forgives: bool) -> CatalogueChanges | None:
+        """Apply the present entries, and return what has changed. Shield the call: half of a change would never be completed."""
         async with self._reloading:
+            if take is not None and not await asyncio.to_thread(take):
+                return None
             try:
                 found, changes = await asyncio.to_thread(self._file.read)
             except CannotStart as error:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import json
 import os
 from collections.abc import Iterator, Sequence
@@ -93,8 +92,7 @@ class ClusterModels:
         before = {each.name: each.revision for each in cluster.entries if each.name in self._changes.pending}
         self._is_applying = True  # the snapshot's own receipt follows
         try:
-            if await asyncio.to_thread(cluster.take, entries):
-                await self._reload.reload(takes_turns=takes_turns)
+            await self._reload.distribute(partial(cluster.take, entries), takes_turns=takes_turns)
             for name in [each.name for each in cluster.entries if each.name in before and each.revision != before[each.name]]:
                 self._reconciler.retry(name, waits_for_turn=takes_turns)
             if not takes_turns:  # an older coordinator has taken over

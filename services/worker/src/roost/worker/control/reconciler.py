@@ -46,27 +46,32 @@ class Reconciler:
                     task.cancel()
 
     def put(self, entry: ModelSpec, *, waits_for_turn: bool) -> None:
-        """Add or change a model. With `waits_for_turn`, one that is serving restarts only after `begin`."""
+        """Add or change a model. With `waits_for_turn`, one that is serving restarts only after `begin`.
+
+        A model that is still returning from a failed change keeps its turn, or another replica would restart while it is down.
+        """
         name, resident = entry.name, self._core.cache.get(entry.name)
-        is_known = name in self._plans
+        is_known, is_returning = name in self._plans, self._is_at(name, ChangeStage.FAILED) and name in self._tasks
         if name in self._core.catalogue.retired:  # it is added again before it has left, and its old entry is not to be kept
             resident = None
+            self._cancel(name)
+        elif self._is_at(name, ChangeStage.PREPARING):  # a restart is not cancelled, or the model might stay unloaded
+            self._cancel(name)
         self._core.failures.forget(name)
         self._changes.offer(entry, is_serving=resident is not None and resident.stage is Stage.READY and not entry.base)
         if (change := self._changes.pending.get(name)) is None:
-            self._cancel(name)
             if is_known and entry.base:
                 self._start(name, self._unload_adapter(name))
             elif self._plans.restart_cause(name) is not None:
                 self._restart(name)
-        elif change.stage is ChangeStage.PREPARING or (change.stage is ChangeStage.WAITING and not waits_for_turn):
+        elif change.stage is ChangeStage.PREPARING or (change.stage is ChangeStage.WAITING and (is_returning or not waits_for_turn)):
             self._prepare(name)
 
     def remove(self, name: str) -> None:
         """Unload a model that the catalogue has retired once its requests have ended, and then forget it."""
         self._changes.withdraw(name)
         self._runtime.pins.discard(name)
-        if self._is_held(name) or self._plans[name].entry.base or self._plans[name].entry.has_adapters:
+        if self._plans[name].entry.base or self._is_needed(name):
             self._start(name, self._retire(name))
         else:
             self._cancel(name)
@@ -74,14 +79,14 @@ class Reconciler:
 
     def begin(self, name: str) -> None:
         """Begin a model's change, if it is waiting."""
-        if (change := self._changes.pending.get(name)) is not None and change.stage is ChangeStage.WAITING:
+        if self._is_at(name, ChangeStage.WAITING):
             self._prepare(name)
 
     def retry(self, name: str, *, waits_for_turn: bool) -> None:
         """Try a model's change again, if it has failed."""
-        if (change := self._changes.pending.get(name)) is not None and change.stage is ChangeStage.FAILED:
+        if self._is_at(name, ChangeStage.FAILED):
             self._changes.advance(name, ChangeStage.WAITING)
-            if not waits_for_turn:
+            if not waits_for_turn or name in self._tasks:  # it is still returning, so it keeps its turn
                 self.begin(name)
 
     def stage_of(self, name: str) -> str:
@@ -159,7 +164,10 @@ class Reconciler:
                     self._changes.load_succeeded(self._plans.running[name])
 
     def _is_on_trial(self, name: str) -> bool:
-        return (change := self._changes.pending.get(name)) is not None and change.stage is ChangeStage.ON_TRIAL
+        return self._is_at(name, ChangeStage.ON_TRIAL)
+
+    def _is_at(self, name: str, stage: ChangeStage) -> bool:
+        return (change := self._changes.pending.get(name)) is not None and change.stage is stage
 
     async def _unload_adapter(self, name: str) -> None:
         with suppress(ModelInUse, EngineFailed):  # its next request replaces it
@@ -169,10 +177,18 @@ class Reconciler:
         while True:
             with suppress(EngineFailed):
                 await self._runtime.unload(name, when_free=True, cause=Cause("removed"))
-            if not (self._is_held(name) or (self._plans[name].entry.has_adapters and self._core.catalogue.adapters_of(name))):
+            if not self._is_needed(name):
                 break
             await asyncio.sleep(RETRY_S)
         self._plans.remove(name)
+
+    def _is_needed(self, name: str) -> bool:
+        """Return whether a removed model must stay known: it is in memory, or another model's files or server depend on it."""
+        if self._is_held(name) or self._plans.quantized_of(name):
+            return True
+        if any(each.worked.quantized_from and each.worked.quantized_from[0] == name for each in self._changes.pending.values()):
+            return True
+        return self._plans[name].entry.has_adapters and bool(self._core.catalogue.adapters_of(name))
 
     def _is_held(self, name: str) -> bool:
         cache = self._core.cache

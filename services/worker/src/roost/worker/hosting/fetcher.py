@@ -97,9 +97,15 @@ class Fetcher:
 
     async def prefetch(self, entry: ModelSpec) -> None:
         """Download the files of the entry that a model in memory is to change to. Raises ModelLoadFailed."""
-        self._lease_files(entry)
-        async with self._running:
-            await self._fetch(entry)
+        try:
+            self._lease_files(entry)
+            async with self._running:
+                await self._fetch(entry)
+        except RoostError:
+            raise
+        except Exception as error:  # a bug must not end the worker
+            log.exception("model_fetch_failed", model=entry.name)
+            raise ModelLoadFailed(entry.name, f"the fetch failed: {error!r}") from error
 
     def forget_failures(self) -> None:
         """Try the downloads again that were left to the models' servers."""

@@ -41,6 +41,7 @@ class ModelPlans:
         self._store = store
         self._ram = ram
         self._wanted: dict[str, ModelPlan] = {}
+        self._quantized: dict[str, set[str]] = {}  # the models that are quantized from each model
         self._causes: dict[str, Cause | None] = {}  # of `restart_cause`, which each request asks for
         self._entry_watchers: list[Callable[[str], None]] = []
         self._plan_watchers: list[Callable[[str], None]] = []
@@ -58,6 +59,10 @@ class ModelPlans:
 
     def __getitem__(self, name: str) -> ModelPlan:
         return self._wanted[name]
+
+    def quantized_of(self, name: str) -> list[str]:
+        """Return the models whose entries in effect are quantized from this one."""
+        return sorted(self._quantized.get(name, ()))
 
     def preview(self, entry: ModelSpec) -> ModelPlan:
         """Return the plan that an entry would get, without putting it into effect. Blocks."""
@@ -77,11 +82,24 @@ class ModelPlans:
             facts = before.facts
         elif before is not None and (before.entry.engine, before.entry.source) == (entry.engine, entry.source):
             facts = Facts(adapters=before.facts.adapters, embeds=before.facts.embeds)
+        if before is not None:
+            self._unlink(before.entry)
+        if entry.quantized_from:
+            self._quantized.setdefault(entry.quantized_from[0], set()).add(entry.name)
         self._set(entry, self._with_files(entry, facts), is_new_entry=True)
+        if before is not None and (before.entry.source, before.entry.sha256) != (entry.source, entry.sha256) and entry.has_file:
+            for name in self.quantized_of(entry.name):
+                self.read_files(name)
+
+    def _unlink(self, entry: ModelSpec) -> None:
+        if entry.quantized_from:
+            self._quantized[base := entry.quantized_from[0]].remove(entry.name)
+            if not self._quantized[base]:
+                del self._quantized[base]
 
     def remove(self, name: str) -> None:
         """Drop a model that is not in memory."""
-        del self._wanted[name]
+        self._unlink(self._wanted.pop(name).entry)
         self._causes.pop(name, None)
         self.catalogue.remove(name)
         self._ram.forget(name)
@@ -167,6 +185,9 @@ class ModelPlans:
     def start(self, name: str) -> ModelPlan:
         """Return the plan with which a model's load begins now, and remember it."""
         self.check_files(name)
+        chosen = self._wanted[name].facts.adapters
+        if (kept := tuple(each for each in chosen if each.name in self and self[each.name].entry.base == name)) != chosen:
+            self.set_adapters(name, kept)  # the file of a removed adapter may be gone
         self._causes.pop(name, None)
         plan = self.running[name] = self._wanted[name]
         return plan
