@@ -16,6 +16,7 @@ from roost.cluster.errors import ModelLoadFailed
 from roost.cluster.model_spec import AdapterFile
 from roost.service.config.follower import ConfigFollower
 from roost.v1.admin_pb2 import ConfigEntry
+from roost.worker.adapters.files import AdapterFiles
 from roost.worker.app import worker
 from roost.worker.control.entry_check import EntryCheck
 from roost.worker.model_files.store.model_store import ModelStore
@@ -175,3 +176,14 @@ async def test_a_model_does_not_start_with_an_adapter_that_was_removed(tmp_path,
         await member.until(lambda: "lora" not in member.runtime.core.catalogue)
         spec = await member.ask("a")
         assert (spec.adapter_files, member.runtime.core.cache.used_bytes) == ((), spec.memory_bytes)
+
+
+async def test_a_model_starts_with_an_adapter_whose_entry_has_changed(tmp_path, monkeypatch):
+    async def check(_files, spec, _base):
+        return AdapterFile(spec.name, spec.source, MB, "digest")
+
+    monkeypatch.setattr(AdapterFiles, "check", check)
+    async with member_in(tmp_path, monkeypatch) as member:
+        await member.send(a=member.file("a"), lora=member.file("lora", base="a"))
+        await member.send(a=member.file("a"), lora=member.file("lora", base="a", aliases=["tuned"]))
+        assert [each.name for each in (await member.ask("a")).adapter_files] == ["lora"]

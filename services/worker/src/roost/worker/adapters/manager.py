@@ -92,10 +92,14 @@ class AdapterManager:
         """Return whether the adapter is ready in its base model."""
         return (model := self._loaded_base(spec.base)) is not None and spec.name in model.loaded_adapters
 
-    async def unload(self, spec: ModelSpec) -> bool:
-        """Unload an adapter that no request uses. Return False if it was not loaded. Raises EngineFailed."""
+    async def unload(self, spec: ModelSpec, *, has_changed: bool) -> bool:
+        """Unload an adapter that no request uses. Return False if it was not loaded. Raises EngineFailed.
+
+        It is left out of its base model's next start, unless it is unloaded because its entry `has_changed`.
+        """
         self._used.pop(spec.name, None)
-        self._unloaded[spec.name] = spec
+        if not has_changed:
+            self._unloaded[spec.name] = spec
         model = self._loaded_base(spec.base)
         was_loaded = model is not None and await model.unload_adapter(spec.name)
         self._update_reports()

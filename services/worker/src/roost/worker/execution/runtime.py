@@ -157,7 +157,7 @@ class Runtime:
         if not keeps_pin:
             self.pins.discard(spec.name)
         if spec.base:
-            return await self.preparation.adapters.unload(spec)
+            return await self.preparation.adapters.unload(spec, has_changed=cause.reason == "changed")
         if closing is None:
             return False
         await self.host.wait_closed(closing)
