@@ -55,6 +55,7 @@ def test_a_broken_change_fails_no_request_and_a_good_one_reaches_the_replicas_in
             failure = cluster.admin("get", "model", "mine").changes[0]
             assert ("template" in failure.error, failure.previous) == (True, ("options.chat_template was unset",))
             assert failure.previous[0] in cluster.roost("models", "show", "mine")
+            assert "mine" in cluster.roost("restart", "--rolling", code=2)
             cluster.roost("models", "set", "mine", "limits.parallel=2", code=1)  # the same settings are tried again
             eventually(lambda: [worker for _, worker in events("load_failed")] == ["w1", "w1"])
 

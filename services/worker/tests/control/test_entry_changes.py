@@ -23,7 +23,13 @@ NAMES = "abc"
 class FileEngine(SteeredEngine):
     """A stand-in for llama.cpp that closes slowly, and remembers which file each model has read."""
 
+    def __init__(self):
+        super().__init__()
+        self.may_load = asyncio.Event()
+        self.may_load.set()
+
     async def load(self, spec):
+        await self.may_load.wait()
         inode = os.stat(spec.source.removeprefix("path:")).st_ino  # noqa: PTH116
         await asyncio.sleep(self.close_s)
         if spec.options["threads"] == BROKEN:
@@ -121,6 +127,18 @@ async def test_a_sole_replica_returns_to_its_working_plan_and_fails_no_request(t
         await machine.until(lambda: len(machine.failures("a")) == 2)
         await machine.edit("a", threads=3)
         assert (await machine.ask("a")).options["threads"] == 3
+
+
+@pytest.mark.parametrize(("old", "new", "served"), [(1, BROKEN, 1), (BROKEN, 2, 2)])
+async def test_of_two_entries_around_an_edit_during_a_load_the_one_that_works_serves(tmp_path, old, new, served):
+    async with machine_in(tmp_path) as machine:
+        await machine.edit("a", threads=old)
+        machine.engine.may_load.clear()
+        request = asyncio.create_task(machine.ask("a"))
+        await machine.until(lambda: machine.runtime.host.is_changing)
+        await machine.edit("a", threads=new)
+        machine.engine.may_load.set()
+        assert (await request).options["threads"] == served
 
 
 async def test_an_entry_that_cannot_fit_does_not_even_restart_the_model(tmp_path):

@@ -9,6 +9,7 @@ from functools import partial
 from typing import Final, NamedTuple
 
 from roost.client.results import ClusterState, ModelSnapshot, WorkerSnapshot
+from roost.cluster.config_entries import FAILED
 from roost.cluster.fingerprints import CPU_TYPE, parts_of
 from roost.cluster.worker_state import CacheCounters, Liveness
 from roost.service.catalogue_file import truncate_names
@@ -175,6 +176,13 @@ def check_database(status: GetConfigStatusResponse) -> Iterator[Finding]:
     for each in connected:
         if each.problem:
             yield warning(f"{each.subscriber.name}: {each.problem}", "free some space there, or see its --state-dir")
+
+
+def check_changes(status: GetConfigStatusResponse) -> Iterator[Finding]:
+    """Warn of each model that runs its previous settings, because a change has failed."""
+    for model in sorted({each.model for each in status.changes if each.stage == FAILED}):
+        problem = f"the last change of {model} failed, and a worker that restarts cannot return to the previous settings"
+        yield warning(problem, f"correct or undo it; `roost models show {model}` has the error")
 
 
 def check_keys(in_use: Mapping[str, str]) -> Iterator[Finding]:

@@ -71,7 +71,7 @@ def set_(name: Name, assignments: Assignments = None, *, connection: Connection,
             await _upload_source(client.admin, settings := assigned(entry, assignments))
             result = await client.admin.put(entry.kind, name, settings, revision=entry.revision)
             result = replace(result, entry=await follow(client.admin, result.entry))
-        show_written(result, _report("Changed", result.entry), as_json=as_json)
+        show_written(result, describe(result.entry) if has_failed(result.entry) else _report("Changed", result.entry), as_json=as_json)
         return ExitCode.FAILED if has_failed(result.entry) else ExitCode.OK
 
     run(main, as_json=as_json)

@@ -13,7 +13,7 @@ import typer
 from rich.text import Text
 
 from roost.cli.connection import Connection, calls_cluster
-from roost.cli.doctor.findings import Finding, FindingSeverity, check_database
+from roost.cli.doctor.findings import Finding, FindingSeverity, check_changes, check_database
 from roost.cli.doctor.gpu_findings import LocalGpu
 from roost.cli.doctor.probes import check_local_files, run_checks
 from roost.cli.exits import ExitCode
@@ -97,7 +97,8 @@ def doctor(
             findings += [finding async for finding in found]
         with suppress(RoostError):  # a sidecar has no database, and `run_checks` reports a coordinator that does not answer
             async with connection.client(timeout_s=timeout) as client:
-                findings += check_database(await client.admin.status())
+                status = await client.admin.status()
+            findings += [*check_database(status), *check_changes(status)]
         if not as_json:
             for each in gpus:
                 _print(str(each))

@@ -33,6 +33,8 @@ async def follow(admin: AdminClient, entry: ConfigEntry) -> ConfigEntry:
             break
         await asyncio.sleep(POLL_S)
         entry = await admin.get(entry.kind, entry.name)
+    if entry.revision != revision:
+        print_stderr(f"roost: {entry.name} was changed again meanwhile; this is the state of that change")
     return entry
 
 

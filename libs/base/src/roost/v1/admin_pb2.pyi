@@ -903,6 +903,7 @@ class GetConfigStatusResponse(_message.Message):
     SUBSCRIBERS_FIELD_NUMBER: _builtins.int
     IDENTITY_FIELD_NUMBER: _builtins.int
     WARNINGS_FIELD_NUMBER: _builtins.int
+    CHANGES_FIELD_NUMBER: _builtins.int
     revision: _builtins.int
     """As in ConfigSnapshot."""
     database: _builtins.str
@@ -919,6 +920,10 @@ class GetConfigStatusResponse(_message.Message):
     def warnings(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """What else needs the operator's attention, such as an entry that cannot be read."""
 
+    @_builtins.property
+    def changes(self) -> _containers.RepeatedCompositeFieldContainer[Global___ModelChange]:
+        """The workers that do not run a model with its present settings yet, without `error` and `previous`."""
+
     def __init__(
         self,
         *,
@@ -928,10 +933,11 @@ class GetConfigStatusResponse(_message.Message):
         subscribers: _abc.Iterable[Global___SubscriberStatus] | None = ...,
         identity: _builtins.str = ...,
         warnings: _abc.Iterable[_builtins.str] | None = ...,
+        changes: _abc.Iterable[Global___ModelChange] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["database", b"database", "identity", b"identity", "problem", b"problem", "revision", b"revision", "subscribers", b"subscribers", "warnings", b"warnings"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["changes", b"changes", "database", b"database", "identity", b"identity", "problem", b"problem", "revision", b"revision", "subscribers", b"subscribers", "warnings", b"warnings"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -40,8 +40,8 @@ class Served:
     def __init__(self, folder: Path) -> None:
         self.engine = LlamaServerEngine(ModelStore(Catalogue(), folder))
 
-    async def load(self, path: Path, **options: str | int) -> None:
-        self.spec = llama_server_spec(path, options=options, max_parallel=4)
+    async def load(self, path: Path, parallel: int = 4, **options: str | int) -> None:
+        self.spec = llama_server_spec(path, options=options, max_parallel=parallel)
         self.model = await self.engine.load(self.spec)
 
     async def post(self, path: str, **fields: object) -> Any:
@@ -90,6 +90,11 @@ async def test_an_embedding_model_uses_the_pooling_in_its_file(served: Served, t
         vectors.append((await served.embed("dog", text))[1])
     assert vectors[0] == pytest.approx(vectors[1], abs=1e-4)
     assert vectors[0] != pytest.approx(vectors[2], abs=1e-2)
+
+
+async def test_an_encoder_loads_with_slots_that_do_not_divide_its_batch(served: Served, tmp_path: Path) -> None:
+    await served.load(write_tiny_bert(tmp_path / "bert.gguf", pooling=gguf.PoolingType.MEAN), parallel=3)
+    assert len(await served.embed("dog", "cat")) == 2
 
 
 async def test_a_reranker_scores_each_document_against_the_query(served: Served, tmp_path: Path) -> None:

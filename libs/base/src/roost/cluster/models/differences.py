@@ -6,7 +6,7 @@ import json
 from dataclasses import fields, replace
 from typing import Final, NamedTuple
 
-from roost.cluster.model_spec import ModelSpec
+from roost.cluster.model_spec import MAX_CONTEXT_TOKENS, ModelSpec
 from roost.cluster.redaction import without_secrets
 
 LIVE_SETTINGS: Final = ("aliases", "copies", "idle_unload_s", "cold_start_worth_s", "workers", "has_adapters")  # need no restart
@@ -41,6 +41,8 @@ def differences(old: ModelSpec, new: ModelSpec) -> list[SettingChange]:
     for name in sorted({*old.options, *new.options}):
         if old.options.get(name) != new.options.get(name):
             found[f"options.{name}"] = old.options.get(name), new.options.get(name)
+    if "limits.context_tokens" in found and all(each.max_tokens in (each.context_tokens, MAX_CONTEXT_TOKENS) for each in (old, new)):
+        found.pop("limits.max_tokens", None)  # it has only followed the context
     return [SettingChange(key, *values) for key, values in found.items()]
 
 

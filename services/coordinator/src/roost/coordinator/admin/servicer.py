@@ -127,6 +127,7 @@ class ConfigServicer(admin_pb2_grpc.AdminServicer):
             problem=config.problem,
             identity=config.stored.lineage.identity,
             warnings=[*config.warnings(), *missing],
+            changes=subscribers.changes(),
             subscribers=[
                 wire.SubscriberStatus(
                     subscriber=each.hello,

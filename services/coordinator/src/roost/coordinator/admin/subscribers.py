@@ -27,6 +27,7 @@ REMEMBER_S: Final = 3600.0  # how long a subscriber that has disconnected is lis
 NAME_GATEWAYS_S: Final = 86_400.0  # how long a revocation names a gateway that has disconnected
 RECONNECT_S: Final = 2.0  # for the gateways to find a new leader
 MAX_SUBSCRIBERS: Final = 50_000
+MAX_LISTED_CHANGES: Final = 5000
 MAX_NAME: Final = 300
 
 
@@ -145,6 +146,11 @@ class Subscribers:
         serving = tuple(sorted(each.hello.name for each in workers if each.hello.name not in refusals))
         changes = sorted((each.changes[entry.name] for each in self._changing if entry.name in each.changes), key=lambda each: each.worker)
         return replace(entry, workers=serving, refusals=refusals, changes=tuple(changes))
+
+    def changes(self) -> list[admin_pb2.ModelChange]:
+        """Return the stage of each change that has not succeeded yet."""
+        stages = sorted((model, each.hello.name, change.stage) for each in self._changing for model, change in each.changes.items())
+        return [admin_pb2.ModelChange(model=model, worker=worker, stage=stage) for model, worker, stage in stages[:MAX_LISTED_CHANGES]]
 
     async def ask(self, worker: ConfigSubscriber, query: WorkerQuery, timeout_s: float) -> WorkerAnswer:
         """Return a worker's answer, or one that says that there was none."""

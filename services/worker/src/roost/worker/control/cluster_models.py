@@ -117,7 +117,7 @@ class ClusterModels:
             size_bytes += len(name) + len(why) + len(_SHORT_REFUSAL)
             receipt.refusals[name] = why if size_bytes < MAX_RECEIPT_BYTES // 2 else _SHORT_REFUSAL
         for name, change in self._changes.pending.items():
-            if self._file.is_builtin or name not in self._file.own:
+            if name not in receipt.refusals:  # else it is of another entry than the cluster's
                 error = without_secrets(change.error)[:MAX_ERROR_CHARACTERS].encode("utf-8", "replace").decode()
                 previous = map(previous_value, differences(change.worked, change.wanted))
                 receipt.changes.add(model=name, stage=self._reconciler.stage_of(name), error=error, previous=previous)

@@ -51,14 +51,15 @@ class Reconciler:
         A model that is still returning from a failed change keeps its turn, or another replica would restart while it is down.
         """
         name, resident = entry.name, self._core.cache.get(entry.name)
+        is_ready, is_loading = resident is not None and resident.stage is Stage.READY, self._core.cache.find(name) is CacheResult.JOIN
         is_known, is_returning = name in self._plans, self._is_at(name, ChangeStage.FAILED) and name in self._tasks
         if name in self._core.catalogue.retired:  # it is added again before it has left, and its old entry is not to be kept
-            resident = None
+            is_ready = is_loading = False
             self._cancel(name)
         elif self._is_at(name, ChangeStage.PREPARING):  # a restart is not cancelled, or the model might stay unloaded
             self._cancel(name)
         self._core.failures.forget(name)
-        self._changes.offer(entry, is_serving=resident is not None and resident.stage is Stage.READY and not entry.base)
+        self._changes.offer(entry, is_ready=is_ready and not entry.base, is_loading=is_loading and not entry.base)
         if (change := self._changes.pending.get(name)) is None:
             if is_known and entry.base:
                 self._start(name, self._unload_adapter(name))
@@ -114,10 +115,12 @@ class Reconciler:
         try:
             await self._fetcher.prefetch(wanted)
         except RoostError as error:
-            self._changes.advance(wanted.name, ChangeStage.FAILED, _why(error))
+            if wanted.name in self._changes.pending:  # it ends early if the old entry does not load
+                self._changes.advance(wanted.name, ChangeStage.FAILED, _why(error))
         else:
             del self._tasks[wanted.name]
-            self._try(self._changes.pending[wanted.name].wanted)
+            if (change := self._changes.pending.get(wanted.name)) is not None:
+                self._try(change.wanted)
 
     def _try(self, wanted: ModelSpec) -> None:
         name, cache = wanted.name, self._core.cache

@@ -30,10 +30,14 @@ class ChangeStage(enum.Enum):
 
 @dataclass(slots=True)
 class EntryChange:
-    """A change from the entry that has last `worked` to the `wanted` one. `error` says why it has failed."""
+    """A change from the entry that has last `worked` to the `wanted` one. `error` says why it has failed.
+
+    `is_proven` is false while the model's load with `worked` has not ended.
+    """
 
     worked: ModelSpec
     wanted: ModelSpec
+    is_proven: bool
     stage: ChangeStage = ChangeStage.WAITING
     error: str = ""
 
@@ -50,15 +54,17 @@ class EntryChanges:
         """Call `watcher` whenever a pending change gets further, ends or fails."""
         self._watchers.append(watcher)
 
-    def offer(self, entry: ModelSpec, *, is_serving: bool) -> None:
-        """Take a new or changed entry. Unless the model `is_serving` or has a pending change, there is nothing to keep up."""
+    def offer(self, entry: ModelSpec, *, is_ready: bool, is_loading: bool) -> None:
+        """Take a new or changed entry. Unless the model is ready, is loading or has a pending change, there is nothing to keep up."""
         name, plans = entry.name, self._plans
         before, running = self.pending.pop(name, None), plans.running.get(name)
-        worked = before.worked if before is not None else running.entry if running is not None and is_serving else entry
+        worked = before.worked if before is not None else running.entry if running is not None and (is_ready or is_loading) else entry
         if not differences(worked, entry):
             plans.set_entry(entry)
             return
-        change = self.pending[name] = EntryChange(with_live_settings(worked, entry), entry)
+        change = self.pending[name] = EntryChange(
+            with_live_settings(worked, entry), entry, is_ready if before is None else before.is_proven
+        )
         if before is not None and not differences(before.wanted, entry):
             change.stage, change.error = before.stage, before.error
         elif before is not None and before.stage in (ChangeStage.PREPARING, ChangeStage.ON_TRIAL):
@@ -95,15 +101,18 @@ class EntryChanges:
         if (change := self.pending.get(plan.entry.name)) is None:
             return
         if differences(plan.entry, change.wanted):
-            change.worked = with_live_settings(plan.entry, change.wanted)
+            change.worked, change.is_proven = with_live_settings(plan.entry, change.wanted), True
         else:
             self.complete(plan.entry.name)
 
     def load_failed(self, entry: ModelSpec, error: str) -> None:
         """Record that a model did not load with this entry, and return to the one that has worked."""
-        if (change := self.pending.get(entry.name)) is None or not differences(entry, change.worked):
+        if (change := self.pending.get(entry.name)) is None:
             return
-        if not differences(entry, change.wanted):
+        if not differences(entry, change.worked):
+            if not change.is_proven:  # the change may well be its repair
+                self.complete(entry.name)
+        elif not differences(entry, change.wanted):
             self.advance(entry.name, ChangeStage.FAILED, error)
         elif not differences(entry, self._plans[entry.name].entry):  # it was of a change that a later one has overtaken
             self._plans.set_entry(change.worked)

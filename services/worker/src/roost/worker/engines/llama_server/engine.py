@@ -260,6 +260,9 @@ def load_command(spec: ModelSpec, path: Path, header: Header, threads: int) -> M
     (keys, values), setup, pooling = cache_types_of(spec), spec.gpu_setup, pooling_of(spec, header)
     # An image or an input must fit in one batch, and a small batch has too few tokens for each expert.
     needs_whole_batch = pooling or spec.mmproj or header.get_int("expert_count")
+    batch_tokens = batch_tokens_of(spec, header)
+    if pooling:  # llama.cpp aborts while it loads an encoder whose batch does not divide among its slots
+        batch_tokens += -batch_tokens % spec.max_parallel
     return {
         "do": "load",
         "path": str(path),
@@ -267,7 +270,7 @@ def load_command(spec: ModelSpec, path: Path, header: Header, threads: int) -> M
         "adapters": json.dumps([file.path for file in spec.adapter_files]),
         "parallel": spec.max_parallel,
         "context_tokens": spec.context_tokens,
-        "batch_tokens": batch_tokens_of(spec, header),
+        "batch_tokens": batch_tokens,
         "may_shrink_batch": not (needs_whole_batch or "batch_tokens" in spec.options),
         "threads": int(spec.options.get("threads", threads)),
         "chat_template": str(spec.options.get("chat_template", "")),
