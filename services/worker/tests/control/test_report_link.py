@@ -16,6 +16,7 @@ from unique_ports import free_port
 from worker_world import responses_of, serving, settings_for
 
 from roost.service.codec.report_deltas import ReportReader
+from roost.service.process.slices import SLICE_ITEMS
 from roost.v1 import coordinator_pb2, state_pb2, worker_pb2, worker_pb2_grpc
 from roost.worker.app import worker
 
@@ -54,6 +55,18 @@ async def test_a_change_is_reported_immediately_and_a_heartbeat_after_the_interv
         sequences = [report.sequence for report in peer.streams[0].reports]
         assert sequences == sorted(set(sequences))
         assert not any(report.HasField("catalogue") for report in peer.streams[0].reports[1:])
+
+
+async def test_a_catalogue_of_several_slices_is_reported_whole(models: Path) -> None:
+    async with listening() as (peer, port), serving(settings_for(models=models, coordinator_port=port), SteeredEngine()) as (running, _):
+        await peer.until_reported(lambda report: report.sequence >= 1)
+        added = [f"m{at:04}" for at in range(3 * SLICE_ITEMS)]
+        await asyncio.to_thread(
+            models.write_text,
+            MODELS + "".join(f'[models.{name}]\nengine = "simulated"\nsource = "published"\nsize = "1MB"\n' for name in added),
+        )
+        await running.reload()
+        await peer.until(lambda: any([each.name for each in one.catalogue.models] == ["a", "b", *added] for one in peer.streams[0].reports))
 
 
 async def test_many_changes_are_coalesced_to_twenty_reports_a_second(models: Path) -> None:

@@ -25,7 +25,7 @@ from roost.service.tls import TlsFiles, explain_connection_error
 from roost.v1 import state_pb2
 from roost.worker.control.reporter import Reporter
 from roost.worker.core.reporting.outcomes import Outcomes
-from roost.worker.core.reporting.report_schedule import ReconnectBackoff, ReportSchedule
+from roost.worker.core.reporting.report_schedule import MIN_GAP_S, ReconnectBackoff, ReportSchedule
 from roost.worker.execution.runtime import Runtime
 from roost.worker.metrics import WorkerMetrics
 from roost.worker.tasks import task_scope, wait_at_most
@@ -220,7 +220,7 @@ class ReportLink(Generic[Up, Down]):
     async def _run_session(self, session: _Session[Up, Down]) -> str:
         """Send a full report, wait for the scheduler's welcome message, then exchange reports and commands until either side closes."""
         try:
-            await self._report(session, has_catalogue=True)
+            await self._report(session, await self._encode_catalogue())
             async with scaled_timeout(WELCOME_TIMEOUT_S):
                 first = await session.call.read()
             if not isinstance(first, self._stream.response_type):
@@ -255,16 +255,26 @@ class ReportLink(Generic[Up, Down]):
             due_in_s = 0.0 if session.parts.has_more else self._schedule.due_in(self._clock())
             if due_in_s > 0:
                 await wait_at_most(due_in_s, self._wake.wait())
+            elif self._catalogue_version != self._core.catalogue_version:
+                await self._report_catalogue(session)
             else:
                 await self._report(session)
         await self._report(session)
         await session.call.done_writing()
         return _EndReason.BY_WORKER.value
 
-    async def _report(self, session: _Session[Up, Down], *, has_catalogue: bool = False) -> None:
+    async def _report_catalogue(self, session: _Session[Up, Down]) -> None:
+        """Report the worker's models. Other reports continue while a long list is encoded, or the scheduler would suspect the worker."""
+        async with task_scope() as tasks:
+            encoding = tasks.create_task(self._encode_catalogue(), name=f"{self._stream.name} catalogue")
+            while not encoding.done():
+                await asyncio.wait({encoding}, timeout=MIN_GAP_S)
+                if not encoding.done() and self._schedule.due_in(self._clock()) == 0:
+                    await self._report(session)
+        await self._report(session, encoding.result())
+
+    async def _report(self, session: _Session[Up, Down], catalogue: state_pb2.Catalogue | None = None) -> None:
         outcomes = self._outcomes.unsent()
-        has_catalogue |= self._catalogue_version != self._core.catalogue_version
-        self._catalogue_version = self._core.catalogue_version
         follows = session.last.sequence if session.accepts_deltas and session.last is not None else 0
         state = self._reporter.next_report(outcomes=outcomes, follows=follows)
         report = delta_to_wire(state, session.last)
@@ -272,13 +282,16 @@ class ReportLink(Generic[Up, Down]):
         now = self._clock()
         self._schedule.sent(now, state.failing)
         self._outcomes.sent(len(outcomes), now)
-        if has_catalogue:
-            report.catalogue.CopyFrom(await self._encode_catalogue())
+        if self._catalogue_version != self._core.catalogue_version:  # it changed while it was encoded
+            self._on_change()
+        if catalogue is not None:
+            report.catalogue.CopyFrom(catalogue)
         session.parts.fit(report)
         await session.write(self._stream.report(report))
 
     async def _encode_catalogue(self) -> state_pb2.Catalogue:
-        """Encode the worker's models without pausing its streams. A change meanwhile raises the version, so another report follows."""
+        """Encode the worker's models without pausing its streams."""
+        self._catalogue_version = self._core.catalogue_version
         models = self._core.catalogue.with_groups(tuple(await collect_in_slices(self._core.reported_models())))
         return state_pb2.Catalogue(models=await collect_in_slices(map(catalogue_model_to_wire, models)))
 
