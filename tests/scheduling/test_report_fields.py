@@ -55,7 +55,9 @@ FULL = WorkerState(
     is_draining=True,
     gpu_source=GpuSource.NVML,
     catalogue=(
-        CatalogueModel("ready", "command", 12, True, 4096, 2.0, ("alias",), 1, 2, 60.0, Footprint(1, 10, 2), 11, "base", True),
+        CatalogueModel(
+            "ready", "command", 12, True, 4096, 2.0, ("alias",), 1, 2, 60.0, Footprint(1, 10, 2), 11, "base", True, lacks_pictures=True
+        ),
         CatalogueModel("some", "group", 0, group=ModelGroup(("a", "b"), 2.0, (3.0, 1.0))),
     ),
     outcomes=(DecisionOutcome("decision", CacheResult.JOIN),),

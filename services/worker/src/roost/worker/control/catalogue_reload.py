@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Sequence
 from itertools import chain
 from typing import Final
 
@@ -44,10 +44,10 @@ class CatalogueReload:
         self._reconciler = reconciler
         self._forget_failures = forget_failures
         self._reloading = asyncio.Lock()
-        self._watchers: list[Callable[[], None]] = []
+        self._watchers: list[Callable[[], Awaitable[None]]] = []
 
-    def watch(self, watcher: Callable[[], None]) -> None:
-        """Call `watcher` after each reload."""
+    def watch(self, watcher: Callable[[], Awaitable[None]]) -> None:
+        """Call `watcher` after each reload and each snapshot, before the next one."""
         self._watchers.append(watcher)
 
     def add_all(self) -> None:
@@ -78,6 +78,7 @@ class CatalogueReload:
         """Apply the present entries, and return what has changed. Shield the call: half of a change would never be completed."""
         async with self._reloading:
             if take is not None and not await asyncio.to_thread(take):
+                await self._notify()
                 return None
             try:
                 found, changes = await asyncio.to_thread(self._file.read)
@@ -90,11 +91,14 @@ class CatalogueReload:
                 if time.monotonic() > pause_at:
                     await asyncio.sleep(0)
                     pause_at = time.monotonic() + SLICE_S
+            await self._notify()
         names = {key: truncate_names(getattr(changes, key)) for key in ("added", "removed", "changed")}
         log.info("catalogue_reloaded", models=len(found), **names)
-        for watcher in self._watchers:
-            watcher()
         return changes
+
+    async def _notify(self) -> None:
+        for watcher in self._watchers:
+            await watcher()
 
     def _refresh(self) -> Iterator[None]:
         """Give every model a fresh start and look at its files, and yield after each."""

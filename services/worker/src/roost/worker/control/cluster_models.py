@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 import os
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from functools import partial
 from typing import Final
 
@@ -15,6 +15,7 @@ from roost.cluster.models.differences import differences, previous_value
 from roost.cluster.redaction import without_secrets
 from roost.service.catalogue_file import CatalogueFile
 from roost.service.config.follower import ConfigFollower, default_state_dir
+from roost.service.process.slices import collect_in_slices
 from roost.v1 import admin_pb2
 from roost.worker.control.catalogue_reload import CatalogueReload
 from roost.worker.control.entry_check import EntryCheck
@@ -78,8 +79,9 @@ class ClusterModels:
         self._reconciler = reconciler
         self._reload = reload
         self._is_applying = False
+        self._refusals: dict[str, str] = {}
         changes.watch(self._confirm)
-        reload.watch(self._confirm)
+        reload.watch(self._find_refusals)
 
     async def run(self) -> None:
         """Follow the coordinator's changes, until cancelled."""
@@ -113,7 +115,7 @@ class ClusterModels:
         """Say which models this worker cannot serve, and how far it is with their changes."""
         presets = [name for name in PRESETS if self._cluster.check.is_installed(self._file.own, name)]
         receipt, size_bytes = admin_pb2.ConfigReceipt(presets=presets), 0
-        for name, why in self._refusals():
+        for name, why in self._refusals.items():
             size_bytes += len(name) + len(why) + len(_SHORT_REFUSAL)
             receipt.refusals[name] = why if size_bytes < MAX_RECEIPT_BYTES // 2 else _SHORT_REFUSAL
         for name, change in self._changes.pending.items():
@@ -123,21 +125,25 @@ class ClusterModels:
                 receipt.changes.add(model=name, stage=self._reconciler.stage_of(name), error=error, previous=previous)
         return receipt
 
-    def _refusals(self) -> Iterator[tuple[str, str]]:
+    async def _find_refusals(self) -> None:
+        verdicts = await collect_in_slices((each.name, self._why_refused(each)) for each in self._cluster.entries if each.kind == MODEL)
+        self._refusals = {name: why for name, why in verdicts if why}
+        self._confirm()
+
+    def _why_refused(self, entry: ConfigEntry) -> str:
         file, core = self._file, self._runtime.core
-        for entry in (each for each in self._cluster.entries if each.kind == MODEL):
-            if self._settings.cluster_models == "off" and entry.name not in file.own:
-                yield entry.name, "it runs with --cluster-models off"
-            elif entry.name in file.refusals:
-                yield entry.name, str(file.refusals[entry.name])
-            elif (own := file.own.tables.get((MODEL, entry.name))) is not None and not file.is_builtin and own != entry.settings:
-                yield entry.name, "it serves another entry of this name, from its own file"
-            elif entry.name not in core.catalogue:
-                yield entry.name, "it does not serve the model that this one is made from"
-            elif not (spec := core.catalogue.get(entry.name)).base:
-                weights_bytes = 0 if entry.details_json == "{}" or spec.has_file or spec.size_bytes else entry.details.get("size_bytes", 0)
-                if error := core.cache.budget.too_large(spec.name, Holding(max(spec.memory_bytes, weights_bytes), spec.footprint)):
-                    yield entry.name, str(error)
+        if self._settings.cluster_models == "off" and entry.name not in file.own:
+            return "it runs with --cluster-models off"
+        if entry.name in file.refusals:
+            return str(file.refusals[entry.name])
+        if (own := file.own.tables.get((MODEL, entry.name))) is not None and not file.is_builtin and own != entry.settings:
+            return "it serves another entry of this name, from its own file"
+        if entry.name not in core.catalogue:
+            return "it does not serve the model that this one is made from"
+        if (spec := core.catalogue.get(entry.name)).base:
+            return ""
+        weights_bytes = 0 if entry.details_json == "{}" or spec.has_file or spec.size_bytes else entry.details.get("size_bytes", 0)
+        return str(core.cache.budget.too_large(spec.name, Holding(max(spec.memory_bytes, weights_bytes), spec.footprint)) or "")
 
     async def answer(self, query: admin_pb2.WorkerQuery) -> admin_pb2.WorkerAnswer:
         """Return the end of a model's log, or the metadata of a source."""

@@ -147,7 +147,7 @@ class StreamRecorder:
             progress.completion_tokens,
             times,
             job.cache_result,
-            resumes=request.generated.resumes + (request.resume is not None),
+            resumes=request.generated.resumes + (0 if request.resume is None else 1),
             approximate_because=progress.approximate_because,
             cached_tokens=min(progress.cached_tokens, progress.prompt_tokens),
             is_estimate=progress.is_estimate,
