@@ -47,7 +47,11 @@ KUBERNETES = "needs Kubernetes: tests/kubernetes installs the manifests on an AP
 GPU = "needs a GPU: cli/tests/test_gpus.py runs it on stand-in GPUs"
 SECURED = "needs a cluster that requires certificates: test_security"
 RECORDED = "needs a gateway's records: tests/managing/test_usage.py"
+POSTGRESQL = "needs PostgreSQL and a stopped coordinator: tests/managing/test_database.py makes this move"
 SKIPPED = {
+    "roost database backup move.backup --offline": POSTGRESQL,
+    "roost database restore move.backup --database postgresql://roost:PASSWORD@HOST/roost --yes": POSTGRESQL,
+    "roost init --database postgresql://roost:PASSWORD@HOST/roost": POSTGRESQL,
     "docker compose --profile observe up --build --detach --wait": DOCKER,
     "docker compose up --detach --no-recreate --scale worker=5": DOCKER,
     "docker compose build": DOCKER,
