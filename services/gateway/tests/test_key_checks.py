@@ -31,6 +31,7 @@ class Cluster:
 
     def __init__(self):
         self.listed, self.served, self.now = [OPEN, SECRET, GROUP], "open", 0.0
+        self.stays_empty = False
         self.keys = keys = KeyRing()
         keys.replace([("ada", json.dumps({"models": ["open"], "tokens_per_day": 9}), "{}")])
         self._generations = Generations(self, GatewayMetrics(CollectorRegistry()), GatewayLimits(9, 9.0, 9.0, 0.0), clock=lambda: self.now)
@@ -44,7 +45,7 @@ class Cluster:
     async def generate(self, model, _prompt, **_):
         if model == "made-up":
             raise UnknownModel(model, ["secret"])
-        if self.listed == []:  # the scheduler has held the request until a worker was back
+        if self.listed == [] and not self.stays_empty:  # the scheduler has held the request until a worker was back
             self.listed, self.now = [OPEN, SECRET, GROUP], self.now + 0.1
         yield Scheduled(decision_from_wire(scheduler_pb2.ScheduleResponse()), 1, "")
         yield Accepted("r", "w", None, 0, model=self.served)
@@ -66,6 +67,16 @@ async def test_a_limited_key_works_by_alias_and_group_while_the_coordinator_is_a
     cluster.listed = listed
     with pytest.raises(NotAllowed):
         await cluster.ask("secret", 60)
+
+
+async def test_an_alias_works_on_a_known_worker_although_the_last_list_was_empty():
+    cluster = Cluster()
+    await cluster.ask("talk", 0)
+    cluster.listed, cluster.stays_empty = [], True  # the coordinator restarted, and died again before a worker was back
+    assert await cluster.ask("talk", 60) == "open"
+    cluster.served = "secret"
+    with pytest.raises(NotAllowed):
+        await cluster.ask("talk", 60)
 
 
 async def test_a_limited_key_is_checked_against_the_model_that_the_worker_serves():

@@ -45,7 +45,7 @@ class ModelLimits:
             return
         for max_age_s in (RECENT_S, 0.0):
             await self.directory.update(max_age_s)
-            others = set(self.directory.models_of(name)) - self._allowed(listed)
+            others = set(self.directory.models_of(self.directory.last_known_as(name))) - self._allowed(listed)
             if not others or not (max_age_s or is_final or any(map(self.directory.knows, others))):
                 return
         raise self.rejection(name)

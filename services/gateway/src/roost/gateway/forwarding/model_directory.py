@@ -21,6 +21,7 @@ from roost.service.process.slices import collect_in_slices
 
 REFRESH_S: Final = 5.0
 FIRST_LIST_S: Final = 1.0  # how long a request waits for a new list
+MAX_FORMER_ALIASES: Final = 50_000
 RETRY_FORWARDING_S: Final = 30.0  # after a worker could not forward, as during an upgrade
 
 
@@ -56,6 +57,7 @@ class ModelDirectory:
         self._models: dict[str, DirectoryEntry] = {}
         self._engines: dict[str, str] = {}
         self._aliases: dict[str, str] = {}
+        self._former_aliases: dict[str, str] = {}  # of the models that the list has lost
         self._groups: dict[str, ModelGroup] = {}
         self._listed_at = self._current_at = -math.inf  # when a list was last requested, and when the one in use was
         self._refreshing: asyncio.Task[tuple[ModelSnapshot, ...]] | None = None
@@ -77,7 +79,9 @@ class ModelDirectory:
         self._groups = {model.name: ModelGroup(model.members) for model in listed if model.members}
         self.listed, self._models = listed, {model.name: model for model in listed}
         self._engines = {model.name: model.engine for model in listed}
-        self._aliases = names_by_alias(listed)
+        before, self._aliases = self._former_aliases | self._aliases, names_by_alias(listed)
+        gone = [(alias, name) for alias, name in before.items() if not (self.knows(name) or self.knows(alias) or alias in self._aliases)]
+        self._former_aliases = dict(gone[-MAX_FORMER_ALIASES:])
         for name in self._groups:
             engines = {self._engines.get(member, GROUP) for member in self.models_of(name)}
             self._engines[name] = engines.pop() if len(engines) == 1 else GROUP
@@ -98,6 +102,10 @@ class ModelDirectory:
     def knows(self, name: str) -> bool:
         """Return whether the list has a model or group of exactly this name."""
         return name in self._models
+
+    def last_known_as(self, name: str) -> str:
+        """Return the model that an alias stood for before the list lost both, as a restarted scheduler's does. Else return the name."""
+        return self._former_aliases.get(name, name)
 
     def models_of(self, name: str) -> list[str]:
         """Return the models that may serve a request for a model, alias or group. An unknown name stands for itself."""
