@@ -13,11 +13,11 @@ from roost.cli.output.tables import console_for_stdout, table
 from roost.cli.runner import print_json, print_secret, print_stderr, run
 from roost.cli.subcommands.cluster_entries import Assignments, assigned, show_warnings, show_written, time_text
 from roost.client.admin import AdminClient
-from roost.cluster.config_entries import KEY, TENANT, ConfigEntry
+from roost.cluster.config_entries import KEY, QUOTAS, TENANT, ConfigEntry
 from roost.cluster.errors import InvalidField
 from roost.cluster.names import printable
 from roost.cluster.setting_names import setting_name
-from roost.service.auth.api_keys import QUOTAS, normalized_key
+from roost.service.auth.api_keys import normalized_key
 from roost.service.auth.tenants import OTHERS, TenantLimits, stored_limits
 from roost.service.config.codec import entry_json
 from roost.service.times import parse_time

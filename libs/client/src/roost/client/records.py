@@ -13,11 +13,10 @@ from google.protobuf.message import Message
 
 from roost.client.results import ClusterState
 from roost.client.transport.cluster_caller import ClusterCaller
-from roost.cluster.config_entries import ConfigEntry
+from roost.cluster.config_entries import QUOTAS, ConfigEntry
 from roost.cluster.errors import NotServedHere, RoostError
 from roost.cluster.names import printable
 from roost.cluster.worker_state import Liveness
-from roost.service.auth.api_keys import QUOTAS
 from roost.service.records.queries import GROUPS, periods_of
 from roost.service.times import parse_time
 from roost.v1 import records_pb2 as wire

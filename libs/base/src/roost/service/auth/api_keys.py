@@ -11,7 +11,7 @@ import time
 from collections.abc import Callable, Iterable
 from typing import Any, Final, NamedTuple
 
-from roost.cluster.config_entries import parse_settings
+from roost.cluster.config_entries import QUOTAS, parse_settings
 from roost.cluster.errors import DatabaseUnavailable, InvalidField
 from roost.cluster.models.toml_entries import check_keys, listed_names
 from roost.cluster.names import check_model_name, check_worker_name
@@ -25,7 +25,6 @@ from roost.service.times import future_time, parse_time
 
 KEY_PREFIX: Final = "roost-key-"
 MAX_KEY_MODELS: Final = 1000
-QUOTAS: Final = ("tokens_per_day", "tokens_per_month")
 _SETTINGS: Final = ("role", "tenant", "models", "expires", *QUOTAS)
 
 

@@ -9,12 +9,11 @@ from typing import Any, Final, TypeVar
 
 from roost.client import RoostClient
 from roost.client.records import csv_text, fields_of, stays
-from roost.cluster.config_entries import KEY
+from roost.cluster.config_entries import KEY, QUOTAS
 from roost.cluster.errors import InvalidField
 from roost.cluster.models.toml_entries import check_keys
 from roost.cluster.quantities import parse_count, parse_duration
 from roost.console.admin_relay import AdminCall
-from roost.service.auth.api_keys import QUOTAS
 from roost.service.records.queries import restrict
 from roost.service.times import past_time
 from roost.v1 import records_pb2 as wire
