@@ -147,7 +147,6 @@ def test_a_migrated_stream_resumes_from_the_previous_workers_kv_cache(stack: Sta
 
 def test_with_a_migration_a_crash_and_load_every_panel_and_rule_has_data_and_nothing_fails(stack: Stack) -> None:
     load_between_scrapes(stack)
-    before = stack.value("sum(roost_evictions_total) or vector(0)")
     missing = {query: title for query, title in queries_of(*DASHBOARDS).items() if title not in MAY_BE_EMPTY}
     rules = set(recorded_series())
 
@@ -189,10 +188,8 @@ def test_with_a_migration_a_crash_and_load_every_panel_and_rule_has_data_and_not
         except AssertionError as failure:
             failure.add_note(f"panels without data: {missing}\nrules without data: {rules}")
             raise
-    after = stack.value("sum(roost_evictions_total) or vector(0)")
-    assert before is not None
-    assert after is not None
-    assert after > before, "four models do not fit three budgets of one"
+        # A killed worker's counter starts again from 0.
+        eventually(lambda: stack.value("sum(increase(roost_evictions_total[2m]))") or None, what="an eviction: 4 models share 3 budgets")
 
 
 def test_workers_come_and_go_under_load_and_nothing_fails(stack: Stack) -> None:

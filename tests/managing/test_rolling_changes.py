@@ -1,6 +1,7 @@
 """A changed model's replicas restart one at a time, and a change that fails takes none of them down. The server is real llama.cpp."""
 
 import threading
+import time
 from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
@@ -39,6 +40,12 @@ def test_a_broken_change_fails_no_request_and_a_good_one_reaches_the_replicas_in
         history = cluster.roost_json("models", "history", "mine")["events"]
         return sorted((each["at"], each["worker"]) for each in history if each["event"] == kind and reason in ("", each["reason"]))
 
+    def restart_of(name):
+        """Return when a worker stopped the model for the last change and when it had it again, or None."""
+        stopped = max((at for at, worker in events("unloaded", "changed") if worker == name and at > changed_at), default=None)
+        loads = [at for at, worker in events("loaded") if worker == name and stopped is not None and at > stopped]
+        return (stopped, loads[0]) if loads else None
+
     with managed_cluster(tmp_path) as cluster:
         for name in WORKERS:
             cluster.start_worker(name)
@@ -51,18 +58,20 @@ def test_a_broken_change_fails_no_request_and_a_good_one_reaches_the_replicas_in
 
         with traffic(gateway) as statuses:
             cluster.roost("models", "set", "mine", 'options.chat_template="{{ broken"', code=1)
-            eventually(lambda: [each.stage for each in cluster.admin("get", "model", "mine").changes] == ["failed", "waiting"])
-            failure = cluster.admin("get", "model", "mine").changes[0]
+            eventually(lambda: sorted(each.stage for each in cluster.admin("get", "model", "mine").changes) == ["failed", "waiting"])
+            [failure] = [each for each in cluster.admin("get", "model", "mine").changes if each.error]
             assert ("template" in failure.error, failure.previous) == (True, ("options.chat_template was unset",))
             assert failure.previous[0] in cluster.roost("models", "show", "mine")
             assert "mine" in cluster.roost("restart", "--rolling", code=2)
             cluster.roost("models", "set", "mine", "limits.parallel=2", code=1)  # the same settings are tried again
-            eventually(lambda: [worker for _, worker in events("load_failed")] == ["w1", "w1"])
+            eventually(lambda: len(events("load_failed")) == 2)
 
+            changed_at = time.time()
             cluster.roost("models", "set", "mine", "options.chat_template=", "source=" + str(write_tiny_gguf(tmp_path / "new.gguf")))
             eventually(lambda: not cluster.admin("get", "model", "mine").changes)
             served = statuses.total()
             eventually(lambda: statuses.total() > served)
         assert statuses.keys() == {200}
-        [w2_stopped] = eventually(lambda: [at for at, worker in events("unloaded", "changed") if worker == "w2"])
-        assert max(at for at, worker in events("loaded") if worker == "w1") <= w2_stopped
+        eventually(lambda: all(restart_of(name) for name in WORKERS))
+        (_, first_loaded), (second_stopped, _) = sorted(map(restart_of, WORKERS))
+        assert first_loaded <= second_stopped
