@@ -132,7 +132,31 @@ def test_only_a_default_worker_confines_an_entry(take):
 def test_a_preset_runs_the_workers_own_program_with_its_listed_flags(take, preset):
     args = [word for flag in PRESETS[preset].data_flags.split() for word in ((flag[:-1], "1") if flag.endswith("=") else (flag,))]
     command = template_of(take({"preset": preset, "source": "path:inside.gguf", "args": args})).command
-    assert (command[0], list(command[-len(args) :])) == ("/opt/server", args)
+    passed = [word for word in args if word not in PRESETS[preset].retired_flags]
+    assert (command[0], list(command[-len(passed) :])) == ("/opt/server", passed)
+
+
+@pytest.mark.parametrize(
+    ("preset", "args", "passed"),
+    [
+        ("llama.cpp", ["--cache-type-k=q8_0", "-ub=256", "-cmoe"], ["--cache-type-k", "q8_0", "-ub", "256", "-cmoe"]),
+        ("llama.cpp", ["--reasoning-budget=-1", "--load-mode", "dio"], ["--reasoning-budget", "-1", "--load-mode", "dio"]),
+        ("whisper.cpp", ["--language=de"], ["--language", "de"]),
+        ("vllm", ["--dtype=half"], ["--dtype=half"]),
+    ],
+)
+def test_a_joined_value_is_split_for_a_server_that_rejects_it(take, preset, args, passed):
+    command = template_of(take({"preset": preset, "source": "path:inside.gguf", "args": args})).command
+    assert list(command[-len(passed) :]) == passed
+
+
+def test_a_retired_flag_becomes_variables_unless_the_command_is_the_entrys_own(take):
+    entry = {"preset": "llama.cpp", "source": "path:inside.gguf", "args": ["--no-mmap", "--temp=0"]}
+    line = template_of(take(entry))
+    assert "--no-mmap" not in line.command
+    assert (line.env["LLAMA_ARG_NO_MMAP"], line.env["LLAMA_ARG_LOAD_MODE"]) == ("1", "none")
+    own = template_of(take({**entry, "command": ["wrapper", "{port}"]}, cluster_models="trusted"))
+    assert own.command[-2:] == ("--no-mmap", "--temp=0")
 
 
 def test_mere_data_is_taken(take, tmp_path):

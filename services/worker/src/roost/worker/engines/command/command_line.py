@@ -43,6 +43,7 @@ _AMD_VARIABLES: Final = ("HIP_VISIBLE_DEVICES", "CUDA_VISIBLE_DEVICES")
 _SLOT_FLAGS: Final = frozenset(
     {"--slot-save-path", "--parallel", "-np", "--kv-unified", "-kvu", "--embedding", "--embeddings", "--reranking", "--rerank"}
 )
+_JOINED_VALUE: Final = re.compile(r"--?[a-z][\w-]*=")
 _BATCH_FLAG: Final = re.compile(r" (?:--max[-_]num[-_]seqs|--max-running-requests)[ =](\d{1,9})(?= |$)")  # vLLM's and SGLang's
 _COPIES_FLAG: Final = re.compile(r" (?:--data[-_]parallel[-_]size|--dp-size|-dp)[ =]")  # each copy has a batch of its own
 
@@ -161,7 +162,8 @@ def template_of(spec: ModelSpec) -> CommandLine:
     )
     parts = (preset.command.replace("{file}", file), _default_args(spec), context_args, gpu_args, sleep_args, lora_args, slot_args)
     preset_words = " ".join(parts).split()
-    command = [*(spec.command or preset_words), *spec.args]
+    args, args_env = _adapt_args(spec)
+    command = [*(spec.command or preset_words), *args]
     if "program" in options:
         command[:1] = [str(options["program"])]
     env = {key.removeprefix(_ENV): _as_text(value) for key, value in options.items() if key.startswith(_ENV)}
@@ -172,10 +174,28 @@ def template_of(spec: ModelSpec) -> CommandLine:
     return CommandLine(
         tuple(command),
         spec.stop_command,
-        {**_gpu_environment(spec, env), **preset.env, **sleep_env, **dict(lora_env), **env},
+        {**_gpu_environment(spec, env), **preset.env, **sleep_env, **dict(lora_env), **args_env, **env},
         str(ready_path),
         str(served_name),
     )
+
+
+def _adapt_args(spec: ModelSpec) -> tuple[list[str], dict[str, str]]:
+    """Return the entry's `args` as the preset's server accepts them, and the variables that replace retired flags.
+
+    An entry's own command gets them unchanged: it may be a wrapper with another syntax, or a container that sees no variables.
+    """
+    preset = NO_PRESET if spec.command else preset_of(spec)
+    words: list[str] = []
+    env: dict[str, str] = {}
+    for word in spec.args:
+        if word in preset.retired_flags:
+            env |= preset.retired_flags[word]
+        elif preset.needs_separate_values and _JOINED_VALUE.match(word):
+            words += word.split("=", 1)
+        else:
+            words.append(word)
+    return words, env
 
 
 def _gpu_environment(spec: ModelSpec, own: Mapping[str, str]) -> dict[str, str]:

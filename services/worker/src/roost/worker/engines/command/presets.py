@@ -53,6 +53,8 @@ class Preset:
     - `needs_gguf`: a hub repository is converted to GGUF. Other servers get the repository's name and download it themselves.
     - `start_s`: the typical seconds from launch until ready, without reading the weights. A measured load time replaces the estimate.
     - `data_flags`: the flags that a distributed entry may have in `args`. One that ends with = takes a value. None may name a file or code.
+    - `needs_separate_values`: the server rejects `--flag=value`, so it gets such an argument as 2 words.
+    - `retired_flags`: flags that only older versions accept, each with the variables that replace it in both old and new versions.
     - `runs_model_code`: the server imports code that a model's files name, with no flag to prevent it. No distributed entry is mere data.
     - `probe`: the program that shows that the server is installed, if it is not the command's.
     - `install`: how to get the program, for the error when it is missing.
@@ -81,6 +83,8 @@ class Preset:
     needs_gguf: bool = False
     start_s: float = 1.0
     data_flags: str = ""
+    needs_separate_values: bool = False
+    retired_flags: Mapping[str, Mapping[str, str]] = field(default_factory=dict)
     runs_model_code: bool = False
     probe: str = ""
     install: str = "install it"
@@ -103,7 +107,10 @@ PRESETS: Final[Mapping[str, Preset]] = {
         start_s=1.0,  # a whole load of an 8-bit model takes under 3 s in ggml-org/llama.cpp#8323
         data_flags="--batch-size= --ubatch-size= --cache-type-k= --cache-type-v= --flash-attn= --ctx-checkpoints= --n-cpu-moe= --cpu-moe "
         "--embeddings --reranking --pooling= --reasoning-format= --reasoning-budget= --rope-scaling= --rope-scale= --swa-full --no-mmap "
-        "--temp= --top-k= --top-p= --min-p= --repeat-penalty= --presence-penalty=",
+        "--temp= --top-k= --top-p= --min-p= --repeat-penalty= --presence-penalty= --load-mode= "
+        "-b= -ub= -ctk= -ctv= -fa= -ctxcp= -ncmoe= -cmoe -lm=",
+        needs_separate_values=True,
+        retired_flags={"--no-mmap": {"LLAMA_ARG_NO_MMAP": "1", "LLAMA_ARG_LOAD_MODE": "none"}},
         install="install llama.cpp",
     ),
     "sglang": Preset(
@@ -179,6 +186,7 @@ PRESETS: Final[Mapping[str, Preset]] = {
         parallel=1,
         start_s=0.5,  # loading 464 MB takes 0.3 s in all in ggml-org/whisper.cpp#456; the rest is for the process and its first probe
         data_flags="--language= --beam-size= --translate",
+        needs_separate_values=True,
         install="install whisper.cpp",
     ),
 }
