@@ -2,6 +2,7 @@
 
 import pytest
 
+from roost.worker.engines.gguf.cache_layout import layer_caches
 from roost.worker.engines.gguf.header import Array, Header
 from roost.worker.engines.gguf.memory import estimate_server_memory, kv_cache_bytes, saved_state_bytes
 
@@ -39,7 +40,7 @@ def header(architecture, blocks, keys):
         (
             "gemma4",
             4,
-            {"attention.sliding_window_pattern": [True, False] * 2, "attention.shared_kv_layers": 2}
+            {"attention.sliding_window_pattern": [True, False] * 2, "attention.shared_kv_layers": 2, "attention.sliding_window": 512}
             | {"attention.key_length_swa": 128, "attention.value_length_swa": 128},
             LAYER + LAYER // 2,
         ),
@@ -47,6 +48,54 @@ def header(architecture, blocks, keys):
 )
 def test_only_layers_with_a_cache_of_their_own_count(architecture, blocks, keys, expected):
     assert kv_cache_bytes(header(architecture, blocks, keys), TOKENS) == expected
+
+
+SMALL = {"embedding_length": 128, "attention.head_count": 2, "attention.head_count_kv": 2}
+SMALL |= {"attention.key_length": 64, "attention.value_length": 64}
+WINDOW = {"attention.sliding_window": 1024}
+INDEXER = {"attention.indexer.key_length": 128}
+SPARSE = INDEXER | {"attention.head_count": 1, "attention.head_count_kv": 1, "attention.key_length": 576}
+SPARSE |= {"attention.key_length_mla": 192, "attention.value_length_mla": 128}
+COMPRESSED = INDEXER | {"attention.head_count_kv": 1, "attention.key_length": 512, "attention.sliding_window": 128}
+COMPRESSED |= {"attention.compress_ratios": [0, 0, 4, 128, 4, 128, 4, 128, 4]}
+
+
+@pytest.mark.parametrize(
+    ("architecture", "keys", "logged_mib"),
+    [
+        *((name, WINDOW, 21.25) for name in ("afmoe", "cohere2", "exaone-moe", "mellum", "muse-glimmer", "olmo2")),
+        *((name, WINDOW, 28.5) for name in ("cohere2moe", "laguna")),
+        *((name, WINDOW, 72) for name in ("exaone4", "phi3")),
+        *((name, {}, 72) for name in ("laguna", "plamo3", "smallthinker")),
+        ("exaone4", {"block_count": 64}, 236),
+        ("exaone4", WINDOW | {"attention.sliding_window_pattern": [True, False, True] * 3}, 72),
+        ("gemma2", {}, 43.25),
+        ("laguna", WINDOW | {"attention.sliding_window_pattern": 2}, 43),
+        ("lfm2", WINDOW | {"attention.head_count_kv": [0, 2, 0] * 3, "shortconv.l_cache": 3}, 2.26),
+        ("llama4", {}, 45.75),
+        ("llama4", {"attention.sliding_window": 0}, 72),
+        ("plamo3", WINDOW, 14),
+        ("smallthinker", WINDOW, 37.5),
+        ("minimax-01", {}, 8.25),
+        ("nanbeige", {"num_loops": 3}, 216),
+        ("deepseek32", SPARSE, 198),
+        ("glm-dsa", SPARSE, 198),
+        ("glm-dsa", SPARSE | {"attention.indexer.types": [True, False, False] * 3}, 174),
+        ("glm-dsa", SPARSE | {"context_length": 2**20}, 178),
+        ("minimax-m3", INDEXER | {"leading_dense_block_count": 1}, 120),
+        ("qwen4exp", INDEXER | SSM | {"ssm.inner_size": 256, "ssm.group_count": 2}, 32.94),
+    ],
+)
+def test_a_cache_has_the_size_that_llama_cpp_logs(architecture, keys, logged_mib):
+    """The sizes are those of the buffers that xllamacpp 2026.10.11549 allocates for these headers."""
+    model = header(architecture, 9, SMALL | keys)
+    assert kv_cache_bytes(model, TOKENS, window_batch=512) / 2**20 == pytest.approx(logged_mib, abs=0.01)
+
+
+def test_deepseek_v4_keeps_compressed_keys_and_a_state_that_needs_checkpoints():
+    model = header("deepseek4", 9, COMPRESSED)
+    assert kv_cache_bytes(model, 32_768, window_batch=512) / 2**20 == pytest.approx(49.31, abs=0.01)  # as logged
+    assert [(layer.keys, layer.state > 0) for layer in layer_caches(model)[1:4]] == [(0, True), (160, True), (4, True)]
 
 
 def test_a_sliding_window_saves_memory_only_if_the_server_drops_older_tokens():

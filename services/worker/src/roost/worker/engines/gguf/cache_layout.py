@@ -3,6 +3,8 @@
 - An attention layer keeps a key and a value for each token. With latent attention (MLA), it keeps only the key.
 - A sliding-window layer needs only its window of tokens, and may have heads of another size.
 - A recurrent layer keeps a state of fixed size. Hybrid models mix such layers with attention layers.
+- With sparse attention, a layer's indexer keeps one more key for each token.
+- A looped model runs each layer several times, with a cache for each pass.
 - The last layers keep nothing if they share an earlier layer's cache, or only predict further tokens (MTP).
 
 A recurrent state cannot be rolled back, nor can a window that has moved on. A chat's next prompt seldom repeats the previous response
@@ -23,9 +25,50 @@ CHECKPOINT_SPACING: Final = 2**30  # tokens between any further ones, which woul
 MAX_LAYERS: Final = 8192  # bounds the work for a corrupt header
 _RECURRENT: Final = frozenset({"mamba", "mamba2", "rwkv6", "rwkv6qwen2", "rwkv7", "arwkv7"})
 _BOTH_IN_EACH_LAYER: Final = frozenset({"falcon-h1"})
-# Every Nth layer has full attention, unless the header says otherwise. The others are recurrent, or have a sliding window.
-_ATTENTION_INTERVALS: Final = {"qwen3next": 4, "qwen35": 4, "qwen35moe": 4}
-_WINDOW_INTERVALS: Final = {"cohere2": 4, "gemma2": 2, "gemma3": 6, "gemma3n": 5, "gpt-oss": 2, "olmo2": 4}
+# Every Nth layer has attention, unless the header says otherwise. The others are recurrent.
+_ATTENTION_INTERVALS: Final = {"minimax-01": 8, "qwen3next": 4, "qwen35": 4, "qwen35moe": 4, "qwen4exp": 4}
+_INDEXER_KEYS: Final = {"glm5-next": 3, "qwen4exp": 2}  # per token, for indexers that also keep pooled keys
+_GLM_SHARED_INDEXER_CONTEXT: Final = 2**20  # GLM 5.2 shares indexers between layers. Its early files differ only by this context length.
+_EXAONE4_WINDOW_LAYERS: Final = 64  # only the 32B model has windows
+_INDEXED_RATIO: Final = 4  # the compression ratio of the DeepSeek V4 layers that have an indexer
+_BATCH_CELLS: Final = 640  # kept beyond DeepSeek V4's window: llama.cpp's default batch of 512 tokens, and padding
+
+
+@dataclass(frozen=True, slots=True)
+class _WindowPattern:
+    """Which layers of an architecture have a sliding window, as far as its header does not say.
+
+    - `interval`: one layer in this many has full attention; 0 for none. It is the last of each group, unless `starts_full`.
+    - `default_tokens`: the window if the header states none.
+    - `fixed_tokens`: replaces any window that the header states, except 0.
+    """
+
+    interval: int = 1
+    starts_full: bool = False
+    default_tokens: int = 0
+    fixed_tokens: int = 0
+
+
+# Architectures such as gemma4, mimo2 and step35 need no row, because their headers always mark each layer.
+_WINDOW_PATTERNS: Final = {
+    "afmoe": _WindowPattern(4),
+    "cohere2": _WindowPattern(4),
+    "cohere2moe": _WindowPattern(4, starts_full=True),
+    "exaone-moe": _WindowPattern(4),
+    "exaone4": _WindowPattern(4, default_tokens=4096),
+    "gemma2": _WindowPattern(2, default_tokens=4096),
+    "gemma3": _WindowPattern(6),
+    "gemma3n": _WindowPattern(5),
+    "gpt-oss": _WindowPattern(2),
+    "laguna": _WindowPattern(4, starts_full=True),
+    "lfm2": _WindowPattern(0),
+    "llama4": _WindowPattern(4, default_tokens=8192, fixed_tokens=8192),
+    "mellum": _WindowPattern(4),
+    "muse-glimmer": _WindowPattern(4),
+    "olmo2": _WindowPattern(4),
+    "plamo3": _WindowPattern(8),
+    "smallthinker": _WindowPattern(4, starts_full=True, fixed_tokens=4096),
+}
 
 
 @dataclass(frozen=True, slots=True)
@@ -46,23 +89,40 @@ def layer_caches(header: Header) -> list[LayerCache]:
     heads = max(1, get("attention.head_count"))
     kv_heads = kv_heads or (get("attention.head_count_kv", heads),) * count
     key, value = (get(f"attention.{name}_length", get("embedding_length") // heads) for name in ("key", "value"))
+    if architecture == "deepseek4":
+        return [_compressed_layer(header, key, ratio) for ratio in header.get_ints("attention.compress_ratios")[: max(0, count)]]
     is_latent = bool(get("attention.key_length_mla") and get("attention.value_length_mla"))
-    recurrent, sliding = _recurrent_layers(header, architecture, kv_heads), _sliding_layers(header, architecture, len(kv_heads))
-    state, layers = _state_size(header), []
+    recurrent, windows = _recurrent_layers(header, architecture, kv_heads), _windows(header, architecture, count)
+    indexed, loops = _indexed_layers(header, architecture, count), max(1, get("num_loops"))
+    indexer_keys = get("attention.indexer.key_length") * _INDEXER_KEYS.get(architecture, 1)
+    indexer_values = value if architecture == "minimax-m3" else 0  # allocated, though never used
+    state, layers = heads * key * key if architecture == "minimax-01" else _state_size(header), []
     for at in range(min(count, len(kv_heads))):
-        own_heads = 0 if recurrent[at] else kv_heads[at]
+        if recurrent[at]:
+            layers.append(LayerCache(keys=0, values=0, window=0, state=state))
+            continue
         own_key, own_value = (
-            (get("attention.key_length_swa", key), get("attention.value_length_swa", value)) if sliding[at] else (key, value)
+            (get("attention.key_length_swa", key), get("attention.value_length_swa", value)) if windows[at] else (key, value)
         )
-        layers.append(
-            LayerCache(
-                keys=own_heads * own_key,
-                values=0 if is_latent else own_heads * own_value,
-                window=get("attention.sliding_window") if sliding[at] else 0,
-                state=state if recurrent[at] or architecture in _BOTH_IN_EACH_LAYER else 0,
-            )
-        )
+        keys, values = kv_heads[at] * own_key, 0 if is_latent else kv_heads[at] * own_value
+        if indexed[at]:
+            keys, values = keys + indexer_keys, values + indexer_values
+        layers.append(LayerCache(loops * keys, loops * values, windows[at], state if architecture in _BOTH_IN_EACH_LAYER else 0))
     return layers
+
+
+def _compressed_layer(header: Header, key: int, ratio: int) -> LayerCache:
+    """Return what a DeepSeek V4 layer keeps: one key for every `ratio` tokens (none if that is 0), and the keys of its window.
+
+    The window counts as state, because it has a fixed size and is part of each checkpoint. It is counted as float16, which is
+    half a number of state, and never in full: `--swa-full` takes more memory, and gains nothing for this model.
+    """
+    window_state = (header.get_int("attention.sliding_window") + _BATCH_CELLS) * key // 2
+    if ratio == _INDEXED_RATIO:
+        key += header.get_int("attention.indexer.key_length")
+    overlap = 2 if ratio == _INDEXED_RATIO else 1  # doubles both the tokens that await compression and their width
+    compressor_state = 2 * (overlap * ratio) * (overlap * key)  # inputs and their scores
+    return LayerCache(keys=key // ratio if ratio else 0, values=0, window=0, state=window_state + compressor_state)
 
 
 def _recurrent_layers(header: Header, architecture: str, kv_heads: Sequence[int]) -> list[bool]:
@@ -77,12 +137,29 @@ def _recurrent_layers(header: Header, architecture: str, kv_heads: Sequence[int]
     return [not heads and not skipped for heads, skipped in zip(kv_heads, only_feeds_forward, strict=True)]
 
 
-def _sliding_layers(header: Header, architecture: str, count: int) -> list[bool]:
-    """Return which layers have a sliding window. If the pattern is unknown, none has, which errs towards more memory."""
+def _windows(header: Header, architecture: str, count: int) -> list[int]:
+    """Return each layer's sliding window, or 0. If the pattern is unknown, no layer has one, which errs towards more memory."""
+    pattern = _WINDOW_PATTERNS.get(architecture, _WindowPattern())
+    tokens = header.get_int("attention.sliding_window", pattern.default_tokens)
+    if not tokens or (architecture == "exaone4" and count != _EXAONE4_WINDOW_LAYERS):
+        return [0] * count
     if marked := header.get_ints("attention.sliding_window_pattern"):
+        sliding = _flags(marked, count)
+    elif interval := header.get_int("attention.sliding_window_pattern", pattern.interval):
+        sliding = [at % interval != 0 for at in range(count)] if pattern.starts_full else _all_but_every(interval, count)
+    else:
+        sliding = [True] * count
+    return [(pattern.fixed_tokens or tokens) if slides else 0 for slides in sliding]
+
+
+def _indexed_layers(header: Header, architecture: str, count: int) -> list[bool]:
+    """Return which layers have an indexer of their own, if the model has sparse attention."""
+    if marked := header.get_ints("attention.indexer.types"):
         return _flags(marked, count)
-    interval = header.get_int("attention.sliding_window_pattern", _WINDOW_INTERVALS.get(architecture, 0))
-    return _all_but_every(max(1, interval), count)
+    if architecture == "glm-dsa" and header.get_int("context_length") >= _GLM_SHARED_INDEXER_CONTEXT:
+        return [at in (0, 1) or (at - 2) % 4 == 0 for at in range(count)]
+    first = header.get_int("leading_dense_block_count") if architecture == "minimax-m3" else 0
+    return [at >= first for at in range(count)]
 
 
 def _flags(marked: Sequence[int], count: int) -> list[bool]:
