@@ -33,6 +33,12 @@ class LlamaShape:
     rope_divisors: tuple[float, ...]
     is_tied: bool
 
+    @property
+    def converted_bytes(self) -> int:
+        """The size of the matrices after the conversion to Q8_0, which stores 32 weights in 34 bytes."""
+        layer = 2 * self.head_width * (self.heads + self.key_heads) + 3 * self.inner_width
+        return self.width * (self.layers * layer + self.vocabulary * (1 if self.is_tied else 2)) * 34 // 32
+
 
 def llama_shape(config: Table) -> LlamaShape:
     """Parse a config.json. Raises UnsupportedModel if it is incomplete or not an unquantized Llama model."""

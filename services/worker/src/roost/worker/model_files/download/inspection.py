@@ -1,13 +1,16 @@
-"""Read a model's size and context length from its source, without downloading its weights."""
+"""Read a model's size, context length and architecture from its source, without downloading its weights."""
 
 from __future__ import annotations
 
 import asyncio
 import json
+import os
 import re
+import ssl
 import tempfile
 from collections.abc import Awaitable, Callable, Mapping
 from contextlib import suppress
+from functools import lru_cache
 from pathlib import Path
 from typing import Final
 from urllib.parse import quote
@@ -15,17 +18,28 @@ from urllib.parse import quote
 import httpx
 
 from roost.cluster.errors import message_of
+from roost.cluster.model_spec import MAX_CONTEXT_TOKENS
 from roost.cluster.models.sources import file_name, hub_file, is_hub_repository
+from roost.cluster.names import printable
 from roost.cluster.redaction import without_secrets
-from roost.cluster.values import table
-from roost.worker.engines.gguf.header import MAGIC, BadGguf, read_shape, shards_of
-from roost.worker.model_files.download.hub_weights import INDEX
+from roost.cluster.values import Table, table
+from roost.worker.engines.gguf.header import MAGIC, BadGguf, Header, later_shard_number, read_shape, shards_of
+from roost.worker.model_files.convert.llama_shape import llama_shape
+from roost.worker.model_files.convert.model_config import UnsupportedModel
+from roost.worker.model_files.convert.pre_tokenizer import pre_tokenizer
 from roost.worker.redirects import RedirectRefused, async_redirect_hooks
 
 HEAD_BYTES: Final = 2 * 1024 * 1024  # has a GGUF file's dimensions, which come before its vocabulary
 TIMEOUT_S: Final = 10.0
-_CONTEXT_KEYS: Final = ("max_position_embeddings", "n_positions", "max_sequence_length", "seq_length")
+MAX_NAME: Final = 64  # characters of an architecture or a data type
+_CONTEXT_KEYS: Final = (
+    "max_position_embeddings", "n_positions", "max_seq_len", "seq_length", "model_max_length", "max_target_positions",
+    "max_sequence_length", "max_seq_length", "seq_len",
+)  # fmt: skip
+_SCALED_ROPE: Final = ("su", "longrope", "llama3", "yarn", "deepseek_yarn", "deepseek_llama_scaling")  # the stated length has the factor
+_VOCABULARY: Final = re.compile(rb',\s*"vocab"\s*:')
 
+Details = dict[str, int | str]
 ReadStart = Callable[[str, int], Awaitable[tuple[bytes, int]]]
 """Given a file's source and a number of bytes, returns at least that much of its start, and its size (0: unknown). Raises Uninspected."""
 
@@ -38,44 +52,101 @@ class Uninspected(Exception):
         self.is_invalid = is_invalid
 
 
-async def inspect_source(source: str, read: ReadStart) -> dict[str, int]:
-    """Return a model's `size_bytes` and `context_tokens`, either of which may be 0. Raises Uninspected."""
-    if is_hub_repository(source):
-        return await _inspect_repository(source, read)
+async def inspect_source(source: str, read: ReadStart) -> Details:
+    """Return a model's details, without those that are unknown. Raises Uninspected.
+
+    - `size_bytes`, `context_tokens`: the size of its weights, and the context that it was trained for.
+    - `architecture`: of a GGUF file.
+    - `dtype`: of a repository's weights.
+    - `converted_bytes` or `unconvertible`: a repository's size as a GGUF file, or why it cannot become one, as a verb phrase.
+    """
+    found = await (_inspect_repository if is_hub_repository(source) else _inspect_file)(source, read)
+    return {key: value for key, value in found.items() if value}
+
+
+async def _inspect_file(source: str, read: ReadStart) -> Details:
     name = file_name(source)
+    if shard := later_shard_number(Path(name)):
+        raise Uninspected(f"{name} is part {shard} of a model; name its first part", is_invalid=True)
     start, size_bytes = await read(source, HEAD_BYTES)
-    for shard in shards_of(Path(name))[1:]:
+    for part in shards_of(Path(name))[1:]:
         if size_bytes:  # otherwise the total is unknown
-            size_bytes += (await read(source.replace(name, shard.name), 1))[1]
+            size_bytes += (await read(source.replace(name, part.name), 1))[1]
     if name.endswith(".gguf") and not start.startswith(MAGIC):
         raise Uninspected(f"{name} is not a GGUF file", is_invalid=True)
-    return {"size_bytes": size_bytes, "context_tokens": await asyncio.to_thread(_context_of, start)}
+    header = await asyncio.to_thread(_shape_of, start)
+    architecture = str(header.metadata.get("general.architecture", ""))[:MAX_NAME]
+    return {"size_bytes": size_bytes, "context_tokens": header.get_int("context_length"), "architecture": architecture}
 
 
-def _context_of(start: bytes) -> int:
+def _shape_of(start: bytes) -> Header:
     with tempfile.NamedTemporaryFile() as file, suppress(BadGguf, OSError):
         file.write(start)
         file.flush()
-        return read_shape(Path(file.name)).get_int("context_length")
-    return 0
+        return read_shape(Path(file.name))
+    return Header({})
 
 
-async def _inspect_repository(source: str, read: ReadStart) -> dict[str, int]:
+async def _inspect_repository(source: str, read: ReadStart) -> Details:
     try:
         config = _json((await read(f"{source}/config.json", HEAD_BYTES))[0])
     except Uninspected as error:
         with suppress(Uninspected):  # Mistral's own format
-            await read(f"{source}/params.json", 1)
-            return {}
+            config = _json((await read(f"{source}/params.json", HEAD_BYTES))[0])
+            size_bytes = await _weights_bytes(source, "consolidated.safetensors", read) or 0
+            return {"size_bytes": size_bytes, "context_tokens": _context_of(config), "unconvertible": "has no config.json"}
         raise Uninspected(f"{error}. For a GGUF repository, name the file: {source}/FILE.gguf", is_invalid=error.is_invalid) from error
-    size_bytes = 0
-    with suppress(Uninspected):
-        size_bytes = (await read(f"{source}/model.safetensors", 1))[1]
-    with suppress(Uninspected):
-        found = None if size_bytes else re.search(rb'"total_size":\s*(\d{1,18})', (await read(f"{source}/{INDEX}", 1000))[0])
-        size_bytes = int(found[1]) if found else size_bytes
-    config = {**table(config.get("text_config")), **config}
-    return {"size_bytes": size_bytes, "context_tokens": next((each for key in _CONTEXT_KEYS if type(each := config.get(key)) is int), 0)}
+    safetensors_bytes = await _weights_bytes(source, "model.safetensors", read)
+    dtype = config.get("dtype") or config.get("torch_dtype")
+    found: Details = {
+        "size_bytes": safetensors_bytes or await _weights_bytes(source, "pytorch_model.bin", read) or 0,
+        "context_tokens": _context_of(table(config.get("text_config"))) or _context_of(config),
+        "dtype": dtype if isinstance(dtype, str) and dtype.isidentifier() and len(dtype) <= MAX_NAME else "",
+    }
+    try:
+        shape = llama_shape(config)
+        await _check_tokenizer(source, read)
+    except UnsupportedModel as error:
+        return found | {"unconvertible": printable(str(error))}
+    return found | (
+        {"unconvertible": "has no safetensors weights"} if safetensors_bytes is None else {"converted_bytes": shape.converted_bytes}
+    )
+
+
+async def _weights_bytes(source: str, name: str, read: ReadStart) -> int | None:
+    """Return the size of a weights file or of its shards: 0 if that is unknown, and None if the repository has neither."""
+    try:
+        return (await read(f"{source}/{name}", 1))[1]
+    except Uninspected as error:
+        is_missing = error.is_invalid
+    try:
+        found = re.search(rb'"total_size":\s*(\d{1,18})', (await read(f"{source}/{name}.index.json", 1000))[0])
+    except Uninspected as error:
+        return None if is_missing and error.is_invalid else 0
+    return int(found[1]) if found else 0
+
+
+def _context_of(config: Table) -> int:
+    """Return the context length by vLLM's rule: `model_max_length`, or else the smallest of the other keys, times a RoPE factor."""
+    stated = {key: value for key in _CONTEXT_KEYS if type(value := config.get(key)) is int and 0 < value <= MAX_CONTEXT_TOKENS}
+    tokens = stated.get("model_max_length") or min(stated.values(), default=0)
+    rope = table(config.get("rope_parameters")) or table(config.get("rope_scaling"))
+    factor = rope.get("factor")
+    is_scaled = rope.get("rope_type", rope.get("type")) in _SCALED_ROPE or "gemma3" in str(config.get("model_type"))
+    return int(tokens * factor) if not is_scaled and isinstance(factor, int | float) and 1 < factor < MAX_CONTEXT_TOKENS else tokens
+
+
+async def _check_tokenizer(source: str, read: ReadStart) -> None:
+    """Raise UnsupportedModel if the start of the tokenizer, which has everything but its vocabulary, rules out a conversion."""
+    try:
+        start = (await read(f"{source}/tokenizer.json", HEAD_BYTES))[0]
+    except Uninspected as error:
+        if error.is_invalid:
+            raise UnsupportedModel("has no tokenizer.json") from error
+        return
+    tokenizer = _json(start) or _json(_VOCABULARY.split(start, maxsplit=1)[0] + b"}}")
+    if {"model", "pre_tokenizer"} <= tokenizer.keys():  # otherwise its keys are in an unusual order
+        pre_tokenizer(tokenizer)
 
 
 def _json(content: bytes) -> Mapping[str, object]:
@@ -95,23 +166,31 @@ async def read_from_web(environment: Mapping[str, str], source: str, count: int,
             headers["Authorization"] = f"Bearer {token}"
     try:
         hooks = async_redirect_hooks(url, is_confined=is_confined)
+        tls = await asyncio.to_thread(_tls_context, os.environ.get("SSL_CERT_FILE"), os.environ.get("SSL_CERT_DIR"))
         async with (
-            httpx.AsyncClient(follow_redirects=True, timeout=TIMEOUT_S, event_hooks={"request": hooks}) as client,
+            httpx.AsyncClient(follow_redirects=True, timeout=TIMEOUT_S, verify=tls, event_hooks={"request": hooks}) as client,
             client.stream("GET", url, headers=headers) as response,
         ):
             if (status := response.status_code) in (401, 403, 404):
                 why = "does not exist" if status == 404 else "does not exist, or needs a token (the workers' HF_TOKEN)"
                 raise Uninspected(f"{source} {why}", is_invalid=True)
-            start = b""
+            start = bytearray()
             async for block in response.raise_for_status().aiter_bytes():
-                if len(start := start + block) >= count:
+                start += block
+                if len(start) >= count:
                     break
             size = response.headers.get("content-range", "").rpartition("/")[2] or response.headers.get("content-length", "")
-            return start, int(size) if size.isdecimal() else 0
+            return bytes(start), int(size) if size.isdecimal() else 0
     except RedirectRefused as error:
         raise Uninspected(f"{source} cannot be read: {error}") from error
     except (httpx.HTTPError, httpx.InvalidURL, OSError, UnicodeError) as error:
         raise Uninspected(f"{source} cannot be reached: {message_of(error)}") from error
+
+
+@lru_cache(maxsize=1)
+def _tls_context(*_variables: str | None) -> ssl.SSLContext:
+    """Load the trusted certificates once for all of a model's files, since that takes tens of milliseconds."""
+    return httpx.create_ssl_context()
 
 
 def _hub_token(environment: Mapping[str, str]) -> str:
