@@ -21,6 +21,7 @@ from roost.v1 import (
     inference_pb2_grpc,
     open_inference_pb2,
     open_inference_pb2_grpc,
+    worker_pb2,
 )
 
 pytestmark = [pytest.mark.slow, needs_xllamacpp, pytest.mark.xdist_group("api keys")]
@@ -69,6 +70,26 @@ def test_a_limited_key_reaches_only_its_model_over_http(cluster, path):
 
     assert {model: status(model) for model in FORBIDDEN} == dict.fromkeys(FORBIDDEN, 403)
     assert [status(model) for model in ("mine", "mine-alias", "own")] == [200] * 3
+
+
+def test_keep_alive_0_frees_a_model_only_when_every_key_is_done_with_it(cluster):
+    def send(gateway, key, model, **fields):
+        body = {"model": model, "stream": False, "options": {"num_predict": 1}, **fields}
+        return gateway.request("POST", "/api/generate", key, json=body).status_code
+
+    def is_loaded():
+        with cluster.processes.worker("w") as worker:
+            resident = worker.ListModels(worker_pb2.ListModelsRequest(), timeout=HANG_TIMEOUT_S).resident
+        return any(model.name == "shared" for model in resident)
+
+    (first, second), other = cluster.gateways, cluster.roost("api-keys", "create", "neighbour").strip()
+    cluster.admin("put", "model", "shared", SIMULATED | {"aliases": ["shared-alias"], "cold_start_worth_s": 86_400})
+    cluster.admin("put", "group", "sharing", {"models": ["shared-alias"]})
+    eventually(lambda: send(first, other, "shared", prompt="a") == 200)
+    eventually(lambda: send(second, cluster.operator, "shared-alias", prompt="a", keep_alive=0) == 200)
+    assert [send(first, cluster.key, model, keep_alive=0) for model in ("shared", "sharing", "absent")] == [403] * 3
+    assert is_loaded()
+    eventually(lambda: send(second, other, "sharing", keep_alive=0) == 200 and not is_loaded())
 
 
 @pytest.mark.e2e

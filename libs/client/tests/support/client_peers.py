@@ -134,7 +134,7 @@ class StandInWorker(UnimplementedRpcs, WorkerServicer):
     async def GetState(self, request: worker_pb2.GetStateRequest, context: Context) -> worker_pb2.GetStateResponse:
         return worker_pb2.GetStateResponse(fingerprints=self.fingerprints)
 
-    LoadModel = UnloadModel = ListModels = Drain = UnimplementedRpcs.unimplemented_unary
+    LoadModel = UnloadModel = ExpireModel = ListModels = Drain = UnimplementedRpcs.unimplemented_unary
 
     async def GetLogs(self, request: worker_pb2.GetLogsRequest, context: Context) -> AsyncIterator[Never]:
         yield await self.unimplemented_unary(request, context)

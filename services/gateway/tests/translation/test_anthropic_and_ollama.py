@@ -1,5 +1,6 @@
 """The anthropic and ollama SDKs through a real gateway, coordinator and worker, in front of a stand-in model server."""
 
+import asyncio
 import json
 import ssl
 import threading
@@ -300,7 +301,6 @@ async def test_both_sdks_work_on_a_built_in_engine(claude, llama, is_stream):
         ("/api/chat", {"messages": [{"role": "user", "content": 1}]}, "messages[0].content"),
         ("/api/chat", {"options": {"num_predict": "all"}}, "options.num_predict"),
         ("/api/chat", {"format": "yaml"}, "format"),
-        ("/api/chat", {"messages": [], "keep_alive": 0}, "keep_alive"),
         ("/api/generate", {"prompt": "a", "context": [1]}, "context"),
         ("/api/generate", {"prompt": "a", "raw": True, "system": "b"}, "system"),
         ("/api/embed", {"prompt": "a"}, "prompt"),
@@ -311,6 +311,52 @@ async def test_bad_input_is_rejected_by_field(url, path, fields, field):
         response = await http.post(url + path, json={"model": "sim", "max_tokens": 9, "messages": HI, **fields})
     error = response.json()["error"]
     assert (response.status_code, (error["message"] if path == MESSAGES else error).partition(":")[0]) == (400, field)
+
+
+async def await_loaded(stack, model, *, is_loaded):
+    def holds(state):
+        return any(view.model.name == model and view.ready_on for view in state.models) is is_loaded
+
+    await asyncio.to_thread(stack[0].await_state, holds)
+
+
+@pytest.mark.parametrize(
+    ("path", "fields", "expected"),
+    [
+        ("/api/generate", {"prompt": "a", "stream": False}, {"response": "Hello", "done_reason": "stop"}),
+        ("/api/chat", {"messages": HI}, {"done_reason": "stop"}),
+        ("/api/embed", {"input": "a"}, {"model": "remote:latest"}),
+        ("/api/generate", {}, {"response": "", "done": True, "done_reason": "unload"}),
+        ("/api/chat", {"messages": [], "keep_alive": "0s"}, {"done_reason": "unload"}),
+        ("/api/embeddings", {}, {"embedding": []}),
+    ],
+)
+async def test_keep_alive_0_unloads_a_model_after_any_response(stack, server, url, path, fields, expected):
+    server.fixed["/v1/embeddings"] = 200, {"data": [{"embedding": [1.0]}]}
+    async with httpx.AsyncClient(timeout=HANG_TIMEOUT_S) as http:
+        await http.post(url + "/api/generate", json={"model": "remote"})
+        await await_loaded(stack, "remote", is_loaded=True)
+        server.requests.clear()
+        response = await http.post(url + path, json={"model": "remote:latest", "keep_alive": 0, **fields})
+    assert json.loads(response.text.splitlines()[-1]).items() >= expected.items()
+    assert bool(server.requests) == any(fields.get(name) for name in ("prompt", "messages", "input"))
+    await await_loaded(stack, "remote", is_loaded=False)
+
+
+async def test_keep_alive_0_unloads_a_model_whose_client_disconnects(stack, url):
+    body = {"model": "sim", "prompt": "a", "keep_alive": 0, "options": {"num_predict": 400}}
+    async with httpx.AsyncClient(timeout=HANG_TIMEOUT_S) as http:
+        await http.post(url + "/api/generate", json={"model": "sim"})
+        await await_loaded(stack, "sim", is_loaded=True)
+        async with http.stream("POST", url + "/api/generate", json=body) as response:
+            assert response.status_code == 200
+    await await_loaded(stack, "sim", is_loaded=False)
+
+
+async def test_unloading_an_unknown_model_gets_404(llama):
+    with pytest.raises(ollama.ResponseError) as raised:
+        await llama.generate("absent", keep_alive=0)
+    assert raised.value.status_code == 404
 
 
 async def parts_of(request):

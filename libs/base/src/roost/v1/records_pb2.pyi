@@ -130,10 +130,10 @@ class ModelEvent(_message.Message):
     """"loaded", "woke", "load_failed", "unloaded" or "slept"."""
     reason: _builtins.str
     """For a load "request", "pinned", "operator", "scheduler", "changed" or "restarted". For an unload one of the last four, or "evicted",
-    "idle", "removed", "low_memory", "crashed", "worker_stopped" or "worker_lost".
+    "idle", "keep_alive", "removed", "low_memory", "crashed", "worker_stopped" or "worker_lost".
     """
     detail: _builtins.str
-    """The model that it was evicted for, the operator's name, what has changed, or the error. Empty: there is no more to say."""
+    """The model that it was evicted for, the operator or caller, what has changed, or the error. Empty: there is no more to say."""
     seconds: _builtins.float
     """How long a load took, or for how long an unloaded model had been ready."""
     size_bytes: _builtins.int

@@ -208,6 +208,7 @@ class GenerateRequest(_message.Message):
     CACHE_PEER_FIELD_NUMBER: _builtins.int
     INHERITED_SAMPLING_FIELD_NUMBER: _builtins.int
     REPORTS_START_FIELD_NUMBER: _builtins.int
+    CALLER_FIELD_NUMBER: _builtins.int
     request_id: _builtins.str
     """The request's id, up to 128 characters. Empty: the worker generates one."""
     model: _builtins.str
@@ -284,6 +285,10 @@ class GenerateRequest(_message.Message):
     """Report the start of a request that has waited at once, with a Progress. Forward then also sends GenerationAccepted, if the request
     waits or `model` is an alias.
     """
+    caller: _builtins.str
+    """Who sent the request to the gateway, such as its API key's name; see ExpireModel. Only the first 256 characters count. Unless the
+    RPC's caller is a gateway or an operator, the name is scoped to that caller. Empty: unnamed.
+    """
     @_builtins.property
     def stop(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """Stop strings, which are not included in the output: at most 8, of 1-64 characters each."""
@@ -353,10 +358,11 @@ class GenerateRequest(_message.Message):
         cache_peer: _builtins.str = ...,
         inherited_sampling: _abc.Iterable[_builtins.str] | None = ...,
         reports_start: _builtins.bool = ...,
+        caller: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_logprobs", b"_logprobs", "_seed", b"_seed", "generated", b"generated", "logprobs", b"logprobs", "seed", b"seed"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_logprobs", b"_logprobs", "_seed", b"_seed", "asked_priority", b"asked_priority", "attempt", b"attempt", "cache_peer", b"cache_peer", "chat_options_json", b"chat_options_json", "decision_id", b"decision_id", "dimensions", b"dimensions", "embed", b"embed", "frequency_penalty", b"frequency_penalty", "generated", b"generated", "generation_id", b"generation_id", "inherited_sampling", b"inherited_sampling", "logprobs", b"logprobs", "max_tokens", b"max_tokens", "messages", b"messages", "model", b"model", "presence_penalty", b"presence_penalty", "priority", b"priority", "prompt", b"prompt", "repeat_penalty", b"repeat_penalty", "reports_start", b"reports_start", "request_id", b"request_id", "resume_policy", b"resume_policy", "seed", b"seed", "spare_copies", b"spare_copies", "stop", b"stop", "temperature", b"temperature", "tenant", b"tenant", "tenant_weight", b"tenant_weight", "time_left_s", b"time_left_s", "top_k", b"top_k", "top_p", b"top_p", "traceparent", b"traceparent", "waited_for_load", b"waited_for_load", "waited_s", b"waited_s"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_logprobs", b"_logprobs", "_seed", b"_seed", "asked_priority", b"asked_priority", "attempt", b"attempt", "cache_peer", b"cache_peer", "caller", b"caller", "chat_options_json", b"chat_options_json", "decision_id", b"decision_id", "dimensions", b"dimensions", "embed", b"embed", "frequency_penalty", b"frequency_penalty", "generated", b"generated", "generation_id", b"generation_id", "inherited_sampling", b"inherited_sampling", "logprobs", b"logprobs", "max_tokens", b"max_tokens", "messages", b"messages", "model", b"model", "presence_penalty", b"presence_penalty", "priority", b"priority", "prompt", b"prompt", "repeat_penalty", b"repeat_penalty", "reports_start", b"reports_start", "request_id", b"request_id", "resume_policy", b"resume_policy", "seed", b"seed", "spare_copies", b"spare_copies", "stop", b"stop", "temperature", b"temperature", "tenant", b"tenant", "tenant_weight", b"tenant_weight", "time_left_s", b"time_left_s", "top_k", b"top_k", "top_p", b"top_p", "traceparent", b"traceparent", "waited_for_load", b"waited_for_load", "waited_s", b"waited_s"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__logprobs: _TypeAlias = _typing.Literal["logprobs"]  # noqa: Y015
     _WhichOneofArgType__logprobs: _TypeAlias = _typing.Literal["_logprobs", b"_logprobs"]  # noqa: Y015
@@ -1000,6 +1006,49 @@ class WorkerUnloadModelResponse(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___WorkerUnloadModelResponse: _TypeAlias = WorkerUnloadModelResponse  # noqa: Y015
+
+@_typing.final
+class ExpireModelRequest(_message.Message):
+    """A caller is done with a model."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    MODEL_FIELD_NUMBER: _builtins.int
+    CALLER_FIELD_NUMBER: _builtins.int
+    model: _builtins.str
+    """Catalogue name or alias, 1-128 characters. A LoRA adapter stands for its base model. Required."""
+    caller: _builtins.str
+    """As in GenerateRequest."""
+    def __init__(
+        self,
+        *,
+        model: _builtins.str = ...,
+        caller: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["caller", b"caller", "model", b"model"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ExpireModelRequest: _TypeAlias = ExpireModelRequest  # noqa: Y015
+
+@_typing.final
+class ExpireModelResponse(_message.Message):
+    """The worker has noted it. The model may stay loaded."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    def __init__(
+        self,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ExpireModelResponse: _TypeAlias = ExpireModelResponse  # noqa: Y015
 
 @_typing.final
 class ListModelsRequest(_message.Message):

@@ -55,6 +55,11 @@ class WorkerStub:
                 request_serializer=roost_dot_v1_dot_worker__pb2.WorkerUnloadModelRequest.SerializeToString,
                 response_deserializer=roost_dot_v1_dot_worker__pb2.WorkerUnloadModelResponse.FromString,
                 _registered_method=True)
+        self.ExpireModel = channel.unary_unary(
+                '/roost.v1.Worker/ExpireModel',
+                request_serializer=roost_dot_v1_dot_worker__pb2.ExpireModelRequest.SerializeToString,
+                response_deserializer=roost_dot_v1_dot_worker__pb2.ExpireModelResponse.FromString,
+                _registered_method=True)
         self.ListModels = channel.unary_unary(
                 '/roost.v1.Worker/ListModels',
                 request_serializer=roost_dot_v1_dot_worker__pb2.ListModelsRequest.SerializeToString,
@@ -130,6 +135,14 @@ class WorkerServicer:
 
     def UnloadModel(self, request, context):
         """Unloads an idle model.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def ExpireModel(self, request, context):
+        """Says that a caller is done with a model. The worker unloads it once it is idle and no other caller has used it for its
+        cold_start_worth_s, unless it is pinned or has min_copies. A later request or load cancels this. Returns at once.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -221,6 +234,11 @@ def add_WorkerServicer_to_server(servicer, server):
                     servicer.UnloadModel,
                     request_deserializer=roost_dot_v1_dot_worker__pb2.WorkerUnloadModelRequest.FromString,
                     response_serializer=roost_dot_v1_dot_worker__pb2.WorkerUnloadModelResponse.SerializeToString,
+            ),
+            'ExpireModel': grpc.unary_unary_rpc_method_handler(
+                    servicer.ExpireModel,
+                    request_deserializer=roost_dot_v1_dot_worker__pb2.ExpireModelRequest.FromString,
+                    response_serializer=roost_dot_v1_dot_worker__pb2.ExpireModelResponse.SerializeToString,
             ),
             'ListModels': grpc.unary_unary_rpc_method_handler(
                     servicer.ListModels,
@@ -377,6 +395,33 @@ class Worker:
             '/roost.v1.Worker/UnloadModel',
             roost_dot_v1_dot_worker__pb2.WorkerUnloadModelRequest.SerializeToString,
             roost_dot_v1_dot_worker__pb2.WorkerUnloadModelResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ExpireModel(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/roost.v1.Worker/ExpireModel',
+            roost_dot_v1_dot_worker__pb2.ExpireModelRequest.SerializeToString,
+            roost_dot_v1_dot_worker__pb2.ExpireModelResponse.FromString,
             options,
             channel_credentials,
             insecure,

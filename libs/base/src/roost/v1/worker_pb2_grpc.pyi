@@ -43,6 +43,10 @@ class WorkerStub:
     """Loads a model and returns when it is ready."""
     UnloadModel: _grpc.UnaryUnaryMultiCallable[_worker_pb2.WorkerUnloadModelRequest, _worker_pb2.WorkerUnloadModelResponse]
     """Unloads an idle model."""
+    ExpireModel: _grpc.UnaryUnaryMultiCallable[_worker_pb2.ExpireModelRequest, _worker_pb2.ExpireModelResponse]
+    """Says that a caller is done with a model. The worker unloads it once it is idle and no other caller has used it for its
+    cold_start_worth_s, unless it is pinned or has min_copies. A later request or load cancels this. Returns at once.
+    """
     ListModels: _grpc.UnaryUnaryMultiCallable[_worker_pb2.ListModelsRequest, _worker_pb2.ListModelsResponse]
     """Lists the worker's catalogue and resident models."""
     GetState: _grpc.UnaryUnaryMultiCallable[_worker_pb2.GetStateRequest, _worker_pb2.GetStateResponse]
@@ -79,6 +83,10 @@ class WorkerAsyncStub(WorkerStub):
     """Loads a model and returns when it is ready."""
     UnloadModel: _aio.UnaryUnaryMultiCallable[_worker_pb2.WorkerUnloadModelRequest, _worker_pb2.WorkerUnloadModelResponse]  # type: ignore[assignment]
     """Unloads an idle model."""
+    ExpireModel: _aio.UnaryUnaryMultiCallable[_worker_pb2.ExpireModelRequest, _worker_pb2.ExpireModelResponse]  # type: ignore[assignment]
+    """Says that a caller is done with a model. The worker unloads it once it is idle and no other caller has used it for its
+    cold_start_worth_s, unless it is pinned or has min_copies. A later request or load cancels this. Returns at once.
+    """
     ListModels: _aio.UnaryUnaryMultiCallable[_worker_pb2.ListModelsRequest, _worker_pb2.ListModelsResponse]  # type: ignore[assignment]
     """Lists the worker's catalogue and resident models."""
     GetState: _aio.UnaryUnaryMultiCallable[_worker_pb2.GetStateRequest, _worker_pb2.GetStateResponse]  # type: ignore[assignment]
@@ -136,6 +144,16 @@ class WorkerServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_worker_pb2.WorkerUnloadModelResponse, _abc.Awaitable[_worker_pb2.WorkerUnloadModelResponse]]:
         """Unloads an idle model."""
+
+    @_abc_1.abstractmethod
+    def ExpireModel(
+        self,
+        request: _worker_pb2.ExpireModelRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_worker_pb2.ExpireModelResponse, _abc.Awaitable[_worker_pb2.ExpireModelResponse]]:
+        """Says that a caller is done with a model. The worker unloads it once it is idle and no other caller has used it for its
+        cold_start_worth_s, unless it is pinned or has min_copies. A later request or load cancels this. Returns at once.
+        """
 
     @_abc_1.abstractmethod
     def ListModels(

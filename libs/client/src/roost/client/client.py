@@ -48,8 +48,9 @@ from roost.client.transport.schedule_stream import PendingSchedule, ScheduleStre
 from roost.client.transport.targets import LOCAL_CLUSTER, Target, parse_schedulers, parse_target
 from roost.cluster.chat import Prompt
 from roost.cluster.embedding import Input
-from roost.cluster.errors import InvalidField, UnknownRequest
+from roost.cluster.errors import InvalidField, RoostError, UnknownModel, UnknownRequest
 from roost.cluster.limits import GENERATION_ID_BYTES
+from roost.cluster.names import check_model_name
 from roost.cluster.prefix import PromptHashes, hash_prompt, hash_session, hash_text
 from roost.cluster.tracking.run_times import UNKNOWN_RUN, RunTimes
 from roost.flow.config import DEFAULT_TIMEOUT_S, MAX_ATTEMPTS, SCHEDULER_FAILOVER_S, SILENCE_S, WAITING_SILENCE_S, FlowConfig
@@ -67,6 +68,7 @@ from roost.service.tls import TlsFiles
 from roost.v1 import coordinator_pb2, scheduler_pb2, worker_pb2
 from roost.v1.coordinator_pb2_grpc import CoordinatorStub
 from roost.v1.scheduler_pb2_grpc import SchedulerStub
+from roost.v1.worker_pb2_grpc import WorkerStub
 
 
 class RoostClient:
@@ -362,6 +364,42 @@ class RoostClient:
         return await self._change_replicas(
             lambda channel: CoordinatorStub(channel).UnloadModel, request, self._long_timeout_s, on_behalf_of
         )
+
+    async def expire_model(self, model: str, *, caller: str = "") -> None:
+        """Tell the workers that hold `model` that `caller` is done with it. Unlike `unload_model`, any client may call this.
+
+        Each worker unloads the model once it is idle and no other caller has used it lately, unless it is pinned or has `min_copies`. A
+        group stands for all its models, and a LoRA adapter for its base model. Workers that are unreachable or too old are skipped.
+
+        Raises InvalidField, UnknownModel, ClusterUnreachable.
+        """
+
+        async def expire(address: str, name: str) -> None:
+            with suppress(RoostError):
+                worker = ClusterCaller(SchedulerPool([parse_target(address, "worker")]), self._channels)
+                request = worker_pb2.ExpireModelRequest(model=name, caller=caller)
+                await worker.call(lambda channel: WorkerStub(channel).ExpireModel, request, timeout_s=self._timeout_s)
+
+        # The scheduler may not know yet of a replica that has just served this client.
+        replicas = {(each.worker_address, each.model or model) for name, each in self._known_workers.items() if name == model}
+        try:
+            replicas |= await self._find_replicas(check_model_name(model), set())
+        except (ClusterUnreachable, UnknownModel):  # a restarted scheduler learns the workers' models late
+            if not replicas:
+                raise
+        await asyncio.gather(*(expire(address, name) for address, name in replicas))
+
+    async def _find_replicas(self, model: str, seen: set[str]) -> set[tuple[str, str]]:
+        """Return the worker address and model name of each replica behind a model, alias, adapter or group."""
+        seen.add(model)
+        request = scheduler_pb2.GetClusterStateRequest(model=model)
+        wire = await self._caller.call(lambda channel: SchedulerStub(channel).GetClusterState, request, timeout_s=self._timeout_s)
+        replicas = {(worker.report.address, model) for worker in wire.workers}
+        for name in [name for view in wire.models for name in (view.model.base, *view.model.group.models) if name]:
+            if name not in seen:
+                with suppress(UnknownModel):  # a group may list a model that no worker serves now
+                    replicas |= await self._find_replicas(name, seen)
+        return replicas
 
     async def unpin_model(self, model: str, *, worker_id: str = "", on_behalf_of: str = "") -> tuple[WorkerOutcome, ...]:
         """Make `model` evictable again on `worker_id`, or on all workers, without unloading it. Raises like `load_model`."""

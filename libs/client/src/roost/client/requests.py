@@ -33,6 +33,7 @@ class GenerateOptions(TypedDict, total=False):
     - `tenant`: the tenant to act for; only gateways and administrators may set it.
     - `tenant_weight`: that tenant's fair share of a worker, relative to other tenants; workers ignore it from other callers.
     - `asked_priority`: the requested priority, if the tenant's limit lowered it to `priority`.
+    - `caller`: who the request is sent for, such as an API key's name; see `RoostClient.expire_model`.
     - `traceparent`: the W3C trace context under which schedulers and workers export their spans.
     - `unfit_models`: if the request names a group, its models that must not get it.
     - `reports_start`: the worker reports whether the request has to wait (`Accepted.is_waiting`), and then its start at once (Progress).
@@ -60,6 +61,7 @@ class GenerateOptions(TypedDict, total=False):
     tenant: str
     tenant_weight: float
     asked_priority: int
+    caller: str
     traceparent: str
     unfit_models: tuple[str, ...]
     reports_start: bool
@@ -109,6 +111,7 @@ def generate_request(
             tenant=options.get("tenant", ""),
             tenant_weight=options.get("tenant_weight", 0.0),
             asked_priority=options.get("asked_priority", 0),
+            caller=options.get("caller", ""),
             reports_start=options.get("reports_start", False),
             resume_policy=RESUME_POLICIES[options.get("resume", ResumePolicy.FAST)],
         )

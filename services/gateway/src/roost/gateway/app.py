@@ -19,6 +19,7 @@ from roost.gateway.admin.model_limits import ModelLimits
 from roost.gateway.admin.routes import AdminRoutes
 from roost.gateway.console_source import GatewayConsoleSource
 from roost.gateway.forwarding.backend import Backend
+from roost.gateway.forwarding.expiry import ModelExpirer
 from roost.gateway.forwarding.model_directory import ModelDirectory
 from roost.gateway.generations import GatewayLimits, Generations
 from roost.gateway.http.application import HttpApplication
@@ -99,7 +100,9 @@ async def gateway(settings: GatewaySettings, *, stop_grace_s: float | None = Non
         generations.recorder = recorder
         requests, origins = OpenRequests(), AllowedOrigins(settings.origins)
         admin = AdminRoutes(client, Audit(settings.audit_log, get_logger()))
-        backend = Backend(generations, models, settings.forward_headers.lower().replace(",", " ").split())
+        expirer = ModelExpirer(client, generations.model_limits)
+        stack.push_async_callback(expirer.close)
+        backend = Backend(generations, models, expirer, settings.forward_headers.lower().replace(",", " ").split())
         application = HttpApplication(backend, generations, max_body_bytes=settings.max_body_bytes, admin=admin.respond)
         gate = HttpGate(application, origins, HttpAuthenticator(access), requests)
         http = await stack.enter_async_context(

@@ -46,7 +46,7 @@ from roost.gateway.records.meter import Meter, after
 from roost.gateway.records.recorder import EndedRun, RequestRecorder, runs_of_call
 from roost.relay.messages import HttpChunk
 from roost.service.auth.api_keys import KeyRing
-from roost.service.auth.callers import caller
+from roost.service.auth.callers import caller, caller_label
 from roost.service.auth.tenants import Tenants, tenant_of_caller
 from roost.service.errors import status_of
 from roost.service.process.request_memory import RequestMemory
@@ -314,7 +314,7 @@ class Generations:
         request = served.request
         options = request.options.copy()
         options["request_id"], options["on_pause"] = request.request_id, on_pause
-        options["traceparent"] = served.traceparent
+        options["traceparent"], options["caller"] = served.traceparent, caller_label()
         options["timeout_s"] = min(options.get("timeout_s") or self._limits.timeout_s, self._limits.timeout_s)
         options["tenant"], options["reports_start"] = served.tenant, reports_start
         if isinstance(request.prompt, Forward | Chat):

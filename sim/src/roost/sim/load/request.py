@@ -48,6 +48,7 @@ class SimRequest:
     priority: int = 0
     tenant: Tenant | None = None
     requested_priority: int = 0  # always 0: the simulator caps no priorities
+    caller: str = ""  # always empty: the simulator has no API keys
     conversation: int = 0  # see `Ask`
     group: str = ""  # the group that it asked for, once `model` is the one that was chosen
     excluded: frozenset[str] = frozenset()

@@ -46,6 +46,13 @@ def caller_name() -> str:
     return (identity.name if identity is not None else "") or "unnamed"
 
 
+def caller_label() -> str:
+    """Return a text that tells the current call's caller from others, such as "key ada". It is empty for a caller without a name."""
+    if (identity := caller.get()) is None or not identity.name:
+        return ""
+    return f"key {identity.name}" if identity.is_key else str(identity)
+
+
 def check_worker_identity(node_id: str) -> None:
     """Raise NotAllowed if the caller is authenticated as a worker other than `node_id`."""
     identity = caller.get()

@@ -57,6 +57,7 @@ _BY_SERVICE: Final[Mapping[str, Mapping[str, frozenset[Role]]]] = {
         "WatchConfig": _REPORTING | {Role.GATEWAY},
         "GetConfigStatus": _ALL,
         "GetModelLogs": _OPERATING,
+        "GetModelFit": _READING,
         "BackUp": _OPERATING,
         "Restore": _OPERATING,
         "AcceptDatabase": _OPERATING,
@@ -71,6 +72,7 @@ _BY_SERVICE: Final[Mapping[str, Mapping[str, frozenset[Role]]]] = {
     "roost.v1.Worker": {
         "Generate": _REQUESTING,
         "Forward": _REQUESTING,
+        "ExpireModel": _REQUESTING,  # withdraws only the caller's own use of the model
         "ListModels": _ALL,
         "GetState": _ALL,
         "LoadModel": _COMMANDING,

@@ -15,6 +15,7 @@ from roost.cluster.errors import InvalidField, RoostError
 from roost.cluster.model_spec import may_have_http_server
 from roost.cluster.names import PRIORITIES, check_model_name
 from roost.gateway.builtin.run import BUILTIN_ROUTES, run_builtin
+from roost.gateway.forwarding.expiry import ModelExpirer
 from roost.gateway.forwarding.failover import RerunNeeded, StreamComplete, StreamFailover
 from roost.gateway.forwarding.model_directory import ModelDirectory
 from roost.gateway.forwarding.summary import RequestSummary, summarize_form, summarize_json
@@ -57,8 +58,9 @@ def may_accept_translation(error: ApiError | InvalidField) -> bool:
 class Backend:
     """Runs the gateway's HTTP requests on workers. `extra_headers` names additional client headers to forward to model servers."""
 
-    def __init__(self, generations: Generations, models: ModelDirectory, extra_headers: Iterable[str] = ()) -> None:
+    def __init__(self, generations: Generations, models: ModelDirectory, expirer: ModelExpirer, extra_headers: Iterable[str] = ()) -> None:
         self.models = models
+        self.expirer = expirer
         self.visible_models = generations.model_limits.models
         self._generations = generations
         self._headers = frozenset(name.encode() for name in {*FORWARDED_HEADERS, *extra_headers} - PRIVATE_REQUEST_HEADERS)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 import time
-from contextlib import aclosing
+from contextlib import AbstractAsyncContextManager, aclosing, nullcontext
 from functools import partial
 from typing import Final
 
@@ -63,18 +63,20 @@ class _OllamaRoutes:
         model, engine = await self._resolve(request)
         writer.sent_as = model
         if only_loads(request):
-            await self._load(call, request, model)
-            yield FullResponse(200, [JSON], [writer.loaded(time.time())])
+            await (self._backend.expirer.expire(model) if request.asks_to_unload else self._load(call, model))
+            yield FullResponse(200, [JSON], [writer.unloaded(time.time()) if request.asks_to_unload else writer.loaded(time.time())])
             return
         reply, is_stream = self._backend.send(call, *generation_body(request, others, model, engine)), request.stream is not False
+        keep_alive = self._keep_alive(request, model)
         del request, others  # copies of the prompt
         if not is_stream:
-            whole = await read_full_response(reply)
+            async with keep_alive:
+                whole = await read_full_response(reply)
             yield FullResponse(200, [JSON, *routing_headers(whole.headers)], [writer.whole(whole, time.time())])
             return
         # The stream starts with its first line, so an earlier error keeps its status.
         headers: RawHeaders = []
-        async with aclosing(reply):
+        async with keep_alive, aclosing(reply):
             async for item in reply:
                 if isinstance(item, FullResponse):
                     raise error_of(item)
@@ -98,18 +100,17 @@ class _OllamaRoutes:
             raise InvalidField("prompt" if is_batch else "input", "is on the wrong route; /api/embed takes input, /api/embeddings prompt")
         name, (model, _) = request.model or request.name, await self._resolve(request)
         inputs = [given] if given and isinstance(given, str) else given or []
-        if not inputs:
-            _reject_unloading(request)
 
         async def embed_texts(texts: list[str]) -> FullResponse:
             body = msgspec.json.encode({**others, "model": model, "input": texts, "encoding_format": "float"})
             return await read_full_response(self._backend.send(call, EMBEDDINGS, body))
 
-        is_cut = inputs and request.truncate is not False
-        wholes = await embed_truncated(embed_texts, inputs) if is_cut else [await embed_texts(inputs or ["a"])]
-        if not inputs:  # only loads the model
+        if not inputs:  # only loads or unloads the model
+            await (self._backend.expirer.expire(model) if request.asks_to_unload else embed_texts(["a"]))
             yield _json({"model": name, "embeddings": []} if is_batch else {"embedding": []})
             return
+        async with self._keep_alive(request, model):
+            wholes = await embed_truncated(embed_texts, inputs) if request.truncate is not False else [await embed_texts(inputs)]
         response = embed_response(wholes, name, len(inputs), time.time() - started_at) if is_batch else single_embedding_response(wholes[0])
         yield FullResponse(200, [JSON, *routing_headers(wholes[-1].headers)], [response])
 
@@ -146,9 +147,12 @@ class _OllamaRoutes:
                 return models[name]
         raise UnknownModel(spellings[0], nearest_names(spellings[0], models))
 
-    async def _load(self, call: HttpCall, request: OllamaBody, model: str) -> None:
+    def _keep_alive(self, request: OllamaBody, model: str) -> AbstractAsyncContextManager[None]:
+        """Return the context to run a request in, which then expires its model if the request sets `keep_alive` to 0."""
+        return self._backend.expirer.after(model) if request.asks_to_unload else nullcontext()
+
+    async def _load(self, call: HttpCall, model: str) -> None:
         """Preload a model by generating 1 token. Any client may do this, whereas an explicit load command needs an administrator."""
-        _reject_unloading(request)
         body = {"model": model, "messages": [{"role": "user", "content": "Hi"}], "max_tokens": 1}
         try:
             await read_full_response(self._backend.send(call, CHAT, json.dumps(body).encode()))
@@ -161,11 +165,6 @@ def _spellings(request: OllamaBody) -> tuple[str, str]:
     """Return the model's name as given, and with `:latest` removed or added."""
     name = check_model_name(request.model or request.name)
     return name, name.removesuffix(_LATEST) if name.endswith(_LATEST) else name + _LATEST
-
-
-def _reject_unloading(request: OllamaBody) -> None:
-    if request.asks_to_unload:
-        raise InvalidField("keep_alive", "cannot unload a model that other callers share; an operator can run `roost unload`")
 
 
 def _json(value: object) -> FullResponse:

@@ -116,7 +116,7 @@ class OllamaEmbedBody(OllamaBody, kw_only=True):
 
 
 def only_loads(request: OllamaChatBody | OllamaGenerateBody) -> bool:
-    """Return whether the request has no prompt, which in Ollama's API loads the model."""
+    """Return whether the request has no prompt, which in Ollama's API loads or unloads the model."""
     return not (request.messages if isinstance(request, OllamaChatBody) else request.prompt or request.images or request.suffix)
 
 

@@ -36,6 +36,10 @@ class OllamaWriter:
         """Return Ollama's "model loaded" response, which answers a request that has no prompt."""
         return self._line(_NO_TEXT, now, [], done=True, done_reason="load")
 
+    def unloaded(self, now: float) -> bytes:
+        """Return Ollama's response to a request that has no prompt and sets `keep_alive` to 0."""
+        return self._line(_NO_TEXT, now, [], done=True, done_reason="unload")
+
     def whole(self, response: FullResponse, now: float) -> bytes:
         """Translate a non-streamed OpenAI response into Ollama's format."""
         piece = self._output.read_whole(response)

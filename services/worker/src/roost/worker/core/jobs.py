@@ -21,6 +21,7 @@ class IncomingRequest(Protocol):
     - `can_reroute`: the client can retry on another worker and is within its attempt limit.
     - `tenant`: the tenant whose fair share the request uses, or None if it has none.
     - `requested_priority`: the client's priority if the tenant's cap lowered it to `priority`, else 0. It orders the tenant's own requests.
+    - `caller`: who sent the request, such as an API key, or empty if unnamed.
     """
 
     @property
@@ -39,6 +40,8 @@ class IncomingRequest(Protocol):
     def tenant(self) -> Tenant | None: ...
     @property
     def requested_priority(self) -> int: ...
+    @property
+    def caller(self) -> str: ...
 
 
 @dataclass(eq=False, slots=True)
@@ -71,6 +74,7 @@ class Job:
     tenant: Tenant | None = None
     requested_priority: int = 0
     charged_s: float = 0.0  # slot time charged to its tenant in advance
+    caller: str = ""
 
 
 @dataclass(eq=False, slots=True)

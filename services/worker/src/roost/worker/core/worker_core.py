@@ -105,7 +105,8 @@ class WorkerCore:
         )
         self.lifecycle = ModelLifecycle(self.cache, self._dispatcher, self.times, self.failures)
         self.fetches = ModelFetches(catalogue, self.cache, self._dispatcher, self.lifecycle, self._outbox)
-        self.commands = LoadCommands(node_id, catalogue, self.cache, self._dispatcher, self.fetches)
+        self.commands = LoadCommands(node_id, catalogue, self.cache, self._dispatcher, self.fetches, self.expected.load_s)
+        self._expiry = self.commands.expiry
         self.tiers = self.fetches.tiers
         self.statuses = Statuses(catalogue, self.cache, self.slots, self.expected, self.tiers)
 
@@ -158,7 +159,9 @@ class WorkerCore:
             next(self._dispatcher.numbers),
             can_reroute=request.can_reroute,
             adapter=adapter,
+            caller=request.caller,
         )
+        self._expiry.claim(job.model, job.caller, now)
         job.deadline = deadline
         self._dispatcher.holders[lease] = job
         self._outbox.record_outcome(request.decision_id, result)
@@ -217,6 +220,7 @@ class WorkerCore:
                 if holder.adapter:
                     self.failures.served(holder.adapter)
             self._outbox.count_lookup(holder)
+            self._expiry.renew(holder.model, holder.caller, now)
             if holder.charged_s and holder.granted_at is not None:
                 self.slots.queue.settle(holder, now - holder.granted_at)
             self.slots.release(holder)

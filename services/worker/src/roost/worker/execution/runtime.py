@@ -164,8 +164,13 @@ class Runtime:
         return True
 
     def unload_idle(self) -> None:
-        """Unload models that have been idle for their `idle_unload_s`."""
+        """Unload models that have been idle for their `idle_unload_s`, and expired models that nobody needs."""
         self.core.commands.unload_idle(self._clock())
+        self._driver.dispatch()
+
+    def expire(self, name: str, caller: str) -> None:
+        """Record that `caller` is done with a model, and unload it once nobody else needs it. Raises UnknownModel."""
+        self.core.commands.expire(name, caller, self._clock())
         self._driver.dispatch()
 
     def cancel_load(self, name: str) -> None:

@@ -59,6 +59,7 @@ class GenerationRequest(SamplingParams):
     cache_peer: str = ""
     tenant: Tenant | None = None  # verified against the caller's identity
     requested_priority: int = 0  # `asked_priority` in worker.proto
+    caller: str = ""  # scoped to the identity of the RPC's caller
     reports_start: bool = False
     http: HttpRequest | None = None  # set by Forward, in place of a prompt
 

@@ -18,6 +18,7 @@ from roost.service.auth.tenants import MAX_TENANTS, MAX_WEIGHT, MAY_ACT_FOR_TENA
 from roost.service.telemetry.logs import get_logger
 from roost.v1 import worker_pb2
 
+MAX_CALLER_CHARACTERS = 256
 _IGNORED = "only the gateway and operator roles may state a tenant or weight, so these requests use their caller's own fair share"
 
 
@@ -30,6 +31,14 @@ class TenantShare(NamedTuple):
     tenant: Tenant
     priority: int
     requested_priority: int
+
+
+def scoped_caller(stated: str) -> str:
+    """Return the caller that a request counts for. Any role but a gateway or operator can name callers only under its own name."""
+    identity, stated = caller.get(), stated[:MAX_CALLER_CHARACTERS]
+    if identity is None or not identity.name or identity.role in MAY_ACT_FOR_TENANTS:
+        return stated
+    return f"{identity}: {stated}" if stated else str(identity)
 
 
 class TenantResolver:

@@ -24,7 +24,7 @@ from roost.worker.requests.generation import (
     StartedEvent,
 )
 from roost.worker.requests.resume_point import NOTHING_GENERATED, UNKNOWN_REASON, Generated
-from roost.worker.requests.tenancy import TenantShare
+from roost.worker.requests.tenancy import TenantShare, scoped_caller
 
 CACHE_RESULTS = {
     CacheResult.HIT: state_pb2.CACHE_RESULT_HIT,
@@ -99,6 +99,7 @@ def generation_request_from_wire(
         inherited_sampling=tuple(wire.inherited_sampling),
         chat=_chat_from_wire(wire) if wire.messages or wire.chat_options_json else None,
         embedding=Embedding(tuple(wire.embed), wire.dimensions) if wire.embed else None,
+        caller=scoped_caller(wire.caller),
         reports_start=wire.reports_start,
         http=http,
     )
@@ -174,6 +175,7 @@ def generation_request_to_wire(request: GenerationRequest) -> worker_pb2.Generat
         waited_for_load=request.waited_for_load,
         spare_copies=request.spare_copies,
         cache_peer=request.cache_peer,
+        caller=request.caller,
         reports_start=request.reports_start,
         generated=None if request.generated == NOTHING_GENERATED else generated_to_wire(request.generated),
         generation_id=request.generation_id,

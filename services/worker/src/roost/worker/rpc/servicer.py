@@ -25,7 +25,7 @@ from roost.worker.hosting.model_history import commanded_by
 from roost.worker.model_files.peers.file_server import FileServer
 from roost.worker.requests.generation import GenerationRequest
 from roost.worker.requests.memory import memory_of
-from roost.worker.requests.tenancy import TenantResolver
+from roost.worker.requests.tenancy import TenantResolver, scoped_caller
 from roost.worker.rpc.codec import CACHE_RESULTS, forward_request_from_wire, generation_id_from_wire, generation_request_from_wire
 from roost.worker.rpc.delivery import Deliveries, Write
 from roost.worker.rpc.spans import generation_spans
@@ -108,6 +108,10 @@ class WorkerServicer(worker_pb2_grpc.WorkerServicer):
             check_model_name(request.model), when_free=request.when_free, cause=commanded_by(caller_name())
         )
         return worker_pb2.WorkerUnloadModelResponse(was_resident=was_resident)
+
+    async def ExpireModel(self, request: worker_pb2.ExpireModelRequest, context: grpc.ServicerContext) -> worker_pb2.ExpireModelResponse:
+        self._runtime.expire(check_model_name(request.model), scoped_caller(request.caller))
+        return worker_pb2.ExpireModelResponse()
 
     async def ListModels(self, request: worker_pb2.ListModelsRequest, context: grpc.ServicerContext) -> worker_pb2.ListModelsResponse:
         resident = self._reporter.state().models

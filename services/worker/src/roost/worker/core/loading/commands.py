@@ -1,15 +1,19 @@
-"""Carry out the commands that load, unload and unpin models, and unload idle models."""
+"""Carry out the commands that load, unload and unpin models, and unload idle and expired models."""
 
 from __future__ import annotations
+
+from collections.abc import Callable
 
 from roost.cluster.catalogue import Catalogue
 from roost.cluster.errors import ModelInUse, ModelLoadFailed, NoCapacity, WorkerDraining
 from roost.cluster.memory.victims import NO_PREFERRED_VICTIMS, Victims
 from roost.cluster.worker_state import CacheResult
+from roost.placement.forecast.idle_gaps import COLD_START_LOADS
 from roost.worker.core.cache.model_cache import ModelCache
 from roost.worker.core.cache.residency import Cause, Residency, Stage
 from roost.worker.core.dispatcher import JobDispatcher
 from roost.worker.core.jobs import Job, Preload
+from roost.worker.core.loading.expiry import ModelExpiry
 from roost.worker.core.loading.fetches import ModelFetches
 
 MAX_PRELOADS = 1_024  # concurrent preloads; several for each model that may wait for memory
@@ -17,9 +21,19 @@ PRELOADS_RETRY_S = 1.0
 
 
 class LoadCommands:
-    """Changes which models are in memory without a request. Times are monotonic seconds."""
+    """Changes which models are in memory without a request. `load_s` returns a model's load time. Times are monotonic seconds."""
 
-    def __init__(self, node_id: str, catalogue: Catalogue, cache: ModelCache, dispatcher: JobDispatcher, fetches: ModelFetches) -> None:
+    def __init__(
+        self,
+        node_id: str,
+        catalogue: Catalogue,
+        cache: ModelCache,
+        dispatcher: JobDispatcher,
+        fetches: ModelFetches,
+        load_s: Callable[[str], float],
+    ) -> None:
+        self.expiry = ModelExpiry()
+        self._load_s = load_s
         self._node_id = node_id
         self._catalogue = catalogue
         self._cache = cache
@@ -56,6 +70,8 @@ class LoadCommands:
         )
         if restart is not None and acquired.result is CacheResult.HIT:
             self._dispatcher.mark_outdated(acquired.lease.residency, restart)
+        if restart is None:
+            self.expiry.claim(spec.name, "", now)
         preload = Preload(spec.name, now, acquired.result, acquired.lease, next(self._dispatcher.numbers), is_pinned, adapter)
         self._dispatcher.holders[acquired.lease] = preload
         self._dispatcher.preloads.append(preload)
@@ -81,11 +97,35 @@ class LoadCommands:
         return unloaded.residency
 
     def unload_idle(self, now: float) -> None:
-        """Unload unpinned models that have been idle for their `idle_unload_s`."""
+        """Unload unpinned models that have been idle for their `idle_unload_s`, and expired models that nobody needs."""
+        self._unload_expired(now)
         for residency in [*self._cache.idle(), *(each for each in self._cache.resident if each.stage is Stage.ASLEEP)]:
             timeout_s = self._catalogue.get(residency.name).idle_unload_s
             if timeout_s and now - residency.idle_since >= timeout_s and self._cache.find(residency.name) is not CacheResult.JOIN:
                 self.unload(residency.name, now, Cause("idle", f"for {timeout_s:g} s (idle_unload_s)"))
+
+    def expire(self, name: str, caller: str, now: float) -> None:
+        """Record that `caller` is done with a model, or with a LoRA adapter's base model. Raises UnknownModel.
+
+        The model is unloaded now, or by a later `unload_idle`, once it is idle and other callers' claims are older than its
+        `cold_start_worth_s`. A model that is pinned or has a minimum replica count stays.
+        """
+        spec = self._catalogue.get(name)
+        self.expiry.expire(spec.base or spec.name, caller)
+        self._unload_expired(now)
+
+    def _unload_expired(self, now: float) -> None:
+        in_use = {holder.model for holder in self._dispatcher.holders.values()}
+        self.expiry.retain(lambda name: name in in_use or (name in self._catalogue and self._cache.get(name) is not None))
+        for name, caller in list(self.expiry.expired.items()):
+            if name in in_use or (residency := self._cache.get(name)) is None or residency.stage is Stage.CLOSING:
+                continue
+            spec = self._catalogue.get(name)
+            if residency.is_pinned or spec.is_kept:
+                del self.expiry.expired[name]
+            elif now - self.expiry.last_claimed_at(name) >= (spec.cold_start_worth_s or COLD_START_LOADS * self._load_s(name)):
+                del self.expiry.expired[name]
+                self.unload(name, now, Cause("keep_alive", caller))
 
     def cancel_load(self, name: str, now: float) -> None:
         """Cancel a model's load after its load command was withdrawn, unless a request or another load command is waiting for it."""

@@ -1,0 +1,70 @@
+"""Tell workers that a caller is done with a model, which is what Ollama's `keep_alive: 0` means. Each worker decides whether to unload."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from typing import Final
+
+from roost.client import RoostClient
+from roost.cluster.errors import NoCapacity, RoostError
+from roost.gateway.admin.model_limits import ModelLimits
+from roost.service.auth.callers import caller_label
+from roost.service.telemetry.logs import get_logger
+
+MAX_PENDING: Final = 1_024  # calls that outlive their requests
+RETRY_S: Final = 1.0
+HOLD_RESPONSE_S: Final = 1.0  # how long a silent scheduler or worker may delay a finished response
+
+
+class ModelExpirer:
+    """Expires models for the current caller, within its API key's limits."""
+
+    def __init__(self, client: RoostClient, limits: ModelLimits) -> None:
+        self._client = client
+        self._limits = limits
+        self._pending: set[asyncio.Task[RoostError | None]] = set()
+
+    async def expire(self, model: str) -> None:
+        """Expire a model, alias, adapter or group. Raises NotAllowed, NotIdentified, UnknownModel, ClusterUnreachable, NoCapacity."""
+        if (task := self._start(model)) is None:
+            raise NoCapacity(f"{MAX_PENDING} requests to unload a model are already in progress", RETRY_S)
+        if (error := await asyncio.shield(task)) is not None:
+            raise error
+
+    @asynccontextmanager
+    async def after(self, model: str) -> AsyncIterator[None]:
+        """Expire a model after the block, also if it fails or its client disconnects. A failure to expire it is only logged.
+
+        A block that succeeds waits for the workers, so that the client's next request cannot overtake the expiry.
+        """
+        try:
+            yield
+        finally:
+            task = self._start(model)
+        if task is not None:
+            await asyncio.wait({task}, timeout=HOLD_RESPONSE_S)
+
+    async def close(self) -> None:
+        """Cancel the calls in progress."""
+        for task in self._pending:
+            task.cancel()
+        await asyncio.gather(*self._pending, return_exceptions=True)
+
+    def _start(self, model: str) -> asyncio.Task[RoostError | None] | None:
+        if len(self._pending) >= MAX_PENDING:
+            return None
+        task = asyncio.create_task(self._call(model), name="expire a model")
+        self._pending.add(task)
+        task.add_done_callback(self._pending.discard)
+        return task
+
+    async def _call(self, model: str) -> RoostError | None:
+        try:
+            await self._limits.check(model, is_final=True)
+            await self._client.expire_model(model, caller=caller_label())
+        except RoostError as error:
+            get_logger().info("model_not_expired", model=model, why=str(error)[:200])
+            return error
+        return None
