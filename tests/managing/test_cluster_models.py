@@ -37,7 +37,8 @@ def fetches(cluster, worker):
 def test_a_local_file_is_uploaded_once_and_then_copied_between_workers(cluster):
     builtin, file = cluster.gateway.models(), write_tiny_gguf(cluster.folder / "my model.gguf", trained=4096)
     added = cluster.roost_json("models", "add", "mine", "--cluster", "--source", file)
-    assert (added["details"], added["workers"]) == ({"size_bytes": file.stat().st_size, "context_tokens": 4096}, ["large", "small"])
+    details = {"size_bytes": file.stat().st_size, "context_tokens": 4096, "architecture": "llama"}
+    assert (added["details"], added["workers"]) == (details, ["large", "small"])
     assert cluster.roost_json("models", "add", "twin", "--cluster", "--source", file)["settings"] == added["settings"]
     [upload] = (cluster.folder / "state/uploads").iterdir()
     eventually(lambda: cluster.gateway.models() == builtin | {"mine", "twin"})

@@ -16,6 +16,7 @@ from roost.cli.catalogue_text import entries_text
 from roost.cli.connection import Connection, calls_cluster
 from roost.cli.exits import ExitCode
 from roost.cli.options import AsJson, Timeout
+from roost.cli.output.model_fit import fit_json, fit_lines
 from roost.cli.output.tables import console_for_stdout, size_text, table
 from roost.cli.runner import print_json, print_stderr, run
 from roost.cli.subcommands.cluster_entries import Assignments, assigned, show_warnings, show_written, time_text
@@ -26,7 +27,8 @@ from roost.cluster.errors import EditConflict, InvalidField, RoostError, Unknown
 from roost.cluster.names import printable
 from roost.service.catalogue_file import truncate_names
 from roost.service.config.codec import entry_json
-from roost.v1.admin_pb2 import ListUploadsRequest
+from roost.service.errors import RemoteError
+from roost.v1.admin_pb2 import ListUploadsRequest, ModelFit
 from roost.worker.engines.gguf.header import BadGguf, first_shard_of, read_header, shards_of
 
 PROGRESS_S: Final = 5.0
@@ -79,26 +81,37 @@ def set_(name: Name, assignments: Assignments = None, *, connection: Connection,
 
 @calls_cluster
 def show(
-    name: Annotated[str, typer.Argument(metavar="[NAME]", help="Show this entry's settings.", show_default=False)] = "",
+    name: Annotated[
+        str, typer.Argument(metavar="[NAME]", help="Show this entry's settings, and a model's memory.", show_default=False)
+    ] = "",
     *,
     connection: Connection,
     timeout: Timeout = 10.0,
     as_json: AsJson = False,
 ) -> None:
-    """Show where each model and group is defined, and which workers can serve it."""
+    """Show where each model and group is defined, and which workers can serve it.
+
+    With NAME, also show the weights, KV cache and buffers on each worker's GPUs and in its RAM. The model need not be loaded.
+    """
 
     async def main() -> None:
         async with connection.client(timeout_s=timeout) as client:
             admin = client.admin
             entries = [await _find(admin, name)] if name else [*await admin.entries(MODEL), *await admin.entries(GROUP)]
+            if fits := await _fits(admin, name) if name and entries[0].kind == MODEL else ():
+                entries = [await admin.get(MODEL, name)]  # finding the fit may have changed a worker's verdict
             missing = await _missing_uploads(admin, entries)
-        if as_json:
-            print_json(entry_json(entries[0]) if name else {"entries": [entry_json(entry) for entry in entries]})
+        if as_json and name:
+            print_json(entry_json(entries[0]) | ({"fits": [fit_json(fit) for fit in fits]} if entries[0].kind == MODEL else {}))
+        elif as_json:
+            print_json({"entries": [entry_json(entry) for entry in entries]})
         elif name:
-            entry = entries[0]
+            unfit = {fit.worker: fit.refusal for fit in fits if fit.refusal and fit.worker not in entries[0].workers}
+            entry = replace(entries[0], refusals={**unfit, **entries[0].refusals})  # only a distributed entry has verdicts
             changed = f", changed {time_text(entry.updated_at)} UTC by {entry.updated_by or 'an operator'}" if entry.updated_at else ""
             text = entries_text({name: entry.settings}, f"{entry.kind}s") if entry.settings else ""
-            print(printable("\n".join([f"# origin: {entry.origin}{changed}", text, *_verdicts(entry)]).strip()))
+            settings = "\n".join([f"# origin: {entry.origin}{changed}", text, *_verdicts(entry)]).strip()
+            print(printable("\n".join([settings, *fit_lines(fits)])))
         else:
             rows = table("NAME", "ORIGIN", "SOURCE", "SIZE", "CAN SERVE", "CANNOT")
             for entry in entries:
@@ -112,6 +125,12 @@ def show(
         show_warnings(f"The coordinator lacks the uploaded files of {each}. See `roost database status`." for each in missing)
 
     run(main, as_json=as_json)
+
+
+async def _fits(admin: AdminClient, name: str) -> tuple[ModelFit, ...]:
+    with suppress(RemoteError):  # an older coordinator lacks the call
+        return await admin.fits(name)
+    return ()
 
 
 async def _missing_uploads(admin: AdminClient, entries: list[ConfigEntry]) -> list[str]:

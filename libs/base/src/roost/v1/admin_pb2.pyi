@@ -650,14 +650,19 @@ class WorkerAnswer(_message.Message):
     TEXT_FIELD_NUMBER: _builtins.int
     PROBLEM_FIELD_NUMBER: _builtins.int
     IS_INVALID_FIELD_NUMBER: _builtins.int
+    FIT_FIELD_NUMBER: _builtins.int
     id: _builtins.int
     """As in WorkerQuery."""
     text: _builtins.str
-    """A model's size_bytes and context_tokens as a JSON object, or the lines of a log."""
+    """A model's details as a JSON object, or the lines of a log."""
     problem: _builtins.str
     """Why there is no text. Empty: there is one."""
     is_invalid: _builtins.bool
     """True: the source itself is at fault, not the worker's access to it."""
+    @_builtins.property
+    def fit(self) -> Global___ModelFit:
+        """The answer to `fit_of`. Unset: the worker does not have the model, or is too old for the query."""
+
     def __init__(
         self,
         *,
@@ -665,10 +670,11 @@ class WorkerAnswer(_message.Message):
         text: _builtins.str = ...,
         problem: _builtins.str = ...,
         is_invalid: _builtins.bool = ...,
+        fit: Global___ModelFit | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["fit", b"fit"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["id", b"id", "is_invalid", b"is_invalid", "problem", b"problem", "text", b"text"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["fit", b"fit", "id", b"id", "is_invalid", b"is_invalid", "problem", b"problem", "text", b"text"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -771,24 +777,28 @@ class WorkerQuery(_message.Message):
     ID_FIELD_NUMBER: _builtins.int
     SOURCE_FIELD_NUMBER: _builtins.int
     LOG_OF_FIELD_NUMBER: _builtins.int
+    FIT_OF_FIELD_NUMBER: _builtins.int
     id: _builtins.int
     """Identifies the query in the answer."""
     source: _builtins.str
     """Read the metadata of the model with this hub, HTTPS or upload source."""
     log_of: _builtins.str
     """Return the end of this model's log."""
+    fit_of: _builtins.str
+    """Return this model's fit."""
     def __init__(
         self,
         *,
         id: _builtins.int = ...,
         source: _builtins.str = ...,
         log_of: _builtins.str = ...,
+        fit_of: _builtins.str = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["log_of", b"log_of", "source", b"source", "subject", b"subject"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["fit_of", b"fit_of", "log_of", b"log_of", "source", b"source", "subject", b"subject"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["id", b"id", "log_of", b"log_of", "source", b"source", "subject", b"subject"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["fit_of", b"fit_of", "id", b"id", "log_of", b"log_of", "source", b"source", "subject", b"subject"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_subject: _TypeAlias = _typing.Literal["source", "log_of"]  # noqa: Y015
+    _WhichOneofReturnType_subject: _TypeAlias = _typing.Literal["source", "log_of", "fit_of"]  # noqa: Y015
     _WhichOneofArgType_subject: _TypeAlias = _typing.Literal["subject", b"subject"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_subject) -> _WhichOneofReturnType_subject | None: ...
 
@@ -1008,6 +1018,154 @@ class GetModelLogsResponse(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___GetModelLogsResponse: _TypeAlias = GetModelLogsResponse  # noqa: Y015
+
+@_typing.final
+class GetModelFitRequest(_message.Message):
+    """A request for a model's fit."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    MODEL_FIELD_NUMBER: _builtins.int
+    model: _builtins.str
+    """Catalogue name. Required."""
+    def __init__(
+        self,
+        *,
+        model: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["model", b"model"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___GetModelFitRequest: _TypeAlias = GetModelFitRequest  # noqa: Y015
+
+@_typing.final
+class DeviceMemory(_message.Message):
+    """What a model takes of one GPU, or of RAM."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    IS_GPU_FIELD_NUMBER: _builtins.int
+    WEIGHTS_BYTES_FIELD_NUMBER: _builtins.int
+    KV_CACHE_BYTES_FIELD_NUMBER: _builtins.int
+    BUFFERS_BYTES_FIELD_NUMBER: _builtins.int
+    is_gpu: _builtins.bool
+    """False: the worker's RAM."""
+    weights_bytes: _builtins.int
+    """Bytes of weights. If the fit has 0 layers, all of the server's memory."""
+    kv_cache_bytes: _builtins.int
+    """Bytes of KV cache, for all slots."""
+    buffers_bytes: _builtins.int
+    """Bytes of compute buffers and of the process itself."""
+    def __init__(
+        self,
+        *,
+        is_gpu: _builtins.bool = ...,
+        weights_bytes: _builtins.int = ...,
+        kv_cache_bytes: _builtins.int = ...,
+        buffers_bytes: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["buffers_bytes", b"buffers_bytes", "is_gpu", b"is_gpu", "kv_cache_bytes", b"kv_cache_bytes", "weights_bytes", b"weights_bytes"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___DeviceMemory: _TypeAlias = DeviceMemory  # noqa: Y015
+
+@_typing.final
+class ModelFit(_message.Message):
+    """How a model runs, or would run, on one worker. For an adapter, this is its base model's."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    WORKER_FIELD_NUMBER: _builtins.int
+    DEVICES_FIELD_NUMBER: _builtins.int
+    CONTEXT_TOKENS_FIELD_NUMBER: _builtins.int
+    SLOTS_FIELD_NUMBER: _builtins.int
+    MAX_CONTEXT_TOKENS_FIELD_NUMBER: _builtins.int
+    MAX_SLOTS_FIELD_NUMBER: _builtins.int
+    LAYERS_FIELD_NUMBER: _builtins.int
+    GPU_LAYERS_FIELD_NUMBER: _builtins.int
+    HOST_EXPERT_BYTES_FIELD_NUMBER: _builtins.int
+    IS_LOADED_FIELD_NUMBER: _builtins.int
+    REFUSAL_FIELD_NUMBER: _builtins.int
+    PROBLEM_FIELD_NUMBER: _builtins.int
+    worker: _builtins.str
+    """The worker's node_id. Empty in a WorkerAnswer."""
+    context_tokens: _builtins.int
+    """The context length that the sizes are for. 0: the server chooses it."""
+    slots: _builtins.int
+    """The concurrent requests that the sizes are for."""
+    max_context_tokens: _builtins.int
+    """The longest context that it may grow to. 0: unknown."""
+    max_slots: _builtins.int
+    """The most slots that it may grow to."""
+    layers: _builtins.int
+    """The model's layers. 0: the parts of its server's memory are unknown."""
+    gpu_layers: _builtins.int
+    """How many of them are on GPUs."""
+    host_expert_bytes: _builtins.int
+    """The bytes of those layers' experts that stay in RAM."""
+    is_loaded: _builtins.bool
+    """True: the model is in memory with this plan."""
+    refusal: _builtins.str
+    """Why the worker cannot serve the model. Empty: no reason is known."""
+    problem: _builtins.str
+    """Why the sizes are unknown. Empty: they are known."""
+    @_builtins.property
+    def devices(self) -> _containers.RepeatedCompositeFieldContainer[Global___DeviceMemory]:
+        """The GPUs first, and RAM last. Empty: see `problem`, or the model runs in a remote server."""
+
+    def __init__(
+        self,
+        *,
+        worker: _builtins.str = ...,
+        devices: _abc.Iterable[Global___DeviceMemory] | None = ...,
+        context_tokens: _builtins.int = ...,
+        slots: _builtins.int = ...,
+        max_context_tokens: _builtins.int = ...,
+        max_slots: _builtins.int = ...,
+        layers: _builtins.int = ...,
+        gpu_layers: _builtins.int = ...,
+        host_expert_bytes: _builtins.int = ...,
+        is_loaded: _builtins.bool = ...,
+        refusal: _builtins.str = ...,
+        problem: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["context_tokens", b"context_tokens", "devices", b"devices", "gpu_layers", b"gpu_layers", "host_expert_bytes", b"host_expert_bytes", "is_loaded", b"is_loaded", "layers", b"layers", "max_context_tokens", b"max_context_tokens", "max_slots", b"max_slots", "problem", b"problem", "refusal", b"refusal", "slots", b"slots", "worker", b"worker"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ModelFit: _TypeAlias = ModelFit  # noqa: Y015
+
+@_typing.final
+class GetModelFitResponse(_message.Message):
+    """A model's fit."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    FITS_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def fits(self) -> _containers.RepeatedCompositeFieldContainer[Global___ModelFit]:
+        """Sorted by worker."""
+
+    def __init__(
+        self,
+        *,
+        fits: _abc.Iterable[Global___ModelFit] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["fits", b"fits"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___GetModelFitResponse: _TypeAlias = GetModelFitResponse  # noqa: Y015
 
 @_typing.final
 class BackUpRequest(_message.Message):

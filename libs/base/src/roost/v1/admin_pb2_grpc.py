@@ -75,6 +75,11 @@ class AdminStub:
                 request_serializer=roost_dot_v1_dot_admin__pb2.GetModelLogsRequest.SerializeToString,
                 response_deserializer=roost_dot_v1_dot_admin__pb2.GetModelLogsResponse.FromString,
                 _registered_method=True)
+        self.GetModelFit = channel.unary_unary(
+                '/roost.v1.Admin/GetModelFit',
+                request_serializer=roost_dot_v1_dot_admin__pb2.GetModelFitRequest.SerializeToString,
+                response_deserializer=roost_dot_v1_dot_admin__pb2.GetModelFitResponse.FromString,
+                _registered_method=True)
         self.BackUp = channel.unary_stream(
                 '/roost.v1.Admin/BackUp',
                 request_serializer=roost_dot_v1_dot_admin__pb2.BackUpRequest.SerializeToString,
@@ -157,6 +162,13 @@ class AdminServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def GetModelFit(self, request, context):
+        """Returns how a model's memory is divided among the devices of each worker that has it, for at most 50 workers. Nothing is loaded.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def BackUp(self, request, context):
         """Streams a backup of the database, which can be restored into SQLite or PostgreSQL.
         """
@@ -227,6 +239,11 @@ def add_AdminServicer_to_server(servicer, server):
                     servicer.GetModelLogs,
                     request_deserializer=roost_dot_v1_dot_admin__pb2.GetModelLogsRequest.FromString,
                     response_serializer=roost_dot_v1_dot_admin__pb2.GetModelLogsResponse.SerializeToString,
+            ),
+            'GetModelFit': grpc.unary_unary_rpc_method_handler(
+                    servicer.GetModelFit,
+                    request_deserializer=roost_dot_v1_dot_admin__pb2.GetModelFitRequest.FromString,
+                    response_serializer=roost_dot_v1_dot_admin__pb2.GetModelFitResponse.SerializeToString,
             ),
             'BackUp': grpc.unary_stream_rpc_method_handler(
                     servicer.BackUp,
@@ -466,6 +483,33 @@ class Admin:
             '/roost.v1.Admin/GetModelLogs',
             roost_dot_v1_dot_admin__pb2.GetModelLogsRequest.SerializeToString,
             roost_dot_v1_dot_admin__pb2.GetModelLogsResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def GetModelFit(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/roost.v1.Admin/GetModelFit',
+            roost_dot_v1_dot_admin__pb2.GetModelFitRequest.SerializeToString,
+            roost_dot_v1_dot_admin__pb2.GetModelFitResponse.FromString,
             options,
             channel_credentials,
             insecure,

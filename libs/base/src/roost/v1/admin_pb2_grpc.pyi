@@ -49,6 +49,8 @@ class AdminStub:
     """Returns the configuration's revision, and the one that each worker and gateway has."""
     GetModelLogs: _grpc.UnaryUnaryMultiCallable[_admin_pb2.GetModelLogsRequest, _admin_pb2.GetModelLogsResponse]
     """Returns the last 200 lines that each worker has logged for a model's server."""
+    GetModelFit: _grpc.UnaryUnaryMultiCallable[_admin_pb2.GetModelFitRequest, _admin_pb2.GetModelFitResponse]
+    """Returns how a model's memory is divided among the devices of each worker that has it, for at most 50 workers. Nothing is loaded."""
     BackUp: _grpc.UnaryStreamMultiCallable[_admin_pb2.BackUpRequest, _admin_pb2.BackUpResponse]
     """Streams a backup of the database, which can be restored into SQLite or PostgreSQL."""
     Restore: _grpc.StreamUnaryMultiCallable[_admin_pb2.RestoreRequest, _admin_pb2.RestoreResponse]
@@ -79,6 +81,8 @@ class AdminAsyncStub(AdminStub):
     """Returns the configuration's revision, and the one that each worker and gateway has."""
     GetModelLogs: _aio.UnaryUnaryMultiCallable[_admin_pb2.GetModelLogsRequest, _admin_pb2.GetModelLogsResponse]  # type: ignore[assignment]
     """Returns the last 200 lines that each worker has logged for a model's server."""
+    GetModelFit: _aio.UnaryUnaryMultiCallable[_admin_pb2.GetModelFitRequest, _admin_pb2.GetModelFitResponse]  # type: ignore[assignment]
+    """Returns how a model's memory is divided among the devices of each worker that has it, for at most 50 workers. Nothing is loaded."""
     BackUp: _aio.UnaryStreamMultiCallable[_admin_pb2.BackUpRequest, _admin_pb2.BackUpResponse]  # type: ignore[assignment]
     """Streams a backup of the database, which can be restored into SQLite or PostgreSQL."""
     Restore: _aio.StreamUnaryMultiCallable[_admin_pb2.RestoreRequest, _admin_pb2.RestoreResponse]  # type: ignore[assignment]
@@ -154,6 +158,14 @@ class AdminServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_admin_pb2.GetModelLogsResponse, _abc.Awaitable[_admin_pb2.GetModelLogsResponse]]:
         """Returns the last 200 lines that each worker has logged for a model's server."""
+
+    @_abc_1.abstractmethod
+    def GetModelFit(
+        self,
+        request: _admin_pb2.GetModelFitRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_admin_pb2.GetModelFitResponse, _abc.Awaitable[_admin_pb2.GetModelFitResponse]]:
+        """Returns how a model's memory is divided among the devices of each worker that has it, for at most 50 workers. Nothing is loaded."""
 
     @_abc_1.abstractmethod
     def BackUp(

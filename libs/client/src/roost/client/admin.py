@@ -26,6 +26,7 @@ from roost.v1 import admin_pb2 as wire
 from roost.v1.admin_pb2_grpc import AdminStub
 
 WRITE_TIMEOUT_S: Final = 60.0  # a write may wait for a model's metadata and for the workers
+FIT_TIMEOUT_S: Final = 15.0  # the coordinator waits 10 s for the workers
 TRANSFER_TIMEOUT_S: Final = 86_400.0
 
 T = TypeVar("T")
@@ -111,6 +112,10 @@ class AdminClient:
     async def logs(self, model: str) -> dict[str, str]:
         """Return the last 200 lines of a model's server, by worker."""
         return dict((await self.call("GetModelLogs", wire.GetModelLogsRequest(model=model), self._timeout_s)).logs)
+
+    async def fits(self, model: str) -> tuple[wire.ModelFit, ...]:
+        """Return how each worker that has a model divides its memory among GPUs and RAM. The model need not be loaded or downloaded."""
+        return tuple((await self.call("GetModelFit", wire.GetModelFitRequest(model=model), FIT_TIMEOUT_S)).fits)
 
     async def upload(self, paths: Sequence[Path], on_progress: Progress = lambda _: None) -> str:
         """Upload a model's file, followed by any further shards and its projector, unless the coordinator has them. Return its `source`.

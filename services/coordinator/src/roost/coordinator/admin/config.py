@@ -222,6 +222,13 @@ class ClusterConfig:
             return True
         return name in worker.refusals or is_offered == is_wanted
 
+    def is_offered(self, name: str, worker: str) -> bool:
+        """Return whether a worker's report lists a model."""
+        try:
+            return self._view.model_on(self._view.entry(worker), name) is not None
+        except UnknownWorker:
+            return False
+
     def _configured(self) -> dict[str, CatalogueModel]:
         """Return the scheduler's models, without removed ones that are still in memory."""
         return {name: model for name, model in self._view.catalogue().items() if model.engine}

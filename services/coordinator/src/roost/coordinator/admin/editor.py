@@ -23,6 +23,9 @@ from roost.v1.admin_pb2 import WorkerQuery
 CONFIRM_S: Final = 5.0  # how long a write waits for the subscribers
 INSPECT_S: Final = 15.0  # for one worker to read a source's metadata
 INSPECTORS: Final = 2  # workers that are asked in turn
+_NUMBERS: Final = ("size_bytes", "context_tokens", "converted_bytes")  # among a model's details
+_TEXTS: Final = ("architecture", "dtype", "unconvertible")
+MAX_TEXT: Final = 300
 
 
 class Written(NamedTuple):
@@ -70,8 +73,15 @@ class ConfigEditor:
         stored = await config.write(which, decide) or entry
         warnings += await self._distribute(which, current)
         if entry.kind == MODEL:
-            stored = config.subscribers.with_verdicts(stored, config.subscribers.connected(WORKER))
+            stored = await self._with_verdicts(stored)
         return Written(stored, secret, warnings)
+
+    async def _with_verdicts(self, model: ConfigEntry) -> ConfigEntry:
+        """Add which workers can serve a model. For a GGUF file that takes its header, which a worker reads only when it is asked."""
+        subscribers = self._config.subscribers
+        if "architecture" in model.details:  # a worker's new receipt precedes its answer
+            await subscribers.fits(model.name, set(subscribers.with_verdicts(model, subscribers.connected(WORKER)).workers).__contains__)
+        return subscribers.with_verdicts(model, subscribers.connected(WORKER))
 
     async def delete(self, which: EntryId, revision: int) -> list[str]:
         """Remove an entry, and return warnings. Also raises UnknownEntry."""
@@ -85,7 +95,7 @@ class ConfigEditor:
         return warnings
 
     async def _inspect(self, source: str, warnings: list[str]) -> str:
-        """Have a worker read the model's size and context, since workers have the hub's token and the network to reach it."""
+        """Have a worker read the model's details, since workers have the hub's token and the network to reach it."""
         if source.startswith("upload:"):
             await asyncio.to_thread(self._uploads.find, source)
         workers, problem = self._config.subscribers.connected(WORKER), "no worker is connected"
@@ -96,9 +106,8 @@ class ConfigEditor:
             answers.append(answer := await self._config.subscribers.ask(worker, WorkerQuery(source=source), INSPECT_S))
             if not answer.problem:
                 found = parse_settings(answer.text)
-                return json.dumps(
-                    {key: found[key] for key in ("size_bytes", "context_tokens") if type(found.get(key)) is int and found[key] > 0}
-                )
+                numbers = {key: found[key] for key in _NUMBERS if type(found.get(key)) is int and found[key] > 0}
+                return json.dumps(numbers | {key: found[key][:MAX_TEXT] for key in _TEXTS if isinstance(found.get(key), str)})
             problem = f"{worker.hello.name}: {answer.problem}"
         if answers and all(answer.is_invalid for answer in answers):
             raise InvalidField("source", answers[0].problem)

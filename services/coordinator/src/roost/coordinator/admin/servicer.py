@@ -149,6 +149,11 @@ class ConfigServicer(admin_pb2_grpc.AdminServicer):
         logs = [(worker.hello.name, answer.text) for worker, answer in zip(workers, answers, strict=True) if not answer.problem]
         return wire.GetModelLogsResponse(logs={name: text[-PAGE_BYTES // len(logs) :] for name, text in logs})
 
+    async def GetModelFit(self, request: wire.GetModelFitRequest, context: Context) -> wire.GetModelFitResponse:
+        self._check_leads()
+        name = check_model_name(request.model)
+        return wire.GetModelFitResponse(fits=await self._config.subscribers.fits(name, partial(self._config.is_offered, name)))
+
     async def BackUp(self, request: wire.BackUpRequest, context: Context) -> None:  # type: ignore[override]
         self._check_leads()
         await self._config.refresh()  # a backup of the wrong database must not replace a good one

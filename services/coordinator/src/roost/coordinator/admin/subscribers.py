@@ -29,6 +29,8 @@ RECONNECT_S: Final = 2.0  # for the gateways to find a new leader
 MAX_SUBSCRIBERS: Final = 50_000
 MAX_LISTED_CHANGES: Final = 5000
 MAX_NAME: Final = 300
+FIT_S: Final = 10.0  # a worker may have to read the model's header from its source
+MAX_FITS: Final = 50  # workers that are asked, and so may all call the hub at once
 
 
 class _Part(NamedTuple):
@@ -164,6 +166,18 @@ class Subscribers:
             return answer.result() if answer.done() else WorkerAnswer(problem=f"it did not answer within {timeout_s:g} s")
         finally:
             del worker.answers[number]
+
+    async def fits(self, model: str, is_chosen: Callable[[str], bool]) -> list[admin_pb2.ModelFit]:
+        """Ask the first MAX_FITS of the connected workers whose names are chosen how a model fits their memory."""
+        workers = sorted((each for each in self.connected(WORKER) if is_chosen(each.hello.name)), key=lambda each: each.hello.name)
+
+        async def fit_on(worker: ConfigSubscriber) -> admin_pb2.ModelFit:
+            answer = await self.ask(worker, WorkerQuery(fit_of=model), FIT_S)
+            fit = answer.fit if answer.HasField("fit") else admin_pb2.ModelFit(problem="it did not report in time, or needs an upgrade")
+            fit.worker = worker.hello.name
+            return fit
+
+        return await asyncio.gather(*map(fit_on, workers[:MAX_FITS]))
 
     async def serve(
         self, messages: AsyncIterator[WatchConfigRequest], write: Write[WatchConfigResponse], is_ready: Callable[[], bool]

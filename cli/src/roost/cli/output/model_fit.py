@@ -1,0 +1,57 @@
+"""Show how a model's memory is divided among each worker's GPUs and RAM."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from typing import Any
+
+from roost.cli.output.tables import size_text
+from roost.service.catalogue_file import truncate_names
+from roost.v1.admin_pb2 import DeviceMemory, ModelFit
+
+
+def fit_json(fit: ModelFit) -> dict[str, Any]:
+    """Return a fit with the fields of its message."""
+    return {**_fields(fit), "devices": [_fields(device) for device in fit.devices]}
+
+
+def _fields(message: ModelFit | DeviceMemory) -> dict[str, Any]:
+    return {field.name: getattr(message, field.name) for field in message.DESCRIPTOR.fields}
+
+
+def fit_lines(fits: Sequence[ModelFit]) -> Iterator[str]:
+    """Yield a paragraph for each set of workers with the same fit."""
+    workers: dict[tuple[str, ...], list[str]] = {}
+    for fit in fits:
+        if fit.devices:
+            workers.setdefault((_shape(fit), *_rows(fit), *_in_ram(fit)), []).append(fit.worker)
+        elif fit.problem and not fit.refusal:
+            workers.setdefault((f"its memory is unknown ({fit.problem})",), []).append(fit.worker)
+    for (title, *lines), names in workers.items():
+        yield from ("", f"On {', '.join(truncate_names(names))}: {title}", *(f"  {line}" for line in lines))
+
+
+def _shape(fit: ModelFit) -> str:
+    state = "loaded with" if fit.is_loaded else "needs this for"
+    slots = f"{fit.slots} {'slot' if fit.slots == 1 else 'slots'}"
+    context = f" and {fit.context_tokens:,} tokens of context" if fit.context_tokens else ""
+    limits = [f"{fit.max_slots} slots"] if fit.max_slots > fit.slots else []
+    if fit.max_context_tokens > fit.context_tokens:
+        limits.append(f"{fit.max_context_tokens:,} tokens")
+    return f"{state} {slots}{context}" + (f"; grows on demand up to {' and '.join(limits)}" if limits and not fit.refusal else "")
+
+
+def _rows(fit: ModelFit) -> Iterator[str]:
+    rows = [["", "WEIGHTS", "KV CACHE", "BUFFERS", "TOTAL"] if fit.layers else ["", "TOTAL"]]
+    for number, device in enumerate(fit.devices, 1):
+        parts = device.weights_bytes, device.kv_cache_bytes, device.buffers_bytes
+        rows.append([f"GPU {number}" if device.is_gpu else "RAM", *map(size_text, (*parts, sum(parts)) if fit.layers else [sum(parts)])])
+    return (name.ljust(6) + "".join(cell.rjust(10) for cell in cells) for name, *cells in rows)
+
+
+def _in_ram(fit: ModelFit) -> Iterator[str]:
+    if fit.layers and any(device.is_gpu for device in fit.devices):
+        parts = [f"{fit.layers - fit.gpu_layers} of {fit.layers} layers"] if fit.gpu_layers < fit.layers else []
+        if fit.host_expert_bytes:
+            parts.append(f"{size_text(fit.host_expert_bytes)} of experts")
+        yield f"In RAM: {', and '.join(parts)}." if parts else f"All {fit.layers} layers are on GPUs."

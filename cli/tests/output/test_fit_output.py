@@ -1,0 +1,30 @@
+"""`roost models show` prints a model's fit once for all workers that share it."""
+
+from roost.cli.output.model_fit import fit_json, fit_lines
+from roost.v1.admin_pb2 import DeviceMemory, ModelFit
+
+GB = 10**9
+DEVICES = [DeviceMemory(is_gpu=True, weights_bytes=5 * GB, kv_cache_bytes=2 * GB, buffers_bytes=GB), DeviceMemory(weights_bytes=13 * GB)]
+
+
+def test_equal_workers_share_a_table_that_says_what_goes_to_ram():
+    fits = [ModelFit(worker=name, devices=DEVICES, slots=1, layers=48, gpu_layers=40, host_expert_bytes=11 * GB) for name in ("w1", "w2")]
+    _, title, _, gpu, ram, rest = fit_lines(fits)
+    assert "w1, w2" in title
+    assert (gpu.split()[2::2], ram.split()[0]) == (["5.0", "2.0", "1.0", "8.0"], "RAM")
+    assert ("8 of 48" in rest, "11.0 GB" in rest) == (True, True)
+
+
+def test_a_server_with_unknown_parts_shows_only_totals():
+    *_, gpu, ram = fit_lines([ModelFit(worker="w", devices=DEVICES, slots=64)])
+    assert (gpu.split(), ram.split()) == (["GPU", "1", "8.0", "GB"], ["RAM", "13.0", "GB"])
+
+
+def test_a_worker_without_figures_is_named_only_if_it_has_a_problem():
+    text = "\n".join(fit_lines([ModelFit(worker="older", problem="needs an upgrade"), ModelFit(worker="proxy")]))
+    assert ("older" in text, "needs an upgrade" in text, "proxy" in text) == (True, True, False)
+
+
+def test_json_has_numbers_and_every_field():
+    shown = fit_json(ModelFit(devices=DEVICES))
+    assert (shown["is_loaded"], shown["devices"][1]["weights_bytes"], shown["devices"][1]["kv_cache_bytes"]) == (False, 13 * GB, 0)
