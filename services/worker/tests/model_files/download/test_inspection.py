@@ -109,6 +109,8 @@ async def test_weights_in_another_format_have_a_size_but_no_conversion(hub, conf
         ({}, {}, ""),
         ({"architectures": ["Qwen3ForCausalLM"]}, {}, "Qwen3ForCausalLM"),
         ({"quantization_config": {"quant_method": "awq"}}, {}, "awq"),
+        ({"head_dim": 10**18, "rope_scaling": {"rope_type": "llama3", "original_max_position_embeddings": 8}}, {}, "head_dim"),
+        ({"rope_theta": 10**400}, {}, "rope_theta"),
         ({}, {"byte_fallback": True}, "tokenizer"),
     ],
 )

@@ -10,6 +10,7 @@ from roost.cluster.values import Table, table
 from roost.worker.model_files.convert.model_config import UnsupportedModel, positive_float, positive_int
 
 ARCHITECTURE: Final = "LlamaForCausalLM"
+MAX_HEAD_WIDTH: Final = 65_536  # bounds the work for `rope_divisors`
 
 
 @dataclass(frozen=True, slots=True)
@@ -51,7 +52,7 @@ def llama_shape(config: Table) -> LlamaShape:
     if config.get("hidden_act", "silu") != "silu":
         raise UnsupportedModel(f"has hidden_act = {config['hidden_act']!r:.40}, where Llama has 'silu'")
     width, heads = positive_int(config, "hidden_size"), positive_int(config, "num_attention_heads")
-    head_width = positive_int(config, "head_dim", width // heads)
+    head_width = positive_int(config, "head_dim", width // heads, most=MAX_HEAD_WIDTH)
     rope = table(config.get("rope_parameters")) or {"rope_theta": config.get("rope_theta", 10_000.0), **table(config.get("rope_scaling"))}
     rope_base = positive_float(rope, "rope_theta", 10_000.0)
     return LlamaShape(

@@ -23,7 +23,7 @@ from roost.cluster.models.sources import file_name, hub_file, is_hub_repository
 from roost.cluster.names import printable
 from roost.cluster.redaction import without_secrets
 from roost.cluster.values import Table, table
-from roost.worker.engines.gguf.header import MAGIC, BadGguf, Header, later_shard_number, read_shape, shards_of
+from roost.worker.engines.gguf.header import MAGIC, later_shard_number, read_shape, shards_of
 from roost.worker.model_files.convert.llama_shape import llama_shape
 from roost.worker.model_files.convert.model_config import UnsupportedModel
 from roost.worker.model_files.convert.pre_tokenizer import pre_tokenizer
@@ -74,17 +74,17 @@ async def _inspect_file(source: str, read: ReadStart) -> Details:
             size_bytes += (await read(source.replace(name, part.name), 1))[1]
     if name.endswith(".gguf") and not start.startswith(MAGIC):
         raise Uninspected(f"{name} is not a GGUF file", is_invalid=True)
-    header = await asyncio.to_thread(_shape_of, start)
-    architecture = str(header.metadata.get("general.architecture", ""))[:MAX_NAME]
-    return {"size_bytes": size_bytes, "context_tokens": header.get_int("context_length"), "architecture": architecture}
+    return {"size_bytes": size_bytes, **await asyncio.to_thread(_header_details, start)}
 
 
-def _shape_of(start: bytes) -> Header:
-    with tempfile.NamedTemporaryFile() as file, suppress(BadGguf, OSError):
+def _header_details(start: bytes) -> Details:
+    with tempfile.NamedTemporaryFile() as file, suppress(ValueError, OverflowError, OSError):  # a length may be NaN or infinite
         file.write(start)
         file.flush()
-        return read_shape(Path(file.name))
-    return Header({})
+        header = read_shape(Path(file.name))
+        architecture = str(header.metadata.get("general.architecture", ""))[:MAX_NAME]
+        return {"context_tokens": header.get_int("context_length"), "architecture": architecture}
+    return {}
 
 
 async def _inspect_repository(source: str, read: ReadStart) -> Details:
