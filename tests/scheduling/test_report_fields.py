@@ -37,7 +37,9 @@ from roost.service.codec.workers import state_from_wire, state_to_wire
 FULL = WorkerState(
     "worker-1",
     models={
-        "ready": ModelStatus("ready", ModelPhase.READY, 12, 2, 1, is_pinned=True, max_parallel=1, footprint=Footprint(1, 10, 2, (0,))),
+        "ready": ModelStatus(
+            "ready", ModelPhase.READY, 12, 2, 1, is_pinned=True, max_parallel=1, footprint=Footprint(1, 10, 2, (0,), (10,))
+        ),
         "loading": ModelStatus("loading", ModelPhase.LOADING, 3, ready_in_s=8.0),
     },
     queue_depth=1,
@@ -56,7 +58,21 @@ FULL = WorkerState(
     gpu_source=GpuSource.NVML,
     catalogue=(
         CatalogueModel(
-            "ready", "command", 12, True, 4096, 2.0, ("alias",), 1, 2, 60.0, Footprint(1, 10, 2), 11, "base", True, lacks_pictures=True
+            "ready",
+            "command",
+            12,
+            True,
+            4096,
+            2.0,
+            ("alias",),
+            1,
+            2,
+            60.0,
+            Footprint(1, 10, 2, (), (10,)),
+            11,
+            "base",
+            True,
+            lacks_pictures=True,
         ),
         CatalogueModel("some", "group", 0, group=ModelGroup(("a", "b"), 2.0, (3.0, 1.0))),
     ),
@@ -67,7 +83,7 @@ FULL = WorkerState(
     peer_address="host:3",
     pools=(MemoryPool("host", 40, 6), MemoryPool("gpu0", 60, 14, 70, 5, 0.5, "card")),
     stored={
-        "asleep": StoredModel(StorageTier.ASLEEP, 5, footprint=Footprint(1, 4, 1, (0,))),
+        "asleep": StoredModel(StorageTier.ASLEEP, 5, footprint=Footprint(1, 4, 1, (0,), (4,))),
         "loading": StoredModel(StorageTier.FETCHING, 3, 1),
     },
     fetch_rates=FetchRates(1024.0, 2048.0),

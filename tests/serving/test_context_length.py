@@ -21,7 +21,7 @@ def file(tmp_path_factory):
     return write_tiny_gguf(tmp_path_factory.mktemp("models") / "m.gguf", trained=TRAINED, blocks=1)
 
 
-def entry(file, name="m", keys=""):
+def entry(file, name="m", keys="limits.parallel = 4"):
     return f'[models.{name}]\nsource = "path:{file}"\n{keys}\n'
 
 

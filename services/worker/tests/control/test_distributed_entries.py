@@ -49,6 +49,7 @@ HARMFUL = {
     "options.served_name": ["{key}"],
     "options.routes": ["/v1/load_lora_adapter"],
     "options.residency": ["ollama"],
+    "options.draft": ["/etc/p.gguf", "p.gguf"],
     "options.mmproj": ["/etc/p.gguf", "~/p.gguf", "../p.gguf", "a/../../p.gguf"],
 }
 # Numbers, flags, choices from a fixed list, names of models or workers, and a template that is only ever rendered in a sandbox.

@@ -118,7 +118,7 @@ async def test_gpus_of_a_vendor_without_nvml_are_found_filled_and_swapped(tmp_pa
 
 
 async def test_a_load_that_runs_out_of_memory_is_retried_with_fewer_layers(tmp_path, install_gpus):
-    gpus = install_gpus(SMALL_CARD, context_bytes=5 * MB)  # twice what the worker assumes
+    gpus = install_gpus(SMALL_CARD, context_bytes=7 * MB)  # almost 3 times what the worker assumes
     async with gpu_worker(tmp_path, llama("a", tmp_path, 40)) as running:
         await generate(running, "a")
         assert gpus.used(0) > SMALL_CARD / 2
@@ -144,7 +144,9 @@ async def test_a_file_that_is_downloaded_during_the_load_gets_its_memory_first(t
         hub.publish("some/model", "b.gguf", write_tiny_gguf(tmp_path / "b.gguf", blocks=18).read_bytes())
         for name in ("HF_ENDPOINT", "HF_HOME"):
             monkeypatch.setenv(name, hub.environment(tmp_path)[name])
-        async with gpu_worker(tmp_path, llama("a", tmp_path, 18) + '[models.b]\nsource = "hf:some/model/b.gguf"') as running:
+        async with gpu_worker(
+            tmp_path, llama("a", tmp_path, 18) + '[models.b]\nsource = "hf:some/model/b.gguf"\nlimits.parallel = 4'
+        ) as running:
             await generate(running, "a")
             await generate(running, "b")
             assert ready(running) == {"b"}
@@ -156,7 +158,9 @@ async def test_a_file_that_is_downloaded_during_the_load_gets_its_memory_first(t
 async def test_a_model_that_is_quantized_during_the_load_is_counted_by_its_own_file(tmp_path, install_gpus, size):
     pytest.importorskip("cyllama")
     gpus = install_gpus(SMALL_CARD, context_bytes=2 * MB)
-    small = f'[models.small]\nengine = "llama-server"\nsource = "quantize:base:Q8_0"\nlimits.context_tokens = 512\n{size}'
+    small = (
+        f'[models.small]\nengine = "llama-server"\nsource = "quantize:base:Q8_0"\nlimits = {{ context_tokens = 512, parallel = 4 }}\n{size}'
+    )
     async with gpu_worker(tmp_path, llama("base", tmp_path, 33) + small) as running:
         await generate(running, "small")
         assert 33 * 560_000 + 2 * MB < gpus.used(0) <= pool(running, 0).used_bytes < 1.1 * gpus.used(0)
@@ -209,6 +213,7 @@ async def test_a_reload_keeps_a_loaded_model_counted_as_it_was_started(tmp_path,
     catalogue = llama("a", tmp_path, 24)
     async with gpu_worker(tmp_path, catalogue) as running:
         await generate(running, "a")
+        running.runtime.core.times.set_load_s("a", 1e6)  # or it would return to the GPU
         gpus.take(0, 0)
         await eventually(lambda: pool(running, 0).other_bytes == 0)
         before = footprint(running, "a"), holders(gpus)

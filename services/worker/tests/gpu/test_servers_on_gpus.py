@@ -347,13 +347,15 @@ async def test_a_preset_without_a_size_reserves_what_the_gpu_offers_at_each_load
 async def test_the_llama_cpp_preset_gets_the_layers_that_fit_and_its_split(tmp_path, server_gpus):
     server_gpus(SMALL_CARD, SMALL_CARD)
     files = {name: write_tiny_gguf(tmp_path / f"{name}.gguf", blocks=blocks) for name, blocks in {"small": 2, "large": 80}.items()}
-    catalogue = "".join(preset(name, tmp_path, "llama.cpp", "limits.context_tokens = 512", f"path:{file}") for name, file in files.items())
+    limits = "limits = { context_tokens = 512, parallel = 4 }"
+    catalogue = "".join(preset(name, tmp_path, "llama.cpp", limits, f"path:{file}") for name, file in files.items())
     async with gpu_worker(tmp_path, catalogue) as running:
         small, large = await seen_by(running, "small"), await seen_by(running, "large")
     assert (small["env"]["CUDA_VISIBLE_DEVICES"], large["env"]["CUDA_VISIBLE_DEVICES"]) == ("0", "0,1")
     assert value_of("--n-gpu-layers", small) > 2
-    assert 50 < value_of("--n-gpu-layers", large) < 2 * SMALL_CARD / 680_000
-    assert large["argv"][large["argv"].index("--tensor-split") + 1] == "1,1"
+    assert 45 < value_of("--n-gpu-layers", large) < 2 * SMALL_CARD / 680_000
+    first, second = map(int, large["argv"][large["argv"].index("--tensor-split") + 1].split(","))
+    assert (first + second, abs(first - second) <= 1) == (value_of("--n-gpu-layers", large), True)
 
 
 # --- reloads and cancellation ---

@@ -16,7 +16,8 @@ def gpu_worker(folder, catalogue, **settings):
 
 
 def llama(name, folder, blocks, more=""):
-    """Return an entry for the real llama.cpp. Each block takes 0.7 MB with its KV cache."""
+    """Return an entry for the real llama.cpp. Each block takes 0.7 MB with the KV cache of 4 slots."""
+    more = more if "limits.parallel" in more else f"limits.parallel = 4\n{more}"
     return f'[models.{name}]\nsource = "path:{write_tiny_gguf(folder / f"{name}.gguf", blocks=blocks)}"\n{more}\n'
 
 

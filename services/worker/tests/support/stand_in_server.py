@@ -139,7 +139,11 @@ class Handler(BaseHTTPRequestHandler):
         if body["prompt"].startswith("grow="):
             held.append(b"x" * int(body["prompt"][5:]) * 1_000_000)
         if body["prompt"].startswith("vram="):
-            take_vram(body["prompt"][5:])
+            try:
+                take_vram(body["prompt"][5:])
+            except MemoryError as error:  # llama.cpp aborts, and vLLM's engine dies
+                print(error, flush=True)
+                os._exit(1)
         facts = {"argv": sys.argv[2:], "env": dict(os.environ), "model": body["model"], "key": self.headers["authorization"]}
         facts["pid"] = os.getpid()
         chunk = {"choices": [{"text": json.dumps(facts), "finish_reason": "stop"}]}

@@ -1,11 +1,11 @@
-"""Add the stand-in GPUs to llama.cpp in each process of the `llama-server` engine."""
+"""Add the stand-in GPUs to llama.cpp in each process of the `llama-server` engine, and of plain_llama.py."""
 
 import ctypes
 import runpy
 import sys
 from pathlib import Path
 
-if "roost.worker.engines.llama_server.child" in sys.orig_argv:
+if any(word.endswith(("llama_server.child", "plain_llama.py")) for word in sys.orig_argv):
     ledger = runpy.run_path(str(Path(__file__).parent.parent / "ledger.py"))["Ledger"]()
     if ledger.settings["library"]:
         import xllamacpp.xllamacpp as native

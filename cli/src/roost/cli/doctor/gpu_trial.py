@@ -159,11 +159,11 @@ async def _try_load(model: str, runtime: Runtime, reader: GpuReader | None, repo
     for _ in range(SETTLE_SAMPLES):
         await asyncio.sleep(1.5 * SAMPLE_S)
         increase = _increase(before, await _used(reader))
-        counted, measured = residency.footprint.gpu_bytes, max(increase[card] for card in cards)
+        counted, measured = max(residency.footprint.gpu_sizes), max(increase[card] for card in cards)
         load = replace(
             load,
             gpus=tuple(reader.cards[card].name for card in cards),
-            estimated_bytes=estimate.gpu_bytes if estimate and estimate.gpus else counted,
+            estimated_bytes=max(estimate.gpu_sizes) if estimate and estimate.gpus else counted,
             counted_bytes=counted,
             measured_bytes=measured,
             elsewhere_bytes=max((size for card, size in enumerate(increase) if card not in cards), default=0),

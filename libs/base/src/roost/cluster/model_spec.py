@@ -57,6 +57,7 @@ class EngineKind:
     - `is_external`: the model runs in a server that is not part of Roost, so `size` is optional and the server enforces its own limits.
     - `check_adapter`: validates the entry of a LoRA adapter, which has its base model's settings. Unset if the engine has no adapters.
     - `can_grow_context`: whether a worker may restart the model of an entry that names no context with a longer one.
+    - `can_grow_slots`: whether a worker may start the model of an entry that names no `limits.parallel` with 1 slot, and add more later.
     - `lacks_tools`: whether an entry's server is known to be unable to call tools.
     - `lacks_pictures`: whether an entry's server is known to be unable to read pictures.
     - `data_options`: the options that a distributed entry may have, since they cannot run a program or read a file or a secret. Unset if
@@ -75,6 +76,7 @@ class EngineKind:
     is_external: bool = False
     check_adapter: Callable[[ModelSpec], None] | None = None
     can_grow_context: Callable[[ModelSpec], bool] = lambda spec: spec.has_file
+    can_grow_slots: Callable[[ModelSpec], bool] = lambda _: False
     lacks_tools: Callable[[ModelSpec], bool] = lambda _: False
     lacks_pictures: Callable[[ModelSpec], bool] = lambda _: False
     data_options: frozenset[str] | None = None
@@ -125,9 +127,11 @@ class GpuSetup:
     devices: tuple[str, ...] = ()  # the ids of the GPUs, once the worker has chosen them
     environment: tuple[tuple[str, str], ...] = ()  # the variables that hide all other GPUs
     fraction: float = 0.0  # the share of each GPU's memory that the server may reserve, 0.0-1.0
-    split: tuple[int, ...] = ()  # per GPU that the process sees: 1 to use it, 0 not to
+    split: tuple[int, ...] = ()  # per GPU that the process sees: its share of the layers, or 0 not to use it
     is_retry: bool = False  # the previous start ran out of GPU memory, and more has been freed since
     is_unified: bool = False  # the GPU shares the host's memory
+    layers_per_gpu: tuple[int, ...] = ()  # of a llama.cpp model, in the order of its layers
+    host_experts: tuple[str, ...] = ()  # the expert tensors that stay in RAM although their layers are on a GPU, as "blk.3.ffn_up_exps"
 
 
 @dataclass(frozen=True, slots=True)
@@ -166,6 +170,7 @@ class ModelSpec:
     - `workers`: the names of the workers that may serve the model, which may have wildcards; empty for all.
     - `is_encoder`: set by a worker: the model's file shows that it cannot generate text.
     - `embeds`: set by a worker: whether the server must compute embeddings, if it cannot do all its tasks at once; None until it matters.
+    - `slot_limit`: if the entry names no `limits.parallel`, the most slots that a worker may give it as requests overlap; otherwise 0.
     - `confined_to`: set by a worker for a distributed entry that it does not trust: the only folders whose files the entry may name.
     """
 
@@ -200,6 +205,7 @@ class ModelSpec:
     is_encoder: bool = False
     confined_to: tuple[str, ...] = ()
     embeds: bool | None = None
+    slot_limit: int = 0
 
     def __post_init__(self) -> None:
         check_model_name(self.name, "name")

@@ -679,15 +679,20 @@ class Footprint(_message.Message):
     GPU_BYTES_FIELD_NUMBER: _builtins.int
     HOST_BYTES_FIELD_NUMBER: _builtins.int
     CARDS_FIELD_NUMBER: _builtins.int
+    SHARES_FIELD_NUMBER: _builtins.int
     gpus: _builtins.int
     """The number of GPUs that the model runs on, at most 64. 0: none."""
     gpu_bytes: _builtins.int
-    """Bytes on each of those GPUs. 0: none."""
+    """Bytes on each of those GPUs, or the smallest of `shares`. 0: none."""
     host_bytes: _builtins.int
     """Bytes in the host pool. 0: none."""
     @_builtins.property
     def cards(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """For a resident model: the position of each of its GPUs, where 0 is the pool after the host's. Empty in a catalogue."""
+
+    @_builtins.property
+    def shares(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """If the GPUs hold different amounts: the bytes on each, in the order of `cards`. Empty: `gpu_bytes` on each."""
 
     def __init__(
         self,
@@ -696,10 +701,11 @@ class Footprint(_message.Message):
         gpu_bytes: _builtins.int = ...,
         host_bytes: _builtins.int = ...,
         cards: _abc.Iterable[_builtins.int] | None = ...,
+        shares: _abc.Iterable[_builtins.int] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cards", b"cards", "gpu_bytes", b"gpu_bytes", "gpus", b"gpus", "host_bytes", b"host_bytes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cards", b"cards", "gpu_bytes", b"gpu_bytes", "gpus", b"gpus", "host_bytes", b"host_bytes", "shares", b"shares"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -11,7 +11,7 @@ from roost.cluster.model_spec import COMMAND
 from roost.worker.engines.command.command_line import template_of
 from roost.worker.plans.file_facts import read_gguf
 from roost.worker.plans.gpu_needs import llama_needs
-from roost.worker.plans.layouts import ALL_LAYERS, llama_footprint
+from roost.worker.plans.llama_layout import ON_ONE_GPU, device_uses
 
 STATE = 4 * 64 * 2  # of the tiny model's recurrent block
 VARIABLE = "LLAMA_ARG_CTX_CHECKPOINTS"
@@ -45,6 +45,6 @@ def test_an_entrys_own_number_is_counted(path, fields, count):
 
 def test_checkpoints_of_a_model_on_a_gpu_take_host_ram(path):
     specs = [preset(path, args=("--ctx-checkpoints", count), max_parallel=2) for count in ("0", "5")]
-    none, five = (llama_footprint(llama_needs(read_gguf(path, spec), spec), 1, ALL_LAYERS, 0) for spec in specs)
-    assert five.gpu_bytes == none.gpu_bytes
-    assert five.host_bytes - none.host_bytes == 2 * 5 * STATE
+    none, five = (device_uses(llama_needs(read_gguf(path, spec), spec), ON_ONE_GPU) for spec in specs)
+    assert five[0] == none[0]
+    assert five[1].total - none[1].total == 2 * 5 * STATE

@@ -35,11 +35,13 @@ def check_pools(pools: Sequence[MemoryPool]) -> None:
 
 def check_footprint(footprint: Footprint, field: str, gpu_count: int) -> Footprint:
     """Validate and return a model's host and GPU memory use. Its GPU indexes must be below `gpu_count`. Raises InvalidField."""
-    gpus, gpu_bytes, host_bytes, cards = footprint
+    gpus, gpu_bytes, host_bytes, cards, shares = footprint
     if not 0 <= gpus <= MAX_GPUS:
         raise InvalidField(f"{field}.gpus", f"must be 0-{MAX_GPUS} (got {gpus})")
     if not (_is_size(gpu_bytes) and _is_size(host_bytes)):
         raise InvalidField(field, f"sizes must be 0 to {MAX_SIZE_BYTES} bytes")
+    if shares and (len(shares) != gpus or not all(map(_is_size, shares))):
+        raise InvalidField(f"{field}.shares", f"must be empty, or {gpus} sizes of 0 to {MAX_SIZE_BYTES} bytes")
     if cards and (len(cards) != gpus or len(set(cards)) != gpus or min(cards) < 0 or max(cards) >= gpu_count):
         wanted = f"empty, or {gpus} different positions below {gpu_count}, the number of GPUs in `pools`" if gpu_count else "empty"
         raise InvalidField(f"{field}.cards", f"must be {wanted} (got {list(cards[:MAX_GPUS])})")

@@ -33,8 +33,8 @@ def pool_uses(state: WorkerState) -> tuple[PoolUse, ...]:
         if host_bytes := Holding(status.size_bytes, status.footprint).host_bytes:
             held[0].append(PoolResident(status, host_bytes))
         if status.footprint is not None:
-            for card in status.footprint.cards:
-                held[card + 1].append(PoolResident(status, status.footprint.gpu_bytes))
+            for card, size_bytes in zip(status.footprint.cards, status.footprint.gpu_sizes, strict=False):
+                held[card + 1].append(PoolResident(status, size_bytes))
     return tuple(PoolUse(pool, at > 0, tuple(held[at])) for at, pool in enumerate(state.pools))
 
 

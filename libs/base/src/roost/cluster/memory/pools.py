@@ -35,13 +35,25 @@ class MemoryPool(NamedTuple):
 class Footprint(NamedTuple):
     """How a model's memory is divided: `gpu_bytes` on each of `gpus` GPUs, and `host_bytes` in host RAM.
 
-    `cards` lists the indexes of the model's GPUs on its worker. It is empty until they are chosen.
+    `cards` lists the indexes of the model's GPUs on its worker. It is empty until they are chosen. If the GPUs hold different amounts,
+    `shares` lists them in the order of `cards`, and `gpu_bytes` is the smallest.
     """
 
     gpus: int
     gpu_bytes: int
     host_bytes: int
     cards: tuple[int, ...] = ()
+    shares: tuple[int, ...] = ()
+
+    @classmethod
+    def of(cls, gpu_sizes: Sequence[int], host_bytes: int, cards: tuple[int, ...] = ()) -> Footprint:
+        """Return the footprint of a model that takes `gpu_sizes` bytes on its GPUs."""
+        return cls(len(gpu_sizes), min(gpu_sizes, default=0), host_bytes, cards, tuple(gpu_sizes) if len(set(gpu_sizes)) > 1 else ())
+
+    @property
+    def gpu_sizes(self) -> tuple[int, ...]:
+        """The bytes on each of the model's GPUs, in the order of `cards`."""
+        return self.shares or (self.gpu_bytes,) * self.gpus
 
 
 class Holding(NamedTuple):
@@ -59,7 +71,7 @@ class Holding(NamedTuple):
         footprint = self.footprint
         if footprint is None:
             return self
-        return _new_tuple(Holding, (self.size_bytes, _new_tuple(Footprint, (*footprint[:3], cards))))
+        return _new_tuple(Holding, (self.size_bytes, _new_tuple(Footprint, (*footprint[:3], cards, footprint.shares))))
 
 
 class Eviction(NamedTuple):
@@ -90,13 +102,14 @@ class FreeMemory:
             self.host += times * size_bytes
             return
         self.host += times * footprint.host_bytes
-        for card in footprint.cards:
+        shares = footprint.shares
+        for at, card in enumerate(footprint.cards):
             if 0 <= card < len(self.cards):  # a report may name a GPU that it does not list
-                self.cards[card] += times * footprint.gpu_bytes
+                self.cards[card] += times * (shares[at] if shares else footprint.gpu_bytes)
 
     def claim(self, wanted: Holding) -> None:
         """Count a new model's memory as used, on the GPUs with the most free memory. The free byte counts may go negative."""
-        self.give(wanted if wanted.footprint is None else wanted.on(self._emptiest(wanted.footprint.gpus)), -1)
+        self.give(wanted if wanted.footprint is None else wanted.on(self._emptiest(wanted.footprint)), -1)
 
     def has_space_for(self, wanted: Holding) -> bool:
         """Return whether a model fits in the free memory: on the GPUs already assigned to it, or on any GPUs if none are assigned."""
@@ -108,13 +121,15 @@ class FreeMemory:
         if footprint.cards:
             return self.fits_on(footprint.cards, wanted)
         gpus = footprint.gpus
+        if footprint.shares:
+            return self.fits_on(self._emptiest(footprint), wanted)
         return not gpus or (gpus <= len(self.cards) and sorted(self.cards)[-gpus] >= footprint.gpu_bytes)
 
     def gpus_for(self, wanted: Holding) -> tuple[int, ...] | None:
         """Return the indexes of GPUs on which a model fits without an eviction, or None. Prefers the GPUs with most free memory."""
         if not self.has_space_for(wanted):
             return None
-        return () if wanted.footprint is None else wanted.footprint.cards or self._emptiest(wanted.footprint.gpus)
+        return () if wanted.footprint is None else wanted.footprint.cards or self._emptiest(wanted.footprint)
 
     def eviction_for(self, wanted: Holding, candidates: Iterable[Holding]) -> Eviction | None:
         """Choose GPUs for a new model and the loaded models (`candidates`) to evict, or return None if evicting all is not enough.
@@ -135,7 +150,9 @@ class FreeMemory:
             return None
         footprint = wanted.footprint
         cards = () if footprint is None else footprint.cards
-        if footprint is not None and not cards:
+        if footprint is not None and footprint.shares:
+            cards = after.gpus_for(wanted) or ()
+        elif footprint is not None and not cards:
             gpu_bytes = footprint.gpu_bytes
             with_space = [card for card, free_bytes in enumerate(after.cards) if free_bytes >= gpu_bytes]
             if len(with_space) > footprint.gpus:
@@ -149,8 +166,13 @@ class FreeMemory:
                 victims.insert(0, at)
         return _new_tuple(Eviction, (cards, tuple(victims)))
 
-    def _emptiest(self, count: int) -> tuple[int, ...]:
-        return tuple(sorted(sorted(range(len(self.cards)), key=self.cards.__getitem__, reverse=True)[:count]))
+    def _emptiest(self, footprint: Footprint) -> tuple[int, ...]:
+        """Return the GPUs with the most free memory. The largest share gets the emptiest."""
+        cards, shares = sorted(range(len(self.cards)), key=self.cards.__getitem__, reverse=True)[: footprint.gpus], footprint.shares
+        if not shares:
+            return tuple(sorted(cards))
+        largest_first = sorted(range(len(shares)), key=shares.__getitem__, reverse=True)
+        return tuple([card for _, card in sorted(zip(largest_first, cards, strict=False))])
 
     def fits_on(self, cards: tuple[int, ...], wanted: Holding) -> bool:
         """Return whether a model fits on exactly these GPUs without an eviction."""
@@ -160,7 +182,8 @@ class FreeMemory:
         if footprint is None:
             return True
         return len(cards) == footprint.gpus and all(
-            0 <= card < len(self.cards) and self.cards[card] >= footprint.gpu_bytes for card in cards
+            0 <= card < len(self.cards) and self.cards[card] >= size_bytes
+            for card, size_bytes in zip(cards, footprint.gpu_sizes, strict=True)
         )
 
 
@@ -168,12 +191,17 @@ def too_large(name: str, wanted: Holding, budget_bytes: int, pools: Sequence[Mem
     """Return the error for a model that would not fit a worker even if that worker were empty, or None if it would fit."""
     footprint, capacities = wanted.footprint, sorted([pool.capacity_bytes for pool in pools[1:]], reverse=True)
     if footprint is not None and footprint.gpus:
-        available = capacities[footprint.gpus - 1] if footprint.gpus <= len(capacities) else 0
-        if footprint.gpus > len(capacities) or footprint.gpu_bytes > available:
+        sizes = sorted(footprint.gpu_sizes, reverse=True)
+        if footprint.gpus > len(capacities):
+            lacking = [(footprint.gpu_bytes, 0)]
+        else:
+            lacking = [(size_bytes, capacity) for size_bytes, capacity in zip(sizes, capacities, strict=False) if size_bytes > capacity]
+        if lacking:
             has = f"its GPUs have {', '.join(map(format_size, capacities))} for models" if capacities else "it has no GPU"
             needs = f"{format_size(footprint.gpu_bytes)} on {'1 GPU' if footprint.gpus == 1 else f'each of {footprint.gpus} GPUs'}"
-            detail = f"{needs} of a worker, but {has}; change its `gpus` or `size` in models.toml"
-            return ModelTooLarge(name, footprint.gpu_bytes, available, detail)
+            if footprint.shares:
+                needs = f"{', '.join(map(format_size, sizes))} on {footprint.gpus} GPUs"
+            return ModelTooLarge(name, *lacking[-1], f"{needs} of a worker, but {has}; change its `gpus` or `size` in models.toml")
     if pools and wanted.host_bytes > pools[0].capacity_bytes:
         detail = f"{format_size(wanted.host_bytes)} of host memory, but the worker's host budget is {format_size(pools[0].capacity_bytes)}"
         return ModelTooLarge(name, wanted.host_bytes, pools[0].capacity_bytes, detail)

@@ -17,6 +17,7 @@ _KEYS: Final = {
     "default_max_tokens": "limits.default_max_tokens",
     "max_tokens": "limits.max_tokens",
     "max_parallel": "limits.parallel",
+    "slot_limit": "limits.parallel",
     "confined_to": "the folders that it may use",
 }
 _COMPARED: Final = tuple(each.name for each in fields(ModelSpec) if each.name not in (*LIVE_SETTINGS, "options"))
@@ -49,6 +50,8 @@ def differences(old: ModelSpec, new: ModelSpec) -> list[SettingChange]:
 def _value(spec: ModelSpec, name: str) -> object:
     if name in ("context_tokens", "grows_context"):
         return None if spec.grows_context else spec.context_tokens
+    if name in ("max_parallel", "slot_limit"):
+        return None if spec.slot_limit else spec.max_parallel
     value = getattr(spec, name)
     return value if name == "gpus" else value or None
 

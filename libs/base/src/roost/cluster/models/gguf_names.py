@@ -151,5 +151,6 @@ def _spec(name: str, folder: PurePath, model: _Weights, projector: _Weights | No
         grows_context=True,
         max_tokens=MAX_CONTEXT_TOKENS,
         max_parallel=parallel,
+        slot_limit=parallel,
         options={"mmproj": posixpath.relpath(folder / projector.path, folder / model.path.parent)} if projector else {},
     )

@@ -155,6 +155,8 @@ def read_model(name: str, entry: Table) -> ModelSpec:
     )
     if "parallel" not in limits and (parallel := engine_kind(engine).default_parallel(spec)) != spec.max_parallel:
         spec = replace(spec, max_parallel=parallel)
+    if "parallel" not in limits and engine_kind(engine).can_grow_slots(spec):
+        spec = replace(spec, slot_limit=spec.max_parallel)
     if "context_tokens" not in limits and engine_kind(engine).can_grow_context(spec):
         spec = replace(spec, grows_context=True, max_tokens=_limit(limits, "max_tokens", MAX_CONTEXT_TOKENS))
     elif context_tokens and max_tokens > context_tokens:

@@ -239,12 +239,13 @@ def _check_footprints(models: Mapping[str, ModelStatus | StoredModel], field: st
 
 
 def _footprint_to_json(footprint: Footprint) -> Json:
-    return (footprint.gpus, footprint.gpu_bytes, footprint.host_bytes, footprint.cards)
+    row = (footprint.gpus, footprint.gpu_bytes, footprint.host_bytes, footprint.cards)
+    return (*row, footprint.shares) if footprint.shares else row
 
 
 def _footprint_from_json(row: object) -> Footprint:
-    gpus, gpu_bytes, host_bytes, cards = columns(row, 0, 0, 0, ())
-    return Footprint(gpus=index(gpus), gpu_bytes=index(gpu_bytes), host_bytes=index(host_bytes), cards=tuple(map(index, cards)))
+    gpus, gpu_bytes, host_bytes, cards, shares = columns(row, 0, 0, 0, (), ())
+    return Footprint(index(gpus), index(gpu_bytes), index(host_bytes), tuple(map(index, cards)), tuple(map(index, shares)))
 
 
 def _failing(rows: Json) -> Mapping[str, ModelFailure]:

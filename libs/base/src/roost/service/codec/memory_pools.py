@@ -38,10 +38,11 @@ def pool_from_wire(wire: messages_pb2.MemoryPool) -> MemoryPool:
 
 def footprint_to_wire(footprint: Footprint) -> messages_pb2.Footprint:
     return messages_pb2.Footprint(
-        gpus=footprint.gpus, gpu_bytes=footprint.gpu_bytes, host_bytes=footprint.host_bytes, cards=footprint.cards
+        gpus=footprint.gpus, gpu_bytes=footprint.gpu_bytes, host_bytes=footprint.host_bytes, cards=footprint.cards, shares=footprint.shares
     )
 
 
 def footprint_from_wire(wire: messages_pb2.Footprint, field: str, gpu_count: int) -> Footprint:
     """Decode a model's GPU and host memory use. Its GPU indexes, if any, must be below `gpu_count`. Raises InvalidField, naming `field`."""
-    return check_footprint(Footprint(wire.gpus, wire.gpu_bytes, wire.host_bytes, tuple(wire.cards[: MAX_GPUS + 1])), field, gpu_count)
+    cards, shares = tuple(wire.cards[: MAX_GPUS + 1]), tuple(wire.shares[: MAX_GPUS + 1])
+    return check_footprint(Footprint(wire.gpus, wire.gpu_bytes, wire.host_bytes, cards, shares), field, gpu_count)

@@ -1,1 +1,1 @@
-"""Fit requests and context windows to each other: grow a model's context on demand, and lower an output limit that does not fit."""
+"""Fit requests and KV caches to each other: grow a model's context and slots on demand, and lower an output limit that does not fit."""

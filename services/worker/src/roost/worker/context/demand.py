@@ -8,6 +8,7 @@ from msgspec import Raw
 
 from roost.cluster.chat import Chat, text_of_prompt
 from roost.cluster.embedding import Embedding, Input
+from roost.cluster.model_spec import MAX_PARALLEL
 from roost.cluster.prefix import TOKEN_BYTES
 from roost.relay.media import with_short_media
 from roost.relay.routes import COMPLETIONS, INFILL, LLAMA_COMPLETION, Task
@@ -21,11 +22,15 @@ LONG_ANSWER_TOKENS: Final = 16_384  # a higher limit only means "do not cut the 
 
 
 class ContextDemand(NamedTuple):
-    """A request's estimated prompt length, and its limit on output tokens (0: none). With `ignores_eos` it runs to that limit."""
+    """A request's estimated prompt length, and its limit on output tokens (0: none). With `ignores_eos` it runs to that limit.
+
+    Each of its `choices` takes a slot.
+    """
 
     prompt_tokens: int = 0
     max_tokens: int = 0
     ignores_eos: bool = False
+    choices: int = 1
 
     def after(self, prompt_tokens: int) -> int:
         """Return the context that holds a prompt of `prompt_tokens` and the output that is likely to follow it."""
@@ -61,4 +66,4 @@ def demand_of(prompt: Input | UpstreamBody, max_tokens: int) -> ContextDemand:
     if prompt.route is INFILL:  # llama.cpp silently drops the `input_extra` that does not fit beside a whole batch and twice the output
         extra_bytes = len(prompt.field("input_extra", Raw) or b"")
         tokens = INFILL_TOKENS + round(DENSE_FACTOR * extra_bytes / TOKEN_BYTES) + 2 * prompt.max_tokens
-    return ContextDemand(tokens, prompt.max_tokens, prompt.ignores_eos)
+    return ContextDemand(tokens, prompt.max_tokens, prompt.ignores_eos, int(max(1, min(prompt.choices, MAX_PARALLEL + 1))))

@@ -11,8 +11,9 @@ from roost.cluster.errors import InvalidField
 from roost.cluster.model_spec import engine_kind
 from roost.relay.messages import HttpChunk
 from roost.worker.context.demand import ContextDemand, demand_of
-from roost.worker.context.growth import ContextGrowth
+from roost.worker.context.growth import ModelGrowth, can_grow
 from roost.worker.context.overflow import lowered_max_tokens, rejected_prompt_tokens, with_context
+from roost.worker.core.jobs import Job
 from roost.worker.engines.interface import FinishReason, Sampling
 from roost.worker.engines.upstream.request_body import UpstreamBody
 
@@ -25,7 +26,7 @@ class RequestFit:
     Every remedy doubles the context or lowers the output limit, so a request is sent only a few times.
     """
 
-    def __init__(self, growth: ContextGrowth, prompt: Input | UpstreamBody, sampling: Sampling, resumed_tokens: int) -> None:
+    def __init__(self, growth: ModelGrowth, prompt: Input | UpstreamBody, sampling: Sampling, resumed_tokens: int) -> None:
         self.sampling = sampling
         self._growth = growth
         self._prompt = prompt
@@ -35,10 +36,14 @@ class RequestFit:
     def _demand(self) -> ContextDemand:
         return demand_of(self._prompt, self.sampling.max_tokens if self.sampling.max_tokens_is_explicit else 0)
 
-    def before_start(self, loaded: ModelSpec, *, is_idle: bool) -> None:
-        """Ask for a longer context than `loaded` has, if the request is likely to need it. `is_idle`: the model runs no other request."""
-        if loaded.grows_context:
-            self._growth.grow_for(loaded, self._demand, is_idle=is_idle)
+    def before_wait(self, job: Job) -> None:
+        """Tell the model what a request needs that cannot start at once."""
+        self._growth.request_waits(job, lambda: self._demand)
+
+    def before_start(self, loaded: ModelSpec, job: Job) -> None:
+        """Ask for a longer context or more slots than `loaded` has, if the request or those behind it need them."""
+        if can_grow(loaded):
+            self._growth.grow_for(loaded, job, self._demand)
 
     def after_response(self, loaded: ModelSpec, chunk: HttpChunk) -> HttpChunk | None:
         """Return a server's error response for the client, or None if the request is to be sent again."""
@@ -60,6 +65,7 @@ class RequestFit:
         """Record whether the context cut the answer short. `prompt_tokens` is 0 if the server did not count them."""
         if not loaded.grows_context or not completion_tokens:
             return
+        self._growth.record_length(loaded, prompt_tokens + completion_tokens)
         if prompt_tokens:
             is_full = prompt_tokens + completion_tokens >= loaded.context_tokens - 1
         else:

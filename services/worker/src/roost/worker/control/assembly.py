@@ -17,6 +17,7 @@ from roost.worker.adapters.manager import AdapterManager
 from roost.worker.control.adoption import Adoption
 from roost.worker.control.catalogue_reload import CatalogueReload
 from roost.worker.control.cluster_models import ClusterEntries, ClusterModels
+from roost.worker.control.gpu_sharing import GpuSharing
 from roost.worker.control.load_times import SavedLoadTimes
 from roost.worker.control.model_sizes import ModelSizes
 from roost.worker.control.reconciler import Reconciler
@@ -127,10 +128,11 @@ class WorkerModels:
 
         checks = PreflightChecks(self.engines, clock=clock)
         checks.add_observer(history.check_failed)
-        preparation = ModelPreparation(driver, host, plans, checks, AdapterManager(driver, host, plans, store))
+        preparation = ModelPreparation(driver, host, plans, checks, AdapterManager(driver, host, plans, store), clock)
         has_own_folder = settings.state_dir is not None or settings.port != 0  # workers on "any free port" share their default folder
         pins = SavedPins(pins_file(cluster.folder, settings.node_id) if has_own_folder else None)
         runtime = self.runtime = Runtime(driver, host, preparation, metrics, clock=clock, pins=pins)
+        self._gpu_sharing = None if gpus is None else GpuSharing(driver, runtime, plans, gpus, clock)
 
         self._sync = ServerSync(servers, plans, driver, runtime, on_memory=self._measured, find_peer_owner=self.ownership.find_owner)
         self._adoption = Adoption(settings.adopt.split(",") if settings.adopt else (), os.environ, cluster.file.adopt)
@@ -157,6 +159,8 @@ class WorkerModels:
             "load times": self._load_times.run(),
             "cluster models": self._cluster_models.run(),
         }
+        if self._gpu_sharing is not None:
+            loops["gpu sharing"] = self._gpu_sharing.run()
         started = [tasks.create_task(loop, name=name) for name, loop in loops.items()]
         await self._sync.wait_first_round()
         return started

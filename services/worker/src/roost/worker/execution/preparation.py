@@ -1,6 +1,8 @@
-"""Check a model, and choose the files, LoRA adapters and context length of its next start, before anything is evicted for it."""
+"""Check a model, and choose the files, LoRA adapters, devices and KV cache of its next start, before anything is evicted for it."""
 
 from __future__ import annotations
+
+from collections.abc import Callable
 
 from roost.cluster.catalogue import ModelSpec
 from roost.cluster.chat import Chat
@@ -10,10 +12,11 @@ from roost.cluster.worker_state import CacheResult
 from roost.relay.routes import CHAT
 from roost.worker.adapters.manager import AdapterManager
 from roost.worker.context.demand import demand_of
-from roost.worker.context.growth import ContextGrowth
+from roost.worker.context.growth import ModelGrowth, can_grow
 from roost.worker.core.cache.residency import Cause, Stage
 from roost.worker.driver import EffectDriver
 from roost.worker.engines.upstream.request_body import UpstreamBody
+from roost.worker.execution.encoders import EncoderPlacement
 from roost.worker.hosting.model_host import ModelHost
 from roost.worker.plans.model_plans import ModelPlans
 from roost.worker.requests.preflight import PreflightChecks
@@ -22,9 +25,18 @@ from roost.worker.requests.preflight import PreflightChecks
 class ModelPreparation:
     """The steps that come before the admission of both requests and load commands."""
 
-    def __init__(self, driver: EffectDriver, host: ModelHost, plans: ModelPlans, checks: PreflightChecks, adapters: AdapterManager) -> None:
+    def __init__(
+        self,
+        driver: EffectDriver,
+        host: ModelHost,
+        plans: ModelPlans,
+        checks: PreflightChecks,
+        adapters: AdapterManager,
+        clock: Callable[[], float],
+    ) -> None:
         self.plans = plans
-        self.contexts = ContextGrowth(driver, plans)
+        self.growth = ModelGrowth(driver, host, plans, clock)
+        self.encoders = EncoderPlacement(driver.core, plans)
         self.adapters = adapters
         self._host = host
         self._driver = driver
@@ -49,8 +61,8 @@ class ModelPreparation:
                 await self._checks.check_chat(spec)
             if spec.has_adapters:
                 await self.adapters.prepare_start(spec, adapter)
-            if spec.grows_context:
-                self.contexts.prepare_start(spec.name, demand_of(prompt, max_tokens) if prompt else None)
+            self.encoders.place(spec.name)
+            self.growth.prepare_start(spec.name, demand_of(prompt, max_tokens) if prompt and can_grow(spec) else None)
 
     def restart_cause(self, name: str) -> Cause | None:
         """Return why a model in memory must restart, given its files as they are now."""

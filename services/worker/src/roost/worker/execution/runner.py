@@ -140,9 +140,11 @@ class RequestRunner:
         granted, progress = self._waiters.wait(job), progress or RequestProgress()
         progress.accepted(job, request.generated.first_index)
         progress.approximate_because = request.generated.approximate_because
-        fit = RequestFit(self._preparation.contexts, engine_input, sampling, request.generated.first_index)
+        fit = RequestFit(self._preparation.growth, engine_input, sampling, request.generated.first_index)
         run, result = _Run(request, spec, engine_input, job, fit, progress), "failed"
         try:
+            if not granted.done():
+                fit.before_wait(job)
             accepted = self._accepted(request, job, sampling, position, is_waiting=request.reports_start and not granted.done())
             # Most callers of Forward need nothing from this event, and it would cost both sides a wake-up.
             if request.http is None or accepted.is_waiting or (request.reports_start and accepted.model != request.model):
@@ -169,8 +171,9 @@ class RequestRunner:
     ) -> AsyncGenerator[GenerationEvent | Exported, None]:
         """Send a request to its model and yield the response. Send it again if it is rejected for a length that can be put right."""
         request, job, fit, progress, recorder = run.request, run.job, run.fit, run.progress, self._recorder
+        self._preparation.encoders.before_request(job.model)
         await self._reconcile(run)
-        fit.before_start(self._host.loaded_spec(job), is_idle=job.lease.residency.running == 1)
+        fit.before_start(self._host.loaded_spec(job), job)
         is_answered = False
         while not is_answered:
             model = await self._ready_model(run)
@@ -194,6 +197,7 @@ class RequestRunner:
                 _remedy_or_raise(run, loaded, error)
                 is_answered = False
         fit.finished(loaded, progress.reason, progress.prompt_tokens, progress.completion_tokens)
+        self._preparation.encoders.after_request(job.model, self._clock() - (job.granted_at or job.accepted_at))
 
     async def _reconcile(self, run: _Run) -> None:
         """Restart the request's model if it does not run as planned."""
@@ -201,9 +205,9 @@ class RequestRunner:
             await self._restart_for(run, cause)
 
     async def _ready_model(self, run: _Run) -> LoadedModel | AdapterModel:
-        """Return the model or adapter to send a request to, after any restart for the context, adapter or mode that it needs."""
+        """Return the model or adapter to send a request to, after any restart for the context, slots, adapter or mode that it needs."""
         job, plans = run.job, self._preparation.plans
-        if plans[job.model].spec.context_tokens > self._host.loaded_spec(job).context_tokens:
+        if plans.restart_cause(job.model) is not None:
             await self._reconcile(run)
         while True:
             if job.adapter and run.adapter is None:

@@ -39,9 +39,9 @@ class Waiters:
 
     def _handle_effect(self, effect: Effect) -> None:
         match effect:
-            case Grant(holder) | Ready(holder):
+            case Grant(holder) | Ready(holder) if holder in self._waiting:  # nobody waits for a restart that returns spare memory
                 _resolve(self._waiting[holder])
-            case Reject(holder, error):
+            case Reject(holder, error) if holder in self._waiting:
                 future = self._waiting[holder]
                 if not future.done():  # copy a shared load error, so that each waiter gets its own traceback
                     future.set_exception(ModelLoadFailed(error.name, error.why) if isinstance(error, ModelLoadFailed) else error)

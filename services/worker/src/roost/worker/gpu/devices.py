@@ -104,5 +104,6 @@ def setup_on(chosen: Sequence[int], planned: GpuSetup, cards: Sequence[GpuDevice
     elif variable == HIP_VARIABLE:
         environment[CUDA_VARIABLE] = environment[variable]  # HIP honours both, and vLLM exits if they differ
     fraction = min((planned.reserved_bytes / cards[at].total_bytes for at in chosen), default=0.0)
-    split = (1,) * len(chosen) if variable else tuple(int(at in chosen) for at in range(len(cards)))
+    shares = dict(zip(chosen, planned.layers_per_gpu, strict=True)) if len(planned.layers_per_gpu) > 1 else dict.fromkeys(chosen, 1)
+    split = tuple(shares.get(at, 0) for at in (chosen if variable else range(len(cards))))
     return replace(planned, devices=ids, environment=tuple(environment.items()), fraction=min(1.0, fraction), split=split)

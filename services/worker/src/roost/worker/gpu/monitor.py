@@ -35,18 +35,19 @@ class ModelGpuUsage:
     """Tracks how much memory one model uses on each of its GPUs."""
 
     cards: tuple[int, ...]
-    counted_bytes: int  # assumed per GPU until measured
-    on_measured: Callable[[int, bool], None]
+    counted_bytes: tuple[int, ...]  # assumed on each of them until measured
+    on_measured: Callable[[tuple[int, ...], bool], None]
     pid: int = 0  # 0 if unknown
     has_served: Callable[[], bool] = lambda: False
     measured: dict[int, int] = field(default_factory=dict)
     changes: list[int] | None = None  # each GPU's expected count of load and unload events; while it matches, growth is this model's
     surplus_bytes: dict[int, int] = field(default_factory=dict)  # the monitor's, before its load
-    peak_bytes: int = 0
+    other_bytes: dict[int, int] = field(default_factory=dict)  # what other programs used before its load
+    peak_bytes: dict[int, int] = field(default_factory=dict)  # with HEADROOM
     is_listed: bool = False  # the latest reading named its processes
 
     def bytes_on(self, gpu: int) -> int:
-        return self.measured.get(gpu, self.counted_bytes if gpu in self.cards else 0)
+        return self.measured.get(gpu, self.counted_bytes[self.cards.index(gpu)] if gpu in self.cards else 0)
 
 
 class GpuMonitor:
@@ -95,9 +96,17 @@ class GpuMonitor:
         """Return the bytes available to models on each of the GPUs whose indexes are in `cards`."""
         return [self.reader.cards[gpu].capacity_bytes(self._other_bytes[gpu], self._share) for gpu in cards]
 
-    def free_bytes(self, cards: Sequence[int]) -> int:
-        """Return the smallest amount of free memory among the GPUs in `cards`, as last measured."""
-        return min(self.reader.cards[gpu].total_bytes - self.samples[gpu].used_bytes for gpu in cards)
+    def free_bytes(self, cards: Sequence[int]) -> list[int]:
+        """Return the free memory on each of the GPUs in `cards`, as last measured."""
+        return [self.reader.cards[gpu].total_bytes - self.samples[gpu].used_bytes for gpu in cards]
+
+    def is_crowded_out(self, usage: ModelGpuUsage) -> bool:
+        """Return whether other programs have grown since a model's load, until they took most of the margin of one of its GPUs."""
+        for gpu, free_bytes in zip(usage.cards, self.free_bytes(usage.cards), strict=True):
+            half_margin = self.reader.cards[gpu].margin_bytes // 2
+            if not self._changing[gpu] and free_bytes < half_margin <= self._other_bytes[gpu] - usage.other_bytes[gpu]:
+                return True
+        return False
 
     async def run(self) -> None:
         """Measure the GPUs periodically until cancelled."""
@@ -154,9 +163,10 @@ class GpuMonitor:
             usage.changes = None if has_served else usage.changes  # later growth cannot be told from that of other programs
         else:
             return
-        if (most := max(usage.measured.values())) > usage.peak_bytes:
-            usage.peak_bytes = round(most * HEADROOM)
-        usage.on_measured(usage.peak_bytes, has_served)
+        for gpu, size_bytes in usage.measured.items():
+            if size_bytes > usage.peak_bytes.setdefault(gpu, 0):
+                usage.peak_bytes[gpu] = round(size_bytes * HEADROOM)
+        usage.on_measured(tuple(usage.peak_bytes[gpu] for gpu in usage.cards), has_served)
 
     def _bytes_of_others(self, gpu: int, usage: ModelGpuUsage) -> int:
         return sum(other.bytes_on(gpu) for other in self._usages if other is not usage)
@@ -186,6 +196,7 @@ class GpuMonitor:
         """
         is_alone = not any(self._changing[gpu] for gpu in usage.cards)
         usage.surplus_bytes = {gpu: self._surplus_bytes[gpu] for gpu in usage.cards}
+        usage.other_bytes = {gpu: self._other_bytes[gpu] for gpu in usage.cards}
         usage.changes = [self._changes[gpu] + 2 for gpu in usage.cards] if is_alone else None
         self._usages.append(usage)
         with self._change(usage.cards):
@@ -235,7 +246,8 @@ class GpuMonitor:
     async def grow(self, usage: ModelGpuUsage, change: Callable[[], Awaitable[None]]) -> None:
         """Wake a model from sleep mode, and count its full GPU memory as in use again. `change` is the callback that wakes it."""
         with self._change(usage.cards):
-            usage.measured = dict.fromkeys(usage.cards, round(usage.peak_bytes / HEADROOM) or usage.counted_bytes)
+            counted = zip(usage.cards, usage.counted_bytes, strict=True)
+            usage.measured = {gpu: round(usage.peak_bytes.get(gpu, 0) / HEADROOM) or size_bytes for gpu, size_bytes in counted}
             await change()
 
     async def wait_released(self, usage: ModelGpuUsage) -> None:

@@ -7,7 +7,7 @@ from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
-from operator import lt
+from operator import gt, lt
 from typing import Final
 
 from roost.cluster.errors import ModelLoadFailed
@@ -76,7 +76,7 @@ class GpuLoads:
         """
         spec, reader, held = plan.spec, self._monitor.reader, residency.footprint or NO_FILE_YET
         cards, wanted = held.cards, spec.footprint or NO_FILE_YET
-        if wanted.gpus != len(cards) or (wanted.gpu_bytes > held.gpu_bytes and not residency.is_retry):  # the plan has just changed
+        if wanted.gpus != len(cards) or (any(map(gt, wanted.gpu_sizes, held.gpu_sizes)) and not residency.is_retry):  # a new plan
             raise WrongMemoryEstimate(self._plans[spec.name].holding, is_retry=residency.is_retry)
         setup = setup_on(cards, replace(spec.gpu_setup or GpuSetup(), is_retry=residency.is_retry), reader.cards, reader.variable)
         spec = replace(spec, gpu_setup=setup)
@@ -90,7 +90,7 @@ class GpuLoads:
         if not residency.is_retry and any(map(lt, self._monitor.capacities(cards), capacities)):  # another program has just taken memory
             self._plans.replan(spec.name)
             raise WrongMemoryEstimate(self._plans[spec.name].holding, is_retry=False)
-        free_bytes = self._monitor.free_bytes(cards) - self._space.context_bytes
+        free_bytes = min(self._monitor.free_bytes(cards)) - self._space.context_bytes
         setup = with_share(spec, setup, free_bytes, is_whole=plan.takes_whole_gpus)
         return await self._load_on(residency, replace(spec, gpu_setup=setup), cards, load)
 
@@ -99,7 +99,7 @@ class GpuLoads:
     ) -> LoadedModel:
         self._set_started(spec)
         first_line = output.count if (output := self._logs.get(spec.name)) else 0
-        usage = ModelGpuUsage(cards, (spec.footprint or NO_FILE_YET).gpu_bytes, partial(self._measured, spec))
+        usage = ModelGpuUsage(cards, (spec.footprint or NO_FILE_YET).gpu_sizes, partial(self._measured, spec))
         model = None
         try:
             with self._monitor.loading(usage):
@@ -114,26 +114,27 @@ class GpuLoads:
                     await model.close()
                 await self._monitor.wait_released(usage)
             await self._monitor.sample()
-            if isinstance(error, ModelLoadFailed) and self._is_out_of_memory(error, spec.name, first_line):
+            if isinstance(error, ModelLoadFailed) and self._is_out_of_memory(error.why, spec.name, first_line):
                 raise self._after_out_of_memory(residency, spec, cards, error) from error
             raise
         names = [self._monitor.reader.cards[gpu].name for gpu in cards]
-        log.info("model_on_gpus", model=spec.name, gpus=names, layers=spec.gpu_setup.layers if spec.gpu_setup else 0)
+        setup = spec.gpu_setup or GpuSetup()
+        log.info("model_on_gpus", model=spec.name, gpus=names, layers=setup.layers, expert_tensors_in_ram=len(setup.host_experts))
         return model
 
-    def _measured(self, started: ModelSpec, gpu_bytes: int, is_complete: bool) -> None:  # noqa: FBT001
+    def _measured(self, started: ModelSpec, peaks: tuple[int, ...], is_complete: bool) -> None:  # noqa: FBT001
         history = self._plans[started.name].facts.gpu
-        self._plans.set_gpu_history(started.name, after_measurement(history, started, gpu_bytes, is_complete=is_complete))
+        self._plans.set_gpu_history(started.name, after_measurement(history, started, peaks, is_complete=is_complete))
 
     def _set_started(self, spec: ModelSpec) -> None:
         if self._plans.describes_running(spec.name):
             self._plans.set_gpu_history(spec.name, after_start(self._plans[spec.name].facts.gpu, spec))
 
-    def _is_out_of_memory(self, error: ModelLoadFailed, name: str, first_line: int) -> bool:
-        """Return whether a failed load ran out of GPU memory, judging by `error` and the model server's log from line `first_line` on."""
+    def _is_out_of_memory(self, why: str, name: str, first_line: int) -> bool:
+        """Return whether a server ran out of GPU memory, judging by its error `why`, and by its log if that goes beyond `first_line`."""
         output = self._logs.get(name)
         lines = output.of_last_run() if output and output.count > first_line else ()
-        return any(map(_OUT_OF_MEMORY.search, (error.why, *lines)))
+        return any(map(_OUT_OF_MEMORY.search, (why, *lines)))
 
     def _after_out_of_memory(self, residency: Residency, spec: ModelSpec, cards: tuple[int, ...], error: ModelLoadFailed) -> Exception:
         """Handle a model load that ran out of GPU memory: increase the model's memory estimate, and return the exception to raise.
@@ -141,17 +142,28 @@ class GpuLoads:
         The first failure gives WrongMemoryEstimate, which makes the worker retry the load. A second failure, or a model too large for the
         GPUs, gives ModelLoadFailed.
         """
-        free_bytes, names = self._monitor.free_bytes(cards), ", ".join(self._monitor.reader.cards[gpu].name for gpu in cards)
-        self._plans.set_gpu_history(spec.name, after_out_of_memory(self._plans[spec.name].facts.gpu, spec, free_bytes))
+        free_bytes, names = self._record_out_of_memory(spec, cards, was_retry=residency.is_retry)
         planned = self._plans[spec.name].spec
-        log.warning("gpu_out_of_memory", model=spec.name, gpus=names, free_bytes=free_bytes, was_retry=residency.is_retry)
         footprint, space = planned.footprint, self._space
         if residency.is_retry or footprint is None or footprint.gpu_bytes > space.capacity_of(footprint.gpus):
             fix = "raise its `size` or `gpus`, or lower its context length or n_gpu_layers"
             return ModelLoadFailed(spec.name, f"out of memory on {names}, with {format_size(free_bytes)} free; {fix}: {error.why}")
         # The true size is unknown, so evict all it could need. The rest holds no model, and lets the capacity vary while the retry waits.
-        gpu_bytes = max(footprint.gpu_bytes, space.capacity_of(footprint.gpus) - space.context_bytes // 2)
-        return WrongMemoryEstimate(Holding(planned.memory_bytes, footprint._replace(gpu_bytes=gpu_bytes)), is_retry=True)
+        capacities = space.capacities if footprint.shares else [space.capacity_of(footprint.gpus)] * footprint.gpus
+        sizes = [max(size, capacity - space.context_bytes // 2) for size, capacity in zip(footprint.gpu_sizes, capacities, strict=False)]
+        return WrongMemoryEstimate(Holding(planned.memory_bytes, Footprint.of(sizes, footprint.host_bytes)), is_retry=True)
+
+    def _record_out_of_memory(self, spec: ModelSpec, cards: tuple[int, ...], *, was_retry: bool) -> tuple[int, str]:
+        """Correct the plan of a model whose server has ended. Return the least free memory on its GPUs, and their names."""
+        free_bytes, names = self._monitor.free_bytes(cards), ", ".join(self._monitor.reader.cards[gpu].name for gpu in cards)
+        self._plans.set_gpu_history(spec.name, after_out_of_memory(self._plans[spec.name].facts.gpu, spec, free_bytes))
+        log.warning("gpu_out_of_memory", model=spec.name, gpus=names, free_bytes=min(free_bytes), was_retry=was_retry)
+        return min(free_bytes), names
+
+    def is_crowded_out(self, residency: Residency) -> bool:
+        """Return whether other programs have filled one of a loaded model's GPUs."""
+        usage = self._usages.get(residency.key)
+        return usage is not None and self._monitor.is_crowded_out(usage)
 
     async def close(self, residency: Residency, close: Callable[[], Awaitable[None]]) -> None:
         """Unload a model through the callback `close`, and wait until its GPU memory is free. Raises UnloadFailed."""
@@ -163,6 +175,9 @@ class GpuLoads:
             await close()
             await self._monitor.wait_released(usage)
         await self._monitor.sample()  # growth that could not be measured was counted as another program's
+        cause, started = residency.unload_cause, self._plans[residency.name].facts.gpu.started
+        if cause is not None and cause.reason == "crashed" and started and self._is_out_of_memory(cause.detail, residency.name, 0):
+            self._record_out_of_memory(started, usage.cards, was_retry=False)
 
     def asleep_estimate(self, residency: Residency, spec: ModelSpec) -> Holding | None:
         """Estimate the memory that a loaded model would use in sleep mode, or return None if sleep is not configured for it.

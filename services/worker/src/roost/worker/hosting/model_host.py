@@ -189,6 +189,10 @@ class ModelHost:
             self._core.commands.unload(name, self._clock(), Cause("low_memory"))
         self._driver.dispatch()
 
+    def restart_load(self, residency: Residency) -> None:
+        """End a load that is under way, and begin it again with the model's present plan."""
+        self._hosted[residency.key].request_close()
+
     def discount_download(self, name: str, seconds: float) -> None:
         """Take time that a starting server spent downloading out of its load time, and add it to the load's timeout."""
         for residency, timeout in self._loading.items():
@@ -226,7 +230,7 @@ class ModelHost:
     async def _run_model(self, residency: Residency, hosted: _HostedModel) -> None:
         """Load the model, wait until the model is unloaded or crashes, then release its memory."""
         try:
-            hosted.model = await until(hosted.end, self._load(residency, hosted.plan))
+            hosted.model = None if hosted.end.is_set() else await until(hosted.end, self._load(residency, hosted.plan))
         except WrongMemoryEstimate as needs:
             self._remove(residency, hosted)
             self._core.lifecycle.requeue(residency, needs.holding, self._clock(), is_retry=needs.is_retry)
@@ -245,6 +249,8 @@ class ModelHost:
             self._ended(residency)
             return
         if (model := hosted.model) is not None:
+            if residency.stage is Stage.LOADING and self._tasks is not None:
+                hosted.end.clear()  # `restart_load` came too late, so its first request restarts it
             is_timed = not (isinstance(model, Adoptable) and model.was_resident)
             can_sleep = isinstance(model, Sleepable) and model.can_sleep
             asleep = self.gpus.asleep_estimate(residency, hosted.spec) if self.gpus is not None and can_sleep else None
@@ -259,7 +265,7 @@ class ModelHost:
             self._driver.dispatch()
             await self._hold_then_close(residency, hosted, model)
         self._remove(residency, hosted)
-        if residency.stage is Stage.LOADING:  # it failed to wake, so its requests wait for a new server
+        if residency.stage is Stage.LOADING:  # it failed to wake or its plan has changed, so its requests wait for a new server
             self._requeue(residency)
         else:
             if model is not None or residency.is_evicted:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 
@@ -10,7 +10,8 @@ from roost.cluster.model_spec import AdapterFile, ModelSpec
 from roost.worker.checksums import FileVersion
 from roost.worker.engines.context import MemoryUse
 from roost.worker.engines.gguf.header import Header
-from roost.worker.plans.layouts import GpuSpace, LayerSizes
+from roost.worker.plans.layouts import GpuSpace
+from roost.worker.plans.llama_layout import Placement
 from roost.worker.plans.shapes import Shape
 
 Versions = Mapping[Path, FileVersion | None]  # None: the file is missing
@@ -29,7 +30,11 @@ class Machine:
 
 @dataclass(frozen=True, slots=True, eq=False)
 class GgufFile:
-    """A model's GGUF file with its shards and projector. Sizes are in bytes."""
+    """A model's GGUF file with its shards, projector and draft model. Sizes are in bytes.
+
+    `layers` returns the size of each tensor by name, for the input layer, each block and the output layer. It reads them at its first
+    call, which comes only if the model must be split across devices.
+    """
 
     header: Header
     weights_bytes: int
@@ -37,7 +42,8 @@ class GgufFile:
     is_unquantized: bool  # it stands in for a quantized file that has not been built yet
     projector_bytes: int
     projector_compute_bytes: int
-    layers: Callable[[], LayerSizes]  # read at the first call, which comes only if the model must be split across devices
+    layers: Callable[[], Sequence[Mapping[str, int]]]
+    draft: GgufFile | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -53,7 +59,9 @@ class GpuHistory:
     """What a model's loads with its present settings have shown about its GPU memory."""
 
     factor: float = 1.0  # on the estimate, after it has proved too low
-    measured: Mapping[tuple[int, int], tuple[int, bool]] = field(default_factory=dict)  # (GPUs, layers) -> (peak per GPU, is final)
+    measured: Mapping[Placement, tuple[tuple[int, ...], bool]] = field(
+        default_factory=dict
+    )  # the peak on each GPU, and whether it is final
     reserved_bytes: int = 0  # the measurements apply only to a server that reserves this much per GPU
     started: ModelSpec | None = None  # of the server that is running, which keeps its GPUs and layers
 
@@ -65,6 +73,8 @@ class Facts:
     - `versions`: of all its files. `file` is None unless it runs on llama.cpp and its GGUF file can be read.
     - `shape`: the context and slots that its requests have needed and the free memory has allowed, or None for its default ones.
     - `adapters`, `embeds`: the LoRA adapters and the mode that its requests need.
+    - `is_on_cpu`: it is an embedder or reranker that leaves the GPUs to a larger model.
+    - `weights_bytes`: the size that its source states, or 0.
     """
 
     versions: Versions = field(default_factory=dict)
@@ -74,3 +84,5 @@ class Facts:
     shape: Shape | None = None
     adapters: tuple[AdapterFile, ...] = ()
     embeds: bool | None = None
+    is_on_cpu: bool = False
+    weights_bytes: int = 0

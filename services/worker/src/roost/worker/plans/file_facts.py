@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 from collections.abc import Iterator
 from contextlib import suppress
+from dataclasses import replace
 from functools import cache
 from pathlib import Path
 from typing import Final
@@ -12,13 +13,13 @@ from typing import Final
 from roost.cluster.model_spec import COMMAND, ModelSpec
 from roost.worker.checksums import version_of
 from roost.worker.engines.command.command_line import preset_of
-from roost.worker.engines.gguf.engine import projector_of
+from roost.worker.engines.gguf.cache_layout import MAX_LAYERS
+from roost.worker.engines.gguf.engine import draft_of, projector_of
 from roost.worker.engines.gguf.header import BadGguf, read_header, read_shape, shards_of
 from roost.worker.engines.gguf.memory import projector_compute_bytes
 from roost.worker.engines.gguf.pooling import is_reranker
 from roost.worker.model_files.store.model_store import ModelStore
 from roost.worker.plans.facts import GgufFile, Versions
-from roost.worker.plans.layouts import LayerSizes
 
 _WEIGHTS: Final = (".bin", ".gguf", ".joblib", ".onnx", ".pt", ".pth", ".safetensors")  # in a model's folder
 _GGUF_IN_TEXT: Final = re.compile(r"""[^\s"'=,]+\.gguf""")
@@ -34,6 +35,8 @@ def _paths_of(entry: ModelSpec, store: ModelStore) -> Iterator[Path]:
     for path in store.origins_of(entry):
         with suppress(OSError):
             yield from [each for each in path.iterdir() if each.suffix in _WEIGHTS] if path.is_dir() else [path]
+    if "draft" in entry.options and (files := store.files_of(entry)):
+        yield from shards_of(draft_of(entry, files[0]) or files[0])
     for word in (*entry.command, *entry.args):
         for name in {*_GGUF_IN_TEXT.findall(word), *([word] if word.endswith(".gguf") else ())}:
             yield from shards_of(Path(name))
@@ -63,20 +66,29 @@ def find_gguf(entry: ModelSpec, store: ModelStore) -> GgufFile | None:
 
 
 def read_gguf(path: Path, entry: ModelSpec, *, is_unquantized: bool = False) -> GgufFile:
-    """Read a model's GGUF file. A projector that is missing counts as none. Raises BadGguf, OSError."""
-    header, projector_sizes = read_shape(path), (0, 0)
+    """Read a model's GGUF file. A projector or draft model that is missing counts as none. Raises BadGguf, OSError."""
+    file = replace(_read_weights(path), is_unquantized=is_unquantized)
     with suppress(BadGguf, OSError):
         if (projector := projector_of(entry, path)) is not None:
-            projector_sizes = projector.stat().st_size, projector_compute_bytes(read_shape(projector))
-    weights_bytes = sum(part.stat().st_size for part in shards_of(path))
-    return GgufFile(header, weights_bytes, is_reranker(path, header), is_unquantized, *projector_sizes, cache(lambda: _layer_sizes(path)))
+            compute_bytes = projector_compute_bytes(read_shape(projector))
+            file = replace(file, projector_bytes=projector.stat().st_size, projector_compute_bytes=compute_bytes)
+    with suppress(BadGguf, OSError):
+        if (draft := draft_of(entry, path)) is not None:
+            file = replace(file, draft=_read_weights(draft))
+    return file
 
 
-def _layer_sizes(path: Path) -> LayerSizes:
+def _read_weights(path: Path) -> GgufFile:
+    header, weights_bytes = read_shape(path), sum(part.stat().st_size for part in shards_of(path))
+    layers = cache(lambda: _layer_tensors(path, header.get_int("block_count")))
+    return GgufFile(header, weights_bytes, is_reranker(path, header), False, 0, 0, layers)
+
+
+def _layer_tensors(path: Path, count: int) -> list[dict[str, int]]:
     tensors = {name: size for part in shards_of(path) for name, size in read_header(part).tensor_bytes.items()}
-    blocks: dict[int, int] = {}
+    blocks: list[dict[str, int]] = [{} for _ in range(min(count, MAX_LAYERS))]
     for name, size in tensors.items():
-        if found := _BLOCK.match(name):
-            blocks[int(found[1])] = blocks.get(int(found[1]), 0) + size
-    output = tensors.get("output.weight") or tensors.get("token_embd.weight", 0)  # many models use the same weights for both
-    return LayerSizes([blocks[number] for number in sorted(blocks)], output)
+        if (found := _BLOCK.match(name)) and int(found[1]) < len(blocks):
+            blocks[int(found[1])][name] = size
+    output = "output.weight" if "output.weight" in tensors else "token_embd.weight"  # many models use the same weights for both
+    return [{"token_embd.weight": tensors.get("token_embd.weight", 0)}, *blocks, {output: tensors.get(output, 0)}]

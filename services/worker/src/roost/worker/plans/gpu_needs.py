@@ -1,51 +1,93 @@
-"""Estimate the GPU memory and host RAM that a GGUF model needs under llama.cpp's server."""
+"""Estimate the parts of a GGUF model's memory that llama.cpp's server can put on GPUs or keep in RAM."""
 
 from __future__ import annotations
 
+import re
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from functools import partial
+from itertools import chain, repeat
 from typing import Final
 
 from roost.cluster.catalogue import ModelSpec
-from roost.cluster.model_spec import DEFAULT_CONTEXT_TOKENS
-from roost.worker.engines.gguf.engine import batch_tokens_of, cache_types_of, checkpoints_of, keeps_windows_only
-from roost.worker.engines.gguf.memory import FLOAT_BYTES, estimate_server_memory
+from roost.worker.engines.gguf.header import Header
+from roost.worker.engines.gguf.memory import FLOAT_BYTES, layer_cache_bytes
 from roost.worker.engines.gguf.pooling import takes_whole_inputs
+from roost.worker.engines.gguf.settings import (
+    EXPERT_TENSORS,
+    batch_tokens_of,
+    cache_types_of,
+    host_patterns_of,
+    keeps_windows_only,
+    llama_options,
+    server_needs,
+)
 from roost.worker.plans.facts import GgufFile
-from roost.worker.plans.layouts import LlamaNeeds
+from roost.worker.plans.llama_layout import DeviceUse, Layer, LlamaNeeds
 
-GPU_BATCH_TOKENS: Final = 512  # llama.cpp's default
 INPUT_BYTES: Final = 2  # at most, per weight of the token embeddings
+DRAFTED_TOKENS: Final = 64  # at most, that speculative decoding checks at a time
+MASK_BYTES: Final = 2  # per token of a batch and cell of the KV cache; twice that without flash attention
+_EXPERT: Final = re.compile(rf"blk\.\d+{EXPERT_TENSORS}(?=\.)")
 
 
 def llama_needs(file: GgufFile, spec: ModelSpec) -> LlamaNeeds:
     """Estimate the GPU and host memory of a GGUF model with the settings in `spec`."""
-    header, options = file.header, spec.options
-    batch_tokens = min(batch_tokens_of(spec, header), spec.context_tokens * spec.max_parallel)
-    on_cpu = estimate_server_memory(
-        header,
-        weights_bytes=file.weights_bytes,
-        context_tokens=spec.context_tokens,
-        batch_tokens=batch_tokens,
-        cache_types=cache_types_of(spec),
-        is_flash=options.get("flash_attn") != "off",
-        keeps_windows_only=keeps_windows_only(spec),
-        checkpoints=checkpoints_of(spec),
-        is_encoder=takes_whole_inputs(spec, header),
-    )
-    # A GPU reserves the logits of a whole batch. An encoder computes none.
-    logits_bytes = 0 if takes_whole_inputs(spec, header) else batch_tokens * header.vocabulary * FLOAT_BYTES
-    return LlamaNeeds(
-        weights=on_cpu.weights,
-        input=min(on_cpu.weights, header.vocabulary * header.get_int("embedding_length") * INPUT_BYTES),
-        kv_cache=(on_cpu.context - on_cpu.checkpoints) * spec.max_parallel,
-        blocks=header.get_int("block_count"),
-        compute=on_cpu.compute + logits_bytes + grown_mask_bytes(spec),
-        projector=file.projector_bytes + file.projector_compute_bytes,
-        process=on_cpu.process + on_cpu.checkpoints * spec.max_parallel,
-        read_layers=file.layers,
-    )
+    header, slots = file.header, spec.max_parallel
+    own = server_needs(spec, header, file.weights_bytes)
+    kv_cache, patterns = (own.context - own.checkpoints) * slots, host_patterns_of(spec, header.get_int("block_count"))
+    attached = DeviceUse(True, file.projector_bytes, 0, file.projector_compute_bytes)
+    host = DeviceUse(False, input_bytes(file), own.checkpoints * slots, own.process)
+    if (draft := file.draft) is not None:
+        needs = server_needs(spec, draft.header, draft.weights_bytes, is_draft=True)
+        buffers = needs.compute + _gpu_buffers(spec, draft.header, slots)
+        attached = attached.plus(needs.weights, (needs.context - needs.checkpoints) * slots, buffers)
+        host = host.plus(input_bytes(draft), needs.checkpoints * slots, needs.process)
+    if is_cache_in_ram := bool(llama_options(spec).get("keeps_cache_in_ram")):
+        kv_cache, host = 0, host.plus(kv_cache=kv_cache)
+    read_layers = partial(_layers, file, spec, patterns, is_cache_in_ram=is_cache_in_ram)
+    outputs = slots * (1 + (DRAFTED_TOKENS if {"draft", "speculative"} & spec.options.keys() else 0))
+    if spec.embeds is not False:  # older versions of a server that is not built in always reserve them too
+        outputs = batch_tokens_of(spec, header)
+    return LlamaNeeds(own.weights, kv_cache, own.compute + _gpu_buffers(spec, header, outputs), attached, host, read_layers, bool(patterns))
 
 
-def grown_mask_bytes(spec: ModelSpec) -> int:
-    """Return what the attention mask of a batch takes on each GPU for the part of the context that has grown."""
-    grown_tokens = max(0, spec.context_tokens - DEFAULT_CONTEXT_TOKENS) if spec.grows_context else 0
-    return grown_tokens * int(spec.options.get("batch_tokens", GPU_BATCH_TOKENS)) * FLOAT_BYTES
+def input_bytes(file: GgufFile) -> int:
+    """Estimate the token embeddings, which stay in RAM, without reading the tensors."""
+    return min(file.weights_bytes, file.header.vocabulary * file.header.get_int("embedding_length") * INPUT_BYTES)
+
+
+def _gpu_buffers(spec: ModelSpec, header: Header, outputs: int) -> int:
+    """Return what a GPU reserves at the start, whereas RAM is taken only when used: a batch's mask, and the logits of `outputs` tokens."""
+    if takes_whole_inputs(spec, header):  # an encoder computes no logits, and its mask is counted with its activations
+        return 0
+    cells = spec.context_tokens * spec.max_parallel
+    mask_bytes = MASK_BYTES * (2 if llama_options(spec).get("flash_attn") == "off" else 1)
+    batch_tokens = min(batch_tokens_of(spec, header), cells)
+    return min(outputs, batch_tokens) * header.vocabulary * FLOAT_BYTES + batch_tokens * cells * mask_bytes
+
+
+def _layers(file: GgufFile, spec: ModelSpec, patterns: Sequence[str], *, is_cache_in_ram: bool) -> list[Layer]:
+    window_batch = batch_tokens_of(spec, file.header) if keeps_windows_only(spec) else 0
+    caches = [] if is_cache_in_ram else layer_cache_bytes(file.header, spec.context_tokens, cache_types_of(spec), window_batch=window_batch)
+    searches = []
+    for pattern in patterns:
+        with suppress(re.error):  # llama.cpp reports it
+            searches.append(re.compile(pattern))
+    _, *blocks, output = file.layers()
+    tensors_and_caches = [*zip(blocks, chain(caches, repeat(0)), strict=False), (output, 0)]
+    moves_experts = not spec.command  # the worker adds no flag to a command that the user wrote out
+    return [_layer(tensors, cache * spec.max_parallel, searches, moves_experts=moves_experts) for tensors, cache in tensors_and_caches]
+
+
+def _layer(tensors: Mapping[str, int], kv_cache: int, host_patterns: Sequence[re.Pattern[str]], *, moves_experts: bool) -> Layer:
+    weights = host_weights = 0
+    experts: dict[str, int] = {}
+    for name, size in tensors.items():
+        if any(pattern.search(name) for pattern in host_patterns):
+            host_weights += size
+        elif moves_experts and (found := _EXPERT.match(name)):  # with its bias and scale
+            experts[found[0]] = experts.get(found[0], 0) + size
+        else:
+            weights += size
+    return Layer(weights, kv_cache, experts, host_weights)

@@ -2,27 +2,34 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import replace
+from itertools import zip_longest
+from operator import ge
 from typing import Final
 
 from roost.cluster.memory.pools import Footprint
 from roost.cluster.model_spec import COMMAND, LLAMA_SERVER, GpuSetup, ModelSpec
 from roost.worker.engines.command.command_line import preset_of, reserves_gpu_memory
 from roost.worker.engines.gguf.header import BadGguf
+from roost.worker.engines.gguf.memory import ALL_LAYERS
+from roost.worker.engines.gguf.settings import stated_layers
 from roost.worker.gpu.command_flags import GpuFlags, gpu_flags_of
 from roost.worker.gpu.devices import HEADROOM, VARIABLES
 from roost.worker.plans.facts import Facts, GpuHistory
 from roost.worker.plans.gpu_needs import llama_needs
-from roost.worker.plans.layouts import GpuSpace, Layout, LlamaNeeds, llama_footprint, llama_layout, server_gpus
+from roost.worker.plans.layouts import GpuSpace, server_gpus
+from roost.worker.plans.llama_layout import ON_HOST, LlamaNeeds, Placement, device_uses, place, spread
 
 OOM_FACTOR: Final = 1.25  # at least, on the estimate of a model that ran out of GPU memory
+WITH_KV_CACHE: Final = 1.25  # times its weights, for the number of GPUs of a server that fills them
 NO_FILE_YET: Final = Footprint(0, 0, 0)  # replaced by the real footprint once the model's file is on disk
 
 
 def uses_gpu(spec: ModelSpec, space: GpuSpace) -> bool:
     """Return whether the model should run on a GPU: true if the worker starts a server for it, unless its configuration opts out."""
-    if spec.gpus == 0 or spec.options.get("n_gpu_layers") == 0:
+    if spec.gpus == 0 or stated_layers(spec) == 0:
         return False
     if spec.gpus is None and _own_flags(spec).is_on_cpu:
         return False
@@ -31,8 +38,14 @@ def uses_gpu(spec: ModelSpec, space: GpuSpace) -> bool:
     return space.runs_builtin if spec.engine == LLAMA_SERVER else spec.engine == COMMAND or bool(spec.gpus)
 
 
+def placement_of(spec: ModelSpec) -> Placement:
+    """Return where a planned model's tensors are. A server whose layers are unknown counts as having none on each of its GPUs."""
+    setup, gpus = spec.gpu_setup or GpuSetup(), spec.footprint.gpus if spec.footprint else 0
+    return Placement(setup.layers_per_gpu or (0,) * gpus, setup.host_experts)
+
+
 def place_on_gpus(spec: ModelSpec, facts: Facts, space: GpuSpace, estimate_bytes: int, host_bytes: int, *, is_whole: bool) -> ModelSpec:
-    """Return `spec` with its GPU count, host RAM and memory per GPU filled in.
+    """Return `spec` with its GPU count, host RAM and memory on each GPU filled in.
 
     - `estimate_bytes`: the estimated GPU memory, or 0 if unknown. Not used for llama.cpp.
     - `host_bytes`: the model's measured host RAM.
@@ -45,47 +58,67 @@ def place_on_gpus(spec: ModelSpec, facts: Facts, space: GpuSpace, estimate_bytes
                 layout = _llama_layout(spec, llama_needs(facts.file, spec), facts.gpu, space)
         if layout is None:
             return replace(spec, footprint=NO_FILE_YET, gpu_setup=None)
-        setup = GpuSetup(layout.layers)
+        footprint, placement = layout
+        is_all = facts.file is not None and sum(placement.split) > facts.file.header.get_int("block_count")
+        setup = GpuSetup(
+            ALL_LAYERS if is_all else sum(placement.split), layers_per_gpu=placement.split, host_experts=placement.host_experts
+        )
     else:
-        layout, setup = _server_layout(spec, facts.gpu, space, estimate_bytes, is_whole=is_whole)
-    footprint = layout.footprint._replace(host_bytes=max(host_bytes, layout.footprint.host_bytes))
-    return replace(spec, footprint=footprint, gpu_setup=setup)
+        footprint, setup = _server_layout(spec, facts.gpu, space, estimate_bytes, is_whole=is_whole)
+    return replace(spec, footprint=footprint._replace(host_bytes=max(host_bytes, footprint.host_bytes)), gpu_setup=setup)
 
 
-def _llama_layout(spec: ModelSpec, needs: LlamaNeeds, history: GpuHistory, space: GpuSpace) -> Layout:
-    def footprint_of(gpus: int, layers: int) -> Footprint:
-        estimate = llama_footprint(needs, gpus, layers, space.context_bytes, history.factor)
-        return estimate._replace(gpu_bytes=_corrected(history, space, gpus, layers, estimate.gpu_bytes))
+def _llama_layout(spec: ModelSpec, needs: LlamaNeeds, history: GpuHistory, space: GpuSpace) -> tuple[Footprint, Placement]:
+    def estimates_of(placement: Placement) -> list[int]:
+        return [int(history.factor * use.total) + space.context_bytes for use in device_uses(needs, placement)[:-1]]
 
-    if (started := history.started) and started.footprint and started.gpu_setup:
-        footprint = footprint_of(started.footprint.gpus, started.gpu_setup.layers)
-        gpu_bytes = min(footprint.gpu_bytes, max(started.footprint.gpu_bytes, space.capacity_of(footprint.gpus)))  # it has loaded
-        return Layout(footprint._replace(gpu_bytes=gpu_bytes), started.gpu_setup.layers)
-    layers = spec.options.get("n_gpu_layers")
-    return llama_layout(footprint_of, needs.blocks, space, spec.gpus, None if layers is None else int(layers))
+    started, layers = history.started, stated_layers(spec)
+    if started is not None and started.footprint is not None:
+        placement, granted = placement_of(started), started.footprint.gpu_sizes  # it has loaded with that
+    else:
+        # What a load has taken beyond its estimate and the margin is left free from then on.
+        excess = [
+            peak / HEADROOM - size
+            for key, (peaks, _) in history.measured.items()
+            for peak, size in zip(peaks, estimates_of(key), strict=True)
+        ]
+        overhead = space.context_bytes + max(0, max(excess, default=0) - space.margin_bytes)
+        limits = [int((capacity - overhead) / history.factor) for capacity in space.capacities]
+        counts = [spec.gpus] if spec.gpus else range(1, space.max_gpus + 1)
+        placement, granted = place(needs, limits, counts, layers), ()
+        if placement == ON_HOST and (spec.gpus or layers):  # it is rejected, unless only the guessed context does not fit
+            placement = place(needs, [limit + space.context_bytes for limit in limits], counts, layers) if layers else ON_HOST
+            if placement == ON_HOST:
+                placement = spread(needs, counts[-1], layers)
+                return Footprint.of(estimates_of(placement), device_uses(needs, placement)[-1].total), placement
+    sizes = _corrected(history, placement, estimates_of(placement))
+    capacities = [max(pair) for pair in zip_longest(space.capacities, granted, fillvalue=0)]
+    return Footprint.of(list(map(min, sizes, capacities)), device_uses(needs, placement)[-1].total), placement
 
 
-def _server_layout(spec: ModelSpec, history: GpuHistory, space: GpuSpace, size_bytes: int, *, is_whole: bool) -> tuple[Layout, GpuSetup]:
+def _server_layout(spec: ModelSpec, history: GpuHistory, space: GpuSpace, size_bytes: int, *, is_whole: bool) -> tuple[Footprint, GpuSetup]:
     started, flags = history.started, _own_flags(spec)
     if started and started.footprint and started.gpu_setup:
         gpus, weights = started.footprint.gpus, started.gpu_setup.reserved_bytes
     else:
-        gpus = spec.gpus or _gpu_count(spec, flags, space, size_bytes)
+        gpus = spec.gpus or _gpu_count(spec, flags, space, round(size_bytes * (WITH_KV_CACHE if is_whole else 1)))
         weights = -(-size_bytes // gpus)
         if is_whole or not weights:
             weights = max(weights, space.capacity_of(gpus) - space.context_bytes)
         if flags.may_spill and space.capacity_of(gpus) > space.context_bytes:
             weights = min(weights, space.capacity_of(gpus) - space.context_bytes)
-    estimate = weights + space.context_bytes
-    corrected = min(space.capacity_of(gpus), round(history.factor * estimate))  # a correction alone must not rule the model out
-    gpu_bytes = max(estimate, corrected)
-    if not is_whole or weights == history.reserved_bytes:  # what it took under another limit says nothing
-        gpu_bytes = _corrected(history, space, gpus, 0, gpu_bytes)
+    estimate, capacity = weights + space.context_bytes, space.capacity_of(gpus)
+    gpu_bytes = max(estimate, min(capacity, round(history.factor * estimate)))  # a correction alone must not rule the model out
+    if (key := Placement((0,) * gpus)) in history.measured and (not is_whole or weights == history.reserved_bytes):
+        # What it took under another limit says nothing. A peak within the margin fits, since that is what the margin is for.
+        is_within = max(history.measured[key][0]) <= HEADROOM * (capacity + space.margin_bytes) + 1
+        corrected = max(_corrected(history, key, [gpu_bytes] * gpus))
+        gpu_bytes = min(corrected, capacity if history.measured[key][1] else max(capacity, gpu_bytes)) if is_within else corrected
     host_bytes = 0
-    if flags.may_spill and space.capacity_of(gpus):
-        gpu_bytes = min(gpu_bytes, space.capacity_of(gpus))  # an uneven split may put more on a larger GPU
+    if flags.may_spill and capacity:
+        gpu_bytes = min(gpu_bytes, capacity)  # an uneven split may put more on a larger GPU
         host_bytes = max(0, size_bytes - gpus * weights)
-    return Layout(Footprint(gpus, gpu_bytes, host_bytes)), GpuSetup(reserved_bytes=weights)
+    return Footprint(gpus, gpu_bytes, host_bytes), GpuSetup(reserved_bytes=weights)
 
 
 def _gpu_count(spec: ModelSpec, flags: GpuFlags, space: GpuSpace, size_bytes: int) -> int:
@@ -100,16 +133,13 @@ def _gpu_count(spec: ModelSpec, flags: GpuFlags, space: GpuSpace, size_bytes: in
     return next(fitting, space.max_gpus)
 
 
-def _corrected(history: GpuHistory, space: GpuSpace, gpus: int, layers: int, estimate: int) -> int:
-    """Return the bytes per GPU that a model needs, preferring the peak measured in earlier runs to `estimate`.
+def _corrected(history: GpuHistory, placement: Placement, estimates: list[int]) -> list[int]:
+    """Return the bytes that a model needs on each GPU, preferring the peaks measured in earlier runs to `estimates`.
 
     If memory use may still have been growing when it was measured, return the larger of the two.
     """
-    measured, is_complete = history.measured.get((gpus, layers), (0, False))
-    capacity = space.capacity_of(gpus)
-    if capacity < measured <= HEADROOM * (capacity + space.margin_bytes) + 1:  # it fits with the margin, which is meant for this
-        measured = capacity
-    return measured if is_complete else max(measured, estimate)
+    peaks, is_complete = history.measured.get(placement, (estimates, False))
+    return list(peaks if is_complete else map(max, peaks, estimates))
 
 
 def after_start(history: GpuHistory, started: ModelSpec) -> GpuHistory:
@@ -121,21 +151,21 @@ def after_start(history: GpuHistory, started: ModelSpec) -> GpuHistory:
     return replace(history, started=started)
 
 
-def after_measurement(history: GpuHistory, started: ModelSpec, gpu_bytes: int, *, is_complete: bool) -> GpuHistory:
-    """Add the peak memory per GPU of the process that was `started`, so that later loads reserve the right amount.
+def after_measurement(history: GpuHistory, started: ModelSpec, peaks: tuple[int, ...], *, is_complete: bool) -> GpuHistory:
+    """Add the peak memory on each GPU of the process that was `started`, so that later loads reserve the right amount.
 
     Set `is_complete` once its memory use has stopped growing; until then, a measurement can increase the estimate but not lower it.
     """
-    if history.started is not started or started.footprint is None or started.gpu_setup is None:
+    if history.started is not started:
         return history  # the entry has changed since
-    key = started.footprint.gpus, started.gpu_setup.layers
-    peak_bytes, was_complete = history.measured.get(key, (0, False))
-    return replace(history, measured={**history.measured, key: (max(peak_bytes, gpu_bytes), was_complete or is_complete)})
+    key = placement_of(started)
+    earlier, was_complete = history.measured.get(key, (peaks, False))
+    return replace(history, measured={**history.measured, key: (tuple(map(max, peaks, earlier)), was_complete or is_complete)})
 
 
-def after_out_of_memory(history: GpuHistory, started: ModelSpec, free_bytes: int) -> GpuHistory:
-    """Raise a model's estimate, unless the free memory per GPU was below it, since the estimate may then be right."""
-    if history.started is started and started.footprint is not None and free_bytes >= started.footprint.gpu_bytes:
+def after_out_of_memory(history: GpuHistory, started: ModelSpec, free_bytes: Sequence[int]) -> GpuHistory:
+    """Raise a model's estimate, unless the free memory on one of its GPUs was below it, since the estimate may then be right."""
+    if history.started is started and started.footprint is not None and all(map(ge, free_bytes, started.footprint.gpu_sizes)):
         return replace(history, factor=history.factor * OOM_FACTOR, measured={}, started=None)
     return replace(history, started=None)
 

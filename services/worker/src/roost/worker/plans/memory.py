@@ -7,29 +7,32 @@ from dataclasses import replace
 from typing import Final
 
 from roost.cluster.catalogue import ModelSpec
-from roost.cluster.model_spec import DEFAULT_CONTEXT_TOKENS, LLAMACPP, MAX_CONTEXT_TOKENS
-from roost.worker.engines.gguf.engine import batch_tokens_of, cache_types_of, checkpoints_of, keeps_windows_only
-from roost.worker.engines.gguf.memory import CONTEXT_STEP, MemoryNeeds, estimate_memory, estimate_server_memory
-from roost.worker.engines.gguf.pooling import takes_whole_inputs, with_tasks
+from roost.cluster.model_spec import DEFAULT_CONTEXT_TOKENS, LLAMACPP, MAX_CONTEXT_TOKENS, MAX_PARALLEL
+from roost.worker.engines.gguf.memory import CONTEXT_STEP, MemoryNeeds, estimate_memory
+from roost.worker.engines.gguf.pooling import is_causal, takes_whole_inputs, with_tasks
+from roost.worker.engines.gguf.settings import batch_tokens_of, server_needs
 from roost.worker.plans.facts import GgufFile
-from roost.worker.plans.shapes import Shape, shape_of, shaped
+from roost.worker.plans.shapes import Shape, shaped
 
 SLACK: Final = 0.08  # share by which a sole model may exceed the budget; about 10% with estimation error
 FIRST_ENCODER_TOKENS: Final = 512
 
 
-def with_context(entry: ModelSpec, file: GgufFile | None, shape: Shape | None, budget_bytes: int) -> ModelSpec:
-    """Return an entry with `shape`, or with the context that it starts from for None."""
+def with_shape(entry: ModelSpec, file: GgufFile | None, shape: Shape | None, budget_bytes: int) -> ModelSpec:
+    """Return an entry with `shape`, or with the context and slots that it starts from for None."""
     if file is None:
         return entry
+    if entry.slot_limit and (takes_whole_inputs(entry, file.header) or not is_causal(file.header)):  # its slots have no KV cache
+        entry = replace(entry, slot_limit=0)
+    first = Shape(entry.context_tokens, 1 if entry.slot_limit else entry.max_parallel)
     if entry.has_file:
-        spec = with_tasks(entry, file.header, is_reranker=file.is_reranker)
-        return _with_first_context(spec, file) if shape is None else shaped(spec, shape)
-    if not entry.grows_context:
+        spec = shaped(with_tasks(entry, file.header, is_reranker=file.is_reranker), shape or first)
+        return _with_first_context(spec, file) if shape is None else spec
+    if not (entry.grows_context or entry.slot_limit):
         return entry
-    shape = shape or shape_of(entry)
+    shape = shape or first
     size_bytes = entry.size_bytes and entry.size_bytes + max(0, extra_bytes(entry, file, shape))  # a server's `size` includes its KV cache
-    limit = longest_context(file, replace(entry, size_bytes=0), budget_bytes)
+    limit = longest_context(file, replace(entry, size_bytes=0), budget_bytes) if entry.grows_context else 0
     return replace(shaped(entry, shape), size_bytes=size_bytes, max_context_tokens=limit)
 
 
@@ -93,21 +96,13 @@ def longest_context(file: GgufFile, spec: ModelSpec, budget_bytes: int) -> int:
 def estimate_file_memory(file: GgufFile, spec: ModelSpec) -> MemoryNeeds:
     """Estimate the memory of a GGUF model with the context and batch sizes in `spec`."""
     header, weights_bytes = file.header, file.weights_bytes
-    batch_tokens = batch_tokens_of(spec, header)
     if spec.engine == LLAMACPP:
+        batch_tokens = batch_tokens_of(spec, header)
         return estimate_memory(header, weights_bytes=weights_bytes, context_tokens=spec.context_tokens, batch_tokens=batch_tokens)
-    needs = estimate_server_memory(
-        header,
-        weights_bytes=weights_bytes,
-        context_tokens=spec.context_tokens,
-        batch_tokens=batch_tokens,
-        cache_types=cache_types_of(spec),
-        is_flash=spec.options.get("flash_attn") != "off",
-        keeps_windows_only=keeps_windows_only(spec),
-        checkpoints=checkpoints_of(spec),
-        is_encoder=takes_whole_inputs(spec, header),
-    )
-    return replace(needs, process=needs.process + file.projector_compute_bytes, weights=needs.weights + file.projector_bytes)
+    needs = server_needs(spec, header, weights_bytes + file.projector_bytes)
+    draft = MemoryNeeds(0) if file.draft is None else server_needs(spec, file.draft.header, file.draft.weights_bytes, is_draft=True)
+    process = needs.process + draft.process + file.projector_compute_bytes
+    return replace(needs, weights=needs.weights + draft.weights, context=needs.context + draft.context, process=process)
 
 
 def fit_to_budget(spec: ModelSpec, needs: MemoryNeeds, budget_bytes: int) -> ModelSpec:
@@ -118,8 +113,10 @@ def fit_to_budget(spec: ModelSpec, needs: MemoryNeeds, budget_bytes: int) -> Mod
     """
     needs = replace(needs, weights=max(needs.weights, spec.size_bytes))
     available = budget_bytes - needs.weights - needs.process
-    parallel = max(1, min(spec.max_parallel, available // needs.context if needs.context else spec.max_parallel))
+    most = max(1, available // needs.context) if needs.context else MAX_PARALLEL
+    parallel = min(spec.max_parallel, most)
     memory_bytes = needs.total(parallel)
     if needs.weights + needs.context <= budget_bytes:
         memory_bytes = min(memory_bytes, budget_bytes)
-    return replace(spec, size_bytes=needs.weights, max_parallel=parallel, context_bytes=max(1, memory_bytes - needs.weights))
+    context_bytes, slot_limit = max(1, memory_bytes - needs.weights), min(spec.slot_limit, most)
+    return replace(spec, size_bytes=needs.weights, max_parallel=parallel, context_bytes=context_bytes, slot_limit=slot_limit)

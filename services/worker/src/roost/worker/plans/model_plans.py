@@ -12,10 +12,9 @@ from roost.cluster.models.differences import differences
 from roost.service.telemetry.logs import get_logger
 from roost.worker.core.cache.residency import Cause
 from roost.worker.model_files.store.model_store import ModelStore
-from roost.worker.plans.facts import Facts, GpuHistory, Machine, ServerRam
+from roost.worker.plans.facts import Facts, GgufFile, GpuHistory, Machine, ServerRam
 from roost.worker.plans.file_facts import find_gguf, have_changed, read_versions
-from roost.worker.plans.memory import with_context
-from roost.worker.plans.plan import ModelPlan, plan_for, restart_cause
+from roost.worker.plans.plan import ModelPlan, plan_for, restart_cause, settings_for
 from roost.worker.plans.shapes import Shape
 
 log = get_logger()
@@ -64,14 +63,24 @@ class ModelPlans:
         """Return the models whose entries in effect are quantized from this one."""
         return sorted(self._quantized.get(name, ()))
 
-    def preview(self, entry: ModelSpec) -> ModelPlan:
-        """Return the plan that an entry would get, without putting it into effect. Blocks."""
-        return self._plan(entry, self._with_files(entry, Facts()))
+    def preview(self, entry: ModelSpec, file: GgufFile | None = None) -> ModelPlan:
+        """Return the plan that an entry would get, without putting it into effect. `file` stands in for one that is not on disk. Blocks."""
+        return self._plan(entry, self._with_files(entry, Facts()) if file is None else Facts(file=file))
 
     def default_plan(self, name: str) -> ModelPlan:
-        """Return the plan that a model would have with its default context."""
+        """Return the plan that a model would have with its default context and slots."""
         plan = self._wanted[name]
-        return plan if plan.facts.shape is None else self._plan(plan.entry, replace(plan.facts, shape=None, gpu=GpuHistory()))
+        return (
+            plan
+            if plan.facts.shape is None
+            else self._plan(plan.entry, replace(plan.facts, shape=None, gpu=GpuHistory(plan.facts.gpu.factor)))
+        )
+
+    def gpu_plan(self, name: str, shape: Shape | None) -> ModelPlan:
+        """Return the plan with which a model would start now if it had `shape` and could use the GPUs. Its RAM is not estimated again."""
+        entry, facts = self._wanted[name].entry, self._wanted[name].facts
+        history = replace(facts.gpu, started=None) if shape == facts.shape else GpuHistory(facts.gpu.factor)
+        return plan_for(entry, replace(facts, shape=shape, gpu=history, is_on_cpu=False), self.machine)
 
     # --- facts ---
 
@@ -81,7 +90,7 @@ class ModelPlans:
         if before is not None and not differences(before.entry, entry):
             facts = before.facts
         elif before is not None and (before.entry.engine, before.entry.source) == (entry.engine, entry.source):
-            facts = Facts(adapters=before.facts.adapters, embeds=before.facts.embeds)
+            facts = Facts(adapters=before.facts.adapters, embeds=before.facts.embeds, weights_bytes=before.facts.weights_bytes)
         if before is not None:
             self._unlink(before.entry)
         if entry.quantized_from:
@@ -128,9 +137,19 @@ class ModelPlans:
         return replace(facts, versions=versions, file=find_gguf(entry, self._store))
 
     def set_shape(self, name: str, shape: Shape | None) -> None:
-        """Give a model another context, or its default one for None."""
-        if (plan := self._wanted[name]).facts.shape != shape:
-            self._set(plan.entry, replace(plan.facts, shape=shape, gpu=GpuHistory()))  # the measurements were of another KV cache
+        """Give a model another context and number of slots, or its default ones for None."""
+        if (plan := self._wanted[name]).facts.shape != shape:  # the measurements were of another KV cache
+            self._set(plan.entry, replace(plan.facts, shape=shape, gpu=GpuHistory(plan.facts.gpu.factor)))
+
+    def set_on_cpu(self, name: str, *, is_on_cpu: bool) -> None:
+        """Record whether an embedder or reranker leaves the GPUs to a larger model."""
+        if (plan := self._wanted[name]).facts.is_on_cpu != is_on_cpu:
+            self._set(plan.entry, replace(plan.facts, is_on_cpu=is_on_cpu, gpu=replace(plan.facts.gpu, started=None)))
+
+    def set_weights(self, name: str, size_bytes: int) -> None:
+        """Record the size that a model's source states. It decides the number of GPUs of a server whose files are not on disk."""
+        if (plan := self._wanted[name]).facts.weights_bytes != size_bytes:
+            self._set(plan.entry, replace(plan.facts, weights_bytes=size_bytes))
 
     def set_adapters(self, name: str, adapters: tuple[AdapterFile, ...]) -> None:
         """Record the LoRA adapters that a model's server must be started with."""
@@ -163,7 +182,7 @@ class ModelPlans:
             self.set_gpu_history(name, replace(self._wanted[name].facts.gpu, factor=1.0))
 
     def _plan(self, entry: ModelSpec, facts: Facts) -> ModelPlan:
-        ram = None if entry.base else self._ram.ram_of(with_context(entry, facts.file, facts.shape, self.machine.total_bytes))
+        ram = None if entry.base else self._ram.ram_of(settings_for(entry, facts, self.machine))
         return plan_for(entry, facts if ram == facts.ram else replace(facts, ram=ram), self.machine)
 
     def _set(self, entry: ModelSpec, facts: Facts, *, is_new_entry: bool = False) -> None:

@@ -5,14 +5,15 @@ from __future__ import annotations
 from dataclasses import dataclass, replace
 
 from roost.cluster.memory.pools import Footprint, Holding
-from roost.cluster.model_spec import COMMAND, ModelSpec
+from roost.cluster.model_spec import COMMAND, LLAMA_SERVER, ModelSpec
 from roost.cluster.models.differences import describe, differences
 from roost.worker.core.cache.residency import Cause
 from roost.worker.engines.command.command_line import reserves_gpu_memory, reserves_ram
+from roost.worker.engines.gguf.pooling import pooling_of
 from roost.worker.plans.facts import Facts, Machine, ServerRam
 from roost.worker.plans.gpu_placement import place_on_gpus, uses_gpu
 from roost.worker.plans.layouts import GpuSpace
-from roost.worker.plans.memory import fit_file, with_context
+from roost.worker.plans.memory import fit_file, with_shape
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -39,14 +40,14 @@ class ModelPlan:
 def plan_for(entry: ModelSpec, facts: Facts, machine: Machine) -> ModelPlan:
     """Return the plan for a catalogue entry.
 
-    1. The context and slots are the entry's, or those that its requests have needed.
+    1. The context and slots are those that the entry names, or else those that its requests have needed.
     2. A GGUF model gets as many of those slots as the budget holds.
     3. A server that is not part of Roost counts with its measured RAM, or else with an estimate, or else with the whole budget.
-    4. A model that can use GPUs takes the fewest that hold it.
+    4. A model that can use GPUs takes the fewest that hold it. llama.cpp keeps in RAM what does not fit.
     """
     if entry.base:  # a LoRA adapter runs within the plan of its base model
         return ModelPlan(entry, facts, entry, 0)
-    spec = with_context(entry, facts.file, facts.shape, machine.total_bytes)
+    spec = settings_for(entry, facts, machine)
     allowed_bytes, space = spec.size_bytes or machine.host_bytes, machine.gpus
     if space is not None and not uses_gpu(spec, space):
         space = None
@@ -56,8 +57,15 @@ def plan_for(entry: ModelSpec, facts: Facts, machine: Machine) -> ModelPlan:
         spec = replace(spec, adapter_files=facts.adapters, embeds=facts.embeds)
     if space is None:
         return ModelPlan(entry, facts, _on_host(spec, facts.ram, machine), allowed_bytes)
+    if spec.embeds is None and spec.engine == LLAMA_SERVER and facts.file is not None and not pooling_of(spec, facts.file.header):
+        spec = replace(spec, embeds=False)  # for embeddings, llama.cpp reserves the logits of a whole batch on the GPU
     is_whole = facts.ram is not None and not spec.size_bytes and reserves_gpu_memory(spec)
     return ModelPlan(entry, facts, _on_gpus(spec, facts, machine, space, is_whole=is_whole), allowed_bytes, is_whole)
+
+
+def settings_for(entry: ModelSpec, facts: Facts, machine: Machine) -> ModelSpec:
+    """Return the settings of a model's plan that do not depend on its server's RAM."""
+    return with_shape(replace(entry, gpus=0) if facts.is_on_cpu else entry, facts.file, facts.shape, machine.total_bytes)
 
 
 def _on_host(spec: ModelSpec, ram: ServerRam | None, machine: Machine) -> ModelSpec:
@@ -77,10 +85,10 @@ def _on_host(spec: ModelSpec, ram: ServerRam | None, machine: Machine) -> ModelS
 def _on_gpus(spec: ModelSpec, facts: Facts, machine: Machine, space: GpuSpace, *, is_whole: bool) -> ModelSpec:
     ram = facts.ram
     estimate, host_bytes = (spec.size_bytes, 0) if ram is None else (spec.size_bytes or ram.estimate_bytes, ram.measured.size_bytes)
-    spec = place_on_gpus(spec, facts, space, estimate, host_bytes, is_whole=is_whole)
+    spec = place_on_gpus(spec, facts, space, estimate or facts.weights_bytes, host_bytes, is_whole=is_whole)
     if ram is None or (footprint := spec.footprint) is None:
         return spec
-    size_bytes = footprint.gpus * max(0, footprint.gpu_bytes - space.context_bytes) + footprint.host_bytes
+    size_bytes = sum(max(0, each - space.context_bytes) for each in footprint.gpu_sizes) + footprint.host_bytes
     if not estimate or is_whole or (estimate <= machine.total_bytes and 0 < host_bytes <= machine.host_bytes):
         size_bytes = min(size_bytes, machine.total_bytes)  # growth alone must not make a model too large
     return replace(spec, size_bytes=max(1, size_bytes))
@@ -100,13 +108,17 @@ def restart_cause(loaded: ModelPlan, wanted: ModelPlan) -> Cause | None:
         before = loaded.facts.versions.get(path, version)
         if None not in (before, version) and before != version:
             return Cause("restarted", f"{path.name} was replaced")
-    return _unmet_need(loaded.spec, wanted.spec)
+    if loaded.facts.is_on_cpu and not wanted.facts.is_on_cpu:
+        return Cause("restarted", "to move it from the CPU to a GPU")
+    return _unmet_need(loaded.spec, replace(wanted.spec, embeds=wanted.facts.embeds))
 
 
 def _unmet_need(old: ModelSpec, new: ModelSpec) -> Cause | None:
     """Return what requests need of a model that it was not started with."""
     if new.grows_context and new.context_tokens > old.context_tokens:
         return Cause("restarted", f"its context grew from {old.context_tokens} to {new.context_tokens} tokens")
+    if new.slot_limit and new.max_parallel > old.max_parallel:
+        return Cause("restarted", f"its slots grew from {old.max_parallel} to {new.max_parallel}")
     if lacking := [file.name for file in new.adapter_files if file not in old.adapter_files]:
         return Cause("restarted", f"it was started without the adapter {lacking[0]}")
     if new.embeds not in (None, old.embeds):

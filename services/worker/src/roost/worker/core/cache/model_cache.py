@@ -363,9 +363,15 @@ class ModelCache:
         if residency.leases:
             fresh = self._table.queue_reload(residency)
             fresh.size_bytes, fresh.footprint = holding
-            fresh.is_retry = is_retry
+            fresh.is_retry, fresh.is_pinned = is_retry, fresh.is_pinned or residency.is_pinned
             move_leases(list(residency.leases), residency, fresh)
             self._table.waiting = {fresh.name: fresh, **self._table.waiting}
+        return self._planner.plan(now)
+
+    def load_last(self, name: str, now: float) -> tuple[CacheEffect, ...]:
+        """Move a load that waits for memory to the end of the queue."""
+        if (waiting := self._table.waiting.pop(name, None)) is not None:
+            self._table.waiting[name] = waiting
         return self._planner.plan(now)
 
     def set_pools(self, pools: tuple[MemoryPool, ...], now: float) -> tuple[CacheEffect, ...] | None:

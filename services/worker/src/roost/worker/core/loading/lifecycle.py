@@ -99,6 +99,11 @@ class ModelLifecycle:
         self._dispatcher.apply_cache_effects(self._cache.requeue(residency, holding, now, is_retry=is_retry))
         self._dispatcher.advance(now)
 
+    def load_last(self, name: str, now: float) -> None:
+        """Let all other loads that wait for memory go ahead of this model's."""
+        self._dispatcher.apply_cache_effects(self._cache.load_last(name, now))
+        self._dispatcher.advance(now)
+
     def set_pools(self, pools: tuple[MemoryPool, ...], now: float) -> None:
         """Update the memory available to models in host RAM and on each GPU. A GPU's share changes with what other programs use."""
         if (effects := self._cache.set_pools(pools, now)) is not None:

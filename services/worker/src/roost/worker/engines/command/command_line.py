@@ -10,6 +10,7 @@ from typing import Final
 from roost.cluster.model_spec import COMMAND, GpuSetup, ModelSpec
 from roost.cluster.models.sources import hub_file, is_hub_repository
 from roost.worker.engines.command.presets import NO_PRESET, PRESETS, Preset
+from roost.worker.engines.gguf.settings import host_override
 
 DEFAULT_HOST: Final = "127.0.0.1"
 PLACEHOLDERS: Final = (
@@ -162,6 +163,8 @@ def template_of(spec: ModelSpec) -> CommandLine:
     )
     parts = (preset.command.replace("{file}", file), _default_args(spec), context_args, gpu_args, sleep_args, lora_args, slot_args)
     preset_words = " ".join(parts).split()
+    if spec.gpu_setup and spec.gpu_setup.host_experts:
+        preset_words += ["--override-tensor", host_override(spec.gpu_setup.host_experts)]
     args, args_env = _adapt_args(spec)
     command = [*(spec.command or preset_words), *args]
     if "program" in options:

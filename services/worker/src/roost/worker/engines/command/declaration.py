@@ -111,6 +111,11 @@ def _can_grow_context(spec: ModelSpec) -> bool:
     return preset_of(spec).needs_gguf and bool(spec.source) and uses_ours and not names_own
 
 
+def _can_grow_slots(spec: ModelSpec) -> bool:
+    """Return whether the server is llama.cpp's, and takes its slots and their context from Roost."""
+    return _can_grow_context(spec) and not spec.command and not any(word.partition("=")[0] in ("-np", "--parallel") for word in spec.args)
+
+
 def _lacks_tools(spec: ModelSpec) -> bool:
     """Return whether the server cannot call tools: vLLM and SGLang need a parser for the model's format, and some presets have no chat."""
     routes, words = preset_of(spec).routes, (*spec.command, *spec.args)
@@ -202,4 +207,5 @@ KIND: Final = EngineKind(
     lacks_tools=_lacks_tools,
     lacks_pictures=_lacks_pictures,
     can_grow_context=_can_grow_context,
+    can_grow_slots=_can_grow_slots,
 )

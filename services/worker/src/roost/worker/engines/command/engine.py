@@ -52,9 +52,9 @@ from roost.worker.engines.command.server_process import ServerProcess
 from roost.worker.engines.command.sleep_calls import SleepCalls
 from roost.worker.engines.command.startup import wait_ready, watch_downloads
 from roost.worker.engines.context import EngineContext
-from roost.worker.engines.gguf.engine import FULL_WINDOWS, checkpoints_of, keeps_windows_only
 from roost.worker.engines.gguf.header import BadGguf, read_shape, shards_of
-from roost.worker.engines.gguf.memory import ALL_LAYERS, estimate_server_memory, saved_state_bytes
+from roost.worker.engines.gguf.memory import ALL_LAYERS, saved_state_bytes
+from roost.worker.engines.gguf.settings import FULL_WINDOWS, cache_types_of, checkpoints_of, keeps_windows_only, server_needs
 from roost.worker.engines.interface import UnloadFailed
 from roost.worker.engines.managed.control_api import ControlApi
 from roost.worker.engines.managed.endpoints import SERVER_ENDPOINTS
@@ -77,7 +77,6 @@ from roost.worker.tasks import task_scope
 DEFAULT_STOP_TIMEOUT_S: Final = 10.0
 DEFAULT_CHECK_TIMEOUT_S: Final = 30.0  # longer than for a remote server, because a server that counts as hung is killed
 MIN_STALL_S: Final = 4 * MEASURE_S  # several samples must show that a silent server is not computing
-LLAMA_BATCH_TOKENS: Final = 512  # llama.cpp's default
 KEY_BYTES: Final = 32
 DEFAULT_MAX_ADAPTERS: Final = 32
 DEFAULT_MAX_LORA_RANK: Final = 64
@@ -112,16 +111,7 @@ class CommandEngine:
                 size_bytes = sum(part.stat().st_size for part in shards_of(path))
                 if not preset_of(spec).needs_gguf:
                     return size_bytes
-                needs = estimate_server_memory(
-                    read_shape(path),
-                    weights_bytes=size_bytes,
-                    context_tokens=spec.context_tokens,
-                    batch_tokens=LLAMA_BATCH_TOKENS,
-                    cache_types=("f16", "f16"),
-                    keeps_windows_only=keeps_windows_only(spec),
-                    checkpoints=checkpoints_of(spec),
-                )
-                return needs.total(spec.max_parallel)
+                return server_needs(spec, read_shape(path), size_bytes).total(spec.max_parallel)
         return 0
 
     def forget_failures(self) -> None:
@@ -208,9 +198,9 @@ class CommandEngine:
             header = await asyncio.to_thread(read_shape, file)
         except (OSError, BadGguf):  # the server will say what is wrong
             return None, ""
-        settings = sha256(repr((spec.args, sorted(spec.options.items()))).encode(errors="replace")).hexdigest()[:16]
+        settings = sha256(repr((spec.args, sorted(spec.options.items()), spec.max_parallel)).encode(errors="replace")).hexdigest()[:16]
         fingerprint = f"engine={spec.preset};settings={settings};{WEIGHTS}={await self._context.files.sha256_of(spec, file)}"
-        store, state_bytes = self._context.conversations, partial(saved_state_bytes, header, ("f16", "f16"), checkpoints_of(spec))
+        store, state_bytes = self._context.conversations, partial(saved_state_bytes, header, cache_types_of(spec), checkpoints_of(spec))
         if not keeps_windows_only(spec) or FULL_WINDOWS in self._context.environment:
             store.stop_saving(Owner(spec.name, fingerprint, ""), "with --swa-full, llama.cpp restores sliding windows with gaps")
         return ServerSlots(spec.name, store, calls, count=spec.max_parallel, state_bytes=state_bytes), fingerprint

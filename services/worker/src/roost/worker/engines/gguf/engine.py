@@ -5,55 +5,19 @@ from __future__ import annotations
 import asyncio
 import importlib.util
 import os
-import re
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable
 from pathlib import Path
-from typing import ClassVar, Final, Generic, TypeVar
+from typing import ClassVar, Generic, TypeVar
 
 from roost.cluster.catalogue import ModelSpec
 from roost.cluster.errors import ModelLoadFailed
-from roost.cluster.model_spec import COMMAND, LLAMA_SERVER, LLAMACPP
 from roost.cluster.models.sources import projector_file_name, projector_sources
 from roost.worker.engines.context import FileSource
-from roost.worker.engines.gguf.cache_layout import CONTEXT_CHECKPOINTS
-from roost.worker.engines.gguf.header import Header, chat_template_of
-from roost.worker.engines.gguf.pooling import takes_whole_inputs
+from roost.worker.engines.gguf.header import chat_template_of
 from roost.worker.engines.process.launcher import ChildLauncher
 from roost.worker.engines.process.model_process import ModelProcess, expected_load_s
 from roost.worker.engines.text import MAX_CHARACTERS_PER_TOKEN
-
-DEFAULT_BATCH_TOKENS: Final = {
-    LLAMACPP: 64,  # as fast as larger batches on one core; bounds the wait for a cancel or a time slice
-    LLAMA_SERVER: 512,  # llama.cpp's default, and the most that the server uses unless configured
-}
-FULL_WINDOWS: Final = "LLAMA_ARG_SWA_FULL"  # the variable for --swa-full
-_CHECKPOINTS_FLAG: Final = re.compile(r" (?:-ctxcp|--(?:ctx|swa)-checkpoints|env\.LLAMA_ARG_CTX_CHECKPOINTS)[ =](\d{1,9})(?= |$)")
-
-
-def batch_tokens_of(spec: ModelSpec, header: Header | None = None) -> int:
-    """Return the model's maximum prefill batch size in tokens. If its `header` shows that inputs cannot be split, that is its context."""
-    default = DEFAULT_BATCH_TOKENS[LLAMACPP if spec.engine == LLAMACPP else LLAMA_SERVER]
-    if header is not None and takes_whole_inputs(spec, header):
-        default = max(spec.max_parallel, min(spec.context_tokens, header.get_int("context_length") or spec.context_tokens))
-    return int(spec.options.get("batch_tokens", default))
-
-
-def cache_types_of(spec: ModelSpec) -> tuple[str, str]:
-    """Return the data types of the KV cache's keys and values."""
-    return str(spec.options.get("cache_type_k", "f16")), str(spec.options.get("cache_type_v", "f16"))
-
-
-def keeps_windows_only(spec: ModelSpec) -> bool:
-    """Return whether the model's sliding-window layers drop older tokens, as they do by default in llama.cpp's server."""
-    return spec.engine != LLAMACPP and "--swa-full" not in (*spec.command, *spec.args) and f"env.{FULL_WINDOWS}" not in spec.options
-
-
-def checkpoints_of(spec: ModelSpec) -> int:
-    """Return the most context checkpoints that a slot keeps. The entry of a llama-server that is not built in may set its own number."""
-    words = (*(f"{key}={value}" for key, value in spec.options.items()), *spec.command, *spec.args)  # a flag overrides the variable
-    stated = _CHECKPOINTS_FLAG.findall(" ".join(("", *words))) if spec.engine == COMMAND else []
-    return int(stated[-1]) if stated else CONTEXT_CHECKPOINTS
 
 
 def downloads_projector(spec: ModelSpec, model_path: Path) -> bool:
@@ -67,6 +31,12 @@ def projector_of(spec: ModelSpec, model_path: Path) -> Path | None:
     if downloads_projector(spec, model_path):
         return model_path.with_name(projector_file_name(spec.mmproj))
     return model_path.parent / os.path.expanduser(spec.mmproj) if spec.mmproj else None  # noqa: PTH111  # Path's raises for an unknown user
+
+
+def draft_of(spec: ModelSpec, model_path: Path) -> Path | None:
+    """Return the path of the model's draft model, or None if it has none. A relative path starts at the model's folder."""
+    draft = str(spec.options.get("draft", ""))
+    return model_path.parent / os.path.expanduser(draft) if draft else None  # noqa: PTH111  # Path's raises for an unknown user
 
 
 class GgufModel(ABC):

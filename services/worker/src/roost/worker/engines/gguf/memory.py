@@ -63,12 +63,13 @@ def estimate_server_memory(  # noqa: PLR0913
     keeps_windows_only: bool = False,
     checkpoints: int = CONTEXT_CHECKPOINTS,
     is_encoder: bool = False,
+    slots: int = 1,
 ) -> MemoryNeeds:
     """Estimate the memory needs under llama-server, where contexts share a compute buffer. `cache_types` is (key type, value type).
 
     For each token of an encoder's batch, llama.cpp keeps a row of the attention mask, and clears a row of logits in host RAM.
     """
-    compute = compute_bytes(header, context_tokens, batch_tokens, is_flash=is_flash)
+    compute = compute_bytes(header, context_tokens * (1 if is_encoder else slots), batch_tokens, is_flash=is_flash)
     process = PROCESS_BYTES + header.vocabulary * TOKEN_BYTES
     if is_encoder:
         compute += batch_tokens * batch_tokens * MASK_BYTES
@@ -87,18 +88,23 @@ def projector_compute_bytes(header: Header) -> int:
 
 
 def kv_cache_bytes(header: Header, context_tokens: int, cache_types: tuple[str, str] = ("f16", "f16"), *, window_batch: int = 0) -> int:
-    """Return the bytes of one full context: its KV cache, and the states of recurrent layers.
+    """Return the bytes of one full context: its KV cache, and the states of recurrent layers. See `layer_cache_bytes`."""
+    return sum(layer_cache_bytes(header, context_tokens, cache_types, window_batch=window_batch))
+
+
+def layer_cache_bytes(header: Header, context_tokens: int, cache_types: tuple[str, str], *, window_batch: int) -> list[int]:
+    """Return the bytes that each layer keeps for one full context.
 
     Sliding-window layers count in full, as the `llamacpp` engine keeps all their tokens. For llama.cpp's server, pass its batch size as
     `window_batch`: those layers then keep their window and one batch.
     """
     key_bytes, value_bytes = (CELL_BYTES_BY_TYPE[name] for name in cache_types)
-    total = 0.0
+    sizes = []
     for layer in layer_caches(header):
         tokens = min(context_tokens, layer.window + window_batch) if layer.window and window_batch else context_tokens
         cells = -(-tokens // CONTEXT_STEP) * CONTEXT_STEP
-        total += cells * (layer.keys * key_bytes + layer.values * value_bytes) + layer.state * FLOAT_BYTES
-    return round(total)
+        sizes.append(round(cells * (layer.keys * key_bytes + layer.values * value_bytes)) + layer.state * FLOAT_BYTES)
+    return sizes
 
 
 def checkpoint_bytes(header: Header, context_tokens: int, cache_types: tuple[str, str], *, keeps_windows_only: bool) -> int:
@@ -121,5 +127,6 @@ def compute_bytes(header: Header, context_tokens: int, batch_tokens: int, *, is_
     batch = min(batch_tokens, context_tokens)
     heads, width = max(1, header.get_int("attention.head_count")), header.get_int("embedding_length")
     attention = 0 if is_flash else context_tokens * batch * heads  # flash attention never materialises the scores
-    rows = batch * (WORKING_ROWS * width + 2 * header.get_int("feed_forward_length"))
+    expert_row = header.get_int("expert_used_count") * (2 * header.get_int("expert_feed_forward_length") + width)
+    rows = batch * (WORKING_ROWS * width + max(2 * header.get_int("feed_forward_length"), expert_row))
     return (attention + rows + header.vocabulary) * FLOAT_BYTES

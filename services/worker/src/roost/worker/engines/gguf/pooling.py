@@ -16,12 +16,12 @@ _FILE_POOLINGS: Final = {1: "mean", 2: "cls", 3: "last", 4: RANK}  # llama.h, ll
 def pooling_of(spec: ModelSpec, header: Header) -> str:
     """Return the configured pooling type, or else the file's. Return "" for a chat model, whose embedding is that of its last token."""
     pooling = spec.options.get("pooling") or _FILE_POOLINGS.get(header.get_int("pooling_type"))
-    return str(pooling or ("" if _is_causal(header) else "last"))
+    return str(pooling or ("" if is_causal(header) else "last"))
 
 
 def takes_whole_inputs(spec: ModelSpec, header: Header) -> bool:
     """Return whether llama.cpp must compute each of the model's inputs in one batch, as for BERT."""
-    return spec.engine == LLAMA_SERVER and (not _is_causal(header) or pooling_of(spec, header) in ("cls", "mean"))
+    return spec.engine == LLAMA_SERVER and (not is_causal(header) or pooling_of(spec, header) in ("cls", "mean"))
 
 
 def with_tasks(spec: ModelSpec, header: Header, *, is_reranker: bool) -> ModelSpec:
@@ -30,13 +30,13 @@ def with_tasks(spec: ModelSpec, header: Header, *, is_reranker: bool) -> ModelSp
         return spec
     if is_reranker and "pooling" not in spec.options:
         spec = replace(spec, options={**spec.options, "pooling": RANK})
-    return spec if _is_causal(header) else replace(spec, is_encoder=True)
+    return spec if is_causal(header) else replace(spec, is_encoder=True)
 
 
 def is_reranker(path: Path, header: Header) -> bool:
     """Tell a reranker by its pooling type or, since most name none, by its classification head. Raises BadGguf, OSError."""
     stated = _FILE_POOLINGS.get(header.get_int("pooling_type"))
-    return stated == RANK or (stated is None and not _is_causal(header) and has_classifier(path))
+    return stated == RANK or (stated is None and not is_causal(header) and has_classifier(path))
 
 
 def has_classifier(path: Path) -> bool:
@@ -44,5 +44,6 @@ def has_classifier(path: Path) -> bool:
     return any(read_header(part).has_classifier for part in shards_of(path))
 
 
-def _is_causal(header: Header) -> bool:
+def is_causal(header: Header) -> bool:
+    """Return whether the model can generate text, unlike an encoder such as BERT."""
     return bool(header.get_int("attention.causal", 1))

@@ -44,6 +44,8 @@ def parameters_of(command: Message) -> xllamacpp.CommonParams:
     parameters.hostnames, parameters.port, parameters.api_keys = [HOST], 0, [get_str(command, "key")]
     parameters.ui, parameters.endpoint_slots, parameters.slot_save_path = False, True, get_str(command, "slot_folder")
     parameters.n_parallel, parameters.n_ctx = parallel, parallel * get_int(command, "context_tokens")
+    # A saved KV cache then fits a server with any number of slots. Each slot keeps to its share, so none can fill the cache.
+    parameters.kv_unified, parameters.kv_unified_per_slot = True, get_int(command, "context_tokens")
     parameters.n_ubatch = get_int(command, "batch_tokens")
     parameters.cpuparams.n_threads = parameters.cpuparams_batch.n_threads = threads
     parameters.n_gpu_layers = layers
@@ -51,6 +53,8 @@ def parameters_of(command: Message) -> xllamacpp.CommonParams:
         parameters.tensor_split = split + [0.0] * (len(parameters.tensor_split) - len(split))
         if sum(split) == 1:
             parameters.split_mode, parameters.main_gpu = xllamacpp.llama_split_mode.LLAMA_SPLIT_MODE_NONE, split.index(1)
+    if host_override := str(command.get("host_override", "")):
+        parameters.tensor_buft_overrides = host_override
     parameters.fit_params = layers < 0 and has_gpu()  # probes how many layers fit on the GPU; as slow as a load
     parameters.flash_attn_type = getattr(xllamacpp.llama_flash_attn_type, f"LLAMA_FLASH_ATTN_TYPE_{_FLASH[get_str(command, 'flash_attn')]}")
     parameters.cache_type_k = cache_type(get_str(command, "cache_type_k"))
@@ -62,13 +66,27 @@ def parameters_of(command: Message) -> xllamacpp.CommonParams:
     if command["embeds"]:  # the server then computes embeddings only for the batches that need them
         parameters.embedding, parameters.n_batch = True, parameters.n_ubatch
         parameters.pooling_type = getattr(xllamacpp.llama_pooling_type, f"LLAMA_POOLING_TYPE_{(pooling or 'last').upper()}")
-    parameters.kv_unified = bool(pooling)  # otherwise batched inputs are split, which only last-token pooling tolerates
     parameters.default_template_kwargs = {"preserve_reasoning": "true"}  # a default that llama-server sets while it parses its flags
     # At any other scale, a request that names no adapter would get all of them.
     parameters.lora_adapters = [xllamacpp.CommonAdapterLoraInfo(path, 0.0) for path in json.loads(str(command.get("adapters", "[]")))]
     parameters.warmup = False
     parameters.use_jinja, parameters.chat_template = True, get_str(command, "chat_template")
+    _set_speculation(parameters, command)
     return parameters
+
+
+def _set_speculation(parameters: xllamacpp.CommonParams, command: Message) -> None:
+    path, mode = str(command.get("draft", "")), str(command.get("speculative", ""))
+    if names := [name for name in (mode, path and "draft-simple") if name]:
+        kinds = xllamacpp.common_speculative_type
+        parameters.speculative.types = [getattr(kinds, f"COMMON_SPECULATIVE_TYPE_{name.upper().replace('-', '_')}") for name in names]
+    if not path:
+        return
+    draft = parameters.speculative.draft
+    draft.mparams.path, draft.n_max = path, get_int(command, "draft_tokens") or draft.n_max
+    draft.n_gpu_layers = -1 if parameters.n_gpu_layers else 0
+    if parameters.tensor_split[0] and any(parameters.tensor_split[1:]):  # it is counted on the first GPU
+        draft.devices = str(list_gpus()[0]["name"])
 
 
 _FLASH = {"auto": "AUTO", "on": "ENABLED", "off": "DISABLED"}
@@ -105,7 +123,6 @@ def fingerprint_of(command: Message) -> str:
     named = (
         "batch_tokens",
         "context_tokens",
-        "parallel",
         "threads",
         "n_gpu_layers",
         "flash_attn",
@@ -113,7 +130,7 @@ def fingerprint_of(command: Message) -> str:
         "cache_type_v",
         "pooling",
     )
-    parts = {"engine": "llama-server", "xllamacpp": xllamacpp.__version__, CPU_TYPE: cpu_fingerprint()}
+    parts = {"engine": "llama-server", "xllamacpp": xllamacpp.__version__, "kv_cache": "unified", CPU_TYPE: cpu_fingerprint()}
     return ";".join(f"{name}={value}" for name, value in (parts | {name: str(command[name]) for name in named}).items())
 
 

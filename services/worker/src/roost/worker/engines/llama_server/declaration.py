@@ -13,6 +13,7 @@ from roost.worker.engines.gguf.pooling import RANK
 
 POOLINGS: Final = ("cls", "last", "mean", RANK)  # how token vectors are combined: into an embedding, or into a reranker's score
 CACHE_TYPES: Final = ("f32", "f16", "bf16", "q8_0", "q5_1", "q5_0", "q4_1", "q4_0", "iq4_nl")  # llama.cpp's KV cache types
+NGRAM_MODES: Final = ("ngram-mod", "ngram-simple", "ngram-map-k", "ngram-map-k4v", "ngram-cache")  # llama.cpp's --spec-type
 
 _RERANKER_ROUTES: Final = paths_of(Task.RERANK, Task.TOKENIZE)
 _EMBEDDER_ROUTES: Final = paths_of(Task.EMBED, Task.TOKENIZE)
@@ -22,10 +23,19 @@ _ADAPTER_ROUTES: Final = paths_of(Task.GENERATE, Task.TOKENIZE)  # llama.cpp com
 
 def _check(spec: ModelSpec) -> None:
     check_file_source(spec.source, spec.engine)
+    _check_speculation(spec)
     if not spec.mmproj.isprintable() or (spec.mmproj and (is_fetched(spec.mmproj) or not spec.mmproj.endswith(".gguf"))):
         raise InvalidField(
             "options.mmproj", f"must be the path of a .gguf file, absolute or relative to the model (got {spec.mmproj[:120]!r})"
         )
+
+
+def _check_speculation(spec: ModelSpec) -> None:
+    draft = str(spec.options.get("draft", ""))
+    if "draft" in spec.options and (not draft.isprintable() or is_fetched(draft) or not draft.endswith(".gguf")):
+        raise InvalidField("options.draft", f"must be the path of a .gguf file, absolute or relative to the model (got {draft[:120]!r})")
+    if "draft_tokens" in spec.options and not draft:
+        raise InvalidField("options.draft_tokens", "needs a draft model in options.draft")
 
 
 def _routes(spec: ModelSpec) -> frozenset[str]:
@@ -62,6 +72,7 @@ KIND: Final = EngineKind(
             "pooling",
             "mmproj",
             "max_adapters",
+            "speculative",
         }
     ),
     check=_check,
@@ -89,10 +100,17 @@ KIND: Final = EngineKind(
             meaning="The projector for image input, relative to the model's folder. For a downloaded model it may lie anywhere in the "
             "repository, is also looked for in the folders above, and has no checksum."
         ),
+        "speculative": OptionRule(choices=NGRAM_MODES, meaning="Speculative decoding from the n-grams of earlier text. Default: off."),
+        "draft": OptionRule(
+            meaning="A draft model for speculative decoding: a small GGUF file with the same vocabulary, absolute or relative to the "
+            "model's folder."
+        ),
+        "draft_tokens": OptionRule(1, 64, meaning="The most tokens that the draft model proposes at a time. Default: 3."),
         "max_adapters": OptionRule(1, 1024, meaning="The most LoRA adapters in memory."),
         "routes": OptionRule(meaning='Further POST paths to forward, such as "/classify, /pooling". The JSON body must name the `model`.'),
     },
     routes=_routes,
     lacks_pictures=lambda spec: not (spec.mmproj or spec.base),  # an adapter's entry does not show its base model's projector
     default_limits=lambda _: (DEFAULT_CONTEXT_TOKENS, 4),
+    can_grow_slots=lambda _: True,
 )

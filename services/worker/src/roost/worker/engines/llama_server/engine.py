@@ -30,11 +30,12 @@ from roost.worker.conversations.store import ConversationStore, disabled_store
 from roost.worker.engines.adapter_model import NO_ADAPTERS, AdapterModel, ServesAdapters
 from roost.worker.engines.context import DEFAULT_STALL_TIMEOUT_S, EngineContext, FileSource
 from roost.worker.engines.gguf.cache_layout import CONTEXT_CHECKPOINTS
-from roost.worker.engines.gguf.engine import GgufEngine, GgufModel, batch_tokens_of, cache_types_of, projector_of
+from roost.worker.engines.gguf.engine import GgufEngine, GgufModel, draft_of, projector_of
 from roost.worker.engines.gguf.header import CHAT_TEMPLATE, Header, read_header
 from roost.worker.engines.gguf.installed import PACKAGES, SERVER_MISSING
 from roost.worker.engines.gguf.memory import saved_state_bytes
 from roost.worker.engines.gguf.pooling import RANK, has_classifier, is_reranker, pooling_of, with_tasks
+from roost.worker.engines.gguf.settings import batch_tokens_of, cache_types_of, host_override
 from roost.worker.engines.interface import Events, Resume, Sampling
 from roost.worker.engines.logs import ModelLogs
 from roost.worker.engines.openai.dialects import LlamaServer
@@ -54,7 +55,9 @@ from roost.worker.engines.upstream.watch import ServerWatch
 
 KEY_BYTES: Final = 32
 MAX_WAIT_S: Final = 3600.0  # for one token; the stall detector handles hangs
+MAX_VOCABULARY_DIFFERENCE: Final = 128  # tokens between a model and its draft model; llama.cpp's limit
 
+_TOKENIZER: Final = "tokenizer.ggml.model"
 _CHILD: Final = "roost.worker.engines.llama_server.child"
 # A load makes millions of small allocations for the vocabulary, and zeroes the KV cache. These settings make it a quarter faster.
 _MALLOC_SETTINGS: Final = {"GLIBC_TUNABLES": "glibc.malloc.hugetlb=1:glibc.malloc.arena_max=1:glibc.malloc.mxfast=0"}
@@ -116,6 +119,8 @@ class LlamaServerModel(GgufModel, ServesAdapters, ServerOwner):
             raise ModelLoadFailed(self._spec.name, f"{path}: {error}") from error
         if lacks_head:
             raise ModelLoadFailed(self._spec.name, f'{path}: options.pooling is "{RANK}", but a reranker needs a classification head')
+        if why := await asyncio.to_thread(_draft_problem, self._spec, path, header):
+            raise ModelLoadFailed(self._spec.name, why)
         self._is_reranker = self._spec.options.get("pooling") == RANK
         try:
             self._folder = folder = self._store.new_folder()
@@ -255,6 +260,20 @@ class LlamaServerModel(GgufModel, ServesAdapters, ServerOwner):
         return f"<LlamaServerModel {self._process}>"
 
 
+def _draft_problem(spec: ModelSpec, path: Path, header: Header) -> str:
+    """Return why the model's draft model cannot serve it, or "". llama.cpp would load such a draft and then ignore it. Blocks."""
+    if (draft := draft_of(spec, path)) is None:
+        return ""
+    try:
+        own = read_header(draft)
+    except (ValueError, OSError) as error:
+        return f"options.draft: {draft}: {getattr(error, 'strerror', None) or error}"
+    is_similar = abs(own.vocabulary - header.vocabulary) <= MAX_VOCABULARY_DIFFERENCE
+    if is_similar and own.metadata.get(_TOKENIZER) == header.metadata.get(_TOKENIZER):
+        return ""
+    return f"options.draft: {draft} has another vocabulary than the model; use a small model of the same family"
+
+
 def load_command(spec: ModelSpec, path: Path, header: Header, threads: int) -> Message:
     """Return the settings from which the child process builds llama.cpp's parameters."""
     (keys, values), setup, pooling = cache_types_of(spec), spec.gpu_setup, pooling_of(spec, header)
@@ -276,6 +295,10 @@ def load_command(spec: ModelSpec, path: Path, header: Header, threads: int) -> M
         "chat_template": str(spec.options.get("chat_template", "")),
         "n_gpu_layers": int(spec.options.get("n_gpu_layers", 0 if spec.gpus == 0 else -1)) if setup is None else setup.layers,
         "split": ",".join(map(str, setup.split if setup else ())),
+        "host_override": host_override(setup.host_experts if setup else ()),
+        "draft": str(draft_of(spec, path) or ""),
+        "draft_tokens": int(spec.options.get("draft_tokens", 0)),
+        "speculative": str(spec.options.get("speculative", "")),
         "flash_attn": str(spec.options.get("flash_attn", "auto")),
         "cache_type_k": keys,
         "cache_type_v": values,

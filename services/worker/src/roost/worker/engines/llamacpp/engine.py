@@ -14,8 +14,9 @@ from roost.cluster.chat import Chat, Prompt, text_of_prompt
 from roost.cluster.errors import EngineFailed, InvalidField, RoostError
 from roost.cluster.model_spec import DEFAULT_CONTEXT_TOKENS, LLAMACPP
 from roost.worker.engines.context import DEFAULT_STALL_TIMEOUT_S, EngineContext, FileSource
-from roost.worker.engines.gguf.engine import GgufEngine, GgufModel, batch_tokens_of
+from roost.worker.engines.gguf.engine import GgufEngine, GgufModel
 from roost.worker.engines.gguf.installed import MISSING, PACKAGES
+from roost.worker.engines.gguf.settings import batch_tokens_of
 from roost.worker.engines.interface import (
     Exported,
     Finished,

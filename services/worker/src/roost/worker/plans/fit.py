@@ -1,0 +1,48 @@
+"""Say where a planned model's memory is, for its operator. No IO."""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+from roost.cluster.model_spec import LLAMACPP
+from roost.worker.plans.gpu_needs import input_bytes, llama_needs
+from roost.worker.plans.gpu_placement import placement_of
+from roost.worker.plans.llama_layout import ON_ONE_GPU, DeviceUse, device_uses
+from roost.worker.plans.memory import estimate_file_memory
+from roost.worker.plans.plan import ModelPlan
+
+
+class Fit(NamedTuple):
+    """A model's bytes on each GPU and then in RAM, its layers, and the bytes of the experts that stay in RAM for its GPUs' layers.
+
+    For a server whose parts are unknown, all memory counts as weights, and `layers` is 0.
+    """
+
+    devices: tuple[DeviceUse, ...]
+    layers: int = 0
+    gpu_layers: int = 0
+    host_expert_bytes: int = 0
+
+
+def fit_of(plan: ModelPlan, *, reads_tensors: bool = False) -> Fit:
+    """Return the parts of a plan's memory. What is reserved beyond the estimated parts, such as a GPU's context, counts as buffers.
+
+    `reads_tensors` gives the true size of the token embeddings, and may block.
+    """
+    spec, file, holding = plan.spec, plan.facts.file, plan.holding
+    reserved = [*(spec.footprint.gpu_sizes if spec.footprint else ()), holding.host_bytes]
+    if file is None or file.is_unquantized:
+        return Fit(tuple(DeviceUse(at < len(reserved) - 1, size_bytes) for at, size_bytes in enumerate(reserved)))
+    layers, placement, expert_bytes = file.header.get_int("block_count") + 1, placement_of(spec), 0
+    if spec.engine == LLAMACPP or len(reserved) == 1:
+        on_cpu = estimate_file_memory(file, spec)
+        uses = [DeviceUse(False, on_cpu.weights, on_cpu.context * spec.max_parallel)]
+    else:
+        needs = llama_needs(file, spec)
+        uses, in_ram = device_uses(needs, placement), set(placement.host_experts)
+        if reads_tensors:
+            uses[-1] = uses[-1].plus(min(0, sum(file.layers()[0].values()) - input_bytes(file)))
+        for layer in () if placement == ON_ONE_GPU else needs.layers[-sum(placement.split) :]:
+            expert_bytes += layer.host_weights + sum(size for name, size in layer.experts.items() if name in in_ram)
+    devices = (use._replace(buffers=max(0, total - use.weights - use.kv_cache)) for use, total in zip(uses, reserved, strict=True))
+    return Fit(tuple(devices), layers, min(layers, sum(placement.split)), expert_bytes)

@@ -1,0 +1,113 @@
+"""Models share stand-in GPUs with other programs, and small encoders share them with chat models."""
+
+import gguf
+import pytest
+from gpu_worker import CARD, SMALL_CARD, footprint, gpu_worker, holders, llama, pool, server
+from server_worker import complete, eventually, ready
+from stand_in_gpus import MB
+from tiny_encoders import write_tiny_bert
+
+from roost.cluster.embedding import Embedding
+from roost.cluster.errors import EngineFailed
+from roost.worker.requests.generation import GenerationRequest
+
+pytestmark = pytest.mark.slow
+
+
+async def generate(running, model):
+    assert [event async for event in running.runtime.generate(GenerationRequest(model=model, prompt="hello", max_tokens=2))]
+
+
+async def embed(running):
+    assert [event async for event in running.runtime.generate(GenerationRequest(model="embed", embedding=Embedding(("abc",))))]
+
+
+def embedder(folder):
+    return f'[models.embed]\nsource = "path:{write_tiny_bert(folder / "embed.gguf", pooling=gguf.PoolingType.MEAN)}"\n'
+
+
+def is_on_gpu(running, model):
+    held = running.runtime.core.cache.get(model)
+    return held is not None and held.footprint is not None and bool(held.footprint.cards) and model in ready(running)
+
+
+def set_load_s(running, seconds, *models):
+    for model in models:
+        running.runtime.core.times.set_load_s(model, seconds)
+
+
+async def test_idle_models_leave_a_gpu_that_another_program_fills_one_at_a_time_but_a_pinned_one_stays(tmp_path, server_gpus):
+    gpus = server_gpus(CARD)
+    async with gpu_worker(tmp_path, "".join(server(name, tmp_path, 15) for name in ("pinned", "old", "new"))) as running:
+        await running.runtime.load("pinned", is_pinned=True)
+        for model in ("old", "new"):
+            await complete(running, model)
+        gpus.take(0, 30 * MB)
+        await eventually(lambda: pool(running, 0).other_bytes == 30 * MB)
+        assert ready(running) == {"pinned", "old", "new"}
+        for other_mb, left in ((40, {"pinned", "new"}), (60, {"pinned"}), (80, {"pinned"})):
+            gpus.take(0, other_mb * MB)
+            await eventually(lambda: pool(running, 0).other_bytes == other_mb * MB and len(holders(gpus)[0]) == len(left))  # noqa: B023
+            assert ready(running) == left
+
+
+@pytest.mark.parametrize("other_mb", [14, 23])
+async def test_a_squeezed_model_returns_to_the_gpu_when_it_is_idle_and_there_is_space(tmp_path, install_gpus, other_mb):
+    gpus = install_gpus(SMALL_CARD, context_bytes=2 * MB)
+    gpus.take(0, other_mb * MB)
+    async with gpu_worker(tmp_path, llama("a", tmp_path, 30)) as running:
+        await running.runtime.load("a", is_pinned=True)
+        set_load_s(running, 0.01, "a")
+        gpus.take(0, 0)
+        await eventually(lambda: running.runtime.core.loads == 2)
+        await generate(running, "a")
+        assert gpus.used(0) > 30 * 680_000
+        assert running.runtime.core.cache.get("a").is_pinned
+    assert not gpus.failures()
+
+
+async def test_a_server_that_runs_out_of_memory_while_it_runs_gets_more_at_its_next_start(tmp_path, server_gpus):
+    server_gpus(CARD)
+    async with gpu_worker(tmp_path, server("a", tmp_path, 40) + server("b", tmp_path, 30)) as running:
+        for model in "ba":
+            await generate(running, model)
+        with pytest.raises(EngineFailed):
+            await complete(running, "a", "vram=25")
+        await eventually(lambda: running.runtime.core.cache.get("a") is None)
+        assert footprint(running, "a").gpu_bytes > 55 * MB
+
+
+@pytest.mark.e2e
+@pytest.mark.parametrize(("blocks", "shares_gpu"), [(4, True), (100, False)])
+async def test_an_embedder_runs_beside_a_chat_model_on_the_gpu_if_both_fit_and_else_on_the_cpu(tmp_path, install_gpus, blocks, shares_gpu):
+    gpus = install_gpus(SMALL_CARD, context_bytes=2 * MB)
+    async with gpu_worker(tmp_path, embedder(tmp_path) + llama("chat", tmp_path, blocks)) as running:
+        for _ in range(3):
+            set_load_s(running, 1e6, "chat")
+            await embed(running)
+            await generate(running, "chat")
+        assert (running.runtime.core.loads, is_on_gpu(running, "chat"), is_on_gpu(running, "embed")) == (2, True, shares_gpu)
+    assert not gpus.failures()
+
+
+async def test_a_chat_model_takes_the_gpu_memory_for_embeddings_only_once_it_gets_one(tmp_path, install_gpus):
+    gpus = install_gpus(SMALL_CARD, context_bytes=2 * MB)
+    async with gpu_worker(tmp_path, llama("embed", tmp_path, 2)) as running:
+        await generate(running, "embed")
+        before = footprint(running, "embed").gpu_bytes
+        await embed(running)
+        await generate(running, "embed")
+        assert (running.runtime.core.loads, footprint(running, "embed").gpu_bytes > before) == (2, True)
+    assert not gpus.failures()
+
+
+@pytest.mark.parametrize("is_pinned", [False, True])
+async def test_an_embedder_whose_work_costs_more_than_a_swap_takes_the_gpu_unless_it_is_pinned(tmp_path, install_gpus, is_pinned):
+    install_gpus(SMALL_CARD, context_bytes=2 * MB)
+    async with gpu_worker(tmp_path, embedder(tmp_path) + llama("chat", tmp_path, 100)) as running:
+        await running.runtime.load("chat", is_pinned=is_pinned)
+        await embed(running)
+        assert not is_on_gpu(running, "embed")
+        set_load_s(running, 1e-9, "chat", "embed")
+        await embed(running)
+        assert (is_on_gpu(running, "embed"), is_on_gpu(running, "chat")) == (not is_pinned, is_pinned)

@@ -1,0 +1,51 @@
+"""Speculative decoding on real llama.cpp gives the text of plain decoding, also for a conversation that was saved and restored."""
+
+import pytest
+from engine_subjects import needs_xllamacpp
+from example_cluster import WORKER, example_cluster, ok
+from tiny_gguf import write_tiny_gguf
+
+from roost.v1 import worker_pb2
+
+pytestmark = [pytest.mark.slow, needs_xllamacpp, pytest.mark.xdist_group("speculation")]
+OPTIONS = {
+    "plain": "",
+    "draft": 'options = { draft = "small.gguf", draft_tokens = 4 }',
+    "ngram": 'options.speculative = "ngram-simple"',
+    "missing": 'options.draft = "missing.gguf"',
+}
+
+
+@pytest.fixture(scope="module")
+def roost(tmp_path_factory):
+    folder = tmp_path_factory.mktemp("speculation")
+    file = write_tiny_gguf(folder / "m.gguf", trained=4096)
+    write_tiny_gguf(folder / "small.gguf", trained=4096, blocks=1)
+    catalogue = "".join(f'[models.{name}]\nsource = "path:{file}"\n{keys}\n' for name, keys in OPTIONS.items())
+    with example_cluster(folder, catalogue, "--memory", "2GB") as cluster:
+        yield cluster
+
+
+def complete(roost, model, prompt, **fields):
+    return roost.http.post("/v1/completions", json={"model": model, "prompt": prompt, "max_tokens": 60, "temperature": 0, **fields})
+
+
+@pytest.mark.parametrize("model", ["draft", "ngram"])
+def test_drafts_are_made_and_change_no_text(roost, model):
+    few_words = {"grammar": 'root ::= (" ba" " ca" " da"){100}', "max_tokens": 200}  # so that n-grams repeat
+    plain, fast = (ok(complete(roost, name, "hello", **few_words)) for name in ("plain", model))
+    assert fast["choices"][0]["text"] == plain["choices"][0]["text"]
+    assert fast["timings"]["draft_n"] > 0 == plain["timings"].get("draft_n", 0)
+
+
+def test_a_restored_conversation_continues_with_a_draft_model(roost):
+    prompt = "bacadafa" * 200
+    turn = prompt + ok(complete(roost, "draft", prompt))["choices"][0]["text"] + " go on"
+    with roost.cluster.worker(WORKER) as stub:
+        stub.UnloadModel(worker_pb2.WorkerUnloadModelRequest(model="draft"))
+    assert ok(complete(roost, "draft", turn))["choices"][0]["text"] == ok(complete(roost, "plain", turn))["choices"][0]["text"]
+
+
+def test_a_draft_model_counts_in_the_budget_and_a_missing_one_is_named(roost):
+    assert roost.sizes()["draft"] > roost.sizes()["missing"]
+    assert "missing.gguf" in complete(roost, "missing", "hello").json()["error"]["message"]
