@@ -4,14 +4,15 @@ from __future__ import annotations
 
 import json
 import os
-from collections.abc import Sequence
+from collections.abc import Collection, Mapping, Sequence
+from contextlib import suppress
 from functools import partial
-from typing import Final
+from typing import Any, Final
 
 from roost.cluster.config_entries import GROUP, MODEL, ConfigEntry
 from roost.cluster.errors import RoostError
-from roost.cluster.memory.pools import Holding
 from roost.cluster.models.differences import differences, previous_value
+from roost.cluster.models.sources import normalize_entry
 from roost.cluster.redaction import without_secrets
 from roost.service.catalogue_file import CatalogueFile
 from roost.service.config.follower import ConfigFollower, default_state_dir
@@ -19,10 +20,12 @@ from roost.service.process.slices import collect_in_slices
 from roost.v1 import admin_pb2
 from roost.worker.control.catalogue_reload import CatalogueReload
 from roost.worker.control.entry_check import EntryCheck
+from roost.worker.control.model_fits import ModelFits
 from roost.worker.control.reconciler import Reconciler
+from roost.worker.control.source_headers import SourceHeaders
 from roost.worker.engines.command.presets import PRESETS
 from roost.worker.execution.runtime import Runtime
-from roost.worker.model_files.download.inspection import Uninspected, inspect_source, read_from_web
+from roost.worker.model_files.download.inspection import ReadStart, Uninspected, inspect_source, read_from_web
 from roost.worker.model_files.peers.uploads import UploadReader
 from roost.worker.plans.entry_changes import EntryChanges
 from roost.worker.settings import WorkerSettings
@@ -41,22 +44,36 @@ class ClusterEntries:
         self.folder = settings.state_dir or default_state_dir("worker", settings.coordinators, settings.port)
         self.follower = ConfigFollower(settings.coordinators, settings.coordinator_tls, self.folder)
         self.entries: Sequence[ConfigEntry] = ()
+        self._details: Mapping[str, Mapping[str, Any]] = {}  # by source
         self.file = file
         self.check = check
         self._is_off = settings.cluster_models == "off"
         if settings.coordinators and self.take(self.follower.saved() or ()):
             file.apply(file.read()[0])
 
-    def take(self, wires: Sequence[admin_pb2.ConfigEntry]) -> bool:
-        """Pass a snapshot's entries to the file, and return whether they have changed. Blocks."""
+    def take(self, wires: Sequence[admin_pb2.ConfigEntry], in_use: Collection[str] = ()) -> bool:
+        """Pass a snapshot's entries to the file, and return whether they have changed. Blocks.
+
+        The details of the sources `in_use` are kept, since a model returns to its previous source if a change fails.
+        """
         wanted = (wire for wire in wires if wire.kind in (MODEL, GROUP))
         entries = tuple(ConfigEntry(each.kind, each.name, each.settings_json, each.details_json, each.revision) for each in wanted)
         before, self.entries = self.entries, entries
         if before == entries or self._is_off:
             return False
         self.check.forget()
+        details = {source: self.details_of(source) for source in in_use}
+        for entry in entries:
+            with suppress(RoostError):  # the file refuses such an entry
+                if entry.details_json != "{}":
+                    details[str(normalize_entry(entry.name, entry.settings).get("source"))] = entry.details
+        self._details = details
         self.file.distribute(entries)
         return True
+
+    def details_of(self, source: str) -> Mapping[str, Any]:
+        """Return what was read of a source when its model was added. See `inspect_source`."""
+        return self._details.get(source, {})
 
 
 class ClusterModels:
@@ -80,6 +97,9 @@ class ClusterModels:
         self._reload = reload
         self._is_applying = False
         self._refusals: dict[str, str] = {}
+        self._plans = runtime.preparation.plans
+        headers = SourceHeaders(lambda entry: self._reader_of(entry.source, is_confined=entry.is_confined))
+        self._fits = ModelFits(self._plans, runtime.core.cache.budget, headers, cluster.details_of)
         changes.watch(self._confirm)
         reload.watch(self._find_refusals)
 
@@ -92,9 +112,10 @@ class ClusterModels:
         """Put a snapshot into effect. A failed change is tried again if its entry was written again."""
         cluster, takes_turns = self._cluster, self._cluster.follower.gives_turns
         before = {each.name: each.revision for each in cluster.entries if each.name in self._changes.pending}
+        working = [*(plan.entry for plan in self._plans.running.values()), *(change.worked for change in self._changes.pending.values())]
         self._is_applying = True  # the snapshot's own receipt follows
         try:
-            await self._reload.distribute(partial(cluster.take, entries), takes_turns=takes_turns)
+            await self._reload.distribute(partial(cluster.take, entries, {entry.source for entry in working}), takes_turns=takes_turns)
             for name in [each.name for each in cluster.entries if each.name in before and each.revision != before[each.name]]:
                 self._reconciler.retry(name, waits_for_turn=takes_turns)
             if not takes_turns:  # an older coordinator has taken over
@@ -140,13 +161,29 @@ class ClusterModels:
             return "it serves another entry of this name, from its own file"
         if entry.name not in core.catalogue:
             return "it does not serve the model that this one is made from"
-        if (spec := core.catalogue.get(entry.name)).base:
-            return ""
-        weights_bytes = 0 if entry.details_json == "{}" or spec.has_file or spec.size_bytes else entry.details.get("size_bytes", 0)
-        return str(core.cache.budget.too_large(spec.name, Holding(max(spec.memory_bytes, weights_bytes), spec.footprint)) or "")
+        self._fits.supply_weights(entry.name)  # its details may be all that has changed
+        return self._fits.why_unfit(entry.name)
+
+    async def _fit_of(self, name: str) -> admin_pb2.ModelFit:
+        """Return a model's fit. If what it took to find that changes the worker's verdict, send a receipt first."""
+        fit = await self._fits.describe(name)
+        entry = next((each for each in self._cluster.entries if (each.kind, each.name) == (MODEL, name)), None)
+        if entry is not None and (why := self._why_refused(entry)) != self._refusals.get(name, ""):
+            self._refusals = {model: text for model, text in (self._refusals | {name: why}).items() if text}
+            self._confirm()
+        return fit
+
+    def _reader_of(self, source: str, *, is_confined: bool) -> ReadStart:
+        return (
+            self._cluster.uploads.read_start
+            if source.startswith("upload:")
+            else partial(read_from_web, os.environ, is_confined=is_confined)
+        )
 
     async def answer(self, query: admin_pb2.WorkerQuery) -> admin_pb2.WorkerAnswer:
-        """Return the end of a model's log, or the metadata of a source."""
+        """Return the end of a model's log, its fit, or the metadata of a source."""
+        if query.HasField("fit_of"):
+            return admin_pb2.WorkerAnswer(fit=await self._fit_of(query.fit_of))
         if query.HasField("log_of"):
             log = self._runtime.host.logs.get(self._file.catalogue.resolve_alias(query.log_of))
             return (
@@ -156,8 +193,7 @@ class ClusterModels:
             )
         if self._settings.cluster_models == "off" or not query.source.startswith(("hf:", "https:", "upload:")):
             return admin_pb2.WorkerAnswer(problem="it does not read such a source for the coordinator")
-        from_web = partial(read_from_web, os.environ, is_confined=self._settings.cluster_models != "trusted")
-        read = self._cluster.uploads.read_start if query.source.startswith("upload:") else from_web
+        read = self._reader_of(query.source, is_confined=self._settings.cluster_models != "trusted")
         try:
             return admin_pb2.WorkerAnswer(text=json.dumps(await inspect_source(query.source, read)))
         except (Uninspected, RoostError) as error:

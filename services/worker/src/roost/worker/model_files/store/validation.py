@@ -37,14 +37,8 @@ class FileValidator:
             header = self._header_of(spec, part)
             if part == path and header.metadata and not header.vocabulary and not spec.base:
                 raise ModelLoadFailed(spec.name, f"{path} has no vocabulary: it is a projector, or an adapter that needs a `base`")
-            architecture = str(header.metadata.get("general.architecture", ""))
-            if architecture and spec.engine in PACKAGES and not is_known(PACKAGES[spec.engine], architecture):
-                why = f"{path} has the architecture {architecture[:64]!r}, which the llama.cpp of {PACKAGES[spec.engine]} does not support"
-                raise ModelLoadFailed(spec.name, f"{why}; try a newer version or another engine")
-            trained = header.get_int("context_length")
-            if spec.has_file and 0 < trained < spec.context_tokens:
-                why = f"limits.context_tokens is {spec.context_tokens} but {part} was trained for {trained}"
-                raise ModelLoadFailed(spec.name, why)
+            if why := why_unsupported(spec, str(header.metadata.get("general.architecture", "")), header.get_int("context_length")):
+                raise ModelLoadFailed(spec.name, f"{part} {why}")
 
     def check_projector(self, spec: ModelSpec, model_path: Path) -> None:
         """Raise ModelLoadFailed unless the file in `options.mmproj` is a complete multimodal projector."""
@@ -68,6 +62,16 @@ class FileValidator:
                 self._headers.clear()
             self._headers[path] = known
         return known[1]
+
+
+def why_unsupported(spec: ModelSpec, architecture: str, trained_tokens: int) -> str:
+    """Return why an entry cannot run a GGUF file with this architecture and context length, as a verb phrase, or ""."""
+    if architecture and spec.engine in PACKAGES and not is_known(PACKAGES[spec.engine], architecture):
+        why = f"has the architecture {architecture[:64]!r}, which the llama.cpp of {PACKAGES[spec.engine]} does not support"
+        return f"{why}; try a newer version or another engine"
+    if spec.has_file and 0 < trained_tokens < spec.context_tokens:
+        return f"was trained for {trained_tokens} tokens, but limits.context_tokens is {spec.context_tokens}"
+    return ""
 
 
 def must_be_gguf(spec: ModelSpec, path: Path) -> bool:
