@@ -39,7 +39,8 @@ from tiny_gguf import write_tiny_gguf
 REQUIRED_RSS_RATIO, REQUIRED_READ_RATIO = 1.25, 1.1
 BLOCKS, EXPERTS, USED_EXPERTS = 24, 128, 2  # 302 MB
 CARDS_MB = ((100,), (200,), (150, 50))
-CHAT = {"model": "m", "messages": [{"role": "user", "content": "What is the capital of France?"}], "temperature": 0, "stop": ["."]}
+QUESTION = "What is the capital of France?"
+ONE_SENTENCE = 'root ::= [A-Za-z ]{1,40} "."'  # a grammar, since `max_tokens` would tell Roost that a short context is enough
 
 
 @contextmanager
@@ -51,26 +52,32 @@ def roost_serve(folder: Path, file: Path, environment: Mapping[str, str]) -> Ite
         yield server.printed(r"(http://\S+)/v1")[1], server
 
 
-def chat(url: str, **fields: object) -> None:
-    httpx.post(f"{url}/v1/chat/completions", json=CHAT | fields, timeout=600, trust_env=False).raise_for_status()
+def chat(url: str, file: Path, **fields: object) -> None:
+    """Send one chat, or a plain prompt to a model without a chat template."""
+    can_chat = "tokenizer.chat_template" in read_header(file).metadata
+    body = {"messages": [{"role": "user", "content": QUESTION}]} if can_chat else {"prompt": QUESTION}
+    path = "chat/completions" if can_chat else "completions"
+    response = httpx.post(f"{url}/v1/{path}", json={"model": "m", "temperature": 0, **body, **fields}, timeout=600, trust_env=False)
+    if response.is_error:
+        sys.exit(response.text)
 
 
-def rss_after_chat(url: str, pid: int) -> float:
+def rss_after_chat(url: str, file: Path, pid: int, **fields: object) -> float:
     """Return the MB of the largest process of a server."""
-    chat(url)
+    chat(url, file, grammar=ONE_SENTENCE, **fields)
     return max(each.memory_info().rss for each in (psutil.Process(pid), *descendants(pid))) / MB
 
 
 def compare_rss(folder: Path, file: Path) -> dict[str, float]:
     found = {}
     with plain_llama(folder, file) as plain:
-        found["llama.cpp"] = rss_after_chat(plain.url, plain.pid)
+        found["llama.cpp"] = rss_after_chat(plain.url, file, plain.pid)
     with roost_serve(folder, file, {}) as (url, server):
-        found["roost"] = rss_after_chat(url, server.process.pid)
+        found["roost"] = rss_after_chat(url, file, server.process.pid)
     if not missing("ollama"):
         with ollama(folder) as peer:
             create_in_ollama(peer, "m", file, threads=0)
-            found["ollama"] = rss_after_chat(peer.url, peer.pid)
+            found["ollama"] = rss_after_chat(peer.url, file, peer.pid, max_tokens=16)  # it takes no grammar
     return found
 
 
@@ -83,17 +90,17 @@ def read_per_token(file: Path, gpu_layers: int, expert_tensors_in_ram: int) -> f
 
 def compare_placement(folder: Path, file: Path, cards_mb: tuple[int, ...]) -> dict[str, float]:
     """Each process's fixed overhead on a GPU is the share of a card that Roost assumes for cards this small."""
-    gpus = StandInGpus(folder / "gpus", [size * MB for size in cards_mb], context_bytes=int(CONTEXT_SHARE * max(cards_mb) * MB))
+    gpus = StandInGpus(folder / "gpus", [size * MB for size in cards_mb], context_bytes=int(CONTEXT_SHARE * max(cards_mb) * MB))  # type: ignore[no-untyped-call]
     margins = ",".join(str(round(MARGIN_SHARE * size * MB / 2**20)) for size in cards_mb)
     with plain_llama(folder, file, "--fit-target", margins, "--verbosity", "5", **gpus.environment) as plain:
-        chat(plain.url, max_tokens=2)
+        chat(plain.url, file, max_tokens=2)
         log = plain.log.read_text(errors="replace").rpartition("loading model tensors")[2]
     layers = int(re.findall(r"offloaded (\d+)/", log)[0])
     moved = {
         name for name, block in re.findall(r"tensor (blk\.(\d+)\.\S+_exps)\S* .* overridden to CPU", log) if int(block) > BLOCKS - layers
     }
     with roost_serve(folder, file, gpus.environment) as (url, server):
-        chat(url, max_tokens=2)
+        chat(url, file, max_tokens=2)
         own = server.printed(r"model_on_gpus.*expert_tensors_in_ram=(\d+).* layers=(\d+)")
     return {"llama.cpp": read_per_token(file, layers, len(moved)), "roost": read_per_token(file, int(own[2]), int(own[1]))}
 
@@ -108,7 +115,7 @@ def print_row(name: str, figures: Mapping[str, float]) -> float:
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=(__doc__ or "").splitlines()[0])
-    parser.add_argument("files", nargs="*", type=Path, metavar="FILE", help="GGUF files of chat models")
+    parser.add_argument("files", nargs="*", type=Path, metavar="FILE", help="GGUF files")
     files, catalogue = [file.absolute() for file in parser.parse_args().files], builtin_catalogue()
     if not files:
         files = [ModelStore(catalogue, Path("~/.cache/roost/models").expanduser()).prepare(catalogue.get("smollm2-135m-instruct"), print)]

@@ -41,9 +41,12 @@ def test_drafts_are_made_and_change_no_text(roost, model):
 def test_a_restored_conversation_continues_with_a_draft_model(roost):
     prompt = "bacadafa" * 200
     turn = prompt + ok(complete(roost, "draft", prompt))["choices"][0]["text"] + " go on"
+    undisturbed = ok(complete(roost, "draft", turn))["choices"][0]["text"]
+    ok(complete(roost, "draft", prompt))
     with roost.cluster.worker(WORKER) as stub:
         stub.UnloadModel(worker_pb2.WorkerUnloadModelRequest(model="draft"))
-    assert ok(complete(roost, "draft", turn))["choices"][0]["text"] == ok(complete(roost, "plain", turn))["choices"][0]["text"]
+    restored = ok(complete(roost, "draft", turn))
+    assert (restored["choices"][0]["text"], restored["timings"]["cache_n"] > len(prompt)) == (undisturbed, True)
 
 
 def test_a_draft_model_counts_in_the_budget_and_a_missing_one_is_named(roost):

@@ -50,7 +50,10 @@ def write_tiny_gguf(
     if top_k:
         writer.add_int32("general.sampling.top_k", top_k)
     for key, value in (metadata or {}).items():
-        (writer.add_float32 if isinstance(value, float) else writer.add_uint32)(key, value)
+        if isinstance(value, float):
+            writer.add_float32(key, value)
+        else:
+            writer.add_uint32(key, value)
     if window:
         writer.add_sliding_window(window)
         writer.add_sliding_window_pattern(2)

@@ -113,3 +113,30 @@ async def test_a_load_uses_the_memory_that_its_eviction_frees(file, tmp_path):
             await generate(running, model, max_tokens=4000)
             assert (shape(running, model), ready(running)) == ((4096, 1), {model})
         assert running.runtime.core.loads == 2
+
+
+async def test_a_model_that_gave_back_memory_keeps_its_place_in_the_eviction_order_and_can_grow_again(file, tmp_path):
+    async with worker_with(tmp_path, entries(file, "abcd"), memory=memory_for(file, 3, 2)) as running:
+        await generate(running, "a", max_tokens=5000)
+        for model in "bc":
+            await generate(running, model)
+        await eventually(lambda: ready(running) == set("abc") and not running.runtime.core.cache.get("a").is_in_use)
+        assert min(running.runtime.core.cache.resident, key=lambda each: each.last_use).name == "a"
+        for model in "bc":
+            await running.runtime.unload(model)
+        await generate(running, "a", max_tokens=5000)
+        assert shape(running, "a") == (8192, 1)
+
+
+async def test_a_model_whose_file_has_gone_restarts_neither_for_slots_nor_to_give_back_memory(file, tmp_path):
+    gone = write_tiny_gguf(tmp_path / "gone.gguf", trained=8192)
+    async with worker_with(tmp_path, entries(gone, "a") + entries(file, "bcd"), memory=memory_for(file, 3, 2)) as running:
+        alone = await generate(running, "a")
+        await generate(running, "a", max_tokens=5000)
+        await running.runtime.load("a", is_pinned=True)
+        gone.unlink()
+        set_load_s(running, "a", 1e-9)
+        assert await asyncio.gather(*(generate(running, "a") for _ in range(3))) == [alone] * 3
+        for model in "bc":
+            await generate(running, model)
+        assert await generate(running, "a") == alone

@@ -1,11 +1,14 @@
 """Models share stand-in GPUs with other programs, and small encoders share them with chat models."""
 
+import asyncio
+
 import gguf
 import pytest
 from gpu_worker import CARD, SMALL_CARD, footprint, gpu_worker, holders, llama, pool, server
 from server_worker import complete, eventually, ready
 from stand_in_gpus import MB
 from tiny_encoders import write_tiny_bert
+from tiny_gguf import write_tiny_gguf
 
 from roost.cluster.embedding import Embedding
 from roost.cluster.errors import EngineFailed
@@ -111,3 +114,42 @@ async def test_an_embedder_whose_work_costs_more_than_a_swap_takes_the_gpu_unles
         set_load_s(running, 1e-9, "chat", "embed")
         await embed(running)
         assert (is_on_gpu(running, "embed"), is_on_gpu(running, "chat")) == (not is_pinned, is_pinned)
+
+
+async def test_an_embedder_returns_to_the_cpu_when_its_batches_are_followed_by_short_queries(tmp_path, install_gpus):
+    install_gpus(SMALL_CARD, context_bytes=2 * MB)
+    async with gpu_worker(tmp_path, embedder(tmp_path) + llama("chat", tmp_path, 100)) as running:
+        encoders = running.runtime.preparation.encoders
+        count = encoders.after_request
+        await generate(running, "chat")
+        for tokens, rounds in ((10**8, 2), (1, 4)):
+            encoders.after_request = lambda name, *_, tokens=tokens: count(name, tokens * 1e-4, tokens)
+            for _ in range(rounds):
+                await embed(running)
+                await embed(running)
+                await generate(running, "chat")
+        await embed(running)
+        assert (is_on_gpu(running, "embed"), is_on_gpu(running, "chat")) == (False, True)
+
+
+@pytest.mark.parametrize(("keys", "slots"), [("", 1), ("limits.parallel = 4", 4)])
+async def test_only_slots_that_the_entry_names_push_a_model_off_its_gpu(tmp_path, install_gpus, keys, slots):
+    install_gpus(SMALL_CARD, context_bytes=2 * MB)
+    file = write_tiny_gguf(tmp_path / "m.gguf", trained=8192, blocks=20)
+    async with gpu_worker(tmp_path, f'[models.m]\nsource = "path:{file}"\n{keys}') as running:
+        assert [event async for event in running.runtime.generate(GenerationRequest(model="m", prompt="b" * 2500, max_tokens=1))]
+        set_load_s(running, 1e-9, "m")
+        await asyncio.gather(*(generate(running, "m") for _ in range(4)))
+        assert running.runtime.preparation.plans.running["m"].spec.max_parallel == slots
+
+
+async def test_in_a_container_a_models_own_growth_is_not_taken_for_another_program(tmp_path, server_gpus, monkeypatch):
+    monkeypatch.setattr("roost.worker.control.gpu_sharing.GROWTH_SAMPLES", 10**6)
+    server_gpus(CARD, hides_pids=True)
+    async with gpu_worker(tmp_path, server("a", tmp_path, 85)) as running:
+        await complete(running, "a")
+        await eventually(lambda: running.runtime.preparation.plans["a"].facts.gpu.measured)
+        await asyncio.sleep(0.3)
+        await complete(running, "a", "vram=9")
+        await asyncio.sleep(0.5)
+        assert ready(running) == {"a"}

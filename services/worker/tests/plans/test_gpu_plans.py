@@ -64,8 +64,8 @@ def test_a_plan_never_exceeds_a_budget_and_reserves_all_that_it_places(model_fil
         pytest.param("moe", 16, [33], "", marks=pytest.mark.e2e),
         ("moe", 16, [12, 30], ""),
         ("moe", 16, [60], 'options.flash_attn = "off"'),
-        ("dense", 16, [30, 12], ""),
-        ("dense", 16, [20, 22, 18], "limits.parallel = 4"),
+        ("dense", 16, [15, 11], ""),
+        ("dense", 16, [28, 30, 26], "limits = { parallel = 4, context_tokens = 2048 }"),
         ("window", 16, [14], ""),
     ],
 )

@@ -179,6 +179,8 @@ class ModelGrowth:
         load, limit = needs.load, max(spec.context_limit, spec.context_tokens)
         if self._plans[name].facts.file is None or (limit == spec.context_tokens and not adds_slots):
             return False
+        if name in self._plans.running and not self._plans.has_files(name):
+            return False
         slots = max(spec.max_parallel, self._slots(spec) if adds_slots else 1) if spec.slot_limit else self._plans[name].entry.max_parallel
         load.tried = max(load.tried[0], self._likely(spec)), max(load.tried[1], step_for(needs.ample, limit)), max(load.tried[2], slots)
         if adds_slots:
@@ -206,13 +208,20 @@ class ModelGrowth:
             if can_grow(self._plans[name].spec) and effect.residency.stage is Stage.LOADING:
                 self._needs[name].load.requests = max(1, slots.queued(name))
                 self._grow_loading(effect.residency)
-        elif isinstance(effect, Close) and effect.residency.name in self._needs:
+        elif isinstance(effect, Close) and self._needs:
             self._closing.add(effect.residency.name)
         elif self._closing and effect is STATE_CHANGED:
             for name in [each for each in self._closing if self._core.cache.get(each) is None]:
                 self._closing.remove(name)
-                if self._core.cache.find(name) is CacheResult.COLD_START and name in self._plans:
-                    self._reset(name)
+                if self._core.cache.find(name) is CacheResult.COLD_START:
+                    self._after_unload(name)
+
+    def _after_unload(self, name: str) -> None:
+        if name in self._needs and name in self._plans:
+            self._reset(name)
+        for other in self._core.cache.resident:  # a shape that did not fit may fit now
+            if other.name in self._needs:
+                self._needs[other.name].load.tried = (0, 0, 0)
 
 
 def can_grow(spec: ModelSpec) -> bool:

@@ -22,7 +22,8 @@ from roost.worker.plans.model_plans import ModelPlans
 from roost.worker.plans.shapes import Growth, Shape, shape_of
 
 DORMANT_LOADS: Final = 4  # a model that has been idle for this many of its load times gives way to another model's slots
-GPU_TOKENS: Final = 4096  # a context up to this may push weights off the GPUs, as in llama.cpp's fitting
+GPU_TOKENS: Final = 4096  # a KV cache up to this may push weights off the GPUs, as in llama.cpp's fitting
+SLOT_OFFLOAD: Final = 1.25  # times the weights that are in RAM anyway, for more slots
 
 log = get_logger()
 
@@ -83,7 +84,8 @@ class SpareMemory:
                 return True
             if reason is Growth.REJECTED_PROMPT:
                 return budget.fits_beside(holding(shape), pinned)
-            if shape.context_tokens > GPU_TOKENS and offload(shape) > offload(Shape(max(GPU_TOKENS, needed_tokens), 1)):
+            is_stated = reason is Growth.SLOTS and not spec.slot_limit
+            if not is_stated and _slows_down(offload, shape, reason, needed_tokens):
                 return False
             if budget.fits_beside(holding(shape), others, reserved):
                 return True
@@ -125,7 +127,7 @@ class SpareMemory:
             name = each.name
             if each.stage is not Stage.READY or each.is_in_use or each.is_stuck or name in self._core.catalogue.retired:
                 continue
-            if self._plans[name].facts.shape is None or not self._plans.describes_running(name):
+            if self._plans[name].facts.shape is None or not self._plans.describes_running(name) or not self._plans.has_files(name):
                 continue
             if (shape := self._needed_shape(name)) != shape_of(self._plans[name].spec):
                 holding = self._holding(self._plans.default_plan(name).spec, shape)
@@ -165,3 +167,11 @@ class SpareMemory:
             return 0, 0
         *gpus, host = fit_of(self._plans.gpu_plan(start.name, shape)).devices
         return host.weights, len(gpus)
+
+
+def _slows_down(offload: Callable[[Shape], tuple[int, int]], shape: Shape, reason: Growth, needed_tokens: int) -> bool:
+    """Return whether a shape pushes weights off the GPUs, or onto more of them, beyond what its prompts need."""
+    if shape.context_tokens * shape.parallel <= GPU_TOKENS:
+        return False
+    least_bytes, least_gpus = offload(Shape(max(GPU_TOKENS, needed_tokens), 1))
+    return offload(shape) > (least_bytes * (SLOT_OFFLOAD if reason is Growth.SLOTS else 1), least_gpus)

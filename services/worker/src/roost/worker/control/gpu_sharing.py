@@ -18,6 +18,7 @@ from roost.worker.plans.fit import fit_of
 from roost.worker.plans.model_plans import ModelPlans
 
 QUIET_LOADS: Final = 3  # a model returns once it has been idle, and the space free, for this many of its load times
+GROWTH_SAMPLES: Final = 4  # after a request, in which the memory that it has added to its server shows
 MIN_GAIN: Final = 0.1  # of its weights in RAM must move to GPUs
 
 
@@ -46,7 +47,10 @@ class GpuSharing:
                     moving = tasks.create_task(self._move(name), name=f"move {name}")
 
     def _leave_filled_gpu(self) -> None:
-        cache = self._core.cache
+        cache, now = self._core.cache, self._clock()
+        for each in cache.resident:
+            if each.is_in_use or now - each.idle_since < GROWTH_SAMPLES * monitor.SAMPLE_S:
+                self._gpus.expect_growth(each)
         if any(each.stage is Stage.CLOSING and not each.is_stuck for each in cache.resident):  # that may be enough
             return
         asleep = [each for each in cache.resident if each.stage is Stage.ASLEEP and cache.find(each.name) is CacheResult.COLD_START]
@@ -84,7 +88,8 @@ class GpuSharing:
         after = fit_of(better)
         is_complete = after.gpu_layers == after.layers and not after.host_expert_bytes
         gains = is_complete or (after.gpu_layers > 0 and after.devices[-1].weights < (1 - MIN_GAIN) * fit.devices[-1].weights)
-        return gains and cache.budget.fits_beside(better.holding, [each for each in cache.resident if each is not residency], cache.waiting)
+        others = [each for each in cache.resident if each is not residency]
+        return gains and cache.budget.fits_beside(better.holding, others, cache.waiting) and self._plans.has_files(name)
 
     async def _move(self, name: str) -> None:
         if name not in self._plans.running or name in self._core.catalogue.retired:

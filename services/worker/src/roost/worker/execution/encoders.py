@@ -24,7 +24,7 @@ SWAP_MULTIPLE: Final = 2.0  # a GPU still takes part of the time, and the swap a
 class _Work:
     """An encoder's seconds of work on the CPU, measured or estimated. A round lasts until another model's request runs on a GPU."""
 
-    request_s: float = 0.0  # its last request on the CPU
+    token_s: float = 0.0  # in its last request on the CPU
     round_s: float = 0.0
     earlier_rounds_s: tuple[float, float] = (0.0, 0.0)
     round: int = 0
@@ -82,11 +82,12 @@ class EncoderPlacement:
         if self._plans[name].facts.is_on_cpu and self._is_worth_a_swap(name):
             self._plans.set_on_cpu(name, is_on_cpu=False)
 
-    def after_request(self, name: str, seconds: float) -> None:
-        """Count the time that a request has run."""
+    def after_request(self, name: str, seconds: float, tokens: int) -> None:
+        """Count the time that a request has run, or would have run on the CPU."""
         if (work := self._work.get(name)) is not None and (running := self._plans.running.get(name)) is not None:
-            work.request_s = seconds if running.facts.is_on_cpu else work.request_s
-            work.round_s += work.request_s
+            if running.facts.is_on_cpu:
+                work.token_s = seconds / max(1, tokens)
+            work.round_s += work.token_s * max(1, tokens)
 
     def is_displaced(self, name: str) -> bool:
         """Return whether an encoder can run on the CPU, and would share too little GPU memory with a larger model."""

@@ -197,7 +197,7 @@ class RequestRunner:
                 _remedy_or_raise(run, loaded, error)
                 is_answered = False
         fit.finished(loaded, progress.reason, progress.prompt_tokens, progress.completion_tokens)
-        self._preparation.encoders.after_request(job.model, self._clock() - (job.granted_at or job.accepted_at))
+        self._preparation.encoders.after_request(job.model, self._clock() - (job.granted_at or job.accepted_at), progress.prompt_tokens)
 
     async def _reconcile(self, run: _Run) -> None:
         """Restart the request's model if it does not run as planned."""

@@ -100,6 +100,12 @@ class GpuMonitor:
         """Return the free memory on each of the GPUs in `cards`, as last measured."""
         return [self.reader.cards[gpu].total_bytes - self.samples[gpu].used_bytes for gpu in cards]
 
+    def expect_growth(self, usage: ModelGpuUsage) -> None:
+        """Let no model be crowded out by what its GPUs hold now, if that may be the growth of `usage`, whose processes are not listed."""
+        for each in () if usage.is_listed else self._usages:
+            for gpu in each.other_bytes.keys() & usage.cards:
+                each.other_bytes[gpu] = max(each.other_bytes[gpu], self._other_bytes[gpu])
+
     def is_crowded_out(self, usage: ModelGpuUsage) -> bool:
         """Return whether other programs have grown since a model's load, until they took most of the margin of one of its GPUs."""
         for gpu, free_bytes in zip(usage.cards, self.free_bytes(usage.cards), strict=True):

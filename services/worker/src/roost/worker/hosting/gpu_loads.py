@@ -160,6 +160,11 @@ class GpuLoads:
         log.warning("gpu_out_of_memory", model=spec.name, gpus=names, free_bytes=min(free_bytes), was_retry=was_retry)
         return min(free_bytes), names
 
+    def expect_growth(self, residency: Residency) -> None:
+        """Record that a model is running requests, which may add to its GPU memory."""
+        if (usage := self._usages.get(residency.key)) is not None:
+            self._monitor.expect_growth(usage)
+
     def is_crowded_out(self, residency: Residency) -> bool:
         """Return whether other programs have filled one of a loaded model's GPUs."""
         usage = self._usages.get(residency.key)

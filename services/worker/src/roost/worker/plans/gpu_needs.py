@@ -64,6 +64,8 @@ def _gpu_buffers(spec: ModelSpec, header: Header, outputs: int) -> int:
     cells = spec.context_tokens * spec.max_parallel
     mask_bytes = MASK_BYTES * (2 if llama_options(spec).get("flash_attn") == "off" else 1)
     batch_tokens = min(batch_tokens_of(spec, header), cells)
+    if window := header.get_int("attention.sliding_window"):  # those layers have a mask of their own
+        cells += min(cells, window * spec.max_parallel + 2 * batch_tokens) if keeps_windows_only(spec) else cells
     return min(outputs, batch_tokens) * header.vocabulary * FLOAT_BYTES + batch_tokens * cells * mask_bytes
 
 

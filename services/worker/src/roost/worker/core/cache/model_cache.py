@@ -217,7 +217,8 @@ class ModelCache:
         if lease.is_running:
             residency.running -= 1
             lease.is_running = False
-        residency.last_use = next(self._uses)
+        if lease.is_use:
+            residency.last_use = next(self._uses)
         residency.idle_since = now
         if self.fair is not None and lease.tenant is not None:
             self.fair.used(residency, lease.tenant, now)

@@ -102,6 +102,7 @@ class Lease:
     residency: Residency  # changes if the model must load again, as after a crash
     is_running: bool = False
     tenant: Tenant | None = None  # None for a load command, and on a worker that has seen no tenant
+    is_use: bool = True  # False for a restart that no request has asked for
 
     def __repr__(self) -> str:
         return f"<Lease on {self.residency!r}{' running' if self.is_running else ''}>"

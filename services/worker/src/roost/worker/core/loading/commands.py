@@ -63,12 +63,14 @@ class LoadCommands:
             raise NoCapacity(f"the memory planned for {spec.name} is no longer free", PRELOADS_RETRY_S)
         if len(self._dispatcher.preloads) >= MAX_PRELOADS:
             raise NoCapacity(f"{MAX_PRELOADS} load commands are already in progress", PRELOADS_RETRY_S)
+        last_use = resident.last_use if (resident := self._cache.get(spec.name)) else 0
         acquired = (
             self._tiers.join(adapter, now)
             if adapter and self._fetches.must_fetch(adapter)
             else self._fetches.acquire(spec, now, in_place_of)
         )
         if restart is not None and acquired.result is CacheResult.HIT:
+            acquired.lease.is_use, acquired.lease.residency.last_use = False, last_use  # a restart keeps its place in the eviction order
             self._dispatcher.mark_outdated(acquired.lease.residency, restart)
         if restart is None:
             self.expiry.claim(spec.name, "", now)

@@ -127,6 +127,7 @@ def compute_bytes(header: Header, context_tokens: int, batch_tokens: int, *, is_
     batch = min(batch_tokens, context_tokens)
     heads, width = max(1, header.get_int("attention.head_count")), header.get_int("embedding_length")
     attention = 0 if is_flash else context_tokens * batch * heads  # flash attention never materialises the scores
-    expert_row = header.get_int("expert_used_count") * (2 * header.get_int("expert_feed_forward_length") + width)
-    rows = batch * (WORKING_ROWS * width + max(2 * header.get_int("feed_forward_length"), expert_row))
+    dense_row = 2 * header.get_int("feed_forward_length")
+    expert_row = header.get_int("expert_used_count") * ((2 * header.get_int("expert_feed_forward_length") or dense_row) + width)
+    rows = batch * (WORKING_ROWS * width + max(dense_row, expert_row))
     return (attention + rows + header.vocabulary) * FLOAT_BYTES

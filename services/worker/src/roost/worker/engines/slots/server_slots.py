@@ -30,7 +30,7 @@ SAVE_MULTIPLE: Final = 3.0  # recomputing must take this many times as long as s
 SAVE_OVERHEAD_S: Final = 0.005
 REUSED_SHARE: Final = 0.25  # of the expected tokens; a restore that gives fewer has not paid
 _TIMED_BYTES: Final = 8_000_000  # a smaller save says little about the disk's speed
-_NOT_OF_CACHES: Final = ("batch_tokens=", "context_tokens=", "threads=")  # a KV cache fits a server that differs in these
+_NOT_OF_CACHES: Final = ("batch_tokens=", "context_tokens=", "n_gpu_layers=", "threads=")  # a KV cache fits a server that differs in these
 
 log = get_logger()
 
