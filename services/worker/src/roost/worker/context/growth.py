@@ -16,7 +16,7 @@ from roost.cluster.catalogue import ModelSpec
 from roost.cluster.worker_state import CacheResult
 from roost.service.telemetry.logs import get_logger
 from roost.worker.context.demand import ContextDemand
-from roost.worker.context.spare_memory import SpareMemory
+from roost.worker.context.spare_memory import SurplusMemory
 from roost.worker.core.cache.residency import Residency, Stage
 from roost.worker.core.effects import STATE_CHANGED, Close, Effect, StartLoad
 from roost.worker.core.jobs import Job
@@ -60,7 +60,7 @@ class ModelGrowth:
         self._host = host
         self._plans = plans
         self._clock = clock
-        self._memory = SpareMemory(driver, plans, host.history, self._needed_shape, clock)
+        self._memory = SurplusMemory(driver, plans, host.history, self._needed_shape, clock)
         self._needs: defaultdict[str, _Needs] = defaultdict(lambda: _Needs(_LoadNeeds()))
         self._closing: set[str] = set()
         driver.add_observer(self._handle_effect)

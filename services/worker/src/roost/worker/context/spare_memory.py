@@ -28,7 +28,7 @@ SLOT_OFFLOAD: Final = 1.25  # times the weights that are in RAM anyway, for more
 log = get_logger()
 
 
-class SpareMemory:
+class SurplusMemory:
     """`needed_shape` returns the least shape for the requests that a loaded model has had."""
 
     def __init__(
