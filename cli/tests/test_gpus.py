@@ -12,9 +12,10 @@ from hang_timeout import HANG_TIMEOUT_S
 from stand_in_gpus import MB, StandInGpus
 from tiny_gguf import write_tiny_gguf
 from unique_ports import free_ports
+from vllm_stand_in import StandInVllm
 
 from roost.cli.doctor.findings import FindingSeverity
-from roost.cli.doctor.gpu_findings import TrialLoad, check_load
+from roost.cli.doctor.gpu_findings import TrialLoad, check_load, check_spare
 from roost.cli.local.gpus import assign_gpus, divide_gpus
 from roost.cli.local.plan import WorkerGpus
 
@@ -73,6 +74,24 @@ def test_the_gpu_check_loads_twice_and_finds_the_memory_counted_and_freed(roost_
         assert (len(load["gpus"]), load["left_bytes"], load["elsewhere_bytes"]) == (1, 0, 0)
         assert load["tokens"]
     assert [gpus.used(0), gpus.used(1)] == [100 * MB, 0]
+
+
+@pytest.mark.parametrize(("changes", "severities"), [({"load_s": 0.2}, []), ({}, [WARNING]), ({"load_s": 0.2, "text": "other"}, [BROKEN])])
+def test_a_start_from_a_spare_must_be_faster_and_give_the_same_text(changes, severities):
+    assert [finding.severity for finding in check_spare("tiny", GOOD, replace(GOOD, **changes))] == severities
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("can_fork", [True, False])
+def test_the_gpu_check_compares_a_plain_vllm_with_one_from_a_spare(roost_on, tmp_path, can_fork):
+    gpus, vllm = StandInGpus(tmp_path / "gpus", [400 * MB], llama_cpp=False), StandInVllm(tmp_path / "vllm")
+    (tmp_path / "models.toml").write_text(vllm.entry("a", 'options.env.STAND_IN_TEXT = "the same"', size="200MB"))
+    if not can_fork:
+        vllm.fault("fork_fails")
+    code, view = roost_on(gpus, "doctor", "--gpu", "--models", tmp_path / "models.toml")
+    assert code == 0, view
+    assert [(load["is_from_spare"], load["text"]) for load in view["loads"]] == [(each, "the same") for each in (False, False, can_fork)]
+    assert can_fork or any("spare" in finding["what"] for finding in view["findings"])
 
 
 @pytest.mark.slow

@@ -3,18 +3,20 @@
 from __future__ import annotations
 
 import json
+import re
 from collections.abc import Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
 import grpc
 import httpx
+import psutil
 import pytest
 from gateway_process import gateway
 from hang_timeout import HANG_TIMEOUT_S
-from installed_servers import eventually, missing
+from installed_servers import descendants, eventually, is_alive, missing
 from local_cluster import LocalCluster
 from unique_ports import free_port
 
@@ -76,6 +78,18 @@ class ExampleCluster:
     def await_loaded(self, *models: str) -> None:
         """Wait until the coordinator sees exactly these models on the worker."""
         self.cluster.await_state(lambda state: [set(worker.report.loaded_models) for worker in state.workers] == [set(models)])
+
+    def await_spare(self) -> psutil.Process:
+        """Wait until a vLLM spare that the worker has logged as ready is idle, and return it."""
+
+        def idle() -> list[psutil.Process]:
+            ready = set(map(int, re.findall(r"vllm_spare_ready.* pid=(\d+)", self.cluster.log(WORKER))))
+            with suppress(psutil.Error):
+                started = [each for each in descendants(self.worker_pid) if each.ppid() in ready and is_alive(each)]
+                return [each for each in started if not each.net_connections("tcp")]
+            return []
+
+        return eventually(idle)[0]
 
     def sizes(self) -> dict[str, int]:
         """Return the size of every model that the worker offers."""

@@ -21,7 +21,7 @@ STATE = WorkerState(
     {"base": ModelStatus("base", ModelPhase.READY, 3)},
     epoch=1,
     memory_used_bytes=13,
-    timings={"asleep": ModelTiming(load_time_s=9.0, wake_time_s=0.5, unload_time_s=0.25, kv_token_bytes=4096)},
+    timings={"asleep": ModelTiming(load_time_s=9.0, wake_time_s=0.5, unload_time_s=0.25, kv_token_bytes=4096, keeps_kv_in_ram=True)},
     catalogue=(CatalogueModel("adapter", "e", 0, base="base"), CatalogueModel("disk", "e", 5, download_bytes=7)),
     pools=(MemoryPool("host", 100, 11), MemoryPool("gpu0", 100, 2)),
     stored={

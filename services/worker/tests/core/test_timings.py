@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from roost.cluster.worker_state import ENOUGH_SAMPLES
-from roost.worker.core.timings import MAX_TIMED_MODELS, UNMEASURED_SERVICE_S, MeasuredTimes
+from roost.worker.core.timings import MAX_TIMED_MODELS, UNMEASURED_SERVICE_S, MeasuredTimes, SpareUse
 
 
 def test_early_samples_are_averaged_equally_and_later_ones_weigh_one_in_twenty() -> None:
@@ -25,6 +25,17 @@ def test_the_first_load_counts_in_full_and_later_ones_in_part() -> None:
     times.loaded("a", 1.0)
     times.loaded("a", 2.0)
     assert times.measured_load_s("a") == pytest.approx(1.2)
+
+
+@pytest.mark.parametrize(("load_s", "ahead_s"), [(7.0, 12.0), (14.0, 5.0), (19.0, 0.0)], ids=["ready", "half ready", "new"])
+def test_a_start_from_a_spare_shows_the_load_time_with_and_without_a_ready_one(load_s: float, ahead_s: float) -> None:
+    times = MeasuredTimes()
+    times.loaded("a", load_s, SpareUse(12.0, ahead_s))
+    assert times.timings["a"].load_time_s == 19.0
+    times.price_with_spare(frozenset({"a"}))
+    assert (times.timings["a"].load_time_s, times.plain_load_s("a")) == (7.0, 19.0)
+    times.price_with_spare(frozenset())
+    assert times.timings["a"].load_time_s == 19.0
 
 
 def test_a_load_never_measured_has_no_time() -> None:

@@ -44,7 +44,8 @@ class Handler(BaseHTTPRequestHandler):
         name = body.get("lora_path") if not IS_VLLM else None if body["model"] == flag("--served-model-name") else body["model"]
         if name is not None and name not in loaded:
             return self.respond(404, '{"error": {"message": "no such adapter"}}')
-        facts = json.dumps({"adapter": loaded.get(name), "loaded": sorted(loaded.values())})
+        salt = {"salt": body["cache_salt"]} if "cache_salt" in body else {}
+        facts = json.dumps({"adapter": loaded.get(name), "loaded": sorted(loaded.values()), **salt})
         chunk = json.dumps({"model": body["model"], "choices": [{"text": facts, "finish_reason": "stop"}]})
         return (
             self.respond(200, f"data: {chunk}\n\ndata: [DONE]\n\n", "text/event-stream") if body.get("stream") else self.respond(200, chunk)

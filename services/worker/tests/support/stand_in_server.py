@@ -131,7 +131,7 @@ class Handler(BaseHTTPRequestHandler):
         if is_frozen.is_set() or body["prompt"].startswith("freeze"):
             self.freeze(body)
         delay(body["prompt"])
-        if body["prompt"] == "crash":
+        if body["prompt"] == "crash" or "STAND_IN_CRASHES" in os.environ:
             print("a private prompt", flush=True)
             os._exit(7)
         if body["prompt"] == "hang":
@@ -145,8 +145,8 @@ class Handler(BaseHTTPRequestHandler):
                 print(error, flush=True)
                 os._exit(1)
         facts = {"argv": sys.argv[2:], "env": dict(os.environ), "model": body["model"], "key": self.headers["authorization"]}
-        facts["pid"] = os.getpid()
-        chunk = {"choices": [{"text": json.dumps(facts), "finish_reason": "stop"}]}
+        facts |= {"pid": os.getpid(), "salt": body.get("cache_salt")}
+        chunk = {"choices": [{"text": os.environ.get("STAND_IN_TEXT") or json.dumps(facts), "finish_reason": "stop"}]}
         if body.get("stream") is False:
             self.respond(200, json.dumps(chunk).encode())
             return

@@ -1,4 +1,4 @@
-"""Evaluate the GPU memory measurements of `roost doctor --gpu`. No IO."""
+"""Evaluate the measurements of `roost doctor --gpu`. No IO."""
 
 from __future__ import annotations
 
@@ -12,6 +12,7 @@ from roost.cluster.sizes import format_size
 TOLERANCE: Final = 0.05  # of a model's memory
 MAX_OVERCOUNT: Final = 1.5  # the count includes buffers that only long prompts fill
 MIN_USE: Final = 0.02  # of the estimate; a model that takes less is not on the GPU
+NO_SPARE_FIX: Final = "start the worker with --no-vllm-spare, or set ROOST_WORKER_VLLM_SPARE=false"
 _IDLE_GPU: Final = "stop other programs that use the GPU and try again"
 
 
@@ -47,6 +48,8 @@ class TrialLoad:
     left_bytes: int = 0  # the part of that rise that remained after unloading
     elsewhere_bytes: int = 0  # the largest rise on any other GPU
     noise_bytes: int = 0  # changes up to this size are attributed to other programs
+    text: str = ""  # generated at temperature 0
+    is_from_spare: bool = False
 
     @property
     def slack_bytes(self) -> float:
@@ -74,6 +77,14 @@ class GpuTrial:
         if not any(load.gpus for load in self.loads):
             return f"GPU check passed: {self.model} loads and responds. The GPU shares the host's memory, so memory was not compared."
         return f"GPU check passed: {self.model} runs on the GPU, Roost counts all of its memory, and unloading frees it"
+
+
+def check_spare(model: str, plain: TrialLoad, spare: TrialLoad) -> Iterator[Finding]:
+    """Yield the problems of a vLLM model's start from a spare, compared with a plain start."""
+    if spare.text != plain.text:
+        yield broken(f"{model} generates {spare.text!r} after a start from a spare, but {plain.text!r} after a plain one", NO_SPARE_FIX)
+    elif spare.load_s >= plain.load_s:
+        yield warning(f"{model} starts in {spare.load_s:.1f} s from a spare, and in {plain.load_s:.1f} s without", NO_SPARE_FIX)
 
 
 def check_load(model: str, load: TrialLoad) -> Iterator[Finding]:

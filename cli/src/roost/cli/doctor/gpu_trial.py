@@ -1,4 +1,7 @@
-"""`roost doctor --gpu`: run a worker in this process, load a model twice, and measure the GPUs around each step. Needs the worker extra."""
+"""`roost doctor --gpu`: run a worker in this process, load a model twice, and measure the GPUs around each step. Needs the worker extra.
+
+A vLLM model is then loaded once more, from a spare process.
+"""
 
 from __future__ import annotations
 
@@ -14,8 +17,8 @@ from typing import Final
 
 import tomlkit
 
-from roost.cli.doctor.findings import Finding, FindingSeverity, broken
-from roost.cli.doctor.gpu_findings import GpuTrial, TrialLoad, check_load
+from roost.cli.doctor.findings import Finding, FindingSeverity, broken, warning
+from roost.cli.doctor.gpu_findings import NO_SPARE_FIX, GpuTrial, TrialLoad, check_load, check_spare
 from roost.cli.doctor.gpu_probes import INSTALL_FIX, local_gpus, unreadable
 from roost.cluster.catalogue import default_catalogue_text
 from roost.cluster.encodings import decoded
@@ -27,7 +30,9 @@ from roost.service.model_folder import is_model_path
 from roost.service.process.startup import CannotStart
 from roost.service.settings import read_settings
 from roost.service.telemetry.logs import configure
-from roost.worker.app import worker
+from roost.worker.app import RunningWorker, worker
+from roost.worker.engines.command.starter import is_own_vllm
+from roost.worker.engines.interface import MayUseSpare
 from roost.worker.execution.runtime import Runtime
 from roost.worker.gpu.devices import GpuReader, GpuUnreadable
 from roost.worker.gpu.discovery import FoundGpus
@@ -44,7 +49,7 @@ SETTLE_SAMPLES: Final = 5  # the worker updates its count at its next sample; th
 _STANDALONE: Final = {
     **dict.fromkeys(("coordinator_host", "further_coordinators", "sidecar", "adopt", "advertise"), ""),
     **dict.fromkeys(("host", "metrics_host"), "127.0.0.1"),
-    **dict.fromkeys(("port", "metrics_port"), "0"),
+    **dict.fromkeys(("port", "metrics_port", "lmcache_memory"), "0"),
 }
 
 ReportProgress = Callable[[str], None]
@@ -63,8 +68,13 @@ async def run_trial(models: Path | None, model: str, report: ReportProgress) -> 
             if trial.has_passed:
                 try:
                     await _download(settings, spec, report)
-                    async with worker(settings) as running:
+                    async with worker(settings.model_copy(update={"vllm_spare": False})) as running:
                         await _load_twice(trial, running.runtime, found.reader, report)
+                    if trial.has_passed and settings.vllm_spare and is_own_vllm(spec):
+                        async with worker(settings) as running:
+                            await _load_from_spare(trial, running, found.reader, report)
+                except GpuUnreadable as error:
+                    trial.findings.append(unreadable(error, FindingSeverity.BROKEN))
                 except (RoostError, CannotStart) as error:
                     trial.findings.append(_failure(error))
             return trial
@@ -126,21 +136,34 @@ async def _download(settings: WorkerSettings, spec: ModelSpec, report: ReportPro
 
 
 async def _load_twice(trial: GpuTrial, runtime: Runtime, reader: GpuReader | None, report: ReportProgress) -> None:
-    try:
-        for step in ("loading", "reloading"):
-            report(f"{step} {trial.model}")
-            load = await _try_load(trial.model, runtime, reader, report)
-            trial.loads.append(load)
-            if reader is not None and not load.gpus:
-                fix = "free GPU memory, and check its `n_gpu_layers` and ROOST_WORKER_GPU_SHARE"
-                trial.findings.append(broken(f"{trial.model} was loaded on the CPU", fix))
-            trial.findings += [each for each in check_load(trial.model, load) if each not in trial.findings]
-            if not trial.has_passed:
-                return
-    except GpuUnreadable as error:
-        trial.findings.append(unreadable(error, FindingSeverity.BROKEN))
-    except RoostError as error:
-        trial.findings.append(_failure(error))
+    for step in ("loading", "reloading"):
+        report(f"{step} {trial.model}")
+        load = await _try_load(trial.model, runtime, reader, report)
+        trial.loads.append(load)
+        if reader is not None and not load.gpus:
+            fix = "free GPU memory, and check its `n_gpu_layers` and ROOST_WORKER_GPU_SHARE"
+            trial.findings.append(broken(f"{trial.model} was loaded on the CPU", fix))
+        trial.findings += [each for each in check_load(trial.model, load) if each not in trial.findings]
+        if not trial.has_passed:
+            return
+
+
+async def _load_from_spare(trial: GpuTrial, running: RunningWorker, reader: GpuReader | None, report: ReportProgress) -> None:
+    """Compare a start from a ready spare with the last plain one, whose files and compiled kernels were cached too."""
+    model, plain = trial.model, trial.loads[-1]
+    report("preparing a spare vLLM process")
+    if running.spare_keeper is not None and (why := await running.spare_keeper.prepare(model)):
+        trial.findings.append(
+            warning(f"{model} gets no spare: {why}", "it starts plainly, which only takes longer; see docs/guides/vllm.md")
+        )
+        return
+    report(f"loading {model} from the spare")
+    trial.loads.append(load := await _try_load(model, running.runtime, reader, report))
+    if not load.is_from_spare:
+        trial.findings.append(warning(f"{model} failed to start from a spare, and was started plainly", NO_SPARE_FIX))
+        return
+    report(f"  {load.load_s:.1f} s against {plain.load_s:.1f} s, with {'the same' if load.text == plain.text else 'another'} text")
+    trial.findings += [each for each in (*check_load(model, load), *check_spare(model, plain, load)) if each not in trial.findings]
 
 
 async def _try_load(model: str, runtime: Runtime, reader: GpuReader | None, report: ReportProgress) -> TrialLoad:
@@ -149,9 +172,11 @@ async def _try_load(model: str, runtime: Runtime, reader: GpuReader | None, repo
     load_s = (await runtime.load(model, is_pinned=True)).elapsed_s  # pinned, or `idle_unload_s` could end it early
     request = GenerationRequest(model, PROMPT, max_tokens=min(MAX_TOKENS, runtime.core.catalogue.get(model).max_tokens or MAX_TOKENS))
     async with aclosing(runtime.generate(request)) as events:
-        tokens = sum([isinstance(event, NumberedToken) async for event in events])
-    report(f"  loaded in {load_s:.1f} s, generated {tokens} tokens")
-    load, residency = TrialLoad(load_s, tokens), runtime.core.cache.get(model)
+        tokens = [event.text async for event in events if isinstance(event, NumberedToken)]
+    report(f"  loaded in {load_s:.1f} s, generated {len(tokens)} tokens")
+    residency = runtime.core.cache.get(model)
+    server: object = residency and runtime.host.model_of(residency)
+    load = TrialLoad(load_s, len(tokens), text="".join(tokens), is_from_spare=isinstance(server, MayUseSpare) and bool(server.spare_use))
     if reader is None or residency is None or residency.footprint is None or not (cards := residency.footprint.cards):
         runtime.unpin(model)
         await runtime.unload(model, when_free=True)

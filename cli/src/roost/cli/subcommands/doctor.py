@@ -77,7 +77,8 @@ def doctor(
     the database, gossip keys, and the servers' tokens and tenants files. Lists this machine's GPUs, and warns if llama.cpp cannot use them.
 
     --gpu needs no cluster. It loads a model twice, compares the GPU memory that Roost counts with what the driver measures, and checks that
-    unloading frees it. The default model is a 270 MB download. Exits with 1 if there is no GPU.
+    unloading frees it. For a vLLM model it also compares a plain start with one from a spare process. The default model is a 270 MB
+    download. Exits with 1 if there is no GPU.
 
     --prometheus checks that all workers are scraped, that versions match, and which alerts fire. --grafana checks that the dashboards' data
     source has the workers' metrics. If Grafana needs a login, set GRAFANA_SERVICE_ACCOUNT_TOKEN.

@@ -114,6 +114,7 @@ class ModelTiming:
     wake_time_s: float = 0.0  # from asleep to ready
     unload_time_s: float = 0.0  # from its eviction until its memory is free, which includes going to sleep
     kv_token_bytes: int = 0  # a saved conversation's size per token; 0 if the worker does not save this model's conversations
+    keeps_kv_in_ram: bool = False  # the model's conversations outlive an unload in the worker's RAM, from where no peer can copy them
 
     def __post_init__(self) -> None:
         if (

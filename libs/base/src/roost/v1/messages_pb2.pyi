@@ -827,6 +827,7 @@ class ModelTiming(_message.Message):
     WAKE_TIME_S_FIELD_NUMBER: _builtins.int
     UNLOAD_TIME_S_FIELD_NUMBER: _builtins.int
     KV_TOKEN_BYTES_FIELD_NUMBER: _builtins.int
+    KEEPS_KV_IN_RAM_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     """Catalogue name, 1-128 characters."""
     service_time_s: _builtins.float
@@ -845,6 +846,8 @@ class ModelTiming(_message.Message):
     """Smoothed seconds from an eviction until the memory is free, including going to sleep. 0: never measured."""
     kv_token_bytes: _builtins.int
     """Bytes per token of a saved conversation (KV cache), at most 2^32 - 1. 0: the worker does not save this model's conversations."""
+    keeps_kv_in_ram: _builtins.bool
+    """The model's conversations outlive an unload in this worker's RAM, as with LMCache. Other workers cannot copy them."""
     def __init__(
         self,
         *,
@@ -856,10 +859,11 @@ class ModelTiming(_message.Message):
         wake_time_s: _builtins.float = ...,
         unload_time_s: _builtins.float = ...,
         kv_token_bytes: _builtins.int = ...,
+        keeps_kv_in_ram: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["kv_token_bytes", b"kv_token_bytes", "load_time_s", b"load_time_s", "name", b"name", "prompt_token_s", b"prompt_token_s", "service_samples", b"service_samples", "service_time_s", b"service_time_s", "unload_time_s", b"unload_time_s", "wake_time_s", b"wake_time_s"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["keeps_kv_in_ram", b"keeps_kv_in_ram", "kv_token_bytes", b"kv_token_bytes", "load_time_s", b"load_time_s", "name", b"name", "prompt_token_s", b"prompt_token_s", "service_samples", b"service_samples", "service_time_s", b"service_time_s", "unload_time_s", b"unload_time_s", "wake_time_s", b"wake_time_s"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

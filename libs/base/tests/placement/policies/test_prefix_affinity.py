@@ -138,6 +138,22 @@ def test_a_conversation_is_copied_if_that_beats_its_prefill(change: dict[str, An
     assert decision_from_wire(decision_to_wire(decision, scheduler_pb2.PLANE_UNSPECIFIED)) == decision
 
 
+@pytest.mark.parametrize("shared", [False, True])
+def test_a_conversation_in_a_workers_ram_draws_the_load_there_but_is_never_copied(shared: bool) -> None:  # noqa: FBT001
+    cluster = Cluster(12, shared=shared)
+    for state in list(cluster.states.values()):
+        cluster.change(state.node_id, 0.0, timings={MODEL: replace(state.timings[MODEL], keeps_kv_in_ram=True)})
+    first = cluster.schedule().worker_id
+    for node_id in list(cluster.states):
+        cluster.change(node_id, 2.0, models={}, memory_used_bytes=0)
+    decision = cluster.schedule(now=3.0)
+    assert (decision.worker_id, decision.cache_peer) == (first, "")
+    assert str(len(CHAT) * BLOCK_TOKENS) in decision.reason
+    cluster.change(first, 4.0, is_draining=True)
+    decision = cluster.schedule(now=5.0)
+    assert (decision.worker_id != first, decision.cache_peer) == (True, "")
+
+
 def test_a_restarted_workers_conversations_are_expected_on_its_heir() -> None:
     cluster = Cluster(8)
     saving(cluster, SMALL_KV)

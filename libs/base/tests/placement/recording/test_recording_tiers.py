@@ -22,7 +22,12 @@ STORED = {
 }
 STATE = WorkerState(
     "w",
-    timings={"asleep": ModelTiming(wake_time_s=0.5), "disk": ModelTiming(unload_time_s=0.25), "saving": ModelTiming(kv_token_bytes=4096)},
+    timings={
+        "asleep": ModelTiming(wake_time_s=0.5),
+        "disk": ModelTiming(unload_time_s=0.25),
+        "saving": ModelTiming(kv_token_bytes=4096),
+        "keeping": ModelTiming(keeps_kv_in_ram=True),
+    },
     pools=(MemoryPool("host", 100, 8), MemoryPool("gpu0", 100, 2)),
     stored=STORED,
     fetch_rates=FetchRates(3e6, 4e8),

@@ -14,7 +14,7 @@ STATE = WorkerState(
     "w",
     epoch=1,
     sequence=1,
-    timings={"asleep": ModelTiming(load_time_s=9.0, wake_time_s=0.5, unload_time_s=0.25, kv_token_bytes=4096)},
+    timings={"asleep": ModelTiming(load_time_s=9.0, wake_time_s=0.5, unload_time_s=0.25, kv_token_bytes=4096, keeps_kv_in_ram=True)},
     catalogue=(CatalogueModel("adapter", "e", 0, base="asleep"), CatalogueModel("disk", "e", 5, download_bytes=7)),
     pools=(MemoryPool("host", 100, 8), MemoryPool("gpu0", 100, 2)),
     stored={

@@ -38,6 +38,7 @@ from roost.worker.control.peers import CoordinatorStream, SidecarAddresses, Side
 from roost.worker.control.pins import keep_pinned
 from roost.worker.control.report_link import LinkTiming, ReportLink, ReportPeer, ReportSource
 from roost.worker.control.reporter import Clocks, Reporter
+from roost.worker.control.spare_keeper import SpareKeeper
 from roost.worker.conversations.store import ConversationStore
 from roost.worker.conversations.transfer import ConversationTransfer
 from roost.worker.core.reporting.report_schedule import MIN_GAP_S, ReconnectBackoff, ReportSchedule
@@ -82,6 +83,7 @@ class RunningWorker:
     reporter: Reporter
     links: Links
     reload: CatalogueReload
+    spare_keeper: SpareKeeper | None = None
 
 
 @asynccontextmanager
@@ -178,7 +180,17 @@ async def _worker(
                 tasks.create_task(_unload_idle(runtime, store), name="idle models"),
                 tasks.create_task(service_metrics.measure_event_loop_lag(), name="event-loop lag"),
             ]
-            yield RunningWorker(runtime.core.node_id, server.port, metrics_server.port, reporter.address, runtime, reporter, links, reload)
+            yield RunningWorker(
+                runtime.core.node_id,
+                server.port,
+                metrics_server.port,
+                reporter.address,
+                runtime,
+                reporter,
+                links,
+                reload,
+                models.spare_keeper,
+            )
             await _shut_down(server, runtime, kv_transfer, conversations, link_tasks, settings.drain_timeout_s)
             for task in background:
                 task.cancel()

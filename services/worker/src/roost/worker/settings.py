@@ -14,13 +14,14 @@ from pydantic_settings import NoDecode, SettingsConfigDict
 
 from roost.cluster.errors import InvalidField
 from roost.cluster.names import MAX_WORKER_NAME, check_worker_name
-from roost.cluster.sizes import MAX_SIZE_BYTES, parse_size
+from roost.cluster.sizes import MAX_SIZE_BYTES, format_size, parse_size
 from roost.service.codec.workers import check_address
 from roost.service.process.addresses import join, plain_host, reachable_host
 from roost.service.process.memory_limit import model_memory_bytes
 from roost.service.settings import ServiceSettings
 from roost.service.tls import TlsFiles
 from roost.worker.core.concurrency import CPU_SLOTS, MAX_SLOTS
+from roost.worker.engines.command.vllm.cache_server import MIN_LMCACHE_BYTES
 from roost.worker.engines.openai.declaration import is_base_url
 from roost.worker.model_files.fetch_job import STALL_S
 from roost.worker.model_files.store.packages import BUILT_IN_PACKAGE, AllowedPackages
@@ -135,6 +136,17 @@ class WorkerSettings(ServiceSettings):
         description="disk space beside --models-dir for the KV caches of conversations that lose their slot or model, in bytes or like "
         '"20GB"; least recently used ones are dropped; 0 saves none',
     )
+    vllm_spare: bool = Field(
+        default=True,
+        description="start vLLM models from a process that has already imported vLLM, and keep one ready while they swap and RAM is free",
+    )
+    lmcache_memory: int = Field(
+        0,
+        ge=0,
+        le=MAX_SIZE_BYTES,
+        description='RAM, out of the budget, for an LMCache server that keeps the conversations of vLLM models across swaps, like "8GB"; '
+        "needs lmcache in vLLM's environment; 0 for none",
+    )
     aging_s: float = Field(
         10.0,
         gt=0,
@@ -210,7 +222,9 @@ class WorkerSettings(ServiceSettings):
         description="seconds that accepted requests get to finish on shutdown",
     )
 
-    @field_validator("memory", "host_memory", "request_memory", "state_memory", "conversation_disk", "disk_budget", mode="before")
+    @field_validator(
+        "memory", "host_memory", "request_memory", "state_memory", "conversation_disk", "lmcache_memory", "disk_budget", mode="before"
+    )
     @classmethod
     def _parse_memory(cls, raw: object, info: ValidationInfo) -> object:
         return parse_size(raw, info.field_name or "") if isinstance(raw, str) else raw
@@ -242,7 +256,16 @@ class WorkerSettings(ServiceSettings):
     @property
     def memory_budget_bytes(self) -> int:
         """The bytes of host RAM that loaded models may use on a worker without GPUs."""
-        return min(filter(None, (self.memory, self.host_memory)), default=0) or model_memory_bytes()
+        return (min(filter(None, (self.memory, self.host_memory)), default=0) or model_memory_bytes()) - self.lmcache_memory
+
+    @model_validator(mode="after")
+    def _check_lmcache_memory(self) -> Self:
+        if 0 < self.lmcache_memory < MIN_LMCACHE_BYTES:
+            raise InvalidField("lmcache_memory", f"must be 0 or at least {format_size(MIN_LMCACHE_BYTES)}, most of which the server takes")
+        if self.lmcache_memory and (left_bytes := self.memory_budget_bytes) <= 0:
+            budget = format_size(left_bytes + self.lmcache_memory)
+            raise InvalidField("lmcache_memory", f"leaves nothing of the RAM budget of {budget} for models; lower it, or raise --memory")
+        return self
 
     @field_validator("advertise")
     @classmethod

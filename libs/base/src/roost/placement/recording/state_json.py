@@ -264,7 +264,9 @@ def failing_from_json(row: object) -> ModelFailure:
 def _timings(rows: Json) -> Mapping[str, ModelTiming]:
     timings = {}
     for row in cast("Rows", rows):
-        name, service_s, load_s, prompt_token_s, samples, wake_s, unload_s, kv_bytes = columns(row, "", 0.0, 0.0, 0.0, 0, 0.0, 0.0, 0)
+        name, service_s, load_s, prompt_token_s, samples, wake_s, unload_s, kv_bytes, is_in_ram = columns(
+            row, "", 0.0, 0.0, 0.0, 0, 0.0, 0.0, 0, False
+        )
         timings[name] = ModelTiming(
             service_time_s=service_s,
             load_time_s=load_s,
@@ -273,6 +275,7 @@ def _timings(rows: Json) -> Mapping[str, ModelTiming]:
             wake_time_s=wake_s,
             unload_time_s=unload_s,
             kv_token_bytes=kv_bytes,
+            keeps_kv_in_ram=is_in_ram,
         )
     return timings
 
@@ -280,6 +283,8 @@ def _timings(rows: Json) -> Mapping[str, ModelTiming]:
 def _timing_to_json(timing: ModelTiming) -> tuple[float, ...]:
     """Encode one model's measured load and request times as a JSON array, dropping trailing zeros but keeping at least 2 columns."""
     measured = (timing.service_time_s, timing.load_time_s, timing.prompt_token_s, timing.service_samples)
+    if timing.keeps_kv_in_ram:
+        return (*measured, timing.wake_time_s, timing.unload_time_s, timing.kv_token_bytes, True)
     if timing.kv_token_bytes:
         return (*measured, timing.wake_time_s, timing.unload_time_s, timing.kv_token_bytes)
     if timing.wake_time_s or timing.unload_time_s:

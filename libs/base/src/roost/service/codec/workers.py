@@ -340,6 +340,7 @@ def _timing_from_wire(wire: state_pb2.ModelTiming) -> ModelTiming:
         wire.wake_time_s,
         wire.unload_time_s,
         wire.kv_token_bytes,
+        wire.keeps_kv_in_ram,
     )
 
 
@@ -355,6 +356,8 @@ def timing_to_wire(name: str, timing: ModelTiming) -> state_pb2.ModelTiming:
         wire.wake_time_s, wire.unload_time_s = timing.wake_time_s, timing.unload_time_s
     if timing.kv_token_bytes:
         wire.kv_token_bytes = timing.kv_token_bytes
+    if timing.keeps_kv_in_ram:
+        wire.keeps_kv_in_ram = True
     return wire
 
 

@@ -75,6 +75,7 @@ def _to_wire(record: Record) -> Message:  # noqa: C901, PLR0911  # one for each 
                 wake_time_s=record.wake_time_s,
                 unload_time_s=record.unload_time_s,
                 kv_token_bytes=record.kv_token_bytes,
+                keeps_kv_in_ram=record.keeps_kv_in_ram,
             )
         case DemandRecord(rate_per_s):
             return gossip_pb2.AskedRecord(rate_per_s=rate_per_s)
@@ -162,6 +163,7 @@ def _timing(data: bytes, _name: str) -> ModelTiming:
         timing.wake_time_s,
         timing.unload_time_s,
         timing.kv_token_bytes,
+        timing.keeps_kv_in_ram,
     )
 
 

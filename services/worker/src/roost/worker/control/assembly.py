@@ -9,7 +9,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 
 from roost.cluster.catalogue import LiveCatalogue, ModelSpec
-from roost.cluster.model_spec import OPENAI, engine_kind
+from roost.cluster.model_spec import COMMAND, OPENAI, engine_kind
 from roost.service.process.cpu_limit import model_threads
 from roost.service.telemetry.logs import get_logger
 from roost.v1.records_pb2 import ModelEvent
@@ -20,14 +20,17 @@ from roost.worker.control.cluster_models import ClusterEntries, ClusterModels
 from roost.worker.control.gpu_sharing import GpuSharing
 from roost.worker.control.load_times import SavedLoadTimes
 from roost.worker.control.model_sizes import ModelSizes
+from roost.worker.control.read_ahead import ReadAhead
 from roost.worker.control.reconciler import Reconciler
 from roost.worker.control.server_ownership import ServerOwnership
 from roost.worker.control.server_sync import ServerSync
+from roost.worker.control.spare_keeper import SpareKeeper
 from roost.worker.conversations.matching import Conversation
 from roost.worker.conversations.store import ConversationStore
 from roost.worker.conversations.transfer import ConversationTransfer
 from roost.worker.core.worker_core import Capacity, WorkerCore
 from roost.worker.driver import EffectDriver
+from roost.worker.engines.command.engine import CommandEngine
 from roost.worker.engines.context import EngineContext, MemoryUse
 from roost.worker.engines.interface import Engine, ExternalEngine
 from roost.worker.engines.logs import ModelLogs
@@ -78,7 +81,13 @@ def machine_of(settings: WorkerSettings, gpus: FoundGpus, monitor: GpuMonitor | 
     if monitor is None:
         return Machine(host_bytes, host_bytes, None, gpus.has_unified_memory, hides_gpus)
     space = GpuSpace.of(monitor.reader.cards, runs_builtin=gpus.is_builtin_on_gpu).with_pools(monitor.pools)
-    return Machine(settings.memory or monitor.max_bytes, host_bytes, space, gpus.has_unified_memory, hides_gpus)
+    return Machine(
+        settings.memory - settings.lmcache_memory if settings.memory else monitor.max_bytes,
+        host_bytes,
+        space,
+        gpus.has_unified_memory,
+        hides_gpus,
+    )
 
 
 class WorkerModels:
@@ -133,6 +142,8 @@ class WorkerModels:
         pins = SavedPins(pins_file(cluster.folder, settings.node_id) if has_own_folder else None)
         runtime = self.runtime = Runtime(driver, host, preparation, metrics, clock=clock, pins=pins)
         self._gpu_sharing = None if gpus is None else GpuSharing(driver, runtime, plans, gpus, clock)
+        self._read_ahead, command = ReadAhead(driver, self._fetcher.weight_files), self.engines.get(COMMAND)
+        self.spare_keeper = SpareKeeper(driver, plans, host, command.starter) if isinstance(command, CommandEngine) else None
 
         self._sync = ServerSync(servers, plans, driver, runtime, on_memory=self._measured, find_peer_owner=self.ownership.find_owner)
         self._adoption = Adoption(settings.adopt.split(",") if settings.adopt else (), os.environ, cluster.file.adopt)
@@ -158,7 +169,10 @@ class WorkerModels:
             "overwritten files": self.runtime.host.watch_files(),
             "load times": self._load_times.run(),
             "cluster models": self._cluster_models.run(),
+            "read-ahead": self._read_ahead.run(),
         }
+        if self.spare_keeper is not None:
+            loops["vLLM spare"] = self.spare_keeper.run()
         if self._gpu_sharing is not None:
             loops["gpu sharing"] = self._gpu_sharing.run()
         started = [tasks.create_task(loop, name=name) for name, loop in loops.items()]
@@ -180,6 +194,11 @@ class WorkerModels:
             on_download=lambda spec, seconds: self.runtime.host.discount_download(spec.name, seconds),
             allowed_bytes=lambda spec: (self._plans.running.get(spec.name) or self._plans[spec.name]).allowed_bytes,
             weights_bytes=lambda spec: self._load_times.weights_bytes(spec),  # noqa: PLW0108 - it is built from the engines
+            weight_files=lambda spec: self._fetcher.weight_files(spec),  # noqa: PLW0108 - likewise
+            uses_spare=settings.vllm_spare,
+            lmcache_bytes=settings.lmcache_memory,
+            trial_timeout_s=lambda spec: self._driver.core.expected.trial_timeout_s(spec.name, settings.load_timeout_s),
+            on_cache_kept=lambda spec, is_kept: self._driver.core.times.record_kv_in_ram(spec.name, is_kept=is_kept),
         )
 
     def _peer_copier(self, settings: WorkerSettings, cluster: ClusterEntries) -> PeerCopier | None:

@@ -94,7 +94,7 @@ class SavedLoadTimes:
         key = self._keys.get(spec.name)
         if self._loading.pop(spec.name, None) != key:  # the model changed during its load
             self._times.set_load_s(spec.name, 0.0)
-        elif key is not None and spec.memory_bytes and (load_s := self._times.measured_load_s(spec.name)):  # a remote model has no load
+        elif key is not None and spec.memory_bytes and (load_s := self._times.plain_load_s(spec.name)):  # a remote model has no load
             self._unsaved[key] = load_s
             self._has_unsaved.set()
 

@@ -3,11 +3,16 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from typing import Final
 
 from roost.cluster.catalogue import Catalogue, ModelSpec
 from roost.cluster.models.tiers import WAKE_BYTES_PER_S
 from roost.worker.core.cache.residency import Residency
 from roost.worker.core.timings import MeasuredTimes
+
+TRIAL_LOADS: Final = 5
+MIN_TRIAL_S: Final = 600.0  # a start that must compile again takes minutes, however short the others were
+TRIAL_SHARE: Final = 0.5
 
 
 class TimeEstimates:
@@ -24,6 +29,11 @@ class TimeEstimates:
     def load_s(self, name: str) -> float:
         """Return the expected seconds to load the model. Raises UnknownModel."""
         return self._times.measured_load_s(name) or self._unmeasured_load_s(self._catalogue.get(name))
+
+    def trial_timeout_s(self, name: str, load_timeout_s: float) -> float:
+        """Return after how long a start counts as hung, if there is a safer way to try. It ends well before the load times out."""
+        usual_s = self._times.plain_load_s(name) or self.load_s(name)
+        return min(TRIAL_SHARE * load_timeout_s, max(MIN_TRIAL_S, TRIAL_LOADS * usual_s))
 
     def start_s(self, residency: Residency) -> float:
         """Return the expected total seconds to make this model ready: its wake-up time if it was asleep, otherwise its load time."""

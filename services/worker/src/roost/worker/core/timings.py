@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 from collections import OrderedDict
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from dataclasses import replace
+from typing import NamedTuple
 
 from roost.cluster.tracking.change_log import ChangeLog
 from roost.cluster.tracking.table_versions import SMALL, edited
@@ -21,6 +22,13 @@ UNMEASURED_SERVICE_S = 1.0  # a short completion from a small model on one core
 CACHE_HIT_DECAY = 0.98  # the share of the estimated prefill time that a probable cache hit counts as
 
 
+class SpareUse(NamedTuple):
+    """The seconds that a spare process took for its imports, and those of them that had passed before the load began."""
+
+    import_s: float
+    ahead_s: float
+
+
 class MeasuredTimes:
     """Keeps moving averages of model load time, prefill time and request duration, for the 256 most recently measured models."""
 
@@ -28,6 +36,9 @@ class MeasuredTimes:
         self.log = ChangeLog()
         self._timings: dict[str, ModelTiming] = {}
         self._recent: OrderedDict[str, int] = OrderedDict()  # model -> number of samples in its mean, in LRU order
+        self.priced_with_spare: frozenset[str] = frozenset()  # the models for which a spare is ready
+        self._plain_load_s: dict[str, float] = {}
+        self._spare_load_s: dict[str, float] = {}
         self._snapshot: Mapping[str, ModelTiming] = {}
         self._snapshot_version = 0
 
@@ -65,19 +76,45 @@ class MeasuredTimes:
                 known.wake_time_s,
                 known.unload_time_s,
                 known.kv_token_bytes,
+                known.keeps_kv_in_ram,
             ),
         )
 
-    def loaded(self, name: str, load_time_s: float) -> None:
-        """Record the duration of a model load."""
-        known = self._timings.get(name, UNMEASURED)
-        self._store(name, replace(known, load_time_s=_smooth(known.load_time_s, load_time_s)))
+    def loaded(self, name: str, load_time_s: float, spare: SpareUse | None = None) -> None:
+        """Record the duration of a model load. One that used a spare shows both load times: with all imports, and without."""
+        if spare is None:
+            self._spare_load_s.pop(name, None)
+        else:
+            load_time_s += spare.ahead_s
+            self._spare_load_s[name] = _smooth(self._spare_load_s.get(name, 0.0), load_time_s - spare.import_s)
+        self._plain_load_s[name] = _smooth(self.plain_load_s(name), load_time_s)
+        self._store(name, self._with_load_s(name))
 
     def set_load_s(self, name: str, load_time_s: float) -> None:
         """Replace the model's smoothed load time with one from an earlier run, or with 0.0 to drop it."""
-        known = self._timings.get(name, UNMEASURED)
-        if load_time_s != known.load_time_s:
-            self._store(name, replace(known, load_time_s=load_time_s))
+        self._spare_load_s.pop(name, None)
+        if load_time_s or name in self._plain_load_s:
+            self._plain_load_s[name] = load_time_s
+            self._update_load_s(name)
+
+    @property
+    def timed_with_spare(self) -> Collection[str]:
+        """The models whose load time from a spare is known."""
+        return self._spare_load_s.keys()
+
+    def price_with_spare(self, names: frozenset[str]) -> None:
+        """Set the models for which a spare is ready."""
+        changed, self.priced_with_spare = names ^ self.priced_with_spare, names
+        for name in sorted(changed):
+            self._update_load_s(name)
+
+    def _with_load_s(self, name: str) -> ModelTiming:
+        spare_s = self._spare_load_s.get(name, 0.0) if name in self.priced_with_spare else 0.0
+        return replace(self._timings.get(name, UNMEASURED), load_time_s=spare_s or self.plain_load_s(name))
+
+    def _update_load_s(self, name: str) -> None:
+        if (timing := self._with_load_s(name)) != self._timings.get(name, UNMEASURED):
+            self._store(name, timing)
 
     def woke(self, name: str, wake_time_s: float) -> None:
         """Record how long a sleeping model took to become ready."""
@@ -111,8 +148,18 @@ class MeasuredTimes:
         if token_bytes != known.kv_token_bytes:
             self._store(name, replace(known, kv_token_bytes=token_bytes))
 
+    def record_kv_in_ram(self, name: str, *, is_kept: bool) -> None:
+        """Record whether the KV caches of the model's conversations stay in this worker's RAM after an unload."""
+        known = self._timings.get(name, UNMEASURED)
+        if is_kept != known.keeps_kv_in_ram:
+            self._store(name, replace(known, keeps_kv_in_ram=is_kept))
+
+    def plain_load_s(self, name: str) -> float:
+        """Return the model's smoothed load time without a ready spare, or 0.0 before its first load."""
+        return self._plain_load_s.get(name, 0.0)
+
     def measured_load_s(self, name: str) -> float:
-        """Return the model's smoothed load time, or 0.0 before its first load."""
+        """Return the model's smoothed load time, from a spare if one is ready, or 0.0 before its first load."""
         known = self._timings.get(name)
         return 0.0 if known is None else known.load_time_s
 
@@ -136,6 +183,8 @@ class MeasuredTimes:
         if len(self._timings) > MAX_TIMED_MODELS:
             oldest, _ = self._recent.popitem(last=False)
             del self._timings[oldest]
+            self._plain_load_s.pop(oldest, None)
+            self._spare_load_s.pop(oldest, None)
             self.log.changed(oldest)
 
 

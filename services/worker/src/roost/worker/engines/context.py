@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+import math
 import os
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Final, Protocol
@@ -60,9 +61,13 @@ class EngineContext:
     - `environment`: the worker's environment variables, with API keys.
     - `logs`: takes the output of child processes, for `roost logs`.
     - `on_context`, `on_memory`: report a model's context length and memory use, once its server shows them.
-    - `on_download`: reports seconds that a starting server spent downloading, which are not part of its load time.
+    - `on_download`: reports seconds that are not part of a starting server's load time, such as those of a download.
     - `allowed_bytes`: returns the RAM that a model's server may take: its configured `size`, or else the worker's budget.
     - `weights_bytes`: returns the size of a model's weights on disk, else its configured `size`, else 0.
+    - `weight_files`: returns a model's weight files, if they are known. It blocks, and may be called from a thread.
+    - `uses_spare`, `lmcache_bytes`: whether vLLM starts from a spare process, and the RAM for an LMCache server (0: none).
+    - `trial_timeout_s`: returns how long a start with a spare or LMCache may take, before the worker tries one without.
+    - `on_cache_kept`: reports whether the KV caches of a model's conversations stay in RAM after its unload.
     """
 
     files: FileSource
@@ -79,3 +84,8 @@ class EngineContext:
     allowed_bytes: Callable[[ModelSpec], int] = lambda spec: spec.size_bytes
     on_download: Callable[[ModelSpec, float], None] = lambda _spec, _seconds: None
     weights_bytes: Callable[[ModelSpec], int] = lambda spec: spec.size_bytes
+    weight_files: Callable[[ModelSpec], Sequence[Path]] = lambda _spec: ()
+    uses_spare: bool = False
+    lmcache_bytes: int = 0
+    trial_timeout_s: Callable[[ModelSpec], float] = lambda _spec: math.inf
+    on_cache_kept: Callable[[ModelSpec, bool], None] = lambda _spec, _is_kept: None

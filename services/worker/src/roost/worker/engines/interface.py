@@ -17,6 +17,7 @@ from roost.cluster.embedding import Embedding, Input
 from roost.relay.messages import HttpChunk
 from roost.relay.prompt_reuse import PromptReuse
 from roost.worker.byte_chunks import ByteChunks
+from roost.worker.core.timings import SpareUse
 from roost.worker.engines.upstream.request_body import UpstreamBody
 from roost.worker.engines.upstream.slots import NO_ORIGIN, RequestOrigin
 
@@ -308,6 +309,15 @@ class Adoptable(Protocol):
     @property
     def was_resident(self) -> bool:
         """Whether the server already had the model in memory. If so, the time that loading took is not a valid load time sample."""
+
+
+@runtime_checkable
+class MayUseSpare(Protocol):
+    """A loaded model whose server may have been a spare process."""
+
+    @property
+    def spare_use(self) -> SpareUse | None:
+        """What the spare has done for the load, or None without one."""
 
 
 @runtime_checkable

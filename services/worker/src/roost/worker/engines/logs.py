@@ -15,6 +15,7 @@ ERROR_LINES: Final = 8
 ERROR_LINE_CHARACTERS: Final = 200
 
 _LINE_END: Final = re.compile(rb"\r\n|[\r\n]")  # a progress bar ends its updates with \r
+_LEAK_REPORT: Final = re.compile(r"nanobind: | - leaked | - \.\.\. skipped|See https://nanobind")  # Triton prints it last, after the cause
 _TERMINAL_CODE: Final = re.compile(r"\x1b\[[0-?]*[ -/]*[@-~]|[\x00-\x08\x0b-\x1f\x7f-\x9f]")
 
 
@@ -59,7 +60,7 @@ class ModelLog:
 
     def with_last_lines(self, why: str) -> str:
         """Append the current process's last lines, if it wrote any, to the error message `why`."""
-        lines = [line[:ERROR_LINE_CHARACTERS] for line in self.of_last_run()[-ERROR_LINES:]]
+        lines = [line[:ERROR_LINE_CHARACTERS] for line in self.of_last_run() if not _LEAK_REPORT.match(line)][-ERROR_LINES:]
         return "\n  ".join((f"{why}; its last output:", *lines)) if lines else why
 
 

@@ -8,6 +8,7 @@ import time
 from collections.abc import Mapping
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
+from pathlib import Path
 from typing import Final
 
 from roost.cluster.catalogue import ModelSpec
@@ -25,6 +26,7 @@ from roost.worker.model_files.peers.file_server import FileServer
 from roost.worker.model_files.store.inventory import FileLease
 from roost.worker.model_files.store.model_store import ModelStore
 from roost.worker.model_files.store.paths import is_built
+from roost.worker.plans.file_facts import weight_files_of
 from roost.worker.plans.model_plans import ModelPlans
 
 MAX_RUNNING: Final = 4  # further fetches wait
@@ -114,6 +116,12 @@ class Fetcher:
     def cached_bytes(self, spec: ModelSpec) -> int:
         """Return the size of a model's weights in its server's Hugging Face cache, or 0 if they are not there. Blocks."""
         return self._hub_cache.size_on_disk(spec) or 0
+
+    def weight_files(self, spec: ModelSpec) -> list[Path]:
+        """Return the files that a model's server reads its weights from, as far as they are known. Blocks."""
+        with suppress(RoostError):  # the model that it is quantized from has just been removed
+            return self._hub_cache.files_on_disk(spec) or list(weight_files_of(spec, self._store))
+        return []
 
     async def run(self) -> None:
         """Periodically trim model files to the disk budget and rescan them. Cancelling stops all downloads but keeps partial files."""

@@ -74,12 +74,11 @@ class GpuLoads:
 
         Raises ModelLoadFailed, or WrongMemoryEstimate if the memory reserved for the model must be corrected first.
         """
-        spec, reader, held = plan.spec, self._monitor.reader, residency.footprint or NO_FILE_YET
+        spec, held = plan.spec, residency.footprint or NO_FILE_YET
         cards, wanted = held.cards, spec.footprint or NO_FILE_YET
         if wanted.gpus != len(cards) or (any(map(gt, wanted.gpu_sizes, held.gpu_sizes)) and not residency.is_retry):  # a new plan
             raise WrongMemoryEstimate(self._plans[spec.name].holding, is_retry=residency.is_retry)
-        setup = setup_on(cards, replace(spec.gpu_setup or GpuSetup(), is_retry=residency.is_retry), reader.cards, reader.variable)
-        spec = replace(spec, gpu_setup=setup)
+        spec = self.on_cards(spec, cards, is_retry=residency.is_retry)
         if not cards:
             if spec.footprint not in (None, NO_FILE_YET):
                 log.warning("model_on_cpu", model=spec.name, why="no GPU has enough free memory for one of its layers")
@@ -91,8 +90,13 @@ class GpuLoads:
             self._plans.replan(spec.name)
             raise WrongMemoryEstimate(self._plans[spec.name].holding, is_retry=False)
         free_bytes = min(self._monitor.free_bytes(cards)) - self._space.context_bytes
-        setup = with_share(spec, setup, free_bytes, is_whole=plan.takes_whole_gpus)
+        setup = with_share(spec, spec.gpu_setup or GpuSetup(), free_bytes, is_whole=plan.takes_whole_gpus)
         return await self._load_on(residency, replace(spec, gpu_setup=setup), cards, load)
+
+    def on_cards(self, spec: ModelSpec, cards: tuple[int, ...], *, is_retry: bool = False) -> ModelSpec:
+        """Return `spec` limited to the GPUs with these indexes."""
+        planned, reader = replace(spec.gpu_setup or GpuSetup(), is_retry=is_retry), self._monitor.reader
+        return replace(spec, gpu_setup=setup_on(cards, planned, reader.cards, reader.variable))
 
     async def _load_on(
         self, residency: Residency, spec: ModelSpec, cards: tuple[int, ...], load: Callable[[ModelSpec], Awaitable[LoadedModel]]

@@ -19,7 +19,7 @@ from roost.worker.core.effects import Close, Effect, StartLoad
 from roost.worker.core.jobs import Job
 from roost.worker.driver import EffectDriver
 from roost.worker.engines import boundary
-from roost.worker.engines.interface import Adoptable, Engine, LoadedModel, Sleepable, UnloadFailed
+from roost.worker.engines.interface import Adoptable, Engine, LoadedModel, MayUseSpare, Sleepable, UnloadFailed
 from roost.worker.engines.logs import ModelLogs
 from roost.worker.gpu.devices import WITHOUT_GPUS
 from roost.worker.gpu.shares import on_unified_memory
@@ -194,7 +194,7 @@ class ModelHost:
         self._hosted[residency.key].request_close()
 
     def discount_download(self, name: str, seconds: float) -> None:
-        """Take time that a starting server spent downloading out of its load time, and add it to the load's timeout."""
+        """Take time that a starting server spent on other work, such as a download, out of its load time and timeout."""
         for residency, timeout in self._loading.items():
             if residency.name == name and not timeout.expired():
                 residency.load_started_at += seconds
@@ -259,7 +259,8 @@ class ModelHost:
             if residency.is_retry:  # it had its GPUs to itself
                 self._reserve(residency.name)
             self.history.loaded(residency, model.max_parallel)
-            self._core.lifecycle.loaded(residency, model.max_parallel, self._clock(), is_timed=is_timed, asleep=asleep)
+            spare = model.spare_use if isinstance(model, MayUseSpare) else None
+            self._core.lifecycle.loaded(residency, model.max_parallel, self._clock(), is_timed=is_timed, asleep=asleep, spare=spare)
             if is_timed:
                 self._on_timed(hosted.spec)
             self._driver.dispatch()
@@ -293,19 +294,24 @@ class ModelHost:
                 residency.load_started_at = self._clock()
             yield
 
+    def expected_spec(self, plan: ModelPlan, cards: tuple[int, ...]) -> ModelSpec:
+        """Return the settings that a model's engine would get for a load on these GPUs, apart from its share of their memory."""
+        return self._host_spec(plan) if self.gpus is None else self.gpus.on_cards(plan.spec, cards)
+
+    def _host_spec(self, plan: ModelPlan) -> ModelSpec:
+        if self._plans.machine.hides_gpus:
+            return replace(plan.spec, gpu_setup=WITHOUT_GPUS)
+        return on_unified_memory(plan.spec, plan.allowed_bytes) if self._shares_ram else plan.spec
+
     async def _load(self, residency: Residency, plan: ModelPlan) -> LoadedModel:
         async with self._turn(residency, plan.spec, is_start=True):
             return await self._load_now(residency, plan)
 
     async def _load_now(self, residency: Residency, plan: ModelPlan) -> LoadedModel:
-        started, spec = self._clock(), plan.spec
+        started, spec = self._clock(), self._host_spec(plan)
         engine = self._engines.get(spec.engine)
         if engine is None:
             raise ModelLoadFailed(spec.name, f"this worker has no engine named {spec.engine}")
-        if self._plans.machine.hides_gpus:
-            spec = replace(spec, gpu_setup=WITHOUT_GPUS)
-        elif self._shares_ram:
-            spec = on_unified_memory(spec, plan.allowed_bytes)
         try:
             async with asyncio.timeout(self._load_timeout_s) as self._loading[residency]:
                 load = partial(boundary.load, engine)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from dataclasses import replace
 from functools import cache
@@ -28,11 +28,16 @@ _BLOCK: Final = re.compile(r"blk\.(\d+)\.")
 
 def read_versions(entry: ModelSpec, store: ModelStore) -> Versions:
     """Return the versions of the model's own files, and of the GGUF files that its command names, such as a projector or a draft model."""
-    return {path: version_of(path) for path in _paths_of(entry, store)}
+    return {path: version_of(path) for path in _paths_of(entry, store, store.origins_of(entry))}
 
 
-def _paths_of(entry: ModelSpec, store: ModelStore) -> Iterator[Path]:
-    for path in store.origins_of(entry):
+def weight_files_of(entry: ModelSpec, store: ModelStore) -> Iterator[Path]:
+    """Yield the files that a load reads. For a quantized model, those are its own and not its base model's."""
+    return _paths_of(entry, store, [part for path in store.files_of(entry) for part in shards_of(path)])
+
+
+def _paths_of(entry: ModelSpec, store: ModelStore, own: Iterable[Path]) -> Iterator[Path]:
+    for path in own:
         with suppress(OSError):
             yield from [each for each in path.iterdir() if each.suffix in _WEIGHTS] if path.is_dir() else [path]
     if "draft" in entry.options and (files := store.files_of(entry)):

@@ -2,6 +2,7 @@
 
 | where the cache is        | the request pays for its known tokens |
 | in a slot of the worker   | nothing                               |
+| kept in the worker's RAM  | nothing, also after a model load      |
 | saved on the worker       | a restore, also after a model load    |
 | saved on another worker   | a copy, then a restore                |
 | nowhere                   | their prefill                         |
@@ -36,11 +37,12 @@ CROWD_REQUESTS: Final = 4  # a worker is crowded with this many requests beyond 
 
 
 class CacheLocations:
-    """Where one request's prompt is cached. `in_slot` and `saved` give tokens by worker; a worker that saves is usually in both."""
+    """Where one request's prompt is cached. `in_slot`, `in_ram` and `saved` give tokens by worker, which may be in several."""
 
     def __init__(self, match: PrefixMatch) -> None:
         self.match = match
         self.in_slot: dict[str, int] = {}
+        self.in_ram: dict[str, int] = {}
         self.saved: dict[str, int] = {}
         self.token_s = 0.0  # prefill time per token; 0.0 if no worker has measured it
         self.kv_token_bytes = 0
@@ -50,6 +52,8 @@ class CacheLocations:
         node_id = candidate.node_id
         tokens = self.in_slot.get(node_id, 0)
         best = CachedPrompt(tokens, tokens * self.token_s)
+        if (tokens := self.in_ram.get(node_id, 0)) > best.tokens:
+            best = CachedPrompt(tokens, tokens * self.token_s, is_saved=True)
         restored_s = self.token_s - self.kv_token_bytes / RESTORE_BYTES_PER_S  # saved per token
         copied_s = restored_s - self.kv_token_bytes / candidate.state.fetch_rates.peer_bytes_per_s
         for holder, tokens in self.saved.items():
@@ -99,16 +103,21 @@ class Conversations:
                 found.in_slot[node_id] = tokens
             if timing is not None:
                 found.token_s = found.token_s or timing.prompt_token_s
+                if is_same_run and timing.keeps_kv_in_ram and self._is_worth_saving(tokens, visit):
+                    found.in_ram[node_id] = tokens
             kv_token_bytes = timing.kv_token_bytes if is_same_run and timing is not None else visit.kv_token_bytes
             if not is_same_run:  # its first request may have been sent before the worker had measured anything
                 kv_token_bytes, found.token_s = kv_token_bytes or _kv_token_bytes(best, model), found.token_s or visit.token_s
-            if kv_token_bytes and tokens >= MIN_SAVED_TOKENS and self._costs.now - visit.sent_at < SAVED_FOR_S:
+            if kv_token_bytes and self._is_worth_saving(tokens, visit):
                 keeper = node_id if is_same_run else "" if found.saved else self._heir_of(node_id)
                 if keeper:
                     found.kv_token_bytes = kv_token_bytes
                     found.saved.setdefault(keeper, tokens)
         found.token_s = found.token_s or self._costs.prompt_token_s(best, model)
         return found
+
+    def _is_worth_saving(self, tokens: int, visit: Visit) -> bool:
+        return tokens >= MIN_SAVED_TOKENS and self._costs.now - visit.sent_at < SAVED_FOR_S
 
     def _heir_of(self, node_id: str) -> str:
         """Return the worker to which this one sent its saved conversations, if it shut down gracefully."""
@@ -122,7 +131,7 @@ class Conversations:
         model, first = request.model, best[0]
         is_load = not first.has_or_loads(model)
         least = (_weighted_s(best[1], weight) - found.saved_s(first), first.outstanding)
-        for node_id in {**found.in_slot, **found.saved}:
+        for node_id in {**found.in_slot, **found.in_ram, **found.saved}:
             holder = self._fleet.get(node_id)
             if holder is None or holder is first or node_id in request.excluded:
                 continue

@@ -68,6 +68,20 @@ class MemoryBudget:
             free.claim(each.holding)
         return free.gpus_for(wanted) is not None
 
+    def fits_together(self, models: Iterable[Holding]) -> bool:
+        """Return whether all these models would fit an empty worker at once."""
+        free = self._empty()
+        for each in models:
+            if not free.has_space_for(each):
+                return False
+            free.claim(each)
+        return True
+
+    def gpus_after(self, wanted: Holding, closing: Iterable[Residency], candidates: Sequence[Residency]) -> tuple[int, ...]:
+        """Return the GPUs that a model would get after the evictions that `victims` chooses. Empty for none, or if it cannot fit."""
+        eviction = self._free(closing).eviction_for(wanted, [each.holding for each in candidates])
+        return () if eviction is None else eviction.cards
+
     def gpus_for(self, wanted: Holding) -> tuple[int, ...] | None:
         """Choose GPUs for a model that needs the memory `wanted`. Return their indexes, () for a CPU model, or None if it does not fit."""
         return self._free(()).gpus_for(wanted)

@@ -60,6 +60,11 @@ class Evictor:
                     self._go_to_sleep(victim, effects)
         return draining
 
+    def likely_gpus(self, wanted: Holding, now: float) -> tuple[int, ...]:
+        """Return the GPUs that a load would probably get. A scheduler or a tenant's share may choose other victims."""
+        closing = [each for each in self._table.resident.values() if each.stage is Stage.CLOSING and not each.is_stuck]
+        return self._budget.gpus_after(wanted, closing, sorted(self._victims(now), key=lambda each: not each.is_draining))
+
     def _fair_victims(self, candidates: list[Residency], wanted: Holding, head: Residency, tenant: Tenant, now: float) -> list[Residency]:
         """Return the models in `candidates` that `tenant` may evict without taking other tenants' fair share of memory.
 

@@ -161,6 +161,10 @@ class ModelCache:
             return False
         return self.budget.fits_beside(Holding(size_bytes, footprint), staying, self.waiting)
 
+    def likely_gpus(self, wanted: Holding, now: float) -> tuple[int, ...]:
+        """Return the indexes of the GPUs that a load would probably get."""
+        return self._evictor.likely_gpus(wanted, now)
+
     # --- leases ---
 
     def acquire(

@@ -8,7 +8,7 @@ from roost.worker.core.cache.model_cache import ModelCache
 from roost.worker.core.cache.residency import Cause, Residency, Stage
 from roost.worker.core.dispatcher import JobDispatcher
 from roost.worker.core.reporting.failures import ModelFailures
-from roost.worker.core.timings import MeasuredTimes
+from roost.worker.core.timings import MeasuredTimes, SpareUse
 
 
 class ModelLifecycle:
@@ -22,7 +22,16 @@ class ModelLifecycle:
         self._times = times
         self._failures = failures
 
-    def loaded(self, residency: Residency, max_parallel: int, now: float, *, is_timed: bool = True, asleep: Holding | None = None) -> None:
+    def loaded(
+        self,
+        residency: Residency,
+        max_parallel: int,
+        now: float,
+        *,
+        is_timed: bool = True,
+        asleep: Holding | None = None,
+        spare: SpareUse | None = None,
+    ) -> None:
         """Mark a model as ready for `max_parallel` concurrent requests. Do nothing if its load was cancelled.
 
         `asleep` is the memory that the model would use in sleep mode (weights moved to host RAM), or None if it has no sleep mode.
@@ -34,7 +43,7 @@ class ModelLifecycle:
         if residency.awake is not None:
             self._times.woke(residency.name, now - residency.load_started_at)
         elif is_timed:  # false for a model that its server already had in memory
-            self._times.loaded(residency.name, now - residency.load_started_at)
+            self._times.loaded(residency.name, now - residency.load_started_at, spare)
         self._failures.loaded(residency.name)
         self._dispatcher.apply_cache_effects(self._cache.loaded(residency, max_parallel, now))
         self._dispatcher.count_slots()

@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import asyncio
+import secrets
 from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import dataclass
+from pathlib import Path
 from typing import Final
 
 import httpx
@@ -104,7 +106,8 @@ class AdapterCalls:
                     del self._adapters[file]
             raise ModelLoadFailed(file.name, str(error)) from error
         fields: Mapping[str, object] = {self._endpoints.field: adapter.served_name}
-        adapter.upstream = self._base.with_adapter(file.digest, fields)
+        scope = "" if Path(file.path).is_absolute() else secrets.token_hex()  # the digest of a hub repository omits its content
+        adapter.upstream = self._base.with_adapter(file.digest, fields, scope=scope)
         self._publish()
         return adapter
 

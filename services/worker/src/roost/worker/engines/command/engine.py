@@ -3,18 +3,14 @@
 from __future__ import annotations
 
 import asyncio
-import math
 import secrets
 import shutil
-import sysconfig
-import tempfile
 import time
-from collections.abc import Mapping
+from collections.abc import Sequence
 from contextlib import ExitStack, suppress
 from dataclasses import replace
 from functools import partial
 from hashlib import sha256
-from os import defpath, pathsep
 from pathlib import Path
 from typing import Final
 
@@ -23,8 +19,6 @@ import httpx
 from roost.cluster.catalogue import ModelSpec
 from roost.cluster.errors import ModelLoadFailed
 from roost.cluster.fingerprints import WEIGHTS
-from roost.cluster.model_spec import GpuSetup
-from roost.cluster.models.sources import hub_file
 from roost.cluster.redaction import without_secrets
 from roost.relay.stream_rules import CONTINUES_BY_OWNER, Continues
 from roost.worker.conversations.files import SlotFolder
@@ -34,7 +28,6 @@ from roost.worker.engines.command.command_line import (
     CommandLine,
     batch_size,
     has_managed_slots,
-    host_of,
     preset_of,
     root_url_of,
     server_kind,
@@ -42,18 +35,17 @@ from roost.worker.engines.command.command_line import (
     template_of,
     uses_store,
 )
-from roost.worker.engines.command.cpu_memory import cpu_fraction, visible_ram_bytes
 from roost.worker.engines.command.crash_backoff import CrashBackoff
 from roost.worker.engines.command.freeze_check import FreezeCheck
+from roost.worker.engines.command.launch import environment_of, max_adapters, placeholder_values
 from roost.worker.engines.command.model import MEASURE_S, CommandModel, StartedServer
 from roost.worker.engines.command.ports import reserve_port
 from roost.worker.engines.command.presets import PRESETS, READ_BYTES_PER_S
-from roost.worker.engines.command.server_process import ServerProcess
 from roost.worker.engines.command.sleep_calls import SleepCalls
-from roost.worker.engines.command.startup import wait_ready, watch_downloads
+from roost.worker.engines.command.starter import ReadyServer, ServerOrder, ServerStarter, StartAid
 from roost.worker.engines.context import EngineContext
 from roost.worker.engines.gguf.header import BadGguf, read_shape, shards_of
-from roost.worker.engines.gguf.memory import ALL_LAYERS, saved_state_bytes
+from roost.worker.engines.gguf.memory import saved_state_bytes
 from roost.worker.engines.gguf.settings import FULL_WINDOWS, cache_types_of, checkpoints_of, keeps_windows_only, server_needs
 from roost.worker.engines.interface import UnloadFailed
 from roost.worker.engines.managed.control_api import ControlApi
@@ -63,7 +55,6 @@ from roost.worker.engines.openai.listing import listed_model
 from roost.worker.engines.openai.model import OpenAIModel
 from roost.worker.engines.openai.wire import ListedModel
 from roost.worker.engines.process.model_process import expected_load_s
-from roost.worker.engines.process.spinning import with_short_spin
 from roost.worker.engines.slots.calls import SlotCalls
 from roost.worker.engines.slots.server_slots import ServerSlots
 from roost.worker.engines.text import MAX_CHARACTERS_PER_TOKEN
@@ -72,21 +63,17 @@ from roost.worker.engines.upstream.pool import ConnectionPool
 from roost.worker.engines.upstream.server import Server
 from roost.worker.engines.upstream.ttft_limit import TtftLimit
 from roost.worker.engines.upstream.watch import ServerWatch
-from roost.worker.tasks import task_scope
 
-DEFAULT_STOP_TIMEOUT_S: Final = 10.0
 DEFAULT_CHECK_TIMEOUT_S: Final = 30.0  # longer than for a remote server, because a server that counts as hung is killed
 MIN_STALL_S: Final = 4 * MEASURE_S  # several samples must show that a silent server is not computing
 KEY_BYTES: Final = 32
-DEFAULT_MAX_ADAPTERS: Final = 32
-DEFAULT_MAX_LORA_RANK: Final = 64
-BATCH_ADAPTERS: Final = 8  # LoRA adapters in one batch; the server reserves GPU memory for each
 
 
 class CommandEngine:
     """The engine that runs each loaded model in its own server process, such as vLLM, and stops that process on unload."""
 
     def __init__(self, context: EngineContext) -> None:
+        self.starter = ServerStarter(context)
         self._context = context
         self._backoff = CrashBackoff()
         self._models: set[CommandModel] = set()
@@ -116,6 +103,7 @@ class CommandEngine:
 
     def forget_failures(self) -> None:
         self._backoff.clear()
+        self.starter.forget_failures()
 
     async def check(self, spec: ModelSpec) -> None:
         """Raise ModelLoadFailed if the server is in crash backoff, or its program, API key or model file is missing."""
@@ -124,7 +112,7 @@ class CommandEngine:
         template = template_of(spec)
         authorization(spec, self._context.environment)
         for key, words in (("command", template.command), ("stop_command", template.stop_command)):
-            if words and "{" not in words[0] and not shutil.which(words[0], path=self._environment(template)["PATH"]):
+            if words and "{" not in words[0] and not shutil.which(words[0], path=environment_of(template, self._context)["PATH"]):
                 fix = f"{preset_of(spec).install}, or set options.program to its path" if key == "command" else "give its full path"
                 raise ModelLoadFailed(spec.name, f"{key}: {words[0]!r} is not an executable file or on this worker's PATH; {fix}")
         if uses_store(spec):
@@ -138,7 +126,8 @@ class CommandEngine:
             port, key = reserve_port(spec, port_lock), secrets.token_urlsafe(KEY_BYTES)
             template = template_of(spec)
             folder = self._slot_folder(spec, template, port_lock)
-            line = template.filled({**self._values(spec, file, port, key), "slot_folder": str(folder and folder.path.absolute())})
+            values = placeholder_values(spec, self._context, file, port, key)
+            line = template.filled(values | {"slot_folder": str(folder and folder.path.absolute())})
             has_key = any(name == "key" for _, name in template.placeholders())
             headers = authorization(spec, self._context.environment) or ({"Authorization": f"Bearer {key}"} if has_key else {})
             server = Server.of(spec, f"{root_url_of(spec, port)}/v1#{line.served_name}")
@@ -150,14 +139,18 @@ class CommandEngine:
                 slots, slots_fingerprint = await self._slots(spec, file, calls)
                 if slots is not None:
                     port_lock.callback(slots.close)
-                process, listed = await self._start(spec, line, server, client, port_lock)
+                ready, listed = await self._start(ServerOrder(spec, line, client, httpx.URL(server.root_url), port_lock), server)
             except BaseException:
                 await client.aclose()
                 raise
             endpoints = SERVER_ENDPOINTS[preset_of(spec).sleep_endpoints] if sleeps(spec) else None
             sleep_calls = None if endpoints is None else SleepCalls(spec.name, endpoints, ControlApi(server, endpoints.needs, client))
-            started = StartedServer(process, port, port_lock.pop_all(), FreezeCheck(server, client, watch), sleep_calls, slots=slots)
+            freeze_check = FreezeCheck(server, client, watch)
+            started = StartedServer(
+                ready.process, port, port_lock.pop_all(), freeze_check, sleep_calls, slots=slots, spare_use=ready.spare_use
+            )
         self._context.on_context(spec, listed.context_tokens)
+        self._context.on_cache_kept(spec, bool(ready.cache_scope))
         fingerprint = f"engine={spec.preset or spec.engine};{WEIGHTS}={without_secrets(spec.source) or spec.name}"
         dialect = Completions(server, fingerprint, CONTINUES_BY_OWNER.get(listed.owner, Continues.NOTHING))
         pool = ConnectionPool(server.base_url, tuple((name.lower(), value) for name, value in headers.items()))
@@ -165,7 +158,7 @@ class CommandEngine:
         batched = replace(spec, max_parallel=batch_size(spec, line))
         upstream = OpenAIModel(
             batched,
-            replace(server, owner=listed.owner, kind=server_kind(spec)),
+            replace(server, owner=listed.owner, kind=server_kind(spec), cache_scope=ready.cache_scope),
             client,
             dialect,
             slots=slot_pool,
@@ -173,9 +166,10 @@ class CommandEngine:
             watch=watch,
         )
         if spec.has_adapters and (lora := preset_of(spec).adapters) is not None:
-            adapter_calls = AdapterCalls(lora, ControlApi(server, lora.args, client), upstream, _max_adapters(spec))
+            adapter_calls = AdapterCalls(lora, ControlApi(server, lora.args, client), upstream, max_adapters(spec))
             started = replace(started, adapter_calls=adapter_calls)
-        model = CommandModel(spec, upstream, started, partial(self._context.on_memory, spec), partial(self._ended, spec, time.monotonic()))
+        on_end = partial(self._ended, spec, ready.aids, time.monotonic())
+        model = CommandModel(spec, upstream, started, partial(self._context.on_memory, spec), on_end)
         self._models = {known for known in self._models if known.is_open} | {model}
         return model
 
@@ -205,114 +199,36 @@ class CommandEngine:
             store.stop_saving(Owner(spec.name, fingerprint, ""), "with --swa-full, llama.cpp restores sliding windows with gaps")
         return ServerSlots(spec.name, store, calls, count=spec.max_parallel, state_bytes=state_bytes), fingerprint
 
-    async def _start(
-        self, spec: ModelSpec, line: CommandLine, server: Server, client: httpx.AsyncClient, held: ExitStack
-    ) -> tuple[ServerProcess, ListedModel]:
-        log = self._context.logs.begin_run(spec.name, line.command[0])
-        threads = dict.fromkeys(preset_of(spec).thread_variables, str(self._threads(spec)))
-        environment = {**threads, **self._environment(line)}
-        if server_kind(spec) not in ("vllm", "sglang"):  # these bind and tune their own threads
-            environment = with_short_spin(environment)
-        folder = None
-        if spec.is_confined:  # a server takes ORG/REPO for a folder if its working folder has one of that name
-            folder = held.enter_context(tempfile.TemporaryDirectory(prefix="roost-server-", ignore_cleanup_errors=True))
-            line = replace(line, command=(_full_path(line.command[0], environment["PATH"]), *line.command[1:]))
-        process = ServerProcess(line, environment, float(spec.options.get("stop_timeout_s", DEFAULT_STOP_TIMEOUT_S)), log, folder)
+    async def _start(self, order: ServerOrder, server: Server) -> tuple[ReadyServer, ListedModel]:
         try:
-            timeout_s = float(spec.options.get("ready_timeout_s", math.inf))  # the worker's --load-timeout also applies
-            async with task_scope() as tasks:
-                watching = tasks.create_task(watch_downloads(process, partial(self._context.on_download, spec)))
-                why = await wait_ready(process, client, httpx.URL(server.root_url), line.ready_path, timeout_s)
-                watching.cancel()
-            if not why:
-                with suppress(ModelLoadFailed):  # the model list is optional
-                    return process, await listed_model(spec, server, client)
-                return process, ListedModel()
-        except BaseException:
-            await process.stop()
+            ready = await self.starter.start(order)
+        except ModelLoadFailed as error:
+            self._backoff.crashed(order.spec, error.why, time.monotonic())
             raise
-        has_exited = process.ended.done()
-        before_stop = "" if has_exited else log.with_last_lines(why)  # a stop adds lines that hide the cause
-        await process.stop()
-        why = log.with_last_lines(why) if has_exited else before_stop
-        self._backoff.crashed(spec, why, time.monotonic())
-        raise ModelLoadFailed(spec.name, why)
+        try:
+            return ready, await listed_model(order.spec, server, order.client)
+        except ModelLoadFailed:  # the model list is optional
+            return ready, ListedModel()
+        except BaseException:
+            await ready.process.stop()
+            raise
 
-    def _ended(self, spec: ModelSpec, ready_at: float, why_crashed: str) -> None:
+    def _ended(self, spec: ModelSpec, aids: Sequence[StartAid], ready_at: float, why_crashed: str, has_served: bool) -> None:  # noqa: FBT001
+        if why_crashed and aids and not has_served:
+            self.starter.blame(spec, aids[0], f"it crashed before its first response: {why_crashed}")
         if why_crashed:
             self._backoff.crashed(spec, why_crashed, time.monotonic(), ran_s=time.monotonic() - ready_at)
         else:
             self._backoff.stopped(spec)
 
-    def _values(self, spec: ModelSpec, file: Path | None, port: int, key: str) -> Mapping[str, str]:
-        """Return the values to substitute for the placeholders, such as `{port}`, in the server's command line."""
-        repository = hub_file(spec.source) if file is None and spec.source else None
-        setup = spec.gpu_setup or GpuSetup()
-        values = {
-            "host": host_of(spec),
-            "port": port,
-            "name": spec.name,
-            "file": file.absolute() if file else repository.repository if repository else "",
-            "revision": repository.revision if repository else "main",
-            "devices": ",".join(setup.devices),
-            "gpus": len(setup.devices),
-            "gpu_fraction": f"{setup.fraction:.6f}",
-            "cpu_fraction": f"{cpu_fraction(self._context.allowed_bytes(spec), visible_ram_bytes()):.6f}",
-            "gpu_layers": setup.layers or (ALL_LAYERS if setup.devices else 0),
-            "gpu_split": ",".join(map(str, setup.split)),
-            "max_adapters": _max_adapters(spec),
-            "batch_adapters": min(BATCH_ADAPTERS, _max_adapters(spec)),
-            "max_lora_rank": _max_lora_rank(spec),
-            "key": key,
-            "threads": self._threads(spec),
-            "parallel": spec.max_parallel,
-            "context": spec.context_tokens,
-            "total_context": spec.context_tokens * spec.max_parallel,
-        }
-        return {name: str(value) for name, value in values.items()}
-
-    def _threads(self, spec: ModelSpec) -> int:
-        return int(spec.options.get("threads", self._context.threads))
-
-    def _environment(self, line: CommandLine) -> Mapping[str, str]:
-        """Build a model server's environment variables: the worker's own, except ROOST_*, plus those configured for the model."""
-        inherited = {name: value for name, value in self._context.environment.items() if not name.startswith("ROOST_")}
-        path = _with_folders_of(line.command[0], pathsep.join((inherited.get("PATH", defpath), sysconfig.get_path("scripts"))))
-        return {**inherited, "PATH": path, "PYTHONUNBUFFERED": "1", **line.env}
-
     async def close(self) -> None:
         """Stop all servers, in parallel."""
         models, self._models = self._models, set()
-        for result in await asyncio.gather(*(model.close() for model in models), return_exceptions=True):
+        results = await asyncio.gather(*(model.close() for model in models), return_exceptions=True)
+        await self.starter.close()
+        for result in results:
             if result is not None and not isinstance(result, UnloadFailed):
                 raise result
-
-
-def _max_adapters(spec: ModelSpec) -> int:
-    return int(spec.options.get("max_adapters", DEFAULT_MAX_ADAPTERS))
-
-
-def _max_lora_rank(spec: ModelSpec) -> int:
-    """Return `options.max_lora_rank`, rounded up to a value that the server accepts."""
-    wanted, lora = int(spec.options.get("max_lora_rank", DEFAULT_MAX_LORA_RANK)), preset_of(spec).adapters
-    return next((rank for rank in (lora.ranks if lora else ()) if rank >= wanted), wanted)
-
-
-def _full_path(program: str, path: str) -> str:
-    return str(Path(shutil.which(program, path=path) or program).absolute())
-
-
-def _with_folders_of(program: str, path: str) -> str:
-    """Add a program's folder to the search path `path`, because servers run the tools that are installed beside them, such as ninja.
-
-    The folder of a virtual or conda environment comes first, as if it were activated. A link, as pipx makes, is followed.
-    """
-    folders = path.split(pathsep)
-    if found := shutil.which(program, path=path):
-        for folder in (Path(found).resolve().parent, Path(found).absolute().parent):
-            is_environment = any((folder.parent / name).exists() for name in ("pyvenv.cfg", "conda-meta"))
-            folders.insert(0 if is_environment else len(folders), str(folder))
-    return pathsep.join(dict.fromkeys(folders))
 
 
 def create(context: EngineContext) -> CommandEngine:

@@ -11,6 +11,7 @@ from typing import Final
 from roost.cluster.catalogue import ModelSpec
 from roost.cluster.errors import EngineFailed, RoostError
 from roost.cluster.model_spec import AdapterFile
+from roost.worker.core.timings import SpareUse
 from roost.worker.engines.adapter_model import NO_ADAPTERS, AdapterModel, ServesAdapters
 from roost.worker.engines.command.adapter_calls import AdapterCalls
 from roost.worker.engines.command.freeze_check import FreezeCheck
@@ -39,12 +40,14 @@ class StartedServer:
     sleep_calls: SleepCalls | None = None  # None without sleep mode
     adapter_calls: AdapterCalls | None = None  # None unless it was started with LoRA enabled
     slots: ServerSlots | None = None  # None unless the worker saves its conversations
+    spare_use: SpareUse | None = None  # None unless it was a spare
 
 
 class CommandModel(WrappedModel, ServesAdapters, ServerOwner):
     """A loaded model that is served by a child process of the worker, such as vLLM.
 
-    `on_memory` receives each measurement of that server's memory. `on_end` is called once, with why it crashed, or "" after a normal stop.
+    `on_memory` receives each measurement of that server's memory. `on_end` is called once, with why it crashed ("" after a normal stop)
+    and whether it had served a request.
     """
 
     def __init__(
@@ -53,7 +56,7 @@ class CommandModel(WrappedModel, ServesAdapters, ServerOwner):
         upstream: OpenAIModel,
         server: StartedServer,
         on_memory: Callable[[MemoryUse], None],
-        on_end: Callable[[str], None],
+        on_end: Callable[[str, bool], None],
     ) -> None:
         super().__init__(upstream)
         upstream.set_owner(self)
@@ -74,6 +77,10 @@ class CommandModel(WrappedModel, ServesAdapters, ServerOwner):
     @property
     def has_served(self) -> bool:
         return self._has_served.is_set()
+
+    @property
+    def spare_use(self) -> SpareUse | None:
+        return self._server.spare_use
 
     @property
     def can_sleep(self) -> bool:
@@ -164,4 +171,4 @@ class CommandModel(WrappedModel, ServesAdapters, ServerOwner):
             self._has_ended = True
             self._server.port_lock.close()
             self._on_memory(RUN_ENDED)
-            self._on_end(self._why_lost)
+            self._on_end(self._why_lost, self.has_served)

@@ -32,9 +32,13 @@ def reserve_port(spec: ModelSpec, port_lock: ExitStack) -> int:
 
     Raises ModelLoadFailed if the configured port is taken or no port is free, or OSError.
     """
-    host = host_of(spec)
     if fixed := int(spec.options.get("port", 0)):
         return _reserve_fixed(spec, fixed, port_lock)
+    return reserve_free_port(host_of(spec), spec.name, port_lock)
+
+
+def reserve_free_port(host: str, owner: str, port_lock: ExitStack) -> int:
+    """Return a free port, which is locked in the name of `owner` until `port_lock` is closed. Raises ModelLoadFailed, OSError."""
     for candidate in _candidates(ephemeral_ports()):
         try:
             port = _probe(host, candidate, reuse_address=False)
@@ -42,9 +46,9 @@ def reserve_port(spec: ModelSpec, port_lock: ExitStack) -> int:
             if error.errno not in (errno.EADDRINUSE, errno.EACCES):
                 raise
         else:
-            if not _lock(port, spec, port_lock):
+            if not _lock(port, owner, port_lock):
                 return port
-    raise ModelLoadFailed(spec.name, f"no free port was found on {host}; choose one with options.port")
+    raise ModelLoadFailed(owner, f"no free port was found on {host}; choose one with options.port")
 
 
 def ephemeral_ports() -> range:
@@ -69,7 +73,7 @@ def _reserve_fixed(spec: ModelSpec, port: int, port_lock: ExitStack) -> int:
     except OSError as error:
         why = f"port {port} (options.port) cannot be used: {error.strerror}; stop the program that has it, or use {{port}}"
         raise ModelLoadFailed(spec.name, why) from error
-    if owner := _lock(port, spec, port_lock):
+    if owner := _lock(port, spec.name, port_lock):
         raise ModelLoadFailed(spec.name, f"port {port} (options.port) is in use by the model {owner} of another worker; use {{port}}")
     return port
 
@@ -97,9 +101,9 @@ def _bind(family: socket.AddressFamily, host: str, port: int, *, reuse_address: 
         return int(probe.getsockname()[1])
 
 
-def _lock(port: int, spec: ModelSpec, port_lock: ExitStack) -> str:
+def _lock(port: int, name: str, port_lock: ExitStack) -> str:
     """Lock a port against the other workers on this machine. Return "", or the name of the model that already has the port."""
     lock = MachineLock(f"port-{port}")
-    if not (owner := lock.acquire(spec.name)):
+    if not (owner := lock.acquire(name)):
         port_lock.callback(lock.release)
     return owner

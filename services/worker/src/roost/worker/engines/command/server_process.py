@@ -8,7 +8,7 @@ import os
 import signal
 import subprocess
 import sys
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
@@ -40,8 +40,23 @@ class ProcessUse:
 class ServerProcess:
     """One run of a model server such as vLLM, under a supervisor process. The future `ended` resolves to why the server exited."""
 
-    def __init__(self, line: CommandLine, environment: Mapping[str, str], stop_timeout_s: float, log: ModelLog, folder: str | None) -> None:
-        """Start the server in `folder`, or in the worker's working folder for None. Raises OSError."""
+    def __init__(  # noqa: PLR0913
+        self,
+        line: CommandLine,
+        environment: Mapping[str, str],
+        stop_timeout_s: float,
+        log: ModelLog,
+        folder: str | None,
+        *,
+        launcher: Sequence[str] = (),
+        descriptors: Sequence[int] = (),
+    ) -> None:
+        """Start the server in `folder`, or in the worker's working folder for None. Raises OSError.
+
+        `launcher` precedes the command. The server inherits the file descriptors in `descriptors`.
+        """
+        self.log = log
+        self.exit_code: int | None = None  # if it has ended by itself; negative for a signal
         self._loop = asyncio.get_running_loop()
         self._program = line.command[0]
         self._stop_timeout_s = stop_timeout_s
@@ -49,7 +64,7 @@ class ServerProcess:
         self._stdin: asyncio.WriteTransport | None = None
         self._is_stopping = False
         self.ended: asyncio.Future[str] = self._loop.create_future()
-        launch_request = marshal.dumps((list(line.command), list(line.stop_command), dict(environment), stop_timeout_s))
+        launch_request = marshal.dumps(([*launcher, *line.command], list(line.stop_command), dict(environment), stop_timeout_s))
         pipe = subprocess.PIPE
         # Popen uses vfork; see ChildProcess. The new session keeps Ctrl-C from the server, and is its process group.
         self._supervisor = subprocess.Popen(
@@ -60,9 +75,10 @@ class ServerProcess:
             bufsize=0,
             start_new_session=True,
             cwd=folder,
+            pass_fds=descriptors,
         )
         self._watcher = self._loop.create_task(
-            self._watch(len(launch_request).to_bytes(4) + launch_request, log), name=f"server {self._program}"
+            self._watch(len(launch_request).to_bytes(4) + launch_request), name=f"server {self._program}"
         )
 
     @property
@@ -70,9 +86,9 @@ class ServerProcess:
         """The process id of the supervisor, the parent process that starts and stops the model server."""
         return self._supervisor.pid
 
-    async def _watch(self, launch_request: bytes, log: ModelLog) -> None:
+    async def _watch(self, launch_request: bytes) -> None:
         """Send the supervisor the command to run, then copy the model server's output to `log` until all its processes exit."""
-        supervisor, status, output = self._supervisor, OutputPipe(self._on_status), OutputPipe(log.write)
+        supervisor, status, output = self._supervisor, OutputPipe(self._on_status), OutputPipe(lambda data: self.log.write(data))  # noqa: PLW0108
         await self._loop.connect_read_pipe(lambda: status, supervisor.stdout)
         reader, _ = await self._loop.connect_read_pipe(lambda: output, supervisor.stderr)
         self._stdin, _ = await self._loop.connect_write_pipe(asyncio.Protocol, supervisor.stdin)
@@ -92,12 +108,19 @@ class ServerProcess:
         self._status += data
         if self._status.endswith(b"\n"):
             kind, number = self._status.split()
+            self.exit_code = int(number) if kind == b"exit" else None
             what = describe_exit(int(number)) if kind == b"exit" else f"cannot be run: {os.strerror(int(number))}"
             self._end(f"{self._program} {what}")
 
     def _end(self, why: str) -> None:
         if not self.ended.done():
             self.ended.set_result(why)
+
+    def kill(self) -> None:
+        """Send SIGKILL to the server's process group, without a stop command. Follow it with `stop`."""
+        if self._supervisor.returncode is None:
+            with suppress(OSError):
+                os.killpg(self._supervisor.pid, signal.SIGKILL)
 
     async def stop(self) -> bool:
         """Stop the server and all its descendants. Return False if some could not be killed in time. Idempotent."""

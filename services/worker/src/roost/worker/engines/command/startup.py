@@ -1,15 +1,18 @@
-"""Wait until a starting model server passes its readiness probe, and notice a download of its own."""
+"""Wait until a starting model server passes its readiness probe, and notice a hang or a download of its own."""
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Callable, Coroutine
 from typing import Final
 
 import httpx
 
 from roost.worker.engines.command.declaration import PORT_IS_READY
-from roost.worker.engines.command.server_process import ServerProcess
+from roost.worker.engines.command.freeze_check import BUSY_DISK_BYTES_S
+from roost.worker.engines.command.server_process import ProcessUse, ServerProcess
+from roost.worker.tasks import task_scope
+from roost.worker.timeouts import cpu_slowdown
 
 PROBE_TIMEOUT_S: Final = 30.0  # SGLang's health check generates a token
 MIN_POLL_S: Final = 0.01
@@ -17,6 +20,9 @@ MAX_POLL_S: Final = 0.25
 POLL_SHARE: Final = 0.02  # of the time since the start, so that polling adds at most 2% to a load
 WRONG_PATH_S: Final = 30.0  # a server may respond with 404 for a moment, until it has registered its model
 DOWNLOAD_POLL_S: Final = 1.0
+STALL_S: Final = 20.0  # without CPU time or disk IO; a start that waits for a slow hub does not pause that long
+STALL_SAMPLES: Final = 10
+PROGRESS_CPU_S: Final = 0.2  # a waiting server's timers use less in STALL_S
 _WRONG_PATH: Final = (401, 403, 404, 405)
 
 
@@ -40,6 +46,22 @@ async def wait_ready(process: ServerProcess, client: httpx.AsyncClient, root: ht
             return f"its server was not ready within {timeout_s:g} s (options.ready_timeout_s): {seen}"
         await asyncio.wait({process.ended}, timeout=min(MAX_POLL_S, max(MIN_POLL_S, POLL_SHARE * (now() - began_at))))
     return f"{process.ended.result()} before it was ready"
+
+
+async def unless_stalled(process: ServerProcess, step: Coroutine[None, None, str], is_overdue: Callable[[], bool]) -> str:
+    """Return the result of a step of a server's start. Cancel it, and return why, if the server stops working or the step is overdue."""
+    async with task_scope() as tasks:
+        running, idle_s, before = tasks.create_task(step), 0.0, ProcessUse(0, 0.0)
+        while not (await asyncio.wait({running}, timeout=STALL_S / STALL_SAMPLES))[0]:
+            use = await asyncio.to_thread(process.measure)
+            idle_s += STALL_S / STALL_SAMPLES / cpu_slowdown()
+            has_worked = abs(use.cpu_s - before.cpu_s) >= PROGRESS_CPU_S or abs(use.disk_bytes - before.disk_bytes) >= BUSY_DISK_BYTES_S
+            if has_worked and not use.has_stopped_process:  # the others may spin while they wait for the stopped one
+                idle_s, before = 0.0, use
+            if not running.done() and (idle_s >= STALL_S or is_overdue()):  # a deadlock may keep a core busy
+                running.cancel()
+                return f"it has made no progress for {STALL_S:g} s" if idle_s >= STALL_S else "it has taken far too long"
+    return running.result()
 
 
 async def watch_downloads(process: ServerProcess, on_download: Callable[[float], None]) -> None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from collections import defaultdict
-from collections.abc import AsyncGenerator
+from collections.abc import AsyncGenerator, Mapping
 from contextlib import aclosing
 from itertools import groupby
 from typing import Final
@@ -104,7 +104,9 @@ class Forwarder:
             relay.echoed = [await self._text_of(prompt, request_id) for prompt in echoed_prompts(request)]
         relay = counting_all_choices(request, relay, self._spec, server.owner)
         relay.hides_usage = bool(trial.options)
-        salt = salt_fields(route, request.origin.tenant, lambda name: request.field(name, object)) if self._traits.takes_salt else {}
+        salt: Mapping[str, object] = {}
+        if self._traits.takes_salt:
+            salt = salt_fields(route, request.origin.tenant, lambda name: request.field(name, object), server.cache_scope)
         if (slots := self._traits.slots) is not None and route.task is not Task.TOKENIZE:
             if route is MESSAGES and slots.saves:  # the gateway then sends a chat
                 raise NotServedHere(f"llama.cpp cannot select a slot on {MESSAGES.path}", f"forward to {CHAT.path}")

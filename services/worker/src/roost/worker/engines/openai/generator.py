@@ -194,7 +194,7 @@ class Generator:
     def _trial(self, route: Route, body: Mapping[str, object], tenant: str) -> OptionTrial:
         """Begin the attempts to send `body`, with the salt of its tenant's prefix cache."""
         if self._traits.takes_salt:
-            body = {**body, **salt_fields(route, tenant, body.get)}
+            body = {**body, **salt_fields(route, tenant, body.get, self._client.server.cache_scope)}
         return OptionTrial(self._rejected_options[route.path], body)
 
     def _send(self, route: Route, body: Mapping[str, object], fields: Mapping[str, object], request_id: str, parser: P) -> Call[P]:

@@ -68,10 +68,15 @@ class OpenAIModel:
         """Have `owner` diagnose the failures of this model, and of the adapters that are added later."""
         self._upstream.owner = owner
 
-    def with_adapter(self, digest: str, fields: Mapping[str, object], slots: SlotPool | None = None) -> OpenAIModel:
-        """Return a client for a LoRA adapter of this model, on the same connections. `fields` select the adapter in each request body."""
+    def with_adapter(self, digest: str, fields: Mapping[str, object], slots: SlotPool | None = None, *, scope: str = "") -> OpenAIModel:
+        """Return a client for a LoRA adapter of this model, on the same connections. `fields` select the adapter in each request body.
+
+        `scope` tells its KV caches from those of other weights with the same `digest`.
+        """
         base = self._upstream.server
         server = replace(base, model=str(fields.get("model", base.model)), fields=fields)
+        if base.cache_scope:
+            server = replace(server, cache_scope=f"{base.cache_scope} {digest} {scope}")
         dialect = WithAdapter(self._dialect, digest)
         adapter = OpenAIModel(self._spec, server, self._client, dialect, slots=slots, pool=self._pool, watch=self.watch)
         adapter.set_owner(self._upstream.owner)

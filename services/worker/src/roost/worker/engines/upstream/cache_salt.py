@@ -20,14 +20,16 @@ def takes_salt(server: Server) -> bool:
     return server.owner in _SERVERS or server.kind in _SERVERS
 
 
-def salt_fields(route: Route, tenant: str, client_field: Callable[[str], object]) -> Mapping[str, object]:
+def salt_fields(route: Route, tenant: str, client_field: Callable[[str], object], scope: str = "") -> Mapping[str, object]:
     """Return the fields to replace in a request. `client_field` returns what the client has sent under a name, or None.
 
-    The client's own salt divides its tenant's cache further. A request with neither a tenant nor a salt stays as it is.
+    The client's own salt divides its tenant's cache further. So does `scope`, the server's `cache_scope`. A request with none of them
+    stays as it is.
     """
     if route.model_in is not ModelIn.JSON or route.task is Task.TOKENIZE:
         return {}
     own = {name: value for name in _CLIENT_FIELDS if (value := client_field(name)) is not None}
-    if not (tenant or own):
+    if not (tenant or own or scope):
         return {}
-    return {**dict.fromkeys(own), SALT: hashlib.sha256(ascii((tenant, own)).encode()).hexdigest()}  # servers reject @ and / in a salt
+    parts = (tenant, own, scope) if scope else (tenant, own)
+    return {**dict.fromkeys(own), SALT: hashlib.sha256(ascii(parts).encode()).hexdigest()}  # servers reject @ and / in a salt

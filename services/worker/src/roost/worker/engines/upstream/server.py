@@ -30,6 +30,7 @@ class Server:
     owner: str = ""  # `owned_by` in the server's model list, such as "vllm"
     first_output_timeout_s: float = DEFAULT_FIRST_OUTPUT_TIMEOUT_S  # replaces `timeout_s` until a request's first output
     kind: str = ""  # what its preset or command starts, such as "vllm"
+    cache_scope: str = ""  # joins each request's salt, if the server's KV caches outlive it
 
     @classmethod
     def of(cls, spec: ModelSpec, source: str = "") -> Server:

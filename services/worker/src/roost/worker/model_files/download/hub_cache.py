@@ -29,7 +29,8 @@ POLL_S: Final = 0.1
 _CHILD: Final = "roost.worker.model_files.download.hub_cache_child"
 # With any of these, the server takes other files or takes them from elsewhere.
 _OWN_FLAGS: Final = frozenset({"--config", "--load-format", "--ignore-patterns", "--hf-token"})
-_OWN_SWITCHES: Final = ("HF_HUB_OFFLINE", "TRANSFORMERS_OFFLINE", "VLLM_USE_MODELSCOPE", "SGLANG_USE_MODELSCOPE")
+_OWN_SWITCHES: Final = ("VLLM_USE_MODELSCOPE", "SGLANG_USE_MODELSCOPE")
+_OFFLINE_SWITCHES: Final = ("HF_HUB_OFFLINE", "TRANSFORMERS_OFFLINE")
 
 log = get_logger()
 
@@ -64,15 +65,15 @@ class HubCache:
         """Return the bytes of the model's cached weights, or None if they must be fetched first. Blocks."""
         if (download := _download_of(spec, self._environment)) is None:
             return None
-        folder = download.cache / f"models--{download.repository.replace('/', '--')}"
-        with suppress(OSError, ValueError):
-            ref = folder / "refs" / download.revision
-            snapshot = folder / "snapshots" / (ref.read_text().strip() if ref.exists() else download.revision)
-            names = [file.name for file in snapshot.iterdir()]
-            files = weight_files(names, lambda name: (snapshot / name).read_bytes(), prefers_mistral=download.prefers_mistral)
-            if has_all_shards(files):
-                return sum((snapshot / name).stat().st_size for name in files)
+        with suppress(OSError):
+            if files := _cached_files(download):
+                return sum(file.stat().st_size for file in files)
         return 0 if (spec.name, spec.source) in self._left_to_server else None
+
+    def files_on_disk(self, spec: ModelSpec) -> list[Path]:
+        """Return the model's cached weight files, also if its server has downloaded them. Blocks."""
+        download = _download_of(spec, self._environment, only_prefetched=False)
+        return [] if download is None else _cached_files(download)
 
     def fetch(self, spec: ModelSpec, job: FetchJob) -> None:
         """Download the model's weights, resuming an earlier attempt. Blocks. Raises ModelLoadFailed, Cancelled.
@@ -100,7 +101,19 @@ class HubCache:
             self._left_to_server.add((spec.name, spec.source))
 
 
-def _download_of(spec: ModelSpec, inherited: Mapping[str, str]) -> _Download | None:
+def _cached_files(download: _Download) -> list[Path]:
+    folder = download.cache / f"models--{download.repository.replace('/', '--')}"
+    with suppress(OSError, ValueError):
+        ref = folder / "refs" / download.revision
+        snapshot = folder / "snapshots" / (ref.read_text().strip() if ref.exists() else download.revision)
+        names = [file.name for file in snapshot.iterdir()]
+        files = weight_files(names, lambda name: (snapshot / name).read_bytes(), prefers_mistral=download.prefers_mistral)
+        if has_all_shards(files):
+            return [snapshot / name for name in files]
+    return []
+
+
+def _download_of(spec: ModelSpec, inherited: Mapping[str, str], *, only_prefetched: bool = True) -> _Download | None:
     if spec.engine != COMMAND or spec.base or not is_hub_repository(spec.source) or not (kind := server_kind(spec)):
         return None
     line, source = template_of(spec), hub_file(spec.source)
@@ -108,8 +121,10 @@ def _download_of(spec: ModelSpec, inherited: Mapping[str, str]) -> _Download | N
     flags = {flag.replace("_", "-"): value for flag, value in pairwise(words)}
     own = {name: value for name, value in line.env.items() if not name.startswith(("PYTHON", "LD_"))}  # those are for another Python
     environment = {name: value for name, value in inherited.items() if not name.startswith("ROOST_")} | own
-    is_off = any(environment.get(name, "").lower() in ("1", "true", "yes", "on") for name in _OWN_SWITCHES)
-    if is_off or not spec.options.get("prefetch", True) or spec.stop_command or _OWN_FLAGS & flags.keys():
+    switches = {name for name in (*_OFFLINE_SWITCHES, *_OWN_SWITCHES) if environment.get(name, "").lower() in ("1", "true", "yes", "on")}
+    if spec.stop_command or _OWN_FLAGS & flags.keys() or switches.intersection(_OWN_SWITCHES):
+        return None
+    if only_prefetched and (switches or not spec.options.get("prefetch", True)):
         return None
     caches = environment.get("XDG_CACHE_HOME") or f"{environment.get('HOME', '~')}/.cache"
     home = environment.get("HF_HOME") or f"{caches}/huggingface"

@@ -32,7 +32,7 @@ from roost.worker.model_files.download.http_download import (
     fetch_file,
     request_hooks,
 )
-from roost.worker.model_files.download.hub_weights import weight_files
+from roost.worker.model_files.download.hub_weights import CONFIGS, weight_files
 
 TRANSFERS: Final = 4
 PROGRESS_S: Final = 0.25
@@ -81,7 +81,7 @@ def _show_life() -> bool:
 
 
 def fill_cache(repository: str, revision: str, cache: Path, *, prefers_mistral: bool) -> None:
-    """Put the repository's weights into `cache`. The server fetches the small files itself."""
+    """Put the repository's weights and configs into `cache`. The server fetches the other small files itself."""
     get_session().event_hooks["request"] += request_hooks(constants.ENDPOINT)  # for the library's own transfers
     link = partial(hf_hub_download, repository, revision=revision, cache_dir=cache)
     names = [entry.path for entry in HfApi().list_repo_tree(repository, revision=revision)]
@@ -96,6 +96,9 @@ def fill_cache(repository: str, revision: str, cache: Path, *, prefers_mistral: 
     total = sum(blob.size_bytes for blob in blobs.values())
     emit_json(done=(done := sum(blob.done_bytes for blob in blobs.values())), total=total)
     check_disk_space(folder, total, existing_bytes=done)
+
+    for name in set(CONFIGS).intersection(names):  # first, so that cached weights imply them
+        link(name)
 
     def obtain(name: str) -> None:
         blobs[name].download()

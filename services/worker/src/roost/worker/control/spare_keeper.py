@@ -1,0 +1,158 @@
+"""Decide when a worker keeps a vLLM spare, and for which model.
+
+1. A spare is worth its RAM only if vLLM models swap: they do not all fit, or one has been evicted.
+2. It may take only the budget that the models in memory leave, and goes as soon as a load needs that.
+3. It is prepared only while no model loads. It is for the load that waits for memory, or else for the likeliest next one.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from itertools import islice
+from typing import Final
+
+from roost.cluster.memory.pools import Holding
+from roost.cluster.sizes import format_size
+from roost.service.telemetry.logs import get_logger
+from roost.worker.core.cache.residency import Stage
+from roost.worker.core.effects import STATE_CHANGED, Close, Effect, StartLoad
+from roost.worker.driver import EffectDriver
+from roost.worker.engines.command.launch import Launch
+from roost.worker.engines.command.starter import ServerStarter, StartAid, is_own_vllm
+from roost.worker.engines.command.vllm.spares import Spares
+from roost.worker.hosting.model_host import ModelHost
+from roost.worker.plans.model_plans import ModelPlans
+from roost.worker.tasks import wait_at_most
+
+CHECK_S: Final = 1.0
+MAX_GUESSES: Final = 8  # models to look at for one whose program can have a spare
+
+log = get_logger()
+
+
+class SpareKeeper:
+    """Prepares and drops the idle spare, has its models priced with it, and starts LMCache ahead of the first load."""
+
+    def __init__(self, driver: EffectDriver, plans: ModelPlans, host: ModelHost, starter: ServerStarter) -> None:
+        self._driver = driver
+        self._cache = driver.core.cache
+        self._times = driver.core.times
+        self._plans = plans
+        self._host = host
+        self._starter = starter
+        self._models: dict[str, None] = {}  # the vLLM models, likeliest first
+        self._requested = ""
+        self._has_evicted = self._has_warned = False
+        self._changes = 0  # of the entries and of the models in memory, and lost spares
+        self._seen: object = None
+        self._wake = asyncio.Event()
+        driver.add_observer(self._handle_effect)
+        plans.watch_entries(self._entry_changed)
+
+    def _entry_changed(self, name: str) -> None:
+        if name in self._plans and is_own_vllm(self._plans[name].entry):
+            self._models.setdefault(name)
+        elif name in self._models:
+            del self._models[name]
+        else:
+            return
+        self._changes += 1
+        self._wake.set()
+
+    def _handle_effect(self, effect: Effect) -> None:
+        if not self._models:
+            return
+        if type(effect) is Close and effect.residency.name in self._models:
+            self._models = {effect.residency.name: None, **self._models}
+            self._has_evicted |= effect.is_eviction
+        if type(effect) is Close or type(effect) is StartLoad:
+            self._changes += 1
+            self._wake.set()
+        elif effect is STATE_CHANGED and self._cache.has_waiting:
+            self._wake.set()
+
+    async def run(self) -> None:
+        """Keep doing so until cancelled."""
+        while True:
+            await wait_at_most(CHECK_S if self._models else None, self._wake.wait())
+            self._wake.clear()
+            if self._starter.cache is not None and self._models and self._seen is None:
+                self._starter.cache.start(self._launch_of(next(iter(self._models))))
+                self._seen = ()
+            if self._starter.spares is not None:
+                await self._update(self._starter.spares)
+
+    async def prepare(self, name: str) -> str:
+        """Have a spare ready for a model's next load, whether or not models swap. Return "", or why that is impossible."""
+        if (spares := self._starter.spares) is None or name not in self._models:
+            return "the worker starts it without a spare"
+        self._requested = name
+        while not (why := spares.why_impossible(self._launch_of(name)) or self._why_no_space(spares)):
+            if spares.idle is not None and spares.idle.is_ready and spares.idle.launch == self._launch_of(name):
+                break
+            await asyncio.sleep(CHECK_S)
+        return why
+
+    async def _update(self, spares: Spares) -> None:
+        if spares.idle is not None and spares.idle.why_lost:
+            await spares.drop()
+            self._changes += 1
+        loading = [each.name for each in self._cache.resident if each.stage is Stage.LOADING]
+        waiting = [each.name for each in self._cache.waiting]
+        no_space, idle = self._why_no_space(spares), spares.idle
+        seen = (self._changes, loading, waiting[:1], self._requested, no_space, idle, idle and idle.is_ready)
+        if seen == self._seen:
+            return
+        self._seen, target = seen, self._target(spares, waiting)
+        if idle is not None and any(self._would_take(name) and self._launch_of(name) == idle.launch for name in loading):
+            return  # its memory is that load's now
+        if no_space or not (target or (self._models and self._swaps())):
+            if target and not self._has_warned:
+                log.info("vllm_spare_skipped", why=no_space)
+                self._has_warned = True
+            await spares.drop()
+        elif target and not loading:
+            await spares.prepare(self._launch_of(target))
+        self._price(spares, loading)
+
+    def _why_no_space(self, spares: Spares) -> str:
+        if self._cache.budget.fits_beside(Holding(spares.size_bytes), self._cache.resident):
+            return ""
+        return f"the models in memory leave less than {format_size(spares.size_bytes)} of the worker's RAM budget"
+
+    def _swaps(self) -> bool:
+        return self._has_evicted or not self._cache.budget.fits_together(self._plans[name].holding for name in self._models)
+
+    def _target(self, spares: Spares, waiting: list[str]) -> str:
+        """Return the model that most probably starts next, or "" if no spare is needed."""
+        likely = self._models if self._swaps() else ()
+        starting = (name for names in (waiting, [self._requested], likely) for name in names if self._needs_start(name))
+        return next((name for name in islice(starting, MAX_GUESSES) if not spares.why_impossible(self._launch_of(name))), "")
+
+    def _needs_start(self, name: str) -> bool:
+        held, fixed = self._cache.get(name), (each for each in self._cache.resident if each.is_fixed)
+        is_out = held is None or held.stage is Stage.CLOSING or held.is_draining
+        return is_out and self._would_take(name) and self._cache.budget.fits_beside(self._plans[name].holding, fixed)
+
+    def _would_take(self, name: str) -> bool:
+        """Return whether the model's next load would take a spare. One that sleeps only wakes."""
+        held = self._cache.get(name)
+        return name in self._models and not (held and held.awake) and StartAid.SPARE in self._starter.aids_for(self._plans[name].spec)
+
+    def _launch_of(self, name: str) -> Launch:
+        plan, held = self._plans[name], self._cache.get(name)
+        if held is not None and held.stage is Stage.LOADING:
+            cards = held.footprint.cards if held.footprint else ()
+        else:
+            cards = self._cache.likely_gpus(plan.holding, time.monotonic())
+        return self._starter.spare_launch(self._host.expected_spec(plan, cards))
+
+    def _price(self, spares: Spares, loading: list[str]) -> None:
+        """Report the load time from a spare for the models that the idle one suits. A load keeps the price with which it began."""
+        names = self._times.priced_with_spare.intersection(loading)
+        if (idle := spares.idle) is not None and idle.is_ready:
+            names |= {name for name in self._times.timed_with_spare if self._would_take(name) and self._launch_of(name) == idle.launch}
+        if names != self._times.priced_with_spare:
+            self._times.price_with_spare(names)
+            self._driver.catalogue_changed()

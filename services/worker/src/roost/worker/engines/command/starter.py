@@ -1,0 +1,203 @@
+"""Start a model's server and wait until it is ready. vLLM gets a spare and LMCache, and does without whichever makes its start fail."""
+
+from __future__ import annotations
+
+import asyncio
+import enum
+import math
+import secrets
+import time
+from collections.abc import Callable, Sequence
+from contextlib import ExitStack
+from dataclasses import dataclass, replace
+from functools import partial
+
+import httpx
+
+from roost.cluster.catalogue import ModelSpec
+from roost.cluster.errors import ModelLoadFailed
+from roost.service.telemetry.logs import get_logger
+from roost.worker.core.timings import SpareUse
+from roost.worker.engines.command.command_line import CommandLine, template_of
+from roost.worker.engines.command.crash_backoff import settings_of
+from roost.worker.engines.command.launch import Launch, launch_of, placeholder_values
+from roost.worker.engines.command.server_process import ServerProcess
+from roost.worker.engines.command.startup import unless_stalled, wait_ready, watch_downloads
+from roost.worker.engines.command.vllm.cache_scope import CacheUnfit, scope_of
+from roost.worker.engines.command.vllm.cache_server import NO_USAGE_REPORTS, CacheServer
+from roost.worker.engines.command.vllm.spare_child import KEY
+from roost.worker.engines.command.vllm.spares import Spares, without_key
+from roost.worker.engines.context import EngineContext
+from roost.worker.tasks import task_scope
+
+log = get_logger()
+
+
+class StartAid(enum.Enum):
+    """What a vLLM server can do without, in the order in which it is given up."""
+
+    SPARE = "spare"
+    LMCACHE = "LMCache"
+
+
+@dataclass(frozen=True, slots=True)
+class ReadyServer:
+    """A server that has passed its readiness probe. `cache_scope` separates its KV caches in LMCache, and is "" without that."""
+
+    process: ServerProcess
+    aids: tuple[StartAid, ...] = ()
+    spare_use: SpareUse | None = None
+    cache_scope: str = ""
+
+
+@dataclass(frozen=True, slots=True)
+class ServerOrder:
+    """A server to start. `client` reaches it at `root`. `held` takes what must be released after the server has ended."""
+
+    spec: ModelSpec
+    line: CommandLine
+    client: httpx.AsyncClient
+    root: httpx.URL
+    held: ExitStack
+
+
+class _AttemptClock:
+    """Times one attempt to start a server. `on_excused` gets the seconds that are not part of a load time, such as those of a download."""
+
+    def __init__(self, on_excused: Callable[[float], None]) -> None:
+        self._on_excused = on_excused
+        self._began_at = time.monotonic()
+
+    @property
+    def elapsed_s(self) -> float:
+        return time.monotonic() - self._began_at
+
+    def excuse(self, seconds: float) -> None:
+        self._began_at += seconds
+        self._on_excused(seconds)
+
+
+def is_own_vllm(spec: ModelSpec) -> bool:
+    """Return whether the entry runs the `vllm` preset's own command, outside a container."""
+    return spec.preset == "vllm" and not (spec.base or spec.command or spec.stop_command)
+
+
+class ServerStarter:
+    """Starts the servers of the `command` engine. `spares` and `cache` are None if the worker does without them."""
+
+    def __init__(self, context: EngineContext) -> None:
+        self.spares = Spares() if context.uses_spare else None
+        self.cache = CacheServer(context.lmcache_bytes) if context.lmcache_bytes else None
+        self._context = context
+        self._lacks: dict[str, tuple[object, set[StartAid]]] = {}  # what each model must do without, while it has these settings
+        self._logged: dict[str, str] = {}  # why each model cannot use LMCache
+
+    def forget_failures(self) -> None:
+        self._lacks.clear()
+        if self.spares is not None:
+            self.spares.forget_failures()
+        if self.cache is not None:
+            self.cache.forget_failures()
+
+    def spare_launch(self, spec: ModelSpec) -> Launch:
+        """Return the launch of a spare for a vLLM model whose GPUs are chosen."""
+        return without_key(self._launch(spec, template_of(spec).filled(placeholder_values(spec, self._context, None, 0, ""))))
+
+    def aids_for(self, spec: ModelSpec) -> list[StartAid]:
+        """Return what the model's next start will try."""
+        if not is_own_vllm(spec):
+            return []
+        offered = {StartAid.SPARE: self.spares is not None, StartAid.LMCACHE: self.cache is not None}
+        return [aid for aid in StartAid if offered[aid] and aid not in self._lacked_by(spec)]
+
+    def blame(self, spec: ModelSpec, aid: StartAid, why: str) -> None:
+        """Start the model without `aid` from now on."""
+        self._lacks[spec.name] = settings_of(spec), {aid, *self._lacked_by(spec)}
+        log.warning("vllm_starts_without", model=spec.name, without=aid.value, why=why, until="its settings change or models are reloaded")
+
+    def _lacked_by(self, spec: ModelSpec) -> set[StartAid]:
+        settings, aids = self._lacks.get(spec.name, (None, set()))
+        return aids if settings == settings_of(spec) else set()
+
+    async def start(self, order: ServerOrder) -> ReadyServer:
+        """Start the server. A failed start leaves no process behind. Raises ModelLoadFailed, OSError."""
+        spec, suspect, aids = order.spec, None, self.aids_for(order.spec)
+        while True:
+            clock = _AttemptClock(partial(self._context.on_download, spec))
+            ready, why = await self._attempt(order, aids, clock)
+            if not why:
+                if suspect is not None:
+                    self.blame(spec, *suspect)
+                return ready
+            if not ready.aids:
+                raise ModelLoadFailed(spec.name, why)
+            suspect, aids = (ready.aids[0], why), list(ready.aids[1:])
+            clock.excuse(clock.elapsed_s)
+
+    def _launch(self, spec: ModelSpec, line: CommandLine) -> Launch:
+        launch = launch_of(spec, line, self._context)
+        if self.cache is not None and is_own_vllm(spec):  # its connector reports usage too
+            return replace(launch, environment={**launch.environment, **NO_USAGE_REPORTS})
+        return launch
+
+    async def _attempt(self, order: ServerOrder, aids: Sequence[StartAid], clock: _AttemptClock) -> tuple[ReadyServer, str]:
+        """Start the server with those of `aids` that are available. If that fails, stop it again and also return why."""
+        spec, arguments, launch = order.spec, order.line.command[1:], self._launch(order.spec, order.line)
+        connector, scope, spare = tuple[str, ...](), "", None
+        if self.cache is not None and StartAid.LMCACHE in aids and (scope := await self._scope(spec)):
+            connector = await self.cache.connector_arguments(launch)
+            clock.excuse(clock.elapsed_s)
+        began_at = time.monotonic()
+        if self.spares is not None and StartAid.SPARE in aids and (spare := await self.spares.take(without_key(launch))) is None:
+            clock.excuse(clock.elapsed_s)
+        output = self._context.logs.begin_run(spec.name, order.line.command[0] + ("" if spare is None else " from a spare"))
+        if spare is None:
+            ready = ReadyServer(launch.start((*arguments, *connector), output, order.held))
+        else:
+            order.held.enter_context(spare.held)
+            ready = ReadyServer(spare.process, (StartAid.SPARE,), spare.use_by(began_at))
+        if connector:
+            ready = replace(ready, aids=(*ready.aids, StartAid.LMCACHE))
+        try:
+            if spare is not None:
+                await spare.serve((*arguments, *connector), launch.environment[KEY], output)
+            why = await self._wait_ready(order, ready, clock)
+            if connector and not why:  # the server may have downloaded other weights meanwhile
+                ready = replace(ready, cache_scope=scope if scope == await self._scope(spec) else secrets.token_hex())
+        except BaseException:
+            await ready.process.stop()
+            raise
+        if not why:
+            return ready, ""
+        has_exited = ready.process.ended.done()
+        before_stop = "" if has_exited else output.with_last_lines(why)  # a stop adds lines that hide the cause
+        await ready.process.stop()
+        return ready, output.with_last_lines(why) if has_exited else before_stop
+
+    async def _scope(self, spec: ModelSpec) -> str:
+        """Return the model's scope in LMCache, or "" if it must not use that."""
+        try:
+            return await asyncio.to_thread(lambda: scope_of(spec, self._context.weight_files(spec)))
+        except CacheUnfit as unfit:
+            if self._logged.get(spec.name) != str(unfit):
+                self._logged[spec.name] = str(unfit)
+                log.info("lmcache_skipped", model=spec.name, why=str(unfit))
+            return ""
+
+    async def _wait_ready(self, order: ServerOrder, server: ReadyServer, clock: _AttemptClock) -> str:
+        """Return why the server has not become ready, or "". One with aids gives up early enough for a start without them."""
+        timeout_s = float(order.spec.options.get("ready_timeout_s", math.inf))  # the worker's --load-timeout also applies
+        limit_s = self._context.trial_timeout_s(order.spec)
+        async with task_scope() as tasks:
+            watching = tasks.create_task(watch_downloads(server.process, clock.excuse))
+            probing = wait_ready(server.process, order.client, order.root, order.line.ready_path, timeout_s)
+            why = await (unless_stalled(server.process, probing, lambda: clock.elapsed_s > limit_s) if server.aids else probing)
+            watching.cancel()
+        return why
+
+    async def close(self) -> None:
+        """End the idle spare and the LMCache server."""
+        if self.spares is not None:
+            await self.spares.drop()
+        if self.cache is not None:
+            await self.cache.close()

@@ -1,0 +1,45 @@
+"""The next model's weights are read while the old model drains."""
+
+import asyncio
+import threading
+
+import pytest
+from server_worker import complete, eventually, ready, stand_in, worker_with
+
+from roost.worker.control import read_ahead
+from roost.worker.control.read_ahead import read_files
+
+SIZE = 40_000_000
+
+
+@pytest.fixture
+def weights(tmp_path):
+    with (tmp_path / "weights.bin").open("wb") as file:
+        file.truncate(SIZE)
+    return tmp_path / "weights.bin"
+
+
+@pytest.mark.parametrize(
+    ("limit", "is_stopped", "expected"), [(10**9, False, 2 * SIZE), (SIZE + 5, False, SIZE + 5), (-1, False, 0), (10**9, True, 0)]
+)
+def test_files_are_read_up_to_the_limit_and_bad_ones_are_skipped(weights, limit, is_stopped, expected):
+    stop = threading.Event()
+    if is_stopped:
+        stop.set()
+    assert read_files([weights.with_name("missing"), weights.parent, weights, weights], limit, stop) == expected
+
+
+@pytest.mark.parametrize(("ram", "expected"), [(10**10, SIZE), (80_000_000, 0)], ids=["free RAM", "full RAM"])
+async def test_the_weights_are_read_while_the_old_model_still_runs(tmp_path, weights, monkeypatch, ram, expected):
+    read = []
+    monkeypatch.setattr(read_ahead, "read_files", lambda *arguments: read.append(read_files(*arguments)))
+    monkeypatch.setattr(read_ahead, "machine_memory_bytes", lambda: ram)
+    catalogue = stand_in("a", tmp_path, size="80MB") + stand_in("b", tmp_path, size="80MB", more=f'source = "path:{weights}"')
+    async with worker_with(tmp_path, catalogue) as running:
+        busy = asyncio.create_task(complete(running, "a", "after prefill"))
+        await eventually(lambda: ready(running))
+        waiting = asyncio.create_task(complete(running, "b"))
+        await eventually(lambda: read)
+        assert (read, waiting.done()) == ([expected], False)
+        busy.cancel()
+        await waiting
