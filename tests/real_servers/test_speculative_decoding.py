@@ -1,11 +1,13 @@
 """Speculative decoding on real llama.cpp gives the text of plain decoding, also for a conversation that was saved and restored."""
 
+import grpc
 import pytest
 from engine_subjects import needs_xllamacpp
 from example_cluster import WORKER, example_cluster, ok
+from hang_timeout import HANG_TIMEOUT_S
 from tiny_gguf import write_tiny_gguf
 
-from roost.v1 import worker_pb2
+from roost.v1 import admin_pb2, admin_pb2_grpc, worker_pb2
 
 pytestmark = [pytest.mark.slow, needs_xllamacpp, pytest.mark.xdist_group("speculation")]
 OPTIONS = {
@@ -13,6 +15,7 @@ OPTIONS = {
     "draft": 'options = { draft = "small.gguf", draft_tokens = 4 }',
     "ngram": 'options.speculative = "ngram-simple"',
     "missing": 'options.draft = "missing.gguf"',
+    "truncated": 'options.draft = "half.gguf"',
 }
 
 
@@ -20,7 +23,8 @@ OPTIONS = {
 def roost(tmp_path_factory):
     folder = tmp_path_factory.mktemp("speculation")
     file = write_tiny_gguf(folder / "m.gguf", trained=4096)
-    write_tiny_gguf(folder / "small.gguf", trained=4096, blocks=1)
+    small = write_tiny_gguf(folder / "small.gguf", trained=4096, blocks=1)
+    (folder / "half.gguf").write_bytes(small.read_bytes()[:-1000])
     catalogue = "".join(f'[models.{name}]\nsource = "path:{file}"\n{keys}\n' for name, keys in OPTIONS.items())
     with example_cluster(folder, catalogue, "--memory", "2GB") as cluster:
         yield cluster
@@ -47,6 +51,13 @@ def test_a_restored_conversation_continues_with_a_draft_model(roost):
         stub.UnloadModel(worker_pb2.WorkerUnloadModelRequest(model="draft"))
     restored = ok(complete(roost, "draft", turn))
     assert (restored["choices"][0]["text"], restored["timings"]["cache_n"] > len(prompt)) == (undisturbed, True)
+
+
+def test_a_bad_draft_model_shows_before_a_load(roost):
+    with grpc.insecure_channel(roost.cluster.address) as channel:
+        request = admin_pb2.GetModelFitRequest(model="truncated")
+        [fit] = admin_pb2_grpc.AdminStub(channel).GetModelFit(request, timeout=HANG_TIMEOUT_S).fits
+    assert "half.gguf" in fit.refusal
 
 
 def test_a_draft_model_counts_in_the_budget_and_a_missing_one_is_named(roost):

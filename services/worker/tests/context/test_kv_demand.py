@@ -71,6 +71,15 @@ async def test_callers_who_arrive_during_a_load_get_their_slots_from_that_load(f
         assert (shape(running, "m"), running.runtime.core.loads) == (expected, 1)
 
 
+async def test_a_model_whose_first_context_fills_the_budget_still_gets_slots(file, tmp_path):
+    async with worker_with(tmp_path, entries(file, "m"), memory=memory_for(file, 1, 7500)) as running:
+        await generate(running, "m")
+        assert shape(running, "m") == (8192, 1)
+        set_load_s(running, "m", 1e-9)
+        await asyncio.gather(*(generate(running, "m") for _ in range(4)))
+        assert shape(running, "m")[1] > 1
+
+
 async def test_stated_slots_are_there_from_the_start(file, tmp_path):
     async with worker_with(tmp_path, entries(file, "m", "limits.parallel = 3")) as running:
         await generate(running, "m")

@@ -38,7 +38,7 @@ def _shape(fit: ModelFit) -> str:
     limits = [f"{fit.max_slots} slots"] if fit.max_slots > fit.slots else []
     if fit.max_context_tokens > fit.context_tokens:
         limits.append(f"{fit.max_context_tokens:,} tokens")
-    return f"{state} {slots}{context}" + (f"; grows on demand up to {' and '.join(limits)}" if limits and not fit.refusal else "")
+    return f"{state} {slots}{context}" + (f"; grows on demand up to {' or '.join(limits)}" if limits and not fit.refusal else "")
 
 
 def _rows(fit: ModelFit) -> Iterator[str]:

@@ -106,8 +106,9 @@ def show(
         elif as_json:
             print_json({"entries": [entry_json(entry) for entry in entries]})
         elif name:
-            unfit = {fit.worker: fit.refusal for fit in fits if fit.refusal and fit.worker not in entries[0].workers}
-            entry = replace(entries[0], refusals={**unfit, **entries[0].refusals})  # only a distributed entry has verdicts
+            unfit = {fit.worker: fit.refusal for fit in fits if fit.refusal and not (fit.is_loaded and fit.worker in entries[0].workers)}
+            able = tuple(each for each in entries[0].workers if each not in unfit)
+            entry = replace(entries[0], workers=able, refusals={**unfit, **entries[0].refusals})  # only a distributed entry has verdicts
             changed = f", changed {time_text(entry.updated_at)} UTC by {entry.updated_by or 'an operator'}" if entry.updated_at else ""
             text = entries_text({name: entry.settings}, f"{entry.kind}s") if entry.settings else ""
             settings = "\n".join([f"# origin: {entry.origin}{changed}", text, *_verdicts(entry)]).strip()

@@ -84,7 +84,8 @@ class ModelGrowth:
                 self._record(self._plans[name].spec, demand)
             if self._grow(name):
                 return
-        self._memory.give_back(name)
+        if not self._core.fetches.must_fetch(name):  # its size is not known yet
+            self._memory.give_back(name)
 
     def _reset(self, name: str) -> None:
         self._needs[name].load = _LoadNeeds()

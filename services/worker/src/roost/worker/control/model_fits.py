@@ -9,7 +9,7 @@ from contextlib import suppress
 from dataclasses import replace
 from typing import Any, Final
 
-from roost.cluster.errors import RoostError, message_of
+from roost.cluster.errors import ModelLoadFailed, RoostError, message_of
 from roost.cluster.memory.pools import Holding
 from roost.cluster.model_spec import COMMAND, DEFAULT_CONTEXT_TOKENS, ModelSpec
 from roost.cluster.models.sources import is_fetched, is_hub_repository
@@ -108,9 +108,10 @@ class ModelFits:
         plans = self._plans
         name = (name in plans and plans[name].entry.base) or name
         problem = await self._read_files(name) if name in plans else ""
+        damage = await self._why_damaged(name) if name in plans else ""
         if name not in plans:  # it may have been removed meanwhile
             return admin_pb2.ModelFit()
-        fit = admin_pb2.ModelFit(is_loaded=name in plans.running, refusal=self.why_unfit(name))
+        fit = admin_pb2.ModelFit(is_loaded=name in plans.running, refusal=self.why_unfit(name) or damage)
         try:
             plan = plans.running.get(name)
             if plan is None or _lacks_file(plan):  # the load itself may have made the file
@@ -122,6 +123,15 @@ class ModelFits:
         except _BAD_HEADER as error:
             return admin_pb2.ModelFit(is_loaded=fit.is_loaded, refusal=fit.refusal, problem=f"it cannot be planned: {message_of(error)}")
         return fit
+
+    async def _why_damaged(self, name: str) -> str:
+        """Return why a load would reject the model's files, or "". This reads whole headers, which is too slow for `why_unfit`."""
+        try:
+            if self._plans[name].facts.file is not None:
+                await self._plans.validate_files(name)
+        except ModelLoadFailed as error:
+            return error.why
+        return ""
 
     async def _read_files(self, name: str) -> str:
         """Read what a model's fit depends on, off the event loop. Return why its source cannot be read, or ""."""

@@ -41,7 +41,11 @@ def fit_file(spec: ModelSpec, file: GgufFile, budget_bytes: int) -> ModelSpec:
     spec = _fit_context(spec, file, budget_bytes)
     if spec.grows_context:
         spec = replace(spec, max_context_tokens=longest_context(file, spec, budget_bytes))
-    return fit_to_budget(spec, estimate_file_memory(file, spec), budget_bytes)
+    fitted = fit_to_budget(spec, estimate_file_memory(file, spec), budget_bytes)
+    if fitted.slot_limit < spec.slot_limit and spec.grows_context and spec.context_tokens > DEFAULT_CONTEXT_TOKENS:
+        short = replace(spec, context_tokens=DEFAULT_CONTEXT_TOKENS)  # slots may take the space for long answers
+        return replace(fitted, slot_limit=fit_to_budget(short, estimate_file_memory(file, short), budget_bytes).slot_limit)
+    return fitted
 
 
 def _fit_context(spec: ModelSpec, file: GgufFile, budget_bytes: int) -> ModelSpec:

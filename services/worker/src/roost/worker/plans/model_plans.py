@@ -120,6 +120,10 @@ class ModelPlans:
         if (plan := self._wanted.get(name)) is not None and plan.facts.versions and have_changed(plan.facts.versions):
             self.read_files(name)
 
+    async def validate_files(self, name: str) -> None:
+        """Raise ModelLoadFailed if a file of the model is on disk and unusable, such as a truncated one."""
+        await self._store.check(self._wanted[name].entry)
+
     def has_files(self, name: str) -> bool:
         """Return whether a loaded model could start again. If one of its files has gone, its server has the only content."""
         return all(path.exists() for path, version in self._wanted[name].facts.versions.items() if version is not None)

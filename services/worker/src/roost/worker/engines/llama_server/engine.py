@@ -55,9 +55,7 @@ from roost.worker.engines.upstream.watch import ServerWatch
 
 KEY_BYTES: Final = 32
 MAX_WAIT_S: Final = 3600.0  # for one token; the stall detector handles hangs
-MAX_VOCABULARY_DIFFERENCE: Final = 128  # tokens between a model and its draft model; llama.cpp's limit
 
-_TOKENIZER: Final = "tokenizer.ggml.model"
 _CHILD: Final = "roost.worker.engines.llama_server.child"
 # A load makes millions of small allocations for the vocabulary, and zeroes the KV cache. These settings make it a quarter faster.
 _MALLOC_SETTINGS: Final = {"GLIBC_TUNABLES": "glibc.malloc.hugetlb=1:glibc.malloc.arena_max=1:glibc.malloc.mxfast=0"}
@@ -119,8 +117,6 @@ class LlamaServerModel(GgufModel, ServesAdapters, ServerOwner):
             raise ModelLoadFailed(self._spec.name, f"{path}: {error}") from error
         if lacks_head:
             raise ModelLoadFailed(self._spec.name, f'{path}: options.pooling is "{RANK}", but a reranker needs a classification head')
-        if why := await asyncio.to_thread(_draft_problem, self._spec, path, header):
-            raise ModelLoadFailed(self._spec.name, why)
         self._is_reranker = self._spec.options.get("pooling") == RANK
         try:
             self._folder = folder = self._store.new_folder()
@@ -258,20 +254,6 @@ class LlamaServerModel(GgufModel, ServesAdapters, ServerOwner):
 
     def __repr__(self) -> str:
         return f"<LlamaServerModel {self._process}>"
-
-
-def _draft_problem(spec: ModelSpec, path: Path, header: Header) -> str:
-    """Return why the model's draft model cannot serve it, or "". llama.cpp would load such a draft and then ignore it. Blocks."""
-    if (draft := draft_of(spec, path)) is None:
-        return ""
-    try:
-        own = read_header(draft)
-    except (ValueError, OSError) as error:
-        return f"options.draft: {draft}: {getattr(error, 'strerror', None) or error}"
-    is_similar = abs(own.vocabulary - header.vocabulary) <= MAX_VOCABULARY_DIFFERENCE
-    if is_similar and own.metadata.get(_TOKENIZER) == header.metadata.get(_TOKENIZER):
-        return ""
-    return f"options.draft: {draft} has another vocabulary than the model; use a small model of the same family"
 
 
 def load_command(spec: ModelSpec, path: Path, header: Header, threads: int) -> Message:

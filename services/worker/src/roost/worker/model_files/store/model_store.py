@@ -22,6 +22,7 @@ from roost.worker.checksums import (
     is_stamped,
     stamp_of,
 )
+from roost.worker.engines.gguf.engine import draft_of
 from roost.worker.engines.gguf.header import shards_of
 from roost.worker.model_files.fetch_job import STALL_S, FetchJob, Report
 from roost.worker.model_files.store.confinement import check_confined
@@ -92,6 +93,8 @@ class ModelStore:
                 self._packages.check(spec, rest)
             if spec.mmproj and not self._paths.downloads_projector(spec):
                 self._validator.check_projector(spec, self._paths.path_of(spec))
+            if "draft" in spec.options and (existing := self.existing_file(spec)) and (draft := draft_of(spec, self._paths.path_of(spec))):
+                self._validator.check_draft(spec, draft, existing)
         except OSError as error:
             raise ModelLoadFailed(spec.name, f"{error.strerror or error}: {error.filename or self._models_dir}") from error
 

@@ -17,6 +17,8 @@ from roost.worker.engines.gguf.installed import PACKAGES
 MAX_HEADERS: Final = 1024  # cached headers; each has a few dozen values
 MIN_HOLE_BYTES: Final = 1024 * 1024  # smaller holes are legitimate zeros in a sparse copy, such as unused token rows
 PROJECTOR_ARCHITECTURE: Final = "clip"  # of every multimodal projector in llama.cpp
+MAX_VOCABULARY_DIFFERENCE: Final = 128  # tokens between a model and its draft model; llama.cpp's limit
+_TOKENIZER: Final = "tokenizer.ggml.model"
 
 
 class FileValidator:
@@ -39,6 +41,18 @@ class FileValidator:
                 raise ModelLoadFailed(spec.name, f"{path} has no vocabulary: it is a projector, or an adapter that needs a `base`")
             if why := why_unsupported(spec, str(header.metadata.get("general.architecture", "")), header.get_int("context_length")):
                 raise ModelLoadFailed(spec.name, f"{part} {why}")
+
+    def check_draft(self, spec: ModelSpec, draft: Path, model_path: Path) -> None:
+        """Raise ModelLoadFailed unless the draft model can serve the model. llama.cpp would load another and then ignore it."""
+        model = self._header_of(spec, model_path)
+        try:
+            own = self._header_of(spec, draft)
+        except ModelLoadFailed as error:
+            raise ModelLoadFailed(spec.name, f"options.draft: {error.why}") from error
+        is_similar = abs(own.vocabulary - model.vocabulary) <= MAX_VOCABULARY_DIFFERENCE
+        if not is_similar or own.metadata.get(_TOKENIZER) != model.metadata.get(_TOKENIZER):
+            why = "has another vocabulary than the model; use a small model of the same family"
+            raise ModelLoadFailed(spec.name, f"options.draft: {draft} {why}")
 
     def check_projector(self, spec: ModelSpec, model_path: Path) -> None:
         """Raise ModelLoadFailed unless the file in `options.mmproj` is a complete multimodal projector."""
