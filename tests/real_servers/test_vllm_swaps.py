@@ -2,6 +2,7 @@
 
 import json
 import shutil
+from pathlib import Path
 
 import numpy as np
 import pytest
@@ -70,8 +71,11 @@ def processes(roost, word):
 
 
 def swap_out(roost):
+    shared = {Path(each.path) for engine in processes(roost, "VLLM::") for each in engine.memory_maps() if "/psm_" in each.path}
     ok(roost.http.post("/v1/completions", json={"model": "gpt2", "prompt": "Hello", "max_tokens": 1}))
     assert roost.loaded() == {"gpt2"}
+    assert shared
+    assert not any(map(Path.exists, shared))
 
 
 @pytest.fixture(scope="module")

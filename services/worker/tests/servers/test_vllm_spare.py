@@ -212,6 +212,13 @@ async def test_a_model_that_fails_without_a_spare_too_shows_its_own_error_and_do
         assert await method_of(running, "a") == "fork"
 
 
+async def test_a_mistyped_argument_is_not_tried_again_without_the_spare(vllm):
+    async with swapping(vllm, 'args = ["--enforce-eagre"]') as running:
+        with pytest.raises(ModelLoadFailed, match="--enforce-eagre"):
+            await complete(running, "a")
+        assert len(vllm.pids("serve")) == 1
+
+
 @pytest.mark.parametrize("number", [signal.SIGKILL, signal.SIGSTOP], ids=["killed", "frozen"])
 async def test_a_lost_spare_is_replaced(vllm, number):
     async with swapping(vllm) as running:

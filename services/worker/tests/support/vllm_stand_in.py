@@ -5,6 +5,7 @@ unless a variable says otherwise, and the CPU platform overwrites that variable.
 the outcome as STAND_IN_METHOD. A file in the folder `faults` switches on the fault of its name.
 """
 
+import argparse
 import importlib.abc
 import importlib.machinery
 import json
@@ -76,6 +77,8 @@ def load(package, folder):
             os.environ[METHOD] = "spawn"
         os.environ["STAND_IN_METHOD"] = method = variables[METHOD]()
         record("serve")
+        if "--enforce-eagre" in sys.argv:
+            argparse.ArgumentParser("vllm").error("unrecognized arguments: --enforce-eagre")
         if method == "fork" and has("fork_fails"):
             sys.exit("RuntimeError: Cannot re-initialize CUDA in forked subprocess")
         if method == "fork" and has("fork_hangs"):

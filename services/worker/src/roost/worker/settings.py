@@ -261,7 +261,8 @@ class WorkerSettings(ServiceSettings):
     @model_validator(mode="after")
     def _check_lmcache_memory(self) -> Self:
         if 0 < self.lmcache_memory < MIN_LMCACHE_BYTES:
-            raise InvalidField("lmcache_memory", f"must be 0 or at least {format_size(MIN_LMCACHE_BYTES)}, most of which the server takes")
+            least, got = format_size(MIN_LMCACHE_BYTES), format_size(self.lmcache_memory)
+            raise InvalidField("lmcache_memory", f'must be 0 or at least {least}, as in "8GB" (got {got})')
         if self.lmcache_memory and (left_bytes := self.memory_budget_bytes) <= 0:
             budget = format_size(left_bytes + self.lmcache_memory)
             raise InvalidField("lmcache_memory", f"leaves nothing of the RAM budget of {budget} for models; lower it, or raise --memory")

@@ -11,6 +11,7 @@ from collections.abc import Callable, Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass, replace
 from functools import partial
+from typing import Final
 
 import httpx
 
@@ -24,11 +25,13 @@ from roost.worker.engines.command.launch import Launch, launch_of, placeholder_v
 from roost.worker.engines.command.server_process import ServerProcess
 from roost.worker.engines.command.startup import unless_stalled, wait_ready, watch_downloads
 from roost.worker.engines.command.vllm.cache_scope import CacheUnfit, scope_of
-from roost.worker.engines.command.vllm.cache_server import NO_USAGE_REPORTS, CacheServer
+from roost.worker.engines.command.vllm.cache_server import CONNECTOR_FLAG, NO_USAGE_REPORTS, CacheServer
 from roost.worker.engines.command.vllm.spare_child import KEY
 from roost.worker.engines.command.vllm.spares import Spares, without_key
 from roost.worker.engines.context import EngineContext
 from roost.worker.tasks import task_scope
+
+USAGE_ERROR: Final = 2  # argparse's exit code
 
 log = get_logger()
 
@@ -129,9 +132,11 @@ class ServerStarter:
                 if suspect is not None:
                     self.blame(spec, *suspect)
                 return ready
-            if not ready.aids:
+            is_mistyped = ready.process.exit_code == USAGE_ERROR and CONNECTOR_FLAG not in why
+            if not ready.aids or is_mistyped:
                 raise ModelLoadFailed(spec.name, why)
             suspect, aids = (ready.aids[0], why), list(ready.aids[1:])
+            log.info("vllm_start_retried", model=spec.name, without=suspect[0].value)
             clock.excuse(clock.elapsed_s)
 
     def _launch(self, spec: ModelSpec, line: CommandLine) -> Launch:
@@ -150,7 +155,8 @@ class ServerStarter:
         began_at = time.monotonic()
         if self.spares is not None and StartAid.SPARE in aids and (spare := await self.spares.take(without_key(launch))) is None:
             clock.excuse(clock.elapsed_s)
-        output = self._context.logs.begin_run(spec.name, order.line.command[0] + ("" if spare is None else " from a spare"))
+        origin = "" if spare is None else " from a spare" if spare.use_by(began_at).ahead_s else " from a new spare"
+        output = self._context.logs.begin_run(spec.name, order.line.command[0] + origin)
         if spare is None:
             ready = ReadyServer(launch.start((*arguments, *connector), output, order.held))
         else:

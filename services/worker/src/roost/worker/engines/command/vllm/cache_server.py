@@ -19,6 +19,7 @@ from roost.worker.engines.command.startup import wait_ready
 from roost.worker.engines.command.vllm.spares import IMPORT_TIMEOUT_S, in_vllm_python
 from roost.worker.engines.logs import ModelLog
 
+CONNECTOR_FLAG: Final = "--kv-transfer-config"
 OVERHEAD_BYTES: Final = 500_000_000  # of the server, beside its cache
 MIN_LMCACHE_BYTES: Final = OVERHEAD_BYTES + 100_000_000
 CHUNK_TOKENS: Final = 64  # only whole chunks are reused. vLLM raises this to its block size
@@ -73,7 +74,7 @@ class CacheServer:
             "kv_load_failure_policy": "recompute",
             "kv_connector_extra_config": {f"lmcache.mp.{name}": value for name, value in settings.items()},
         }
-        return "--kv-transfer-config", json.dumps(connector)
+        return CONNECTOR_FLAG, json.dumps(connector)
 
     def forget_failures(self) -> None:
         self._failed.clear()

@@ -18,6 +18,7 @@ import runpy
 import select
 import sys
 from importlib import import_module, metadata
+from multiprocessing import resource_tracker
 from pathlib import Path
 
 VERSIONS = ("0.32.",)
@@ -74,6 +75,7 @@ def allow_fork(arguments: list[str], *, has_own_method: bool) -> None:
     """Have vLLM fork its engine, which then needs no imports of its own."""
     if has_own_method or any(word in " ".join(arguments).lower() for word in _NEEDS_SPAWN):
         return
+    resource_tracker.ensure_running()  # as for spawn. vLLM kills an engine's own tracker, whose files in /dev/shm would then stay
     platform = import_module("vllm.platforms").current_platform
     if platform.is_cuda():
         os.environ[METHOD] = "fork"

@@ -173,6 +173,8 @@ class Spares:
             self._kills[program] += 1
             if self._kills[program] >= MAX_KILLS or (not spare.memory_bytes and (code is None or code >= 0)):
                 self._give_up(spare.launch, why_lost)
+            else:
+                log.info("vllm_spare_lost", why=why_lost)
         await spare.discard()
 
     def _give_up(self, launch: Launch, why: str) -> None:
