@@ -53,7 +53,7 @@ FULL = WorkerState(
     slots=2,
     busy_slots=2,
     queue_by_priority=(1, *[0] * (PRIORITIES - 1)),
-    timings={"ready": ModelTiming(1.0, 2.0, 0.25, 5, 3.0, 4.0, 64)},
+    timings={"ready": ModelTiming(1.0, 2.0, 0.25, 5, 3.0, 4.0, 64, keeps_kv_in_ram=True)},
     is_draining=True,
     gpu_source=GpuSource.NVML,
     catalogue=(
