@@ -19,7 +19,7 @@ from roost.worker.core.cache.residency import Stage
 from roost.worker.core.effects import STATE_CHANGED, Close, Effect, StartLoad
 from roost.worker.driver import EffectDriver
 from roost.worker.engines.command.launch import Launch
-from roost.worker.engines.command.starter import ServerStarter, StartAid, is_own_vllm
+from roost.worker.engines.command.starter import ServerStarter, VllmSpeedup, is_own_vllm
 from roost.worker.engines.command.vllm.spares import Spares
 from roost.worker.hosting.model_host import ModelHost
 from roost.worker.plans.model_plans import ModelPlans
@@ -138,7 +138,9 @@ class SpareKeeper:
     def _would_take(self, name: str) -> bool:
         """Return whether the model's next load would take a spare. One that sleeps only wakes."""
         held = self._cache.get(name)
-        return name in self._models and not (held and held.awake) and StartAid.SPARE in self._starter.aids_for(self._plans[name].spec)
+        return (
+            name in self._models and not (held and held.awake) and VllmSpeedup.SPARE in self._starter.speedups_for(self._plans[name].spec)
+        )
 
     def _launch_of(self, name: str) -> Launch:
         plan, held = self._plans[name], self._cache.get(name)

@@ -42,7 +42,7 @@ from roost.worker.engines.command.model import MEASURE_S, CommandModel, StartedS
 from roost.worker.engines.command.ports import reserve_port
 from roost.worker.engines.command.presets import PRESETS, READ_BYTES_PER_S
 from roost.worker.engines.command.sleep_calls import SleepCalls
-from roost.worker.engines.command.starter import ReadyServer, ServerOrder, ServerStarter, StartAid
+from roost.worker.engines.command.starter import ReadyServer, ServerStarter, ServerStartRequest, VllmSpeedup
 from roost.worker.engines.context import EngineContext
 from roost.worker.engines.gguf.header import BadGguf, read_shape, shards_of
 from roost.worker.engines.gguf.memory import saved_state_bytes
@@ -139,7 +139,7 @@ class CommandEngine:
                 slots, slots_fingerprint = await self._slots(spec, file, calls)
                 if slots is not None:
                     port_lock.callback(slots.close)
-                ready, listed = await self._start(ServerOrder(spec, line, client, httpx.URL(server.root_url), port_lock), server)
+                ready, listed = await self._start(ServerStartRequest(spec, line, client, httpx.URL(server.root_url), port_lock), server)
             except BaseException:
                 await client.aclose()
                 raise
@@ -168,7 +168,7 @@ class CommandEngine:
         if spec.has_adapters and (lora := preset_of(spec).adapters) is not None:
             adapter_calls = AdapterCalls(lora, ControlApi(server, lora.args, client), upstream, max_adapters(spec))
             started = replace(started, adapter_calls=adapter_calls)
-        on_end = partial(self._ended, spec, ready.aids, time.monotonic())
+        on_end = partial(self._ended, spec, ready.speedups, time.monotonic())
         model = CommandModel(spec, upstream, started, partial(self._context.on_memory, spec), on_end)
         self._models = {known for known in self._models if known.is_open} | {model}
         return model
@@ -199,23 +199,23 @@ class CommandEngine:
             store.stop_saving(Owner(spec.name, fingerprint, ""), "with --swa-full, llama.cpp restores sliding windows with gaps")
         return ServerSlots(spec.name, store, calls, count=spec.max_parallel, state_bytes=state_bytes), fingerprint
 
-    async def _start(self, order: ServerOrder, server: Server) -> tuple[ReadyServer, ListedModel]:
+    async def _start(self, request: ServerStartRequest, server: Server) -> tuple[ReadyServer, ListedModel]:
         try:
-            ready = await self.starter.start(order)
+            ready = await self.starter.start(request)
         except ModelLoadFailed as error:
-            self._backoff.crashed(order.spec, error.why, time.monotonic())
+            self._backoff.crashed(request.spec, error.why, time.monotonic())
             raise
         try:
-            return ready, await listed_model(order.spec, server, order.client)
+            return ready, await listed_model(request.spec, server, request.client)
         except ModelLoadFailed:  # the model list is optional
             return ready, ListedModel()
         except BaseException:
             await ready.process.stop()
             raise
 
-    def _ended(self, spec: ModelSpec, aids: Sequence[StartAid], ready_at: float, why_crashed: str, has_served: bool) -> None:  # noqa: FBT001
-        if why_crashed and aids and not has_served:
-            self.starter.blame(spec, aids[0], f"it crashed before its first response: {why_crashed}")
+    def _ended(self, spec: ModelSpec, speedups: Sequence[VllmSpeedup], ready_at: float, why_crashed: str, has_served: bool) -> None:  # noqa: FBT001
+        if why_crashed and speedups and not has_served:
+            self.starter.disable(spec, speedups[0], f"it crashed before its first response: {why_crashed}")
         if why_crashed:
             self._backoff.crashed(spec, why_crashed, time.monotonic(), ran_s=time.monotonic() - ready_at)
         else:

@@ -38,6 +38,11 @@ class Launch:
     is_confined: bool
     stop_command: tuple[str, ...] = ()
 
+    @property
+    def installation(self) -> tuple[str, str]:
+        """What tells one installed program from another: its name, and the search path."""
+        return self.program, self.environment["PATH"]
+
     def start(
         self, arguments: Sequence[str], log: ModelLog, held: ExitStack, *, launcher: Sequence[str] = (), descriptors: Sequence[int] = ()
     ) -> ServerProcess:

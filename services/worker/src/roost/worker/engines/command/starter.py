@@ -36,7 +36,7 @@ USAGE_ERROR: Final = 2  # argparse's exit code
 log = get_logger()
 
 
-class StartAid(enum.Enum):
+class VllmSpeedup(enum.Enum):
     """What a vLLM server can do without, in the order in which it is given up."""
 
     SPARE = "spare"
@@ -48,13 +48,13 @@ class ReadyServer:
     """A server that has passed its readiness probe. `cache_scope` separates its KV caches in LMCache, and is "" without that."""
 
     process: ServerProcess
-    aids: tuple[StartAid, ...] = ()
+    speedups: tuple[VllmSpeedup, ...] = ()
     spare_use: SpareUse | None = None
     cache_scope: str = ""
 
 
 @dataclass(frozen=True, slots=True)
-class ServerOrder:
+class ServerStartRequest:
     """A server to start. `client` reaches it at `root`. `held` takes what must be released after the server has ended."""
 
     spec: ModelSpec
@@ -65,19 +65,19 @@ class ServerOrder:
 
 
 class _AttemptClock:
-    """Times one attempt to start a server. `on_excused` gets the seconds that are not part of a load time, such as those of a download."""
+    """Times one attempt to start a server. `on_discount` gets the seconds that are not part of a load time, such as those of a download."""
 
-    def __init__(self, on_excused: Callable[[float], None]) -> None:
-        self._on_excused = on_excused
+    def __init__(self, on_discount: Callable[[float], None]) -> None:
+        self._on_discount = on_discount
         self._began_at = time.monotonic()
 
     @property
     def elapsed_s(self) -> float:
         return time.monotonic() - self._began_at
 
-    def excuse(self, seconds: float) -> None:
+    def discount(self, seconds: float) -> None:
         self._began_at += seconds
-        self._on_excused(seconds)
+        self._on_discount(seconds)
 
 
 def is_own_vllm(spec: ModelSpec) -> bool:
@@ -92,7 +92,7 @@ class ServerStarter:
         self.spares = Spares() if context.uses_spare else None
         self.cache = CacheServer(context.lmcache_bytes) if context.lmcache_bytes else None
         self._context = context
-        self._lacks: dict[str, tuple[object, set[StartAid]]] = {}  # what each model must do without, while it has these settings
+        self._lacks: dict[str, tuple[object, set[VllmSpeedup]]] = {}  # what each model must do without, while it has these settings
         self._logged: dict[str, str] = {}  # why each model cannot use LMCache
 
     def forget_failures(self) -> None:
@@ -106,38 +106,40 @@ class ServerStarter:
         """Return the launch of a spare for a vLLM model whose GPUs are chosen."""
         return without_key(self._launch(spec, template_of(spec).filled(placeholder_values(spec, self._context, None, 0, ""))))
 
-    def aids_for(self, spec: ModelSpec) -> list[StartAid]:
+    def speedups_for(self, spec: ModelSpec) -> list[VllmSpeedup]:
         """Return what the model's next start will try."""
         if not is_own_vllm(spec):
             return []
-        offered = {StartAid.SPARE: self.spares is not None, StartAid.LMCACHE: self.cache is not None}
-        return [aid for aid in StartAid if offered[aid] and aid not in self._lacked_by(spec)]
+        offered = {VllmSpeedup.SPARE: self.spares is not None, VllmSpeedup.LMCACHE: self.cache is not None}
+        return [speedup for speedup in VllmSpeedup if offered[speedup] and speedup not in self._lacked_by(spec)]
 
-    def blame(self, spec: ModelSpec, aid: StartAid, why: str) -> None:
-        """Start the model without `aid` from now on."""
-        self._lacks[spec.name] = settings_of(spec), {aid, *self._lacked_by(spec)}
-        log.warning("vllm_starts_without", model=spec.name, without=aid.value, why=why, until="its settings change or models are reloaded")
+    def disable(self, spec: ModelSpec, speedup: VllmSpeedup, why: str) -> None:
+        """Start the model without `speedup` from now on."""
+        self._lacks[spec.name] = settings_of(spec), {speedup, *self._lacked_by(spec)}
+        log.warning(
+            "vllm_starts_without", model=spec.name, without=speedup.value, why=why, until="its settings change or models are reloaded"
+        )
 
-    def _lacked_by(self, spec: ModelSpec) -> set[StartAid]:
-        settings, aids = self._lacks.get(spec.name, (None, set()))
-        return aids if settings == settings_of(spec) else set()
+    def _lacked_by(self, spec: ModelSpec) -> set[VllmSpeedup]:
+        settings, speedups = self._lacks.get(spec.name, (None, set()))
+        return speedups if settings == settings_of(spec) else set()
 
-    async def start(self, order: ServerOrder) -> ReadyServer:
+    async def start(self, request: ServerStartRequest) -> ReadyServer:
         """Start the server. A failed start leaves no process behind. Raises ModelLoadFailed, OSError."""
-        spec, suspect, aids = order.spec, None, self.aids_for(order.spec)
+        spec, suspect, speedups = request.spec, None, self.speedups_for(request.spec)
         while True:
             clock = _AttemptClock(partial(self._context.on_download, spec))
-            ready, why = await self._attempt(order, aids, clock)
+            ready, why = await self._attempt(request, speedups, clock)
             if not why:
                 if suspect is not None:
-                    self.blame(spec, *suspect)
+                    self.disable(spec, *suspect)
                 return ready
             is_mistyped = ready.process.exit_code == USAGE_ERROR and CONNECTOR_FLAG not in why
-            if not ready.aids or is_mistyped:
+            if not ready.speedups or is_mistyped:
                 raise ModelLoadFailed(spec.name, why)
-            suspect, aids = (ready.aids[0], why), list(ready.aids[1:])
+            suspect, speedups = (ready.speedups[0], why), list(ready.speedups[1:])
             log.info("vllm_start_retried", model=spec.name, without=suspect[0].value)
-            clock.excuse(clock.elapsed_s)
+            clock.discount(clock.elapsed_s)
 
     def _launch(self, spec: ModelSpec, line: CommandLine) -> Launch:
         launch = launch_of(spec, line, self._context)
@@ -145,29 +147,29 @@ class ServerStarter:
             return replace(launch, environment={**launch.environment, **NO_USAGE_REPORTS})
         return launch
 
-    async def _attempt(self, order: ServerOrder, aids: Sequence[StartAid], clock: _AttemptClock) -> tuple[ReadyServer, str]:
-        """Start the server with those of `aids` that are available. If that fails, stop it again and also return why."""
-        spec, arguments, launch = order.spec, order.line.command[1:], self._launch(order.spec, order.line)
+    async def _attempt(self, request: ServerStartRequest, speedups: Sequence[VllmSpeedup], clock: _AttemptClock) -> tuple[ReadyServer, str]:
+        """Start the server with those of `speedups` that are available. If that fails, stop it again and also return why."""
+        spec, arguments, launch = request.spec, request.line.command[1:], self._launch(request.spec, request.line)
         connector, scope, spare = tuple[str, ...](), "", None
-        if self.cache is not None and StartAid.LMCACHE in aids and (scope := await self._scope(spec)):
+        if self.cache is not None and VllmSpeedup.LMCACHE in speedups and (scope := await self._scope(spec)):
             connector = await self.cache.connector_arguments(launch)
-            clock.excuse(clock.elapsed_s)
+            clock.discount(clock.elapsed_s)
         began_at = time.monotonic()
-        if self.spares is not None and StartAid.SPARE in aids and (spare := await self.spares.take(without_key(launch))) is None:
-            clock.excuse(clock.elapsed_s)
+        if self.spares is not None and VllmSpeedup.SPARE in speedups and (spare := await self.spares.take(without_key(launch))) is None:
+            clock.discount(clock.elapsed_s)
         origin = "" if spare is None else " from a spare" if spare.use_by(began_at).ahead_s else " from a new spare"
-        output = self._context.logs.begin_run(spec.name, order.line.command[0] + origin)
+        output = self._context.logs.begin_run(spec.name, request.line.command[0] + origin)
         if spare is None:
-            ready = ReadyServer(launch.start((*arguments, *connector), output, order.held))
+            ready = ReadyServer(launch.start((*arguments, *connector), output, request.held))
         else:
-            order.held.enter_context(spare.held)
-            ready = ReadyServer(spare.process, (StartAid.SPARE,), spare.use_by(began_at))
+            request.held.enter_context(spare.held)
+            ready = ReadyServer(spare.process, (VllmSpeedup.SPARE,), spare.use_by(began_at))
         if connector:
-            ready = replace(ready, aids=(*ready.aids, StartAid.LMCACHE))
+            ready = replace(ready, speedups=(*ready.speedups, VllmSpeedup.LMCACHE))
         try:
             if spare is not None:
                 await spare.serve((*arguments, *connector), launch.environment[KEY], output)
-            why = await self._wait_ready(order, ready, clock)
+            why = await self._wait_ready(request, ready, clock)
             if connector and not why:  # the server may have downloaded other weights meanwhile
                 ready = replace(ready, cache_scope=scope if scope == await self._scope(spec) else secrets.token_hex())
         except BaseException:
@@ -190,14 +192,14 @@ class ServerStarter:
                 log.info("lmcache_skipped", model=spec.name, why=str(unfit))
             return ""
 
-    async def _wait_ready(self, order: ServerOrder, server: ReadyServer, clock: _AttemptClock) -> str:
-        """Return why the server has not become ready, or "". One with aids gives up early enough for a start without them."""
-        timeout_s = float(order.spec.options.get("ready_timeout_s", math.inf))  # the worker's --load-timeout also applies
-        limit_s = self._context.trial_timeout_s(order.spec)
+    async def _wait_ready(self, request: ServerStartRequest, server: ReadyServer, clock: _AttemptClock) -> str:
+        """Return why the server has not become ready, or "". One with speedups gives up early enough for a start without them."""
+        timeout_s = float(request.spec.options.get("ready_timeout_s", math.inf))  # the worker's --load-timeout also applies
+        limit_s = self._context.trial_timeout_s(request.spec)
         async with task_scope() as tasks:
-            watching = tasks.create_task(watch_downloads(server.process, clock.excuse))
-            probing = wait_ready(server.process, order.client, order.root, order.line.ready_path, timeout_s)
-            why = await (unless_stalled(server.process, probing, lambda: clock.elapsed_s > limit_s) if server.aids else probing)
+            watching = tasks.create_task(watch_downloads(server.process, clock.discount))
+            probing = wait_ready(server.process, request.client, request.root, request.line.ready_path, timeout_s)
+            why = await (unless_stalled(server.process, probing, lambda: clock.elapsed_s > limit_s) if server.speedups else probing)
             watching.cancel()
         return why
 

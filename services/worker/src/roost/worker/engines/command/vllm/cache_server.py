@@ -51,7 +51,7 @@ class CacheServer:
 
     def start(self, vllm: Launch) -> None:
         """Start the server, unless it runs or this program has failed to start it."""
-        program = vllm.program, vllm.environment["PATH"]
+        program = vllm.installation
         if (self._task is None or self._task.done()) and program not in self._failed:
             inherited = {name: vllm.environment[name] for name in _INHERITED if name in vllm.environment}
             launch = Launch(vllm.program, inherited | _ENVIRONMENT | NO_USAGE_REPORTS, DEFAULT_STOP_TIMEOUT_S, is_confined=False)

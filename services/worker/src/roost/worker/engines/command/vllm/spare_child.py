@@ -85,7 +85,7 @@ def allow_fork(arguments: list[str], *, has_own_method: bool) -> None:
 
 
 def main() -> None:
-    """Prepare, wait for the worker's order, and serve."""
+    """Prepare, wait for the worker's request, and serve."""
     script, socket, environment = sys.argv[1], int(sys.argv[2]), dict(os.environ)
     if sys.path[0] == str(Path(__file__).resolve().parent):
         sys.path[0] = str(Path(script).resolve().parent)
@@ -97,11 +97,11 @@ def main() -> None:
     if packages.stat().st_mtime_ns != installed_ns:  # an upgrade would mix old modules with new ones
         os.execve(sys.executable, sys.orig_argv, environment)  # noqa: S606
     with open(socket, "rb") as channel:
-        order = json.loads(channel.readline())
+        request = json.loads(channel.readline())
     if os.environ.get(KEY) == KEY_TO_COME:
-        os.environ[KEY] = order["key"]
-    allow_fork(order["arguments"], has_own_method=METHOD in environment)
-    sys.argv = [script, *order["arguments"]]
+        os.environ[KEY] = request["key"]
+    allow_fork(request["arguments"], has_own_method=METHOD in environment)
+    sys.argv = [script, *request["arguments"]]
     runpy.run_path(script, run_name="__main__")
 
 

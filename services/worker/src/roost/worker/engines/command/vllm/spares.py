@@ -118,7 +118,7 @@ class Spares:
 
     def why_impossible(self, launch: Launch) -> str:
         """Return why the program gets no spare, or ""."""
-        return self._failures.get(_program_of(launch), "")
+        return self._failures.get(launch.installation, "")
 
     def forget_failures(self) -> None:
         self._kills.clear()
@@ -154,7 +154,7 @@ class Spares:
                 await spare.discard()
                 raise
             if not (why := spare.why_lost or ("it was stopped by a signal" if is_stopped else "")):
-                del self._kills[_program_of(launch)]
+                del self._kills[launch.installation]
                 return spare
             await self._discard(spare, why)
             spare = None
@@ -168,7 +168,7 @@ class Spares:
             return None
 
     async def _discard(self, spare: Spare, why_lost: str) -> None:
-        program, code = _program_of(spare.launch), spare.process.exit_code
+        program, code = spare.launch.installation, spare.process.exit_code
         if why_lost:
             self._kills[program] += 1
             if self._kills[program] >= MAX_KILLS or (not spare.memory_bytes and (code is None or code >= 0)):
@@ -179,9 +179,5 @@ class Spares:
 
     def _give_up(self, launch: Launch, why: str) -> None:
         if not self.why_impossible(launch):
-            self._failures[_program_of(launch)] = why
+            self._failures[launch.installation] = why
             log.warning("vllm_spare_unavailable", program=launch.program, why=why, effect="vLLM starts plainly until models are reloaded")
-
-
-def _program_of(launch: Launch) -> tuple[str, str]:
-    return launch.program, launch.environment["PATH"]
