@@ -55,7 +55,7 @@ install() {
 }
 
 if [ $# -eq 0 ]; then
-  set -- ollama llama.cpp whisper.cpp transformers mlserver smolvlm
+  set -- ollama llama.cpp whisper.cpp transformers mlserver smolvlm inspect
   if command -v npm >/dev/null; then set -- "$@" codex opencode; fi
 fi
 for server in "$@"; do
@@ -66,8 +66,9 @@ for server in "$@"; do
     transformers) install transformers from_pypi torch==2.13.0 'transformers[serving]==5.27.1' ;;
     mlserver) install mlserver from_pypi mlserver==1.7.0 mlserver-sklearn==1.7.1 scikit-learn==1.9.1 ;;
     smolvlm) install smolvlm from_hub HuggingFaceTB/SmolVLM-256M-Instruct xllamacpp==2026.10.11549 sentencepiece==0.2.3 ;;
+    inspect) install inspect from_pypi inspect-ai==0.3.298 openai==3.76.1 ;;
     codex) install codex from_npm @openai/codex@0.177.3 ;;
     opencode) install opencode from_npm opencode-ai@1.19.5 ;;
-    *) echo "unknown server: $server; choose from ollama, llama.cpp, whisper.cpp, transformers, mlserver, smolvlm, codex and opencode" >&2; exit 2 ;;
+    *) echo "unknown server: $server; choose from ollama, llama.cpp, whisper.cpp, transformers, mlserver, smolvlm, inspect, codex and opencode" >&2; exit 2 ;;
   esac
 done

@@ -68,6 +68,7 @@ class SwapSetup:
     folder: Path
     resident: int = RESIDENT
     python: str = ""  # runs Roost, if not this interpreter's fork server
+    models: tuple[str, ...] = MODELS  # at most 8
 
     def file(self, model: str) -> Path:
         return self.folder / "models" / f"{model}.gguf"
@@ -94,9 +95,9 @@ def write_models(setup: SwapSetup) -> None:
     catalogue = builtin_catalogue()
     source = ModelStore(catalogue, Path("~/.cache/roost/models").expanduser()).prepare(catalogue.get("smollm2-135m"), print)
     content = bytearray(source.read_bytes())
-    setup.file(MODELS[0]).parent.mkdir()
-    for number, model in enumerate(MODELS):
-        content[-4] = content[-4] & ~3 | number
+    setup.file(setup.models[0]).parent.mkdir()
+    for number, model in enumerate(setup.models):
+        content[-4] = content[-4] & ~7 | number
         setup.file(model).write_bytes(content)
 
 
@@ -107,7 +108,7 @@ def run_roost(engine: str, setup: SwapSetup) -> Iterator[Endpoint]:
     is_first = not folder.exists()
     folder.mkdir(exist_ok=True)
     keys = f'preset = "llama.cpp"\noptions.program = "{which("llama-server", path=SEARCH_PATH)}"\n' if engine == "command" else ""
-    (folder / "models.toml").write_text("".join(f'[models.{model}]\nsource = "path:{setup.file(model)}"\n{keys}' for model in MODELS))
+    (folder / "models.toml").write_text("".join(f'[models.{model}]\nsource = "path:{setup.file(model)}"\n{keys}' for model in setup.models))
     flags = ("--models-dir", str(folder))
 
     @contextmanager
@@ -125,7 +126,7 @@ def run_roost(engine: str, setup: SwapSetup) -> Iterator[Endpoint]:
 
     if is_first:
         with started("8GB") as (cluster, url), cluster.worker(WORKER) as worker:
-            for model in MODELS:
+            for model in setup.models:
                 httpx.post(f"{url}/v1/chat/completions", json=chat(model, 0, 1), timeout=TIMEOUT_S, trust_env=False).raise_for_status()
                 worker.UnloadModel(worker_pb2.WorkerUnloadModelRequest(model=model, when_free=True), timeout=TIMEOUT_S)
             sizes = [model.size_bytes for model in worker.ListModels(worker_pb2.ListModelsRequest(), timeout=TIMEOUT_S).catalogue]
@@ -147,7 +148,7 @@ def run_ollama(setup: SwapSetup, *, is_tuned: bool) -> Iterator[Endpoint]:
     home.mkdir(exist_ok=True)
     with ollama(home, OLLAMA_MAX_LOADED_MODELS=str(setup.resident), **tuning) as server:
         if not server.get("/api/tags")["models"]:
-            for model in MODELS:
+            for model in setup.models:
                 create_in_ollama(server, model, setup.file(model), threads=1 if is_tuned else 0)
         yield server.url, server.pid
 

@@ -98,6 +98,30 @@ USAGE: Final = Row(
         for label in ("tenant", "model")
     ),
 )
+BACKGROUND: Final = Row(
+    "Background work",
+    (
+        Panel(
+            "Background requests",
+            "Background requests that wait in a scheduler, and those that a worker has taken. The other panels' queues leave them out.",
+            "short",
+            (Query(total("roost_decider_background_queued"), "in a scheduler"), Query(total("roost_background_requests"), "on a worker")),
+            is_stacked=True,
+        ),
+        Panel(
+            "Background wait",
+            "p95 wait of background requests that were queued in a scheduler.",
+            "s",
+            (Query(quantile(0.95, "roost_decider_background_wait_seconds"), "p95"),),
+        ),
+        Panel(
+            "Preemptions",
+            "Running background requests per second that were stopped for other work, and must be rerun.",
+            "reqps",
+            (Query(nonzero_rate("roost_preemptions_total", "model"), "{{model}}"),),
+        ),
+    ),
+)
 QUEUES: Final = Row(
     "Queues",
     (
@@ -217,7 +241,7 @@ DASHBOARD: Final = Dashboard(
     "queues",
     "Roost queues and latency",
     "Where a request spends its time, from arrival to the last token.",
-    (LATENCY, QUEUES, TOKENS, USAGE, MIGRATIONS),
+    (LATENCY, QUEUES, BACKGROUND, TOKENS, USAGE, MIGRATIONS),
     (*PROCESSES, MODEL),
     ANNOTATIONS,
 )

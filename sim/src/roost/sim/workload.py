@@ -30,6 +30,7 @@ class Ask(NamedTuple):
     tenant: Tenant | None = None
     excluded: frozenset[str] = frozenset()
     conversation: int = 0
+    is_background: bool = False
 
 
 @dataclass(frozen=True, slots=True)

@@ -35,6 +35,7 @@ Expires = Annotated[str | None, _option("--expires", "WHEN", "A date or time in 
 KeyRole = Annotated[str | None, _option("--role", "ROLE", "client (the default), or operator to manage the cluster through a gateway.")]
 PerDay = Annotated[str | None, _option("--tokens-per-day", "N", "Quota of prompt and output tokens per day in UTC, such as 2M, or none.")]
 PerMonth = Annotated[str | None, _option("--tokens-per-month", "N", "The same per calendar month.")]
+Background = Annotated[bool | None, _option("--background/--no-background", "", "Make all of the key's requests background work.")]
 
 
 def register(app: typer.Typer) -> None:
@@ -62,6 +63,7 @@ def create(
     role: KeyRole = None,
     tokens_per_day: PerDay = None,
     tokens_per_month: PerMonth = None,
+    background: Background = None,
     as_json: AsJson = False,
 ) -> None:
     """Create a key and print it, once. It is valid at every gateway."""
@@ -75,6 +77,7 @@ def create(
             role=role,
             tokens_per_day=tokens_per_day,
             tokens_per_month=tokens_per_month,
+            background=background,
         )
         async with connection.client() as client:
             result = await client.admin.put(KEY, name, settings)
@@ -99,6 +102,7 @@ def set_key(
     role: KeyRole = None,
     tokens_per_day: PerDay = None,
     tokens_per_month: PerMonth = None,
+    background: Background = None,
     as_json: AsJson = False,
 ) -> None:
     """Change a key's limits. The key itself stays the same."""
@@ -114,6 +118,7 @@ def set_key(
                 role=role,
                 tokens_per_day=tokens_per_day,
                 tokens_per_month=tokens_per_month,
+                background=background,
             )
             result = await client.admin.put(KEY, name, settings, revision=entry.revision)
         show_written(result, [f"Changed the key {name}.{_expiry_note(result.entry)}"], as_json=as_json)
@@ -163,7 +168,7 @@ def list_keys(*, connection: Connection, as_json: AsJson = False) -> None:
             rows.add_row(
                 key.name,
                 key.details["starts_with"],
-                settings.get("role", "client"),
+                settings.get("role", "client") + (", background" if settings.get("background") else ""),
                 settings.get("tenant") or "-",
                 models,
                 _expiry_text(key),
@@ -201,7 +206,7 @@ def revoke(name: KeyName, *, connection: Connection) -> None:
 
 @calls_cluster
 def set_tenant(name: TenantName, assignments: Assignments = None, *, connection: Connection, as_json: AsJson = False) -> None:
-    """Create or change a tenant. Its settings are weight, priority, requests_per_s, at_once and waiting."""
+    """Create or change a tenant. Its settings are weight, priority, requests_per_s, at_once, waiting and background."""
 
     async def main() -> None:
         async with connection.client() as client:
@@ -233,12 +238,16 @@ def list_tenants(*, connection: Connection, as_json: AsJson = False) -> None:
         rows = table("NAME", "ORIGIN", *map(str.upper, TenantLimits._fields))
         for tenant in tenants:
             try:
-                rows.add_row(tenant.name, tenant.origin, *(f"{value:.10g}" for value in stored_limits(tenant.settings)))
+                rows.add_row(tenant.name, tenant.origin, *map(_limit_text, stored_limits(tenant.settings)))
             except InvalidField as error:
                 show_warnings([f"The tenant {tenant.name} is not enforced: {error}"])
         console_for_stdout().print(rows)
 
     run(main, as_json=as_json)
+
+
+def _limit_text(value: float) -> str:
+    return ("yes" if value else "no") if isinstance(value, bool) else f"{value:.10g}"
 
 
 @calls_cluster

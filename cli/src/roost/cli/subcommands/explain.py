@@ -118,7 +118,7 @@ def recent_decisions_table(decisions: Sequence[ExplainedDecision]) -> Table:
 def describe_decision(explained: ExplainedDecision, number: int, count: int) -> str:
     """Describe one routing decision in prose, headed "Decision `number` of `count`". A request that was retried has several decisions."""
     at = datetime.fromtimestamp(explained.decided_at, UTC).strftime("%Y-%m-%d %H:%M:%S.%f")[:-3]
-    request_text = f"priority {explained.priority}"
+    request_text = "background" if explained.is_background else f"priority {explained.priority}"
     if explained.asked_priority:
         request_text += f" (lowered from {explained.asked_priority} by its tenant's limit)"
     if explained.tenant:
@@ -188,7 +188,7 @@ def _cost_cells(worker: ConsideredWorker) -> list[str]:
 def explained_json(explained: ExplainedDecision) -> dict[str, Json]:
     """Convert a logged routing decision to JSON. The `decision` field has the format of `roost schedule --json`."""
     return {
-        **attributes(explained, "request_id", "decided_at", "model", "priority", "asked_priority", "tenant"),
+        **attributes(explained, "request_id", "decided_at", "model", "priority", "asked_priority", "is_background", "tenant"),
         "deadline_s": explained.deadline_s,
         "excluded_workers": list(explained.excluded),
         "decision": None if explained.decision is None else decision_json(explained.decision),

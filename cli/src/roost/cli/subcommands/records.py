@@ -96,11 +96,16 @@ def usage(
         if as_json or as_csv:
             _print_data("usage", fields_of(UsageTotal(), groups), [fields_of(total, groups) for total in totals], as_json=as_json)
             return
-        numbers = ("REQUESTS", "FAILED", "PROMPT TOKENS", "CACHED", "OUTPUT TOKENS", "BUSY")
+        numbers: tuple[str, ...] = ("REQUESTS", "FAILED", "PROMPT TOKENS", "CACHED", "OUTPUT TOKENS", "BUSY")
+        has_background = any(total.background for total in totals)
+        numbers += ("BACKGROUND",) if has_background else ()
         rows = table(*map(str.upper, groups), *numbers, right=numbers)
         for total in totals if "day" in groups else sorted(totals, key=lambda each: -each.prompt_tokens - each.output_tokens):
             counts = total.requests, total.failed, total.prompt_tokens, total.cached_tokens, total.output_tokens
-            rows.add_row(*(getattr(total, name) or "-" for name in groups), *(f"{count:,}" for count in counts), seconds_text(total.busy_s))
+            cells = [*(getattr(total, name) or "-" for name in groups), *(f"{count:,}" for count in counts), seconds_text(total.busy_s)]
+            if has_background:
+                cells.append(f"{total.background:,} ({total.background_tokens:,} tokens)")
+            rows.add_row(*cells)
         console_for_stdout().print(rows)
         if estimated := sum(total.estimated for total in totals):
             print_stderr(f"The tokens of {estimated:,} requests are estimates, because their server gave no counts or they were cancelled.")
@@ -139,7 +144,12 @@ def requests(
         numbers = ("TOKENS", "QUEUED", "LOAD", "PREFILL", "DECODE")
         rows = table("TIME (UTC)", "KEY", "MODEL", "WORKER", "OUTCOME", *numbers, right=numbers)
         for each in found:
-            names = (each.key, each.model or each.asked_model, each.worker, each.outcome)
+            names = (
+                each.key,
+                each.model or each.asked_model,
+                each.worker,
+                f"{each.outcome} (background)" if each.is_background else each.outcome,
+            )
             tokens = f"{'~' * each.is_estimate}{each.prompt_tokens}+{each.output_tokens}"
             times = map(seconds_text, (each.queued_s, each.load_s, each.prefill_s, each.decode_s))
             rows.add_row(_time_text(each.at), *(name or "-" for name in names), tokens, *times)

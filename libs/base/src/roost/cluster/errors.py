@@ -240,6 +240,15 @@ class HandedOver(RoostError):
         self.worker_id = worker_id
 
 
+class Preempted(RoostError):
+    """The worker has stopped a background request, or has no capacity to spare for it. The client should queue it again."""
+
+    reason = "PREEMPTED"
+
+    def __init__(self) -> None:
+        super().__init__("the worker needs its memory or slots for other requests; ask the scheduler again")
+
+
 class StateGone(RoostError):
     """A request is moving between workers, but the old worker no longer has its KV cache. The new worker must repeat the prefill."""
 

@@ -20,6 +20,7 @@ NEAREST_NAMES = 3
 MAX_COMPARED_NAMES = 250  # keeps a suggestion to a few milliseconds of the event loop
 NAME_CACHE_SIZE = 16_384  # cache of valid names; reports repeat them, and a lookup is 4 times faster than a check
 PRIORITIES = 10  # 0 (default, lowest) to 9 (highest)
+BACKGROUND = -1  # the rank of background work, below every priority
 
 _CONTROL_CHARACTERS = re.compile(r"[\x00-\x08\x0b-\x1f\x7f-\x9f\u202a-\u202e\u2066-\u2069]")  # the last 2 ranges reorder text
 _WORKER_NAME = re.compile(rf"[A-Za-z0-9._-]{{1,{MAX_WORKER_NAME}}}")

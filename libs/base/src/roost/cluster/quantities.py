@@ -56,6 +56,13 @@ def means_no_limit(value: object) -> bool:
     return isinstance(value, str) and value.strip().lower() in _NO_LIMIT
 
 
+def parse_switch(value: object, field: str) -> bool:
+    """Read true or false, also as yes, no, on, off, 1 or 0. Raises InvalidField."""
+    if (word := str(value).strip().lower()) not in ("true", "yes", "on", "1", "false", "no", "off", "0"):
+        raise _invalid(field, "true or false", value)
+    return word in ("true", "yes", "on", "1")
+
+
 def parse_number(value: object, field: str) -> float:
     """Parse a number such as 0.5, "1,000" or "2.5k"."""
     if (number := _number(value)) is None:

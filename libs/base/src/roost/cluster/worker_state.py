@@ -84,6 +84,8 @@ class ModelStatus:
     is_pinned: bool = False
     max_parallel: int = 0
     footprint: Footprint | None = None  # only while the model has memory, on a worker with pools
+    background: int = 0  # running and queued background requests, which `in_flight` and `queued` leave out
+    is_protected: bool = False  # background work may not evict it
 
     def __post_init__(self) -> None:
         check_model_name(self.name, "models.name")
@@ -93,6 +95,11 @@ class ModelStatus:
     @property
     def is_ready(self) -> bool:
         return self.phase is _READY
+
+    @property
+    def gives_way(self) -> bool:
+        """Whether only background requests use the model, so that any other load may take its memory at once."""
+        return self.background > 0 and not (self.in_flight or self.queued or self.is_pinned)
 
 
 ENOUGH_SAMPLES = 20  # a mean of this many requests gets full weight
@@ -253,6 +260,7 @@ class WorkerState:
     pools: tuple[MemoryPool, ...] = ()  # the host pool, then one per GPU; empty without a GPU
     stored: Mapping[str, StoredModel] = field(default_factory=lambda: NOTHING_STORED)  # the same object until it changes
     fetch_rates: FetchRates = UNMEASURED_RATES
+    preempts_background: bool = False  # an older worker runs background requests like any other
 
     def __post_init__(self) -> None:
         check_worker_name(self.node_id)

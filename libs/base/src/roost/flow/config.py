@@ -12,6 +12,7 @@ from roost.placement.rng import Rng
 
 MAX_ATTEMPTS: Final = 4
 DEFAULT_TIMEOUT_S: Final = 3600.0  # for a generation or load whose caller sets none; includes queueing, a cold start and the response
+BACKGROUND_WAIT_S: Final = 43_200.0  # lets a background request wait out a working day
 MAX_ADMISSION_S: Final = 600.0  # a timeout this long is a safety net, such as an SDK's default, and not a deadline to plan for
 MAX_FETCH_S: Final = 86_400.0  # the longest that a call without an explicit timeout waits while its model is being downloaded
 REACH_TIMEOUT_S: Final = 4.5  # connect timeout; below the channel's own 5 s, so that it is recognized as a timeout
@@ -69,6 +70,7 @@ class FlowConfig:
     - `silence_s`: how long a worker may send nothing before it counts as lost.
     - `path`: the URL path of a forwarded request.
     - `unfit_models`: if the request names a group, its models that cannot serve it.
+    - `background_wait_s`: above 0 for a background request: how long after its arrival it may still queue.
     """
 
     timeout_s: float
@@ -82,6 +84,7 @@ class FlowConfig:
     backoff: Backoff = field(default_factory=Backoff)
     path: str = ""
     unfit_models: tuple[str, ...] = ()
+    background_wait_s: float = 0.0
 
     def __post_init__(self) -> None:
         if not 0 < self.timeout_s <= MAX_TIMEOUT_S:
@@ -94,7 +97,7 @@ class FlowConfig:
     @property
     def has_deadline(self) -> bool:
         """Whether the caller set a timeout under 10 minutes. Such a request is rejected early if it is unlikely to finish in time."""
-        return self.is_timeout_explicit and self.timeout_s < MAX_ADMISSION_S
+        return self.is_timeout_explicit and not self.background_wait_s and self.timeout_s < MAX_ADMISSION_S
 
 
 class SilenceLimit:

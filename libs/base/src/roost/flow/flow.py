@@ -6,6 +6,7 @@
 4. After the first token, send the tokens so far to the next worker, which resumes from there.
 
 A request for a group tries the next model if one fails before the first token. After that token it keeps its model.
+A background request that is preempted returns to step 1, without using up an attempt.
 While it has a next model, a relayed stream's first events are held back until one has a token.
 
 Invariants: tokens are emitted once each and in order, across workers; an event with no transition raises InvalidTransition; DONE and FAILED
@@ -18,7 +19,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import replace
 from typing import Final, Generic
 
-from roost.cluster.errors import HandedOver, NoCapacity, NoWorkers, RoostError
+from roost.cluster.errors import HandedOver, NoCapacity, NoWorkers, Preempted, RoostError
 from roost.cluster.limits import MAX_WAITED_S
 from roost.cluster.tracking.run_times import UNKNOWN_RUN, RunEstimate
 from roost.flow.config import MAX_FETCH_S, MAX_RESUMES, MIN_SILENCE_S, RESUME_WAIT_S, FlowConfig, SilenceLimit
@@ -30,6 +31,7 @@ from roost.flow.stream_events import Accepted, Completed, Phase, Progress, Resum
 from roost.flow.transcript import Transcript
 from roost.flow.transitions import FlowAction, FlowState, Trigger, transition_of
 from roost.flow.worker_failures import FailureKind, WorkerFailures, is_model_failure, model_failure_in
+from roost.placement.rejections import background_timeout
 from roost.placement.rng import Rng
 from roost.relay.messages import HttpChunk
 from roost.relay.routes import counts_streamed_tokens
@@ -269,7 +271,10 @@ class Flow(Generic[TargetT, DecisionT]):
         deadline_s = left_s if config.is_timeout_explicit else 0.0
         if self._run.high_s and deadline_s and not self._transcript.has_output:  # a resumed stream needs only the rest of its run time
             deadline_s -= self._run.reserve_s(left_s)
-        return CallScheduler(self._round.next(), excluded, self._may_wait and not excluded, deadline_s, self._kept_model, self._ruled_out)
+        may_wait = self._may_wait and not excluded
+        if config.background_wait_s:
+            may_wait, deadline_s = config.may_wait, max(MIN_TIMEOUT_S, min(left_s, self._began_at + config.background_wait_s - now))
+        return CallScheduler(self._round.next(), excluded, may_wait, deadline_s, self._kept_model, self._ruled_out)
 
     @property
     def _ruled_out(self) -> tuple[str, ...]:
@@ -300,7 +305,7 @@ class Flow(Generic[TargetT, DecisionT]):
         self._decision = event.decision
         self.attempt += 1
         self._expects_heartbeats, self._held = False, None
-        previous = "" if self._failures is None else str(self._failures.failures[-1])
+        previous = str(self._failures.failures[-1]) if self._failures is not None and self._failures.failures else ""
         waited_s = min(MAX_WAITED_S, max(0.0, now - self._began_at))
         left_s = max(MIN_TIMEOUT_S, self.deadline - now)
         ack_timeout_s, transcript = min(left_s, self._silence.seconds), self._transcript
@@ -364,6 +369,9 @@ class Flow(Generic[TargetT, DecisionT]):
         """
         assert isinstance(event, SchedulerRejected)  # noqa: S101  # guaranteed by TABLE
         retry_after_s, failures, cause = getattr(event.error, "retry_after_s", 0.0), self._failures, event.error
+        if 0 < self._config.background_wait_s <= now - self._began_at:
+            self.state = FlowState.FAILED
+            return self._failed(event.error)
         if isinstance(event.error, NoWorkers) and failures is not None and failures.exclusions:
             is_late = now >= self._searching_since + RESUME_WAIT_S
             will_try = event.error.will_try and retry_after_s <= RESUME_WAIT_S and not is_late
@@ -395,6 +403,9 @@ class Flow(Generic[TargetT, DecisionT]):
 
     def _exclude_worker(self, event: FlowEvent[DecisionT] | None, now: float) -> Effect[TargetT, DecisionT]:
         assert self._decision is not None  # noqa: S101  # a worker was called
+        if isinstance(event, WorkerRejected) and isinstance(event.error, Preempted):
+            self._cause = event.error
+            return self._back_off(0.0, now)
         failures = self._failures = self._failures or WorkerFailures(self._config.max_attempts)
         worker_id = self._decision.worker_id
         if isinstance(event, WorkerRejected) and event.kind is FailureKind.MODEL_FAILED:
@@ -431,21 +442,29 @@ class Flow(Generic[TargetT, DecisionT]):
         assert isinstance(event, SchedulerRejected | WorkerRejected)  # noqa: S101  # guaranteed by TABLE
         return self._failed(event.error)
 
+    def _time_out_queued(self, event: FlowEvent[DecisionT] | None, now: float) -> Fail:
+        """End a request that is at its deadline before it has a worker. A background request gets the error of its wait limit."""
+        if self._config.background_wait_s and self._round.is_waiting:
+            return self._failed(background_timeout(now - self._began_at))
+        return self._time_out(event, now)
+
     def _time_out(self, _: FlowEvent[DecisionT] | None, __: float) -> Fail:
         """End the request at its deadline with CallTimedOut, or with ClusterUnreachable if no scheduler ever gave it a worker."""
         if self._decision is None and isinstance(self._cause, ClusterUnreachable):
             return Fail(self._cause)
         return self._failed(CallTimedOut("the generation", self._config.timeout_s))
 
-    def _give_up(self, _: FlowEvent[DecisionT] | None, __: float) -> Fail:
+    def _give_up(self, _: FlowEvent[DecisionT] | None, now: float) -> Fail:
         """Fail with the scheduler's error if no worker was called, else with an error built from the workers' failures."""
+        if isinstance(self._cause, Preempted):
+            return self._failed(background_timeout(now - self._began_at))
         error = self._cause if self._failures is None else self._failures.error(self._cause)
         assert error is not None  # noqa: S101  # every pause has a cause
         return self._failed(error)
 
     def _interrupt(self, _: FlowEvent[DecisionT] | None, __: float) -> Fail:
         assert self._failures is not None  # noqa: S101  # a worker was lost
-        last = self._failures.failures[-1]
+        last = self._failures.failures[-1] if self._failures.failures else Failure(self._lost_worker, str(self._cause))
         return Fail(GenerationInterrupted(last.who, last.why, self._transcript.tokens.unpacked(), self._transcript.relayed_tokens))
 
     def _failed(self, error: RoostError) -> Fail:

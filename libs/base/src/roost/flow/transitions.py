@@ -72,6 +72,7 @@ class FlowAction(StrEnum):
     RESUME = "exclude the worker and back off, if the stream can resume"
     FAIL = "fail: the rejection"
     TIME_OUT = "fail: timed out"
+    TIME_OUT_QUEUED = "fail: timed out, or waited too long"
     GIVE_UP = "fail: the last error"
     INTERRUPT = "fail: interrupted"
 
@@ -93,7 +94,7 @@ TABLE: Final[Mapping[tuple[FlowState, Trigger], Transition]] = {
     (_S.ASKING, _T.UNREACHABLE): Transition(_S.ASKING, _A.TRY_NEXT_SCHEDULER),
     (_S.ASKING, _T.ALL_TRIED): Transition(_S.WAITING, _A.PAUSE_UNREACHED),
     (_S.ASKING, _T.RECALLED): Transition(_S.CALLING, _A.CALL),
-    (_S.ASKING, _T.DEADLINE): Transition(_S.FAILED, _A.TIME_OUT),
+    (_S.ASKING, _T.DEADLINE): Transition(_S.FAILED, _A.TIME_OUT_QUEUED),
     (_S.WAITING, _T.PAUSE_OVER): Transition(_S.ASKING, _A.REQUEST_WORKER),
     (_S.WAITING, _T.GAVE_UP): Transition(_S.FAILED, _A.GIVE_UP),
     (_S.CALLING, _T.ACCEPTED): Transition(_S.ACCEPTED, _A.EMIT),

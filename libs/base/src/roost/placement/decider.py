@@ -12,7 +12,7 @@ With the default `expected-wait` policy, every arrival, worker report and timer 
 4. Replicate (`plans/replication/`). Load another replica once the model's queueing delay exceeds the replica's cost.
 
 Sidecars schedule from stale state, so they wait in step 3 only for loads, and correct mistakes by re-routing (`rerouting.py`).
-A request for a group of models first gets one of them (`groups.py`).
+A request for a group of models first gets one of them (`groups.py`). Background requests skip these steps (`queueing/background.py`).
 `tuning/` has the constants, and the name and switch of each rule within these steps.
 
 The driver passes events to `handle_event` and requests to `schedule`, drains `effects` after each call, and calls `handle_timer` at
@@ -42,14 +42,17 @@ from roost.placement.explain.records import DecisionRecords
 from roost.placement.groups import RECHECK_S, GroupRouter
 from roost.placement.placer import Placer, PlacerSnapshot
 from roost.placement.planning import Planner
+from roost.placement.queueing.background import BackgroundDispatcher, timeout_at
 from roost.placement.queueing.dispatcher import OUTAGE_S, RETRY_S, Dispatcher
 from roost.placement.queueing.model_queue import ModelQueueSnapshot, Ticket
 from roost.placement.queueing.rerouting import Rerouter
 from roost.placement.registry import MakePolicy
+from roost.placement.rejections import background_timeout
 from roost.placement.request import PlacementRequest
 from roost.placement.rng import Rng
 
 _LIVE = Liveness.LIVE
+STALE_TIMEOUTS = 1_000  # of requests that have left the queue, before they are dropped at once
 _LIVENESS_EFFECTS: Mapping[Liveness | None, LivenessEffect] = MappingProxyType(
     {
         Liveness.LIVE: LivenessEffect.RETURNED,
@@ -112,6 +115,7 @@ class Decider:
             on_deferred=self.planner.on_deferred if self.planner.has_plans else None,
             longest_wait_s=config.longest_wait_s,
         )
+        self.background = BackgroundDispatcher(view, self.placer, self.dispatcher, confirm_s=config.reservation_bound_s)
         self.groups = GroupRouter(view, self.placer, self.dispatcher, self.planner)
         self._timeouts: list[tuple[float, int, Ticket]] = []  # min-heap of queue timeouts
         self._stopping: ServerStopping | None = None
@@ -140,6 +144,8 @@ class Decider:
             if request.group is None and (group := self.view.group_of(request.model)) is not None:
                 return self._schedule_group(request, group, now)
             request = self.placer.resolve_alias(request)
+        if request.is_background:
+            return self._schedule_background(request, now)
         try:
             decision = self.dispatcher.place(request, now)
             if decision is None:
@@ -155,6 +161,18 @@ class Decider:
             self.planner.on_hit(request, now)
         return decision
 
+    def _schedule_background(self, request: PlacementRequest, now: float) -> Decision | Ticket:
+        if self._stopping is not None:
+            raise self._stopping
+        try:
+            result = self.background.schedule(request, now)
+        except RoostError as error:
+            self._record_rejection(request, error, now)
+            raise
+        if isinstance(result, Ticket):
+            heapq.heappush(self._timeouts, (timeout_at(result), result.number, result))
+        return result
+
     def _schedule_group(self, request: PlacementRequest, group: ModelGroup, now: float) -> Decision | Ticket:
         try:
             request, preferred = self.groups.resolve(request, group, now)
@@ -162,7 +180,7 @@ class Decider:
             self._record_rejection(request, error, now)
             raise
         result = self.schedule(request, now)
-        if preferred is not None:
+        if preferred is not None and not request.is_background:
             self.groups.count_diversion(preferred, group.max_wait_s, now)
         return result
 
@@ -182,7 +200,19 @@ class Decider:
 
     def cancel(self, ticket: Ticket, now: float) -> bool:  # noqa: ARG002  # `now` is for recordings
         """Remove a queued request. Return False if it was already assigned to a worker or rejected."""
-        return self.dispatcher.remove(ticket)
+        return self._queues_of(ticket).remove(ticket)
+
+    def queue_position(self, ticket: Ticket, now: float) -> tuple[int, float]:
+        """Return how many requests are queued ahead of this one, and the seconds until its model finishes loading (0.0 if not loading)."""
+        return (self.background.position(ticket), 0.0) if ticket.request.is_background else self.dispatcher.queue_position(ticket, now)
+
+    @property
+    def has_queued(self) -> bool:
+        """Whether any request waits in this scheduler."""
+        return self.dispatcher.count > 0 or self.background.count > 0
+
+    def _queues_of(self, ticket: Ticket) -> Dispatcher | BackgroundDispatcher:
+        return self.background if ticket.request.is_background else self.dispatcher
 
     def _enqueue(self, request: PlacementRequest, now: float) -> Ticket:
         if self._stopping is not None:
@@ -196,6 +226,8 @@ class Decider:
 
     def _check_at(self, ticket: Ticket, now: float) -> float:
         """Return the earliest time at which a queued request may have to be rejected, or moved to another model of its group."""
+        if ticket.request.is_background:
+            return timeout_at(ticket)
         group = ticket.request.group
         return min(self._timeout_at(ticket, now), now + RECHECK_S if group is not None and group.fallbacks else math.inf)
 
@@ -205,7 +237,12 @@ class Decider:
     def _switch_model(self, ticket: Ticket, now: float) -> bool:
         """Send a queued request to another model of its group, if that is better now. Return whether it has left the queue."""
         group = ticket.request.group
-        if group is None or not group.fallbacks or (request := self.groups.better_model(ticket, group, now)) is None:
+        if (
+            ticket.request.is_background
+            or group is None
+            or not group.fallbacks
+            or (request := self.groups.better_model(ticket, group, now)) is None
+        ):
             return False
         try:
             decision = self.placer.decide(request, now)
@@ -217,6 +254,8 @@ class Decider:
 
     def _timeout_error(self, ticket: Ticket, now: float) -> RoostError:
         """Build the error for a request that timed out in the queue: NoCapacity if its workers are only busy, else NoWorkers."""
+        if ticket.request.is_background:
+            return background_timeout(now - ticket.since)
         model, waited_s = ticket.request.model, min(now - ticket.since, self._longest_wait_s(ticket.request))
         if self.dispatcher.stuck_since(ticket) == math.inf:
             return NoCapacity(f"queued for {waited_s:.4g} s behind other requests for {model}", RETRY_S)
@@ -234,16 +273,22 @@ class Decider:
     @property
     def needs_immediate_updates(self) -> bool:
         """Whether this scheduler needs worker state updates immediately, because requests are queued in it or on its local worker."""
-        return self.dispatcher.count > 0 or (self._rerouter is not None and self._rerouter.has_queued_requests)
+        return self.has_queued or (self._rerouter is not None and self._rerouter.has_queued_requests)
 
     # --- time and effects -------------------------------------------------------------------------
 
     def next_timer(self) -> float | None:
         """Return the time at which `handle_timer` is due, or None if no request is queued."""
         timeouts = self._timeouts
-        while timeouts and timeouts[0][2] not in self.dispatcher:
+        while timeouts and timeouts[0][2] not in self._queues_of(timeouts[0][2]):
             heapq.heappop(timeouts)
         at = min(self.dispatcher.next_timer(), timeouts[0][0] if timeouts else math.inf)
+        if self.background.count:
+            at = min(at, self.background.next_timer)
+            if (
+                len(timeouts) > 2 * (self.dispatcher.count + self.background.count) + STALE_TIMEOUTS
+            ):  # one that waits for hours hides the rest
+                timeouts[:] = sorted([each for each in timeouts if each[2] in self._queues_of(each[2])])
         return None if at == math.inf else at
 
     def handle_timer(self, now: float) -> None:
@@ -251,13 +296,13 @@ class Decider:
         timeouts = self._timeouts
         while timeouts and timeouts[0][0] <= now:
             ticket = heapq.heappop(timeouts)[2]
-            if ticket not in self.dispatcher or self._switch_model(ticket, now):
+            if ticket not in self._queues_of(ticket) or self._switch_model(ticket, now):
                 continue
             if (check_at := self._check_at(ticket, now)) > now:
                 heapq.heappush(timeouts, (check_at, ticket.number, ticket))
                 continue
             error = self._timeout_error(ticket, now)
-            self.dispatcher.remove(ticket)
+            self._queues_of(ticket).remove(ticket)
             self._resolve(ticket, error, now)
         self._bind("", now)
 
@@ -273,6 +318,9 @@ class Decider:
         """Assign workers to the queued requests that can be placed now that worker `node_id` has changed."""
         for ticket, result in self.dispatcher.bind(now, node_id, gained_capability=gained_capability):
             self._resolve(ticket, result, now)
+        if self.background.count:
+            for ticket, result in self.background.bind(now, node_id):
+                self._resolve(ticket, result, now)
 
     def _resolve(self, ticket: Ticket, result: Decision | RoostError, now: float) -> None:
         if self.records is not None:
@@ -303,6 +351,7 @@ class Decider:
         if not applied.is_accepted:
             return False
         self.placer.settle(state.node_id, state.outcomes, now)
+        self.background.confirm(state.node_id, state.outcomes, now - self.config.reservation_bound_s)
         if self.config.is_view_shared:
             self.placer.statistics.set_counters(applied.entry.counters)
         self._on_entry_changed(applied.before, applied.entry, now)
@@ -317,6 +366,7 @@ class Decider:
         applied = view.apply(state, written_at, is_streamed=True)
         if applied.is_accepted and liveness is _LIVE:
             self.placer.confirm_reservations(name, event.arrived_before)
+            self.background.confirm(name, made_before=event.arrived_before)
         view.set_liveness(name, liveness, now)
         self._on_entry_changed(before, view.entries[name], now)
         return applied.is_accepted
@@ -325,7 +375,7 @@ class Decider:
         """React to a worker's new state: announce any change in its health, and retry or re-route queued requests."""
         if before is None or before.liveness is not after.liveness or before.state.epoch != after.state.epoch:
             self._emit_liveness(before, after)
-        if self.dispatcher.count:
+        if self.dispatcher.count or self.background.count:
             self._bind(after.state.node_id, now, gained_capability=_gained_capability(before, after))
         if self._rerouter is not None and (command := self._rerouter.poll(now)) is not None and self.placer.rules.apply("rerouting"):
             self._effects.append(command)
@@ -386,16 +436,20 @@ class Decider:
 
     def _on_stopping(self, event: inputs.Stopping, now: float) -> bool:
         self._stopping = ServerStopping(event.name)
-        for ticket in self.dispatcher.tickets():
-            self.dispatcher.remove(ticket)
+        for ticket in self._tickets():
+            self._queues_of(ticket).remove(ticket)
             self._resolve(ticket, self._stopping, now)
         return True
+
+    def _tickets(self) -> list[Ticket]:
+        return [*self.dispatcher.tickets(), *self.background.tickets()]
 
     # --- snapshot and restore ---
 
     def snapshot(self) -> DeciderSnapshot:
         """Return an immutable copy of the state that `restore` needs."""
-        return DeciderSnapshot(self.view.snapshot(), self.placer.snapshot(), self.dispatcher.snapshot(), self.dispatcher.last_ticket)
+        queues = *self.dispatcher.snapshot(), *self.background.snapshot()
+        return DeciderSnapshot(self.view.snapshot(), self.placer.snapshot(), queues, self.dispatcher.last_ticket)
 
     def restore(self, snapshot: DeciderSnapshot, rng: Rng) -> None:
         """Restore the scheduler's queues and estimates from a snapshot. The caller restores the table of workers separately."""
@@ -403,8 +457,9 @@ class Decider:
         self.planner.reset()
         self.groups.reset()
         self._rerouter = self._make_rerouter()
-        self.dispatcher.restore(snapshot.queues, snapshot.last_ticket)
-        self._timeouts = [(self._check_at(each, each.since), each.number, each) for each in self.dispatcher.tickets()]
+        self.dispatcher.restore([each for each in snapshot.queues if not each.tickets[0].request.is_background], snapshot.last_ticket)
+        self.background.restore([each for each in snapshot.queues if each.tickets[0].request.is_background])
+        self._timeouts = [(self._check_at(each, each.since), each.number, each) for each in self._tickets()]
         heapq.heapify(self._timeouts)
 
     def __repr__(self) -> str:

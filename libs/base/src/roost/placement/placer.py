@@ -29,6 +29,7 @@ from roost.placement.registry import DEFAULT_POLICY, MakePolicy, policy_factory
 from roost.placement.rejections import check_may_be_loaded, rejection_for
 from roost.placement.request import PlacementRequest
 from roost.placement.rng import Rng
+from roost.placement.state.candidate import Candidate
 from roost.placement.state.failures import Backoffs, SkippedWorker, exclude_skipped
 from roost.placement.state.fleet import Fleet
 from roost.placement.state.reservations import Reservation
@@ -232,6 +233,8 @@ class Placer:
         if not self._fleet.has_ready(model):
             self._view.check_known(model)
         self._estimates.demand.record_arrival(model, now)
+        if request.priority:
+            self._estimates.demand.record_priority(model, request.priority, now)
 
     def decide_or_defer(self, request: PlacementRequest, queue_state: QueueState, now: float) -> Decision | Deferral:
         """Choose a worker for the request, or return a Deferral if it is cheaper to keep it queued. Call `record_arrival` first.
@@ -252,6 +255,33 @@ class Placer:
                 return choice
             choice = self.choose(filtered)
         return self._place(request, choice, now, skipped, held_by=queue_state.held_by)
+
+    def place_background(self, request: PlacementRequest, chosen: Candidate, now: float) -> Decision:
+        """Give a background request to a worker. Nothing is reserved or charged, because the request gives way to all others."""
+        model, group = request.model, request.group
+        action = _SERVE if model in chosen.ready else _COLD_START
+        self._decisions += 1
+        if not self.is_view_shared:
+            self.statistics.record_decision(self._decisions, action, is_join=model in chosen.loading)
+        state = f"has {model} ready" if action is _SERVE else f"can load {model} in memory that other requests have not used lately"
+        decision = Decision(
+            f"{self.scheduler_id}-{self._decisions}",
+            request.request_id,
+            chosen.node_id,
+            chosen.state.address,
+            action,
+            0.0 if action is _SERVE else self._estimates.full_load_s(chosen, model),
+            f"background work: {chosen.node_id} {state}",
+            chosen.entry.age_s(now),
+            self.policy,
+        )
+        if group is not None:
+            decision = replace(
+                decision, reason=f"{group.why}; {decision.reason}", model=request.adapter or model, has_fallback=bool(group.fallbacks)
+            )
+        if self.records is not None:
+            self.records.record_decision(request, decision, capture_considered({}, chosen, (), model, self._tier_name), now, ())
+        return decision
 
     def charge_load(self, request: PlacementRequest, node_id: str, now: float) -> None:
         """Add the cost of a model load to the fair-share usage of the tenant whose request caused it."""

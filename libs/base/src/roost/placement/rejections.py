@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from typing import Final
 
-from roost.cluster.errors import ModelTooLarge, NoWorkers
+from roost.cluster.errors import ModelTooLarge, NoCapacity, NoWorkers
 from roost.cluster.tracking.worker_memory import too_large_for
 from roost.cluster.view import ClusterView, WorkerEntry
 from roost.cluster.worker_state import Liveness
@@ -13,6 +13,7 @@ from roost.placement.request import PlacementRequest
 from roost.placement.state.failures import SkippedWorker, earliest_retry_s
 from roost.placement.state.fleet import Fleet
 
+BACKGROUND_RETRY_S: Final = 10.0
 MIN_RETRY_S: Final = 0.1  # minimum retry hint, used while another request is probing the worker
 
 
@@ -21,6 +22,11 @@ class WorkersStarting(NoWorkers):
 
     def __init__(self, within_s: float) -> None:
         super().__init__("some workers have not reported yet, and one of them may have the model", within_s)
+
+
+def background_timeout(waited_s: float) -> NoCapacity:
+    """Build the error for a background request that has reached its wait limit."""
+    return NoCapacity(f"other requests left no capacity for this background request within {waited_s:.0f} s", BACKGROUND_RETRY_S)
 
 
 def rejection_for(

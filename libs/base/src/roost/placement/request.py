@@ -46,6 +46,7 @@ class PlacementRequest:
     group: GroupChoice | None = None  # set by the scheduler if the request named a group; `model` is then the chosen one
     prefix_bytes: int = 0  # the length that `prefix` covers; 0 if its blocks all have BLOCK_BYTES, as older clients send them
     session: int = 0  # from `hash_session`; 0 if the client named no conversation
+    is_background: bool = False  # it ranks below priority 0; see `queueing/background.py`
 
     def __post_init__(self) -> None:
         check_request_id(self.request_id)
@@ -88,4 +89,5 @@ class PlacementRequest:
             self.group,
             self.prefix_bytes,
             self.session,
+            self.is_background,
         )

@@ -27,6 +27,7 @@ DECISION_BUCKETS_S: Final = (1e-6, 2e-6, 5e-6, 1e-5, 2e-5, 5e-5, 1e-4, 2e-4, 5e-
 # Up to the scheduler's maximum queueing time.
 WAIT_BUCKETS_S: Final = (0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 30.0, 60.0, 120.0, 300.0, 600.0)
 
+BACKGROUND_BUCKETS_S: Final = (0.1, 1.0, 10.0, 60.0, 300.0, 1800.0, 3600.0, 21_600.0)
 _SERVE: Final = Action.SERVE  # avoids a Python-level enum lookup and hash per decision
 
 
@@ -54,6 +55,15 @@ class DecisionMetrics(Observer):
             registry=registry,
         )
         self._waits = [waits.labels(priority) for priority in range(PRIORITIES)]
+        self._background: set[Ticket] = set()
+        queued = Gauge("roost_decider_background_queued", "Background requests in the scheduler's queue.", registry=registry)
+        queued.set_function(lambda: len(self._background))
+        self._background_waits = Histogram(
+            "roost_decider_background_wait_seconds",
+            "Time that background requests spent in the scheduler's queue before each assignment.",
+            buckets=BACKGROUND_BUCKETS_S,
+            registry=registry,
+        )
         self._tenants = BoundedLabels()
         self._tenant_requests = Counter(
             "roost_tenant_requests",
@@ -100,6 +110,12 @@ class DecisionMetrics(Observer):
             self._decision_seconds.observe(elapsed_s)
         elif isinstance(outcome, RoostError):
             self._count_rejection(outcome)
+        elif isinstance(outcome, Ticket) and request.is_background:
+            self._background.add(outcome)
+
+    def record_cancel(self, ticket: Ticket, now: float) -> None:
+        del now
+        self._background.discard(ticket)
 
     def record_event(self, event: SchedulerInput, now: float, effects: Sequence[Effect]) -> None:
         del event
@@ -114,13 +130,14 @@ class DecisionMetrics(Observer):
     def _count_dequeued(self, effect: ResultEffect, now: float) -> None:
         """Count a request that left the scheduler's queue, because it was assigned a worker or rejected."""
         ticket, result = effect
-        tenant = ticket.request.tenant
+        tenant, is_background = ticket.request.tenant, ticket.request.is_background
+        self._background.discard(ticket)
         if tenant is not None:
-            self._count_tenant(tenant, result, now - ticket.since)
+            self._count_tenant(tenant, result, 0.0 if is_background else now - ticket.since)
         if isinstance(result, RoostError):
             self._count_rejection(result)
             return
-        self._waits[ticket.request.priority].observe(now - ticket.since)
+        (self._background_waits if is_background else self._waits[ticket.request.priority]).observe(now - ticket.since)
         self._decisions[result.action].count()
 
     def _count_rejection(self, error: RoostError) -> None:

@@ -157,7 +157,7 @@ class DeciderShell:
             if on_position is not None:
                 pause_s = FIRST_POSITION_UPDATE_S
                 while not (await asyncio.wait({future}, timeout=pause_s))[0]:
-                    await on_position(QueuePosition(*self.decider.dispatcher.queue_position(ticket, self._clock())))
+                    await on_position(QueuePosition(*self.decider.queue_position(ticket, self._clock())))
                     pause_s = POSITION_UPDATE_INTERVAL_S
             return await future
         finally:
@@ -204,7 +204,7 @@ class DeciderShell:
                 callback(event, at, effects)
         if effects:
             self._execute(effects)
-        if self.decider.dispatcher.count:
+        if self.decider.has_queued:
             self._set_timer(at)
         if is_new:
             self.changes.announce()

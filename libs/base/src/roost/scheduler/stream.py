@@ -71,6 +71,7 @@ class ScheduleSession:
         self._waiting = waiting
         self._sent_sidecars_version = 0
         self._tickets: dict[str | int, Ticket] = {}
+        self._background = 0  # among the tickets; they must not keep other requests from being read
         self._slot_freed = asyncio.Event()
 
     def handle(self, streamed: StreamedRequest) -> Continuation | None:
@@ -88,9 +89,10 @@ class ScheduleSession:
         if not isinstance(result, Ticket):
             return self._post(StreamedResponse(streamed.request_id, result, streamed.number))
         self._tickets[streamed.key] = result
+        self._background += result.request.is_background
         task = self._waiting.create_task(self._respond_when_decided(streamed, result))
         task.add_done_callback(lambda _: self._finish(streamed.key, result))  # a task cancelled before it starts runs no cleanup
-        return self._wait_for_slot if len(self._tickets) >= MAX_IN_FLIGHT else None
+        return self._wait_for_slot if len(self._tickets) - self._background >= MAX_IN_FLIGHT else None
 
     def _decide_now(self, streamed: StreamedRequest) -> Decision | RoostError | Ticket:
         request = streamed.request
@@ -132,10 +134,11 @@ class ScheduleSession:
     def _finish(self, key: str | int, ticket: Ticket) -> None:
         if self._tickets.get(key) is ticket:
             del self._tickets[key]
+            self._background -= ticket.request.is_background
             self._shell.release_ticket(ticket)
             self._slot_freed.set()
 
     async def _wait_for_slot(self) -> None:
-        while len(self._tickets) >= MAX_IN_FLIGHT:
+        while len(self._tickets) - self._background >= MAX_IN_FLIGHT:
             self._slot_freed.clear()
             await self._slot_freed.wait()

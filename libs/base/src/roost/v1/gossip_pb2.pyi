@@ -677,6 +677,7 @@ class WorkerRecord(_message.Message):
     HTTP_ADDRESS_FIELD_NUMBER: _builtins.int
     PEER_ADDRESS_FIELD_NUMBER: _builtins.int
     POOLS_FIELD_NUMBER: _builtins.int
+    PREEMPTS_BACKGROUND_FIELD_NUMBER: _builtins.int
     presence: Global___WorkerPresence.ValueType
     """Whether the worker is connected."""
     epoch: _builtins.int
@@ -701,6 +702,8 @@ class WorkerRecord(_message.Message):
     """Number of memory pools, at most 65. Each is a MemoryPool under the key "p/POSITION", where 0 is the host. Its used_bytes is left out,
     because it follows from the resident models, and its utilization is rounded to 0.1 and updated at most every 10 s. 0: no GPU.
     """
+    preempts_background: _builtins.bool
+    """As WorkerLoadReport.preempts_background."""
     def __init__(
         self,
         *,
@@ -715,10 +718,11 @@ class WorkerRecord(_message.Message):
         http_address: _builtins.str = ...,
         peer_address: _builtins.str = ...,
         pools: _builtins.int = ...,
+        preempts_background: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "catalogue_models", b"catalogue_models", "epoch", b"epoch", "gpu_source", b"gpu_source", "has_catalogue", b"has_catalogue", "http_address", b"http_address", "memory_capacity_bytes", b"memory_capacity_bytes", "peer_address", b"peer_address", "pools", b"pools", "presence", b"presence", "slots", b"slots"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "catalogue_models", b"catalogue_models", "epoch", b"epoch", "gpu_source", b"gpu_source", "has_catalogue", b"has_catalogue", "http_address", b"http_address", "memory_capacity_bytes", b"memory_capacity_bytes", "peer_address", b"peer_address", "pools", b"pools", "preempts_background", b"preempts_background", "presence", b"presence", "slots", b"slots"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -739,6 +743,8 @@ class ResidencyRecord(_message.Message):
     IN_USE_FIELD_NUMBER: _builtins.int
     FOOTPRINT_FIELD_NUMBER: _builtins.int
     MAX_PARALLEL_FIELD_NUMBER: _builtins.int
+    BACKGROUND_FIELD_NUMBER: _builtins.int
+    PROTECTED_FIELD_NUMBER: _builtins.int
     phase: _messages_pb2.ModelPhase.ValueType
     """Loading or ready."""
     size_bytes: _builtins.int
@@ -753,6 +759,10 @@ class ResidencyRecord(_message.Message):
     """
     max_parallel: _builtins.int
     """The most requests that the model runs at once. 0: as many as the worker has slots."""
+    background: _builtins.int
+    """As ModelStatus.background, updated when it halves or doubles. 0: none."""
+    protected: _builtins.bool
+    """As ModelStatus.protected."""
     @_builtins.property
     def footprint(self) -> _messages_pb2.Footprint:
         """As in ModelStatus."""
@@ -767,10 +777,12 @@ class ResidencyRecord(_message.Message):
         in_use: _builtins.bool = ...,
         footprint: _messages_pb2.Footprint | None = ...,
         max_parallel: _builtins.int = ...,
+        background: _builtins.int = ...,
+        protected: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["footprint", b"footprint"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["footprint", b"footprint", "in_use", b"in_use", "max_parallel", b"max_parallel", "phase", b"phase", "pinned", b"pinned", "ready_in_s", b"ready_in_s", "size_bytes", b"size_bytes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["background", b"background", "footprint", b"footprint", "in_use", b"in_use", "max_parallel", b"max_parallel", "phase", b"phase", "pinned", b"pinned", "protected", b"protected", "ready_in_s", b"ready_in_s", "size_bytes", b"size_bytes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -26,7 +26,7 @@ from roost.v1 import messages_pb2 as roost_dot_v1_dot_messages__pb2
 from roost.v1 import worker_pb2 as roost_dot_v1_dot_worker__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x18roost/v1/inference.proto\x12\x08roost.v1\x1a\x17roost/v1/messages.proto\x1a\x15roost/v1/worker.proto\"\xa5\x02\n\x0bTextOptions\x12\x12\n\nmax_tokens\x18\x01 \x01(\x05\x12\x13\n\x0btemperature\x18\x02 \x01(\x01\x12\r\n\x05top_p\x18\x03 \x01(\x01\x12\r\n\x05top_k\x18\x04 \x01(\x05\x12\x11\n\x04seed\x18\x05 \x01(\rH\x00\x88\x01\x01\x12\x0c\n\x04stop\x18\x06 \x03(\t\x12\x18\n\x10presence_penalty\x18\x07 \x01(\x01\x12\x19\n\x11\x66requency_penalty\x18\x08 \x01(\x01\x12\x16\n\x0erepeat_penalty\x18\t \x01(\x01\x12\x10\n\x08priority\x18\n \x01(\x05\x12\x12\n\nrequest_id\x18\x0b \x01(\t\x12\x0e\n\x06tenant\x18\x0c \x01(\t\x12\x15\n\x08logprobs\x18\r \x01(\rH\x01\x88\x01\x01\x42\x07\n\x05_seedB\x0b\n\t_logprobs\"a\n\x18InferenceGenerateRequest\x12\r\n\x05model\x18\x01 \x01(\t\x12\x0e\n\x06prompt\x18\x02 \x01(\t\x12&\n\x07options\x18\x03 \x01(\x0b\x32\x15.roost.v1.TextOptions\"\x88\x01\n\x0b\x43hatRequest\x12\r\n\x05model\x18\x01 \x01(\t\x12\'\n\x08messages\x18\x02 \x03(\x0b\x32\x15.roost.v1.ChatMessage\x12&\n\x07options\x18\x03 \x01(\x0b\x32\x15.roost.v1.TextOptions\x12\x19\n\x11\x63hat_options_json\x18\x04 \x01(\t\"i\n\x0c\x45mbedRequest\x12\r\n\x05model\x18\x01 \x01(\t\x12\x0e\n\x06inputs\x18\x02 \x03(\t\x12\x12\n\ndimensions\x18\x03 \x01(\r\x12&\n\x07options\x18\x04 \x01(\x0b\x32\x15.roost.v1.TextOptions\"U\n\rEmbedResponse\x12-\n\nembeddings\x18\x01 \x03(\x0b\x32\x19.roost.v1.EmbeddingVector\x12\x15\n\rprompt_tokens\x18\x02 \x01(\r\"!\n\x0f\x45mbeddingVector\x12\x0e\n\x06values\x18\x01 \x03(\x02\"?\n\x19InferenceGenerateResponse\x12\"\n\x05\x65vent\x18\x01 \x01(\x0b\x32\x13.roost.v1.TextEvent\"2\n\x0c\x43hatResponse\x12\"\n\x05\x65vent\x18\x01 \x01(\x0b\x32\x13.roost.v1.TextEvent\"\xda\x01\n\tTextEvent\x12(\n\tscheduled\x18\x01 \x01(\x0b\x32\x13.roost.v1.ScheduledH\x00\x12&\n\x08progress\x18\x02 \x01(\x0b\x32\x12.roost.v1.ProgressH\x00\x12 \n\x05token\x18\x03 \x01(\x0b\x32\x0f.roost.v1.TokenH\x00\x12$\n\x07resumed\x18\x04 \x01(\x0b\x32\x11.roost.v1.ResumedH\x00\x12*\n\ncompletion\x18\x05 \x01(\x0b\x32\x14.roost.v1.CompletionH\x00\x42\x07\n\x05\x65vent\"\x9e\x01\n\tScheduled\x12\x11\n\tworker_id\x18\x01 \x01(\t\x12 \n\x06\x61\x63tion\x18\x02 \x01(\x0e\x32\x10.roost.v1.Action\x12\x18\n\x10\x65stimated_wait_s\x18\x03 \x01(\x01\x12\x0e\n\x06reason\x18\x04 \x01(\t\x12\x0f\n\x07\x61ttempt\x18\x05 \x01(\r\x12\x12\n\nrequest_id\x18\x06 \x01(\t\x12\r\n\x05model\x18\x07 \x01(\t\"\x81\x01\n\x07Resumed\x12\x13\n\x0b\x66rom_worker\x18\x01 \x01(\t\x12\x11\n\tto_worker\x18\x02 \x01(\t\x12\r\n\x05index\x18\x03 \x01(\r\x12&\n\texactness\x18\x04 \x01(\x0e\x32\x13.roost.v1.Exactness\x12\x17\n\x0fwas_handed_over\x18\x05 \x01(\x08\":\n\x1aInferenceListModelsRequest\x12\r\n\x05\x61\x66ter\x18\x01 \x01(\t\x12\r\n\x05limit\x18\x02 \x01(\r\"V\n\x1bInferenceListModelsResponse\x12%\n\x06models\x18\x01 \x03(\x0b\x32\x15.roost.v1.ServedModel\x12\x10\n\x08has_more\x18\x02 \x01(\x08\"H\n\x0bServedModel\x12\'\n\x05model\x18\x01 \x01(\x0b\x32\x18.roost.v1.CatalogueModel\x12\x10\n\x08ready_on\x18\x02 \x01(\r2\xb0\x02\n\tInference\x12U\n\x08Generate\x12\".roost.v1.InferenceGenerateRequest\x1a#.roost.v1.InferenceGenerateResponse0\x01\x12\x37\n\x04\x43hat\x12\x15.roost.v1.ChatRequest\x1a\x16.roost.v1.ChatResponse0\x01\x12\x38\n\x05\x45mbed\x12\x16.roost.v1.EmbedRequest\x1a\x17.roost.v1.EmbedResponse\x12Y\n\nListModels\x12$.roost.v1.InferenceListModelsRequest\x1a%.roost.v1.InferenceListModelsResponseB)\n\x08roost.v1P\x01Z\x10roost/v1;roostv1\xaa\x02\x08Roost.V1b\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x18roost/v1/inference.proto\x12\x08roost.v1\x1a\x17roost/v1/messages.proto\x1a\x15roost/v1/worker.proto\"\xb9\x02\n\x0bTextOptions\x12\x12\n\nmax_tokens\x18\x01 \x01(\x05\x12\x13\n\x0btemperature\x18\x02 \x01(\x01\x12\r\n\x05top_p\x18\x03 \x01(\x01\x12\r\n\x05top_k\x18\x04 \x01(\x05\x12\x11\n\x04seed\x18\x05 \x01(\rH\x00\x88\x01\x01\x12\x0c\n\x04stop\x18\x06 \x03(\t\x12\x18\n\x10presence_penalty\x18\x07 \x01(\x01\x12\x19\n\x11\x66requency_penalty\x18\x08 \x01(\x01\x12\x16\n\x0erepeat_penalty\x18\t \x01(\x01\x12\x10\n\x08priority\x18\n \x01(\x05\x12\x12\n\nrequest_id\x18\x0b \x01(\t\x12\x0e\n\x06tenant\x18\x0c \x01(\t\x12\x15\n\x08logprobs\x18\r \x01(\rH\x01\x88\x01\x01\x12\x12\n\nbackground\x18\x0e \x01(\x08\x42\x07\n\x05_seedB\x0b\n\t_logprobs\"a\n\x18InferenceGenerateRequest\x12\r\n\x05model\x18\x01 \x01(\t\x12\x0e\n\x06prompt\x18\x02 \x01(\t\x12&\n\x07options\x18\x03 \x01(\x0b\x32\x15.roost.v1.TextOptions\"\x88\x01\n\x0b\x43hatRequest\x12\r\n\x05model\x18\x01 \x01(\t\x12\'\n\x08messages\x18\x02 \x03(\x0b\x32\x15.roost.v1.ChatMessage\x12&\n\x07options\x18\x03 \x01(\x0b\x32\x15.roost.v1.TextOptions\x12\x19\n\x11\x63hat_options_json\x18\x04 \x01(\t\"i\n\x0c\x45mbedRequest\x12\r\n\x05model\x18\x01 \x01(\t\x12\x0e\n\x06inputs\x18\x02 \x03(\t\x12\x12\n\ndimensions\x18\x03 \x01(\r\x12&\n\x07options\x18\x04 \x01(\x0b\x32\x15.roost.v1.TextOptions\"U\n\rEmbedResponse\x12-\n\nembeddings\x18\x01 \x03(\x0b\x32\x19.roost.v1.EmbeddingVector\x12\x15\n\rprompt_tokens\x18\x02 \x01(\r\"!\n\x0f\x45mbeddingVector\x12\x0e\n\x06values\x18\x01 \x03(\x02\"?\n\x19InferenceGenerateResponse\x12\"\n\x05\x65vent\x18\x01 \x01(\x0b\x32\x13.roost.v1.TextEvent\"2\n\x0c\x43hatResponse\x12\"\n\x05\x65vent\x18\x01 \x01(\x0b\x32\x13.roost.v1.TextEvent\"\xda\x01\n\tTextEvent\x12(\n\tscheduled\x18\x01 \x01(\x0b\x32\x13.roost.v1.ScheduledH\x00\x12&\n\x08progress\x18\x02 \x01(\x0b\x32\x12.roost.v1.ProgressH\x00\x12 \n\x05token\x18\x03 \x01(\x0b\x32\x0f.roost.v1.TokenH\x00\x12$\n\x07resumed\x18\x04 \x01(\x0b\x32\x11.roost.v1.ResumedH\x00\x12*\n\ncompletion\x18\x05 \x01(\x0b\x32\x14.roost.v1.CompletionH\x00\x42\x07\n\x05\x65vent\"\x9e\x01\n\tScheduled\x12\x11\n\tworker_id\x18\x01 \x01(\t\x12 \n\x06\x61\x63tion\x18\x02 \x01(\x0e\x32\x10.roost.v1.Action\x12\x18\n\x10\x65stimated_wait_s\x18\x03 \x01(\x01\x12\x0e\n\x06reason\x18\x04 \x01(\t\x12\x0f\n\x07\x61ttempt\x18\x05 \x01(\r\x12\x12\n\nrequest_id\x18\x06 \x01(\t\x12\r\n\x05model\x18\x07 \x01(\t\"\x81\x01\n\x07Resumed\x12\x13\n\x0b\x66rom_worker\x18\x01 \x01(\t\x12\x11\n\tto_worker\x18\x02 \x01(\t\x12\r\n\x05index\x18\x03 \x01(\r\x12&\n\texactness\x18\x04 \x01(\x0e\x32\x13.roost.v1.Exactness\x12\x17\n\x0fwas_handed_over\x18\x05 \x01(\x08\":\n\x1aInferenceListModelsRequest\x12\r\n\x05\x61\x66ter\x18\x01 \x01(\t\x12\r\n\x05limit\x18\x02 \x01(\r\"V\n\x1bInferenceListModelsResponse\x12%\n\x06models\x18\x01 \x03(\x0b\x32\x15.roost.v1.ServedModel\x12\x10\n\x08has_more\x18\x02 \x01(\x08\"H\n\x0bServedModel\x12\'\n\x05model\x18\x01 \x01(\x0b\x32\x18.roost.v1.CatalogueModel\x12\x10\n\x08ready_on\x18\x02 \x01(\r2\xb0\x02\n\tInference\x12U\n\x08Generate\x12\".roost.v1.InferenceGenerateRequest\x1a#.roost.v1.InferenceGenerateResponse0\x01\x12\x37\n\x04\x43hat\x12\x15.roost.v1.ChatRequest\x1a\x16.roost.v1.ChatResponse0\x01\x12\x38\n\x05\x45mbed\x12\x16.roost.v1.EmbedRequest\x1a\x17.roost.v1.EmbedResponse\x12Y\n\nListModels\x12$.roost.v1.InferenceListModelsRequest\x1a%.roost.v1.InferenceListModelsResponseB)\n\x08roost.v1P\x01Z\x10roost/v1;roostv1\xaa\x02\x08Roost.V1b\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -35,33 +35,33 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['DESCRIPTOR']._loaded_options = None
   _globals['DESCRIPTOR']._serialized_options = b'\n\010roost.v1P\001Z\020roost/v1;roostv1\252\002\010Roost.V1'
   _globals['_TEXTOPTIONS']._serialized_start=87
-  _globals['_TEXTOPTIONS']._serialized_end=380
-  _globals['_INFERENCEGENERATEREQUEST']._serialized_start=382
-  _globals['_INFERENCEGENERATEREQUEST']._serialized_end=479
-  _globals['_CHATREQUEST']._serialized_start=482
-  _globals['_CHATREQUEST']._serialized_end=618
-  _globals['_EMBEDREQUEST']._serialized_start=620
-  _globals['_EMBEDREQUEST']._serialized_end=725
-  _globals['_EMBEDRESPONSE']._serialized_start=727
-  _globals['_EMBEDRESPONSE']._serialized_end=812
-  _globals['_EMBEDDINGVECTOR']._serialized_start=814
-  _globals['_EMBEDDINGVECTOR']._serialized_end=847
-  _globals['_INFERENCEGENERATERESPONSE']._serialized_start=849
-  _globals['_INFERENCEGENERATERESPONSE']._serialized_end=912
-  _globals['_CHATRESPONSE']._serialized_start=914
-  _globals['_CHATRESPONSE']._serialized_end=964
-  _globals['_TEXTEVENT']._serialized_start=967
-  _globals['_TEXTEVENT']._serialized_end=1185
-  _globals['_SCHEDULED']._serialized_start=1188
-  _globals['_SCHEDULED']._serialized_end=1346
-  _globals['_RESUMED']._serialized_start=1349
-  _globals['_RESUMED']._serialized_end=1478
-  _globals['_INFERENCELISTMODELSREQUEST']._serialized_start=1480
-  _globals['_INFERENCELISTMODELSREQUEST']._serialized_end=1538
-  _globals['_INFERENCELISTMODELSRESPONSE']._serialized_start=1540
-  _globals['_INFERENCELISTMODELSRESPONSE']._serialized_end=1626
-  _globals['_SERVEDMODEL']._serialized_start=1628
-  _globals['_SERVEDMODEL']._serialized_end=1700
-  _globals['_INFERENCE']._serialized_start=1703
-  _globals['_INFERENCE']._serialized_end=2007
+  _globals['_TEXTOPTIONS']._serialized_end=400
+  _globals['_INFERENCEGENERATEREQUEST']._serialized_start=402
+  _globals['_INFERENCEGENERATEREQUEST']._serialized_end=499
+  _globals['_CHATREQUEST']._serialized_start=502
+  _globals['_CHATREQUEST']._serialized_end=638
+  _globals['_EMBEDREQUEST']._serialized_start=640
+  _globals['_EMBEDREQUEST']._serialized_end=745
+  _globals['_EMBEDRESPONSE']._serialized_start=747
+  _globals['_EMBEDRESPONSE']._serialized_end=832
+  _globals['_EMBEDDINGVECTOR']._serialized_start=834
+  _globals['_EMBEDDINGVECTOR']._serialized_end=867
+  _globals['_INFERENCEGENERATERESPONSE']._serialized_start=869
+  _globals['_INFERENCEGENERATERESPONSE']._serialized_end=932
+  _globals['_CHATRESPONSE']._serialized_start=934
+  _globals['_CHATRESPONSE']._serialized_end=984
+  _globals['_TEXTEVENT']._serialized_start=987
+  _globals['_TEXTEVENT']._serialized_end=1205
+  _globals['_SCHEDULED']._serialized_start=1208
+  _globals['_SCHEDULED']._serialized_end=1366
+  _globals['_RESUMED']._serialized_start=1369
+  _globals['_RESUMED']._serialized_end=1498
+  _globals['_INFERENCELISTMODELSREQUEST']._serialized_start=1500
+  _globals['_INFERENCELISTMODELSREQUEST']._serialized_end=1558
+  _globals['_INFERENCELISTMODELSRESPONSE']._serialized_start=1560
+  _globals['_INFERENCELISTMODELSRESPONSE']._serialized_end=1646
+  _globals['_SERVEDMODEL']._serialized_start=1648
+  _globals['_SERVEDMODEL']._serialized_end=1720
+  _globals['_INFERENCE']._serialized_start=1723
+  _globals['_INFERENCE']._serialized_end=2027
 # @@protoc_insertion_point(module_scope)

@@ -217,6 +217,7 @@ class WorkerLoadReport(_message.Message):
     PEER_ADDRESS_FIELD_NUMBER: _builtins.int
     POOLS_FIELD_NUMBER: _builtins.int
     STORAGE_FIELD_NUMBER: _builtins.int
+    PREEMPTS_BACKGROUND_FIELD_NUMBER: _builtins.int
     node_id: _builtins.str
     """The worker's name, unique in the cluster: 1-64 of [A-Za-z0-9._-]."""
     queue_depth: _builtins.int
@@ -253,6 +254,8 @@ class WorkerLoadReport(_message.Message):
     """
     peer_address: _builtins.str
     """host:port of the worker's roost.v1.Worker service for other workers. Empty: same as address."""
+    preempts_background: _builtins.bool
+    """True if the worker stops background requests for other work. Its counts of running and waiting requests then leave them out."""
     @_builtins.property
     def loaded_models(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """Names of the models that are ready, each once. Empty: nothing is warm."""
@@ -334,10 +337,11 @@ class WorkerLoadReport(_message.Message):
         peer_address: _builtins.str = ...,
         pools: _abc.Iterable[Global___MemoryPool] | None = ...,
         storage: Global___Storage | None = ...,
+        preempts_background: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["cache", b"cache", "catalogue", b"catalogue", "storage", b"storage"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "base_sequence", b"base_sequence", "busy_slots", b"busy_slots", "cache", b"cache", "catalogue", b"catalogue", "draining", b"draining", "epoch", b"epoch", "failing", b"failing", "gpu_source", b"gpu_source", "gpu_utilization", b"gpu_utilization", "http_address", b"http_address", "loaded_models", b"loaded_models", "memory_capacity_bytes", b"memory_capacity_bytes", "memory_used_bytes", b"memory_used_bytes", "models", b"models", "node_id", b"node_id", "outcomes", b"outcomes", "peer_address", b"peer_address", "pools", b"pools", "queue_by_priority", b"queue_by_priority", "queue_depth", b"queue_depth", "removed_models", b"removed_models", "removed_timings", b"removed_timings", "sequence", b"sequence", "slots", b"slots", "storage", b"storage", "timestamp", b"timestamp", "timings", b"timings"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "base_sequence", b"base_sequence", "busy_slots", b"busy_slots", "cache", b"cache", "catalogue", b"catalogue", "draining", b"draining", "epoch", b"epoch", "failing", b"failing", "gpu_source", b"gpu_source", "gpu_utilization", b"gpu_utilization", "http_address", b"http_address", "loaded_models", b"loaded_models", "memory_capacity_bytes", b"memory_capacity_bytes", "memory_used_bytes", b"memory_used_bytes", "models", b"models", "node_id", b"node_id", "outcomes", b"outcomes", "peer_address", b"peer_address", "pools", b"pools", "preempts_background", b"preempts_background", "queue_by_priority", b"queue_by_priority", "queue_depth", b"queue_depth", "removed_models", b"removed_models", "removed_timings", b"removed_timings", "sequence", b"sequence", "slots", b"slots", "storage", b"storage", "timestamp", b"timestamp", "timings", b"timings"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -365,6 +369,7 @@ class ScheduleRequest(_message.Message):
     FAILED_MODELS_FIELD_NUMBER: _builtins.int
     PREFIX_BYTES_FIELD_NUMBER: _builtins.int
     SESSION_FIELD_NUMBER: _builtins.int
+    BACKGROUND_FIELD_NUMBER: _builtins.int
     request_id: _builtins.str
     """The request's id, up to 128 characters. Empty: the scheduler generates one (not allowed on a stream)."""
     model_required: _builtins.str
@@ -397,6 +402,8 @@ class ScheduleRequest(_message.Message):
     """
     session: _builtins.int
     """A hash of the client's name for its conversation. Requests with the same value prefer the same replica. 0: none."""
+    background: _builtins.bool
+    """True for background work, which ranks below priority 0 and gets only what other requests leave. `priority` is then ignored."""
     @_builtins.property
     def excluded_workers(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """Workers to avoid, typically after a rejection or failure, at most 256."""
@@ -430,10 +437,11 @@ class ScheduleRequest(_message.Message):
         failed_models: _abc.Iterable[_builtins.str] | None = ...,
         prefix_bytes: _builtins.int = ...,
         session: _builtins.int = ...,
+        background: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["allow_queueing", b"allow_queueing", "asked_priority", b"asked_priority", "deadline_s", b"deadline_s", "dry_run", b"dry_run", "excluded_workers", b"excluded_workers", "failed_models", b"failed_models", "max_tokens", b"max_tokens", "model_required", b"model_required", "prefix_blocks", b"prefix_blocks", "prefix_bytes", b"prefix_bytes", "priority", b"priority", "prompt_tokens", b"prompt_tokens", "request_id", b"request_id", "session", b"session", "tenant", b"tenant", "traceparent", b"traceparent"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["allow_queueing", b"allow_queueing", "asked_priority", b"asked_priority", "background", b"background", "deadline_s", b"deadline_s", "dry_run", b"dry_run", "excluded_workers", b"excluded_workers", "failed_models", b"failed_models", "max_tokens", b"max_tokens", "model_required", b"model_required", "prefix_blocks", b"prefix_blocks", "prefix_bytes", b"prefix_bytes", "priority", b"priority", "prompt_tokens", b"prompt_tokens", "request_id", b"request_id", "session", b"session", "tenant", b"tenant", "traceparent", b"traceparent"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -580,6 +588,8 @@ class ModelStatus(_message.Message):
     PINNED_FIELD_NUMBER: _builtins.int
     MAX_PARALLEL_FIELD_NUMBER: _builtins.int
     FOOTPRINT_FIELD_NUMBER: _builtins.int
+    BACKGROUND_FIELD_NUMBER: _builtins.int
+    PROTECTED_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     """Catalogue name, 1-128 characters."""
     phase: Global___ModelPhase.ValueType
@@ -596,6 +606,10 @@ class ModelStatus(_message.Message):
     """True if the model is protected from eviction."""
     max_parallel: _builtins.int
     """The model's concurrency limit. 0: not stated, so only the worker's slots limit it."""
+    background: _builtins.int
+    """Running and waiting background requests for this model, which in_flight and queued leave out. 0: none."""
+    protected: _builtins.bool
+    """True if background work may not evict the model, as it was used lately. Set only once the worker has had a background request."""
     @_builtins.property
     def footprint(self) -> Global___Footprint:
         """Where the model's memory is. Absent: all of size_bytes is in the host pool."""
@@ -612,10 +626,12 @@ class ModelStatus(_message.Message):
         pinned: _builtins.bool = ...,
         max_parallel: _builtins.int = ...,
         footprint: Global___Footprint | None = ...,
+        background: _builtins.int = ...,
+        protected: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["footprint", b"footprint"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["footprint", b"footprint", "in_flight", b"in_flight", "max_parallel", b"max_parallel", "name", b"name", "phase", b"phase", "pinned", b"pinned", "queued", b"queued", "ready_in_s", b"ready_in_s", "size_bytes", b"size_bytes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["background", b"background", "footprint", b"footprint", "in_flight", b"in_flight", "max_parallel", b"max_parallel", "name", b"name", "phase", b"phase", "pinned", b"pinned", "protected", b"protected", "queued", b"queued", "ready_in_s", b"ready_in_s", "size_bytes", b"size_bytes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -24,7 +24,7 @@ _sym_db = _symbol_database.Default()
 
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x16roost/v1/records.proto\x12\x08roost.v1\"\xc3\x02\n\x0fRecordedRequest\x12\n\n\x02\x61t\x18\x01 \x01(\x01\x12\x12\n\nrequest_id\x18\x02 \x01(\t\x12\x0b\n\x03key\x18\x03 \x01(\t\x12\x0e\n\x06tenant\x18\x04 \x01(\t\x12\r\n\x05route\x18\x05 \x01(\t\x12\x13\n\x0b\x61sked_model\x18\x06 \x01(\t\x12\r\n\x05model\x18\x07 \x01(\t\x12\x0e\n\x06worker\x18\x08 \x01(\t\x12\x0f\n\x07outcome\x18\t \x01(\t\x12\x15\n\rprompt_tokens\x18\n \x01(\x04\x12\x15\n\rcached_tokens\x18\x0b \x01(\x04\x12\x15\n\routput_tokens\x18\x0c \x01(\x04\x12\x13\n\x0bis_estimate\x18\r \x01(\x08\x12\x10\n\x08queued_s\x18\x0e \x01(\x01\x12\x0e\n\x06load_s\x18\x0f \x01(\x01\x12\x11\n\tprefill_s\x18\x10 \x01(\x01\x12\x10\n\x08\x64\x65\x63ode_s\x18\x11 \x01(\x01\"\xb7\x01\n\nModelEvent\x12\n\n\x02\x61t\x18\x01 \x01(\x01\x12\x0e\n\x06worker\x18\x02 \x01(\t\x12\r\n\x05model\x18\x03 \x01(\t\x12\r\n\x05\x65vent\x18\x04 \x01(\t\x12\x0e\n\x06reason\x18\x05 \x01(\t\x12\x0e\n\x06\x64\x65tail\x18\x06 \x01(\t\x12\x0f\n\x07seconds\x18\x07 \x01(\x01\x12\x12\n\nsize_bytes\x18\x08 \x01(\x04\x12\x14\n\x0cmax_parallel\x18\t \x01(\r\x12\x14\n\x0cworker_slots\x18\n \x01(\r\"\x82\x01\n\x0bRecordBatch\x12\x0e\n\x06source\x18\x01 \x01(\t\x12\x10\n\x08sequence\x18\x02 \x01(\x04\x12+\n\x08requests\x18\x03 \x03(\x0b\x32\x19.roost.v1.RecordedRequest\x12$\n\x06\x65vents\x18\x04 \x03(\x0b\x32\x14.roost.v1.ModelEvent\"8\n\tKeyTokens\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\x0e\n\x06period\x18\x02 \x01(\t\x12\x0e\n\x06tokens\x18\x03 \x01(\x04\"\x8b\x01\n\x11\x41\x64\x64RecordsRequest\x12&\n\x07\x62\x61tches\x18\x01 \x03(\x0b\x32\x15.roost.v1.RecordBatch\x12\x19\n\x0ctotals_since\x18\x02 \x01(\x01H\x00\x88\x01\x01\x12\x10\n\x08\x64\x61tabase\x18\x03 \x01(\t\x12\x10\n\x08revision\x18\x04 \x01(\x04\x42\x0f\n\r_totals_since\"H\n\x12\x41\x64\x64RecordsResponse\x12#\n\x06totals\x18\x01 \x03(\x0b\x32\x13.roost.v1.KeyTokens\x12\r\n\x05\x61s_of\x18\x02 \x01(\x01\"p\n\x0cRecordFilter\x12\r\n\x05since\x18\x01 \x01(\x01\x12\r\n\x05until\x18\x02 \x01(\x01\x12\x0b\n\x03key\x18\x03 \x01(\t\x12\x0e\n\x06tenant\x18\x04 \x01(\t\x12\r\n\x05model\x18\x05 \x01(\t\x12\x16\n\x0ewithout_tenant\x18\x06 \x01(\x08\"S\n\x0fGetUsageRequest\x12&\n\x06\x66ilter\x18\x01 \x01(\x0b\x32\x16.roost.v1.RecordFilter\x12\n\n\x02\x62y\x18\x02 \x03(\t\x12\x0c\n\x04page\x18\x03 \x01(\t\"\xcf\x01\n\nUsageTotal\x12\x0b\n\x03\x64\x61y\x18\x01 \x01(\t\x12\x0b\n\x03key\x18\x02 \x01(\t\x12\x0e\n\x06tenant\x18\x03 \x01(\t\x12\r\n\x05model\x18\x04 \x01(\t\x12\x10\n\x08requests\x18\x05 \x01(\x04\x12\x0e\n\x06\x66\x61iled\x18\x06 \x01(\x04\x12\x11\n\testimated\x18\x07 \x01(\x04\x12\x15\n\rprompt_tokens\x18\x08 \x01(\x04\x12\x15\n\rcached_tokens\x18\t \x01(\x04\x12\x15\n\routput_tokens\x18\n \x01(\x04\x12\x0e\n\x06\x62usy_s\x18\x0b \x01(\x01\"F\n\x10GetUsageResponse\x12$\n\x06totals\x18\x01 \x03(\x0b\x32\x14.roost.v1.UsageTotal\x12\x0c\n\x04next\x18\x02 \x01(\t\"\x7f\n\x13ListRequestsRequest\x12&\n\x06\x66ilter\x18\x01 \x01(\x0b\x32\x16.roost.v1.RecordFilter\x12\x0f\n\x07outcome\x18\x02 \x01(\t\x12\x12\n\nmin_wait_s\x18\x03 \x01(\x01\x12\r\n\x05limit\x18\x04 \x01(\r\x12\x0c\n\x04page\x18\x05 \x01(\t\"Q\n\x14ListRequestsResponse\x12+\n\x08requests\x18\x01 \x03(\x0b\x32\x19.roost.v1.RecordedRequest\x12\x0c\n\x04next\x18\x02 \x01(\t\"]\n\x16ListModelEventsRequest\x12&\n\x06\x66ilter\x18\x01 \x01(\x0b\x32\x16.roost.v1.RecordFilter\x12\r\n\x05limit\x18\x02 \x01(\r\x12\x0c\n\x04page\x18\x03 \x01(\t\"M\n\x17ListModelEventsResponse\x12$\n\x06\x65vents\x18\x01 \x03(\x0b\x32\x14.roost.v1.ModelEvent\x12\x0c\n\x04next\x18\x02 \x01(\t2\xbc\x02\n\x07Records\x12G\n\nAddRecords\x12\x1b.roost.v1.AddRecordsRequest\x1a\x1c.roost.v1.AddRecordsResponse\x12\x41\n\x08GetUsage\x12\x19.roost.v1.GetUsageRequest\x1a\x1a.roost.v1.GetUsageResponse\x12M\n\x0cListRequests\x12\x1d.roost.v1.ListRequestsRequest\x1a\x1e.roost.v1.ListRequestsResponse\x12V\n\x0fListModelEvents\x12 .roost.v1.ListModelEventsRequest\x1a!.roost.v1.ListModelEventsResponseB)\n\x08roost.v1P\x01Z\x10roost/v1;roostv1\xaa\x02\x08Roost.V1b\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x16roost/v1/records.proto\x12\x08roost.v1\"\xda\x02\n\x0fRecordedRequest\x12\n\n\x02\x61t\x18\x01 \x01(\x01\x12\x12\n\nrequest_id\x18\x02 \x01(\t\x12\x0b\n\x03key\x18\x03 \x01(\t\x12\x0e\n\x06tenant\x18\x04 \x01(\t\x12\r\n\x05route\x18\x05 \x01(\t\x12\x13\n\x0b\x61sked_model\x18\x06 \x01(\t\x12\r\n\x05model\x18\x07 \x01(\t\x12\x0e\n\x06worker\x18\x08 \x01(\t\x12\x0f\n\x07outcome\x18\t \x01(\t\x12\x15\n\rprompt_tokens\x18\n \x01(\x04\x12\x15\n\rcached_tokens\x18\x0b \x01(\x04\x12\x15\n\routput_tokens\x18\x0c \x01(\x04\x12\x13\n\x0bis_estimate\x18\r \x01(\x08\x12\x10\n\x08queued_s\x18\x0e \x01(\x01\x12\x0e\n\x06load_s\x18\x0f \x01(\x01\x12\x11\n\tprefill_s\x18\x10 \x01(\x01\x12\x10\n\x08\x64\x65\x63ode_s\x18\x11 \x01(\x01\x12\x15\n\ris_background\x18\x12 \x01(\x08\"\xb7\x01\n\nModelEvent\x12\n\n\x02\x61t\x18\x01 \x01(\x01\x12\x0e\n\x06worker\x18\x02 \x01(\t\x12\r\n\x05model\x18\x03 \x01(\t\x12\r\n\x05\x65vent\x18\x04 \x01(\t\x12\x0e\n\x06reason\x18\x05 \x01(\t\x12\x0e\n\x06\x64\x65tail\x18\x06 \x01(\t\x12\x0f\n\x07seconds\x18\x07 \x01(\x01\x12\x12\n\nsize_bytes\x18\x08 \x01(\x04\x12\x14\n\x0cmax_parallel\x18\t \x01(\r\x12\x14\n\x0cworker_slots\x18\n \x01(\r\"\x82\x01\n\x0bRecordBatch\x12\x0e\n\x06source\x18\x01 \x01(\t\x12\x10\n\x08sequence\x18\x02 \x01(\x04\x12+\n\x08requests\x18\x03 \x03(\x0b\x32\x19.roost.v1.RecordedRequest\x12$\n\x06\x65vents\x18\x04 \x03(\x0b\x32\x14.roost.v1.ModelEvent\"8\n\tKeyTokens\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\x0e\n\x06period\x18\x02 \x01(\t\x12\x0e\n\x06tokens\x18\x03 \x01(\x04\"\x8b\x01\n\x11\x41\x64\x64RecordsRequest\x12&\n\x07\x62\x61tches\x18\x01 \x03(\x0b\x32\x15.roost.v1.RecordBatch\x12\x19\n\x0ctotals_since\x18\x02 \x01(\x01H\x00\x88\x01\x01\x12\x10\n\x08\x64\x61tabase\x18\x03 \x01(\t\x12\x10\n\x08revision\x18\x04 \x01(\x04\x42\x0f\n\r_totals_since\"H\n\x12\x41\x64\x64RecordsResponse\x12#\n\x06totals\x18\x01 \x03(\x0b\x32\x13.roost.v1.KeyTokens\x12\r\n\x05\x61s_of\x18\x02 \x01(\x01\"p\n\x0cRecordFilter\x12\r\n\x05since\x18\x01 \x01(\x01\x12\r\n\x05until\x18\x02 \x01(\x01\x12\x0b\n\x03key\x18\x03 \x01(\t\x12\x0e\n\x06tenant\x18\x04 \x01(\t\x12\r\n\x05model\x18\x05 \x01(\t\x12\x16\n\x0ewithout_tenant\x18\x06 \x01(\x08\"S\n\x0fGetUsageRequest\x12&\n\x06\x66ilter\x18\x01 \x01(\x0b\x32\x16.roost.v1.RecordFilter\x12\n\n\x02\x62y\x18\x02 \x03(\t\x12\x0c\n\x04page\x18\x03 \x01(\t\"\xfe\x01\n\nUsageTotal\x12\x0b\n\x03\x64\x61y\x18\x01 \x01(\t\x12\x0b\n\x03key\x18\x02 \x01(\t\x12\x0e\n\x06tenant\x18\x03 \x01(\t\x12\r\n\x05model\x18\x04 \x01(\t\x12\x10\n\x08requests\x18\x05 \x01(\x04\x12\x0e\n\x06\x66\x61iled\x18\x06 \x01(\x04\x12\x11\n\testimated\x18\x07 \x01(\x04\x12\x15\n\rprompt_tokens\x18\x08 \x01(\x04\x12\x15\n\rcached_tokens\x18\t \x01(\x04\x12\x15\n\routput_tokens\x18\n \x01(\x04\x12\x0e\n\x06\x62usy_s\x18\x0b \x01(\x01\x12\x12\n\nbackground\x18\x0c \x01(\x04\x12\x19\n\x11\x62\x61\x63kground_tokens\x18\r \x01(\x04\"F\n\x10GetUsageResponse\x12$\n\x06totals\x18\x01 \x03(\x0b\x32\x14.roost.v1.UsageTotal\x12\x0c\n\x04next\x18\x02 \x01(\t\"\x7f\n\x13ListRequestsRequest\x12&\n\x06\x66ilter\x18\x01 \x01(\x0b\x32\x16.roost.v1.RecordFilter\x12\x0f\n\x07outcome\x18\x02 \x01(\t\x12\x12\n\nmin_wait_s\x18\x03 \x01(\x01\x12\r\n\x05limit\x18\x04 \x01(\r\x12\x0c\n\x04page\x18\x05 \x01(\t\"Q\n\x14ListRequestsResponse\x12+\n\x08requests\x18\x01 \x03(\x0b\x32\x19.roost.v1.RecordedRequest\x12\x0c\n\x04next\x18\x02 \x01(\t\"]\n\x16ListModelEventsRequest\x12&\n\x06\x66ilter\x18\x01 \x01(\x0b\x32\x16.roost.v1.RecordFilter\x12\r\n\x05limit\x18\x02 \x01(\r\x12\x0c\n\x04page\x18\x03 \x01(\t\"M\n\x17ListModelEventsResponse\x12$\n\x06\x65vents\x18\x01 \x03(\x0b\x32\x14.roost.v1.ModelEvent\x12\x0c\n\x04next\x18\x02 \x01(\t2\xbc\x02\n\x07Records\x12G\n\nAddRecords\x12\x1b.roost.v1.AddRecordsRequest\x1a\x1c.roost.v1.AddRecordsResponse\x12\x41\n\x08GetUsage\x12\x19.roost.v1.GetUsageRequest\x1a\x1a.roost.v1.GetUsageResponse\x12M\n\x0cListRequests\x12\x1d.roost.v1.ListRequestsRequest\x1a\x1e.roost.v1.ListRequestsResponse\x12V\n\x0fListModelEvents\x12 .roost.v1.ListModelEventsRequest\x1a!.roost.v1.ListModelEventsResponseB)\n\x08roost.v1P\x01Z\x10roost/v1;roostv1\xaa\x02\x08Roost.V1b\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -33,33 +33,33 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['DESCRIPTOR']._loaded_options = None
   _globals['DESCRIPTOR']._serialized_options = b'\n\010roost.v1P\001Z\020roost/v1;roostv1\252\002\010Roost.V1'
   _globals['_RECORDEDREQUEST']._serialized_start=37
-  _globals['_RECORDEDREQUEST']._serialized_end=360
-  _globals['_MODELEVENT']._serialized_start=363
-  _globals['_MODELEVENT']._serialized_end=546
-  _globals['_RECORDBATCH']._serialized_start=549
-  _globals['_RECORDBATCH']._serialized_end=679
-  _globals['_KEYTOKENS']._serialized_start=681
-  _globals['_KEYTOKENS']._serialized_end=737
-  _globals['_ADDRECORDSREQUEST']._serialized_start=740
-  _globals['_ADDRECORDSREQUEST']._serialized_end=879
-  _globals['_ADDRECORDSRESPONSE']._serialized_start=881
-  _globals['_ADDRECORDSRESPONSE']._serialized_end=953
-  _globals['_RECORDFILTER']._serialized_start=955
-  _globals['_RECORDFILTER']._serialized_end=1067
-  _globals['_GETUSAGEREQUEST']._serialized_start=1069
-  _globals['_GETUSAGEREQUEST']._serialized_end=1152
-  _globals['_USAGETOTAL']._serialized_start=1155
-  _globals['_USAGETOTAL']._serialized_end=1362
-  _globals['_GETUSAGERESPONSE']._serialized_start=1364
-  _globals['_GETUSAGERESPONSE']._serialized_end=1434
-  _globals['_LISTREQUESTSREQUEST']._serialized_start=1436
-  _globals['_LISTREQUESTSREQUEST']._serialized_end=1563
-  _globals['_LISTREQUESTSRESPONSE']._serialized_start=1565
-  _globals['_LISTREQUESTSRESPONSE']._serialized_end=1646
-  _globals['_LISTMODELEVENTSREQUEST']._serialized_start=1648
-  _globals['_LISTMODELEVENTSREQUEST']._serialized_end=1741
-  _globals['_LISTMODELEVENTSRESPONSE']._serialized_start=1743
-  _globals['_LISTMODELEVENTSRESPONSE']._serialized_end=1820
-  _globals['_RECORDS']._serialized_start=1823
-  _globals['_RECORDS']._serialized_end=2139
+  _globals['_RECORDEDREQUEST']._serialized_end=383
+  _globals['_MODELEVENT']._serialized_start=386
+  _globals['_MODELEVENT']._serialized_end=569
+  _globals['_RECORDBATCH']._serialized_start=572
+  _globals['_RECORDBATCH']._serialized_end=702
+  _globals['_KEYTOKENS']._serialized_start=704
+  _globals['_KEYTOKENS']._serialized_end=760
+  _globals['_ADDRECORDSREQUEST']._serialized_start=763
+  _globals['_ADDRECORDSREQUEST']._serialized_end=902
+  _globals['_ADDRECORDSRESPONSE']._serialized_start=904
+  _globals['_ADDRECORDSRESPONSE']._serialized_end=976
+  _globals['_RECORDFILTER']._serialized_start=978
+  _globals['_RECORDFILTER']._serialized_end=1090
+  _globals['_GETUSAGEREQUEST']._serialized_start=1092
+  _globals['_GETUSAGEREQUEST']._serialized_end=1175
+  _globals['_USAGETOTAL']._serialized_start=1178
+  _globals['_USAGETOTAL']._serialized_end=1432
+  _globals['_GETUSAGERESPONSE']._serialized_start=1434
+  _globals['_GETUSAGERESPONSE']._serialized_end=1504
+  _globals['_LISTREQUESTSREQUEST']._serialized_start=1506
+  _globals['_LISTREQUESTSREQUEST']._serialized_end=1633
+  _globals['_LISTREQUESTSRESPONSE']._serialized_start=1635
+  _globals['_LISTREQUESTSRESPONSE']._serialized_end=1716
+  _globals['_LISTMODELEVENTSREQUEST']._serialized_start=1718
+  _globals['_LISTMODELEVENTSREQUEST']._serialized_end=1811
+  _globals['_LISTMODELEVENTSRESPONSE']._serialized_start=1813
+  _globals['_LISTMODELEVENTSRESPONSE']._serialized_end=1890
+  _globals['_RECORDS']._serialized_start=1893
+  _globals['_RECORDS']._serialized_end=2209
 # @@protoc_insertion_point(module_scope)

@@ -41,6 +41,7 @@ class RecordedRequest(_message.Message):
     LOAD_S_FIELD_NUMBER: _builtins.int
     PREFILL_S_FIELD_NUMBER: _builtins.int
     DECODE_S_FIELD_NUMBER: _builtins.int
+    IS_BACKGROUND_FIELD_NUMBER: _builtins.int
     at: _builtins.float
     """When it arrived."""
     request_id: _builtins.str
@@ -75,6 +76,8 @@ class RecordedRequest(_message.Message):
     """From getting a slot to the first token, or to the whole response if the server does not stream it."""
     decode_s: _builtins.float
     """From the first token to the last."""
+    is_background: _builtins.bool
+    """True if the request was background work."""
     def __init__(
         self,
         *,
@@ -95,10 +98,11 @@ class RecordedRequest(_message.Message):
         load_s: _builtins.float = ...,
         prefill_s: _builtins.float = ...,
         decode_s: _builtins.float = ...,
+        is_background: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["asked_model", b"asked_model", "at", b"at", "cached_tokens", b"cached_tokens", "decode_s", b"decode_s", "is_estimate", b"is_estimate", "key", b"key", "load_s", b"load_s", "model", b"model", "outcome", b"outcome", "output_tokens", b"output_tokens", "prefill_s", b"prefill_s", "prompt_tokens", b"prompt_tokens", "queued_s", b"queued_s", "request_id", b"request_id", "route", b"route", "tenant", b"tenant", "worker", b"worker"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["asked_model", b"asked_model", "at", b"at", "cached_tokens", b"cached_tokens", "decode_s", b"decode_s", "is_background", b"is_background", "is_estimate", b"is_estimate", "key", b"key", "load_s", b"load_s", "model", b"model", "outcome", b"outcome", "output_tokens", b"output_tokens", "prefill_s", b"prefill_s", "prompt_tokens", b"prompt_tokens", "queued_s", b"queued_s", "request_id", b"request_id", "route", b"route", "tenant", b"tenant", "worker", b"worker"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -393,6 +397,8 @@ class UsageTotal(_message.Message):
     CACHED_TOKENS_FIELD_NUMBER: _builtins.int
     OUTPUT_TOKENS_FIELD_NUMBER: _builtins.int
     BUSY_S_FIELD_NUMBER: _builtins.int
+    BACKGROUND_FIELD_NUMBER: _builtins.int
+    BACKGROUND_TOKENS_FIELD_NUMBER: _builtins.int
     day: _builtins.str
     """Such as "2030-01-31"."""
     key: _builtins.str
@@ -415,6 +421,10 @@ class UsageTotal(_message.Message):
     """As in RecordedRequest."""
     busy_s: _builtins.float
     """The sum of prefill_s and decode_s. Requests that run together each count."""
+    background: _builtins.int
+    """The requests that were background work. 0: none."""
+    background_tokens: _builtins.int
+    """Their share of prompt_tokens and output_tokens together. 0: none."""
     def __init__(
         self,
         *,
@@ -429,10 +439,12 @@ class UsageTotal(_message.Message):
         cached_tokens: _builtins.int = ...,
         output_tokens: _builtins.int = ...,
         busy_s: _builtins.float = ...,
+        background: _builtins.int = ...,
+        background_tokens: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["busy_s", b"busy_s", "cached_tokens", b"cached_tokens", "day", b"day", "estimated", b"estimated", "failed", b"failed", "key", b"key", "model", b"model", "output_tokens", b"output_tokens", "prompt_tokens", b"prompt_tokens", "requests", b"requests", "tenant", b"tenant"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["background", b"background", "background_tokens", b"background_tokens", "busy_s", b"busy_s", "cached_tokens", b"cached_tokens", "day", b"day", "estimated", b"estimated", "failed", b"failed", "key", b"key", "model", b"model", "output_tokens", b"output_tokens", "prompt_tokens", b"prompt_tokens", "requests", b"requests", "tenant", b"tenant"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

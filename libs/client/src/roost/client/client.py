@@ -53,7 +53,15 @@ from roost.cluster.limits import GENERATION_ID_BYTES
 from roost.cluster.names import check_model_name
 from roost.cluster.prefix import PromptHashes, hash_prompt, hash_session, hash_text
 from roost.cluster.tracking.run_times import UNKNOWN_RUN, RunTimes
-from roost.flow.config import DEFAULT_TIMEOUT_S, MAX_ATTEMPTS, SCHEDULER_FAILOVER_S, SILENCE_S, WAITING_SILENCE_S, FlowConfig
+from roost.flow.config import (
+    BACKGROUND_WAIT_S,
+    DEFAULT_TIMEOUT_S,
+    MAX_ATTEMPTS,
+    SCHEDULER_FAILOVER_S,
+    SILENCE_S,
+    WAITING_SILENCE_S,
+    FlowConfig,
+)
 from roost.flow.effects import CallScheduler
 from roost.flow.flow import Flow
 from roost.flow.known_workers import KnownWorker, KnownWorkers
@@ -213,8 +221,9 @@ class RoostClient:
     ) -> AsyncGenerator[Event | HttpChunk, None]:
         model = request.model
         timeout_s = options.get("timeout_s")
+        wait_s = (options.get("background_wait_s") or BACKGROUND_WAIT_S) if request.background else 0.0
         config = FlowConfig(
-            timeout_s or self._long_timeout_s,
+            timeout_s or self._long_timeout_s + wait_s,
             is_timeout_explicit=bool(timeout_s),
             max_attempts=options.get("max_attempts", MAX_ATTEMPTS),
             may_wait=options.get("allow_queueing", True),
@@ -223,6 +232,7 @@ class RoostClient:
             silence_s=options.get("silence_s", SILENCE_S),
             path="" if forward is None else forward.http.path,
             unfit_models=options.get("unfit_models", ()),
+            background_wait_s=wait_s,
         )
 
         def recall(excluded: frozenset[str]) -> Decision | None:
@@ -253,7 +263,7 @@ class RoostClient:
         def on_completed(completed: Completed) -> None:
             if run.decision is not None:
                 self._known_workers.record(model, run.decision, completed.cache)
-            if not completed.resumes:  # a resumed generation's timings cover only its last part
+            if not (completed.resumes or request.background):  # a resumed generation's timings cover only its last part
                 self._run_times.record(model, completed.timings.served_s, completed.usage.completion_tokens, max_tokens)
 
         def on_deadline_miss() -> None:
@@ -469,6 +479,7 @@ def _schedule_request(
         prefix=prefix.blocks,
         prefix_bytes=prefix.length,
         failed_models=effect.failed_models,
+        is_background=request.background,
     )
     wire = request_to_wire(schedule_request)
     wire.traceparent = request.traceparent

@@ -73,6 +73,7 @@ class ExplainedDecision:
     waited_s: float = 0.0
     tenant: str = ""
     asked_priority: int = 0
+    is_background: bool = False
 
 
 def explained_from_wire(wire: scheduler_pb2.DecisionRecord) -> ExplainedDecision:
@@ -93,6 +94,7 @@ def explained_from_wire(wire: scheduler_pb2.DecisionRecord) -> ExplainedDecision
         waited_s=wire.waited_s,
         tenant=wire.request.tenant,
         asked_priority=wire.request.asked_priority,
+        is_background=wire.request.background,
     )
 
 

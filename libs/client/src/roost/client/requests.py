@@ -37,6 +37,8 @@ class GenerateOptions(TypedDict, total=False):
     - `traceparent`: the W3C trace context under which schedulers and workers export their spans.
     - `unfit_models`: if the request names a group, its models that must not get it.
     - `reports_start`: the worker reports whether the request has to wait (`Accepted.is_waiting`), and then its start at once (Progress).
+    - `background`: use only capacity that other requests leave. The output arrives once it is complete.
+    - `background_wait_s`: how long such a request may wait before it gets NoCapacity; default 12 hours, on top of the default timeout.
     """
 
     max_tokens: int
@@ -65,6 +67,8 @@ class GenerateOptions(TypedDict, total=False):
     traceparent: str
     unfit_models: tuple[str, ...]
     reports_start: bool
+    background: bool
+    background_wait_s: float
 
 
 def generate_request(
@@ -113,6 +117,7 @@ def generate_request(
             asked_priority=options.get("asked_priority", 0),
             caller=options.get("caller", ""),
             reports_start=options.get("reports_start", False),
+            background=options.get("background", False),
             resume_policy=RESUME_POLICIES[options.get("resume", ResumePolicy.FAST)],
         )
     except UnicodeEncodeError as error:

@@ -59,7 +59,7 @@ class ShadowDecisions:
         if records is None or not self._sidecars.version:
             return None
         for last in records.latest(1):
-            if last.decided_at > self._seen_until and isinstance(last.result, Decision):
+            if last.decided_at > self._seen_until and isinstance(last.result, Decision) and not last.request.is_background:
                 self._seen_until = last.decided_at
                 return last.request
         return None

@@ -72,7 +72,14 @@ async def gateway(settings: GatewaySettings, *, stop_grace_s: float | None = Non
     """
     registry = CollectorRegistry()
     service_metrics = ServiceMetrics("gateway", registry)
-    limits = GatewayLimits(settings.max_requests, settings.patience_s, settings.timeout_s, settings.log_requests, settings.request_memory)
+    limits = GatewayLimits(
+        settings.max_requests,
+        settings.patience_s,
+        settings.timeout_s,
+        settings.log_requests,
+        settings.request_memory,
+        settings.background_wait_s,
+    )
     cluster_access = ClusterAccess(settings)
     access = replace(settings.access, keys=cluster_access.keys, has_tenants=settings.tenants is not None)
     dial = partial(open_native_channel, tls=settings.cluster_tls) if settings.front == "native" else None

@@ -40,6 +40,7 @@ def gateway_request_from_wire(wire: InferenceRequestMessage) -> GatewayRequest:
         repeat_penalty=options.repeat_penalty,
         logprobs=options.logprobs if options.HasField("logprobs") else None,
         priority=options.priority,
+        background=options.background,
     )
     return GatewayRequest(
         PROTOCOL, wire.model, _prompt(wire), options.request_id or uuid.uuid4().hex, generate_options, options.tenant[:128]

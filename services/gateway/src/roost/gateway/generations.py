@@ -28,12 +28,12 @@ from roost.client.forwarding import Forward
 from roost.client.requests import GenerateOptions
 from roost.cluster.chat import Chat
 from roost.cluster.embedding import Embedding, Input
-from roost.cluster.errors import InvalidField, NoCapacity, NotAllowed, NotIdentified, QuotaExceeded, RoostError
+from roost.cluster.errors import InvalidField, NoCapacity, NotAllowed, NotIdentified, Preempted, QuotaExceeded, RoostError
 from roost.cluster.names import PRIORITIES
 from roost.cluster.values import value
 from roost.console.snapshots import LAST_DECISIONS
 from roost.console.traffic import TrafficWindow
-from roost.flow.config import MAX_ADMISSION_S
+from roost.flow.config import BACKGROUND_WAIT_S, MAX_ADMISSION_S
 from roost.flow.flow import MIN_TIMEOUT_S
 from roost.gateway.admin.model_limits import ModelLimits
 from roost.gateway.forwarding.failover import StreamComplete
@@ -55,6 +55,7 @@ from roost.service.telemetry.logs import get_logger
 from roost.service.telemetry.tracing import OpenSpan, Spans, trace_id, traceparent
 
 RETRY_S: Final = 1.0  # retry delay when full; capacity frees up as soon as any request ends
+BACKGROUND_SHARE: Final = 0.5  # of the requests and their memory; above this, background requests are rejected
 NAME: Final = "the gateway"
 _CUT_SHORT: Final = (*NOT_FAILED, CallTimedOut.reason.lower())  # outcomes that the model's server is not to blame for
 
@@ -93,6 +94,7 @@ class GatewayLimits:
     - `timeout_s`: a request's total time.
     - `log_share`: the fraction of requests that are logged.
     - `request_bytes`: the memory that all requests may use together.
+    - `background_wait_s`: how long a background request may wait, on top of `timeout_s`.
     """
 
     max_requests: int
@@ -100,6 +102,7 @@ class GatewayLimits:
     timeout_s: float
     log_share: float
     request_bytes: int = 256_000_000
+    background_wait_s: float = BACKGROUND_WAIT_S
 
 
 class ServedRequest:
@@ -111,6 +114,7 @@ class ServedRequest:
         self.began_at = self.retrying_since = now
         self.queued_at = now  # the last time that a scheduler or worker reported it as waiting
         self.caller = caller.get()
+        self.is_background = request.options.get("background", False) or (self.caller is not None and self.caller.is_background)
         self.meter = Meter(now)
         self.runs_of_call = runs_of_call.get()
         self.replaces: list[EndedRun] = []  # failed generations of the same HTTP request
@@ -214,7 +218,9 @@ class Generations:
                 await checks.admit()
             if type(request.prompt) is Chat and (request.prompt.options or any(message.more for message in request.prompt.messages)):
                 await self.model_limits.directory.engine_of(request.model)  # lists the models, to know which of a group can take it
-            tenant_slot = self._tenants.serving(served.tenant) if self._tenants.is_enabled else nullcontext()
+            tenant_slot = (
+                self._tenants.serving(served.tenant, is_background=served.is_background) if self._tenants.is_enabled else nullcontext()
+            )
             with tenant_slot:
                 events = self._events(served, reports_start=checks is not None)
                 if checks is not None:
@@ -261,15 +267,23 @@ class Generations:
         if served.runs_of_call:  # this one replaces an attempt that has failed
             served.replaces = [run for run in served.runs_of_call if run.outcome != "ok"]
             served.runs_of_call[:] = [run for run in served.runs_of_call if run.outcome == "ok"]
-        if self._running >= self._limits.max_requests:
+        if self._tenants.is_enabled and self._tenants.limits(served.tenant).background:
+            served.is_background = True
+        if self._running >= self._limits.max_requests or (served.is_background and self._is_half_full()):
             self._count_rejection(NoCapacity)
             self._write_record(served, NoCapacity.reason.lower())
-            raise NoCapacity(f"{NAME} is at its limit of {self._running} concurrent requests", RETRY_S)
+            kind = "background" if served.is_background else "concurrent"
+            raise NoCapacity(f"{NAME} is at its limit for {kind} requests, with {self._running} open", RETRY_S)
         served.begin_span(self._spans)
         self.latest.append(served)
         self._running += 1
         self._metrics.record_start()
         return served
+
+    def _is_half_full(self) -> bool:
+        limits, held_bytes = self._limits, self.request_memory.bytes
+        is_short_of_memory = self._running > 0 and held_bytes > BACKGROUND_SHARE * limits.request_bytes
+        return is_short_of_memory or self._running >= BACKGROUND_SHARE * limits.max_requests
 
     def generate(self, request: GatewayRequest) -> AsyncGenerator[Event, None]:
         """Run a text generation and yield its events. This is `run()` with a narrower return type, which excludes raw HTTP chunks."""
@@ -287,6 +301,8 @@ class Generations:
     def _record_first_token(self, served: ServedRequest) -> None:
         now, prompt = self._clock(), served.request.prompt
         served.first_token_s = now - served.began_at
+        if served.is_background:  # its wait says nothing about the cluster's health
+            return
         self._metrics.record_ttft(served.request.protocol, served.first_token_s, served.exemplar)
         # An embedding has no tokens, and a model server's response that is not streamed hides when its first token came.
         if prompt.http.is_stream if isinstance(prompt, Forward) else not isinstance(prompt, Embedding):
@@ -303,10 +319,10 @@ class Generations:
             """
             now = self._clock()
             served.meter.add(pause, now)
-            if pause.cause is None:
+            if pause.cause is None or isinstance(pause.cause, Preempted):
                 served.retrying_since = now
                 return
-            if isinstance(pause.cause, ClusterUnreachable):
+            if isinstance(pause.cause, ClusterUnreachable) or served.is_background:
                 served.retrying_since = max(served.retrying_since, served.queued_at)
             if served.first_token_s < 0 and now - served.retrying_since + pause.wait_s > self._limits.patience_s:
                 raise pause.cause
@@ -315,7 +331,11 @@ class Generations:
         options = request.options.copy()
         options["request_id"], options["on_pause"] = request.request_id, on_pause
         options["traceparent"], options["caller"] = served.traceparent, caller_label()
-        options["timeout_s"] = min(options.get("timeout_s") or self._limits.timeout_s, self._limits.timeout_s)
+        timeout_s = self._limits.timeout_s
+        if served.is_background:
+            options["background"], options["background_wait_s"] = True, self._limits.background_wait_s
+            timeout_s += self._limits.background_wait_s
+        options["timeout_s"] = min(options.get("timeout_s") or timeout_s, timeout_s)
         options["tenant"], options["reports_start"] = served.tenant, reports_start
         if isinstance(request.prompt, Forward | Chat):
             options["unfit_models"] = self.model_limits.directory.unfit_models(request.model, request.prompt)
@@ -334,10 +354,13 @@ class Generations:
         request, meter, now = served.request, served.meter, self._clock()
         if meter.completed is not None:
             self._rates.record(served.model, meter.completed)
+        first_token_s = served.first_token_s
+        if served.is_background and meter.completed is not None:  # its output was held until it was complete
+            first_token_s = max(0.0, now - served.began_at - meter.completed.timings.decode_s)
         used = meter.used(
             request.prompt,
             served.tokens,
-            served.first_token_s,
+            first_token_s,
             now,
             has_failed=outcome not in _CUT_SHORT,
             tokens_per_s=self._rates.of(served.model),
@@ -347,7 +370,16 @@ class Generations:
         for replaced in served.replaces:
             at, used = min(at, replaced.at), after(replaced.used, used, is_ok=outcome == "ok")
         run = EndedRun(
-            at, served.caller, request.request_id, request.protocol, *models, served.worker_id, outcome, used, request.prompt_index
+            at,
+            served.caller,
+            request.request_id,
+            request.protocol,
+            *models,
+            served.worker_id,
+            outcome,
+            used,
+            request.prompt_index,
+            served.is_background,
         )
         if served.runs_of_call is None:
             self.recorder.record((run,))
@@ -365,7 +397,8 @@ class Generations:
         self.traffic.record_result("model_server_error" if served.is_rejected else result, self._clock())
         request, seconds = served.request, self._clock() - served.began_at
         self._metrics.record_end(request.protocol, served.tenant, result, tokens=served.tokens, resumes=served.resumes)
-        self._metrics.record_latency(request.protocol, seconds, served.exemplar)
+        if not served.is_background:
+            self._metrics.record_latency(request.protocol, seconds, served.exemplar)
         if served.model != request.model:
             self._metrics.record_group_choice(request.model, served.model, result)
         if not self._should_log():

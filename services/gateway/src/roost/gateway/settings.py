@@ -12,6 +12,7 @@ from pydantic_settings import SettingsConfigDict
 from roost.client.transport.targets import DEFAULT_TARGET, parse_schedulers
 from roost.cluster.errors import InvalidField
 from roost.cluster.sizes import MAX_SIZE_BYTES, parse_size
+from roost.flow.config import BACKGROUND_WAIT_S
 from roost.relay.messages import MAX_BODY_BYTES
 from roost.service.auth.guard import AccessConfig
 from roost.service.rpc.listeners import DEFAULT_FRONT, Front
@@ -95,6 +96,13 @@ class GatewaySettings(ServiceSettings):
         le=86_400,
         json_schema_extra={"flag": "--timeout"},
         description="seconds a generation may take, including queueing",
+    )
+    background_wait_s: float = Field(
+        default=BACKGROUND_WAIT_S,
+        gt=0,
+        le=86_400,
+        json_schema_extra={"flag": "--background-wait"},
+        description="seconds that a background request may wait for spare capacity before it gets 429; --timeout comes on top",
     )
     drain_timeout_s: float = Field(
         default=DEFAULT_DRAIN_TIMEOUT_S,

@@ -95,7 +95,9 @@ class WorkerMetrics:
         self._queue_depth = gauge("queue_depth", "Requests accepted and not yet running.", "priority")
         self._queue_wait = histogram("queue_wait_seconds", "Time from acceptance to getting a slot.", "priority")
         self._slots = gauge("slots", "Requests the worker can run at once.")
-        self._busy_slots = gauge("busy_slots", "Requests running.")
+        self._busy_slots = gauge("busy_slots", "Requests running, without background requests.")
+        self._background = gauge("background_requests", "Background requests that are running or queued.")
+        self._preemptions = counter("preemptions_total", "Running background requests that were stopped for other work.", "model")
         self._gpu = gauge(
             "gpu_utilization_ratio", "Mean GPU utilisation (source nvml), or the share of busy slots (source busy_slots), 0-1.", "source"
         )
@@ -186,11 +188,14 @@ class WorkerMetrics:
 
     def observe_effect(self, effect: Effect) -> None:
         """Update the queue wait histogram when a request leaves the queue to run. Ignore all other events."""
-        if type(effect) is Grant and (job := effect.job).granted_at is not None:
+        if type(effect) is Grant and (job := effect.job).granted_at is not None and not job.is_background:
             self._queue_wait.labels(str(job.priority)).observe(job.granted_at - job.accepted_at)
 
     def unloaded(self, model: str, reason: str) -> None:
         self._unloads.labels(self._labels.label_for(model), reason).inc()
+
+    def preempted(self, model: str) -> None:
+        self._preemptions.labels(self._labels.label_for(model)).inc()
 
     def evicted(self, model: str) -> None:
         self._evictions.labels(self._labels.label_for(model)).inc()
@@ -265,6 +270,7 @@ class WorkerMetrics:
             self._queue_depth.labels(str(priority)).set(state.queue_by_priority[priority])
         self._slots.set(state.slots)
         self._busy_slots.set(state.busy_slots)
+        self._background.set(sum(status.background for status in state.models.values()))
         for source in (GpuSource.NVML, GpuSource.BUSY_SLOTS):
             if source is state.gpu_source:
                 self._gpu.labels(source.value).set(state.gpu_utilization)

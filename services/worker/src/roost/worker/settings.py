@@ -20,6 +20,7 @@ from roost.service.process.addresses import join, plain_host, reachable_host
 from roost.service.process.memory_limit import model_memory_bytes
 from roost.service.settings import ServiceSettings
 from roost.service.tls import TlsFiles
+from roost.worker.core.cache.model_cache import PROTECT_S
 from roost.worker.core.concurrency import CPU_SLOTS, MAX_SLOTS
 from roost.worker.engines.command.vllm.cache_server import MIN_LMCACHE_BYTES
 from roost.worker.engines.openai.declaration import is_base_url
@@ -153,6 +154,13 @@ class WorkerSettings(ServiceSettings):
         le=3600,
         json_schema_extra={"flag": "--aging"},
         description="seconds in the queue that raise a request by one priority level",
+    )
+    protect_s: float = Field(
+        PROTECT_S,
+        ge=0,
+        le=86_400,
+        json_schema_extra={"flag": "--protect"},
+        description="seconds after a request during which background work cannot evict its model; at least 5 of the model's load times",
     )
     models: Path | None = Field(
         None, description="a catalogue (models.toml), a folder of GGUF files or one such file; empty for the built-in catalogue"

@@ -14,7 +14,7 @@ from roost.cluster.errors import HandedOver, NoCapacity, RoostError
 from roost.cluster.prefix import TOKEN_BYTES, block_ends
 from roost.cluster.tracking.run_times import UNKNOWN_RUN, RunTimes
 from roost.cluster.worker_state import CacheResult
-from roost.flow.config import MAX_ATTEMPTS, SILENCE_S, FlowConfig
+from roost.flow.config import BACKGROUND_WAIT_S, MAX_ATTEMPTS, SILENCE_S, FlowConfig
 from roost.flow.effects import CallScheduler, CallWorker, Effect, Fail, Pause
 from roost.flow.errors import Failure, is_deadline_miss
 from roost.flow.events import Decided, FlowEvent, SchedulerRejected, Unreachable, WorkerLost, WorkerRejected
@@ -131,6 +131,9 @@ class Clients(SchedulerClient):
     def begin(self, req: SimRequest) -> None:
         """Start a newly arrived request."""
         flow_config, run = self._flow_config, UNKNOWN_RUN
+        if req.is_background:
+            timeout_s = flow_config.timeout_s + (0.0 if flow_config.is_timeout_explicit else BACKGROUND_WAIT_S)
+            flow_config = replace(flow_config, timeout_s=timeout_s, may_wait=True, background_wait_s=BACKGROUND_WAIT_S)
         if flow_config.is_timeout_explicit:
             run = self._run_times.estimate(req.model, req.output_tokens, req.arrival_s) if flow_config.has_deadline else UNKNOWN_RUN
             self._event_queue.at(req.arrival_s + flow_config.timeout_s, self._time_out, req)
@@ -219,6 +222,7 @@ class Clients(SchedulerClient):
                 prefix=tuple([req.conversation << 32 | end for end in ends]),
                 prefix_bytes=ends[-1] if ends else 0,
                 session=req.conversation,
+                is_background=req.is_background,
             )
         key = (req.model, req.priority, call.may_wait, req.tenant)
         request = self._requests.get(key)

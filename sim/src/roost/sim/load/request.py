@@ -46,6 +46,7 @@ class SimRequest:
     client: int = -1  # index of its closed-loop client; -1 in an open loop
     first_sidecar: int = 0  # index of the sidecar that its client calls first
     priority: int = 0
+    is_background: bool = False
     tenant: Tenant | None = None
     requested_priority: int = 0  # always 0: the simulator caps no priorities
     caller: str = ""  # always empty: the simulator has no API keys

@@ -48,7 +48,7 @@ class TrafficSource:
             client,
         )
         req.priority, req.tenant, req.excluded = request.priority, request.tenant, request.excluded
-        req.conversation = request.conversation
+        req.conversation, req.is_background = request.conversation, request.is_background
         req.first_sidecar = (number if client < 0 else client) % self._entry_count
         self._clients.begin(req)
 

@@ -6,12 +6,13 @@ instead of tasks.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 
 from roost.cluster.catalogue import Catalogue, ModelSpec
-from roost.cluster.errors import ModelInUse, ModelLoadFailed, RoostError
+from roost.cluster.errors import ModelInUse, ModelLoadFailed, Preempted, RoostError
 from roost.cluster.memory.victims import NO_PREFERRED_VICTIMS, Victims
 from roost.cluster.worker_state import CatalogueModel, DecisionOutcome, ModelFailure, WorkerState
 from roost.placement.effects import CommandEffect, LoadEffect, RerouteEffect
@@ -20,8 +21,8 @@ from roost.sim.load.request import SimRequest
 from roost.sim.workers.durations import TimingModel
 from roost.sim.workers.storage import SimDisk, Storage, catalogue_without_tiers, report_without_tiers
 from roost.worker.core.cache.residency import Residency, Stage
-from roost.worker.core.effects import Close, Effect, Grant, Ready, Reject, ReportChange, StartFetch, StartLoad, StopFetch
-from roost.worker.core.jobs import Holder
+from roost.worker.core.effects import Close, Effect, Grant, Preempt, Ready, Reject, ReportChange, StartFetch, StartLoad, StopFetch
+from roost.worker.core.jobs import Holder, Job
 from roost.worker.core.reporting.outcomes import Outcomes
 from roost.worker.core.reporting.reports import ReportBuilder
 from roost.worker.core.slots import Slots
@@ -99,6 +100,7 @@ class SimWorker:
         self._timing = timing
         self._event_queue = event_queue
         self._counted_at = 0.0
+        self._heartbeat_at = -math.inf
         self._has_second_scheduler = False
         self.has_tiers = config.storage != NO_TIERS
         self.disk: SimDisk | None = None
@@ -174,7 +176,16 @@ class SimWorker:
         """
         now = self._event_queue.now
         state = self._reports.next_report(now, now + WALL_OFFSET_S, None, has_catalogue=has_catalogue, outcomes=outcomes, follows=follows)
+        if self._heartbeat_at <= now and (at := self.core.statuses.recheck_at) < math.inf:
+            self._heartbeat_at = at
+            self._event_queue.at(at, self._heartbeat, None)
         return report_without_tiers(state) if self._config.storage.is_hidden else state
+
+    def _heartbeat(self, _: None) -> None:
+        """Report again when a model's protection from background work may have ended, as a real worker does with its next heartbeat."""
+        if self.is_up:
+            for listener in self.on_change:
+                listener()
 
     # --- requests ---------------------------------------------------------------------------------
 
@@ -314,6 +325,8 @@ class SimWorker:
                     listener()
             case Grant():
                 self._timing.started(self, self.active_requests[effect.job], effect.job.lease.residency)
+            case Preempt(job):
+                self._event_queue.at(self._event_queue.now, self._preempt, job)
             case StartLoad(residency):
                 self._start_load(residency)
             case Close(residency, is_eviction):
@@ -325,6 +338,12 @@ class SimWorker:
                 self.disk.start_fetch(self.core, residency)
             case Ready() | StopFetch():
                 pass  # the scheduler learns of a load from reports, and a cancelled fetch ends at its next event
+
+    def _preempt(self, job: Job) -> None:
+        """Stop a background request. Its output was held back, so it starts again from its beginning."""
+        if (req := self.active_requests.get(job)) is not None:
+            self.leave(req, is_ok=False)
+            self.rejected(req, Preempted())
 
     def _start_load(self, residency: Residency) -> None:
         fails_after_s, now = self.fails_after_s(residency.name, self._event_queue.now), self._event_queue.now

@@ -78,6 +78,7 @@ class Demand:
         self.total_queued = 0  # the sum of `queued_by_model`; read-only
         self._queued_since = math.inf  # since when the queues have not been empty
         self._overlapped_at: dict[str, float] = {}
+        self._priorities: dict[str, tuple[int, float]] = {}  # each model's highest recent priority above 0, and when it was seen
         self._since: float | None = None
         self._divisor: tuple[float, float] = (-math.inf, 1.0)  # cached (as of, observed part of the window)
 
@@ -99,6 +100,22 @@ class Demand:
             self._drop_decayed(now)
         if len(self._recent) < MAX_MODELS:
             self._recent[model] = (1.0, now)
+
+    def record_priority(self, model: str, priority: int, now: float) -> None:
+        """Note that a request for the model had this priority."""
+        if priority >= self.priority(model, now) and model in self._recent:
+            if len(self._priorities) >= MAX_MODELS:
+                self._priorities.clear()
+            self._priorities[model] = priority, now
+
+    def priority(self, model: str, now: float) -> int:
+        """Return the highest priority among the model's requests within the window."""
+        priority, seen_at = self._priorities.get(model, (0, now))
+        return priority if now - seen_at <= self.window_s else 0
+
+    def is_recent(self, model: str, now: float) -> bool:
+        """Return whether the model has had a request within twice the window, here or at another scheduler."""
+        return now - self._recent.get(model, (0.0, -math.inf))[1] <= 2.0 * self.window_s or self.remote_rate(model) > 0.0
 
     def record_report(self, state: WorkerState, written_at: float) -> None:
         """Note the models whose requests overlap, on the reporting worker or in this scheduler's queues.
@@ -263,7 +280,7 @@ class Demand:
         """Replace the rates with those of a snapshot."""
         self._since = snapshot.since
         self._recent = {model: (decayed, as_of) for model, decayed, as_of in snapshot.recent}
-        self._overlapped_at = dict(snapshot.overlaps)
+        self._overlapped_at, self._priorities = dict(snapshot.overlaps), {}
         self._remote, self._remote_totals = {}, {}
         for source, rates in snapshot.remote:
             self.set_remote_rates(source, rates)

@@ -332,6 +332,8 @@ class EvictionCosts:
                 continue
             if model in candidate.ready:
                 evictable_in_s = max(0.0, self.resident_until(candidate, model) - self.now) if model in queued else 0.0
+            elif status.gives_way:
+                evictable_in_s = 0.0
             else:
                 evictable_in_s = status.ready_in_s + self._tuning.residency_loads * self.estimates.disk_load_s(candidate, model)
             if status.in_flight or status.queued:

@@ -103,7 +103,7 @@ def held_memory(
         size = status.size_bytes
         listed += size
         if not status.is_ready:
-            if status.name in fetching:
+            if status.name in fetching or status.gives_way:
                 continue
             size = size or size_of(status.name)
         elif not (status.in_flight or status.queued or status.is_pinned):

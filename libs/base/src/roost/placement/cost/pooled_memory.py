@@ -88,7 +88,7 @@ class HeldPools:
         for status in state.models.values():
             listed += status.size_bytes
             is_ready, is_busy = status.is_ready, status.in_flight or status.queued
-            if (is_ready and not is_busy and not status.is_pinned) or status.name in fetching:
+            if (is_ready and not is_busy and not status.is_pinned) or status.name in fetching or status.gives_way:
                 continue
             left_s = (0.0 if is_ready else load_s(status)) + (service_s if is_busy else 0.0)
             if not is_ready and not status.size_bytes:

@@ -90,7 +90,7 @@ def state_to_json(state: WorkerState, before: WorkerState | None) -> Fields:
                 each.ready_in_s,
                 each.is_pinned,
                 each.max_parallel,
-                *(() if each.footprint is None else (_footprint_to_json(each.footprint),)),
+                *_optional_status_columns(each),
             )
             for name, each in state.models.items()
         ]
@@ -151,11 +151,18 @@ def columns(row: object, *defaults: object) -> Sequence[Any]:
     return (*row, *defaults[len(row) :])
 
 
+def _optional_status_columns(status: ModelStatus) -> tuple[Json, ...]:
+    footprint = None if status.footprint is None else _footprint_to_json(status.footprint)
+    if status.background or status.is_protected:
+        return footprint, status.background, status.is_protected
+    return () if footprint is None else (footprint,)
+
+
 def _models(rows: Json) -> Mapping[str, ModelStatus]:
     models = {}
     for row in cast("Rows", rows):
-        name, phase, size_bytes, in_flight, queued, ready_in_s, is_pinned, max_parallel, footprint = columns(
-            row, "", "", 0, 0, 0, 0.0, False, 0, None
+        name, phase, size_bytes, in_flight, queued, ready_in_s, is_pinned, max_parallel, footprint, background, is_protected = columns(
+            row, "", "", 0, 0, 0, 0.0, False, 0, None, 0, False
         )
         models[name] = ModelStatus(
             name=name,
@@ -166,6 +173,8 @@ def _models(rows: Json) -> Mapping[str, ModelStatus]:
             ready_in_s=ready_in_s,
             is_pinned=is_pinned,
             max_parallel=max_parallel,
+            background=background,
+            is_protected=is_protected,
             footprint=None if footprint is None else _footprint_from_json(footprint),
         )
     return models
@@ -390,6 +399,7 @@ def request_to_json(request: PlacementRequest) -> Fields:
         "max_tokens": request.max_tokens,
         "deadline_s": request.deadline_s,
         "may_queue": request.may_queue,
+        "background": request.is_background,
         "asked_priority": request.requested_priority,
         "excluded": sorted(request.excluded),
         "prefix": request.prefix,
@@ -414,6 +424,7 @@ def request_from_json(value: Json) -> PlacementRequest:
         max_tokens=fields.get("max_tokens", 0),
         deadline_s=fields.get("deadline_s", 0.0),
         may_queue=fields.get("may_queue", False),
+        is_background=fields.get("background", False),
         requested_priority=fields.get("asked_priority", 0),
         excluded=frozenset(fields.get("excluded", ())),
         prefix=tuple(fields.get("prefix", ())),

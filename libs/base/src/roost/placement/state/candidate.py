@@ -250,8 +250,9 @@ class Candidate:
         return min(free, limit - status.in_flight - status.queued - self.reserved.by_model.get(model, 0))
 
     def loading_into_memory(self) -> AbstractSet[str]:
-        """Return the models that the worker is loading, except those whose files are still downloading and so need no memory yet."""
-        return {name for name in self.loading if name not in self.fetching} if self.fetching else self.loading
+        """Return the models that the worker is loading, except those that are still downloading or would give way to another load."""
+        models = self.state.models
+        return self.loading and {name for name in self.loading if name not in self.fetching and not models[name].gives_way}
 
     def detached_copy(self) -> Candidate:
         """Return a copy of this worker for what-if cost estimates. Values cached on the copy cannot affect real decisions."""

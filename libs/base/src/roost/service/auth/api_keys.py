@@ -15,7 +15,7 @@ from roost.cluster.config_entries import QUOTAS, parse_settings
 from roost.cluster.errors import DatabaseUnavailable, InvalidField
 from roost.cluster.models.toml_entries import check_keys, listed_names
 from roost.cluster.names import check_model_name, check_worker_name
-from roost.cluster.quantities import means_no_limit, parse_count
+from roost.cluster.quantities import means_no_limit, parse_count, parse_switch
 from roost.cluster.setting_names import with_setting_names
 from roost.cluster.values import Table
 from roost.service.auth.callers import Caller, parse_bearer_token
@@ -25,7 +25,7 @@ from roost.service.times import future_time, parse_time
 
 KEY_PREFIX: Final = "roost-key-"
 MAX_KEY_MODELS: Final = 1000
-_SETTINGS: Final = ("role", "tenant", "models", "expires", *QUOTAS)
+_SETTINGS: Final = ("role", "tenant", "models", "expires", *QUOTAS, "background")
 
 
 class ApiKey(NamedTuple):
@@ -60,6 +60,8 @@ def normalized_key(settings: Table, now: float) -> dict[str, Any]:
             normal[field] = parse_count(normal[field], field)
     if isinstance(expires := normal.get("expires"), str) and not _is_stored_time(expires):
         normal["expires"] = dt.datetime.fromtimestamp(future_time(expires, "expires", now), dt.UTC).isoformat(timespec="seconds")
+    if parse_switch(normal.pop("background", False), "background"):  # older gateways reject a key that has the setting
+        normal["background"] = True
     if "models" in normal:
         normal["models"] = listed_names(normal["models"])
     if isinstance(role := normal.get("role"), str):
@@ -90,7 +92,8 @@ def read_key(name: str, settings: Table) -> ApiKey:
         if role == "operator":
             raise InvalidField("models", "cannot limit an operator's key, which could lift the limit")
         allowed = frozenset(check_model_name(each, "models") for each in models)
-    identity = Caller(Role(role), name, tenant=tenant and check_worker_name(tenant, "tenant"), is_key=True)
+    is_background = parse_switch(settings.get("background", False), "background")
+    identity = Caller(Role(role), name, tenant=tenant and check_worker_name(tenant, "tenant"), is_key=True, is_background=is_background)
     expires_at = parse_time(settings["expires"], "expires") if "expires" in settings else math.inf
     return ApiKey(identity, allowed, expires_at, tuple(_quota(settings[field], field) if field in settings else 0 for field in QUOTAS))
 

@@ -32,6 +32,7 @@ class Caller(NamedTuple):
     tenant: str = ""
     is_key: bool = False
     created_at: float = 0.0  # of the key, in Unix time; 0.0 if unknown
+    is_background: bool = False  # all of the key's requests are background work
 
     def __str__(self) -> str:
         return f"{self.role.value} {self.name or 'without a name'}"

@@ -8,7 +8,9 @@ The file is TOML, with one table per tenant. `[others]` applies to unlisted tena
 - `at_once`: concurrent requests per gateway.
 - `waiting`: queued requests.
 
-For the last three, 0 (the default) means unlimited.
+- `background`: true makes all its requests background work.
+
+For `requests_per_s`, `at_once` and `waiting`, 0 (the default) means unlimited.
 """
 
 from __future__ import annotations
@@ -28,7 +30,7 @@ from roost.cluster.errors import InvalidField, NotAllowed, TenantLimit
 from roost.cluster.models.toml_hints import hint
 from roost.cluster.models.toml_lines import TomlLines
 from roost.cluster.names import PRIORITIES
-from roost.cluster.quantities import means_no_limit, parse_count, parse_number
+from roost.cluster.quantities import means_no_limit, parse_count, parse_number, parse_switch
 from roost.cluster.setting_names import setting_name, with_setting_names
 from roost.cluster.values import Table
 from roost.placement.queueing.fairness import Tenant
@@ -55,6 +57,7 @@ class TenantLimits(NamedTuple):
     requests_per_s: float = 0.0
     at_once: int = 0
     waiting: int = 0
+    background: bool = False
 
 
 _BOUNDS: Final[Mapping[str, tuple[float, float]]] = {
@@ -63,6 +66,7 @@ _BOUNDS: Final[Mapping[str, tuple[float, float]]] = {
     "requests_per_s": (0.0, 1e6),
     "at_once": (0, 1_000_000),
     "waiting": (0, 1_000_000),
+    "background": (0, 1),
 }
 _DEFAULT_LIMITS: Final = TenantLimits()
 _NO_TENANTS: Final[Mapping[str, TenantLimits]] = {}
@@ -79,7 +83,7 @@ class Tenants:
         self._distributed: dict[str, TenantLimits] = {}
         self._clock = clock
         self._paid_until: dict[str, float] = {}
-        self._running: Counter[str] = Counter()
+        self._running: Counter[tuple[str, bool]] = Counter()
 
     def _read(self, path: Path) -> Mapping[str, TenantLimits]:
         """Parse the tenants file. Raises CannotStart if it has lost all its tables, as in a write that ended after the first comment."""
@@ -117,6 +121,8 @@ class Tenants:
             self.check_rate(name)
         limits, priority = self.limits(name), request.priority
         tenant = Tenant(name, limits.weight, limits.waiting)
+        if limits.background:
+            request = replace(request, is_background=True)
         if priority <= limits.priority:
             return replace(request, tenant=tenant)
         return replace(request, tenant=tenant, priority=limits.priority, requested_priority=request.requested_priority or priority)
@@ -136,19 +142,22 @@ class Tenants:
         self._paid_until[name] = paid_until + 1.0 / rate
 
     @contextmanager
-    def serving(self, name: str) -> Iterator[None]:
-        """Count one running request for the duration of the block. Raises TenantLimit at the concurrency or rate limit."""
-        maximum = self.limits(name).at_once
-        if 0 < maximum <= self._running[name]:
+    def serving(self, name: str, *, is_background: bool = False) -> Iterator[None]:
+        """Count one running request for the duration of the block. Raises TenantLimit at the concurrency or rate limit.
+
+        Background requests are counted apart, so that they cannot shut out the tenant's other requests.
+        """
+        maximum, which = self.limits(name).at_once, (name, is_background)
+        if 0 < maximum <= self._running[which]:
             raise TenantLimit(name, f"{maximum} requests at once", "at_once", RETRY_S)
         self.check_rate(name)
-        self._running[name] += 1
+        self._running[which] += 1
         try:
             yield
         finally:
-            self._running[name] -= 1
-            if not self._running[name]:
-                del self._running[name]
+            self._running[which] -= 1
+            if not self._running[which]:
+                del self._running[which]
 
 
 def tenant_of_caller(claimed: str = "") -> str:
@@ -234,6 +243,8 @@ def _stored_number(value: object) -> object:
 def _limit(key: str, value: object) -> float:
     if (name := setting_name(key)) not in _BOUNDS:
         raise InvalidField(key, f"is not one of {', '.join(_BOUNDS)}")
+    if name == "background":
+        return parse_switch(value, key)
     if name not in ("weight", "priority") and means_no_limit(value):
         return 0
     minimum, maximum = _BOUNDS[name]

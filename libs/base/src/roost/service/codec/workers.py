@@ -102,6 +102,8 @@ def model_to_wire(status: ModelStatus) -> state_pb2.ModelStatus:
         ready_in_s=status.ready_in_s,
         pinned=status.is_pinned,
         max_parallel=status.max_parallel,
+        background=status.background,
+        protected=status.is_protected,
     )
     if status.footprint is not None:
         wire.footprint.CopyFrom(footprint_to_wire(status.footprint))
@@ -120,7 +122,17 @@ def model_from_wire(wire: state_pb2.ModelStatus, pool_count: int = 0) -> ModelSt
         footprint_from_wire(wire.footprint, "models.footprint", pool_count - 1) if pool_count and wire.HasField("footprint") else None
     )
     return ModelStatus(
-        wire.name, phase, wire.size_bytes, wire.in_flight, wire.queued, wire.ready_in_s, wire.pinned, wire.max_parallel, footprint
+        wire.name,
+        phase,
+        wire.size_bytes,
+        wire.in_flight,
+        wire.queued,
+        wire.ready_in_s,
+        wire.pinned,
+        wire.max_parallel,
+        footprint,
+        wire.background,
+        wire.protected,
     )
 
 

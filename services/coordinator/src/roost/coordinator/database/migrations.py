@@ -13,7 +13,7 @@ from typing import Any, Final
 from sqlalchemy import Column, Connection, inspect, select
 from sqlalchemy.schema import CreateColumn
 
-from roost.coordinator.database.schema import GATEWAYS, META, TABLES, VERSION, NewerSchema
+from roost.coordinator.database.schema import BACKGROUND_COUNTS, GATEWAYS, META, REQUESTS, TABLES, USAGE, VERSION, NewerSchema
 
 
 def new_identity() -> str:
@@ -31,7 +31,13 @@ def _add_identity(connection: Connection) -> None:
     connection.execute(META.update().values(identity=new_identity()))
 
 
-STEPS: Final[dict[int, Callable[[Connection], None]]] = {2: _add_identity, 3: GATEWAYS.create}  # 1 is the tables of release 0.2.0
+def _add_background(connection: Connection) -> None:
+    for column in (REQUESTS.c.is_background, *(USAGE.c[name] for name in BACKGROUND_COUNTS)):
+        _add_column(connection, column)
+
+
+# 1 is the tables of release 0.2.0.
+STEPS: Final[dict[int, Callable[[Connection], None]]] = {2: _add_identity, 3: GATEWAYS.create, 4: _add_background}
 LATEST: Final = max(STEPS)
 
 

@@ -83,6 +83,8 @@ def _add_totals(connection: Connection, requests: Iterable[Row], now: float) -> 
         total["failed"] = sum([row["outcome"] not in NOT_FAILED for row in rows])
         total["busy_s"] = math.fsum([row["prefill_s"] + row["decode_s"] for row in rows])
         total |= {name: sum([row[name] for row in rows]) for name in ("prompt_tokens", "cached_tokens", "output_tokens")}
+        background = [row["prompt_tokens"] + row["output_tokens"] for row in rows if row["is_background"]]
+        total["background"], total["background_tokens"] = len(background), sum(background)
         totals.append(total)
         for period in (total["day"], total["day"][:7]) if total["key"] else ():
             tokens[period, total["key"]] += total["prompt_tokens"] + total["output_tokens"]

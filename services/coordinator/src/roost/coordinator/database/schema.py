@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any, Final
 
-from sqlalchemy import BigInteger, Boolean, Column, Double, Index, Integer, MetaData, Table, Text, literal_column
+from sqlalchemy import BigInteger, Boolean, Column, Double, Index, Integer, MetaData, Table, Text, false, literal_column
 from sqlalchemy.types import TypeEngine
 
 from roost.cluster.errors import DatabaseUnavailable
@@ -36,7 +36,9 @@ ENTRIES: Final = Table(
     Column("updated_by", Text, nullable=False),
 )
 
-COUNTS: Final = ("requests", "failed", "estimated", "prompt_tokens", "cached_tokens", "output_tokens")
+_FIRST_COUNTS: Final = ("requests", "failed", "estimated", "prompt_tokens", "cached_tokens", "output_tokens")
+BACKGROUND_COUNTS: Final = ("background", "background_tokens")
+COUNTS: Final = (*_FIRST_COUNTS, *BACKGROUND_COUNTS)
 _FILTERED: Final = ("outcome", "queued_s", "load_s")
 
 
@@ -57,6 +59,7 @@ REQUESTS: Final = _log(
     *_columns(BigInteger, "prompt_tokens", "cached_tokens", "output_tokens"),
     *_columns(Boolean, "is_estimate"),
     *_columns(Double, "queued_s", "load_s", "prefill_s", "decode_s"),
+    Column("is_background", Boolean, nullable=False, server_default=false()),
     # The last columns answer a further filter without reading the records, which lie scattered.
     Index("roost_requests_by_key", "key", "at", "serial", "model", "tenant", *_FILTERED),
     Index("roost_requests_by_tenant", "tenant", "at", "serial", "model", "key", *_FILTERED),
@@ -79,8 +82,9 @@ USAGE: Final = Table(
     "roost_usage",
     TABLES,
     *_columns(Text, "day", "key", "tenant", "model", primary_key=True),
-    *_columns(BigInteger, *COUNTS),
+    *_columns(BigInteger, *_FIRST_COUNTS),
     *_columns(Double, "busy_s"),
+    *[Column(name, BigInteger, nullable=False, server_default="0") for name in BACKGROUND_COUNTS],
     sqlite_with_rowid=False,
 )
 KEY_TOKENS: Final = Table(

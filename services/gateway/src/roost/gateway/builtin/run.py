@@ -44,7 +44,7 @@ async def run_builtin(generations: Generations, models: ModelDirectory, call: Ht
         raise
     if parsed.choices > 1:  # all must come from the same model
         parsed = replace(parsed, model=await models.choose(parsed.model, call.request_id, parsed.prompts[0]))
-    parsed.options["priority"] = summary.priority
+    parsed.options["priority"], parsed.options["background"] = summary.priority, summary.is_background
     if summary.has_deadline:
         parsed.options["timeout_s"] = time_left_s(call, is_stream=summary.is_stream)
     response = BuiltinResponse(parsed, call.request_id, int(time.time()))

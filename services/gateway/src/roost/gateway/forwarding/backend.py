@@ -24,6 +24,7 @@ from roost.gateway.http.call import EVENT_STREAM, FullResponse, HttpCall, RawHea
 from roost.gateway.http.deadlines import time_left_s
 from roost.gateway.http.errors import CONTEXT_EXCEEDED, ApiError, api_error_of_response
 from roost.gateway.http.keepalive import keepalive_comment, stream_headers, worker_headers
+from roost.relay.json_fields import split_object, value_of
 from roost.relay.messages import PRIVATE_REQUEST_HEADERS, HttpChunk, HttpRequest
 from roost.relay.priority import scheduled_priority
 from roost.relay.routes import ModelIn, Route, model_in_path
@@ -143,7 +144,9 @@ class Backend:
             failover.can_continue,
             summary.is_deterministic,
         )
-        options = GenerateOptions(priority=scheduled_priority(summary.priority), max_tokens=summary.max_tokens)
+        options = GenerateOptions(
+            priority=scheduled_priority(summary.priority), max_tokens=summary.max_tokens, background=summary.is_background
+        )
         if summary.has_deadline:
             options["timeout_s"] = time_left_s(call, is_stream=summary.is_stream)
         forward = Forward(http, summary.prompt_start, failover.sent_text, summary.session or call.header(b"x-session-id") or "")
@@ -208,9 +211,14 @@ def _summarize(call: HttpCall, route: Route, body: bytes, path: str) -> RequestS
         summary = summarize_form(body, call.header(b"content-type"))
     else:
         summary = RequestSummary(check_model_name(model_in_path(call.path, path)), body)
-    if priority := call.header(b"x-roost-priority"):
+    if body is not call.body and b'"flex"' in call.body:  # a translation may have dropped the field
+        with suppress(InvalidField):
+            summary.is_background |= value_of(split_object(call.body), "service_tier", str) == "flex"
+    if (priority := call.header(b"x-roost-priority")).lower() == "background":
+        summary.is_background = True
+    elif priority:
         if not priority.isdecimal() or int(priority[:4]) >= PRIORITIES:
-            raise InvalidField("x-roost-priority", f"must be 0-9 (got {priority[:20]!r})")
+            raise InvalidField("x-roost-priority", f"must be 0-9, or background (got {priority[:20]!r})")
         summary.priority = int(priority[:4])
     return summary
 

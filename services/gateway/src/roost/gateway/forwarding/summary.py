@@ -46,6 +46,7 @@ class RequestSummary:
     max_tokens: int = 0  # 0 if unset
     has_deadline: bool = field(default=False, kw_only=True)
     prompt_start: bytes = b""
+    is_background: bool = field(default=False, kw_only=True)
     user: str = ""
     session: str = field(default="", kw_only=True)  # `prompt_cache_key`
     can_continue: bool = False  # whether another model server could resume from partial output
@@ -72,6 +73,7 @@ def summarize_json(route: Route, body: bytes) -> RequestSummary:
         if priority is None:
             raise InvalidField("priority", "must be a whole number, such as 0 (the default) to 9 (served first)")
         summary.priority = priority
+    summary.is_background = "service_tier" in fields and value_of(fields, "service_tier", str) == "flex"
     if "user" in fields:
         summary.user = (value_of(fields, "user", str) or "")[:128]
     for name in route.max_tokens_fields:

@@ -8,6 +8,7 @@ from typing import Final, NamedTuple
 from roost.client import Accepted, Completed, Pause, Phase, Progress, Scheduled
 from roost.client.forwarding import Forward
 from roost.cluster.embedding import Input
+from roost.cluster.errors import Preempted
 from roost.cluster.worker_state import CacheResult
 from roost.flow.config import MIN_SILENCE_S
 from roost.gateway.records import estimates
@@ -61,6 +62,8 @@ class Meter:
             self._is_running = self._is_confirmed = event.phase in (Phase.PREFILL, Phase.DECODE)
             if not self._is_running:
                 self._since, self._is_loading = now, self._is_loading or event.phase is Phase.LOADING
+        elif type(event) is Pause and isinstance(event.cause, Preempted):  # the caller does not pay for it
+            self._is_running = False
         elif type(event) is Pause:
             self._lost_s, self._is_running = max(self._lost_s, self._failed_after_s(now)), False
 

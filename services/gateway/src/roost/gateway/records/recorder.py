@@ -50,6 +50,7 @@ class EndedRun(NamedTuple):
     outcome: str
     used: Used
     prompt_index: int | None = None  # as in GatewayRequest
+    is_background: bool = False
 
 
 runs_of_call: ContextVar[list[EndedRun] | None] = ContextVar("runs_of_call", default=None)
@@ -151,6 +152,7 @@ class RequestRecorder(RecordSender):
             model=_text(run.model),
             worker=run.worker,
             outcome=run.outcome,
+            is_background=run.is_background,
             **used._asdict(),
         )
         if run.caller is not None:

@@ -52,6 +52,7 @@ MAX_PUBLISHED_DEMAND: Final = 64  # the most requested models
 MAX_DEVICE_BYTES: Final = 200  # with the longest name, a pool's record stays within 512 bytes
 TIMING_STEP: Final = 1.1  # republish a timing when it changes by this factor
 DEMAND_STEP: Final = 1.5  # republish a request rate when it changes by this factor; low rates vary by 10% from noise alone
+BACKGROUND_STEP: Final = 1.9  # republish a count of background requests when it about halves or doubles
 MAX_RATE_PER_S: Final = 1e6  # far more than a sidecar can serve
 PROGRESS_STEP: Final = 0.1  # republish a fetch when it has advanced by this share of its size
 # Sleeping models hold memory. An unlisted adapter misleads schedulers least, because it loads quickly.
@@ -197,6 +198,8 @@ def published_status(status: ModelStatus, in_use: AbstractSet[str], slots: int) 
         is_pinned=status.is_pinned,
         max_parallel=status.max_parallel if status.max_parallel < slots else 0,
         footprint=status.footprint,
+        background=status.background,
+        is_protected=status.is_protected,
     )
 
 
@@ -205,7 +208,9 @@ def is_significant_change(before: Record, after: Record) -> bool:  # noqa: PLR09
     if before is after or before == after:
         return False
     if isinstance(before, ModelStatus) and isinstance(after, ModelStatus):
-        return before.ready_in_s == after.ready_in_s or replace(before, ready_in_s=after.ready_in_s) != after
+        if not before.background / BACKGROUND_STEP <= after.background <= before.background * BACKGROUND_STEP:
+            return True
+        return replace(before, ready_in_s=after.ready_in_s, background=after.background) != after
     if isinstance(before, ModelTiming) and isinstance(after, ModelTiming):
         return (
             _has_moved(before.service_time_s, after.service_time_s)

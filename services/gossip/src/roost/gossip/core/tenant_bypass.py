@@ -40,7 +40,7 @@ class TenantBypass:
             request = replace(request, tenant=None, requested_priority=0)
         elif caller_tenant:
             self._has_tenants = True
-        if self._has_tenants and request.may_queue and self._meets_backlog(request):
+        if self._has_tenants and request.may_queue and not request.is_background and self._meets_backlog(request):
             return replace(request, may_queue=False)
         return request
 

@@ -99,6 +99,8 @@ def _to_wire(record: Record) -> Message:  # noqa: C901, PLR0911  # one for each 
                 ready_in_s=record.ready_in_s,
                 in_use=record.in_flight > 0,
                 max_parallel=record.max_parallel,
+                background=record.background,
+                protected=record.is_protected,
                 footprint=None if record.footprint is None else footprint_to_wire(record.footprint),
             )
         case WorkerRecord():
@@ -133,6 +135,8 @@ def _residency(data: bytes, name: str) -> ModelStatus:
             ready_in_s=message.ready_in_s,
             in_flight=int(message.in_use),
             max_parallel=message.max_parallel,
+            background=message.background,
+            protected=message.protected,
             footprint=message.footprint if message.HasField("footprint") else None,
         ),
         MAX_POOLS,  # the worker's own number is in another record

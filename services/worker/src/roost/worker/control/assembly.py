@@ -111,7 +111,14 @@ class WorkerModels:
         changes = EntryChanges(plans)
         pools = () if monitor is None else monitor.pools
         capacity = Capacity(
-            machine.total_bytes, settings.slots, settings.queue_capacity, settings.aging_s, settings.eviction, pools, settings.max_sleepers
+            machine.total_bytes,
+            settings.slots,
+            settings.queue_capacity,
+            settings.aging_s,
+            settings.eviction,
+            pools,
+            settings.max_sleepers,
+            settings.protect_s,
         )
         driver = self._driver = EffectDriver(WorkerCore(settings.name, catalogue, capacity, unmeasured_load_s=self._unmeasured_load_s))
         self.conversations = ConversationStore(

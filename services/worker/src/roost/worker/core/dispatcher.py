@@ -5,13 +5,13 @@ from __future__ import annotations
 import itertools
 
 from roost.cluster.catalogue import Catalogue
-from roost.cluster.errors import HandedOver, RoostError
+from roost.cluster.errors import HandedOver, Preempted, RoostError
 from roost.cluster.memory.pools import Holding
 from roost.worker.core.admission.deadlines import DeadlineAdmission
 from roost.worker.core.cache.model_cache import ModelCache
 from roost.worker.core.cache.residency import CacheEffect, Cause, Lease, RejectLeases, Residency, Stage
 from roost.worker.core.concurrency import concurrency_of
-from roost.worker.core.effects import Grant, Ready, Reject
+from roost.worker.core.effects import Grant, Preempt, Ready, Reject
 from roost.worker.core.jobs import Holder, Job, Preload
 from roost.worker.core.outbox import CoreOutbox
 from roost.worker.core.slots import Slots
@@ -65,6 +65,32 @@ class JobDispatcher:
             self._cache.start(job.lease)
             self._outbox.count_lookup(job)
             self._outbox.effects.append(Grant(job))
+        if slots.background:
+            self._preempt_background(now)
+
+    def _preempt_background(self, now: float) -> None:
+        """Stop the background requests whose memory or slot another request waits for, and return those queued behind it."""
+        slots = self._slots
+        queued = [each for each in self.holders.values() if isinstance(each, Job) and each.ticket is not None] if slots.queue_depth else ()
+        wanted = {job.lease.residency for job in queued if job.lease.residency.stage is Stage.READY}
+        for job in slots.background_running:
+            residency = job.lease.residency
+            if residency.is_draining or (residency.is_outdated and residency in wanted):
+                self._preempt(job)
+        # One at a time, since each frees a slot. The newest loses the least work.
+        if wanted and not any(job.is_preempted for job in slots.background_running):
+            newest_first = reversed(slots.background_running)
+            if (newest := next((job for job in newest_first if any(slots.holds_slot_of(job, each) for each in wanted)), None)) is not None:
+                self._preempt(newest)
+        if wanted:
+            for job in [job for job in slots.background_queue if job.lease.residency in wanted]:
+                if job.lease in self.holders:  # an earlier one's release may have rejected it
+                    self.abort(job, Preempted(), now)
+
+    def _preempt(self, job: Job) -> None:
+        if not job.is_preempted:
+            job.is_preempted = True
+            self._outbox.effects.append(Preempt(job))
 
     def apply_cache_effects(self, effects: tuple[CacheEffect, ...]) -> None:
         """Pass the model cache's actions on to the caller, and turn its rejected leases into rejected requests and load commands."""
@@ -91,7 +117,7 @@ class JobDispatcher:
     def reject(self, holder: Holder, error: RoostError) -> None:
         """Fail a request or load command that is no longer in `holders`."""
         if isinstance(holder, Job):
-            if not isinstance(error, HandedOver):
+            if not isinstance(error, HandedOver | Preempted):
                 self._outbox.count_lookup(holder)
             self._slots.release(holder)
         else:

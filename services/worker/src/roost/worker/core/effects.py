@@ -15,6 +15,7 @@ __all__ = [
     "Close",
     "Effect",
     "Grant",
+    "Preempt",
     "Ready",
     "Reject",
     "ReportChange",
@@ -27,6 +28,13 @@ __all__ = [
 @value
 class Grant:
     """An action of the worker's state machine: run this queued request now. Call `WorkerCore.release` when the request ends."""
+
+    job: Job
+
+
+@dataclass(frozen=True, slots=True)
+class Preempt:
+    """An action of the worker's state machine: stop this running background request, then call `WorkerCore.release`."""
 
     job: Job
 
@@ -58,4 +66,4 @@ class ReportChange:
 
 STATE_CHANGED, LOAD_CHANGED = ReportChange(is_load_only=False), ReportChange(is_load_only=True)
 
-Effect = Grant | StartFetch | StopFetch | StartLoad | Close | Ready | Reject | ReportChange
+Effect = Grant | Preempt | StartFetch | StopFetch | StartLoad | Close | Ready | Reject | ReportChange

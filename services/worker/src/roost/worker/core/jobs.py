@@ -22,6 +22,7 @@ class IncomingRequest(Protocol):
     - `tenant`: the tenant whose fair share the request uses, or None if it has none.
     - `requested_priority`: the client's priority if the tenant's cap lowered it to `priority`, else 0. It orders the tenant's own requests.
     - `caller`: who sent the request, such as an API key, or empty if unnamed.
+    - `is_background`: it uses only what other requests leave, and gives way to them.
     """
 
     @property
@@ -42,6 +43,8 @@ class IncomingRequest(Protocol):
     def requested_priority(self) -> int: ...
     @property
     def caller(self) -> str: ...
+    @property
+    def is_background(self) -> bool: ...
 
 
 @dataclass(eq=False, slots=True)
@@ -75,6 +78,8 @@ class Job:
     requested_priority: int = 0
     charged_s: float = 0.0  # slot time charged to its tenant in advance
     caller: str = ""
+    is_background: bool = False
+    is_preempted: bool = False  # it was told to stop, and keeps its slot until it is released
 
 
 @dataclass(eq=False, slots=True)

@@ -3,6 +3,8 @@
 The queue is ordered by priority, and a job (an accepted request) gains one level for every `aging_s` that it waits. Tenants take turns by
 weighted fair queueing. At most `slots` jobs run. A job runs only if its model is ready and below its concurrency limit. A job whose model
 is loading or at its limit does not block other jobs.
+
+Background jobs have a queue of their own, and get the slots that no other job can use. Counts include them unless they say otherwise.
 """
 
 from __future__ import annotations
@@ -32,6 +34,9 @@ class Slots:
         self.queue_capacity = queue_capacity
         self.busy = 0
         self.queue = FairJobQueue(queue_capacity, aging_s, service_s)
+        self.background_queue: dict[Job, None] = {}  # by arrival
+        self.background_running: dict[Job, None] = {}  # by start
+        self.background: dict[str, tuple[int, int]] = {}  # the running and queued background jobs of each model that has any
         self._cpu_slots = self._cpu_busy = 0
         self._cpu_models: frozenset[str] = frozenset()
         self._queued: dict[str, int] = {}
@@ -45,12 +50,18 @@ class Slots:
 
     @property
     def queue_depth(self) -> int:
+        """The number of queued jobs, without background jobs."""
         return self.queue.depth
+
+    @property
+    def foreground_busy(self) -> int:
+        """The number of running jobs, without background jobs."""
+        return self.busy - len(self.background_running)
 
     @property
     def unfinished(self) -> int:
         """The number of running and queued jobs."""
-        return self.busy + self.queue.depth
+        return self.busy + self.queue.depth + len(self.background_queue)
 
     def take_changed(self) -> list[str]:
         """Return the models whose running or queued jobs have changed since the last call."""
@@ -69,6 +80,11 @@ class Slots:
     def running(self, model: str) -> int:
         return self._running.get(model, 0)
 
+    def foreground(self, model: str) -> tuple[int, int]:
+        """Count the model's running and queued jobs, without background jobs."""
+        running, queued = self.background.get(model, (0, 0))
+        return self._running.get(model, 0) - running, self._queued.get(model, 0) - queued
+
     def position(self, priority: int, now: float, waited_s: float = 0.0, tenant: Tenant | None = None) -> int:
         """Count the queued requests that would run before a new request of this priority, which has already waited `waited_s` seconds."""
         return self.queue.ahead_of(tenant, priority, now, waited_s)
@@ -81,7 +97,7 @@ class Slots:
     @property
     def may_run(self) -> bool:
         """Whether a slot is free and a job is queued."""
-        return self.busy < self.slots and self.queue.depth > 0
+        return self.busy < self.slots and (self.queue.depth > 0 or bool(self.background_queue))
 
     def queue_full_error(self, expected_s: float) -> NoCapacity:
         """Build the queue-full error. `expected_s` is the expected time until the queue has space, and sets the retry delay."""
@@ -94,7 +110,11 @@ class Slots:
 
     def admit(self, job: Job, now: float, waited_s: float = 0.0) -> None:
         """Queue a request. `waited_s`, its earlier wait in other queues, counts towards priority aging. Raises NoCapacity if full."""
-        self.queue.push(job, now, waited_s)
+        if job.is_background:
+            self.background_queue[job] = None
+            self._count_background(job, 0, 1)
+        else:
+            self.queue.push(job, now, waited_s)
         self._queued[job.model] = self._queued.get(job.model, 0) + 1
         self._changed[job.model] = None
 
@@ -102,6 +122,13 @@ class Slots:
         """Return whether a request for this model could start now."""
         is_cpu_busy = residency.name in self._cpu_models and self._cpu_busy >= self._cpu_slots
         return self.busy < self.slots and residency.can_run and not is_cpu_busy
+
+    def holds_slot_of(self, job: Job, residency: Residency) -> bool:
+        """Return whether stopping the running `job` would help a request for this model to start."""
+        if residency is job.lease.residency:
+            return True
+        shares_cpu = job.model in self._cpu_models and residency.name in self._cpu_models
+        return residency.can_run and (shares_cpu or self.busy >= self.slots)
 
     def try_start(self, job: Job, now: float) -> bool:
         """Give a new request a free slot without queueing it. Return whether that worked.
@@ -119,7 +146,10 @@ class Slots:
             return None
         job = self.queue.pop(now, self._can_run)
         if job is None:
-            return None
+            if (job := next(filter(self._can_run, self.background_queue), None)) is None:
+                return None
+            del self.background_queue[job]
+            self._count_background(job, 0, -1)
         _decrement(self._queued, job.model)
         self._run(job, now)
         return job
@@ -130,6 +160,9 @@ class Slots:
     def _run(self, job: Job, now: float) -> None:
         job.granted_at = now
         self.busy += 1
+        if job.is_background:
+            self.background_running[job] = None
+            self._count_background(job, 1, 0)
         if job.model in self._cpu_models:
             self._cpu_busy += 1
         self._running[job.model] = self._running.get(job.model, 0) + 1
@@ -143,8 +176,20 @@ class Slots:
             if job.model in self._cpu_models:
                 self._cpu_busy -= 1
             _decrement(self._running, job.model)
+            if job.is_background:
+                del self.background_running[job]
+                self._count_background(job, -1, 0)
+        elif job in self.background_queue:
+            del self.background_queue[job]
+            self._count_background(job, 0, -1)
+            _decrement(self._queued, job.model)
         elif self.queue.remove(job):
             _decrement(self._queued, job.model)
+
+    def _count_background(self, job: Job, more_running: int, more_queued: int) -> None:
+        running, queued = self.background.pop(job.model, (0, 0))
+        if any(counts := (running + more_running, queued + more_queued)):
+            self.background[job.model] = counts
 
     def __repr__(self) -> str:
         return f"<Slots {self.busy}/{self.slots} busy, {self.queue.depth}/{self.queue_capacity} waiting>"

@@ -18,14 +18,15 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 
 from roost.cluster.catalogue import Catalogue, ModelSpec
-from roost.cluster.errors import EngineFailed, HandedOver, RoostError, WorkerDraining
+from roost.cluster.errors import EngineFailed, HandedOver, Preempted, RoostError, WorkerDraining
 from roost.cluster.memory.pools import MemoryPool
 from roost.cluster.models.tiers import StoredModel
+from roost.cluster.names import BACKGROUND
 from roost.cluster.worker_state import CacheResult, CatalogueModel
 from roost.placement.queueing.fairness import NO_TENANT, Tenant
 from roost.worker.core.admission.deadlines import DeadlineAdmission
 from roost.worker.core.cache.eviction import EVICTIONS
-from roost.worker.core.cache.model_cache import ModelCache
+from roost.worker.core.cache.model_cache import PROTECT_S, ModelCache
 from roost.worker.core.cache.residency import Cause, Stage
 from roost.worker.core.cache.statuses import Statuses
 from roost.worker.core.concurrency import CPU_SLOTS
@@ -65,6 +66,7 @@ class Capacity:
     eviction: str = "lru"
     pools: tuple[MemoryPool, ...] = ()  # the host pool and one per GPU, within the total of `memory_bytes`
     max_sleepers: int = 4
+    protect_s: float = PROTECT_S  # see `ModelCache`
 
 
 class WorkerCore:
@@ -97,6 +99,8 @@ class WorkerCore:
             pools=capacity.pools,
             max_sleepers=capacity.max_sleepers,
             port_of=lambda name: catalogue.get(name).fixed_port if name in catalogue else 0,
+            aging_s=capacity.aging_s,
+            protect_s=capacity.protect_s,
         )
         self._deadlines = DeadlineAdmission(self.slots, self.cache, self.times)
         self._outbox = CoreOutbox(self.outcomes)
@@ -118,10 +122,14 @@ class WorkerCore:
         """Accept a request: queue it, and start loading its model if needed.
 
         `waited_s` is the time already spent queued elsewhere, and `time_left_s` the time until its deadline (0.0: none). Raises
-        UnknownModel, WorkerDraining, NoCapacity, DeadlineImpossible or ModelTooLarge, and reports the rejection to the scheduler.
+        UnknownModel, WorkerDraining, NoCapacity, DeadlineImpossible, ModelTooLarge or Preempted, and reports that to the scheduler.
         """
         slots, cache, tenant = self.slots, self.cache, request.tenant
-        if tenant is not None or cache.fair is not None:
+        priority, is_background = request.priority, request.is_background
+        if is_background:  # it takes nothing from other tenants, and is never too late
+            tenant, priority, time_left_s = None, BACKGROUND, 0.0
+            self.statuses.report_protection()
+        elif tenant is not None or cache.fair is not None:
             tenant = self._enable_fair_sharing(tenant)
         try:
             spec, adapter = self.catalogue.get(request.model), ""
@@ -129,7 +137,10 @@ class WorkerCore:
                 spec, adapter = self.catalogue.get(spec.base), spec.name
             if self._dispatcher.is_draining:
                 raise WorkerDraining(self.node_id)
-            if slots.is_full and slots.queue.over_share(tenant) is None and not self._starts_at_once(spec.name, adapter):
+            if is_background:
+                if len(slots.background_queue) >= slots.queue_capacity:
+                    raise Preempted
+            elif slots.is_full and slots.queue.over_share(tenant) is None and not self._starts_at_once(spec.name, adapter):
                 raise slots.queue_full_error(self._queue_space_in_s(now))
             deadline = self._deadlines.deadline_for(spec.name, max_tokens, time_left_s, waited_s, now) if time_left_s else None
             if deadline is not None:
@@ -142,12 +153,14 @@ class WorkerCore:
                 acquired = self.fetches.join_fetch(spec, now)
             else:
                 acquired = cache.acquire(
-                    spec.name, spec.memory_bytes, now, spare and cache.evictable_of(spare), spec.footprint, tenant=tenant
+                    spec.name, spec.memory_bytes, now, spare and cache.evictable_of(spare), spec.footprint, tenant=tenant, priority=priority
                 )
         except RoostError:
             self.reject_decision(request.decision_id)
             raise
         found, lease = acquired.result, acquired.lease
+        if priority:  # a lease on a download has none yet
+            lease.priority, lease.is_use = priority, not is_background
         # A request that waited in the scheduler for this load counts as a join, not as a hit.
         result = _JOIN if found is _HIT and request.waited_for_load else found
         job = Job(
@@ -157,9 +170,10 @@ class WorkerCore:
             result,
             lease,
             next(self._dispatcher.numbers),
-            can_reroute=request.can_reroute,
+            can_reroute=request.can_reroute and not is_background,
             adapter=adapter,
             caller=request.caller,
+            is_background=is_background,
         )
         self._expiry.claim(job.model, job.caller, now)
         job.deadline = deadline
@@ -179,7 +193,7 @@ class WorkerCore:
             self._outbox.count_lookup(job)
             self._outbox.effects.append(Grant(job))
         else:
-            if not job.can_reroute:
+            if not (job.can_reroute or is_background):
                 self._outbox.count_lookup(job)
             slots.admit(job, now, waited_s)
             self._dispatcher.grant(now)  # a job whose model is ready may bypass jobs that wait for a load
@@ -213,7 +227,8 @@ class WorkerCore:
             return
         if isinstance(holder, Job):
             if is_ok and holder.granted_at is not None:
-                self.times.served(holder.model, now - holder.granted_at)
+                if not holder.is_background or now >= holder.lease.residency.recent_until:  # other requests may be much shorter
+                    self.times.served(holder.model, now - holder.granted_at)
                 if holder.deadline is not None:
                     self._deadlines.record(holder, holder.deadline, now - holder.granted_at)
                 self.failures.served(holder.model)
@@ -237,7 +252,9 @@ class WorkerCore:
         """
         if job.lease.residency.stage is not Stage.READY:
             raise EngineFailed(job.model, "the model was lost", is_model_lost=True)
-        if self.slots.is_full:
+        if job.is_preempted:
+            raise Preempted
+        if self.slots.is_full and not job.is_background:
             raise self.slots.queue_full_error(self._queue_space_in_s(now))
         self._dispatcher.mark_outdated(job.lease.residency, cause)
         self.cache.pause(job.lease)

@@ -17,6 +17,7 @@ from roost.cluster.errors import (
     InvalidField,
     NoCapacity,
     NotServedHere,
+    Preempted,
     RoostError,
     UnknownModel,
 )
@@ -239,7 +240,9 @@ class RequestRunner:
             if isinstance(error, NoCapacity) and run.progress.is_granted:  # unusable free slots would attract more requests
                 self._core.failures.request_failed(job.model, request_id, error, self._clock())
             return "refused"
-        elif isinstance(error, HandedOver | asyncio.CancelledError | GeneratorExit):  # the caller has left, or moves to another worker
+        elif isinstance(
+            error, HandedOver | Preempted | asyncio.CancelledError | GeneratorExit
+        ):  # the caller has left, or moves to another worker
             return "cancelled"
         return "failed"
 

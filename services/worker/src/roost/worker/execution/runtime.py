@@ -64,6 +64,7 @@ class Runtime:
         driver.add_observer(metrics.observe_effect)
         # Bound methods, so that a request does not pass through this class.
         runner = RequestRunner(driver, host, self.preparation, self._waiters, metrics, clock=clock)
+        self.add_observer = driver.add_observer
         self.generate = runner.generate
         self.request_status = runner.request_status
         self.count_rejections = runner.count_rejections

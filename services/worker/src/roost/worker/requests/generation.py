@@ -61,6 +61,7 @@ class GenerationRequest(SamplingParams):
     requested_priority: int = 0  # `asked_priority` in worker.proto
     caller: str = ""  # scoped to the identity of the RPC's caller
     reports_start: bool = False
+    is_background: bool = False
     http: HttpRequest | None = None  # set by Forward, in place of a prompt
 
     def __post_init__(self) -> None:

@@ -31,6 +31,7 @@ class TenantShare(NamedTuple):
     tenant: Tenant
     priority: int
     requested_priority: int
+    is_background: bool = False  # all of the tenant's requests are
 
 
 def scoped_caller(stated: str) -> str:
@@ -91,4 +92,5 @@ class TenantResolver:
         if self._tenants is None:
             return TenantShare(Tenant(name, self._low_weights.get(name, 1.0)), priority, 0)
         limits = self._tenants.limits(name)
-        return TenantShare(Tenant(name, limits.weight), min(priority, limits.priority), priority if priority > limits.priority else 0)
+        requested = priority if priority > limits.priority else 0
+        return TenantShare(Tenant(name, limits.weight), min(priority, limits.priority), requested, limits.background)

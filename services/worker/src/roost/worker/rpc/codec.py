@@ -101,6 +101,7 @@ def generation_request_from_wire(
         embedding=Embedding(tuple(wire.embed), wire.dimensions) if wire.embed else None,
         caller=scoped_caller(wire.caller),
         reports_start=wire.reports_start,
+        is_background=wire.background or (share is not None and share.is_background),
         http=http,
     )
 

@@ -3,27 +3,30 @@
 A stream also carries progress messages. It is aborted if its client stops reading or it must migrate to another worker. An attempt is
 rejected if a later retry of the same request has arrived. One task checks the timers of all streams 4 times per second, so that a token
 costs only 2 clock reads.
+
+A background request's output is held until it is complete, so that the request can be stopped and rerun without its client noticing.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import aclosing
 from typing import Final
 
 import grpc
 
-from roost.cluster.errors import HandedOver, NoCapacity, ReaderStalled, RoostError, StaleAttempt
+from roost.cluster.errors import HandedOver, NoCapacity, Preempted, ReaderStalled, RoostError, StaleAttempt
 from roost.service.telemetry.logs import get_logger
 from roost.v1 import worker_pb2
 from roost.worker.core.admission.fence import Fence
+from roost.worker.core.effects import Effect, Preempt
 from roost.worker.core.worker_core import MigrationReason
 from roost.worker.engines.interface import Exported
 from roost.worker.execution.kv_transfer import KvTransfer
 from roost.worker.execution.runtime import Runtime
 from roost.worker.metrics import WorkerMetrics
-from roost.worker.requests.generation import GenerationRequest
+from roost.worker.requests.generation import AcceptedEvent, CompletedEvent, DequeuedEvent, GenerationEvent, GenerationRequest
 from roost.worker.requests.progress import RequestProgress
 from roost.worker.rpc.codec import generation_event_to_wire, request_status_to_wire
 from roost.worker.timeouts import scaled_timeout
@@ -32,6 +35,7 @@ CHECK_INTERVAL_S: Final = 0.25  # interval between timer checks
 PROGRESS_INTERVAL_S: Final = 1.0  # idle time on a stream before a progress message is sent
 SUPERSEDE_TIMEOUT_S: Final = 5.0  # time allowed for an older attempt to end; it needs at most one engine time slice
 EXPORT_TIMEOUT_S: Final = 10.0  # time allowed for a KV cache export, which takes one time slice; repeating the prefill takes hundreds
+MAX_HELD_BYTES: Final = 32_000_000  # of a background response, about 100,000 streamed tokens; the rest is sent as it comes
 CONTENDED_SHARE: Final = 0.5  # scales the reader timeout while other requests wait for a slot
 
 Response = worker_pb2.GenerateResponse
@@ -46,6 +50,7 @@ class Delivery:
         self.request = request
         self.progress = RequestProgress()
         self.gone = asyncio.Event()
+        self.is_holding = request.is_background  # no output has been sent, so a rerun may replace it
         self.is_migration_counted = False
         self.exporting_since: float | None = None
         self.last_write_at = clock()
@@ -103,6 +108,27 @@ class Delivery:
             self.background_write = None
 
 
+async def _when_complete(
+    events: AsyncIterator[GenerationEvent | Exported], delivery: Delivery
+) -> AsyncIterator[GenerationEvent | Exported]:
+    """Pass on a background request's events, but its output only once it is complete or has reached MAX_HELD_BYTES."""
+    held: list[GenerationEvent | Exported] = []
+    held_bytes = 0
+    async for event in events:
+        if not delivery.is_holding or isinstance(event, AcceptedEvent | DequeuedEvent | Exported):
+            yield event
+            continue
+        held.append(event)
+        held_bytes += generation_event_to_wire(event).ByteSize()
+        if isinstance(event, CompletedEvent) or held_bytes >= MAX_HELD_BYTES:
+            if delivery.ended_by is not None:  # the abort would otherwise cut the output in two
+                raise delivery.ended_by
+            delivery.is_holding = False
+            for each in held:
+                yield each
+            held.clear()
+
+
 class Deliveries:
     """Runs all response streams of a worker.
 
@@ -128,6 +154,15 @@ class Deliveries:
         self._supersede_timeout_s = supersede_timeout_s
         self._fence: Fence[Delivery] = Fence()
         self._active: set[Delivery] = set()
+        runtime.add_observer(self._preempt)
+
+    def _preempt(self, effect: Effect) -> None:
+        if type(effect) is Preempt:
+            self._metrics.preempted(effect.job.model)
+            for delivery in self._active:
+                if delivery.progress.job is effect.job:
+                    log.info("request_preempted", model=effect.job.model, request_id=delivery.request.request_id)
+                    delivery.abort(Preempted())
 
     async def deliver(self, request: GenerationRequest, write: Write) -> None:
         """Run a generation and stream it through `write`. Raises StaleAttempt, ReaderStalled and the errors of `Runtime.generate`."""
@@ -161,7 +196,7 @@ class Deliveries:
             self._kv_transfer.prefetch(request) as state,
             aclosing(self._runtime.generate(request, delivery.progress, state)) as events,
         ):
-            async for event in events:
+            async for event in _when_complete(events, delivery) if request.is_background else events:
                 if isinstance(event, Exported):
                     if event.state is not None:
                         self._kv_transfer.put(request.generation_id, event.state)
@@ -194,7 +229,9 @@ class Deliveries:
         reader_timeout_s = self._reader_timeout_s * (CONTENDED_SHARE if is_contended else 1.0)
         self._kv_transfer.expire()
         for delivery in self._active:
-            if self._should_migrate(delivery, now):
+            if delivery.is_holding and self._runtime.core.migration_reason(delivery.request.model, now) is not None:
+                delivery.abort(Preempted())
+            elif self._should_migrate(delivery, now):
                 self._migrate(delivery, now)
             if delivery.ended_by is not None:
                 continue

@@ -33,6 +33,8 @@ class LateBinding:
         if candidate.queue_depth >= MAX_WORKER_QUEUE and (cost.queue_s or cost.load_s or request.model not in candidate.ready):
             return Deferral(self._tuning.lookahead_s, cost)
         if not candidate.has_or_loads(request.model):
+            if request.priority and not self._is_ready_for(request) and self._outranks_victims(request, candidate):
+                return None
             # A flood's overdue loads would fill the worker's memory ahead of a quiet tenant's, so they are sent one at a time.
             may_be_flood = request.tenant is not None and not queue_state.is_outnumbered
             is_due = queue_state.is_due and not (may_be_flood and _has_loads(candidate) and self._fleet.rules.apply("tenant-binding"))
@@ -42,6 +44,20 @@ class LateBinding:
             return None
         deferral = self._defer_for_slot(request, queue_state, candidate, cost)
         return deferral if deferral is not None and self._fleet.rules.apply("late-binding") else None
+
+    def _outranks_victims(self, request: PlacementRequest, candidate: Candidate) -> bool:
+        """Return whether the request's model fits on the worker by evicting only models of less urgent requests.
+
+        The worker then loads it as soon as their running responses have ended.
+        """
+        estimates, state, now = self._costs.estimates, candidate.state, self._costs.now
+        staying = [
+            name
+            for name in {*state.models, *candidate.reserved.by_model}
+            if self._costs.demand.priority(name, now) >= request.priority or (name in state.models and state.models[name].is_pinned)
+        ]
+        needed_bytes = sum([estimates.size_bytes(candidate, name) for name in (request.model, *staying)])
+        return needed_bytes <= state.memory_capacity_bytes - candidate.unusable_bytes
 
     def _defer_for_slot(self, request: PlacementRequest, queue_state: QueueState, candidate: Candidate, cost: Cost) -> Deferral | None:
         """Return how long the request should stay in the scheduler's queue for a free worker slot, or None to send it now."""

@@ -53,10 +53,10 @@ class DeadlineAdmission:
         if residency is None or residency.stage is not Stage.READY or not deadline.run.high_s:
             return
         slots, left_s = self._slots, deadline.at - now
-        if slots.busy >= slots.slots:
-            runnable = sum([slots.queued(each.name) for each in self._cache.resident if each.stage is Stage.READY])
+        if slots.foreground_busy >= slots.slots:
+            runnable = sum([slots.foreground(each.name)[1] for each in self._cache.resident if each.stage is Stage.READY])
             wait_s = self._wait_s(min(ahead, runnable), slots.slots, newest_first)
-        elif not residency.can_run:  # the model is at its own concurrency limit
+        elif not residency.can_run and not slots.background.get(model, (0, 0))[0]:  # the model is at its own concurrency limit
             same_model = (each for each in newest_first if each.model == model)
             wait_s = self._wait_s(min(ahead, slots.queued(model)), max(1, slots.running(model)), same_model)
         elif _has_queued_too_long(deadline, now):

@@ -5,10 +5,12 @@ from __future__ import annotations
 import math
 from collections.abc import Callable
 
+from roost.cluster.errors import Preempted
 from roost.cluster.memory.pools import Holding
+from roost.cluster.names import BACKGROUND
 from roost.placement.queueing.fairness import Tenant
-from roost.worker.core.cache.residency import CacheEffect, Cause, Residency, Stage
-from roost.worker.core.cache.sleep import begin_sleep, may_sleep
+from roost.worker.core.cache.residency import CacheEffect, Cause, RejectLeases, Residency, Stage
+from roost.worker.core.cache.sleep import begin_sleep, may_sleep, needs_of
 from roost.worker.core.cache.table import ResidencyTable, move_leases
 from roost.worker.core.cache.victims import VictimOrder
 from roost.worker.core.fair.loads import FairLoads
@@ -36,15 +38,21 @@ class Evictor:
         closing = [each for each in self._table.resident.values() if each.stage is Stage.CLOSING and not each.is_stuck]
         named = {name: place for place, name in enumerate(() if head is None else head.in_place_of)}
         candidates = [each for each in self._victims(now) if head is None or each.name != head.name or each.awake is None]
+        if head is not None and self._table.has_priorities:
+            candidates = self._less_urgent(candidates, wanted, head.urgency, now)
         if head is not None and tenant is not None:
             candidates = self._fair_victims(candidates, wanted, head, tenant, now)
         holder = None if head is None else self._table.port_holder(head.name)
         displaced = [] if holder is None or holder.stage is Stage.CLOSING else [holder]
         others = sorted([each for each in candidates if each is not holder], key=lambda each: named.get(each.name, math.inf))
         victims = self._budget.victims(wanted, [*closing, *displaced], others)
-        victims += [each for each in displaced if not (each.stage is Stage.LOADING and each.is_in_use)]  # its own requests run first
+        victims += [
+            each for each in displaced if each.stage is not Stage.LOADING or each.urgency == BACKGROUND
+        ]  # its own requests run first
         draining: set[str] = set()
         for victim in victims:
+            if self._table.has_priorities:
+                self._clear_queue(victim, 0 if head is None else head.urgency, effects, now)
             if head is not None and tenant is not None:
                 self._preempt(victim, head, tenant, now)
             if victim.is_in_use:
@@ -64,6 +72,42 @@ class Evictor:
         """Return the GPUs that a load would probably get. A scheduler or a tenant's share may choose other victims."""
         closing = [each for each in self._table.resident.values() if each.stage is Stage.CLOSING and not each.is_stuck]
         return self._budget.gpus_after(wanted, closing, sorted(self._victims(now), key=lambda each: not each.is_draining))
+
+    def is_protected(self, residency: Residency, now: float) -> bool:
+        """Return whether background work must leave the model in memory: other requests use it, did so lately, or it is kept."""
+        return now < residency.recent_until or self._keeps(residency.name) or residency.urgency != BACKGROUND
+
+    def has_spare_memory_for(self, head: Residency, now: float) -> bool:
+        """Return whether a load for background requests fits after evicting only idle models that are not protected."""
+        resident = self._table.resident.get(head.name)
+        spare = [each for each in self._victims(now) if each is not resident and not (each.is_in_use or self.is_protected(each, now))]
+        spare += [each for each in self._table.resident.values() if each.stage is Stage.CLOSING and not each.is_stuck]
+        holder = self._table.port_holder(head.name)
+        return (holder is None or holder in spare) and self._budget.fits_after(needs_of(head, resident), spare, Holding(0))
+
+    def _less_urgent(self, candidates: list[Residency], wanted: Holding, urgency: int, now: float) -> list[Residency]:
+        """Remove the models of more urgent requests from `candidates`, as far as the load fits beside them.
+
+        A model counts with the priority of its recent requests. A kept model (`min_copies`) does so however long ago they were.
+        """
+        if urgency == BACKGROUND:
+            return [each for each in candidates if not (each.is_in_use or self.is_protected(each, now))]
+        kept = [each for each in self._table.resident.values() if each.is_fixed]
+        for each in reversed(candidates):
+            recent = each.priority if now < each.priority_until or self._keeps(each.name) else 0
+            if each.stage is Stage.READY and max(each.urgency, recent) > urgency and self._budget.fits_beside(wanted, [*kept, each]):
+                kept.append(each)
+        return [each for each in candidates if each not in kept]
+
+    def _clear_queue(self, victim: Residency, urgency: int, effects: list[CacheEffect], now: float) -> None:
+        """Keep a victim's queued requests from delaying a more urgent load. Background ones are rejected, and others wait for a reload."""
+        queued = [lease for lease in victim.leases if not lease.is_running]
+        if background := [lease for lease in queued if lease.priority == BACKGROUND]:
+            victim.leases.difference_update(background)
+            effects.append(RejectLeases(tuple(background), Preempted()))
+        # A model that has just become ready first starts its requests, so that no load is wasted.
+        if victim.ready_at < now and (postponed := [lease for lease in queued if 0 <= lease.priority < urgency]):
+            move_leases(postponed, victim, self._table.queue_reload(victim))
 
     def _fair_victims(self, candidates: list[Residency], wanted: Holding, head: Residency, tenant: Tenant, now: float) -> list[Residency]:
         """Return the models in `candidates` that `tenant` may evict without taking other tenants' fair share of memory.
@@ -100,17 +144,30 @@ class Evictor:
         """Return the models that may be evicted, in eviction order.
 
         Idle models come first, then draining models. Sleeping models and models with a minimum replica count come later. The eviction
-        policy breaks ties.
+        policy breaks ties. A model with only background requests counts as idle, and goes before those that were used lately.
         """
+        has_priorities = self._table.has_priorities
+
+        def is_busy(residency: Residency) -> bool:
+            return residency.urgency != BACKGROUND if has_priorities else residency.is_in_use
+
         candidates = [
             residency
             for residency in self._table.resident.values()
             if residency.size_bytes > 0
             and not residency.is_fixed
-            and (residency.stage in (Stage.READY, Stage.ASLEEP) or (residency.stage is Stage.LOADING and not residency.is_in_use))
+            and (residency.stage in (Stage.READY, Stage.ASLEEP) or (residency.stage is Stage.LOADING and not is_busy(residency)))
         ]
         rank, keeps = self._order.rank, self._keeps
         return sorted(
             candidates,
-            key=lambda each: (each.is_in_use, not each.is_draining, each.stage is Stage.ASLEEP, keeps(each.name), rank(each, now)),
+            key=lambda each: (
+                is_busy(each),
+                not each.is_draining,
+                each.stage is Stage.ASLEEP,
+                keeps(each.name),
+                has_priorities and now < each.recent_until,
+                each.is_in_use,
+                rank(each, now),
+            ),
         )

@@ -3,13 +3,16 @@
 Loads do not starve. If evicting idle models cannot free enough memory for the head of the queue, busy models drain: they finish their
 current requests (at most queue capacity + slots) and accept no more. The load at position n (from 0) thus gets its memory within n + 1
 rounds, each lasting at most one load plus those requests. New requests for a draining model join the end of the queue.
+A load for a higher priority overtakes the head of the queue, whose priority then rises by 1 for every `aging_s`.
+
 Once requests have tenants, `FairLoads` reorders the queue between tenants and limits what each load may evict.
 """
 
 from __future__ import annotations
 
-from roost.cluster.errors import ModelTooLarge, NoCapacity
+from roost.cluster.errors import ModelTooLarge, NoCapacity, Preempted, RoostError
 from roost.cluster.memory.pools import Holding
+from roost.cluster.names import BACKGROUND
 from roost.placement.queueing.fairness import Tenant
 from roost.worker.core.cache.evictor import Evictor
 from roost.worker.core.cache.residency import CacheEffect, Cause, Residency, Stage, StartLoad
@@ -23,7 +26,9 @@ PINNED_RETRY_S = 5.0  # only an operator removes pins, so retrying sooner does n
 class LoadPlanner:
     """Serves the queue of loads in `table`. Call `plan` after every change that may let a load start."""
 
-    def __init__(self, table: ResidencyTable, evictor: Evictor) -> None:
+    def __init__(self, table: ResidencyTable, evictor: Evictor, aging_s: float) -> None:
+        self._aging_s = aging_s
+        self._overtaken: tuple[Residency | None, float] = None, 0.0  # the head of the queue, and when it was first overtaken
         self.fair: FairLoads | None = None
         self._table = table
         self._budget = table.budget
@@ -38,8 +43,13 @@ class LoadPlanner:
         ]
         effects: list[CacheEffect] = [self._table.start_load(residency, (), now) for residency in weightless]  # these need no memory
         draining: set[str] = set()
+        if self._table.has_priorities:
+            self._drop_background_loads(effects)
         while self._table.waiting:
             head, tenant = self._next_load(now)
+            if self._table.has_priorities and head.urgency == BACKGROUND and not self._evictor.has_spare_memory_for(head, now):
+                self._reject(head, Preempted(), effects)
+                continue
             if not self._advance(head, effects, now):
                 draining = self._evictor.free_memory(needs_of(head, self._table.resident.get(head.name)), head, tenant, effects, now)
                 break
@@ -68,9 +78,29 @@ class LoadPlanner:
 
     def _next_load(self, now: float) -> tuple[Residency, Tenant | None]:
         """Return the queued model load to start next, and the tenant to charge for its load time (None without tenants)."""
-        if self.fair is None:
-            return next(iter(self._table.waiting.values())), None
-        return self.fair.next_load(self._table.waiting, self._table.resident, now)
+        waiting = self._table.waiting
+        head, tenant = (
+            (next(iter(waiting.values())), None) if self.fair is None else self.fair.next_load(waiting, self._table.resident, now)
+        )
+        if not self._table.has_priorities or (urgent := max(waiting.values(), key=lambda each: each.urgency)).urgency <= head.urgency:
+            return head, tenant
+        if self._overtaken[0] is not head:
+            self._overtaken = head, now
+        if urgent.urgency <= head.urgency + (now - self._overtaken[1]) / self._aging_s:
+            return head, tenant
+        return urgent, min([lease.tenant for lease in urgent.leases if lease.tenant and lease.priority == urgent.urgency], default=None)
+
+    def _drop_background_loads(self, effects: list[CacheEffect]) -> None:
+        """Reject the waiting loads that only background requests need, if any other load waits for memory."""
+        background = [each for each in self._table.waiting.values() if each.urgency == BACKGROUND]
+        if len(background) < len(self._table.waiting):
+            for each in background:
+                self._reject(each, Preempted(), effects)
+
+    def _reject(self, waiting: Residency, error: RoostError, effects: list[CacheEffect]) -> None:
+        self._table.stop_waiting(waiting)
+        waiting.stage = Stage.GONE
+        effects.append(reject_leases(waiting, error))
 
     def _advance(self, head: Residency, effects: list[CacheEffect], now: float) -> bool:
         """Try to start the next queued model load, `head`. Return False if it must keep waiting for memory.
@@ -89,9 +119,7 @@ class LoadPlanner:
             if resident is not None and resident.is_stuck:
                 raise NoCapacity(f"{head.name} cannot be loaded again until its failed unload has ended", PINNED_RETRY_S)  # noqa: TRY301
         except (NoCapacity, ModelTooLarge) as error:
-            self._table.stop_waiting(head)
-            head.stage = Stage.GONE
-            effects.append(reject_leases(head, error))
+            self._reject(head, error, effects)
             return True
         if resident is not None:
             return resident.stage is Stage.ASLEEP and self._wake(resident, head, effects, now)

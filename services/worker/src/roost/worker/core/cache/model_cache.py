@@ -8,6 +8,7 @@ model has at most one residency with memory, and at most one in the FIFO queue o
 - Each model has at most one running or waiting load; other requests join it.
 - If that frees enough memory, an evicted model sleeps (weights in host RAM) instead of stopping. Any load may evict a sleeping model.
 - Models whose servers have the same fixed port never hold memory together: a load evicts the port's holder.
+- A load for background requests evicts only idle models that nothing else has used lately, and is dropped for any other load.
 - Every lease is either released by its holder or rejected.
 
 `ResidencyTable` holds the entries, `LoadPlanner` decides which loads start, and `Evictor` frees memory for them.
@@ -21,6 +22,7 @@ from dataclasses import dataclass
 
 from roost.cluster.errors import ModelInUse, NoCapacity, RoostError
 from roost.cluster.memory.pools import Footprint, Holding, MemoryPool
+from roost.cluster.names import BACKGROUND
 from roost.cluster.values import value
 from roost.cluster.worker_state import CacheResult
 from roost.placement.queueing.fairness import Tenant
@@ -34,6 +36,8 @@ from roost.worker.core.cache.victims import LeastRecentlyUsed, VictimOrder
 from roost.worker.core.fair.loads import FairLoads
 
 MAX_WAITING_LOADS = 256  # distinct models waiting for memory; beyond this, requests should go to another worker
+PROTECT_S = 60.0  # a pause between the turns of a chat
+PROTECT_LOADS = 5.0  # a model that is slow to load is kept through a longer pause
 # Cached because enum member lookup is slow and every request uses these.
 _HIT, _JOIN, _COLD_START = CacheResult.HIT, CacheResult.JOIN, CacheResult.COLD_START
 _WAITING = Stage.WAITING
@@ -65,7 +69,8 @@ class ModelCache:
     """Decides which models a worker keeps in memory within a byte budget. Concurrent requests for a model share one load.
 
     `victims` sets the eviction order. Models for which `keeps` returns true are evicted last. `port_of` returns a model's fixed
-    port, or 0. Times are monotonic seconds.
+    port, or 0. A model counts as used lately for `protect_s` after a request, or for PROTECT_LOADS of its loads.
+    Times are monotonic seconds.
     """
 
     def __init__(  # noqa: PLR0913
@@ -78,7 +83,10 @@ class ModelCache:
         pools: tuple[MemoryPool, ...] = (),
         max_sleepers: int = 0,
         port_of: Callable[[str], int] = lambda _: 0,
+        aging_s: float = 10.0,
+        protect_s: float = PROTECT_S,
     ) -> None:
+        self._protect_s = protect_s
         self.budget = MemoryBudget(budget_bytes, pools)
         self.fair: FairLoads | None = None  # set by `share_fairly`
         self._max_waiting_loads = max_waiting_loads
@@ -86,7 +94,7 @@ class ModelCache:
         self._keeps = keeps
         self._table = ResidencyTable(self.budget, port_of)
         self._evictor = Evictor(self._table, self._order, keeps, max_sleepers)
-        self._planner = LoadPlanner(self._table, self._evictor)
+        self._planner = LoadPlanner(self._table, self._evictor, aging_s)
         self._uses = itertools.count(1)
 
     def share_fairly(self, fair: FairLoads) -> None:
@@ -161,13 +169,17 @@ class ModelCache:
             return False
         return self.budget.fits_beside(Holding(size_bytes, footprint), staying, self.waiting)
 
+    def is_protected(self, residency: Residency, now: float) -> bool:
+        """Return whether background work must leave the model in memory."""
+        return self._evictor.is_protected(residency, now)
+
     def likely_gpus(self, wanted: Holding, now: float) -> tuple[int, ...]:
         """Return the indexes of the GPUs that a load would probably get."""
         return self._evictor.likely_gpus(wanted, now)
 
     # --- leases ---
 
-    def acquire(
+    def acquire(  # noqa: PLR0913
         self,
         name: str,
         size_bytes: int,
@@ -176,21 +188,26 @@ class ModelCache:
         footprint: Footprint | None = None,
         *,
         tenant: Tenant | None = None,
+        priority: int = 0,
     ) -> Acquired:
         """Take a reference to a model for one request, and queue the model's load if needed. Raises ModelTooLarge, NoCapacity.
 
-        A load that needs memory evicts the models named in `in_place_of` first, in that order.
+        A load that needs memory evicts the models named in `in_place_of` first, in that order. `priority` is 0-9, or BACKGROUND.
         """
         result = self.find(name)
-        self._order.used(name, size_bytes, now)
         if result is _COLD_START:
             self.check_capacity(name, Holding(size_bytes, footprint), tenant)
             self._table.queue_load(name, size_bytes, in_place_of, footprint)
         residency = self._table.waiting.get(name) or self._table.resident[name]
-        lease = Lease(residency, False, tenant)
+        lease = Lease(residency, False, tenant, priority != BACKGROUND, priority)
         residency.leases.add(lease)
-        residency.last_use = next(self._uses)
-        return Acquired(lease, result, self._planner.plan(now) if result is _COLD_START else ())
+        if priority:
+            self._table.has_priorities = True
+        if lease.is_use:
+            self._order.used(name, size_bytes, now)
+            residency.last_use = next(self._uses)
+        may_reorder = result is _JOIN and self._table.has_priorities
+        return Acquired(lease, result, self._planner.plan(now) if result is _COLD_START or may_reorder else ())
 
     def take_over(self, fetched: Residency, holding: Holding, now: float) -> tuple[CacheEffect, ...]:
         """Queue a newly downloaded model for loading, if any request still waits for it. `holding` is the memory that the model needs."""
@@ -200,6 +217,7 @@ class ModelCache:
             fresh.size_bytes, fresh.footprint, fresh.last_use = holding.size_bytes, holding.footprint, next(self._uses)
             self._order.used(fresh.name, fresh.size_bytes, now)
             move_leases(list(fetched.leases), fetched, fresh)
+            self._table.has_priorities |= any(lease.priority for lease in fresh.leases)
         return self._planner.plan(now)
 
     def start(self, lease: Lease) -> None:
@@ -223,6 +241,9 @@ class ModelCache:
             lease.is_running = False
         if lease.is_use:
             residency.last_use = next(self._uses)
+            residency.recent_until = now + max(self._protect_s, PROTECT_LOADS * (residency.ready_at - residency.load_started_at))
+            if lease.priority >= residency.priority or now > residency.priority_until:
+                residency.priority, residency.priority_until = lease.priority, residency.recent_until
         residency.idle_since = now
         if self.fair is not None and lease.tenant is not None:
             self.fair.used(residency, lease.tenant, now)

@@ -8,6 +8,7 @@ from typing import NamedTuple
 
 from roost.cluster.errors import RoostError
 from roost.cluster.memory.pools import Footprint, Holding
+from roost.cluster.names import BACKGROUND
 from roost.placement.queueing.fairness import Tenant
 
 
@@ -63,10 +64,18 @@ class Residency:
     idle_since: float = 0.0
     in_place_of: tuple[str, ...] = ()  # models to evict first to free memory for this one
     recent_tenants: dict[Tenant, float] = field(default_factory=dict)  # when each tenant last used it, oldest first
+    recent_until: float = 0.0  # until when it counts as used lately, by requests other than background work
+    priority: int = 0  # the highest among those requests
+    priority_until: float = 0.0
 
     @property
     def is_in_use(self) -> bool:
         return bool(self.leases)
+
+    @property
+    def urgency(self) -> int:
+        """The highest priority among the requests that hold the model. It is BACKGROUND if there are only such requests, or none."""
+        return max([lease.priority for lease in self.leases], default=BACKGROUND)
 
     @property
     def holding(self) -> Holding:
@@ -102,7 +111,8 @@ class Lease:
     residency: Residency  # changes if the model must load again, as after a crash
     is_running: bool = False
     tenant: Tenant | None = None  # None for a load command, and on a worker that has seen no tenant
-    is_use: bool = True  # False for a restart that no request has asked for
+    is_use: bool = True  # False for background work, and for a restart that no request has asked for
+    priority: int = 0  # 0-9, or BACKGROUND
 
     def __repr__(self) -> str:
         return f"<Lease on {self.residency!r}{' running' if self.is_running else ''}>"

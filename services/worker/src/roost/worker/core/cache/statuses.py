@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterator, Mapping
 from types import MappingProxyType
 
@@ -16,6 +17,7 @@ from roost.worker.core.slots import Slots
 from roost.worker.core.tiers import Tiers
 from roost.worker.core.time_estimates import TimeEstimates
 
+RECHECK_S = 1.0
 # Cached because enum member lookup is slow and every report uses these.
 _READY, _LOADING_PHASE, _LOADING_STAGE, _ASLEEP = ModelPhase.READY, ModelPhase.LOADING, Stage.LOADING, Stage.ASLEEP
 
@@ -39,10 +41,20 @@ class Statuses:
         self._snapshot: Mapping[str, ModelStatus] = MappingProxyType({})
         self._pending: dict[str, ModelStatus] = {}  # changes for the next snapshot
         self._in_transition: dict[str, Residency] = {}
+        self._now = 0.0
+        self.recheck_at = math.inf  # when a model's protection from background work may end
+        self._reports_protection = False
+
+    def report_protection(self) -> None:
+        """Report from now on which models background work may not evict. A cluster without such work is spared those updates."""
+        if not self._reports_protection:
+            self._reports_protection, self.recheck_at = True, -math.inf
 
     def refresh(self, now: float) -> Mapping[str, ModelStatus]:
         """Return an immutable snapshot of all ready and loading models. The same object is returned until something changes."""
-        touched = self._slots.take_changed()
+        touched, self._now = self._slots.take_changed(), now
+        if now >= self.recheck_at:
+            touched, self.recheck_at = list(dict.fromkeys([*touched, *(each.name for each in self._cache.resident)])), math.inf
         if residency_changes := self._cache.take_changed():
             touched = list(dict.fromkeys(residency_changes + touched))
         if self._fetching or self._tiers.fetches:
@@ -109,8 +121,14 @@ class Statuses:
         if name in self._catalogue:  # a model adds slots only for the requests that schedulers send it
             max_parallel = max(max_parallel, self._catalogue.get(name).slot_limit)
         size_bytes, footprint = (residency.size_bytes, residency.footprint) if residency.has_memory else (0, None)
+        running, queued = slots.foreground(name)
+        background, is_protected = 0, False
+        if self._reports_protection:
+            background, is_protected = sum(slots.background.get(name, ())), self._cache.is_protected(residency, self._now)
+            if is_protected:  # a load command's hold on the model ends without a change of its status
+                self.recheck_at = min(self.recheck_at, max(self._now + RECHECK_S, residency.recent_until))
         return ModelStatus(
-            name, phase, size_bytes, slots.running(name), slots.queued(name), ready_in_s, residency.is_fixed, max_parallel, footprint
+            name, phase, size_bytes, running, queued, ready_in_s, residency.is_fixed, max_parallel, footprint, background, is_protected
         )
 
     def _set(self, status: ModelStatus) -> None:

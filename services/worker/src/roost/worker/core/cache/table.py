@@ -21,6 +21,7 @@ class ResidencyTable:
         self.waiting: dict[str, Residency] = {}  # in order of arrival
         self.draining: dict[str, Residency] = {}
         self.changed: dict[str, None] = {}
+        self.has_priorities = False  # some lease has had a priority other than 0; until then, nothing needs to compare them
         self._keys = itertools.count(1)
 
     @property
@@ -36,6 +37,7 @@ class ResidencyTable:
         """Queue a new load of a model that requests still wait for, as after a crash. Return the model's new cache entry."""
         fresh = Residency(key=next(self._keys), name=lost.name, size_bytes=lost.size_bytes, last_use=lost.last_use)
         fresh.footprint = None if lost.footprint is None else lost.footprint._replace(cards=())
+        fresh.recent_until, fresh.priority, fresh.priority_until = lost.recent_until, lost.priority, lost.priority_until
         self.changed[lost.name] = None
         return self.waiting.setdefault(lost.name, fresh)
 

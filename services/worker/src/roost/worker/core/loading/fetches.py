@@ -62,11 +62,13 @@ class ModelFetches:
             name in tiers.missing and self._cache.get(name) is None and self._cache.find(name) is not CacheResult.JOIN
         ) or name in tiers.fetches
 
-    def acquire(self, spec: ModelSpec, now: float, in_place_of: tuple[str, ...], tenant: Tenant | None = None) -> Acquired:
+    def acquire(
+        self, spec: ModelSpec, now: float, in_place_of: tuple[str, ...], tenant: Tenant | None = None, priority: int = 0
+    ) -> Acquired:
         """Take a lease on the model's download if it needs one, else on its cache entry. Raises ModelTooLarge, NoCapacity."""
         if self.must_fetch(spec.name):
             return self.join_fetch(spec, now)
-        return self._cache.acquire(spec.name, spec.memory_bytes, now, in_place_of, spec.footprint, tenant=tenant)
+        return self._cache.acquire(spec.name, spec.memory_bytes, now, in_place_of, spec.footprint, tenant=tenant, priority=priority)
 
     def join_fetch(self, spec: ModelSpec, now: float) -> Acquired:
         """Take a lease on the model's download, starting it if needed. Raises ModelTooLarge, NoCapacity."""
@@ -83,10 +85,11 @@ class ModelFetches:
         """Request the base model, loading it if needed, for each request whose LoRA adapter has just finished downloading."""
         for holder in sorted([self._dispatcher.holders.pop(lease) for lease in fetched.leases], key=arrival_order):
             try:
-                acquired = self.acquire(self._catalogue.get(holder.model), now, (), holder.lease.tenant)
+                acquired = self.acquire(self._catalogue.get(holder.model), now, (), holder.lease.tenant, holder.lease.priority)
             except RoostError as error:
                 self._dispatcher.reject(holder, error)
             else:
+                acquired.lease.priority, acquired.lease.is_use = holder.lease.priority, holder.lease.is_use
                 acquired.lease.tenant, holder.lease = holder.lease.tenant, acquired.lease
                 self._dispatcher.holders[acquired.lease] = holder
                 self._dispatcher.apply_cache_effects(acquired.effects)

@@ -95,11 +95,12 @@ class ReportBuilder:
         core = self._core
         slots, budget = core.slots, core.cache.budget
         models, timings = core.statuses.refresh(now), core.times.timings
+        busy = slots.foreground_busy
         return WorkerState(  # positional: keyword arguments take twice as long
             core.node_id,
             models,
             slots.queue_depth,
-            min(1.0, slots.busy / slots.slots if gpu is None else max(0.0, gpu)),  # gpu_utilization
+            min(1.0, busy / slots.slots if gpu is None else max(0.0, gpu)),  # gpu_utilization
             wall_s,
             self.epoch_state.epoch,
             self._sequence,
@@ -107,7 +108,7 @@ class ReportBuilder:
             budget.budget_bytes,  # memory_capacity_bytes
             budget.used_bytes,
             slots.slots,
-            slots.busy,
+            busy,
             slots.depth_by_priority(),
             timings,
             core.is_draining,
@@ -122,6 +123,7 @@ class ReportBuilder:
             budget.pools,
             core.tiers.stored,
             core.tiers.rates,
+            True,  # preempts_background
         )
 
     def _changes(self, follows: int, models: Mapping[str, ModelStatus], timings: Mapping[str, ModelTiming]) -> ReportDelta | None:

@@ -1,0 +1,153 @@
+"""Send a batch's requests to a gateway as background work, a few models at a time."""
+
+from __future__ import annotations
+
+import asyncio
+import random
+import time
+from collections.abc import Callable, Iterator, Sequence
+from typing import Any, Final
+
+import httpx
+
+from roost.cli.batch.lines import BatchItem
+from roost.cluster.errors import InvalidField, RoostError
+from roost.flow.errors import ClusterUnreachable, Failure
+
+MODELS_AT_ONCE: Final = 3  # the next models are queued already when memory is free, and one that must wait does not hold up the rest
+CONNECT_S: Final = 10.0
+OUTAGE_S: Final = 120.0  # for which the gateway may be unreachable, as during a restart
+ATTEMPTS: Final = 5  # of a request that gets a server error
+MAX_PAUSE_S: Final = 10.0
+
+OnResult = Callable[[BatchItem, dict[str, Any] | None, dict[str, Any] | None], None]
+
+
+class BatchStopped(RoostError):
+    """The key is not valid or its quota is used up, so the batch stops instead of failing its remaining lines."""
+
+    reason = "BATCH_STOPPED"
+
+
+class BatchSender:
+    """Sends items to the gateway at `url`, and passes each one's response and error to `on_result`."""
+
+    def __init__(self, url: str, key: str, on_result: OnResult, *, authority: str = "") -> None:
+        self._url = _base_url(url)
+        self._on_result = on_result
+        if not (key.isascii() and key.isprintable()):
+            raise InvalidField("key", "has characters that no key has")
+        self._headers = {"content-type": "application/json", "x-roost-priority": "background"}
+        self._headers |= {"authorization": f"Bearer {key}"} if key else {}
+        self._tls = httpx.create_ssl_context()
+        if authority:
+            self._tls.load_verify_locations(authority)
+
+    def _client(self) -> httpx.AsyncClient:
+        """Open a client for one request at a time. One large pool of httpx costs CPU time that grows with its square."""
+        is_local = httpx.URL(self._url).host in ("localhost", "127.0.0.1", "::1")
+        timeout = httpx.Timeout(None, connect=CONNECT_S)  # the gateway bounds the wait
+        return httpx.AsyncClient(base_url=self._url, headers=self._headers, timeout=timeout, verify=self._tls, trust_env=not is_local)
+
+    async def check_gateway(self) -> None:
+        """Raise ClusterUnreachable, BatchStopped or InvalidField unless a gateway answers at the URL and accepts the key."""
+        async with self._client() as client:
+            try:
+                response = await client.get("/v1/models", timeout=CONNECT_S)
+            except httpx.HTTPError as error:
+                raise self._unreachable(error) from error
+        _check_may_go_on(response, _error_of(response, _body_of(response)))
+        if response.status_code < 500 and not (response.is_success and isinstance(_body_of(response), dict)):
+            raise InvalidField("url", f"is not a gateway's: {self._url}/v1/models returned {response.status_code} without a list of models")
+
+    async def run(self, items: Sequence[BatchItem], concurrency: int) -> None:
+        """Send all items, up to `concurrency` at once per model. Raises like `check_gateway`, and like `on_result`."""
+        by_model: dict[str, list[BatchItem]] = {}
+        for item in items:
+            by_model.setdefault(item.model, []).append(item)
+        turns = asyncio.Semaphore(MODELS_AT_ONCE)
+
+        async def run_model(own: list[BatchItem]) -> None:
+            left = iter(own)
+            async with turns, asyncio.TaskGroup() as callers:
+                for _ in own[:concurrency]:
+                    callers.create_task(self._send_all(left))
+
+        try:
+            async with asyncio.TaskGroup() as models:
+                for own in by_model.values():
+                    models.create_task(run_model(own))
+        except ExceptionGroup as group:
+            first: Exception = group
+            while isinstance(first, ExceptionGroup):
+                first = first.exceptions[0]
+            raise first from None
+
+    async def _send_all(self, items: Iterator[BatchItem]) -> None:
+        async with self._client() as client:
+            for item in items:
+                await self._send(client, item)
+
+    async def _send(self, client: httpx.AsyncClient, item: BatchItem) -> None:
+        """Send an item until it has a final response. A full queue is retried without limit."""
+        failures, pause_s, unreachable_since = 0, 0.25, None
+        while True:
+            try:
+                response = await client.post(item.url, content=item.body())
+            except httpx.HTTPError as error:
+                unreachable_since = unreachable_since or time.monotonic()
+                if time.monotonic() - unreachable_since > OUTAGE_S:
+                    raise self._unreachable(error) from error
+            else:
+                body, unreachable_since = _body_of(response), None
+                problem = _error_of(response, body)
+                _check_may_go_on(response, problem)
+                failures += response.is_server_error
+                if response.status_code != 429 and (not response.is_server_error or failures >= ATTEMPTS):
+                    result = {"status_code": response.status_code, "request_id": response.headers.get("x-request-id", ""), "body": body}
+                    self._on_result(item, result, problem)
+                    return
+            pause_s = min(MAX_PAUSE_S, 2.0 * pause_s)
+            await asyncio.sleep(pause_s * random.uniform(0.75, 1.25))  # noqa: S311 - jitter
+
+    def _unreachable(self, error: httpx.HTTPError) -> ClusterUnreachable:
+        return ClusterUnreachable([Failure(f"the gateway at {self._url}", str(error) or type(error).__name__)])
+
+
+def _base_url(text: str) -> str:
+    """Return a gateway's URL without the `/v1` that OpenAI's clients need. Raises InvalidField."""
+    url = (text if "://" in text else f"http://{text}").strip().rstrip("/").removesuffix("/v1")
+    try:
+        parsed = httpx.URL(url)
+    except httpx.InvalidURL:
+        parsed = httpx.URL()
+    if parsed.scheme not in ("http", "https") or not parsed.host or not 0 < (parsed.port or 80) < 65536:
+        raise InvalidField("url", f"must be a gateway's, such as http://localhost:8080 (got {text[:80]!r})")
+    return url
+
+
+def _body_of(response: httpx.Response) -> Any:
+    try:
+        return response.json()
+    except ValueError:
+        return response.text
+
+
+def _error_of(response: httpx.Response, body: Any) -> dict[str, Any] | None:
+    if response.is_success:
+        if isinstance(body, str) and not response.headers.get("content-type", "").startswith("text/"):
+            return {"code": "unsupported_response", "message": "a batch holds only JSON and text responses"}
+        return None
+    error = body.get("error", body) if isinstance(body, dict) else body
+    fields = error if isinstance(error, dict) else {"message": error}
+    return {"code": str(fields.get("code") or response.status_code), "message": str(fields.get("message") or response.reason_phrase)[:2000]}
+
+
+def _check_may_go_on(response: httpx.Response, error: dict[str, Any] | None) -> None:
+    """Raise an error that every further request would get too."""
+    if error is None:
+        return
+    if response.status_code == 401:
+        raise BatchStopped("the gateway needs a valid API key; give one with --key or ROOST_API_KEY")
+    if response.status_code == 429 and "quota" in error["code"]:
+        raise BatchStopped(error["message"])
