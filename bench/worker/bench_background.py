@@ -3,8 +3,9 @@
     python bench/worker/bench_background.py [--seconds 30] [--lines 1000] [--only chat,throughput,batch]
 
 The models are copies of SmolLM2 135M, set up as in bench_swapping.py. A sweep has 8 closed-loop callers, who pick one of 3 models at random.
-- chat: one user sends a fourth model a short streamed request, and pauses for 2 s. It gives the TTFT with memory for 2 models and 1.
-  The sweep is marked as flex work, which Ollama ignores.
+- chat: one user sends a fourth model a short streamed request, and pauses for 2 s. It gives the TTFT, with memory for 2 and 1.
+  The sweep is marked as flex work, which Ollama ignores. Ollama gets 1 thread per model: with its defaults, 2 busy models
+  spin on each other's cores. A wait is cut off after 30 s.
 - throughput: the sweep alone, with memory for 2 models, as background work and as ordinary requests, in turns.
 - batch: `roost batch` runs shuffled lines over 8 models, with memory for 2.
 """
@@ -32,6 +33,7 @@ from bench_swapping import CONTENDERS, SwapSetup, chat, write_models
 CALLERS = 8
 SWEEP_TOKENS = 48
 PAUSE_S = 2.0
+MAX_WAIT_S = 30.0
 CHAT = "/v1/chat/completions"
 
 
@@ -58,11 +60,12 @@ def sweep(url: str, models: tuple[str, ...], *, is_flex: bool) -> Iterator[list[
 
 def ttft_s(url: str, model: str, number: int) -> float:
     began, first_s = time.monotonic(), 0.0
-    with httpx.stream("POST", url + CHAT, json=chat(model, number, 8) | {"stream": True}, timeout=600, trust_env=False) as response:
+    request = httpx.stream("POST", url + CHAT, json=chat(model, number, 8) | {"stream": True}, timeout=MAX_WAIT_S, trust_env=False)
+    with suppress(httpx.ReadTimeout), request as response:
         for line in response.raise_for_status().iter_lines():
             if line.startswith("data:") and not first_s:
                 first_s = time.monotonic() - began
-    return first_s
+    return first_s or MAX_WAIT_S
 
 
 def chat_beside_sweep(contender: str, setup: SwapSetup, seconds: float) -> None:
@@ -114,7 +117,7 @@ def main() -> None:
         setup = SwapSetup(Path(folder))
         write_models(setup)
         if "chat" in options.only:
-            for resident, contender in itertools.product((2, 1), ("roost-built-in", "ollama")):
+            for resident, contender in itertools.product((2, 1), ("roost-built-in", "ollama-tuned")):
                 chat_beside_sweep(contender, replace(setup, resident=resident), options.seconds)
         if "throughput" in options.only:
             throughput(setup, options.seconds)
