@@ -2,8 +2,8 @@
 
     python bench/worker/bench_background.py [--seconds 30] [--lines 1000] [--only chat,throughput,batch]
 
-The models are copies of SmolLM2 135M, set up as in bench_swapping.py. A sweep has 8 closed-loop callers, who pick one of 3 models at random.
-- chat: one user sends a fourth model a short streamed request, and pauses for 2 s. It gives the TTFT, with memory for 2 and 1.
+The models are copies of SmolLM2 135M, set up as in bench_swapping.py. A sweep has 8 closed-loop callers, who pick among 3 models at random.
+- chat: one user sends a fourth model a streamed request, and pauses for 2 s. It gives the TTFT, with memory for 2 and 1.
   The sweep is marked as flex work, which Ollama ignores. Ollama gets 1 thread per model: with its defaults, 2 busy models
   spin on each other's cores. A wait is cut off after 30 s.
 - throughput: the sweep alone, with memory for 2 models, as background work and as ordinary requests, in turns.

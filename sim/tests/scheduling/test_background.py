@@ -6,6 +6,7 @@ from dataclasses import replace
 import pytest
 
 from roost.cluster.models.replica_bounds import ReplicaBounds
+from roost.placement.queueing.fairness import Tenant
 from roost.sim import Ask, Simulation
 from roost.sim.workers.models import equal_models
 
@@ -82,8 +83,9 @@ def test_an_idle_cluster_finishes_a_sweep_about_as_soon_as_in_the_foreground(pla
     assert end_s(is_background=True) < end_s() * (1.05 if plane == "central" else 1.25)
 
 
-def test_an_endless_sweep_lets_another_model_have_a_turn():
-    endless = [Ask(at_s, 1, service_s=5.0, is_background=True) for at_s in range(2000)]
+@pytest.mark.parametrize("every_s", [1, 2], ids=["with a backlog", "without"])
+def test_an_endless_sweep_lets_another_model_have_a_turn(every_s):
+    endless = [Ask(at_s, 1, service_s=5.0, is_background=True) for at_s in range(0, 1000, every_s)]
     results, _ = simulate([*endless, Ask(10.5, 2, service_s=1.0, is_background=True)], memory=1)
     assert 500 < next(wait for ask, wait, _ in results if ask.model == 2) < 700
 
@@ -109,6 +111,13 @@ def test_mixed_traffic_all_finishes(plane, seed):
 def test_an_urgent_request_waits_for_running_responses_but_not_for_the_queues_of_other_models(plane):
     results, _ = simulate(chats(range(30, 300, 45), priority=9) + sweep(120, [1, 2, 3]), memory=1, plane=plane, timeout_s=5000)
     assert max(chat_waits(results)) <= 20 + 2 * LOAD_S + 1
+
+
+def test_a_load_finds_a_victim_beside_an_urgent_model_and_one_of_another_tenant():
+    first, second = Tenant("first", 1.0), Tenant("second", 1.0)
+    asks = [Ask(0.0, 0, service_s=1.0, tenant=first), Ask(0.0, 1, service_s=1.0, priority=3, tenant=second)]
+    results, _ = simulate([*asks, Ask(6.0, 2, service_s=1.0, tenant=second)])
+    assert results[-1][1] < 4 * LOAD_S
 
 
 def test_a_steady_stream_of_urgent_requests_does_not_starve_another_model():

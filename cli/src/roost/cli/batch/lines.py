@@ -76,8 +76,8 @@ def _object_of(line: str) -> dict[str, Any]:
 
 def _check_request(row: dict[str, Any], *, has_model: bool) -> None:
     url, body = row.get("url"), row.get("body")
-    if str(row.get("method", "POST")).upper() != "POST":
-        raise ValueError("has a method other than POST")
+    if str(method := row.get("method", "POST")).strip().upper() != "POST":
+        raise ValueError(f"has the method {method!r:.20} instead of POST")
     if not (isinstance(url, str) and url.startswith("/") and url.isprintable() and ".." not in url) or url.startswith(("//", "/admin")):
         raise ValueError('needs a url such as "/v1/chat/completions"')
     if not isinstance(body, dict):

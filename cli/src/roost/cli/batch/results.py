@@ -22,6 +22,7 @@ class BatchResults:
     def __init__(self, file: BinaryIO, done: dict[str, bool]) -> None:
         self._file = file
         self.done = done
+        self.first_error = ""  # of this run
 
     def add(self, item: BatchItem, response: dict[str, Any] | None, error: dict[str, Any] | None) -> None:
         """Write an item's row in OpenAI's format, with its model and line number. Raises OSError."""
@@ -31,6 +32,8 @@ class BatchResults:
         )
         self._file.flush()
         self.done[item.id] = error is None
+        if error is not None and not self.first_error:
+            self.first_error = f"line {item.line}: {error.get('message')}"
 
 
 @contextmanager
@@ -91,7 +94,7 @@ def _read_rows(file: BinaryIO, path: Path, items: Sequence[BatchItem], *, retrie
                 "output",
                 f"line {number} of {path} has the result of another {request[0]!r:.80}; delete that line, or use another file",
             )
-        is_outdated = row_id not in ids and (is_stale or row["model"] is None or (retries_failed and request[0] in custom_ids))
+        is_outdated = row_id not in ids and (row["model"] is None or request[0] in custom_ids)
         if not is_ok and (is_outdated or (retries_failed and row_id in ids)):
             dropped.add(number)
         elif row_id in ids:

@@ -58,7 +58,7 @@ class BatchSender:
                 raise self._unreachable(error) from error
         _check_may_go_on(response, _error_of(response, _body_of(response)))
         if response.status_code < 500 and not (response.is_success and isinstance(_body_of(response), dict)):
-            raise InvalidField("url", f"is not a gateway's: {self._url}/v1/models returned {response.status_code} without a list of models")
+            raise InvalidField("url", f"must be a gateway's, but {self._url}/v1/models returned {response.status_code} and no models")
 
     async def run(self, items: Sequence[BatchItem], concurrency: int) -> None:
         """Send all items, up to `concurrency` at once per model. Raises like `check_gateway`, and like `on_result`."""
@@ -92,10 +92,12 @@ class BatchSender:
         """Send an item until it has a final response. A full queue is retried without limit."""
         failures, pause_s, unreachable_since = 0, 0.25, None
         while True:
+            sent_at = time.monotonic()
             try:
                 response = await client.post(item.url, content=item.body())
             except httpx.HTTPError as error:
-                unreachable_since = unreachable_since or time.monotonic()
+                if unreachable_since is None or time.monotonic() - sent_at > 2.0 * CONNECT_S:  # then it had connected
+                    unreachable_since = time.monotonic()
                 if time.monotonic() - unreachable_since > OUTAGE_S:
                     raise self._unreachable(error) from error
             else:

@@ -148,7 +148,10 @@ def _progress_text(model: StoredModel) -> str:
 
 def _residents(worker: WorkerSnapshot) -> str:
     names = [
-        model.name + ("" if model.phase is ModelPhase.READY else " (loading)") + (" (pinned)" if model.is_pinned else "")
+        model.name
+        + ("" if model.phase is ModelPhase.READY else " (loading)")
+        + (" (pinned)" if model.is_pinned else " (protected)" if model.is_protected else "")
+        + (f" ({model.background} background)" if model.background else "")
         for model in sorted(worker.state.models.values(), key=lambda model: model.name)
     ]
     return ", ".join(names) or "-"

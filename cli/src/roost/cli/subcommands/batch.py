@@ -20,7 +20,7 @@ from roost.cli.options import USE, examples
 from roost.cli.runner import print_stderr, run
 from roost.cli.subcommands.records import seconds_text
 from roost.cluster.errors import InvalidField
-from roost.cluster.names import check_model_name
+from roost.cluster.names import check_model_name, printable
 
 DEFAULT_URL: Final = "http://localhost:8080"
 LOG_EVERY_S: Final = 10.0  # without a terminal
@@ -39,7 +39,7 @@ def batch(
     models: Annotated[
         list[str] | None, typer.Option("--model", metavar="NAME", help="Run every line on this model instead of its own; repeatable.")
     ] = None,
-    url: Annotated[str, typer.Option("--url", metavar="URL", envvar="ROOST_GATEWAY_URL", help="The gateway.")] = DEFAULT_URL,
+    url: Annotated[str, typer.Option("--url", metavar="URL", help="The gateway.")] = DEFAULT_URL,
     key: Annotated[str, typer.Option("--key", metavar="KEY", envvar="ROOST_API_KEY", help="The API key, if any.", show_default=False)] = "",
     authority: Annotated[
         str, typer.Option("--tls-authority", metavar="FILE", help="CA certificate of an https gateway.", show_default=False)
@@ -98,7 +98,8 @@ def _summary(results: BatchResults, total: int, output: Path) -> str:
         advice = " Run the same command to resume."
     else:
         advice = "" if all(results.done.values()) else ' Each failed row has an "error"; --retry-failed runs those again.'
-    return f"{_counts(results, total)}, in {output}.{advice}"
+    first = f"\nThe first error is for {printable(results.first_error)[:400]}" if results.first_error else ""
+    return f"{_counts(results, total)}, in {output}.{advice}{first}"
 
 
 async def _show_progress(results: BatchResults, total: int) -> None:
@@ -113,7 +114,7 @@ async def _show_progress(results: BatchResults, total: int) -> None:
                 changed_at, seen = now, done
             line = _counts(results, total)
             if now - changed_at >= QUIET_S:
-                line += f"; no result for {seconds_text(now - changed_at)}: a model is loading, or other requests have the capacity"
+                line += f"; no result for {seconds_text(now - changed_at)}: `roost state` shows what loads, and which models are protected"
             elif done > at_start:
                 line += f"; about {seconds_text(max(1.0, (now - began_at) * (total - done) / (done - at_start)))} left"
             if console.is_terminal:

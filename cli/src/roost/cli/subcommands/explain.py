@@ -111,7 +111,8 @@ def recent_decisions_table(decisions: Sequence[ExplainedDecision]) -> Table:
         at = datetime.fromtimestamp(each.decided_at, UTC).strftime("%H:%M:%S")
         route = ("-", each.refusal_reason) if each.decision is None else (each.decision.worker_id, each.decision.action.name)
         found = "-" if each.outcome is None else each.outcome.value
-        result_table.add_row(at, each.request_id, each.model, *route, f"{each.waited_s:.1f} s" if each.waited_s else "-", found)
+        model = f"{each.model} (background)" if each.is_background else each.model
+        result_table.add_row(at, each.request_id, model, *route, f"{each.waited_s:.1f} s" if each.waited_s else "-", found)
     return result_table
 
 

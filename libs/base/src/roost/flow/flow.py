@@ -274,6 +274,8 @@ class Flow(Generic[TargetT, DecisionT]):
         may_wait = self._may_wait and not excluded
         if config.background_wait_s:
             may_wait, deadline_s = config.may_wait, max(MIN_TIMEOUT_S, min(left_s, self._began_at + config.background_wait_s - now))
+            if failures is not None and excluded and not failures.are_all_permanent:  # they may be back, and idle
+                deadline_s = min(deadline_s, RESUME_WAIT_S)
         return CallScheduler(self._round.next(), excluded, may_wait, deadline_s, self._kept_model, self._ruled_out)
 
     @property
@@ -381,6 +383,8 @@ class Flow(Generic[TargetT, DecisionT]):
             cause = failures.no_worker_error("no other worker is available")  # more detail than the scheduler has
         elif isinstance(event.error, NoWorkers):
             self._may_wait = False
+        elif self._config.background_wait_s and failures is not None and failures.exclusions:
+            retry_after_s = failures.readmit()
         self._cause = cause
         return self._back_off(retry_after_s, now)
 

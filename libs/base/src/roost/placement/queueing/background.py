@@ -17,10 +17,12 @@ from __future__ import annotations
 import math
 from collections import Counter
 from collections.abc import Iterable, Sequence
+from itertools import chain
 from typing import Final
 
 from roost.cluster.errors import NoCapacity, NoWorkers, RoostError
 from roost.cluster.limits import MAX_WAITED_S
+from roost.cluster.models.tiers import StorageTier
 from roost.cluster.view import ClusterView
 from roost.cluster.worker_state import DecisionOutcome, ModelStatus
 from roost.placement.decision import Decision
@@ -106,20 +108,25 @@ class BackgroundDispatcher:
         del self._queues[model, excluded].tickets[ticket]
         if not self._queues[model, excluded].tickets:
             del self._queues[model, excluded]
-        self._queued -= Counter((model,))
+        self._queued[model] -= 1
+        if not self._queued[model]:
+            del self._queued[model]
         self.count -= 1
         return True
 
     def bind(self, now: float, changed: str = "") -> list[Binding]:
-        """Assign workers to the requests that can go now. Between ticks, only the worker that has `changed` is considered."""
+        """Assign workers to the requests that can go now. Between ticks, only the models of the worker `changed` are tried."""
         self._placer.advance(now)
         if is_tick := now >= self.next_timer:
             self.next_timer = now + TICK_S
-        elif not changed:
+            queues = list(self._queues.values())
+        elif (worker := self._placer.fleet.get(changed)) is not None:
+            queues = [queue for (model, _), queue in self._queues.items() if model in worker.state.models]
+        else:
             return []
         bound: list[Binding] = []
         # A model's first replica goes before another's second.
-        for queue in sorted(self._queues.values(), key=lambda each: (self._has_replica(each.head.request.model), each.head.since)):
+        for queue in sorted(queues, key=lambda each: (self._has_replica(each.head.request.model), each.head.since)):
             request = self._placer.resolve_alias(queue.head.request)
             workers = self._eligible(request, now, "" if is_tick else changed)
             if workers:
@@ -194,8 +201,8 @@ class BackgroundDispatcher:
 
     def _has_replica(self, model: str, excluded: frozenset[str] = frozenset()) -> bool:
         fleet = self._placer.fleet
-        sent = [name for name, each in self._unconfirmed.items() if any(one == model for one, _ in each.values())]
-        return not excluded.issuperset([*fleet.ready_on(model), *fleet.loading_on(model), *sent])
+        sent = (name for name, each in self._unconfirmed.items() if any(one == model for one, _ in each.values()))
+        return any(name not in excluded for name in chain(fleet.ready_on(model), fleet.loading_on(model), sent))
 
     def _free_slots(self, worker: Candidate, model: str, now: float) -> int:
         """Count the slots that the model has left on the worker. Queued requests make it negative."""
@@ -223,6 +230,8 @@ class BackgroundDispatcher:
         options = []
         for worker in workers:
             if self._is_loading(worker, now) or (victims := self._victims(worker, model, now, ignores_work=False)) is None:
+                continue
+            if worker.fetching and placer.estimates.tier(worker, model) in (StorageTier.PEER, StorageTier.HUB):
                 continue
             load_s = placer.estimates.full_load_s(worker, model)
             backlog_s = backlog * placer.estimates.model_service_s(worker, model) / worker.slots_for(model)
@@ -268,7 +277,7 @@ class BackgroundDispatcher:
 
     def _owes_turn(self, worker: Candidate, model: str, now: float) -> bool:
         """Return whether the model must give its memory on the worker to one whose background requests have waited for a whole turn."""
-        if len(self._queues) < 2:
+        if len(self._queued) <= (model in self._queued):
             return False
         began_before = now - max(TURN_S, TURN_LOADS * self._placer.estimates.disk_load_s(worker, model))
         if worker.ready_since.get(model, -math.inf) > began_before or model not in worker.ready:

@@ -73,7 +73,7 @@ def summarize_json(route: Route, body: bytes) -> RequestSummary:
         if priority is None:
             raise InvalidField("priority", "must be a whole number, such as 0 (the default) to 9 (served first)")
         summary.priority = priority
-    summary.is_background = "service_tier" in fields and value_of(fields, "service_tier", str) == "flex"
+    summary.is_background = "service_tier" in fields and (value_of(fields, "service_tier", str) or "").lower() == "flex"
     if "user" in fields:
         summary.user = (value_of(fields, "user", str) or "")[:128]
     for name in route.max_tokens_fields:

@@ -63,8 +63,9 @@ class SurplusMemory:
         others, waiting, now = self._others(name), self._waiting(name), self._clock()
         holding, offload = cache(lambda shape: self._holding(start, shape)), cache(lambda shape: self._offload(start, shape))
         reserved = waiting if unloaded is None else unloaded
+        protected = self._protected_from(name, others)
         pinned = [each for each in others if each.is_fixed]
-        active = [each for each in others if each.is_fixed or not self._is_dormant(each, now)]
+        active = [each for each in others if each.is_fixed or each in protected or not self._is_dormant(each, now)]
         all_slots = Shape(start.context_tokens, start.slot_limit or start.max_parallel)
 
         def is_within(shape: Shape, larger: Shape) -> bool:
@@ -74,9 +75,18 @@ class SurplusMemory:
         def displaces(shape: Shape, *, is_for_slots: bool) -> bool:
             """Up to the memory of all its slots with the default context, a model may evict. Beyond that it gets only spare memory."""
             if is_within(shape, all_slots):
-                return budget.fits_beside(holding(shape), active, waiting) if is_for_slots else budget.fits_beside(holding(shape), pinned)
+                return (
+                    budget.fits_beside(holding(shape), active, waiting)
+                    if is_for_slots
+                    else budget.fits_beside(holding(shape), {*pinned, *protected})
+                )
             return bool(
-                self._to_shrink(holding(shape), others, reserved, [each for each in others if not (is_for_slots and each in active)])
+                self._to_shrink(
+                    holding(shape),
+                    others,
+                    reserved,
+                    [each for each in others if not (each in protected or (is_for_slots and each in active))],
+                )
             )
 
         def fits(shape: Shape, reason: Growth) -> bool:
@@ -98,7 +108,9 @@ class SurplusMemory:
         wanted, others, waiting = self._plans[name].holding, self._others(name), self._waiting(name)
         if self._core.is_draining or self._core.cache.budget.fits_beside(wanted, others, waiting):
             return
-        shapes, cause = self._to_shrink(wanted, others, waiting, others), Cause("restarted", f"to give its spare memory to {name}")
+        protected = self._protected_from(name, others)
+        givers = [each for each in others if each not in protected]
+        shapes, cause = self._to_shrink(wanted, others, waiting, givers), Cause("restarted", f"to give its spare memory to {name}")
         for other, shape in shapes.items():
             log.info("spare_memory_returned", model=other, context_tokens=shape.context_tokens, parallel=shape.parallel, to_load=name)
             self._plans.set_shape(other, shape)
@@ -140,6 +152,12 @@ class SurplusMemory:
             if fits(set(shapes) - {name}):
                 del shapes[name]
         return shapes
+
+    def _protected_from(self, name: str, others: list[Residency]) -> list[Residency]:
+        """Return the models that must stay as they are, because only background requests want the model `name`."""
+        if name not in self._core.slots.background or any(self._core.slots.foreground(name)):
+            return []
+        return [each for each in others if self._core.cache.is_protected(each, self._clock())]
 
     def _others(self, name: str) -> list[Residency]:
         resident = self._core.cache.resident

@@ -138,7 +138,7 @@ class WorkerCore:
             if self._dispatcher.is_draining:
                 raise WorkerDraining(self.node_id)
             if is_background:
-                if len(slots.background_queue) >= slots.queue_capacity:
+                if len(slots.background_queue) >= slots.queue_capacity or self.fetches.would_add_fetch(adapter or spec.name):
                     raise Preempted
             elif slots.is_full and slots.queue.over_share(tenant) is None and not self._starts_at_once(spec.name, adapter):
                 raise slots.queue_full_error(self._queue_space_in_s(now))

@@ -44,7 +44,9 @@ class ModelPreparation:
         self._checks = checks
         checks.add_observer(self._on_preflight_failure)
 
-    async def preflight(self, spec: ModelSpec, prompt: Input | UpstreamBody = "", max_tokens: int = 0) -> None:
+    async def preflight(
+        self, spec: ModelSpec, prompt: Input | UpstreamBody = "", max_tokens: int = 0, *, is_background: bool = False
+    ) -> None:
         """Check the prompt and the model before anything is queued, loaded or evicted for them. Raises InvalidField or ModelLoadFailed."""
         if not isinstance(prompt, UpstreamBody):
             self._checks.check_prompt(spec, prompt)
@@ -62,7 +64,8 @@ class ModelPreparation:
             if spec.has_adapters:
                 await self.adapters.prepare_start(spec, adapter)
             self.encoders.place(spec.name)
-            self.growth.prepare_start(spec.name, demand_of(prompt, max_tokens) if prompt and can_grow(spec) else None)
+            if not is_background:  # it makes no space, and its model grows once the request is admitted
+                self.growth.prepare_start(spec.name, demand_of(prompt, max_tokens) if prompt and can_grow(spec) else None)
 
     def restart_cause(self, name: str) -> Cause | None:
         """Return why a model in memory must restart, given its files as they are now."""

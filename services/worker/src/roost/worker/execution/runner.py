@@ -136,7 +136,7 @@ class RequestRunner:
         with self.count_rejections(request.model, request.decision_id):
             spec = self._core.catalogue.get(request.model)
             engine_input = self._engine_input(request, spec)
-            await self._preparation.preflight(spec, engine_input, request.max_tokens)
+            await self._preparation.preflight(spec, engine_input, request.max_tokens, is_background=request.is_background)
         job, sampling, position = self._admit(request)
         granted, progress = self._waiters.wait(job), progress or RequestProgress()
         progress.accepted(job, request.generated.first_index)

@@ -41,7 +41,10 @@ class Evictor:
         if head is not None and self._table.has_priorities:
             candidates = self._less_urgent(candidates, wanted, head.urgency, now)
         if head is not None and tenant is not None:
-            candidates = self._fair_victims(candidates, wanted, head, tenant, now)
+            fair = self._fair_victims(candidates, wanted, head, tenant, now)
+            # The models that are spared for their priority and those spared for their tenant may leave too little together.
+            if not self._table.has_priorities or self._budget.fits_after(wanted, [*closing, *fair], Holding(0)):
+                candidates = fair
         holder = None if head is None else self._table.port_holder(head.name)
         displaced = [] if holder is None or holder.stage is Stage.CLOSING else [holder]
         others = sorted([each for each in candidates if each is not holder], key=lambda each: named.get(each.name, math.inf))

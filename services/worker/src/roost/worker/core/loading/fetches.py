@@ -62,6 +62,10 @@ class ModelFetches:
             name in tiers.missing and self._cache.get(name) is None and self._cache.find(name) is not CacheResult.JOIN
         ) or name in tiers.fetches
 
+    def would_add_fetch(self, name: str) -> bool:
+        """Return whether a request for the model would start a download beside another. Background work may not, as few run at once."""
+        return bool(self.tiers.fetches) and name not in self.tiers.fetches and self.must_fetch(name)
+
     def acquire(
         self, spec: ModelSpec, now: float, in_place_of: tuple[str, ...], tenant: Tenant | None = None, priority: int = 0
     ) -> Acquired:
