@@ -45,7 +45,7 @@ def test_an_ambiguous_option_or_one_out_of_range_is_a_usage_error(word):
 def test_an_assignment_replaces_every_spelling_of_its_setting():
     settings = {"at-once": 8, "Waiting": 3}
     apply_settings(settings, ["at_once=1,000", "waiting=", "Requests-Per-S=0.5"], removes_empty=True)
-    assert parse_limits("shop", settings)[2:] == (0.5, 1000, 0)
+    assert parse_limits("shop", settings)[2:5] == (0.5, 1000, 0)
     apply_settings(settings, ["at_once=1.000"])
     with pytest.raises(InvalidField):
         parse_limits("shop", settings)

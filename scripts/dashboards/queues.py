@@ -106,7 +106,6 @@ BACKGROUND: Final = Row(
             "Background requests that wait in a scheduler, and those that a worker has taken. The other panels' queues leave them out.",
             "short",
             (Query(total("roost_decider_background_queued"), "in a scheduler"), Query(total("roost_background_requests"), "on a worker")),
-            is_stacked=True,
         ),
         Panel(
             "Background wait",

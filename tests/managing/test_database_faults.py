@@ -67,6 +67,8 @@ async def test_the_migrations_lead_to_the_tables_of_a_new_database_and_older_coo
         for column in ("migration", "identity", "replaces_json", "since"):
             connection.exec_driver_sql(f"ALTER TABLE roost_meta DROP COLUMN {column}")
         connection.exec_driver_sql("DROP TABLE roost_gateways")
+        for table, column in (("requests", "is_background"), ("usage", "background"), ("usage", "background_tokens")):
+            connection.exec_driver_sql(f"ALTER TABLE roost_{table} DROP COLUMN {column}")
 
     before, new = await put(opened, "shop"), await opened.run(layout)
     await opened.run(as_first_release, writes=True)

@@ -38,7 +38,16 @@ FULL = WorkerState(
     "worker-1",
     models={
         "ready": ModelStatus(
-            "ready", ModelPhase.READY, 12, 2, 1, is_pinned=True, max_parallel=1, footprint=Footprint(1, 10, 2, (0,), (10,))
+            "ready",
+            ModelPhase.READY,
+            12,
+            2,
+            1,
+            is_pinned=True,
+            max_parallel=1,
+            footprint=Footprint(1, 10, 2, (0,), (10,)),
+            background=3,
+            is_protected=True,
         ),
         "loading": ModelStatus("loading", ModelPhase.LOADING, 3, ready_in_s=8.0),
     },
@@ -55,6 +64,7 @@ FULL = WorkerState(
     queue_by_priority=(1, *[0] * (PRIORITIES - 1)),
     timings={"ready": ModelTiming(1.0, 2.0, 0.25, 5, 3.0, 4.0, 64, keeps_kv_in_ram=True)},
     is_draining=True,
+    preempts_background=True,
     gpu_source=GpuSource.NVML,
     catalogue=(
         CatalogueModel(

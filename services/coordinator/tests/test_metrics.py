@@ -64,6 +64,20 @@ roost_decider_wait_seconds_bucket{le="600.0",priority="3"} 1.0
 roost_decider_wait_seconds_bucket{le="+Inf",priority="3"} 1.0
 roost_decider_wait_seconds_count{priority="3"} 1.0
 roost_decider_wait_seconds_sum{priority="3"} 0.25
+# TYPE roost_decider_background_queued gauge
+roost_decider_background_queued 0.0
+# TYPE roost_decider_background_wait_seconds histogram
+roost_decider_background_wait_seconds_bucket{le="0.1"} 0.0
+roost_decider_background_wait_seconds_bucket{le="1.0"} 0.0
+roost_decider_background_wait_seconds_bucket{le="10.0"} 0.0
+roost_decider_background_wait_seconds_bucket{le="60.0"} 0.0
+roost_decider_background_wait_seconds_bucket{le="300.0"} 0.0
+roost_decider_background_wait_seconds_bucket{le="1800.0"} 0.0
+roost_decider_background_wait_seconds_bucket{le="3600.0"} 0.0
+roost_decider_background_wait_seconds_bucket{le="21600.0"} 0.0
+roost_decider_background_wait_seconds_bucket{le="+Inf"} 0.0
+roost_decider_background_wait_seconds_count 0.0
+roost_decider_background_wait_seconds_sum 0.0
 # TYPE roost_tenant_requests_total counter
 # TYPE roost_tenant_waited_seconds_total counter
 # TYPE roost_recording gauge

@@ -19,6 +19,7 @@ from roost.worker.metrics import LOOKUP_RESULTS, WorkerMetrics
 from roost.worker.requests.generation import CompletedEvent, PhaseTimes
 
 GOLDEN = """\
+roost_background_requests 0.0
 roost_busy_slots 1.0
 roost_cache_bytes 40.0
 roost_cache_capacity_bytes 100.0

@@ -47,6 +47,7 @@ ONE_OF_EACH: list[RoostError] = [
     errors.NoWorkers("worker-1 is tried again in 1.5 s", 1.5, will_try=True),
     errors.WorkerDraining("worker-1"),
     errors.HandedOver("worker-1"),
+    errors.Preempted(),
     errors.StateGone("worker-1"),
     errors.DeadlineImpossible(0.1, 3.25),
     errors.WorkerUnreachable("worker-1", "it holds no stream"),

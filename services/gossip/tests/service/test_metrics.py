@@ -12,6 +12,9 @@ from roost.gossip.protocol.messages import Status
 
 GOLDEN = """\
 roost_cluster_gpus 0.0
+roost_decider_background_queued 0.0
+roost_decider_background_wait_seconds_count 0.0
+roost_decider_background_wait_seconds_sum 0.0
 roost_decider_wait_seconds_count{priority="0"} 0.0
 roost_decider_wait_seconds_sum{priority="0"} 0.0
 roost_decision_seconds_count 0.0

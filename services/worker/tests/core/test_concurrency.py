@@ -36,7 +36,11 @@ class Worker:
     def send(self, model, count):
         for _ in range(count):
             fields = {"decision_id": "", "waited_for_load": False, "spare_copies": (), "can_reroute": False, "tenant": None}
-            self.jobs.append(self.core.arrive(SimpleNamespace(model=model, priority=0, requested_priority=0, caller="", **fields), 0.0))
+            self.jobs.append(
+                self.core.arrive(
+                    SimpleNamespace(model=model, priority=0, requested_priority=0, is_background=False, caller="", **fields), 0.0
+                )
+            )
             self.settle()
 
     def settle(self):

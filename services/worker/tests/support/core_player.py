@@ -43,6 +43,7 @@ class Request:
     spare_copies: tuple[str, ...] = ()
     tenant: Tenant | None = None
     requested_priority: int = 0
+    is_background: bool = False
     caller: str = ""
 
 
