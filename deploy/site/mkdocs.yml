@@ -30,6 +30,7 @@ nav:
       - Coding agents and Open WebUI: docs/guides/agents.md
       - A cluster for a team: docs/cluster.md
       - From Ollama or llama-swap: docs/guides/moving.md
+      - A hub model on a desktop GPU: docs/guides/desktop-gpu.md
       - Evaluations and batches: docs/guides/background.md
       - Slow requests: docs/guides/slow-requests.md
       - Clients: docs/clients.md

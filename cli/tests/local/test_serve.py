@@ -7,67 +7,26 @@ import signal
 import socket
 import subprocess
 import sys
-from contextlib import contextmanager, suppress
+from contextlib import suppress
 
 import httpx
 import psutil
 import pytest
 import typer
-from foreground import Foreground, eventually
+from foreground import eventually
 from hang_timeout import HANG_TIMEOUT_S
 from local_cluster import clean_environment
+from serve_process import ROOST, flags, running, serving
 from tiny_encoders import write_tiny_bert
 from tiny_gguf import write_tiny_gguf
-from unique_ports import free_gateway_port, free_port, free_ports
+from unique_ports import free_gateway_port, free_ports
 
 from roost.cli.local.serve_settings import ServeOptions, serve_settings
 from roost.cli.subcommands.serve import serve
 from roost.service.process.memory_limit import machine_memory_bytes
 from roost.worker.model_files.store.validation import MIN_HOLE_BYTES
 
-ROOST = (sys.executable, "-m", "roost.cli")
 SLOW_MODEL = '[models.slow]\nengine = "simulated"\nsource = "published"\nsize = "10MB"\noptions = { profile = "small-l40s" }\n'
-
-
-class Served:
-    """A running `roost serve`, or `roost up`."""
-
-    def __init__(self, server, http, environment):
-        self.server, self.http, self._environment = server, http, environment
-        self.coordinator = environment["ROOST_COORDINATOR"]
-        self.process = psutil.Process(server.process.pid)
-
-    def complete(self, model, **headers):
-        return self.http.post("/completions", json={"model": model, "prompt": "ba be", "max_tokens": 4}, headers=headers)
-
-    def models(self):
-        return {each["id"] for each in self.http.get("/models").json()["data"]}
-
-    def roost(self, *words):
-        done = subprocess.run([*ROOST, *words], env=self._environment, capture_output=True, text=True, timeout=HANG_TIMEOUT_S, check=False)
-        assert done.returncode == 0, done.stdout + done.stderr
-        return done.stdout
-
-
-def flags(folder):
-    return ["--port=0", "--console-port=0", "--coordinator-port=0", f"--state-dir={folder / 'state'}"]
-
-
-@contextmanager
-def running(folder, command, **variables):
-    port, coordinator = free_gateway_port(), free_port()
-    environment = clean_environment() | {"ROOST_MODELS_DIR": str(folder / "store"), "ROOST_COORDINATOR": f"127.0.0.1:{coordinator}"}
-    words = [*map(str, command), f"--coordinator-port={coordinator}", f"--{'gateway-' * ('up' in command)}port={port}"]
-    with (
-        Foreground(words, folder / "output", environment | variables) as server,
-        httpx.Client(base_url=f"http://127.0.0.1:{port}/v1", timeout=HANG_TIMEOUT_S, trust_env=False) as http,
-    ):
-        server.printed("Ready")
-        yield Served(server, http, environment)
-
-
-def serving(folder, *words, **variables):
-    return running(folder, [*ROOST, "serve", *words, *flags(folder)], **variables)
 
 
 def has_ended(process):
@@ -289,3 +248,41 @@ def test_the_start_warns_of_models_that_cannot_load_and_suggests_one_that_genera
         assert served.server.printed(r"roost generate (\S+)")[1] == "text"
         assert set(re.findall(r"model_cannot_load.*?model=(\w+)", served.server.output.read_text())) == {"absent", "large"}
         assert (served.complete("text").status_code, served.complete("embedder").json()["error"]["param"]) == (200, "model")
+
+
+LIKE_MACOS = """
+import builtins, ctypes, io, os, resource, sys
+
+def refuse(*_):
+    raise ValueError("current limit exceeds maximum limit")
+
+def hiding(function):
+    def call(path=".", *rest, **named):
+        if not isinstance(path, int) and os.fsdecode(path).startswith(("/proc", "/sys")):
+            raise FileNotFoundError(2, "No such file or directory", path)
+        return function(path, *rest, **named)
+    return call
+
+class WithoutPrctl(ctypes.CDLL):
+    def __getitem__(self, name):
+        if name in ("prctl", "capget"):
+            raise AttributeError(name)
+        return super().__getitem__(name)
+
+import asyncio, grpc, numpy, psutil, uvloop, sysconfig, urllib.request  # these were built for Linux
+sysconfig.get_config_vars()
+sys.platform, resource.setrlimit, ctypes.CDLL = "darwin", refuse, WithoutPrctl
+builtins.open = io.open = hiding(io.open)
+os.listdir, os.scandir, os.stat = map(hiding, (os.listdir, os.scandir, os.stat))
+del os.sched_getaffinity
+"""
+
+
+@pytest.mark.slow
+def test_it_starts_where_setrlimit_refuses_and_there_is_no_procfs_prctl_or_cgroup(models, tmp_path):
+    (tmp_path / "site").mkdir()
+    (tmp_path / "site/sitecustomize.py").write_text(LIKE_MACOS)
+    with serving(tmp_path, models, PYTHONPATH=str(tmp_path / "site")) as served:
+        assert served.complete("tiny").json()["usage"]["completion_tokens"] == 4
+        assert served.server.stop() == 0
+    assert "sitecustomize" not in served.server.output.read_text()

@@ -6,6 +6,7 @@ It can break connections and require a token, and it records its requests.
 from __future__ import annotations
 
 import hashlib
+import json
 import os
 import re
 import threading
@@ -38,6 +39,15 @@ class StubHub:
         """Publish a file on a repository's main branch."""
         for revision in ("main", COMMIT):
             self.files[f"/{repository}/resolve/{revision}/{name}"] = content
+
+    def tree(self, path: str) -> bytes | None:
+        """Return the hub's list of a repository's files, if `path` asks for one."""
+        found = re.fullmatch(r"/api/models/(.+)/tree/([^/]+)", path)
+        start = f"/{found[1]}/resolve/{found[2]}/" if found else "-"
+        files = [
+            {"type": "file", "path": name[len(start) :], "size": len(data)} for name, data in self.files.items() if name.startswith(start)
+        ]
+        return json.dumps(files).encode() if files else None
 
     def environment(self, folder: Path) -> dict[str, str]:
         """Return this process's environment, pointed at this hub, with the hub library's cache in `folder`."""
@@ -75,7 +85,7 @@ def stub_hub() -> Iterator[StubHub]:
         def _respond(self, *, is_body_wanted: bool) -> None:
             path = self.path.partition("?")[0]
             hub.asked.append(f"{self.command} {path} {self.headers.get('Range', '')}".strip())
-            content = hub.files.get(path)
+            content = hub.files.get(path, hub.tree(path))
             if hub.token and self.headers.get("Authorization") != f"Bearer {hub.token}":
                 self._refuse(401, "GatedRepo")
             elif content is None:

@@ -61,8 +61,11 @@ class Installation:
 
     def command_for_package(self, package: str) -> str:
         """Return the command that quietly installs a third-party package beside Roost."""
-        install = ["pipx", "runpip", DISTRIBUTION, "install"] if self.installer is Installer.PIPX else self._pip_install()
-        return shlex.join([*install, "--quiet", package])
+        return shlex.join([*self.install_command(), "--quiet", package])
+
+    def install_command(self) -> list[str]:
+        """Return the start of a command that takes pip's arguments, and installs beside Roost."""
+        return ["pipx", "runpip", DISTRIBUTION, "install"] if self.installer is Installer.PIPX else self._pip_install()
 
     def _pip_install(self) -> list[str]:
         if self.installer in (Installer.UV_PIP, Installer.UV_TOOL):

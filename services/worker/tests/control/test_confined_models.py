@@ -28,7 +28,8 @@ from roost.worker.engines.command.engine import CommandEngine
 from roost.worker.engines.context import EngineContext
 from roost.worker.engines.interface import Sampling
 from roost.worker.engines.openai.engine import OpenAIEngine
-from roost.worker.model_files.download.inspection import Uninspected, read_from_web
+from roost.worker.model_files.download.hub_access import Uninspected
+from roost.worker.model_files.download.inspection import read_from_web
 from roost.worker.model_files.store.model_store import ModelStore
 from roost.worker.redirects import RedirectRefused, redirect_hooks
 

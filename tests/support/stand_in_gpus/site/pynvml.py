@@ -91,3 +91,11 @@ def nvmlDeviceGetComputeRunningProcesses(handle):
     hides = _gpus.settings["hides_pids"]
     cards, offset = [] if hides is True else _cards_of(handle), 2**22 if hides == "host" else 0  # above any id that Linux gives
     return [SimpleNamespace(pid=pid + offset, usedGpuMemory=size) for card in cards for pid, size in _gpus.holders(card).items()]
+
+
+def nvmlSystemGetCudaDriverVersion():
+    return _gpus.settings.get("cuda_version", 12080)
+
+
+def nvmlDeviceGetCudaComputeCapability(_):
+    return _gpus.settings.get("capability", (8, 9))

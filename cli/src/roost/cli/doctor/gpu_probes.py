@@ -11,7 +11,7 @@ from roost.cli.doctor.gpu_findings import LocalGpu
 from roost.worker.gpu.devices import GpuUnreadable
 from roost.worker.gpu.discovery import CPU_BUILD, FoundGpus, find_gpus
 
-INSTALL_FIX = "install the build of xllamacpp for your GPU, and its libraries, as in docs/gpus.md"
+INSTALL_FIX = "run `roost install-gpu`; see docs/gpus.md"
 
 
 @asynccontextmanager

@@ -12,6 +12,7 @@ from typing import Final
 import tomlkit
 
 from roost.cli.llama_swap.document import Section, as_section, as_texts, parse_document
+from roost.cli.llama_swap.filters import FilterConversion
 from roost.cli.llama_swap.macros import PID, PORT, MacroScope, as_template
 from roost.cluster.catalogue import Catalogue, CatalogueError, parse_catalogue
 from roost.cluster.errors import InvalidField
@@ -22,7 +23,7 @@ MIN_READY_TIMEOUT_S: Final = 15  # llama-swap raises a smaller healthCheckTimeou
 _GLOBAL_KEYS: Final = ("models", "macros", "hooks", "globalTTL", "healthCheckTimeout", "unloadTimeout")
 _MODEL_KEYS: Final = (
     *("cmd", "cmdStop", "macros", "env", "proxy", "checkEndpoint", "useModelName"),
-    *("aliases", "ttl", "unloadTimeout", "concurrencyLimit"),
+    *("aliases", "ttl", "unloadTimeout", "concurrencyLimit", "filters"),
 )
 _BY_MEMORY: Final = "Roost decides what runs together from each model's memory; min_copies = 1 keeps a model loaded"
 _ADVICE: Final = {
@@ -32,7 +33,6 @@ _ADVICE: Final = {
     "peers": 'run a worker on each machine, or add an entry with source = "http://HOST:PORT/v1#MODEL"',
     "apiKeys": "the cluster accepts every caller until its services get a tokens file; see `roost token --help`",
     "startPort": "Roost picks free ports",
-    "filters": "requests reach the server with the parameters that the client sent",
     "unlisted": "the model is listed",
 }
 _PROXY: Final = re.compile(r"http://(?P<host>[\w.-]+|\[[0-9a-f:.]+\])(?::(?P<port>[0-9]{1,5}|\$\{PORT\}))?/*", re.IGNORECASE)
@@ -78,7 +78,7 @@ def convert(text: str, origin: str, existing: Catalogue, host: ImportHost) -> Im
     hooks = as_section(config.get("hooks"), "hooks")
     startup = as_section(hooks.get("on_startup"), "hooks.on_startup")
     preload = {scope.expand(name, "preload").strip() for name in as_texts(startup.get("preload"), "hooks.on_startup.preload")}
-    taken = {name for spec in existing for name in (spec.name, *spec.aliases)}
+    taken = {name for spec in existing for name in (spec.name, *spec.other_names)}
     models = [ImportedModel(str(name), is_listed=str(name) in taken) for name in sections]
     taken |= {model.name for model in models}
     conversions = []
@@ -131,6 +131,8 @@ class _ModelConversion:
         self._command = self._read_command()
         self._host, self.fixed_port = self._read_proxy()
         self._aliases = [self._text(alias, "aliases") for alias in as_texts(section.get("aliases"), "aliases")]
+        self._filters = FilterConversion(model.name, section.get("filters"), self._scope)
+        self._notes += dict.fromkeys(self._filters.notes)
         self._entry: dict[str, object] = {
             "source": self._extract_source(host.find_file),
             "command": self._command,
@@ -243,7 +245,13 @@ class _ModelConversion:
         if self.fixed_port and is_port_shared:
             self._release_port()
         options = _without_empty({"host": self._host, "port": self.fixed_port, **self._options})
-        entry = _without_empty({**self._entry, "aliases": aliases, "min_copies": int(is_preloaded), "options": options})
+        filters = self._filters
+        variants = {alias: filters.common for alias in aliases if filters.common != filters.request}
+        variants |= {name: settings for name, settings in filters.variants.items() if name not in taken}
+        self._notes += [f"filters.setParamsByID: {name!r} is not carried over; it is in use" for name in filters.variants if name in taken]
+        aliases = [alias for alias in aliases if alias not in variants]
+        more = {"options": options, "request": filters.request, "variants": variants}
+        entry = _without_empty({**self._entry, "aliases": aliases, "min_copies": int(is_preloaded), **more})
         try:
             parse_catalogue(tomlkit.dumps({"models": {model.name: entry}}), "")
         except CatalogueError as error:
@@ -251,7 +259,7 @@ class _ModelConversion:
             return set()
         copied = [f"${{env.{name}}}: its current value is written into the entry" for name in sorted(self._scope.copied)]
         model.entry, model.notes = entry, [*self._notes, *copied, *_dropped(self._section, _MODEL_KEYS)]
-        return set(aliases)
+        return {*aliases, *variants}
 
     def _release_port(self) -> None:
         """Make a model server use a dynamic port, if possible, because its fixed port conflicts with another model's."""

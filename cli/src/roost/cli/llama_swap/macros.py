@@ -49,6 +49,16 @@ class MacroScope:
                 raise InvalidField(key, f"uses {macro}, which is not defined under `macros` before its use")
         return _VARIABLE.sub(self._value_of, text)
 
+    def expand_value(self, value: object, key: str) -> object:
+        """Expand the macros in a value of any type. A text that is just one macro takes that macro's type. Raises InvalidField."""
+        if isinstance(value, dict):
+            return {self.expand(name, key): self.expand_value(each, key) for name, each in value.items()}
+        if isinstance(value, list):
+            return [self.expand_value(each, key) for each in value]
+        if not isinstance(value, str):
+            return value
+        return self.expand(value, key) if isinstance(whole := self._macros.get(value, ""), str) else whole
+
     def _value_of(self, found: re.Match[str]) -> str:
         name = found[1]
         if name not in self._environment or self._is_secret(name):

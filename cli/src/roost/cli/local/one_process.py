@@ -23,6 +23,7 @@ from roost.cli.local.cluster import state_or_none
 from roost.cli.local.lifecycle import example_model
 from roost.cli.local.plan import LOOPBACK, WILDCARDS
 from roost.cli.local.serve_settings import ServeOptions, ServeSettings, serve_settings
+from roost.cli.local.served_models import FILE
 from roost.cli.local.state_database import remember_once_used
 from roost.cli.runner import print_stderr
 from roost.client.client import RoostClient
@@ -30,6 +31,7 @@ from roost.client.results import ClusterState
 from roost.client.transport.targets import DEFAULT_TARGET
 from roost.cluster.errors import InvalidField
 from roost.cluster.model_spec import ModelSpec
+from roost.cluster.models.listing import listed
 from roost.cluster.names import printable
 from roost.cluster.sizes import format_size
 from roost.cluster.worker_state import Liveness
@@ -60,7 +62,11 @@ def run_services(options: ServeOptions) -> int:
     stops_on_hangup = signal.getsignal(signal.SIGHUP) is not signal.SIG_IGN  # as it is under `nohup`
     try:
         with _owning(options.folder):
+            if options.served is not None:
+                options.served.write(options.folder / FILE)
             settings = serve_settings(options)
+            if options.served is not None:
+                options.served.download(settings.worker)
             echo_level = logging.DEBUG if options.is_verbose else logging.WARNING
             configure("serve", verbose=options.is_verbose, log_format=settings.gateway.log_format, log_file=log_file, echo_level=echo_level)
             for each in settings:
@@ -173,6 +179,7 @@ def _summary(settings: GatewaySettings, running: RunningGateway, state: ClusterS
     def url(host: str, port: int, *, has_tls: bool) -> str:
         return f"http{'s' * has_tls}://{join(host, port)}"
 
+    state = replace(state, models=tuple(listed(state.models)))
     names = sorted(each.model.name for each in state.models)
     yield f"Models:   {', '.join(truncate_names(names, MODELS_SHOWN)) or 'none yet'}"
     yield f"API:      {url(reachable_host(settings.host), running.http_port, has_tls=settings.tls is not None)}/v1"

@@ -40,7 +40,7 @@ def checked_models(path: Path, parameter: str) -> Path:
 
     if not is_model_path(path):
         if path.suffix != ".toml" and path.is_file() and _is_binary(path):
-            problem = "is not a catalogue, and a GGUF file's name must end in .gguf; rename or link it, or list it in a models.toml"
+            problem = "is neither a catalogue nor a GGUF file"
             raise typer.BadParameter(f"{path} {problem}", param_hint=parameter)
         return path.resolve()
     try:

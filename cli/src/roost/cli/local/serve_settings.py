@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 from roost.cli.local.plan import GATEWAY_GRPC_OFFSET, LOOPBACK, METRICS_TOKEN_FILE
+from roost.cli.local.served_models import FILE, ServedModels
 from roost.cli.local.state_database import choose_database
 from roost.coordinator.settings import CoordinatorSettings
 from roost.gateway.settings import GatewaySettings
@@ -40,6 +41,7 @@ class ServeOptions:
     port: int | None = None
     console_port: int | None = None
     coordinator_port: int | None = None
+    served: ServedModels | None = None  # in place of `models`
 
     @property
     def folder(self) -> Path:
@@ -66,7 +68,12 @@ def serve_settings(options: ServeOptions) -> ServeSettings:
     folder = options.folder
     worker = _parse(
         WorkerSettings,
-        {"models": options.models, "adopt": options.adopt, "memory": options.memory, "threads": options.threads}
+        {
+            "models": folder / FILE if options.served else options.models,
+            "adopt": options.adopt,
+            "memory": options.memory,
+            "threads": options.threads,
+        }
         | {"host": LOOPBACK, "advertise": "", "coordinator_host": LOOPBACK, "further_coordinators": "", "sidecar": ""}
         | {"state_dir": folder / WORKER},
         defaults={"node_id": WORKER, "port": 0, "metrics_port": 0, "drain_timeout_s": 0},

@@ -227,7 +227,7 @@ def models_table(models: Sequence[ModelSnapshot]) -> ResponsiveTable:
         if snapshot.model.group is not None:
             engine.append(f" of {', '.join(snapshot.model.group.models)}")
         if snapshot.model.base:
-            engine.append(f" (adapter of {snapshot.model.base})")
+            engine.append(f" ({'variant' if snapshot.model.is_variant else 'adapter'} of {snapshot.model.base})")
         if snapshot.model.is_simulated:
             engine.append(" (SIMULATED: no real weights)" if snapshot.model.engine == "simulated" else " (SIMULATED)", style="yellow")
         new_table.add_row(

@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import asyncio
 import math
+import sys
 import time
-from collections.abc import Awaitable
-from contextlib import suppress
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import contextmanager, suppress
+from functools import partial
 from typing import Final, TypeVar
 
 from roost.cli.runner import print_stderr
@@ -36,6 +38,20 @@ class DownloadProgress:
             self._printed_at[worker] = now
             total = f" of {format_size(total_bytes)}" if total_bytes else ""
             print_stderr(f"roost: {worker} is fetching {self._model}: {format_size(done_bytes)}{total}")
+
+
+@contextmanager
+def download_bar(model: str) -> Iterator[Callable[[int, int], None]]:
+    """Yield a function that takes the bytes that have arrived and their total. It draws a bar on a terminal, and prints lines elsewhere."""
+    if not sys.stderr.isatty():
+        yield partial(DownloadProgress(model).show, "a worker")
+        return
+    from rich import console, progress  # noqa: PLC0415 - it would slow every command's start
+
+    columns = progress.BarColumn(), progress.DownloadColumn(), progress.TransferSpeedColumn(), progress.TimeRemainingColumn()
+    with progress.Progress(progress.TextColumn("{task.description}", markup=False), *columns, console=console.Console(stderr=True)) as bar:
+        task = bar.add_task(model, total=None)
+        yield lambda done_bytes, total_bytes: bar.update(task, completed=done_bytes, total=total_bytes or None)
 
 
 async def with_fetch_progress(loading: Awaitable[T], client: RoostClient, model: str, timeout_s: float | None, *, is_shown: bool) -> T:

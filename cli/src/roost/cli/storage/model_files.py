@@ -107,6 +107,7 @@ def _scan_files(
     folder: Path, catalogue_path: Path | None, state_dir: Path | None
 ) -> tuple[list[StoredFile], dict[Path, list[str]], frozenset[Path]]:
     """Return the downloaded model files in `folder`, the model names that use each file, and the local paths set in models.toml."""
+    from roost.worker.model_files.download.hub_names import HubNames  # noqa: PLC0415
     from roost.worker.model_files.store.inventory import stored_files  # noqa: PLC0415 - the worker's modules would slow every command's start
     from roost.worker.model_files.store.model_store import ModelStore  # noqa: PLC0415
 
@@ -117,7 +118,7 @@ def _scan_files(
     names: dict[Path, list[str]] = {}
     named: frozenset[Path] = frozenset()
     clusters = [overlay(catalogue, entries, is_builtin=catalogue_path is None).catalogue for entries in _cluster_models(state_dir)]
-    for each in (catalogue, *clusters):
+    for each in (one.changed(HubNames(folder, {}).saved) for one in (catalogue, *clusters)):
         store = ModelStore(each, folder)
         named |= store.named_files(each)
         for spec in each:

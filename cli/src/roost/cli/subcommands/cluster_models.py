@@ -24,6 +24,7 @@ from roost.cli.subcommands.model_changes import describe, follow, has_failed
 from roost.client.admin import AdminClient, uploaded_name
 from roost.cluster.config_entries import API, GROUP, MODEL, ConfigEntry
 from roost.cluster.errors import EditConflict, InvalidField, RoostError, UnknownEntry
+from roost.cluster.models.sources import hub_source
 from roost.cluster.names import printable
 from roost.service.catalogue_file import truncate_names
 from roost.service.config.codec import entry_json
@@ -153,6 +154,9 @@ async def _upload_source(admin: AdminClient, settings: dict[str, Any]) -> None:
     source = settings.get("source")
     if not isinstance(source, str) or source.startswith(_SCHEMES) or source == "published":
         return
+    if not os.path.lexists(source) and (on_hub := hub_source(source)):  # noqa: ASYNC240
+        settings["source"] = on_hub
+        return
     paths = _local_files(source, settings)
     total_bytes, printed_at = sum(path.stat().st_size for path in paths), time.monotonic()
 
@@ -176,9 +180,9 @@ def _local_files(source: str, settings: dict[str, Any]) -> list[Path]:
     for path in paths:
         if not path.is_file():
             why = "is a folder, and only files are uploaded" if path.is_dir() else "is not a file on this machine"
-            raise InvalidField("source", f"{path} {why}; write hf:ORG/REPO for the hub, or path:PATH for one that the workers have")
+            raise InvalidField("source", f"{path} {why}; write hf:ORG/REPO:QUANT for the hub, or path:PATH for one that the workers have")
         try:
-            if path.suffix == ".gguf" and path.stat().st_size < read_header(path).needed_bytes:
+            if uploaded_name(path).endswith(".gguf") and path.stat().st_size < read_header(path).needed_bytes:
                 raise BadGguf("it is truncated")  # noqa: TRY301
         except (BadGguf, OSError) as error:
             raise InvalidField("source", f"{path}: {error}") from error

@@ -26,6 +26,7 @@ from roost.cli.subcommands.records import history
 from roost.cluster.config_entries import GROUP, MODEL
 from roost.cluster.encodings import decoded
 from roost.cluster.errors import InvalidField
+from roost.cluster.models.listing import listed
 from roost.cluster.names import printable
 from roost.service.catalogue_file import MAX_CATALOGUE_BYTES
 from roost.service.files import SHARED, make_folder
@@ -36,7 +37,7 @@ Source = Annotated[
     typer.Option(
         "--source",
         metavar="SOURCE",
-        help="Such as hf:ORG/REPO, hf:ORG/REPO/FILE.gguf or path:FILE.gguf. With --cluster, a plain path is uploaded.",
+        help="Such as hf:ORG/REPO:QUANT, hf:ORG/REPO or path:FILE.gguf. With --cluster, a plain path is uploaded.",
         show_default=False,
     ),
 ]
@@ -56,7 +57,7 @@ def register(app: typer.Typer) -> None:
     group.callback()(models)
     adding = "roost models add chat --source hf:Qwen/Qwen3-4B-GGUF/Qwen3-4B-Q4_K_M.gguf --alias gpt-4o-mini --set size=2.5GB"
     add_examples = examples(
-        "roost models add chat --cluster --source hf:Qwen/Qwen3-4B-GGUF/Qwen3-4B-Q4_K_M.gguf",
+        "roost models add chat --cluster --source hf:Qwen/Qwen3-4B-GGUF:Q4_K_M",
         "roost models add mine --cluster --source ./mine.gguf",
         "roost models add any --cluster --member chat --member mine",
         adding,
@@ -78,7 +79,16 @@ def register(app: typer.Typer) -> None:
 
 
 @calls_cluster
-def models(context: typer.Context, *, connection: Connection, timeout: Timeout = 10.0, as_json: AsJson = False) -> None:
+def models(
+    context: typer.Context,
+    *,
+    shows_all: Annotated[
+        bool, typer.Option("--all", metavar="", help="Also list the built-in models beside your own, and those that no worker can run.")
+    ] = False,
+    connection: Connection,
+    timeout: Timeout = 10.0,
+    as_json: AsJson = False,
+) -> None:
     """List the cluster's models and the workers that have them loaded. Simulated models are marked."""
     if context.invoked_subcommand is not None:
         return
@@ -86,10 +96,13 @@ def models(context: typer.Context, *, connection: Connection, timeout: Timeout =
     async def main() -> None:
         async with connection.client(timeout_s=timeout) as client:
             known = await client.models()
+        count, known = len(known), known if shows_all else tuple(listed(known))
         if as_json:
             print_json({"models": [model_json(snapshot) for snapshot in known]})
         else:
             console_for_stdout().print(models_table(known))
+            if hidden := count - len(known):
+                print_stderr(f"{hidden} built-in or unusable models are not shown; --all lists them.")
 
     run(main, as_json=as_json)
 

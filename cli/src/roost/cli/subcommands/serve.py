@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from pathlib import Path
 from typing import Annotated
 
@@ -9,8 +10,11 @@ import typer
 
 from roost.cli.local.preconditions import check_installed, checked_models
 from roost.cli.options import START, examples
+from roost.cluster.models.sources import hub_source
+from roost.service.model_folder import is_model_path
 
 PORTS_PANEL = "Addresses and ports"
+_SOURCE_VARIABLES = ("ROOST_WORKER_MODELS", "ROOST_WORKER_ADOPT")
 
 
 def register(app: typer.Typer) -> None:
@@ -18,8 +22,9 @@ def register(app: typer.Typer) -> None:
         rich_help_panel=START,
         epilog=examples(
             "roost serve",
+            "roost serve hf:Qwen/Qwen3-8B-GGUF:Q4_K_M",
             "roost serve Qwen3-8B-Q4_K_M.gguf",
-            "roost serve ~/.lmstudio/models --memory 12GB",
+            "roost serve ~/.ollama/models ~/.lmstudio/models --memory 12GB",
             "roost serve models.toml --host 0.0.0.0 --require-keys",
             "roost serve --adopt http://127.0.0.1:11434",
         ),
@@ -32,12 +37,12 @@ def _port(flag: str, text: str) -> object:
 
 def serve(
     models: Annotated[
-        Path | None,
+        list[str] | None,
         typer.Argument(
-            metavar="MODELS",
-            exists=True,
-            readable=True,
-            help="A GGUF file, a folder of them or a catalogue (models.toml); reloaded when it changes. Default: the built-in models.",
+            metavar="[MODELS...]",
+            help="GGUF files, folders of them and hub names such as hf:ORG/REPO:Q4_K_M, or one catalogue (models.toml). Files and folders "
+            "are reloaded when they change. Default: the models of Ollama, LM Studio, llama.cpp and the Hugging Face cache, and the "
+            "built-in ones.",
             show_default=False,
         ),
     ] = None,
@@ -108,14 +113,25 @@ def serve(
     ones are evicted when it needs their memory. The services' variables (`ROOST_WORKER_*`, `ROOST_GATEWAY_*`, `ROOST_COORDINATOR_*`) set
     what has no flag here.
     """
-    check_installed(("roost.coordinator", "roost.gateway", "roost.worker"), models, has_builtin_gguf=not (models or adopt))
+    models = [os.fspath(models)] if isinstance(models, os.PathLike) else models  # as earlier releases took it
+    sources = [hub_source(each) for each in models or () if not os.path.lexists(each)]
+    paths = [Path(each) for each in models or () if os.path.lexists(each) or not hub_source(each)]
+    for path in paths:
+        _check_path(path, is_alone=len(models or ()) == 1)
+    services = ("roost.coordinator", "roost.gateway", "roost.worker", *["roost.worker.engines.llama_server"] * any(sources))
+    check_installed(services, paths[0] if paths else None, has_builtin_gguf=not (models or adopt))
     from roost.cli.local.one_process import run_services  # noqa: PLC0415 - needs the services' extras
     from roost.cli.local.serve_settings import ServeOptions  # noqa: PLC0415
+    from roost.cli.local.served_models import ServedModels, discover  # noqa: PLC0415
 
-    if models is not None and models.is_fifo():
-        raise typer.BadParameter("is a pipe, which can be read only once; give a regular file", param_hint="MODELS")
+    paths = [checked_models(path, "MODELS") for path in paths]
+    if sources or len(paths) > 1:
+        served: ServedModels | None = ServedModels(paths, list(dict.fromkeys(sources)))
+    else:
+        served = None if paths or adopt or any(map(os.environ.get, _SOURCE_VARIABLES)) else discover(os.environ)
     options = ServeOptions(
-        models=None if models is None else checked_models(models, "MODELS"),
+        models=paths[0] if paths and served is None else None,
+        served=served,
         adopt=",".join(adopt or ()) or None,
         memory=memory,
         threads=threads,
@@ -128,3 +144,17 @@ def serve(
         coordinator_port=coordinator_port,
     )
     raise typer.Exit(run_services(options))
+
+
+def _check_path(path: Path, *, is_alone: bool) -> None:
+    if not os.path.exists(path):  # noqa: PTH110 - Path's raises PermissionError
+        problem = "does not exist; for a model on the hub, write hf:ORG/REPO:QUANT"
+    elif not os.access(path, os.R_OK):
+        problem = "is not readable"
+    elif path.is_fifo():
+        problem = "is a pipe, which can be read only once; give a regular file"
+    elif not (is_alone or is_model_path(path)):
+        problem = 'is a catalogue, which must be the only argument; list folders in it with folders = ["PATH"]'
+    else:
+        return
+    raise typer.BadParameter(f"{path} {problem}", param_hint="MODELS")

@@ -1,4 +1,4 @@
-"""Subcommands that exec another program: coordinator, worker, gossip, gateway, prepare, pull, simulate, experiment.
+"""Subcommands that exec another program: coordinator, worker, gossip, gateway, prepare, simulate, experiment.
 
 All arguments are passed through, including --help.
 """
@@ -19,7 +19,7 @@ PASS_THROUGH = {"ignore_unknown_options": True, "allow_extra_args": True, "allow
 
 
 def register(app: typer.Typer) -> None:
-    for panel, subcommands in ((SERVE, (coordinator, worker, gossip, gateway, prepare, pull)), (STUDY, (simulate, experiment))):
+    for panel, subcommands in ((SERVE, (coordinator, worker, gossip, gateway, prepare)), (STUDY, (simulate, experiment))):
         for subcommand in subcommands:
             app.command(context_settings=PASS_THROUGH, add_help_option=False, rich_help_panel=panel)(subcommand)
 
@@ -46,11 +46,6 @@ def gateway(context: typer.Context) -> None:
 
 def prepare(context: typer.Context) -> None:
     """Download or build model files ahead of the first request. Options: roost prepare --help."""
-    exec_module("roost.worker", ["prepare", *context.args])
-
-
-def pull(context: typer.Context) -> None:
-    """Download a model by catalogue name or as hf:ORG/REPO. Alias of roost prepare."""
     exec_module("roost.worker", ["prepare", *context.args])
 
 

@@ -150,7 +150,7 @@ def _model_row(snapshot: ModelSnapshot, workers: Sequence[WorkerSnapshot]) -> To
     )
     details = (
         f"engine {snapshot.model.engine}{', simulated' if snapshot.model.is_simulated else ''}",
-        *((f"adapter of {snapshot.model.base}",) if snapshot.model.base else ()),
+        *((f"{'variant' if snapshot.model.is_variant else 'adapter'} of {snapshot.model.base}",) if snapshot.model.base else ()),
         f"ready on {', '.join(snapshot.ready_on) or 'no worker'}",
         f"loading on {', '.join(snapshot.loading_on) or 'no worker'}",
         *(f"{use.label} on {stored_text(use.models)}" for use in tier_uses(stored)),

@@ -16,7 +16,7 @@ from typing import Final
 
 from roost.cluster.errors import InvalidField, UnknownModel
 from roost.cluster.model_spec import ModelSpec
-from roost.cluster.models.aliases import canonical_name, names_by_alias
+from roost.cluster.models.aliases import ModelNames, canonical_name, names_by_alias
 from roost.cluster.models.groups import GROUP, ModelGroup, check_nesting
 from roost.cluster.models.replica_bounds import NO_REPLICA_BOUNDS
 from roost.cluster.models.toml_entries import (
@@ -43,7 +43,7 @@ __all__ = ["Catalogue", "CatalogueError", "CatalogueModel", "LiveCatalogue", "Mo
 MAX_MODELS: Final = 10_000  # a longer listing would not fit in one gRPC message
 MAX_CATALOGUE_CHARACTERS: Final = 4 * 1024 * 1024  # about 400 characters per model
 
-_TABLES: Final = ("models", "groups", "presets")
+_TABLES: Final = ("models", "groups", "presets", "folders")
 _TOML_LINE: Final = re.compile(r"\s*\(at line (\d+), column \d+\)")
 
 
@@ -60,11 +60,12 @@ class CatalogueError(ValueError):
 class Catalogue:
     """The configured models: an immutable set of model specs with unique names and aliases, and its `groups`.
 
-    One that was parsed from a file also has the file's `presets`, and its `tables` by kind ("model" or "group") and name.
+    One that was parsed from a file also has the file's `presets` and `folders`, and its `tables` by kind ("model" or "group") and name.
     """
 
     presets: Mapping[str, Table] = MappingProxyType({})
     tables: Mapping[tuple[str, str], Table] = MappingProxyType({})
+    folders: tuple[str, ...] = ()  # whose GGUF files are served too
     retired: AbstractSet[str] = frozenset()  # removed models that only finish their requests
 
     def __init__(self, specs: Iterable[ModelSpec] = (), groups: Mapping[str, ModelGroup] = MappingProxyType({})) -> None:
@@ -74,12 +75,12 @@ class Catalogue:
             if spec.name in self._specs:
                 raise InvalidField(f"{spec.name}.name", "is listed twice")
             self._specs[spec.name] = spec
-        self._aliases = names_by_alias(self._specs.values())
-        self._reported: dict[str, tuple[ModelSpec, CatalogueModel]] = {}
+        self._aliases = names_by_alias(ModelNames(spec.name, spec.other_names) for spec in self._specs.values())
+        self._reported: dict[str, tuple[ModelSpec, tuple[CatalogueModel, ...]]] = {}
         for spec in self._specs.values():
             self._check_base(spec)
             self._check_aliases(spec)
-        if (count := len(self._specs) + len(groups)) > MAX_MODELS:
+        if (count := sum(1 + len(spec.variants) for spec in self._specs.values()) + len(groups)) > MAX_MODELS:
             raise InvalidField("models", f"lists {count} models; at most {MAX_MODELS} are allowed")
         self.groups = groups
         for name in groups:  # their models may be on other workers
@@ -103,21 +104,26 @@ class Catalogue:
             raise InvalidField(f"{spec.name}.source", f"quantizes {base.name!r}, which has no GGUF file of its own")
 
     def _check_aliases(self, spec: ModelSpec) -> None:
-        for alias in spec.aliases:
-            other = self._aliases[alias]
+        for alias in spec.other_names:
+            other, key = self._aliases[alias], "aliases" if alias in spec.aliases else "variants"
             if alias in self._specs:
-                raise InvalidField(f"{spec.name}.aliases", f"has {alias!r}, which is the name of a model")
-            if other != spec.name or spec.aliases.count(alias) > 1:
-                raise InvalidField(f"{spec.name}.aliases", f"has {alias!r}, which is already an alias of {other}")
+                raise InvalidField(f"{spec.name}.{key}", f"has {alias!r}, which is the name of a model")
+            if other != spec.name or spec.other_names.count(alias) > 1:
+                raise InvalidField(f"{spec.name}.{key}", f"has {alias!r}, which is already an alias of {other}")
 
     def get(self, name: str) -> ModelSpec:
         """Return the spec for a model name or alias. Raises UnknownModel, with similar names."""
         spec = self._specs.get(name) or self._specs.get(self.resolve_alias(name))
         if spec is None:
-            raise UnknownModel(
-                name, self.groups[name].models if name in self.groups else nearest_names(name, (*self._specs, *self._aliases))
-            )
+            shown = [each for each in self._specs.values() if not (each.is_builtin and each.is_simulated)]
+            names = [one for each in shown for one in (each.name, *each.other_names)]
+            raise UnknownModel(name, self.groups[name].models if name in self.groups else nearest_names(name, names))
         return spec
+
+    def changed(self, change: Callable[[ModelSpec], ModelSpec]) -> Catalogue:
+        """Return a catalogue with `change` applied to each model, or this one if that changes none."""
+        specs = [change(spec) for spec in self._specs.values()]
+        return self if all(spec is self._specs[spec.name] for spec in specs) else Catalogue(specs, self.groups)
 
     def resolve_alias(self, name: str) -> str:
         """Return the canonical name for an alias. Any other name is returned unchanged."""
@@ -147,7 +153,8 @@ class Catalogue:
         replica limits is left out, because schedulers learn of it from the workers.
         """
         known = (spec for spec in self if spec.size_bytes or not spec.has_file or spec.copies != NO_REPLICA_BOUNDS)
-        return self.with_groups(tuple(spec.to_catalogue_model(wall_s) for spec in known))
+        models = (model for spec in known for model in spec.with_variants(spec.to_catalogue_model(wall_s)))
+        return self.with_groups(tuple(sorted(models, key=lambda model: model.name)))
 
     def with_groups(self, models: tuple[CatalogueModel, ...]) -> tuple[CatalogueModel, ...]:
         """Add the groups to a list of models that is sorted by name."""
@@ -160,15 +167,25 @@ class Catalogue:
 
         Entries are cached, so that 1,000 simulated workers share them; building 2 million separate entries took 30 s and gigabytes.
         """
-        return (self._reported_entry(self._specs[name], load_s(name)) for name in self.names if name in self._specs)
+        rows = [(name, name, 0) for name in self._specs]
+        rows += [(each.name, spec.name, at) for spec in self._specs.values() for at, each in enumerate(spec.variants, 1)]
+        for name, model, at in sorted(rows):
+            if (spec := self._specs.get(model)) is not None and self._offers(model):
+                yield from (entry for entry in self._reported_entries(spec, load_s(model))[at : at + 1] if entry.name == name)
 
-    def _reported_entry(self, spec: ModelSpec, load_time_s: float) -> CatalogueModel:
-        cached_spec, entry = self._reported.get(spec.name, (None, None))
+    def _offers(self, _: str) -> bool:
+        return True
+
+    def _cannot_run(self, _: ModelSpec) -> bool:
+        return False
+
+    def _reported_entries(self, spec: ModelSpec, load_time_s: float) -> tuple[CatalogueModel, ...]:
+        cached_spec, entries = self._reported.get(spec.name, (None, ()))
         tokens = self._reported_context(spec)
-        if entry is None or cached_spec is not spec or entry.load_time_s != load_time_s or entry.context_tokens != tokens:
-            entry = replace(spec.to_catalogue_model(), load_time_s=load_time_s, context_tokens=tokens)
-            self._reported[spec.name] = spec, entry
-        return entry
+        if cached_spec is not spec or entries[0].load_time_s != load_time_s or entries[0].context_tokens != tokens:
+            entry = replace(spec.to_catalogue_model(), load_time_s=load_time_s, context_tokens=tokens, cannot_run=self._cannot_run(spec))
+            self._reported[spec.name] = spec, (entries := tuple(spec.with_variants(entry)))
+        return entries
 
     def _reported_context(self, spec: ModelSpec) -> int:
         return spec.context_limit
@@ -184,6 +201,7 @@ class LiveCatalogue(Catalogue):
         super().__init__(catalogue, catalogue.groups if isinstance(catalogue, Catalogue) else {})
         self._server_contexts: dict[str, tuple[str, int]] = {}  # by name: the source, and the length that its server advertises
         self.retired: set[str] = set()
+        self.cannot_run: Callable[[ModelSpec], bool] = lambda _: False
         self.withheld: frozenset[str] = frozenset()  # models that this worker does not offer, because another worker owns their server
 
     def put(self, spec: ModelSpec) -> None:
@@ -203,9 +221,11 @@ class LiveCatalogue(Catalogue):
         self._aliases = entries._aliases  # noqa: SLF001
         self.groups = {name: group for name, group in entries.groups.items() if name not in self.retired}
 
-    def as_reported(self, load_s: Callable[[str], float]) -> Iterator[CatalogueModel]:
-        """Yield the models that this worker advertises to schedulers, sorted by name. A model that is removed meanwhile is skipped."""
-        return (entry for entry in super().as_reported(load_s) if entry.name not in self.withheld and entry.name not in self.retired)
+    def _offers(self, name: str) -> bool:
+        return name not in self.withheld and name not in self.retired
+
+    def _cannot_run(self, spec: ModelSpec) -> bool:
+        return self.cannot_run(spec)
 
     def set_server_context(self, spec: ModelSpec, tokens: int) -> bool:
         """Record the context length that a model's external server advertises. Return whether the worker's model list changed.
@@ -244,6 +264,7 @@ def parse_catalogue(text: str, origin: str) -> Catalogue:
     try:
         document = with_setting_names(document, _TABLES)
         check_keys(document, _TABLES, "a table of a model catalogue")
+        folders = _folders(document.get("folders", []))
         path, presets = ("presets",), {}
         for name, entry in check_table(document.get("presets", {}), "").items():
             path = ("presets", name)
@@ -276,7 +297,7 @@ def parse_catalogue(text: str, origin: str) -> Catalogue:
         path = ("groups",)
         catalogue = Catalogue(specs, groups) if groups else catalogue
         for name, group in groups.items():
-            check_listed(group.models, catalogue.all_names, f"{name}.models")
+            check_listed(() if folders else group.models, catalogue.all_names, f"{name}.models")  # a folder's models come and go
             check_nesting(name, groups, f"{name}.models")
     except InvalidField as error:
         names = [spec.name for spec in specs] if path == ("models",) else list(groups) if path == ("groups",) else []
@@ -284,7 +305,15 @@ def parse_catalogue(text: str, origin: str) -> Catalogue:
         raise CatalogueError(origin, lines.line_of(at), f"{'.'.join(at)}: {error.problem}") from error
     tables = (("model", entries), ("group", group_tables))
     catalogue.presets, catalogue.tables = presets, {(kind, name): table(each[name]) for kind, each in tables for name in each}
+    catalogue.folders = folders
     return catalogue
+
+
+def _folders(given: object) -> tuple[str, ...]:
+    folders = [given] if isinstance(given, str) else given
+    if not isinstance(folders, list) or not all(isinstance(each, str) and each.strip() and each.isprintable() for each in folders):
+        raise InvalidField("folders", f'must be a list of paths, such as ["~/.ollama/models"] (got {given!r:.80})')
+    return tuple(folders)
 
 
 def _key_path(key: str, names: Iterable[str]) -> Path:

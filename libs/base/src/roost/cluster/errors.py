@@ -67,8 +67,8 @@ class UnknownModel(RoostError):
     reason = "UNKNOWN_MODEL"
 
     def __init__(self, name: str, nearest: Sequence[str] = ()) -> None:
-        hint = f"; did you mean {', '.join(nearest)}?" if nearest else ""
-        super().__init__(f"model {name!r} is not in any catalogue{hint}")
+        hint = f"did you mean {', '.join(nearest)}? To" if nearest else "to"
+        super().__init__(f"model {name!r} is not in any catalogue; {hint} add a model from the hub: roost pull hf:ORG/REPO:QUANT")
         self.name = name
         self.nearest = tuple(nearest)
 

@@ -3,18 +3,20 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Mapping
-from dataclasses import dataclass, field
+from collections.abc import Callable, Iterator, Mapping
+from dataclasses import dataclass, field, replace
 from fnmatch import fnmatchcase
 from functools import cache
 from importlib.metadata import EntryPoint, entry_points
 from types import MappingProxyType
 from typing import Final
+from unicodedata import normalize
 
 from roost.cluster.errors import InvalidField, message_of
 from roost.cluster.memory.pools import MAX_GPUS, Footprint
 from roost.cluster.models.options import Option, OptionRule, unknown_key
 from roost.cluster.models.replica_bounds import NO_REPLICA_BOUNDS, ReplicaBounds
+from roost.cluster.models.request_settings import NO_SETTINGS, ModelVariant, RequestSettings
 from roost.cluster.names import check_aliases, check_model_name
 from roost.cluster.redaction import without_secrets
 from roost.cluster.sizes import MAX_SIZE_BYTES, format_size
@@ -171,6 +173,9 @@ class ModelSpec:
     - `is_encoder`: set by a worker: the model's file shows that it cannot generate text.
     - `embeds`: set by a worker: whether the server must compute embeddings, if it cannot do all its tasks at once; None until it matters.
     - `slot_limit`: if the entry names no `limits.parallel`, the most slots that a worker may give it as requests overlap; otherwise 0.
+    - `request`, `variants`: what the model's name does to a request, and its further names with other such settings.
+    - `is_builtin`: the model is one of the defaults, which nobody has configured.
+    - `can_think`: set by a worker: the model's chat template has a thinking mode.
     - `confined_to`: set by a worker for a distributed entry that it does not trust: the only folders whose files the entry may name.
     """
 
@@ -206,6 +211,10 @@ class ModelSpec:
     confined_to: tuple[str, ...] = ()
     embeds: bool | None = None
     slot_limit: int = 0
+    request: RequestSettings = NO_SETTINGS
+    variants: tuple[ModelVariant, ...] = ()
+    is_builtin: bool = field(default=False, compare=False)
+    can_think: bool = field(default=False, compare=False)
 
     def __post_init__(self) -> None:
         check_model_name(self.name, "name")
@@ -248,6 +257,29 @@ class ModelSpec:
     def tokens_unless_told(self, *, is_chat: bool) -> int:
         """Return the default `max_tokens` for a request that sets none. Chats default to the model's maximum, as they stop on their own."""
         return self.default_max_tokens or (self.max_tokens if is_chat else min(DEFAULT_MAX_TOKENS, self.max_tokens))
+
+    @property
+    def other_names(self) -> tuple[str, ...]:
+        """The aliases, and the names and aliases of the variants."""
+        return (*self.aliases, *(name for each in self.variants for name in (each.name, *each.aliases))) if self.variants else self.aliases
+
+    def variant(self, name: str) -> ModelVariant | None:
+        """Return the variant with this name or alias, if the model has one."""
+        if not self.variants:
+            return None
+        name = normalize("NFC", name)
+        return next((each for each in self.variants if name in (normalize("NFC", one) for one in (each.name, *each.aliases))), None)
+
+    def request_for(self, name: str) -> RequestSettings:
+        """Return the settings for a request that asks for the model by this name."""
+        return self.request if (variant := self.variant(name)) is None else variant.request
+
+    def with_variants(self, model: CatalogueModel) -> Iterator[CatalogueModel]:
+        """Yield a model's entry for schedulers, and one for each variant. They route a variant as they do an adapter: by its base."""
+        yield model
+        for each in self.variants:
+            own = replace(model, name=each.name, aliases=each.aliases, base=self.name, is_variant=True)
+            yield replace(own, min_copies=0, max_copies=0, footprint=None, download_bytes=0)
 
     def may_run_on(self, worker: str) -> bool:
         """Return whether the entry's `workers` allow this one."""
@@ -335,6 +367,8 @@ class ModelSpec:
             base=self.base,
             lacks_tools=engine_kind(self.engine).lacks_tools(self),
             lacks_pictures=engine_kind(self.engine).lacks_pictures(self),
+            is_builtin=self.is_builtin,
+            can_think=self.can_think,
         )
 
     def __repr__(self) -> str:

@@ -311,6 +311,9 @@ class ClusterView:
                     (where.ready_on if status.is_ready else where.loading_on).append(node_id)
         for adapter in self.storage.loaded_adapters.models():
             found.setdefault(adapter, ResidentModel(sorted(self.storage.loaded_adapters.of(adapter))))
+        for name, base in self._models.variants.items():
+            if base in found:
+                found[name] = found[base]
         return found
 
     # --- snapshot and restore ---

@@ -162,6 +162,10 @@ class CatalogueModel:
     lacks_tools: bool = False  # its server is known to be unable to call tools
     group: ModelGroup | None = None  # set if the entry is a group of other entries, which no worker loads
     lacks_pictures: bool = False  # it is known to be unable to read pictures
+    is_variant: bool = False  # it is `base` itself, with other request settings
+    is_builtin: bool = False  # one of the default models, which nobody has configured
+    cannot_run: bool = False  # every load would fail, for example because it is too large
+    can_think: bool = False  # its chat template has a thinking mode
 
     def __post_init__(self) -> None:
         check_model_name(self.name, "catalogue.name")

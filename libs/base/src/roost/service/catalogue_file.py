@@ -3,23 +3,27 @@
 from __future__ import annotations
 
 import errno
+import os
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import cache, partial
 from pathlib import Path
-from typing import Final
+from typing import Final, Protocol
 
 from roost.cluster.catalogue import MAX_CATALOGUE_CHARACTERS, MAX_MODELS, Catalogue, CatalogueError, ModelSpec, parse_catalogue
 from roost.cluster.config_entries import ConfigEntry
 from roost.cluster.encodings import decoded
 from roost.cluster.errors import InvalidField
 from roost.cluster.models.builtin_models import builtin_catalogue
-from roost.cluster.models.distribution import Overlay, overlay
+from roost.cluster.models.distribution import Overlay, builtin_beside, overlay
 from roost.service.files import Version, version_of
 from roost.service.model_folder import MAX_DEPTH, MAX_ENTRIES, FolderListing, find_models, is_model_path, list_files
+from roost.service.model_stores.names import unique
 from roost.service.process.startup import CannotStart
+from roost.service.telemetry.logs import get_logger
 
 MAX_CATALOGUE_BYTES: Final = 4 * MAX_CATALOGUE_CHARACTERS  # guards against a path that points at a device or a model file
+MAX_LOGGED: Final = 50  # skipped files, for each reload
 ENTRIES_PER_POLL: Final = 500  # a folder with more entries is scanned at only some polls, which bounds the average cost
 
 
@@ -36,6 +40,16 @@ class CatalogueChanges:
         return bool(self.added or self.removed or self.changed or self.has_changed_groups)
 
 
+class SourceResolver(Protocol):
+    """Completes the entries whose source only a lookup turns into a file."""
+
+    def __call__(self, spec: ModelSpec) -> ModelSpec:
+        """Return the entry with its file, or unchanged. Blocks."""
+
+    def is_due(self) -> bool:
+        """Return whether a failed lookup should be repeated now."""
+
+
 class CatalogueFile:
     """Holds the last valid model list read from models.toml or a model folder, and detects changes. An invalid edit is ignored.
 
@@ -50,6 +64,7 @@ class CatalogueFile:
         default: Callable[[], Catalogue] = builtin_catalogue,
         worker: str = "",
         check: Callable[[Catalogue, ModelSpec], tuple[str, ...]] | None = None,
+        resolver: SourceResolver | None = None,
     ) -> None:
         """Read the model list or, without a path, call `default` once to get it. With `worker`, leave out the models for other workers.
 
@@ -57,6 +72,10 @@ class CatalogueFile:
         Raises CannotStart with a message that names `variable`, the setting that gave the path.
         """
         self._check = check
+        self._resolver = resolver
+        self._folders: tuple[Path, ...] = ()  # that the file lists
+        self._in_folders: Sequence[ModelSpec] = ()
+        self._logged: set[tuple[Path, str]] = set()
         self.refusals: Mapping[str, InvalidField] = {}
         self._adopted: Sequence[ModelSpec] = ()
         self._distributed: Sequence[ConfigEntry] = ()
@@ -66,9 +85,10 @@ class CatalogueFile:
         self._path = path
         self._variable = variable
         self._polls_to_skip = 0
-        self._version = self._seen = self._current_version()
+        self._version = self._current_version()
         self._is_pipe = path is not None and path.expanduser().is_fifo()
-        self.own = self._default() if path is None else read_catalogue(path, variable)
+        self.own = self._default() if path is None else self._read(path, may_be_empty=False)
+        self._seen = self._version
         self.catalogue = self._merged()
 
     def has_changed(self) -> bool:
@@ -76,6 +96,8 @@ class CatalogueFile:
 
         A missing file is assumed to be in the middle of being replaced.
         """
+        if self._resolver is not None and self._resolver.is_due():
+            self._has_additions = True
         if self._polls_to_skip:
             self._polls_to_skip -= 1
             return self._has_additions
@@ -92,14 +114,14 @@ class CatalogueFile:
 
     @property
     def is_builtin(self) -> bool:
-        """Whether the process serves the default models: it has no file, or one that only says how to start servers."""
-        return self._path is None or bool(self.own.presets and not self.own.tables)
+        """Whether the process serves the default models: it has no file, or one that only lists folders or says how to start servers."""
+        return self._path is None or bool((self.own.presets or self.own.folders) and not self.own.tables)
 
     def overlay(self, entries: Sequence[ConfigEntry]) -> Overlay:
         """Return this process's models with `entries`, without applying them."""
         own = self.own
-        if self.is_builtin and own.presets:
-            own = Catalogue(self._default())
+        if self.is_builtin and self._path is not None:
+            own = _with_builtin(self._in_folders, self._default())
             own.presets = self.own.presets
         if self._adopted:
             own, own.presets = _with_adopted(own, self._adopted), own.presets
@@ -108,41 +130,56 @@ class CatalogueFile:
 
     def _merged(self) -> Catalogue:
         found, refusals = self.overlay(self._distributed)
+        if self._resolver is not None:
+            found = found.changed(self._resolver)
         elsewhere = {spec.name for spec in found if self._worker and not spec.may_run_on(self._worker)}
         self.refusals = refusals | {name: InvalidField("workers", "does not list this worker") for name in elsewhere}
         if not elsewhere:
             return found
         return Catalogue((spec for spec in found if elsewhere.isdisjoint((spec.name, *(spec.quantized_from or ())[:1]))), found.groups)
 
-    def _current_version(self) -> Version | FolderListing | None:
+    def _current_version(self) -> tuple[Version | FolderListing | None, ...] | None:
         if self._path is None:
             return None
-        path = self._path.expanduser()
-        if not is_model_path(path):
-            return version_of(path)
+        path, self._polls_to_skip = self._path.expanduser(), 0
+        version = self._listing(path) if is_model_path(path) else version_of(path)
+        return None if version is None else (version, *map(self._listing, self._folders))
+
+    def _listing(self, path: Path) -> FolderListing | None:
         try:
             listing = list_files(path)
         except OSError as error:
-            self._polls_to_skip = MAX_ENTRIES // ENTRIES_PER_POLL if error.errno == errno.E2BIG else 0
+            self._polls_to_skip += MAX_ENTRIES // ENTRIES_PER_POLL if error.errno == errno.E2BIG else 0
             return None
-        self._polls_to_skip = listing.entries // ENTRIES_PER_POLL
+        self._polls_to_skip += listing.entries // ENTRIES_PER_POLL
         return listing
 
     def read(self) -> tuple[Catalogue, CatalogueChanges]:
         """Read the model list and compare it with the active one, without applying the changes. Raises CannotStart."""
         is_for_additions, self._has_additions = self._has_additions, False
         if not (is_for_additions or self._path is None):
-            self.own = self._read_file()
+            self.own = self._read_file(self._path)
         found = self._merged()
         return found, changes_between(self.catalogue, found)
 
-    def _read_file(self) -> Catalogue:
+    def _read_file(self, path: Path) -> Catalogue:
         if self._is_pipe:
             raise CannotStart(f"{self._path} is a pipe, which can be read only once; use a regular file to enable reloading")
         self._version = self._current_version()
-        if isinstance(self._version, Version) and self._version.size_bytes == 0:
+        if self._version and isinstance(file := self._version[0], Version) and file.size_bytes == 0:
             raise CannotStart(f"{self._path} is empty (is the disk full?); to serve no models, put a comment in the file")
-        return read_catalogue(self._path, self._variable, may_be_empty=True)
+        return self._read(path, may_be_empty=True)
+
+    def _read(self, path: Path, *, may_be_empty: bool) -> Catalogue:
+        written, skipped = _read_written(path, self._variable, may_be_empty=may_be_empty)
+        if (folders := _folders_of(written, path)) != self._folders:
+            self._folders = folders
+            self._version = self._version and (self._version[0], *map(self._listing, folders))
+        own, self._in_folders = _with_folders(written, folders, skipped)
+        before, self._logged = self._logged, set(skipped.items())
+        for file, why in sorted(self._logged - before)[:MAX_LOGGED] if self._worker else ():
+            get_logger().warning("model_file_skipped", file=str(file), why=why)
+        return own
 
     def apply(self, found: Catalogue) -> None:
         """Make `found` the active model list."""
@@ -152,7 +189,7 @@ class CatalogueFile:
 def _with_adopted(written: Catalogue, adopted: Iterable[ModelSpec]) -> Catalogue:
     """Add models discovered on running model servers (`adopted`) to the configured ones, skipping duplicates, up to MAX_MODELS."""
     specs = list(written)
-    taken = {name for spec in specs for name in (spec.name, spec.source, *spec.aliases)} | written.groups.keys()
+    taken = {name for spec in specs for name in (spec.name, spec.source, *spec.other_names)} | written.groups.keys()
     servers = {spec.name: spec.source.partition("#")[0] for spec in specs}
     for spec in adopted:
         server = spec.source.partition("#")[0]
@@ -195,17 +232,58 @@ def read_catalogue(path: Path | None, variable: str, *, may_be_empty: bool = Fal
 
     Raises CannotStart, which names the file and line, or `variable`. A folder without models is an error unless `may_be_empty`.
     """
+    if path is None:
+        return builtin_catalogue()
+    written, skipped = _read_written(path, variable, may_be_empty=may_be_empty)
+    return _with_folders(written, _folders_of(written, path), skipped)[0]
+
+
+def _folders_of(written: Catalogue, path: Path) -> tuple[Path, ...]:
+    """Return the folders that a file lists. A relative one starts at the file's folder."""
+    return tuple(dict.fromkeys(path.expanduser().absolute().parent / os.path.expanduser(each) for each in written.folders))  # noqa: PTH111
+
+
+def _with_folders(written: Catalogue, folders: Sequence[Path], skipped: dict[Path, str]) -> tuple[Catalogue, Sequence[ModelSpec]]:
+    """Return a file's models together with those in its folders, and the latter alone. Add what cannot be served to `skipped`."""
+    if not folders:
+        return written, ()
+    specs: list[ModelSpec] = []
+    for folder in folders:
+        try:
+            found = find_models(folder)
+        except OSError as error:
+            skipped[folder] = f"it cannot be read: {error.strerror}"
+        else:
+            specs += found.specs
+            skipped |= {(folder if folder.is_dir() else folder.parent) / file: why for file, why in found.skipped.items()}
+    found = unique(list({spec.source + spec.mmproj: spec for spec in specs}.values()), written.all_names)
+    skipped |= {Path(file): why for file, why in found.skipped.items()}
     try:
-        if path is None:
-            return builtin_catalogue()
+        own = Catalogue([*written, *found.specs], written.groups)
+    except InvalidField as error:
+        raise CannotStart(f"folders: {error}") from error
+    own.presets, own.tables, own.folders = written.presets, written.tables, written.folders
+    return own, found.specs
+
+
+def _with_builtin(specs: Sequence[ModelSpec], builtin: Catalogue) -> Catalogue:
+    """Return the models of a user's folders, and the built-in ones whose names are free."""
+    if not (specs and len(builtin)):
+        return Catalogue([*specs, *builtin])
+    return Catalogue([*specs, *builtin_beside(builtin, {name for spec in specs for name in (spec.name, *spec.other_names)})])
+
+
+def _read_written(path: Path, variable: str, *, may_be_empty: bool) -> tuple[Catalogue, dict[Path, str]]:
+    """Return the models that a file or folder has itself, and the files that were skipped."""
+    try:
         if is_model_path(path.expanduser()):
             found = find_models(path.expanduser())
             if not (found.specs or may_be_empty):
                 why = "; ".join(truncate_names((f"{file} is skipped: {why}" for file, why in found.skipped.items()), 3))
                 why = why or f"no .gguf file is in it or up to {MAX_DEPTH} folders below; add one, or give a models.toml"
                 raise CannotStart(f"models (--models, {variable}): {path} has no model: {why}")
-            return Catalogue(found.specs)
-        return parse_catalogue(decoded(_content(path.expanduser())), str(path))
+            return Catalogue(found.specs), {path / file: why for file, why in found.skipped.items()}
+        return parse_catalogue(decoded(_content(path.expanduser())), str(path)), {}
     except (CatalogueError, InvalidField) as error:
         raise CannotStart(str(error)) from error
     except UnicodeDecodeError as error:

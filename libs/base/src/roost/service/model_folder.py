@@ -4,63 +4,121 @@ from __future__ import annotations
 
 import errno
 import os
+import re
 import stat
 from collections import deque
 from collections.abc import Mapping
+from collections.abc import Set as AbstractSet
 from dataclasses import dataclass, field
+from functools import lru_cache
 from pathlib import Path, PurePath
 from typing import Final
 
 from roost.cluster.models.gguf_names import DOWNLOAD_SUFFIXES, GGUF_SUFFIX, FolderModels, models_of
+from roost.service.model_stores.names import HUB_REPOSITORY, LLAMA_MANIFEST, hub_models, named_by_owner, unique
+from roost.service.model_stores.ollama import BLOBS, MANIFEST_DEPTH, MANIFESTS, ollama_models
 
 MAX_DEPTH: Final = 4  # subfolder levels: LM Studio uses 2, and the Hugging Face cache up to 4
 MAX_ENTRIES: Final = 10_000  # files and folders of any kind; keeps a scan short if the path is, say, a home folder
+_OTHER_REPOSITORIES: Final = ("datasets--", "spaces--")  # in the Hugging Face cache
+_OTHER_TYPE: Final = re.compile(r"\.(?!bin$)[a-z]{2,}$|\.gguf\W", re.IGNORECASE)  # "llama-3.1-8b" has no extension
 
 
 @dataclass(frozen=True, slots=True)
 class FolderListing:
-    """The result of scanning a models folder: each GGUF file's size by relative path, and how many files and folders (`entries`) it saw."""
+    """The result of scanning a models folder: each GGUF file's size by relative path, and how many files and folders (`entries`) it saw.
+
+    `others` are the GGUF files without that extension. `indexes` has the mtime of each file in which another program names its models,
+    and `problems` says what could not be read.
+    """
 
     sizes: Mapping[PurePath, int]
     entries: int = field(compare=False)
+    others: AbstractSet[PurePath] = frozenset()
+    indexes: Mapping[PurePath, int] = field(default_factory=dict)
+    problems: Mapping[PurePath, str] = field(default_factory=dict)
+
+
+def has_gguf_magic(path: Path) -> bool:
+    """Return whether `path` is a regular file that starts as GGUF does."""
+    try:
+        found = path.stat()
+        return stat.S_ISREG(found.st_mode) and _has_magic(path, (found.st_ino, found.st_size, found.st_ctime_ns))
+    except OSError:
+        return False
+
+
+@lru_cache(maxsize=MAX_ENTRIES)
+def _has_magic(path: Path, _identity: tuple[int, ...]) -> bool:
+    with path.open("rb") as file:
+        return file.read(4) == b"GGUF"
 
 
 def is_model_path(path: Path) -> bool:
     """Return whether `path` is a folder of models or a GGUF file, rather than a TOML file that lists models."""
-    return path.suffix.lower() == GGUF_SUFFIX or os.path.isdir(path)  # noqa: PTH112  # Path's raises PermissionError
+    return path.suffix.lower() == GGUF_SUFFIX or os.path.isdir(path) or has_gguf_magic(path)  # noqa: PTH112  # Path's raises PermissionError
 
 
 def list_files(path: Path, *, max_depth: int = MAX_DEPTH) -> FolderListing:
     """List a folder and its subfolders, or the folder of a single file. Raises OSError, also if there are more than MAX_ENTRIES.
 
-    Symlinks are followed. Hidden names, broken links and unreadable subfolders are skipped.
+    Symlinks are followed, and hidden names are skipped.
     """
     root, depth = (path, max_depth) if stat.S_ISDIR(path.stat().st_mode) else (path.parent, 0)
-    sizes: dict[PurePath, int] = {}
+    scan = _FolderScan(root)
     visited: set[tuple[int, int]] = set()
-    pending, entries = deque([PurePath()]), 0
+    pending, entries = deque([(PurePath(), depth)]), 0
     while pending:
-        folder = pending.popleft()
+        folder, depth = pending.popleft()
         try:
             found = _unvisited_entries(root / folder, visited, MAX_ENTRIES + 1 - entries)
-        except OSError:
+        except OSError as error:
             if not folder.parts:
                 raise
+            scan.problems[folder] = f"the folder cannot be read: {error.strerror}"
             continue
         if (entries := entries + len(found)) > MAX_ENTRIES:
             raise OSError(errno.E2BIG, f"its folder has more than {MAX_ENTRIES} files and subfolders; use a folder that holds only models")
+        is_ollama = {BLOBS, MANIFESTS} <= {entry.name for entry in found}
         for entry in found:
-            try:
-                if entry.name.startswith("."):
-                    continue
-                if entry.is_dir() and len(folder.parts) < depth:
-                    pending.append(folder / entry.name)
-                elif entry.name.lower().endswith((GGUF_SUFFIX, *DOWNLOAD_SUFFIXES)) and entry.is_file():
-                    is_download = entry.name.endswith(DOWNLOAD_SUFFIXES)  # its growth must not delay a reload
-                    sizes[folder / entry.name] = 0 if is_download else entry.stat().st_size
-            except OSError:  # removed meanwhile, or a symlink loop
-                continue
-    return FolderListing(sizes, entries)
+            if scan.add(folder / entry.name, entry) and depth > 0:
+                pending.append((folder / entry.name, MANIFEST_DEPTH if is_ollama and entry.name == MANIFESTS else depth - 1))
+        if is_ollama:
+            scan.stores.add(folder)
+    return FolderListing(scan.sizes, entries, scan.others, scan.indexes, scan.problems)
+
+
+class _FolderScan:
+    def __init__(self, root: Path) -> None:
+        self._root = root
+        self.sizes: dict[PurePath, int] = {}
+        self.others: set[PurePath] = set()
+        self.indexes: dict[PurePath, int] = {}
+        self.problems: dict[PurePath, str] = {}
+        self.stores: set[PurePath] = set()  # of Ollama
+
+    def add(self, path: PurePath, entry: os.DirEntry[str]) -> bool:
+        """Record a folder's entry. Return whether it is a folder to scan."""
+        name, parent = entry.name, (self._root / path).parent
+        if name.startswith((".", *_OTHER_REPOSITORIES)):
+            return False
+        is_manifest = any(path.is_relative_to(store / MANIFESTS) for store in self.stores)
+        try:
+            if entry.is_dir():
+                return not (name == BLOBS and parent.name.startswith(HUB_REPOSITORY))  # its files have their names under snapshots/
+            is_blob = parent.name == BLOBS and name.startswith("sha256-")
+            if is_blob or is_manifest or name.startswith(LLAMA_MANIFEST) or (parent.name, name) == ("refs", "main"):
+                self.indexes[path] = 0 if is_blob else entry.stat().st_mtime_ns  # a blob never changes, once it has its name
+            elif name.lower().endswith((GGUF_SUFFIX, *DOWNLOAD_SUFFIXES)):
+                if stat.S_ISREG((found := entry.stat()).st_mode):
+                    self.sizes[path] = 0 if name.endswith(DOWNLOAD_SUFFIXES) else found.st_size  # its growth must not delay a reload
+            elif not _OTHER_TYPE.search(name) and has_gguf_magic(self._root / path):
+                self.sizes[path] = entry.stat().st_size
+                self.others.add(path)
+        except OSError as error:
+            if entry.is_symlink():  # otherwise it was removed meanwhile
+                self.problems[path] = f"it is a link that leads nowhere: {error.strerror}"
+        return False
 
 
 def _unvisited_entries(folder: Path, visited: set[tuple[int, int]], limit: int) -> list[os.DirEntry[str]]:
@@ -82,10 +140,19 @@ def files_too_deep(folder: Path) -> list[Path]:
 def find_models(path: Path) -> FolderModels:
     """Return the models in a folder, or the one model of a GGUF file. Raises OSError."""
     path = path.absolute()
-    sizes = list_files(path).sizes
+    listing = list_files(path)
     if path.is_dir():
-        return models_of(path, sizes)
-    found = models_of(path.parent, sizes)
+        return _models_in(path, listing)
+    named = PurePath(path.name)
+    sizes = {named: path.stat().st_size, **listing.sizes} if has_gguf_magic(path) else listing.sizes
+    found = models_of(path.parent, sizes, {*listing.others, named})
     specs = tuple(spec for spec in found.specs if spec.source == f"path:{path}")
-    name = PurePath(path.name)
-    return FolderModels(specs, {} if specs else {name: found.skipped.get(name, "it is hidden, or not a model or its first part")})
+    return FolderModels(specs, {} if specs else {named: found.skipped.get(named, "it is hidden, or not a model or its first part")})
+
+
+def _models_in(folder: Path, listing: FolderListing) -> FolderModels:
+    """Name the models as the program that owns their files does. Their file names remain as aliases."""
+    plain = models_of(folder, listing.sizes, listing.others)
+    cached, ollama = hub_models(folder, listing.sizes, plain), ollama_models(folder, listing.indexes)
+    specs = unique([*ollama.specs, *named_by_owner(folder, cached.specs, listing.indexes)])
+    return FolderModels(specs.specs, {**listing.problems, **cached.skipped, **ollama.skipped, **specs.skipped})

@@ -944,6 +944,10 @@ class CatalogueModel(_message.Message):
     LACKS_TOOLS_FIELD_NUMBER: _builtins.int
     GROUP_FIELD_NUMBER: _builtins.int
     LACKS_PICTURES_FIELD_NUMBER: _builtins.int
+    IS_VARIANT_FIELD_NUMBER: _builtins.int
+    IS_BUILTIN_FIELD_NUMBER: _builtins.int
+    CANNOT_RUN_FIELD_NUMBER: _builtins.int
+    CAN_THINK_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     """Catalogue name, 1-128 characters."""
     engine: _builtins.str
@@ -964,6 +968,14 @@ class CatalogueModel(_message.Message):
     """True: the model's server cannot call tools, such as vLLM without a tool parser. False: it can, or that is not known."""
     lacks_pictures: _builtins.bool
     """True: the model cannot read pictures, such as a GGUF model without a projector. False: it can, or that is not known."""
+    is_variant: _builtins.bool
+    """Whether the entry is `base` itself, under another name and with other request settings."""
+    is_builtin: _builtins.bool
+    """Whether it is one of the default models, which nobody has configured."""
+    cannot_run: _builtins.bool
+    """Whether every load would fail, for example because the model is too large."""
+    can_think: _builtins.bool
+    """Whether its chat template has a thinking mode."""
     @_builtins.property
     def aliases(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """Alternative names for requests, at most 32, with the same limits as name."""
@@ -994,10 +1006,14 @@ class CatalogueModel(_message.Message):
         lacks_tools: _builtins.bool = ...,
         group: Global___ModelGroup | None = ...,
         lacks_pictures: _builtins.bool = ...,
+        is_variant: _builtins.bool = ...,
+        is_builtin: _builtins.bool = ...,
+        cannot_run: _builtins.bool = ...,
+        can_think: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["footprint", b"footprint", "group", b"group"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["aliases", b"aliases", "base", b"base", "context_tokens", b"context_tokens", "download_bytes", b"download_bytes", "engine", b"engine", "footprint", b"footprint", "group", b"group", "lacks_pictures", b"lacks_pictures", "lacks_tools", b"lacks_tools", "load_time_s", b"load_time_s", "name", b"name", "simulated", b"simulated", "size_bytes", b"size_bytes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["aliases", b"aliases", "base", b"base", "can_think", b"can_think", "cannot_run", b"cannot_run", "context_tokens", b"context_tokens", "download_bytes", b"download_bytes", "engine", b"engine", "footprint", b"footprint", "group", b"group", "is_builtin", b"is_builtin", "is_variant", b"is_variant", "lacks_pictures", b"lacks_pictures", "lacks_tools", b"lacks_tools", "load_time_s", b"load_time_s", "name", b"name", "simulated", b"simulated", "size_bytes", b"size_bytes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -22,6 +22,7 @@ from roost.cluster.errors import InvalidField, NotServedHere
 from roost.service.config.codec import entry_from_wire
 from roost.service.config.upload_folder import PIECE_BYTES as PIECE_BYTES  # noqa: PLC0414
 from roost.service.config.upload_folder import beside, check_replaceable, copy_upload, read_pieces, uploads_in, whole_files
+from roost.service.model_folder import has_gguf_magic
 from roost.v1 import admin_pb2 as wire
 from roost.v1.admin_pb2_grpc import AdminStub
 
@@ -184,7 +185,8 @@ class AdminClient:
 
 def uploaded_name(path: Path) -> str:
     """Return the name that a file has in an upload."""
-    return re.sub(r"[^\w.+-]|^\W", "_", path.name, flags=re.ASCII)[-200:]
+    name = f"{path.name}.gguf" if path.suffix != ".gguf" and has_gguf_magic(path) else path.name
+    return re.sub(r"[^\w.+-]|^\W", "_", name, flags=re.ASCII)[-200:]
 
 
 def _describe(path: Path) -> wire.UploadedFile:

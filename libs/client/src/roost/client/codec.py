@@ -162,6 +162,10 @@ def _model_from_wire(wire: scheduler_pb2.ModelView) -> ModelSnapshot:
         base=entry.base,
         lacks_tools=entry.lacks_tools,
         lacks_pictures=entry.lacks_pictures,
+        is_variant=entry.is_variant,
+        is_builtin=entry.is_builtin,
+        cannot_run=entry.cannot_run,
+        can_think=entry.can_think,
         group=group_from_wire(entry),
     )
     return ModelSnapshot(model, tuple(wire.ready_on), tuple(wire.loading_on), tuple(map(skipped_worker_from_wire, wire.passed_over)))

@@ -16,6 +16,7 @@ from roost.client import RoostClient
 from roost.console.pages import console
 from roost.gateway.admin.cluster_access import ClusterAccess
 from roost.gateway.admin.model_limits import ModelLimits
+from roost.gateway.admin.pulls import ModelPuller
 from roost.gateway.admin.routes import AdminRoutes
 from roost.gateway.console_source import GatewayConsoleSource
 from roost.gateway.forwarding.backend import Backend
@@ -39,6 +40,7 @@ from roost.gateway.settings import DEFAULT_DRAIN_TIMEOUT_S, GatewaySettings
 from roost.gateway.shutdown import drain
 from roost.gateway.upstreams import UpstreamPicker
 from roost.service.auth.audit import Audit
+from roost.service.process.addresses import is_loopback_host
 from roost.service.rpc.h2.client.channel import open_native_channel
 from roost.service.rpc.server import ServiceBinding, rpc_server
 from roost.service.telemetry.exposition import serve_metrics
@@ -110,7 +112,9 @@ async def gateway(settings: GatewaySettings, *, stop_grace_s: float | None = Non
         expirer = ModelExpirer(client, generations.model_limits)
         stack.push_async_callback(expirer.close)
         backend = Backend(generations, models, expirer, settings.forward_headers.lower().replace(",", " ").split())
-        application = HttpApplication(backend, generations, max_body_bytes=settings.max_body_bytes, admin=admin.respond)
+        is_open = is_loopback_host(settings.host) and settings.cluster_tls is None and not access.authenticates
+        puller = ModelPuller(client, is_open=is_open)
+        application = HttpApplication(backend, generations, max_body_bytes=settings.max_body_bytes, admin=admin.respond, puller=puller)
         gate = HttpGate(application, origins, HttpAuthenticator(access), requests)
         http = await stack.enter_async_context(
             http_server(

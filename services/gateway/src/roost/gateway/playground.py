@@ -11,6 +11,7 @@ from typing import Final
 from roost.client import Accepted, Completed, Event, Progress, Resumed, RoostClient, Scheduled, Token
 from roost.client.requests import GenerateOptions
 from roost.cluster.chat import Chat, ChatMessage
+from roost.cluster.models.listing import listed
 from roost.console.playground import PlaygroundPrompt
 from roost.console.view_model import Json
 from roost.gateway.errors import REQUEST_MEMORY_FACTOR
@@ -39,7 +40,7 @@ class GatewayPlayground:
         """Return the names of the cluster's models, loaded ones first. Raises ClusterUnreachable."""
         return [
             each.model.name
-            for each in sorted(await self._generations.model_limits.models(), key=lambda each: (not each.ready_on, each.model.name))
+            for each in sorted(listed(await self._generations.model_limits.models()), key=lambda each: (not each.ready_on, each.model.name))
         ]
 
     async def run(self, prompt: PlaygroundPrompt) -> AsyncGenerator[dict[str, Json], None]:

@@ -51,6 +51,7 @@ from roost.worker.execution.runtime import Runtime
 from roost.worker.gpu.discovery import FoundGpus, find_gpus
 from roost.worker.gpu.monitor import GpuMonitor
 from roost.worker.metrics import WorkerMetrics
+from roost.worker.model_files.download.hub_names import HubNames
 from roost.worker.requests.tenancy import TenantResolver
 from roost.worker.rpc.delivery import Deliveries
 from roost.worker.rpc.servicer import WorkerServicer
@@ -93,8 +94,8 @@ async def worker(settings: WorkerSettings, engines: Mapping[str, Engine] | None 
     `engines` replaces the built-in engines, by name. Raises CannotStart (PortTaken if a port is in use) before listening.
     """
     default = Catalogue if settings.adopt else runnable_builtin_catalogue
-    check = EntryCheck(settings)
-    file = CatalogueFile(settings.models, MODELS_VARIABLE, default=default, worker=settings.name, check=check)
+    check, names = EntryCheck(settings), HubNames(settings.models_dir, os.environ)
+    file = CatalogueFile(settings.models, MODELS_VARIABLE, default=default, worker=settings.name, check=check, resolver=names)
     cluster = ClusterEntries(settings, file, check)
     async with _gpus(settings, file.catalogue) as (gpus, monitor), _worker(settings, cluster, engines, gpus, monitor) as running:
         yield running

@@ -9,7 +9,8 @@ import pytest
 from tiny_gguf import write_tiny_gguf
 from unique_ports import free_port
 
-from roost.worker.model_files.download.inspection import Uninspected, inspect_source, read_from_web
+from roost.worker.model_files.download.hub_access import Uninspected
+from roost.worker.model_files.download.inspection import inspect_source, read_from_web
 
 LLAMA = {
     "architectures": ["LlamaForCausalLM"],

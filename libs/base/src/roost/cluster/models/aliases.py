@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Container, Iterable, Mapping
-from typing import Final, Literal, Protocol
+from typing import Final, Literal, NamedTuple, Protocol
 from unicodedata import normalize
 
 _FORMS: Final[tuple[Literal["NFC", "NFD"], ...]] = ("NFC", "NFD")
@@ -17,6 +17,13 @@ class Aliased(Protocol):
 
     @property
     def aliases(self) -> tuple[str, ...]: ...
+
+
+class ModelNames(NamedTuple):
+    """A model's name, and all other names that lead to it."""
+
+    name: str
+    aliases: tuple[str, ...]
 
 
 def names_by_alias(models: Iterable[Aliased]) -> dict[str, str]:

@@ -7,6 +7,7 @@ of the same name, it routes no request to the simulated one.
 from __future__ import annotations
 
 from collections.abc import Collection
+from dataclasses import replace
 from functools import cache
 from importlib.resources import files
 from typing import Final
@@ -22,7 +23,8 @@ EXTENDED: Final = "roost-built-in"
 def builtin_catalogue() -> Catalogue:
     """Return the catalogue of a process that was started without --models."""
     simulated = files("roost.cluster").joinpath("simulated.toml").read_text(encoding="utf-8")
-    return Catalogue([*parse_catalogue(default_catalogue_text(), "models.toml"), *parse_catalogue(simulated, "simulated.toml")])
+    specs = [*parse_catalogue(default_catalogue_text(), "models.toml"), *parse_catalogue(simulated, "simulated.toml")]
+    return Catalogue(replace(spec, is_builtin=True) for spec in specs)
 
 
 @cache

@@ -9,7 +9,18 @@ from typing import Final, NamedTuple
 from roost.cluster.model_spec import MAX_CONTEXT_TOKENS, ModelSpec
 from roost.cluster.redaction import without_secrets
 
-LIVE_SETTINGS: Final = ("aliases", "copies", "idle_unload_s", "cold_start_worth_s", "workers", "has_adapters")  # need no restart
+# These need no restart.
+LIVE_SETTINGS: Final = (
+    "aliases",
+    "copies",
+    "idle_unload_s",
+    "cold_start_worth_s",
+    "workers",
+    "has_adapters",
+    "request",
+    "variants",
+    "is_builtin",
+)
 _KEYS: Final = {
     "size_bytes": "size",
     "context_tokens": "limits.context_tokens",
@@ -20,7 +31,7 @@ _KEYS: Final = {
     "slot_limit": "limits.parallel",
     "confined_to": "the folders that it may use",
 }
-_COMPARED: Final = tuple(each.name for each in fields(ModelSpec) if each.name not in (*LIVE_SETTINGS, "options"))
+_COMPARED: Final = tuple(each.name for each in fields(ModelSpec) if each.name not in (*LIVE_SETTINGS, "options", "can_think"))
 MAX_VALUE_CHARACTERS: Final = 200
 
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import json
 import re
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import replace
 from functools import lru_cache
 from typing import Final, NamedTuple
@@ -19,7 +19,7 @@ from roost.cluster.catalogue import MAX_MODELS, Catalogue
 from roost.cluster.config_entries import ConfigEntry
 from roost.cluster.errors import InvalidField
 from roost.cluster.model_spec import SIMULATED, ModelSpec, engine_kind
-from roost.cluster.models.aliases import names_by_alias
+from roost.cluster.models.aliases import ModelNames, names_by_alias
 from roost.cluster.models.builtin_models import EXTENDED
 from roost.cluster.models.groups import ModelGroup, check_nesting
 from roost.cluster.models.sources import hub_file, is_hub_repository
@@ -113,12 +113,22 @@ def _read_confined(name: str, settings_json: str, size_bytes: int, presets_json:
     return replace(_read(name, settings_json, size_bytes, presets_json)[1], confined_to=folders)
 
 
+def builtin_beside(builtin: Catalogue, claimed: set[str]) -> Iterator[ModelSpec]:
+    """Yield the default models whose names are free, and the marker of such a list. A replaced model takes its quantizations along."""
+    marker = () if EXTENDED in builtin else (ModelSpec(EXTENDED, SIMULATED, "published", 1, is_builtin=True),)
+    for spec in (*builtin, *marker):
+        if claimed.isdisjoint((spec.name, *(spec.quantized_from or ())[:1])):
+            variants = tuple(each for each in spec.variants if claimed.isdisjoint((each.name, *each.aliases)))
+            yield replace(spec, aliases=tuple(alias for alias in spec.aliases if alias not in claimed), variants=variants)
+
+
 class _Merge:
     def __init__(self, own: Catalogue, *, is_builtin: bool, check: Check | None) -> None:
         self.specs = {} if is_builtin else {spec.name: spec for spec in own}
         self.groups: dict[str, ModelGroup] = dict(own.groups)
         self.refusals: dict[str, InvalidField] = {}
-        self._aliases = names_by_alias(self.specs.values())
+        self._aliases = names_by_alias(ModelNames(spec.name, spec.other_names) for spec in self.specs.values())
+        self._variants = sum(len(spec.variants) for spec in self.specs.values())
         self._own = {*self.specs, *self.groups}
         self._presets_json = json.dumps(dict(own.presets))
         self._check: Check = check or (lambda _: ())
@@ -132,14 +142,12 @@ class _Merge:
                     self.refusals[entry.name] = error
 
     def add_builtin(self, builtin: Catalogue, claimed: set[str]) -> None:
-        """Add the built-in models whose names are free. One that is quantized from a replaced model goes with it."""
-        claimed |= self.specs.keys() | self._aliases.keys()
-        for spec in (*builtin, ModelSpec(EXTENDED, SIMULATED, "published", 1)):
-            if claimed.isdisjoint((spec.name, *(spec.quantized_from or ())[:1])):
-                self._put(replace(spec, aliases=tuple(alias for alias in spec.aliases if alias not in claimed)))
+        """Add the built-in models whose names are free."""
+        for spec in builtin_beside(builtin, claimed | self.specs.keys() | self._aliases.keys()):
+            self._put(spec)
 
     def _add(self, entry: ConfigEntry) -> None:
-        if len(self.specs) + len(self.groups) >= MAX_MODELS:
+        if len(self.specs) + len(self.groups) + self._variants >= MAX_MODELS:
             raise InvalidField("name", f"would exceed the limit of {MAX_MODELS} models")
         self._check_free(entry.name, "name")
         if entry.kind == config_entries.GROUP:
@@ -161,10 +169,12 @@ class _Merge:
             distributed, spec = _read(entry.name, entry.settings_json, size_bytes, self._presets_json)
             if folders := self._check(distributed):
                 spec = _read_confined(entry.name, entry.settings_json, size_bytes, self._presets_json, folders)
-        for at, alias in enumerate(spec.aliases):
+        for at, alias in enumerate(spec.other_names):
             self._check_free(alias, "aliases")
-            if alias in (spec.name, *spec.aliases[:at]):
+            if alias in (spec.name, *spec.other_names[:at]):
                 raise InvalidField("aliases", f"has {alias!r} twice, or as the model's name")
+        if len(self.specs) + len(self.groups) + self._variants + len(spec.variants) >= MAX_MODELS:
+            raise InvalidField("variants", f"would exceed the limit of {MAX_MODELS} models")
         if spec.quantized_from:
             origin = self.specs.get(spec.quantized_from[0])
             if origin is None or not origin.has_file or origin.quantized_from:
@@ -179,4 +189,5 @@ class _Merge:
 
     def _put(self, spec: ModelSpec) -> None:
         self.specs[spec.name] = spec
-        self._aliases.update(names_by_alias([spec]))
+        self._variants += len(spec.variants)
+        self._aliases.update(names_by_alias([ModelNames(spec.name, spec.other_names)]))

@@ -11,7 +11,7 @@ from __future__ import annotations
 import posixpath
 import re
 from collections import Counter, defaultdict
-from collections.abc import Mapping, Sequence
+from collections.abc import Container, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import PurePath
 from typing import Final
@@ -24,6 +24,9 @@ DOWNLOAD_SUFFIXES: Final = (".gguf.aria2", ".gguf.part")  # downloaders keep suc
 
 _PART: Final = re.compile(r"(?P<stem>.+)-(?P<number>\d{5})-of-(?P<count>\d{5})\.gguf")
 _NOT_A_MODEL: Final = re.compile(r"^ggml-vocab-|(?:^|[._-])imatrix\.gguf$", re.IGNORECASE)
+_QUANTIZATION: Final = re.compile(
+    r"(?<![a-z0-9])(?:ud-)?(?:[it]?q\d(?:_[a-z0-9]{1,3})*|(?:b?f|fp)(?:16|32)|mxfp\d+(?:_moe)?)(?![a-z0-9])", re.IGNORECASE
+)
 _VARIANT: Final = re.compile(r"(?<![a-z0-9])(?:mmproj|model|ggml|ud|i1|(?:b?f|fp|mxfp)\d+|[it]?q\d(?:_[a-z0-9]{1,3})*)(?![a-z0-9])")
 
 
@@ -61,15 +64,30 @@ def _family(name: str) -> tuple[str, ...]:
     return tuple(re.findall(r"[^\W_]+", _VARIANT.sub("", name.lower())))
 
 
-def models_of(folder: PurePath, sizes: Mapping[PurePath, int]) -> FolderModels:
-    """Build a model entry for each GGUF model in `folder` (an absolute path). `sizes` maps relative file paths to their bytes."""
+def quantization_of(stem: str) -> str:
+    """Return the quantization in a file's name, such as "Q4_K_M" or "UD-IQ2_XXS", or ""."""
+    found = _QUANTIZATION.findall(stem)
+    return found[-1].upper() if found else ""
+
+
+def split_stem(path: PurePath) -> str:
+    """Return a GGUF file's name without its extension and part number."""
+    split = _PART.fullmatch(path.name)
+    return split["stem"] if split else path.stem if path.suffix.lower() == GGUF_SUFFIX else path.name
+
+
+def models_of(folder: PurePath, sizes: Mapping[PurePath, int], others: Container[PurePath] = ()) -> FolderModels:
+    """Build a model entry for each GGUF model in `folder` (an absolute path).
+
+    `sizes` maps relative file paths to their bytes. `others` are the GGUF files that lack the extension.
+    """
     skipped: dict[PurePath, str] = {}
     models: list[_Weights] = []
     projectors: defaultdict[PurePath, list[_Weights]] = defaultdict(list)
     families: defaultdict[PurePath, set[tuple[str, ...]]] = defaultdict(set)
     shared: defaultdict[PurePath, list[_Weights]] = defaultdict(list)  # the projectors, by repository
     relatives: defaultdict[PurePath, set[tuple[str, ...]]] = defaultdict(set)  # the families, by repository
-    for path in sorted(path for path in sizes if path.suffix.lower() == GGUF_SUFFIX):
+    for path in sorted(path for path in sizes if path.suffix.lower() == GGUF_SUFFIX or path in others):
         found = _weights_at(path, sizes)
         if isinstance(found, str):
             skipped[path] = found
@@ -102,10 +120,10 @@ def _weights_at(path: PurePath, sizes: Mapping[PurePath, int]) -> _Weights | str
     """
     if _NOT_A_MODEL.search(path.name):
         return None
-    stem, size_bytes = path.stem, 0
+    stem, size_bytes = split_stem(path), 0
     names = iter([path.name])
     if split := _PART.fullmatch(path.name):
-        stem, count = split["stem"], split["count"]
+        count = split["count"]
         names = (f"{stem}-{number:05d}-of-{count}{GGUF_SUFFIX}" for number in range(1, max(1, int(count)) + 1))
         if int(split["number"]) != 1 and path.with_name(f"{stem}-00001-of-{count}{GGUF_SUFFIX}") in sizes:
             return None
@@ -141,16 +159,22 @@ def _projectors_for(model: _Weights, folder: PurePath, projectors: Sequence[_Wei
 
 
 def _spec(name: str, folder: PurePath, model: _Weights, projector: _Weights | None) -> ModelSpec:
+    mmproj = posixpath.relpath(folder / projector.path, folder / model.path.parent) if projector else ""
+    return file_spec(name, folder / model.path, model.size_bytes + (projector.size_bytes if projector else 0), mmproj)
+
+
+def file_spec(name: str, path: PurePath, size_bytes: int, mmproj: str) -> ModelSpec:
+    """Return the entry of a GGUF file that no models.toml lists. Raises InvalidField."""
     context_tokens, parallel = engine_kind(LLAMA_SERVER).default_limits("")
     return ModelSpec(
         name,
         LLAMA_SERVER,
-        f"path:{folder / model.path}",
-        size_bytes=model.size_bytes + (projector.size_bytes if projector else 0),
+        f"path:{path}",
+        size_bytes=size_bytes,
         context_tokens=context_tokens,
         grows_context=True,
         max_tokens=MAX_CONTEXT_TOKENS,
         max_parallel=parallel,
         slot_limit=parallel,
-        options={"mmproj": posixpath.relpath(folder / projector.path, folder / model.path.parent)} if projector else {},
+        options={"mmproj": mmproj} if mmproj else {},
     )

@@ -53,6 +53,7 @@ class KnownModels:
         self._catalogued: dict[str, CatalogueModel] = dict(self._own)
         self._unlisted: Mapping[str, CatalogueModel] = {}  # built-in models that are simulated, or that no worker serves
         self.bounded: tuple[CatalogueModel, ...] = ()  # own entries with `min_copies` or `max_copies`
+        self.variants: Mapping[str, str] = {}  # the model of each variant
         self.aliases: dict[str, str] = {}  # alias -> name; updated in place, so references stay valid
         self.shadowed: set[str] = set()  # built-in simulated models whose name a real model has, or had before its worker left
         self.indirect: dict[str, None] = {}  # the aliases, LoRA adapters, groups and shadowed names; also updated in place
@@ -119,7 +120,7 @@ class KnownModels:
         if name not in self._hints:
             if len(self._hints) >= MAX_HINTS:
                 self._hints.clear()
-            self._hints[name] = nearest_names(name, (*known, *self.aliases))
+            self._hints[name] = nearest_names(name, [*(each for each in known if each not in self._unlisted), *self.aliases])
         raise UnknownModel(name, self._hints[name])
 
     def share(self, source: tuple[CatalogueModel, ...], before: SharedCatalogue | None) -> SharedCatalogue:
@@ -194,9 +195,10 @@ class KnownModels:
             unlisted.update(unserved)
         self._catalogued = catalogued | {name: _with_size(model, catalogued.get(name)) for name, model in own.items()}
         stated = {name for name, model in own.items() if model.context_tokens and not is_default}
-        real = [model for name, model in self._catalogued.items() if name not in stated and not model.is_simulated]
-        self._catalogued |= {model.name: self._with_context(model) for model in real}
+        real = [model for model in self._catalogued.values() if not model.is_simulated]
+        self._catalogued |= {model.name: self._with_reports(model, keeps_context=model.name in stated) for model in real}
         self.bounded = tuple(model for model in self._own.values() if (model.min_copies or model.max_copies) and not model.base)
+        self.variants = {name: model.base for name, model in self._catalogued.items() if model.is_variant}
         self.aliases.clear()
         self.aliases.update({alias: name for alias, name in names_by_alias(unserved.values()).items() if alias not in catalogued})
         self.aliases.update(names_by_alias(self._catalogued.values()))
@@ -206,11 +208,17 @@ class KnownModels:
         self._unlisted = {name: model for name, model in unlisted.items() if name not in self._catalogued and name not in self.aliases}
         self._union = None
 
-    def _with_context(self, model: CatalogueModel) -> CatalogueModel:
-        """Set a model's context length to the shortest that any worker reports, since a request may go to any of them."""
-        reported = (shared.models.get(model.name, model).context_tokens for shared in self._shared.values())
-        tokens = min(filter(None, reported), default=0)
-        return model if tokens == model.context_tokens else replace(model, context_tokens=tokens)
+    def _with_reports(self, model: CatalogueModel, *, keeps_context: bool) -> CatalogueModel:
+        """Add what only workers know. The context length is the shortest that any reports, since a request may go to any of them."""
+        reported = [shared.models.get(model.name, model) for shared in self._shared.values()]
+        tokens = model.context_tokens if keeps_context else min(filter(None, (each.context_tokens for each in reported)), default=0)
+        own = [shared.models[model.name] for shared in self._shared.values() if model.name in shared.models]
+        if not own:
+            return model if tokens == model.context_tokens else replace(model, context_tokens=tokens)
+        found = tokens, all(each.cannot_run for each in own), any(each.can_think for each in own), all(each.lacks_pictures for each in own)
+        if found == (model.context_tokens, model.cannot_run, model.can_think, model.lacks_pictures):
+            return model
+        return replace(model, context_tokens=tokens, cannot_run=found[1], can_think=found[2], lacks_pictures=found[3])
 
 
 def _listed(models: Mapping[str, CatalogueModel], unlisted: dict[str, CatalogueModel], shadowed: set[str]) -> Mapping[str, CatalogueModel]:

@@ -13,11 +13,15 @@ from urllib.parse import urlsplit
 from roost.cluster.errors import InvalidField
 from roost.cluster.redaction import without_secrets
 
-_HUB: Final = re.compile(r"hf:(?P<repository>[\w.-]+/[\w.-]+)(?:@(?P<revision>[\w.-]+))?(?:/(?P<path>[^@?#\\]+\.\w+))?")
+_REPOSITORY: Final = r"(?P<repository>[\w.-]+/[\w.-]+)(?:@(?P<revision>[\w.-]+))?"
+_HUB: Final = re.compile(rf"hf:{_REPOSITORY}(?:/(?P<path>[^@?#\\]+\.\w+)|:(?P<tag>\w[\w.-]*))?")
+_BARE: Final = re.compile(rf"(?=\w){_REPOSITORY}(?::(?P<tag>\w[\w.-]*))?")
+_HUB_HOST: Final = re.compile(
+    r"(?:https://)?(?:hf|huggingface)\.co/(?=[\w.-]+/[\w.@-]+(?:/?|:[\w.-]+)$)|(?:hf|huggingface)\.co/", re.IGNORECASE
+)
 _PLAIN: Final = re.compile(r"(?:file://(?:localhost)?(?=/))?(?P<path>(?:[A-Za-z]:)?[^:]+\.gguf)", re.IGNORECASE)
 _API_PATH: Final = re.compile(r"/+(?:(?:chat/)?completions/*)?(?=#|$)")
 _PAGE: Final = re.compile(r"(?<=^https://huggingface\.co/)([^/]+/[^/]+)/blob/")
-_REPOSITORY_PAGE: Final = re.compile(r"https://huggingface\.co/([\w.-]+/[\w.-]+)/?")
 _REMOTE_FILE: Final = re.compile(
     r"(?P<root>(?P<repository>hf:[^/]+/[^/]+|upload:[^/]+|https?://[^?]+?/resolve/[^/?]+)|https?://[^/?]+)/(?P<path>[^?]+)(?P<query>\?.*)?"
 )
@@ -25,7 +29,8 @@ UPLOAD: Final = re.compile(r"upload:(?P<id>[0-9a-f]{32})/(?P<name>\w[\w.+-]{0,20
 _PACKAGE: Final = re.compile(r"[a-z0-9]+(?:[._-][a-z0-9]+)*")
 QUANTIZATIONS: Final = ("Q2_K", "Q4_0", "Q4_K_M", "Q5_K_M", "Q6_K", "Q8_0")
 _FILE_SOURCES: Final = (
-    '"hf:ORG/REPO", "hf:ORG/REPO/FILE.gguf", "https://HOST/FILE.gguf", "path:FILE.gguf", "package:NAME" or "quantize:MODEL:TYPE"'
+    '"hf:ORG/REPO:QUANT", "hf:ORG/REPO", "hf:ORG/REPO/FILE.gguf", "https://HOST/FILE.gguf", "path:FILE.gguf", "package:NAME" or '
+    '"quantize:MODEL:TYPE"'
 )
 _LOCAL_KINDS: Final = ("path", "package", "quantize")
 
@@ -45,16 +50,36 @@ def _expand_source(written: str, model: str) -> str:
     An inference server's URL becomes "BASE_URL#MODEL", without any "/completions" path. MODEL defaults to the `model` argument. If that
     argument is empty, every URL is treated as a download.
     """
+    if source := hub_source(written):
+        return source
     if found := _PLAIN.fullmatch(written):
         return f"path:{found['path']}"
-    if found := _REPOSITORY_PAGE.fullmatch(written):
-        return f"hf:{found[1]}"
     if written.partition("://")[0] not in ("http", "https"):
         return written
     if not model or written.partition("?")[0].endswith(".gguf"):
         return _PAGE.sub(r"\1/resolve/", written)
     address, _, served = _API_PATH.sub("", written, count=1).partition("#")
     return f"{address}#{served or model}"
+
+
+def hub_source(written: str) -> str:
+    """Return the "hf:" source for a hub name as people write it, or "" for any other text.
+
+    The prefix may be "hf:" or "hf.co/". It is optional for ORG/REPO:QUANT, and for a repository with GGUF in its name.
+    """
+    if written.startswith("hf:"):
+        return written
+    if host := _HUB_HOST.match(written):
+        return "hf:" + re.sub(r"/(?:blob|resolve)/([\w.-]+)/", r"@\1/", written[host.end() :].rstrip("/"), count=1)
+    found = _BARE.fullmatch(written)
+    is_hub = found and not found["repository"].lower().endswith(".gguf") and (found["tag"] or "gguf" in written.partition("/")[2].lower())
+    return f"hf:{written}" if is_hub else ""
+
+
+def needs_file_choice(source: str) -> bool:
+    """Return whether a source names a GGUF repository or a quantization, so that the hub's file list decides which file it is."""
+    found = _HUB.fullmatch(source)
+    return bool(found and not found["path"] and (found["tag"] or "gguf" in found["repository"].partition("/")[2].lower()))
 
 
 def check_file_source(source: str, engine: str, *, needs_gguf: bool = True) -> None:
@@ -99,19 +124,20 @@ def is_fetched(source: str) -> bool:
 
 def is_hub_repository(source: str) -> bool:
     """Return whether a model's `source` is a Hugging Face repository of original weights, which the worker converts to GGUF."""
-    return source.startswith("hf:") and not hub_file(source).path
+    return source.startswith("hf:") and not ((file := hub_file(source)).path or file.tag)
 
 
 @dataclass(frozen=True, slots=True)
 class HubFile:
     """A file in a Hugging Face hub repository. `revision` is a branch, tag or commit.
 
-    An empty `path` means the repository's original weights, to be converted to GGUF.
+    An empty `path` means the GGUF file of the quantization `tag` or, without one, the repository's original weights.
     """
 
     repository: str
     revision: str
     path: str
+    tag: str = ""
 
 
 def hub_file(source: str) -> HubFile:
@@ -119,8 +145,9 @@ def hub_file(source: str) -> HubFile:
     found = _HUB.fullmatch(source)
     path = (found and found["path"]) or ""
     if found is None or ".." in path.split("/") or "//" in source or found["repository"].endswith(".gguf"):
-        raise InvalidField("source", f'{source[:120]!r} is not a valid hub source: write "hf:ORG/REPO/FILE.gguf" or "hf:ORG/REPO"')
-    return HubFile(found["repository"], found["revision"] or "main", path)
+        forms = '"hf:ORG/REPO:QUANT", "hf:ORG/REPO/FILE.gguf" or "hf:ORG/REPO"'
+        raise InvalidField("source", f"{source[:120]!r} is not a valid hub source: write {forms}")
+    return HubFile(found["repository"], found["revision"] or "main", path, found["tag"] or "")
 
 
 def file_name(source: str) -> str:

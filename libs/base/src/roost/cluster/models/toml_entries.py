@@ -23,6 +23,7 @@ from roost.cluster.models.aliases import canonical_name
 from roost.cluster.models.groups import DEFAULT_MAX_WAIT_S, ModelGroup
 from roost.cluster.models.options import Option, OptionRule, unknown_key
 from roost.cluster.models.replica_bounds import NO_REPLICA_BOUNDS, ReplicaBounds
+from roost.cluster.models.request_settings import ModelVariant, RequestSettings
 from roost.cluster.models.sources import is_gguf, is_server, normalize_entry
 from roost.cluster.names import nearest_names
 from roost.cluster.quantities import means_no_limit, parse_count, parse_duration, parse_number
@@ -33,7 +34,7 @@ from roost.cluster.values import Table
 _REPLICA_KEYS: Final = ("min_copies", "max_copies", "keep_warm")
 _KEEP_ALIVE_KEYS: Final = ("idle_unload_s", "cold_start_worth_s")
 _DEFINING_KEYS: Final = ("source", "base", *COMMAND_KEYS)  # every entry has at least one
-_ADAPTER_KEYS: Final = ("base", "source", "aliases", "sha256", "size")
+_ADAPTER_KEYS: Final = ("base", "source", "aliases", "sha256", "size", "request")
 _ENTRY_KEYS: Final = (
     *_DEFINING_KEYS,
     "engine",
@@ -47,7 +48,10 @@ _ENTRY_KEYS: Final = (
     *_REPLICA_KEYS,
     "limits",
     "options",
+    "request",
+    "variants",
 )
+_REQUEST_KEYS: Final = ("defaults", "forced", "removed", "system")
 _LIMIT_KEYS: Final = ("context_tokens", "default_max_tokens", "max_tokens", "parallel")
 _GROUP_KEYS: Final = ("models", "max_wait_s", "weights")
 _PRESET_KEYS: Final = ("program", "env")
@@ -119,6 +123,8 @@ def read_model(name: str, entry: Table) -> ModelSpec:
             raise InvalidField(key, f"belongs in limits: write limits.{key} = ... or limits = {{ {key} = ... }}")
     if entry.keys().isdisjoint(_DEFINING_KEYS) and (dotted := _dotted(name, entry)):
         raise InvalidField(dotted.removeprefix(f"{name}."), f'a name with dots needs quotes: [models."{dotted}"]')
+    if "folders" in entry:
+        raise InvalidField("folders", "belongs at the top of the file, before the first table")
     check_keys(entry, _ENTRY_KEYS, "a key of a model")
     if "base" in entry:
         raise InvalidField("base", f'must be the quoted name of a model; a name with dots needs quotes: [models."{name}.base"]')
@@ -152,6 +158,8 @@ def read_model(name: str, entry: Table) -> ModelSpec:
         preset=preset,
         gpus=_count(entry, "gpus") if "gpus" in entry else None,
         workers=_names(entry, "workers", '["gpu-1", "large-*"]'),
+        request=_request_settings(entry.get("request", {}), "request"),
+        variants=tuple(_variant(*each) for each in check_table(entry.get("variants", {}), "variants").items()),
     )
     if "parallel" not in limits and (parallel := engine_kind(engine).default_parallel(spec)) != spec.max_parallel:
         spec = replace(spec, max_parallel=parallel)
@@ -162,6 +170,25 @@ def read_model(name: str, entry: Table) -> ModelSpec:
     elif context_tokens and max_tokens > context_tokens:
         raise InvalidField("limits.max_tokens", f"is {max_tokens}, which exceeds the context of {context_tokens} tokens")
     return replace(spec, default_max_tokens=_limit(limits, "default_max_tokens", 0)) if "default_max_tokens" in limits else spec
+
+
+def _request_settings(given: object, key: str, other_keys: tuple[str, ...] = ()) -> RequestSettings:
+    table = with_setting_names(check_table(given, key), (*_REQUEST_KEYS, *other_keys), f"{key}.")
+    check_keys(table, (*_REQUEST_KEYS, *other_keys), "a request setting; a request's fields belong under defaults or forced", f"{key}.")
+    try:
+        return RequestSettings(
+            check_table(table.get("defaults", {}), "defaults"),
+            check_table(table.get("forced", {}), "forced"),
+            _names({"removed": listed_names(table.get("removed", []))}, "removed", '["top_k"]'),
+            _string(table, "system", ""),
+        )
+    except InvalidField as error:
+        raise InvalidField(f"{key}.{error.field}".rstrip("."), error.problem) from error
+
+
+def _variant(name: str, given: object) -> ModelVariant:
+    request, key = _request_settings(given, f"variants.{name}", ("aliases",)), f"variants.{name}.aliases"
+    return ModelVariant(name, request, _names({key: listed_names(check_table(given, key).get("aliases", []))}, key, '["fast"]'))
 
 
 def read_preset(name: str, table: Table) -> Table:
@@ -222,6 +249,8 @@ def read_adapter(name: str, entry: Table, base: ModelSpec) -> ModelSpec:
         cold_start_worth_s=0.0,
         gpus=None,
         has_adapters=False,
+        request=_request_settings(entry.get("request", {}), "request"),
+        variants=(),
     )
 
 

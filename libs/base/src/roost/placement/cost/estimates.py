@@ -339,6 +339,8 @@ class WaitEstimator:
         if has_adapter_loaded(candidate.state, adapter):
             return 0.0
         known, timing = self._catalogue_entry(candidate, adapter), candidate.state.timings.get(adapter, NEVER_MEASURED)
+        if known is not None and known.is_variant:
+            return 0.0
         return timing.load_time_s or (0.0 if known is None else known.load_time_s) or self._tuning.default_adapter_load_s
 
     def _wake_s(self, candidate: Candidate, model: str) -> float:

@@ -22,7 +22,7 @@ _LOADS_FROM = {
 def reason(fleet: Fleet, request: PlacementRequest, chosen: Candidate, because: str, estimate: Estimate, moves: Sequence[Move] = ()) -> str:
     """Build the sentence that explains a routing decision. The argument `because` is a phrase such as "is least loaded"."""
     text = _describe_model(fleet, request, chosen, because, estimate, moves)
-    if not request.adapter:
+    if not request.adapter or fleet.is_variant(request.adapter):
         return text
     return f"{text}; adapter {request.adapter} {'is' if has_adapter_loaded(chosen.state, request.adapter) else 'will be'} loaded there"
 

@@ -355,6 +355,10 @@ def _named_columns(model: CatalogueModel) -> Sequence[Fields]:
         "base": model.base,
         "lacks_tools": model.lacks_tools,
         "lacks_pictures": model.lacks_pictures,
+        "is_variant": model.is_variant,
+        "is_builtin": model.is_builtin,
+        "cannot_run": model.cannot_run,
+        "can_think": model.can_think,
         "group": None if model.group is None else (model.group.models, model.group.max_wait_s, model.group.weights),
     }
     named: Fields = {key: value for key, value in optional.items() if value}
@@ -387,6 +391,10 @@ def _model_from_json(row: Sequence[Any]) -> CatalogueModel:
         base=str(named.get("base", "")),
         lacks_tools=bool(named.get("lacks_tools")),
         lacks_pictures=bool(named.get("lacks_pictures")),
+        is_variant=bool(named.get("is_variant")),
+        is_builtin=bool(named.get("is_builtin")),
+        cannot_run=bool(named.get("cannot_run")),
+        can_think=bool(named.get("can_think")),
         group=ModelGroup(tuple(group[0]), group[1], tuple(group[2])) if (group := named.get("group")) else None,
     )
 

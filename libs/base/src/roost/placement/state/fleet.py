@@ -130,6 +130,10 @@ class Fleet:
         known = self._view.model(model) if self._view.bounded_models else None
         return known is None or not known.max_copies or self.replica_count(model) < known.max_copies
 
+    def is_variant(self, name: str) -> bool:
+        """Return whether the name is a model's own weights with other request settings, which need no load."""
+        return (known := self._view.model(name)) is not None and known.is_variant
+
     def cold_start_worth_s(self, model: str) -> float:
         """Return how many seconds the model is worth keeping idle in memory to avoid one cold start, as configured; 0.0 if unset."""
         known = self._view.model(model)

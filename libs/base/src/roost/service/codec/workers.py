@@ -150,6 +150,10 @@ def catalogue_model_to_wire(model: CatalogueModel) -> state_pb2.CatalogueModel:
         base=model.base,
         lacks_tools=model.lacks_tools,
         lacks_pictures=model.lacks_pictures,
+        is_variant=model.is_variant,
+        is_builtin=model.is_builtin,
+        cannot_run=model.cannot_run,
+        can_think=model.can_think,
         group=None if model.group is None else state_pb2.ModelGroup(**asdict(model.group)),
     )
 
@@ -173,6 +177,10 @@ def catalogue_model_from_wire(wire: state_pb2.CatalogueModel) -> CatalogueModel:
         base=wire.base and check_model_name(wire.base, "catalogue.base"),
         lacks_tools=wire.lacks_tools,
         lacks_pictures=wire.lacks_pictures,
+        is_variant=wire.is_variant,
+        is_builtin=wire.is_builtin,
+        cannot_run=wire.cannot_run,
+        can_think=wire.can_think,
         group=group_from_wire(wire),
     )
 

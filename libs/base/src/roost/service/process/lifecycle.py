@@ -16,7 +16,7 @@ import resource
 import signal
 import sys
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, field
 from typing import Final, NoReturn
 
@@ -152,9 +152,15 @@ def _leaves(error: BaseException) -> Iterator[BaseException]:
 
 
 def raise_open_file_limit() -> None:
-    """Raise the soft limit on open files (often 1,024) to the hard limit."""
-    _, hard_limit = resource.getrlimit(resource.RLIMIT_NOFILE)
-    resource.setrlimit(resource.RLIMIT_NOFILE, (hard_limit, hard_limit))
+    """Raise the soft limit on open files (often 1,024) to the hard limit, or as far as the system allows.
+
+    macOS reports an unlimited hard limit, but refuses more than its kern.maxfilesperproc, which is at least 10,240.
+    """
+    soft_limit, hard_limit = resource.getrlimit(resource.RLIMIT_NOFILE)
+    for limit in (hard_limit, *(each for each in (65_536, 10_240) if each > soft_limit >= 0)):
+        with suppress(ValueError, OSError):
+            resource.setrlimit(resource.RLIMIT_NOFILE, (limit, hard_limit))
+            return
 
 
 class FileLimitWarning:

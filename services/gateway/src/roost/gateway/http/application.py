@@ -15,8 +15,10 @@ from starlette.types import Receive, Scope, Send
 
 from roost.client import ModelSnapshot
 from roost.cluster.errors import InvalidField, NotAllowed, NotIdentified, UnknownModel
+from roost.cluster.models.listing import listed
 from roost.cluster.names import nearest_names
 from roost.console.admin_relay import AdminCall, Respond
+from roost.gateway.admin.pulls import ModelPuller
 from roost.gateway.forwarding.backend import Backend
 from roost.gateway.generations import Generations
 from roost.gateway.http.call import JSON, FullResponse, HttpCall, Reply, list_response
@@ -39,7 +41,15 @@ _METHODS: Final = ("GET", "HEAD", "POST", "DELETE")
 class HttpApplication:
     """The gateway's ASGI application. A path's API-specific handler (such as Anthropic's) takes precedence over plain forwarding."""
 
-    def __init__(self, backend: Backend, generations: Generations, *, max_body_bytes: int, admin: Respond | None = None) -> None:
+    def __init__(
+        self,
+        backend: Backend,
+        generations: Generations,
+        *,
+        max_body_bytes: int,
+        admin: Respond | None = None,
+        puller: ModelPuller | None = None,
+    ) -> None:
         self._admin = admin
         self._backend = backend
         self._generations = generations
@@ -50,7 +60,7 @@ class HttpApplication:
             ("GET", "/v1/models"): self._models,
             ("GET", _MODEL_PATH): self._models,
             **anthropic_handlers(backend),
-            **ollama_handlers(backend),
+            **ollama_handlers(backend, puller),
             **responses_handlers(backend),
         }
         self._prefixes = [
@@ -69,8 +79,8 @@ class HttpApplication:
 
     def _find(self, method: str, path: str) -> Handler | None:
         method = "GET" if method == "HEAD" else method
-        listed = next((prefix for prefix in self._prefixes if path.startswith(prefix)), path)
-        if (handler := self._handlers.get((method, path)) or self._handlers.get((method, listed))) is not None:
+        known = next((prefix for prefix in self._prefixes if path.startswith(prefix)), path)
+        if (handler := self._handlers.get((method, path)) or self._handlers.get((method, known))) is not None:
             return handler
         found = find_route(method, path)
         return None if found is None else partial(self._backend.send, route=found[0], path=found[1])
@@ -109,8 +119,8 @@ class HttpApplication:
 
     async def _models(self, call: HttpCall) -> Reply:
         """Serve /v1/models: list all models or describe one."""
-        models = {name: snapshot for snapshot in await self._backend.visible_models() for name in snapshot.names}
-        name = call.path[len(_MODEL_PATH) :]
+        name, visible = call.path[len(_MODEL_PATH) :], await self._backend.visible_models()
+        models = {each: snapshot for snapshot in (visible if name else listed(visible)) for each in snapshot.names}
         if not name:
             yield await list_response({"object": "list"}, "data", starmap(_model_entry, models.items()))
         elif name in models:

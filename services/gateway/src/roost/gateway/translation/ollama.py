@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import hashlib
 import json
 import time
 from contextlib import AbstractAsyncContextManager, aclosing, nullcontext
@@ -12,7 +13,10 @@ import msgspec
 
 from roost.client import ModelSnapshot
 from roost.cluster.errors import InvalidField, UnknownModel
+from roost.cluster.models.listing import listed
+from roost.cluster.models.sources import hub_file, hub_source
 from roost.cluster.names import check_model_name, nearest_names
+from roost.gateway.admin.pulls import ModelPuller
 from roost.gateway.forwarding.backend import Backend
 from roost.gateway.forwarding.truncation import embed_truncated
 from roost.gateway.http.call import JSON, FullResponse, HttpCall, RawHeaders, Reply, StreamStart, list_response
@@ -37,9 +41,9 @@ _NDJSON: Final = (b"content-type", b"application/x-ndjson")
 _LATEST: Final = ":latest"
 
 
-def ollama_handlers(backend: Backend) -> dict[tuple[str, str], Handler]:
+def ollama_handlers(backend: Backend, puller: ModelPuller | None = None) -> dict[tuple[str, str], Handler]:
     """Return the handlers of Ollama's API, keyed by HTTP method and path."""
-    routes = _OllamaRoutes(backend)
+    routes = _OllamaRoutes(backend, puller)
     return {
         ("POST", "/api/chat"): partial(routes.generate, is_chat=True),
         ("POST", "/api/generate"): partial(routes.generate, is_chat=False),
@@ -53,9 +57,14 @@ def ollama_handlers(backend: Backend) -> dict[tuple[str, str], Handler]:
     }
 
 
+class _PullBody(OllamaBody):
+    stream: bool | None = None
+
+
 class _OllamaRoutes:
-    def __init__(self, backend: Backend) -> None:
+    def __init__(self, backend: Backend, puller: ModelPuller | None) -> None:
         self._backend = backend
+        self._puller = puller
 
     async def generate(self, call: HttpCall, *, is_chat: bool) -> Reply:
         request, others = decode_body(call.body, OllamaChatBody) if is_chat else decode_body(call.body, OllamaGenerateBody)
@@ -118,12 +127,33 @@ class _OllamaRoutes:
         yield _json(ollama_models.show(await self._snapshot(call)))
 
     async def pull(self, call: HttpCall) -> Reply:
-        """Answer /api/pull with success if the cluster knows the model. Nothing is downloaded: workers fetch models on demand."""
-        await self._snapshot(call)
+        """Add a hub model to the cluster, and stream its download's progress. A known model succeeds at once."""
+        request = decode_body(call.body, _PullBody)[0]
+        source = hub_source(_spellings(request)[0])
+        try:
+            await self._snapshot(call)
+        except UnknownModel:
+            if not source or self._puller is None:
+                raise
+            source = source if hub_file(source).tag or hub_file(source).path else source + _LATEST  # Ollama takes only GGUF files
+            digest = f"sha256:{hashlib.sha256(source.encode()).hexdigest()}"  # clients keep a bar for each
+            has_started = False
+            async with aclosing(self._puller.pull(call, source)) as steps:
+                async for done_bytes, total_bytes in steps:
+                    if request.stream is not False:
+                        if not has_started:
+                            has_started = True
+                            yield StreamStart([_NDJSON])
+                        sizes = {"status": f"pulling {digest[7:19]}", "digest": digest, "total": total_bytes, "completed": done_bytes}
+                        yield json.dumps(sizes if total_bytes else {"status": "pulling manifest"}).encode() + b"\n"
+            await self._backend.models.update(0.0)
+            if has_started:
+                yield b'{"status": "success"}\n'
+                return
         yield _json({"status": "success"})
 
     async def tags(self, _: HttpCall) -> Reply:
-        yield await list_response({}, "models", ollama_models.tags(await self._backend.visible_models()), end="\n")
+        yield await list_response({}, "models", ollama_models.tags(listed(await self._backend.visible_models())), end="\n")
 
     async def running(self, _: HttpCall) -> Reply:
         yield _json(ollama_models.running(await self._backend.visible_models()))

@@ -33,7 +33,10 @@ def running(models: Iterable[ModelSnapshot]) -> Json:
 def show(snapshot: ModelSnapshot) -> Json:
     """Build the /api/show response for one model. Clients find the context length under `<general.architecture>.context_length`."""
     model = snapshot.model
-    has_tools = model.engine and may_have_http_server(model.engine) and not model.lacks_tools
+    has_tools = bool(model.engine) and may_have_http_server(model.engine) and not model.lacks_tools
+    has_vision = (
+        model.engine == LLAMA_SERVER and not model.lacks_pictures and (model.is_variant or not model.base)
+    )  # of others it is unknown
     context = {f"{_FAMILY}.context_length": model.context_tokens} if model.context_tokens else {}
     return {
         "modelfile": "",
@@ -41,7 +44,7 @@ def show(snapshot: ModelSnapshot) -> Json:
         "template": "",
         "details": _details(snapshot),
         "model_info": {"general.architecture": _FAMILY, "general.basename": model.name, **context},
-        "capabilities": ["completion", "tools"] if has_tools else ["completion"],
+        "capabilities": ["completion", *["tools"] * has_tools, *["vision"] * has_vision, *["thinking"] * model.can_think],
         "modified_at": _UNKNOWN_TIME,
     }
 

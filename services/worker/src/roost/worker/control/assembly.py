@@ -7,6 +7,7 @@ import os
 import time
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
+from functools import partial
 
 from roost.cluster.catalogue import LiveCatalogue, ModelSpec
 from roost.cluster.model_spec import COMMAND, OPENAI, engine_kind
@@ -55,6 +56,7 @@ from roost.worker.plans.entry_changes import EntryChanges
 from roost.worker.plans.facts import Machine
 from roost.worker.plans.layouts import GpuSpace
 from roost.worker.plans.model_plans import ModelPlans
+from roost.worker.plans.runnable import cannot_run
 from roost.worker.requests.preflight import PreflightChecks
 from roost.worker.settings import WorkerSettings
 
@@ -121,6 +123,7 @@ class WorkerModels:
             settings.protect_s,
         )
         driver = self._driver = EffectDriver(WorkerCore(settings.name, catalogue, capacity, unmeasured_load_s=self._unmeasured_load_s))
+        catalogue.cannot_run = partial(cannot_run, plans, store, driver.core.cache.budget)
         self.conversations = ConversationStore(
             models_dir, settings.conversation_disk, driver.core.times.record_saving, self._fetch_conversation, metrics.conversation_event
         )

@@ -25,7 +25,8 @@ from roost.worker.control.reconciler import Reconciler
 from roost.worker.control.source_headers import SourceHeaders
 from roost.worker.engines.command.presets import PRESETS
 from roost.worker.execution.runtime import Runtime
-from roost.worker.model_files.download.inspection import ReadStart, Uninspected, inspect_source, read_from_web
+from roost.worker.model_files.download.hub_access import Uninspected
+from roost.worker.model_files.download.inspection import ReadStart, inspect_source, read_from_web
 from roost.worker.model_files.peers.uploads import UploadReader
 from roost.worker.plans.entry_changes import EntryChanges
 from roost.worker.settings import WorkerSettings

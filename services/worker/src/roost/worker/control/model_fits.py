@@ -18,7 +18,7 @@ from roost.worker.control.source_headers import SourceHeaders
 from roost.worker.core.cache.budget import MemoryBudget
 from roost.worker.engines.command.command_line import preset_of
 from roost.worker.engines.gguf.header import BadGguf
-from roost.worker.model_files.download.inspection import Uninspected
+from roost.worker.model_files.download.hub_access import Uninspected
 from roost.worker.model_files.store.validation import why_unsupported
 from roost.worker.plans.facts import GgufFile
 from roost.worker.plans.fit import fit_of

@@ -15,7 +15,8 @@ from roost.cluster.model_spec import ModelSpec
 from roost.cluster.models.sources import file_name, projector_sources
 from roost.worker.engines.gguf.engine import projector_of
 from roost.worker.engines.gguf.header import MAGIC, BadGguf, read_header, shards_of
-from roost.worker.model_files.download.inspection import ReadStart, Uninspected
+from roost.worker.model_files.download.hub_access import Uninspected
+from roost.worker.model_files.download.inspection import ReadStart
 from roost.worker.plans.facts import GgufFile
 from roost.worker.plans.file_facts import read_gguf
 

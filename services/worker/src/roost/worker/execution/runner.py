@@ -47,6 +47,7 @@ from roost.worker.execution.waiters import Waiters
 from roost.worker.hosting.model_host import ModelHost
 from roost.worker.metrics import WorkerMetrics
 from roost.worker.requests.generation import AcceptedEvent, DequeuedEvent, GenerationEvent, GenerationRequest
+from roost.worker.requests.named_settings import with_settings
 from roost.worker.requests.progress import RequestProgress
 
 log = get_logger()
@@ -135,6 +136,7 @@ class RequestRunner:
         """
         with self.count_rejections(request.model, request.decision_id):
             spec = self._core.catalogue.get(request.model)
+            request = with_settings(request, spec.request_for(request.model))
             engine_input = self._engine_input(request, spec)
             await self._preparation.preflight(spec, engine_input, request.max_tokens, is_background=request.is_background)
         job, sampling, position = self._admit(request)
@@ -273,6 +275,7 @@ class RequestRunner:
         return job, sampling, position
 
     def _accepted(self, request: GenerationRequest, job: Job, sampling: Sampling, position: int, *, is_waiting: bool) -> AcceptedEvent:
+        variant = self._core.catalogue.get(job.model).variant(request.model)
         return AcceptedEvent(
             request.request_id or secrets.token_hex(8),
             self._core.node_id,
@@ -281,7 +284,7 @@ class RequestRunner:
             seed=sampling.seed,
             fingerprint="" if job.adapter else self._host.fingerprint(job),  # an adapter's comes with StartedEvent
             resumed_from=request.generated.first_index,
-            model=job.adapter or job.model,
+            model=job.adapter or job.model if variant is None else variant.name,
             is_waiting=is_waiting,
         )
 

@@ -21,10 +21,10 @@ from roost.worker.gpu.devices import CUDA_VARIABLE, GpuReader, GpuUnreadable
 from roost.worker.gpu.ggml import GgmlReader
 from roost.worker.gpu.nvml import NvmlReader
 
-CPU_BUILD: Final = "a GPU is visible, but the installed llama.cpp (xllamacpp) is a CPU build; see docs/gpus.md for the install command"
+CPU_BUILD: Final = "a GPU is visible, but the installed llama.cpp (xllamacpp) is a CPU build; run `roost install-gpu`"
 OTHER_BUILD: Final = (
     "the installed llama.cpp (xllamacpp) is not a CUDA build, so it cannot be confined to chosen NVIDIA GPUs and runs on the CPU; "
-    "see docs/gpus.md for the install command"
+    "run `roost install-gpu`"
 )
 _AMD_DEVICE: Final = Path("/dev/kfd")
 _GPU_DEVICES: Final = (_AMD_DEVICE, Path("/dev/dri"), Path("/dev/dxg"))

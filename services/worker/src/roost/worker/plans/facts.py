@@ -44,6 +44,7 @@ class GgufFile:
     projector_compute_bytes: int
     layers: Callable[[], Sequence[Mapping[str, int]]]
     draft: GgufFile | None = None
+    can_think: bool = False
 
 
 @dataclass(frozen=True, slots=True)

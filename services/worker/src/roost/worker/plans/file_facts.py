@@ -15,7 +15,7 @@ from roost.worker.checksums import version_of
 from roost.worker.engines.command.command_line import preset_of
 from roost.worker.engines.gguf.cache_layout import MAX_LAYERS
 from roost.worker.engines.gguf.engine import draft_of, projector_of
-from roost.worker.engines.gguf.header import BadGguf, read_header, read_shape, shards_of
+from roost.worker.engines.gguf.header import THINKING, BadGguf, has_thinking_mode, read_header, read_shape, shards_of
 from roost.worker.engines.gguf.memory import projector_compute_bytes
 from roost.worker.engines.gguf.pooling import is_reranker
 from roost.worker.model_files.store.model_store import ModelStore
@@ -72,7 +72,8 @@ def find_gguf(entry: ModelSpec, store: ModelStore) -> GgufFile | None:
 
 def read_gguf(path: Path, entry: ModelSpec, *, is_unquantized: bool = False) -> GgufFile:
     """Read a model's GGUF file. A projector or draft model that is missing counts as none. Raises BadGguf, OSError."""
-    file = replace(_read_weights(path), is_unquantized=is_unquantized)
+    file, template = _read_weights(path), str(entry.options.get("chat_template", "")).encode()
+    file = replace(file, is_unquantized=is_unquantized, can_think=bool(THINKING.search(template)) if template else has_thinking_mode(path))
     with suppress(BadGguf, OSError):
         if (projector := projector_of(entry, path)) is not None:
             compute_bytes = projector_compute_bytes(read_shape(projector))

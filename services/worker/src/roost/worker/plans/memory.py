@@ -22,6 +22,8 @@ def with_shape(entry: ModelSpec, file: GgufFile | None, shape: Shape | None, bud
     """Return an entry with `shape`, or with the context and slots that it starts from for None."""
     if file is None:
         return entry
+    if file.can_think:
+        entry = replace(entry, can_think=True)
     if entry.slot_limit and (takes_whole_inputs(entry, file.header) or not is_causal(file.header)):  # its slots have no KV cache
         entry = replace(entry, slot_limit=0)
     first = Shape(entry.context_tokens, 1 if entry.slot_limit else entry.max_parallel)

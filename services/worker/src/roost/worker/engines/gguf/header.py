@@ -26,6 +26,8 @@ CACHED_HEADERS: Final = 128
 SETTLED_S: Final = 2.0  # file timestamps are coarse, so a file changed more recently could change again unnoticed
 TOKENS: Final = "tokenizer.ggml.tokens"
 CHAT_TEMPLATE: Final = "tokenizer.chat_template"
+MAX_TEMPLATE_OFFSET: Final = 24 * 2**20  # the largest vocabularies with their merges take 16 MB
+THINKING: Final = re.compile(rb"<think>|enable_thinking|reasoning_effort|\[THINK\]|<\|START_THINKING\|>|<seed:think>")
 
 _STRING, _ARRAY = 8, 9
 _SCALARS: Final = {0: "<B", 1: "<b", 2: "<H", 3: "<h", 4: "<I", 5: "<i", 6: "<f", 7: "<?", 10: "<Q", 11: "<q", 12: "<d"}
@@ -127,6 +129,16 @@ def chat_template_of(path: Path) -> str:
     """Return the model's chat template, or "" if it has none. Raises BadGguf, OSError."""
     found = read_header(path).metadata.get(CHAT_TEMPLATE)
     return found if isinstance(found, str) else ""
+
+
+def has_thinking_mode(path: Path) -> bool:
+    """Return whether the chat template has a thinking mode. A search for it is much faster than parsing the vocabulary."""
+    with path.open("rb") as file, mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ) as content:
+        key = len(CHAT_TEMPLATE).to_bytes(8, "little") + CHAT_TEMPLATE.encode()
+        if (at := content.find(key, 0, MAX_TEMPLATE_OFFSET)) < 0:
+            return False
+        start = at + len(key) + 12  # after the type and the length
+        return THINKING.search(content[start : start + min(int.from_bytes(content[start - 8 : start], "little"), 2**20)]) is not None
 
 
 def shards_of(path: Path) -> tuple[Path, ...]:

@@ -23,6 +23,7 @@ MISSING: Final = (
 )
 SERVER_MISSING: Final = "the package xllamacpp is not installed here (it comes with the extra `llamacpp` of Roost)"
 CONVERTING_MISSING: Final = "the package gguf is not installed here (it comes with the extra `llamacpp` of Roost)"
+ADOPT_ADVICE: Final = "if another program such as Ollama can run this file, serve it through that with --adopt URL"
 
 log = get_logger()
 

@@ -11,13 +11,16 @@ import os
 import sys
 from typing import Final
 
-import xllamacpp
-
 from roost.cluster.fingerprints import CPU_TYPE
 from roost.worker.engines.gguf.cache_layout import CHECKPOINT_SPACING, CONTEXT_CHECKPOINTS
 from roost.worker.engines.gguf.cpu_features import cpu_fingerprint
+from roost.worker.engines.gguf.cuda_runtime import load_cuda_runtime
 from roost.worker.engines.process.child_pipe import Pipe
 from roost.worker.engines.process.frames import Message, get_int, get_str
+
+load_cuda_runtime()
+
+import xllamacpp  # noqa: E402 - it may need that runtime
 
 HOST = "127.0.0.1"
 # On a CPU, a dense model's prefill barely gains from larger batches, and each batch delays the other requests.

@@ -24,7 +24,8 @@ _ADAPTER_ROUTES: Final = paths_of(Task.GENERATE, Task.TOKENIZE)  # llama.cpp com
 def _check(spec: ModelSpec) -> None:
     check_file_source(spec.source, spec.engine)
     _check_speculation(spec)
-    if not spec.mmproj.isprintable() or (spec.mmproj and (is_fetched(spec.mmproj) or not spec.mmproj.endswith(".gguf"))):
+    is_remote = not spec.source.startswith("path:")  # a local file needs no extension
+    if not spec.mmproj.isprintable() or is_fetched(spec.mmproj) or (spec.mmproj and is_remote and not spec.mmproj.endswith(".gguf")):
         raise InvalidField(
             "options.mmproj", f"must be the path of a .gguf file, absolute or relative to the model (got {spec.mmproj[:120]!r})"
         )

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import re
 import secrets
 import ssl
 from collections.abc import Awaitable, Mapping
@@ -32,7 +33,7 @@ from roost.worker.engines.context import DEFAULT_STALL_TIMEOUT_S, EngineContext,
 from roost.worker.engines.gguf.cache_layout import CONTEXT_CHECKPOINTS
 from roost.worker.engines.gguf.engine import GgufEngine, GgufModel, draft_of, projector_of
 from roost.worker.engines.gguf.header import CHAT_TEMPLATE, Header, read_header
-from roost.worker.engines.gguf.installed import PACKAGES, SERVER_MISSING
+from roost.worker.engines.gguf.installed import ADOPT_ADVICE, PACKAGES, SERVER_MISSING
 from roost.worker.engines.gguf.memory import saved_state_bytes
 from roost.worker.engines.gguf.pooling import RANK, has_classifier, is_reranker, pooling_of, with_tasks
 from roost.worker.engines.gguf.settings import batch_tokens_of, cache_types_of, host_override
@@ -53,6 +54,7 @@ from roost.worker.engines.upstream.request_body import UpstreamBody
 from roost.worker.engines.upstream.server import Server
 from roost.worker.engines.upstream.watch import ServerWatch
 
+_UNREADABLE: Final = re.compile(r"error loading model(?!: (?:unable|failed) to allocate)|unknown model architecture")
 KEY_BYTES: Final = 32
 MAX_WAIT_S: Final = 3600.0  # for one token; the stall detector handles hangs
 
@@ -125,7 +127,12 @@ class LlamaServerModel(GgufModel, ServesAdapters, ServerOwner):
         command = load_command(self._spec, path, header, threads)
         self._has_pooling, self._generates_with_embeddings = bool(command["pooling"]), bool(command["embeds"])
         self._embeds = self._has_pooling or (self._generates_with_embeddings if self._spec.embeds is None else self._spec.embeds)
-        ready = await self._process.open({**command, "embeds": self._embeds, "key": key, "slot_folder": f"{folder.path}/"}, sha256)
+        try:
+            ready = await self._process.open({**command, "embeds": self._embeds, "key": key, "slot_folder": f"{folder.path}/"}, sha256)
+        except ModelLoadFailed as error:
+            if self._spec.source.startswith("path:") and not self._spec.adapter_files and _UNREADABLE.search(error.why):
+                raise ModelLoadFailed(self._spec.name, f"{error.why}; {ADOPT_ADVICE}") from error
+            raise
         address = get_str(ready, "address")
         self._client = httpx.AsyncClient(
             base_url=address,

@@ -20,6 +20,7 @@ import signal
 import struct
 import sys
 from collections.abc import Mapping
+from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
@@ -101,7 +102,8 @@ def drop_privileges(root: Path = Path("/")) -> None:
 def _limit(what: int, most: int) -> None:
     _, hard = resource.getrlimit(what)
     most = most if hard == resource.RLIM_INFINITY else min(most, hard)
-    resource.setrlimit(what, (most, most))
+    with suppress(ValueError, OSError):  # macOS refuses some values below the hard limit
+        resource.setrlimit(what, (most, most))
 
 
 def _needs_nvidia_setup(root: Path) -> bool:

@@ -1,13 +1,14 @@
 """Make the few changes that a request needs on its way to a model server. No IO.
 
-The changes set the server's name for the model, the configured output token limits, the llama-server slot to use and, after a failover, the
-output to continue from.
+The changes set the server's name for the model, its request settings and output token limits, the llama-server slot to use and, after a
+failover, the output to continue from.
 """
 
 from __future__ import annotations
 
 import re
 from collections.abc import Mapping
+from dataclasses import replace
 from typing import Any, Final, TypeVar
 
 import msgspec
@@ -15,11 +16,25 @@ from msgspec import Raw
 
 from roost.cluster.errors import InvalidField, NotServedHere
 from roost.cluster.model_spec import LLAMA_SERVER, MAX_CONTEXT_TOKENS, ModelSpec
+from roost.cluster.models.request_settings import SYSTEM_ROLES, RequestSettings
 from roost.relay.json_fields import Fields, is_set, join_object, raw, split_object, value_of
 from roost.relay.media import with_short_media
 from roost.relay.messages import PRIVATE_REQUEST_HEADERS, Headers, HttpRequest, header_of
 from roost.relay.multipart import find_field
-from roost.relay.routes import CHAT, COMPLETIONS, COUNT_TOKENS, EMBEDDINGS, INFILL, LLAMA_COMPLETION, MESSAGES, TOKENIZE, ModelIn, route_for
+from roost.relay.routes import (
+    CHAT,
+    COMPLETIONS,
+    COUNT_TOKENS,
+    DETOKENIZE,
+    EMBEDDINGS,
+    INFILL,
+    LLAMA_COMPLETION,
+    MESSAGES,
+    TOKENIZE,
+    TRANSLATED_PATHS,
+    ModelIn,
+    route_for,
+)
 from roost.worker.engines.upstream.slots import NO_ORIGIN, RequestOrigin
 
 RESERVED_FIELDS: Final = ("id_slot", "lora", "lora_path")  # they select resources of the server that Roost manages
@@ -34,13 +49,20 @@ _HEADER_VALUE: Final = re.compile(r"[\t\x20-\x7e\x80-\xff]*")
 T = TypeVar("T")
 
 
+class _MessageRole(msgspec.Struct):
+    role: str = ""
+
+
 class UpstreamBody:
     """The JSON body of a request to a model server, validated against the model's configuration. Raises InvalidField or NotServedHere."""
 
     def __init__(self, request: HttpRequest, client_model: str, spec: ModelSpec, origin: RequestOrigin = NO_ORIGIN) -> None:
         if spec.base or spec.has_adapters:
             _decline_anthropic(spec, request.path)
-        self.http = request
+        settings = spec.request_for(client_model)
+        if settings and request.path in TRANSLATED_PATHS:
+            raise NotServedHere(f"the request settings of {client_model} are those of a chat", f"forward to {CHAT.path}")
+        self.http = request if settings.is_only_sampling else replace(request, can_continue=False)
         self.origin = origin
         self.route = route = route_for(spec, request.method, request.path)
         self.client_model = client_model  # the name by which the client asked, which may be an alias
@@ -56,6 +78,8 @@ class UpstreamBody:
             self._fields = fields = split_object(request.body)
             _check_reserved(fields)
             _check_stream(fields)
+            if settings and route not in (TOKENIZE, DETOKENIZE):
+                _apply_settings(fields, settings)
             if route.max_tokens_fields:
                 self._apply_limits(spec)
             if route is TOKENIZE and spec.engine == LLAMA_SERVER and "content" not in fields:  # it would return no tokens for "prompt"
@@ -171,6 +195,21 @@ class UpstreamBody:
         for name in self.route.max_tokens_fields:
             if (bound := value_of(fields, name, int) or 0) > 0:
                 fields[name] = raw(max(1, bound - tokens))
+
+
+def _apply_settings(fields: Fields, settings: RequestSettings) -> None:
+    changes = settings.changes(lambda name: value_of(fields, name, object))
+    for name in [name for name in fields if name.lower() in changes]:  # Go servers match field names in any case
+        del fields[name]
+    for name, value in changes.items():
+        if value is None:
+            fields.pop(name, None)
+        else:
+            fields[name] = raw(value)
+    if settings.system and (messages := value_of(fields, "messages", list[Raw])):
+        first = value_of({"first": messages[0]}, "first", _MessageRole)
+        if first is not None and first.role not in SYSTEM_ROLES:
+            fields["messages"] = raw([{"role": "system", "content": settings.system}, *messages])
 
 
 def _check_reserved(fields: Fields) -> None:

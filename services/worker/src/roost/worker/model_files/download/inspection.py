@@ -19,18 +19,19 @@ import httpx
 
 from roost.cluster.errors import message_of
 from roost.cluster.model_spec import MAX_CONTEXT_TOKENS
-from roost.cluster.models.sources import file_name, hub_file, is_hub_repository
+from roost.cluster.models.hub_choice import source_of
+from roost.cluster.models.sources import file_name, hub_file, is_hub_repository, needs_file_choice
 from roost.cluster.names import printable
-from roost.cluster.redaction import without_secrets
 from roost.cluster.values import Table, table
 from roost.worker.engines.gguf.header import MAGIC, later_shard_number, read_shape, shards_of
 from roost.worker.model_files.convert.llama_shape import llama_shape
 from roost.worker.model_files.convert.model_config import UnsupportedModel
 from roost.worker.model_files.convert.pre_tokenizer import pre_tokenizer
+from roost.worker.model_files.download.hub_access import TIMEOUT_S, Uninspected, hub_headers, hub_url
+from roost.worker.model_files.download.hub_names import choose_on_hub
 from roost.worker.redirects import RedirectRefused, async_redirect_hooks
 
 HEAD_BYTES: Final = 2 * 1024 * 1024  # has a GGUF file's dimensions, which come before its vocabulary
-TIMEOUT_S: Final = 10.0
 MAX_NAME: Final = 64  # characters of an architecture or a data type
 _CONTEXT_KEYS: Final = (
     "max_position_embeddings", "n_positions", "max_seq_len", "seq_length", "model_max_length", "max_target_positions",
@@ -44,14 +45,6 @@ ReadStart = Callable[[str, int], Awaitable[tuple[bytes, int]]]
 """Given a file's source and a number of bytes, returns at least that much of its start, and its size (0: unknown). Raises Uninspected."""
 
 
-class Uninspected(Exception):
-    """A source could not be read. `is_invalid`: it is at fault itself, so that another worker would not do better."""
-
-    def __init__(self, why: str, *, is_invalid: bool = False) -> None:
-        super().__init__(without_secrets(why))
-        self.is_invalid = is_invalid
-
-
 async def inspect_source(source: str, read: ReadStart) -> Details:
     """Return a model's details, without those that are unknown. Raises Uninspected.
 
@@ -60,6 +53,8 @@ async def inspect_source(source: str, read: ReadStart) -> Details:
     - `dtype`: of a repository's weights.
     - `converted_bytes` or `unconvertible`: a repository's size as a GGUF file, or why it cannot become one, as a verb phrase.
     """
+    if needs_file_choice(source) and (chosen := await asyncio.to_thread(choose_on_hub, source, os.environ)) is not None:
+        return await inspect_source(source_of(hub_file(source), chosen), read) | {"size_bytes": chosen.size_bytes}
     found = await (_inspect_repository if is_hub_repository(source) else _inspect_file)(source, read)
     return {key: value for key, value in found.items() if value}
 
@@ -95,7 +90,9 @@ async def _inspect_repository(source: str, read: ReadStart) -> Details:
             config = _json((await read(f"{source}/params.json", HEAD_BYTES))[0])
             size_bytes = await _weights_bytes(source, "consolidated.safetensors", read) or 0
             return {"size_bytes": size_bytes, "context_tokens": _context_of(config), "unconvertible": "has no config.json"}
-        raise Uninspected(f"{error}. For a GGUF repository, name the file: {source}/FILE.gguf", is_invalid=error.is_invalid) from error
+        raise Uninspected(
+            f"{error}. For a GGUF repository, write {source}:QUANT or {source}:latest", is_invalid=error.is_invalid
+        ) from error
     safetensors_bytes = await _weights_bytes(source, "model.safetensors", read)
     dtype = config.get("dtype") or config.get("torch_dtype")
     found: Details = {
@@ -160,10 +157,9 @@ async def read_from_web(environment: Mapping[str, str], source: str, count: int,
     """Read the start of a hub file or a URL. See `ReadStart`."""
     url, headers = source, {"Accept-Encoding": "identity", "Range": f"bytes=0-{count - 1}"}
     if source.startswith("hf:"):
-        file, hub = hub_file(source), environment.get("HF_ENDPOINT") or "https://huggingface.co"
-        url = f"{hub.rstrip('/')}/{file.repository}/resolve/{file.revision}/{quote(file.path)}"
-        if token := _hub_token(environment):  # httpx drops it on a redirect to another host
-            headers["Authorization"] = f"Bearer {token}"
+        file = hub_file(source)
+        url = hub_url(environment, f"{file.repository}/resolve/{file.revision}/{quote(file.path)}")
+        headers |= hub_headers(environment)
     try:
         hooks = async_redirect_hooks(url, is_confined=is_confined)
         tls = await asyncio.to_thread(_tls_context, os.environ.get("SSL_CERT_FILE"), os.environ.get("SSL_CERT_DIR"))
@@ -191,12 +187,3 @@ async def read_from_web(environment: Mapping[str, str], source: str, count: int,
 def _tls_context(*_variables: str | None) -> ssl.SSLContext:
     """Load the trusted certificates once for all of a model's files, since that takes tens of milliseconds."""
     return httpx.create_ssl_context()
-
-
-def _hub_token(environment: Mapping[str, str]) -> str:
-    """Find the token as huggingface_hub does, which takes 1 s to import."""
-    home = environment.get("HF_HOME") or f"{environment.get('XDG_CACHE_HOME') or '~/.cache'}/huggingface"
-    token = environment.get("HF_TOKEN") or environment.get("HUGGING_FACE_HUB_TOKEN", "")
-    with suppress(OSError, ValueError, RuntimeError):
-        token = token or Path(environment.get("HF_TOKEN_PATH") or f"{home}/token").expanduser().read_text()
-    return "".join(token.split())

@@ -21,6 +21,7 @@ from gguf import GGMLQuantizationType as TensorType
 from numpy.typing import NDArray
 
 from roost.cluster.errors import message_of
+from roost.worker.engines.gguf.cuda_runtime import load_cuda_runtime
 
 CHUNK_ROWS: Final = 256  # rows that one thread holds as 32-bit floats
 
@@ -43,6 +44,7 @@ class GgmlKernels:
 
     def __init__(self) -> None:
         """Load the library. Raises OSError if it is missing or does not export the functions."""
+        load_cuda_runtime()
         spec = importlib.util.find_spec("xllamacpp.xllamacpp")
         try:
             self._quantize = ctypes.CDLL(spec.origin if spec else None).ggml_quantize_chunk

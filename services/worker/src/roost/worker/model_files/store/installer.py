@@ -36,6 +36,8 @@ from roost.worker.checksums import (
 from roost.worker.engines.gguf.header import shards_of
 from roost.worker.engines.gguf.installed import CONVERTING_MISSING
 from roost.worker.model_files.builder import POLL_S, ModelBuilder, convert, fetch, quantize
+from roost.worker.model_files.download.hub_access import Uninspected
+from roost.worker.model_files.download.hub_names import HubNames, has_hub_name
 from roost.worker.model_files.fetch_job import FetchAborted, FetchJob, WantedFile
 from roost.worker.model_files.store.confinement import check_confined
 from roost.worker.model_files.store.disk_space import DiskSpace
@@ -92,6 +94,8 @@ class FileInstaller:
         kind, _, rest = spec.source.partition(":")
         if kind == "path":
             check_confined(spec, self._paths.path_of(spec))
+        if has_hub_name(spec):
+            self._check_hub_name(spec)
         if spec.mmproj:  # first, because it is the smaller file
             self._prepare_projector(spec, job)
         if kind == "path":
@@ -103,6 +107,16 @@ class FileInstaller:
         if is_fetched(spec.source):
             return self._fetched(spec, job, self._paths.path_of(spec))
         raise ModelLoadFailed(spec.name, f"the {spec.engine} engine cannot read the source {spec.source!r}")
+
+    def _check_hub_name(self, spec: ModelSpec) -> None:
+        """Raise ModelLoadFailed with the reason why an entry's hub name has no file, unless it means original weights."""
+        if has_stamp(self._paths.path_of(spec)):
+            return
+        try:
+            if HubNames(self._models_dir, self._environment).resolve(spec) is not spec:
+                raise ModelLoadFailed(spec.name, f"the hub has only now listed the files of {spec.source}; try again")
+        except Uninspected as error:
+            raise ModelLoadFailed(spec.name, str(error)) from error
 
     def _prepare_projector(self, spec: ModelSpec, job: FetchJob) -> None:
         sources = projector_sources(spec.source, spec.mmproj) if self._paths.downloads_projector(spec) else []

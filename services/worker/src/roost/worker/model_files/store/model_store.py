@@ -15,7 +15,7 @@ from typing import Final
 from roost.cluster.catalogue import Catalogue, ModelSpec
 from roost.cluster.errors import ModelLoadFailed, RoostError
 from roost.cluster.model_spec import LLAMA_SERVER
-from roost.cluster.models.sources import file_name, is_fetched
+from roost.cluster.models.sources import file_name, hub_source, is_fetched
 from roost.cluster.sizes import format_size
 from roost.worker.checksums import (
     cached_sha256,
@@ -24,6 +24,7 @@ from roost.worker.checksums import (
 )
 from roost.worker.engines.gguf.engine import draft_of
 from roost.worker.engines.gguf.header import shards_of
+from roost.worker.model_files.download.hub_names import HubNames
 from roost.worker.model_files.fetch_job import STALL_S, FetchJob, Report
 from roost.worker.model_files.store.confinement import check_confined
 from roost.worker.model_files.store.disk_space import DiskSpace
@@ -75,6 +76,15 @@ class ModelStore:
     async def check(self, spec: ModelSpec) -> None:
         """Raise ModelLoadFailed if the file is known to be unobtainable or incomplete. Downloads and builds nothing."""
         await asyncio.to_thread(self.check_blocking, spec)
+
+    def lacks_package(self, spec: ModelSpec) -> bool:
+        """Return whether the model's file must come from a package that is missing or not allowed."""
+        if spec.source.startswith("package:"):
+            try:
+                self._packages.check(spec, spec.source.removeprefix("package:"))
+            except ModelLoadFailed:
+                return True
+        return False
 
     def check_blocking(self, spec: ModelSpec) -> None:
         """Raise ModelLoadFailed if the model's file is known to be unobtainable or incomplete. Blocks, but downloads nothing."""
@@ -196,8 +206,10 @@ def prepare_models(
     A name may also be a download URL; a suggested models.toml entry for it is then passed to `report`. Raises UnknownModel, or
     ModelLoadFailed for the first model that fails.
     """
-    store = ModelStore(catalogue, models_dir, packages=packages)
-    named = [_spec_for_source(name) if is_fetched(name) else catalogue.get(name) for name in names]
+    hub = HubNames(models_dir, os.environ)
+    sources = [(name, name if name in catalogue.all_names else hub_source(name) or name) for name in names]
+    named = [hub(_spec_for_source(source) if is_fetched(source) else catalogue.get(name)) for name, source in sources]
+    store = ModelStore(catalogue := catalogue.changed(hub), models_dir, packages=packages)
     for spec in named or [spec for spec in catalogue if has_files(spec)]:
         if not has_files(spec):
             report(f"{spec.name}: nothing to prepare for the {spec.engine} engine")
@@ -206,7 +218,8 @@ def prepare_models(
         size = sum(part.stat().st_size for part in shards_of(path))
         report(f"{spec.name}: ready, {format_size(size)}, {path}")
         if spec.name not in catalogue:
-            report(f'to serve it, add to your models.toml:\n\n[models."{spec.name}"]\nsource = "{spec.source}"\nsize = {size}')
+            more = f'\noptions.mmproj = "{spec.mmproj}"' if spec.mmproj else ""
+            report(f'to serve it, add to your models.toml:\n\n[models."{spec.name}"]\nsource = "{spec.source}"\nsize = {size}{more}')
 
 
 def _spec_for_source(source: str) -> ModelSpec:

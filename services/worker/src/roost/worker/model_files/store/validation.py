@@ -12,7 +12,7 @@ from roost.worker.checksums import FileVersion, version_of
 from roost.worker.engines.gguf.architectures import is_known
 from roost.worker.engines.gguf.engine import projector_of
 from roost.worker.engines.gguf.header import BadGguf, Header, later_shard_number, read_header, shards_of
-from roost.worker.engines.gguf.installed import PACKAGES
+from roost.worker.engines.gguf.installed import ADOPT_ADVICE, PACKAGES
 
 MAX_HEADERS: Final = 1024  # cached headers; each has a few dozen values
 MIN_HOLE_BYTES: Final = 1024 * 1024  # smaller holes are legitimate zeros in a sparse copy, such as unused token rows
@@ -82,7 +82,7 @@ def why_unsupported(spec: ModelSpec, architecture: str, trained_tokens: int) -> 
     """Return why an entry cannot run a GGUF file with this architecture and context length, as a verb phrase, or ""."""
     if architecture and spec.engine in PACKAGES and not is_known(PACKAGES[spec.engine], architecture):
         why = f"has the architecture {architecture[:64]!r}, which the llama.cpp of {PACKAGES[spec.engine]} does not support"
-        return f"{why}; try a newer version or another engine"
+        return f"{why}; try a newer version or another engine, or {ADOPT_ADVICE}"
     if spec.has_file and 0 < trained_tokens < spec.context_tokens:
         return f"was trained for {trained_tokens} tokens, but limits.context_tokens is {spec.context_tokens}"
     return ""

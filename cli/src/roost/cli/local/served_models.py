@@ -1,0 +1,101 @@
+"""Turn the arguments of `roost serve`, or else the folders of other programs on this machine, into one catalogue file."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterator, Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor, wait
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Final
+
+import tomlkit
+
+from roost.cli.runner import print_stderr
+from roost.cli.storage.fetch_progress import download_bar
+from roost.cluster.catalogue import Catalogue
+from roost.cluster.errors import RoostError
+from roost.cluster.models.hub_choice import names_of
+from roost.cluster.models.toml_entries import read_model
+from roost.service.files import replace_private
+from roost.service.model_folder import find_models
+from roost.service.process.startup import CannotStart
+from roost.worker.model_files.download.hub_access import Uninspected
+from roost.worker.model_files.download.hub_names import HubNames
+from roost.worker.model_files.store.model_store import ModelStore
+from roost.worker.settings import WorkerSettings
+
+FILE: Final = "served-models.toml"
+POLL_S: Final = 0.2
+
+
+@dataclass(frozen=True, slots=True)
+class ServedModels:
+    """Folders or GGUF files, and "hf:" sources."""
+
+    paths: Sequence[Path] = ()
+    sources: Sequence[str] = ()
+
+    def write(self, path: Path) -> None:
+        """Write them as a catalogue. Raises CannotStart."""
+        entries = {names_of(source)[0]: {"source": source, "aliases": list(names_of(source)[1:])} for source in self.sources}
+        document = {"folders": list(map(str, self.paths)), **({"models": entries} if entries else {})}
+        try:
+            replace_private(path, f"# `roost serve` writes this file at each start.\n{tomlkit.dumps(document)}".encode())
+        except (OSError, UnicodeError) as error:
+            raise CannotStart(f"{path} cannot be written: {error}") from error
+
+    def download(self, settings: WorkerSettings) -> None:
+        """Fetch the hub's models that are not on disk yet, with a progress bar. Raises CannotStart."""
+        folder = settings.models_dir.expanduser()
+        for source in self.sources:
+            try:
+                spec = HubNames(folder, os.environ).resolve(read_model(names_of(source)[0], {"source": source}))
+                store = ModelStore(Catalogue([spec]), folder, budget_bytes=settings.disk_budget, stall_s=settings.fetch_stall_s)
+                if all(path.exists() for path in store.files_of(spec)):
+                    continue
+                job = store.new_job(spec, lambda _: None)
+                with download_bar(spec.name) as show, ThreadPoolExecutor(1) as thread:
+                    fetching = thread.submit(store.fetch, spec, job)
+                    try:
+                        while wait([fetching], POLL_S).not_done:
+                            show(*job.progress)
+                    finally:
+                        job.cancelled.set()  # after Ctrl-C; the next start continues the download
+                    fetching.result()
+                    show(*job.progress)
+            except (Uninspected, RoostError) as error:
+                raise CannotStart(str(error)) from error
+
+
+def usual_folders(environment: Mapping[str, str]) -> Iterator[tuple[str, str]]:
+    """Yield each program's name with a place where it keeps models."""
+    cache = environment.get("XDG_CACHE_HOME") or "~/.cache"
+    hub_home = environment.get("HF_HOME") or f"{cache}/huggingface"
+    places = {
+        "Ollama": (environment.get("OLLAMA_MODELS"), "~/.ollama/models", "/usr/share/ollama/.ollama/models"),
+        "LM Studio": (None, "~/.lmstudio/models", "~/.cache/lm-studio/models"),
+        "llama.cpp": (environment.get("LLAMA_CACHE"), f"{cache}/llama.cpp", "~/Library/Caches/llama.cpp"),
+        "Hugging Face": (environment.get("HF_HUB_CACHE"), f"{hub_home}/hub"),
+    }
+    for owner, (chosen, *defaults) in places.items():
+        yield from ((owner, place) for place in ([chosen] if chosen else defaults) if place)
+
+
+def discover(environment: Mapping[str, str]) -> ServedModels | None:
+    """Find the folders in which other programs keep GGUF models, and say what is in them. Return None if there are none."""
+    folders: list[Path] = []
+    for owner, place in usual_folders(environment):
+        folder = Path(os.path.expanduser(place)).absolute()  # noqa: PTH111 - Path's raises without a home folder
+        try:
+            found = find_models(folder)
+        except (FileNotFoundError, NotADirectoryError):
+            continue
+        except OSError as error:
+            print_stderr(f"warning: {folder} ({owner}) cannot be read: {error.strerror}")
+            continue
+        if (found.specs or found.skipped) and folder not in folders:
+            count = sum(1 + len(spec.variants) for spec in found.specs)
+            print_stderr(f"Found {count} model{'s' * (count != 1)} of {owner} in {folder}")
+            folders.append(folder)
+    return ServedModels(folders) if folders else None

@@ -1,0 +1,67 @@
+"""`roost pull`: add hub models to the running cluster, or download them to this machine."""
+
+from __future__ import annotations
+
+import shlex
+from contextlib import aclosing
+from typing import Annotated, Final
+
+import typer
+
+from roost.cli.connection import Connection, calls_cluster
+from roost.cli.options import DEFAULT_TARGETS, USE, examples
+from roost.cli.runner import print_stderr, run
+from roost.cli.storage.fetch_progress import download_bar
+from roost.cli.subcommands.services import exec_module
+from roost.client.errors import ClusterUnreachable
+from roost.client.pull import pull_model
+from roost.cluster.models.hub_choice import names_of
+from roost.cluster.models.sources import hub_source
+from roost.cluster.names import printable
+
+LOAD_TIMEOUT_S: Final = 86_400.0  # a worker gives up a stalled download by itself
+
+
+def register(app: typer.Typer) -> None:
+    shown = examples("roost pull hf:Qwen/Qwen3-4B-GGUF:Q4_K_M", "roost pull my-model --models models.toml")
+    app.command(rich_help_panel=USE, epilog=shown)(pull)
+
+
+@calls_cluster
+def pull(
+    names: Annotated[
+        list[str] | None, typer.Argument(metavar="[MODEL...]", help="Such as hf:ORG/REPO:QUANT, or a catalogue's name.", show_default=False)
+    ] = None,
+    *,
+    models: Annotated[str, typer.Option("--models", metavar="PATH", help="Catalogue with these names.", show_default=False)] = "",
+    models_dir: Annotated[str, typer.Option("--models-dir", metavar="DIR", help="Folder to download to.", show_default=False)] = "",
+    connection: Connection,
+) -> None:
+    """Add models from the hub to the running cluster, and wait until a worker has downloaded and loaded them.
+
+    Without a cluster, for a catalogue's names, or with --models or --models-dir, only download them to this machine.
+    """
+    sources = [hub_source(name) for name in names or ()]
+    flags = [f"{flag}={value}" for flag, value in (("--models", models), ("--models-dir", models_dir)) if value]
+    prepare = ["prepare", *flags, "--", *(names or ())]
+    if flags or not sources or not all(sources):
+        exec_module("roost.worker", prepare)
+
+    async def main() -> None:
+        async with connection.client(long_timeout_s=LOAD_TIMEOUT_S) as client:
+            try:
+                await client.models()
+            except ClusterUnreachable:
+                if connection.targets != DEFAULT_TARGETS:
+                    raise
+                print_stderr(f"roost: no cluster is running, so this only downloads. Serve it with: roost serve {shlex.join(sources)}")
+                exec_module("roost.worker", prepare)
+            for source in sources:
+                name = names_of(source)[0]
+                with download_bar(name) as show:
+                    async with aclosing(pull_model(client, source)) as steps:
+                        async for step in steps:
+                            show(*step)
+                print(printable(f"{name} is ready. Try: {shlex.join(['roost', 'generate', name, 'Once upon a time'])}"))
+
+    run(main)

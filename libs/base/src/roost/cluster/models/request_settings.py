@@ -1,0 +1,119 @@
+"""The settings that a model's name applies to its requests, and a model's further names with settings of their own (variants)."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, field
+from typing import Final
+
+from roost.cluster.errors import InvalidField
+from roost.cluster.names import check_aliases, check_model_name
+
+MAX_CHARACTERS: Final = 100_000  # of one name's settings, as JSON
+MAX_TOKENS_FIELDS: Final = ("max_tokens", "max_completion_tokens", "n_predict")  # one setting under three names
+SYSTEM_ROLES: Final = ("system", "developer")
+_FIXED: Final = frozenset(
+    {"model", "messages", "prompt", "input", "stream", "stream_options", "n", "n_cmpl", "priority", "service_tier"}  # read for routing
+    | {"id_slot", "lora", "lora_path", "cache_salt"}  # set by the worker
+)
+_NUMBERS: Final = ("temperature", "top_p", "min_p", "presence_penalty", "frequency_penalty", "repeat_penalty")
+_WHOLE_NUMBERS: Final = ("top_k", "seed", *MAX_TOKENS_FIELDS)
+
+Values = Mapping[str, object]
+
+
+@dataclass(frozen=True, slots=True)
+class RequestSettings:
+    """Changes to a request, in the field names of OpenAI's chat API. Raises InvalidField.
+
+    `removed` fields go first, and a dot leads into an object. `defaults` then fill what is unset, and `forced` values replace what is set.
+    Objects are merged by key. `system` is the system prompt of a chat that has none.
+    """
+
+    defaults: Values = field(default_factory=dict)
+    forced: Values = field(default_factory=dict)
+    removed: tuple[str, ...] = ()
+    system: str = ""
+
+    def __post_init__(self) -> None:
+        for key in ("defaults", "forced", "removed"):
+            for name in getattr(self, key):
+                if not name or name.partition(".")[0].lower() in _FIXED:
+                    raise InvalidField(key, f"cannot have {name!r}, which only a client or Roost may set")
+        for key in ("defaults", "forced"):
+            for name, value in getattr(self, key).items():
+                _check_value(f"{key}.{name}", name, value)
+        try:
+            length = len(json.dumps([self.defaults, self.forced, self.removed, self.system], allow_nan=False, ensure_ascii=False).encode())
+        except (TypeError, ValueError) as error:
+            raise InvalidField("", "may only have values that JSON has: no dates, nan or inf") from error
+        if length > MAX_CHARACTERS:
+            raise InvalidField("", f"has {length} characters; at most {MAX_CHARACTERS} are allowed")
+
+    def __bool__(self) -> bool:
+        return bool(self.defaults or self.forced or self.removed or self.system)
+
+    @property
+    def is_only_sampling(self) -> bool:
+        """Whether the settings leave the form of the output alone, so that another worker can continue it from its text."""
+        return {*self.defaults, *self.forced} <= {*_NUMBERS, *_WHOLE_NUMBERS}
+
+    def changes(self, given: Callable[[str], object]) -> dict[str, object]:
+        """Return the new value of each field that the settings touch. `given` returns a request's value. None is an absent field."""
+        found: dict[str, object] = {}
+
+        def current(name: str) -> object:
+            return found[name] if name in found else given(name)
+
+        for path in self.removed:
+            name, _, inner = path.partition(".")
+            found |= {name: _without(current(name), inner)} if inner else dict.fromkeys(_spellings(name))
+        for name, value in self.defaults.items():
+            if all(current(other) is None for other in _spellings(name) if other != name):
+                found[name] = _merged(value, current(name))
+        for name, value in self.forced.items():
+            found |= dict.fromkeys(_spellings(name)) | {name: _merged(current(name), value)}
+        return found
+
+
+NO_SETTINGS: Final = RequestSettings()
+
+
+@dataclass(frozen=True, slots=True)
+class ModelVariant:
+    """A further name of a model. It shares the loaded model, and has its own `request` settings instead of the model's."""
+
+    name: str
+    request: RequestSettings = NO_SETTINGS
+    aliases: tuple[str, ...] = ()
+
+    def __post_init__(self) -> None:
+        check_model_name(self.name, "variants")
+        check_aliases(self.aliases, f"variants.{self.name}.aliases")
+
+
+def _check_value(key: str, name: str, value: object) -> None:
+    if "." in name:
+        raise InvalidField(key, "has a dot inside its quotes; remove the quotes to set a key of an object")
+    if (name in _NUMBERS and type(value) not in (int, float)) or (name in _WHOLE_NUMBERS and type(value) is not int):
+        raise InvalidField(key, f"must be a {'whole ' * (name in _WHOLE_NUMBERS)}number (got {value!r:.80})")
+    if name == "stop" and not (isinstance(value, str) or (isinstance(value, list) and all(isinstance(each, str) for each in value))):
+        raise InvalidField(key, f"must be a string or a list of strings (got {value!r:.80})")
+
+
+def _spellings(name: str) -> tuple[str, ...]:
+    return MAX_TOKENS_FIELDS if name in MAX_TOKENS_FIELDS else (name,)
+
+
+def _merged(lower: object, upper: object) -> object:
+    if isinstance(lower, dict) and isinstance(upper, dict):
+        return lower | {key: _merged(lower.get(key), value) for key, value in upper.items()}
+    return lower if upper is None else upper
+
+
+def _without(value: object, path: str) -> object:
+    name, _, inner = path.partition(".")
+    if not isinstance(value, dict) or name not in value:
+        return value
+    return value | {name: _without(value[name], inner)} if inner else {key: each for key, each in value.items() if key != name}

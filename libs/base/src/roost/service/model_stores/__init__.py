@@ -1,0 +1,1 @@
+"""Read the model folders of other programs, without changing them."""

@@ -1,0 +1,129 @@
+"""Give the GGUF files in the Hugging Face cache, llama.cpp's cache and LM Studio's folder the names that those programs show."""
+
+from __future__ import annotations
+
+import json
+import posixpath
+import re
+from collections import Counter, defaultdict
+from collections.abc import Iterable, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import replace
+from pathlib import Path, PurePath
+from typing import Final
+
+from roost.cluster.errors import InvalidField
+from roost.cluster.model_spec import ModelSpec
+from roost.cluster.models.gguf_names import FolderModels, file_spec, models_of, quantization_of, split_stem
+from roost.cluster.models.hub_choice import LATEST, PREFERRED, names_of, quantizations
+
+HUB_REPOSITORY: Final = "models--"
+LLAMA_MANIFEST: Final = "manifest="
+
+_SNAPSHOT: Final = re.compile(r"(?P<root>.*/models--(?P<owner>[^/]+?)--(?P<name>[^/]+))/snapshots/(?P<commit>[^/]+)/(?P<path>.+)")
+_LM_STUDIO: Final = re.compile(r".*/(?:\.lmstudio|lm-studio)/models/[^/]+/(?P<repository>[^/]+)/.+")
+
+
+def hub_models(folder: Path, sizes: Mapping[PurePath, int], plain: FolderModels) -> FolderModels:
+    """Replace the models of `plain` that are in a Hugging Face cache with the newest version of each, named ORG/REPO:QUANT."""
+    repositories: defaultdict[tuple[str, str], defaultdict[str, dict[PurePath, int]]] = defaultdict(lambda: defaultdict(dict))
+    for path, size in sizes.items():
+        if found := _SNAPSHOT.fullmatch(f"{folder / path}"):
+            repositories[found["root"], f"{found['owner']}/{found['name']}"][found["commit"]][PurePath(found["path"])] = size
+    former = {spec.source: spec.name for spec in plain.specs}
+    specs = [spec for spec in plain.specs if not _SNAPSHOT.fullmatch(spec.source)]
+    used: set[Path] = set()
+    for (root, repository), snapshots in repositories.items():
+        files = _newest_files(Path(root), snapshots)
+        for each in quantizations({path.as_posix(): size for path, (_, size) in files.items()}):
+            path, projector = files[PurePath(each.path)][0], files[PurePath(each.projector)][0] if each.projector else None
+            used |= {projector} if projector else set()
+            name, ollama_name = names_of(f"{repository}:{each.tag}")
+            aliases = tuple(dict.fromkeys((ollama_name, split_stem(path), former.get(f"path:{path}", ollama_name))))
+            with suppress(InvalidField):  # `plain` has the reason
+                spec = file_spec(name, path, each.size_bytes, posixpath.relpath(projector, path.parent) if projector else "")
+                specs.append(replace(spec, aliases=aliases))
+    return FolderModels(tuple(specs), {path: why for path, why in plain.skipped.items() if folder / path not in used})
+
+
+def _newest_files(root: Path, snapshots: Mapping[str, Mapping[PurePath, int]]) -> dict[PurePath, tuple[Path, int]]:
+    """Return where each file of a repository is, and its size. The parts of a split model come from one snapshot that has them all."""
+    main = ""
+    with suppress(OSError, ValueError):
+        main = (root / "refs" / "main").read_text().strip()
+    files: dict[PurePath, tuple[Path, int]] = {}
+    for commit in sorted(snapshots, key=lambda commit: (commit == main, (root / "snapshots" / commit).stat().st_mtime_ns), reverse=True):
+        sizes = snapshots[commit]
+        skipped = models_of(root, sizes).skipped
+        broken = {path.with_name(split_stem(path)) for path, why in skipped.items() if "projector" not in why}
+        taken = {path.with_name(split_stem(path)) for path in files} | broken
+        files |= {
+            path: (root / "snapshots" / commit / path, size)
+            for path, size in sizes.items()
+            if path.with_name(split_stem(path)) not in taken
+        }
+    return files
+
+
+def named_by_owner(folder: Path, specs: Sequence[ModelSpec], indexes: Iterable[PurePath]) -> list[ModelSpec]:
+    """Rename the models that llama.cpp or LM Studio has downloaded."""
+    names = _lm_studio_names([spec.source for spec in specs])
+    projectors: dict[str, str] = {}
+    for manifest in (folder / path for path in indexes if path.name.startswith(LLAMA_MANIFEST)):
+        with suppress(OSError, ValueError, LookupError, TypeError, AttributeError):  # the model keeps its file's name
+            _, owner, repository, tag = manifest.name.removesuffix(".json").split("=")
+            listed = json.loads(manifest.read_bytes())
+            files = {
+                key: f"{owner}_{repository}_{listed[key]['rfilename']}".replace("/", "_")
+                for key in listed.keys() & {"ggufFile", "mmprojFile"}
+            }
+            source = f"path:{manifest.parent / files['ggufFile']}"
+            names[source] = [*names.get(source, ()), f"{owner}/{repository}:{tag}".removesuffix(f":{LATEST}")]
+            if "mmprojFile" in files and (manifest.parent / files["mmprojFile"]).is_file():
+                projectors[source] = files["mmprojFile"]
+    return [_renamed(spec, names.get(spec.source, ()), projectors.get(spec.source, "")) for spec in specs]
+
+
+def _lm_studio_names(sources: Sequence[str]) -> dict[str, list[str]]:
+    """Name each model after its repository. Where that has several, "@QUANT" tells them apart, and the plain name is the usual one's."""
+    by_key: defaultdict[str, list[tuple[str, str]]] = defaultdict(list)
+    for source in sources:
+        if found := _LM_STUDIO.fullmatch(source):
+            by_key[re.sub(r"[-_.]gguf$", "", found["repository"].lower())].append((quantization_of(split_stem(PurePath(source))), source))
+    names: dict[str, list[str]] = {}
+    for key, models in by_key.items():
+        usual = min(models, key=lambda each: (*PREFERRED, each[0]).index(each[0]))[1]
+        uses = Counter(tag for tag, _ in models)
+        for tag, source in models:
+            full = [f"{key}@{tag.lower()}"] * bool(tag and uses[tag] == 1)
+            names[source] = [key, *full] if len(models) == 1 else [*full, *[key] * (source == usual)]
+    return names
+
+
+def _renamed(spec: ModelSpec, names: Sequence[str], projector: str) -> ModelSpec:
+    if names:
+        with suppress(InvalidField):
+            aliases = tuple(name for name in dict.fromkeys((*names, spec.name)) if name != names[0])
+            return replace(spec, name=names[0], aliases=aliases, options={"mmproj": projector} if projector else spec.options)
+    return spec
+
+
+def unique(specs: Sequence[ModelSpec], taken: Iterable[str] = ()) -> FolderModels:
+    """Make the names unique. Of two models with one name, the later takes its first free alias, or is skipped.
+
+    An alias that several models have is dropped.
+    """
+    used, kept, skipped = set(taken), [], {}
+    claims = Counter(name for spec in specs for name in {spec.name, *spec.other_names})
+    for spec in specs:
+        aliases = [alias for alias in spec.aliases if claims[alias] == 1 and alias not in used and alias != spec.name]
+        name = spec.name if spec.name not in used else aliases.pop(0) if aliases else ""
+        if not name:
+            skipped[PurePath(spec.source.removeprefix("path:"))] = f"another model has the name {spec.name}"
+            continue
+        free = [each for each in spec.variants if each.name not in used]
+        variants = tuple(replace(each, aliases=tuple(one for one in each.aliases if claims[one] == 1 and one not in used)) for each in free)
+        is_same = (name, tuple(aliases), variants) == (spec.name, spec.aliases, spec.variants)
+        kept.append(spec if is_same else replace(spec, name=name, aliases=tuple(aliases), variants=variants))
+        used.update((name, *kept[-1].other_names))
+    return FolderModels(tuple(kept), skipped)

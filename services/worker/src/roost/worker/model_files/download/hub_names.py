@@ -1,0 +1,154 @@
+"""Find the file that a hub name such as hf:ORG/REPO:Q4_K_M stands for.
+
+The choice is kept in the models folder, so a model stays the same file, and needs no network after its first use.
+"""
+
+from __future__ import annotations
+
+import json
+import math
+import posixpath
+import time
+from collections.abc import Mapping
+from contextlib import suppress
+from dataclasses import replace
+from pathlib import Path
+from typing import Final
+
+import httpx
+
+from roost.cluster.errors import InvalidField, message_of
+from roost.cluster.model_spec import COMMAND, LLAMA_SERVER, ModelSpec
+from roost.cluster.models.hub_choice import Quantization, choose, quantizations, source_of
+from roost.cluster.models.sources import HubFile, hub_file, needs_file_choice
+from roost.service.files import SHARED, make_folder, write_file
+from roost.worker.checksums import short_digest
+from roost.worker.engines.command.command_line import preset_of
+from roost.worker.model_files.download.hub_access import TIMEOUT_S, Uninspected, hub_headers, hub_url
+from roost.worker.redirects import redirect_hooks
+
+VERSION: Final = 1  # of a saved choice
+FOLDER: Final = "hub-names"
+RETRY_S: Final = 15.0
+MAX_PAGES: Final = 20  # of 1,000 files each
+
+
+def list_repository(file: HubFile, environment: Mapping[str, str]) -> dict[str, int]:
+    """Return the size of each file in a repository. Blocks. Raises Uninspected."""
+    first = hub_url(environment, f"api/models/{file.repository}/tree/{file.revision}")
+    query, sizes = b"recursive=true", dict[str, int]()
+    hooks = {"request": redirect_hooks(first, is_confined=True)}
+    try:
+        with httpx.Client(headers=hub_headers(environment), follow_redirects=True, timeout=TIMEOUT_S, event_hooks=hooks) as client:
+            for _ in range(MAX_PAGES):
+                response = client.get(httpx.URL(first, query=query))  # only the query of a next page is used, so the token stays here
+                if response.status_code in (401, 403, 404):
+                    raise Uninspected(f"hf:{file.repository} does not exist, or needs a token (the workers' HF_TOKEN)", is_invalid=True)
+                sizes |= {str(each["path"]): int(each["size"]) for each in response.raise_for_status().json() if each["type"] == "file"}
+                if "next" not in response.links:
+                    break
+                query = httpx.URL(response.links["next"]["url"]).query
+    except (httpx.HTTPError, httpx.InvalidURL, OSError, ValueError, LookupError, TypeError) as error:
+        raise Uninspected(f"the files of hf:{file.repository} cannot be listed: {message_of(error)}") from error
+    return sizes
+
+
+def choose_on_hub(source: str, environment: Mapping[str, str]) -> Quantization | None:
+    """Return the file for a hub name, or None if it means original weights. Blocks. Raises Uninspected."""
+    file = hub_file(source)
+    sizes = list_repository(file, environment)
+    if not file.tag and "config.json" in sizes and any(path.endswith(".safetensors") for path in sizes):
+        return None
+    try:
+        return choose(file, quantizations(sizes))
+    except InvalidField as error:
+        raise Uninspected(error.problem, is_invalid=True) from error
+
+
+def has_hub_name(spec: ModelSpec) -> bool:
+    """Return whether a model needs a GGUF file that its source does not name yet."""
+    if not needs_file_choice(spec.source):
+        return False
+    return (
+        spec.has_file
+        or spec.is_gguf_adapter
+        or (spec.engine == COMMAND and (preset_of(spec).needs_gguf or bool(hub_file(spec.source).tag)))
+    )
+
+
+class HubNames:
+    """Gives entries with a hub name their file and projector. Its methods block."""
+
+    def __init__(self, models_dir: Path, environment: Mapping[str, str]) -> None:
+        self._folder = models_dir.expanduser() / FOLDER
+        self._environment = environment
+        self._chosen: dict[str, Quantization | None] = {}
+        self._invalid: dict[str, tuple[float, Uninspected]] = {}
+        self._outage = -math.inf, Uninspected("")  # one timeout then stands for all names
+        self._retry_at = math.inf
+        self._unknown: set[str] = set()
+
+    def resolve(self, spec: ModelSpec) -> ModelSpec:
+        """Return the entry with its file as the source. Raises Uninspected."""
+        if not has_hub_name(spec) or (chosen := self._choice(spec.source)) is None:
+            return spec
+        options = spec.options
+        if chosen.projector and spec.engine == LLAMA_SERVER and not (spec.mmproj or spec.base):
+            options = {**options, "mmproj": posixpath.relpath(f"/{chosen.projector}", f"/{posixpath.dirname(chosen.path)}")}
+        size_bytes = spec.size_bytes or (chosen.size_bytes if spec.has_file else 0)
+        try:
+            return replace(spec, source=source_of(hub_file(spec.source), chosen), options=options, size_bytes=size_bytes)
+        except InvalidField as error:
+            raise Uninspected(str(error), is_invalid=True) from error
+
+    def __call__(self, spec: ModelSpec) -> ModelSpec:
+        """Like `resolve`, but leave an entry as it is if that fails. Its load then gives the reason."""
+        try:
+            return self.resolve(spec)
+        except Uninspected as error:
+            if spec.source not in self._chosen and not self._path(spec.source).exists():
+                self._unknown.add(spec.source)
+            if not error.is_invalid:
+                self._retry_at = min(self._retry_at, time.monotonic() + RETRY_S)
+            return spec
+
+    def is_due(self) -> bool:
+        """Return True once, when it is time to ask an unreachable hub again, or when a load has found a name's file."""
+        if time.monotonic() < self._retry_at and not any(self._path(source).exists() for source in tuple(self._unknown)):
+            return False
+        self._retry_at, self._unknown = math.inf, set()
+        return True
+
+    def saved(self, spec: ModelSpec) -> ModelSpec:
+        """Like a call, but without the network."""
+        return self(spec) if has_hub_name(spec) and self._load(spec.source) else spec
+
+    def _choice(self, source: str) -> Quantization | None:
+        if source in self._chosen or self._load(source):
+            return self._chosen[source]
+        for failed_at, failure in (self._outage, self._invalid.get(source, self._outage)):
+            if time.monotonic() < failed_at + RETRY_S:
+                raise Uninspected(str(failure), is_invalid=failure.is_invalid)
+        try:
+            chosen = self._chosen[source] = choose_on_hub(source, self._environment)
+        except Uninspected as error:
+            if error.is_invalid:
+                self._invalid[source] = time.monotonic(), error
+            else:
+                self._outage = time.monotonic(), error
+            raise
+        with suppress(OSError):  # with a read-only folder, the next start asks again
+            make_folder(self._folder)
+            write_file(self._path(source), json.dumps({"version": VERSION, "source": source, "file": chosen}), SHARED)
+        return chosen
+
+    def _load(self, source: str) -> bool:
+        with suppress(OSError, ValueError, LookupError, TypeError):
+            saved = json.loads(self._path(source).read_bytes())
+            if saved["version"] == VERSION and saved["source"] == source:
+                self._chosen[source] = saved["file"] and Quantization(*saved["file"])
+                return True
+        return False
+
+    def _path(self, source: str) -> Path:
+        return self._folder / f"{short_digest(source.encode())}.json"

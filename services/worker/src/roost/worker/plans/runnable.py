@@ -1,0 +1,28 @@
+"""Tell the models that this worker could never load, so that listings can leave them out."""
+
+from __future__ import annotations
+
+from roost.cluster.memory.pools import Holding
+from roost.cluster.model_spec import ModelSpec
+from roost.worker.core.cache.budget import MemoryBudget
+from roost.worker.engines.gguf.installed import is_installed
+from roost.worker.model_files.store.model_store import ModelStore
+from roost.worker.model_files.store.validation import why_unsupported
+from roost.worker.plans.model_plans import ModelPlans
+
+
+def cannot_run(plans: ModelPlans, store: ModelStore, budget: MemoryBudget, spec: ModelSpec) -> bool:
+    """Return whether a model is too large, or lacks its engine, its file or its package. No file is read."""
+    if spec.base or spec.name not in plans:
+        return False
+    if budget.too_large(spec.name, Holding(spec.memory_bytes, spec.footprint)):
+        return True
+    if not spec.has_file:
+        return False
+    if not is_installed(spec.engine):
+        return True
+    if (file := plans[spec.name].facts.file) is not None:
+        return bool(why_unsupported(spec, str(file.header.metadata.get("general.architecture", "")), 0))
+    base = (spec.quantized_from or ("",))[0]
+    origin = plans[base].entry if base in plans else spec
+    return origin.source.startswith("path:") or store.lacks_package(origin)

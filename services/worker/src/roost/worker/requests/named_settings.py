@@ -1,0 +1,59 @@
+"""Apply the request settings of a model's name to a `Generate` request. `UpstreamBody` does so for a forwarded one."""
+
+from __future__ import annotations
+
+import json
+from dataclasses import replace
+from typing import Any, Final
+
+from roost.cluster.chat import Chat, ChatMessage
+from roost.cluster.models.request_settings import MAX_TOKENS_FIELDS, SYSTEM_ROLES, RequestSettings
+from roost.worker.requests.generation import GenerationRequest
+
+_UNSET: Final[dict[str, Any]] = {
+    "temperature": 1.0,
+    "top_p": 0.0,
+    "top_k": 0,
+    "seed": None,
+    "stop": (),
+    "max_tokens": 0,
+    "presence_penalty": 0.0,
+    "frequency_penalty": 0.0,
+    "repeat_penalty": 0.0,
+}
+
+
+def with_settings(request: GenerationRequest, settings: RequestSettings) -> GenerationRequest:
+    """Return the request with the settings. A field that it has no place for goes into a chat's options. Raises InvalidField."""
+    if not settings or request.http is not None or request.embedding is not None:
+        return request
+    options = dict(request.chat.option_values()) if request.chat else {}
+
+    def given(name: str) -> object:
+        if name not in _UNSET:
+            return options.get(name)
+        value = getattr(request, name)
+        return None if name in request.inherited_sampling or (name != "temperature" and value == _UNSET[name]) else value
+
+    own: dict[str, Any] = {}
+    inherited = set(request.inherited_sampling)
+    changes = settings.changes(given)
+    if limits := [changes.pop(name) for name in MAX_TOKENS_FIELDS if name in changes]:
+        changes["max_tokens"] = next(filter(None, limits), None)
+    for name, value in changes.items():
+        if name in _UNSET:
+            own[name] = _UNSET[name] if value is None else value
+        else:
+            options[name] = value
+        if value is not None:
+            inherited.discard(name)
+    if "stop" in own:
+        own["stop"] = (own["stop"],) if isinstance(own["stop"], str) else tuple(own["stop"])
+    own |= {name: _UNSET[name] for name in ("max_tokens", "seed", "top_k") if (own.get(name) or 0) < 0}  # llama.cpp's "none"
+    if (chat := request.chat) is not None:
+        lacks_system = settings.system and chat.messages[0].role not in SYSTEM_ROLES
+        options = {name: value for name, value in options.items() if value is not None}
+        own["chat"] = Chat(
+            ((ChatMessage("system", settings.system),) if lacks_system else ()) + chat.messages, json.dumps(options) * bool(options)
+        )
+    return replace(request, **own, inherited_sampling=tuple(sorted(inherited)))
