@@ -267,7 +267,7 @@ class WithoutPrctl(ctypes.CDLL):
     def __getitem__(self, name):
         if name in ("prctl", "capget"):
             raise AttributeError(name)
-        return super().__getitem__(name)
+        return (lambda *_: -1) if name == "sysctlbyname" else super().__getitem__(name)
 
 import asyncio, grpc, numpy, psutil, uvloop, sysconfig, urllib.request  # these were built for Linux
 sysconfig.get_config_vars()
