@@ -48,6 +48,12 @@ def chat(served, model, **fields):
     return response.json()
 
 
+def unloadable(folder):
+    path = write_tiny_gguf(folder / "bad.gguf")
+    path.write_bytes(path.read_bytes().replace(b"blk.0.attn_q.weight", b"blk.0.attn_z.weight"))
+    return path
+
+
 def loads(served):
     return sum(" loaded in " in line for line in served.roost("models", "history").splitlines())
 
@@ -120,7 +126,13 @@ def test_a_hub_name_is_downloaded_once_and_then_needs_no_hub(tmp_path):
             hub.publish("org/tiny-GGUF", f"tiny-{tag}.gguf", write_tiny_gguf(tmp_path / "tiny.gguf", seed=seed).read_bytes())
         with serving(tmp_path, "org/tiny-GGUF", **hub.environment(tmp_path)) as served:
             assert [path.name for path in (tmp_path / "store").glob("fetched-*/*.gguf")] == ["tiny-Q4_K_M.gguf"]
-            served.roost("pull", "hf.co/org/tiny-GGUF:Q8_0")
+            served.roost("pull", "hf.co/org/tiny-GGUF:Q8_0", "org/tiny-GGUF:q8_0")
+            assert served.http.get("/models/hf:org/tiny-GGUF:q8_0").json()["root"] == "org/tiny-GGUF:Q8_0"
+            hub.publish("org/bad-GGUF", "bad-Q8_0.gguf", unloadable(tmp_path).read_bytes())
+            pull = f"{str(served.http.base_url).removesuffix('/v1/')}/api/pull"
+            for _ in range(2):
+                assert "error" in served.http.post(pull, json={"model": "hf.co/org/bad-GGUF"}).text.splitlines()[-1]
+            eventually(lambda: "org/bad-GGUF" not in served.models())
     with serving(tmp_path, "hf:org/tiny-GGUF", **hub.environment(tmp_path)) as served:
         assert all(served.complete(name).is_success for name in ("org/tiny-GGUF", "hf.co/org/tiny-GGUF:Q8_0"))
         assert "org/tiny-GGUF:Q8_0" in served.roost("models", "files", "--json", f"--state-dir={tmp_path / 'state'}")
@@ -133,7 +145,7 @@ source = "path:{real_model}"
 request = {{ defaults.max_tokens = 6, forced = {{ temperature = 0, ignore_eos = true }} }}
 variants.short = {{ forced = {{ max_tokens = 2, temperature = 0 }}, system = "Be brief." }}
 [models.broken]
-source = "path:/absent.gguf"
+source = "path:{tmp_path}/late.gguf"
 [groups.either]
 models = ["short"]
 """)
@@ -153,6 +165,11 @@ models = ["short"]
         assert [served.complete(name, Authorization=f"Bearer {key}").status_code for name in ("short", "long")] == [200, 403]
         eventually(lambda: {"long", "short"} <= set(served.roost("usage", "--by", "model").split()))
         assert loads(served) == 1
+        served.roost("unload", "short")
+        eventually(lambda: not served.http.get("/models/long").json()["loaded"])
+        write_tiny_gguf(tmp_path / "late.gguf")
+        eventually(lambda: "broken" in served.models())
+        assert served.complete("broken").is_success
 
 
 def test_thinking_is_listed_if_the_template_has_it_and_an_upload_needs_no_extension(tmp_path):
@@ -163,3 +180,13 @@ def test_thinking_is_listed_if_the_template_has_it_and_an_upload_needs_no_extens
         url = f"{str(served.http.base_url).removesuffix('/v1/')}/api/show"
         eventually(lambda: "thinking" in served.http.post(url, json={"model": "thinker"}).json()["capabilities"])
         assert "thinking" not in served.http.post(url, json={"model": "plain"}).json()["capabilities"]
+
+
+def test_a_file_that_llama_cpp_rejects_points_to_adoption_and_only_the_owner_pulls(tmp_path):
+    with stub_hub() as hub, serving(tmp_path, unloadable(tmp_path), **hub.environment(tmp_path), ROOST_GATEWAY_OWNER_ONLY="1") as served:
+        message = served.complete("bad").json()["error"]["message"]
+        assert "attn_q" in message
+        assert "--adopt" in message
+        assert (
+            served.http.post(f"{str(served.http.base_url).removesuffix('/v1/')}/api/pull", json={"model": "hf.co/o/r"}).status_code == 403
+        )

@@ -83,7 +83,7 @@ def test_keys_without_an_equivalent_are_reported():
     model = {"cmd": f"{SERVE} -m /here/a", "filters": {"stripParams": "top_k"}, "tll": 5, "cmdStop": "kill ${PID}"}
     config = {"models": {"m": model}, "groups": {}, "peers": {}, "hooks": {"on_exit": [], "on_startup": {"preload": ["gone"]}}}
     models, catalogue, notes = converted(config)
-    assert keys_of(models["m"].notes) == {"filters", "tll", "cmdStop"}
+    assert keys_of(models["m"].notes) == {"tll", "cmdStop"}
     assert keys_of(notes) == {"groups", "peers", "hooks.on_exit", "hooks.on_startup.preload"}
     assert not catalogue.get("m").stop_command
 

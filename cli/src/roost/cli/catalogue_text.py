@@ -103,7 +103,7 @@ def apply_settings(entry: dict[str, object], settings: Iterable[str], *, removes
             if not isinstance(inner, dict):
                 raise InvalidField("set", f"{key!r} cannot be set: {each!r} already has a value and is not a table")
             table = inner
-        if "env" not in tables:
+        if "env" not in tables and tables[:1] not in (["variants"], ["request"]):
             table.update({setting_name(each): table.pop(each) for each in list(table) if setting_name(each) == last})
         if value.strip() or not removes_empty:
             table[last] = _parse_value(value.strip())
@@ -112,10 +112,12 @@ def apply_settings(entry: dict[str, object], settings: Iterable[str], *, removes
 
 
 def _path_of(key: str) -> list[str]:
-    """Split a dotted key into the documented names. The name of an environment variable keeps its spelling."""
+    """Split a dotted key into the documented names. The names of variables, variants and a request's fields keep their spelling."""
     parts = key.strip().split(".")
     names = [setting_name(part) for part in parts]
-    return [*names[:2], *parts[2:]] if names[:2] == ["options", "env"] else names
+    if names[0] == "variants":
+        return [names[0], *parts[1:2], *names[2:3], *parts[3:]]
+    return [*names[:2], *parts[2:]] if names[:2] == ["options", "env"] or names[0] == "request" else names
 
 
 def _parse_value(text: str) -> object:

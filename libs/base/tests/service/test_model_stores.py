@@ -110,3 +110,10 @@ def test_a_file_follows_its_folders_and_keeps_the_built_in_models(tmp_path):
     in_ollama(tmp_path / "two", "registry.ollama.ai/library/b/latest", model=b"GGUF1")
     assert [file.has_changed(), file.has_changed()] == [False, True]
     assert file.read()[1].added == ("b:latest",)
+
+
+def test_two_stores_with_one_name_keep_their_other_names(tmp_path):
+    for store, name in (("a", "llama"), ("b", "llama"), ("b", "mine")):
+        in_ollama(tmp_path / store, f"registry.ollama.ai/library/{name}/latest", model=b"GGUF1", system=name.encode())
+    catalogue = CatalogueFile(write(tmp_path / "models.toml", b'folders = ["a", "b"]'), "V").catalogue
+    assert [catalogue.get(name).request_for(name).system for name in ("llama", "mine", "mine:latest")] == ["llama", "mine", "mine"]

@@ -54,6 +54,8 @@ HARMFUL = {
 }
 # Numbers, flags, choices from a fixed list, names of models or workers, and a template that is only ever rendered in a sandbox.
 HARMLESS = {
+    "request",
+    "variants",
     *("base", "preset", "engine", "exact", "aliases", "size", "gpus", "workers", "sha256", "limits", "options"),
     *("idle_unload_s", "cold_start_worth_s", "min_copies", "max_copies", "keep_warm"),
     *(f"options.{name}" for name in ("chat_template", "prefetch", "sleep")),

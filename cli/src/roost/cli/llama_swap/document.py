@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Mapping
 from typing import Final
 
@@ -14,6 +15,20 @@ Section = Mapping[str, object]
 _KEPT_TAGS: Final = ("tag:yaml.org,2002:merge", "tag:yaml.org,2002:null")
 
 
+class UnquotedText(str):
+    """A scalar without quotes, which is a number or a boolean where the type matters."""
+
+    __slots__ = ()
+
+    def typed(self) -> object:
+        """Return it as llama-swap's YAML 1.2 parser reads it."""
+        if self.lower() in ("true", "false"):
+            return self.lower() == "true"
+        if re.fullmatch(r"[+-]?[0-9]{1,18}", self):
+            return int(self)
+        return float(self) if re.fullmatch(r"[+-]?(?:[0-9]+\.?[0-9]*|\.[0-9]+)(?:[eE][+-]?[0-9]+)?", self) else str(self)
+
+
 class _TextLoader(yaml.SafeLoader):
     """Keeps scalars as written. YAML 1.1 would turn the argument `on` into True, and the model name `3.10` into 3.1."""
 
@@ -21,6 +36,10 @@ class _TextLoader(yaml.SafeLoader):
         first: [(tag, pattern) for tag, pattern in resolvers if tag in _KEPT_TAGS]
         for first, resolvers in yaml.SafeLoader.yaml_implicit_resolvers.items()
     }
+
+    def construct_scalar(self, node: yaml.ScalarNode | yaml.MappingNode) -> str:
+        text = str(super().construct_scalar(node))
+        return UnquotedText(text) if isinstance(node, yaml.ScalarNode) and node.style is None else text
 
     def compose_mapping_node(self, anchor: dict[object, yaml.Node]) -> yaml.MappingNode:
         """Reject a repeated key, which would silently replace a model."""

@@ -7,7 +7,7 @@ import shlex
 from collections.abc import Mapping
 from typing import Final
 
-from roost.cli.llama_swap.document import as_text
+from roost.cli.llama_swap.document import UnquotedText, as_text
 from roost.cluster.errors import InvalidField
 from roost.worker.engines.command.command_line import escape_placeholders
 
@@ -57,7 +57,10 @@ class MacroScope:
             return [self.expand_value(each, key) for each in value]
         if not isinstance(value, str):
             return value
-        return self.expand(value, key) if isinstance(whole := self._macros.get(value, ""), str) else whole
+        if (whole := self._macros.get(value)) is not None and not isinstance(whole, str):
+            return MacroScope({name[2:-1]: each for name, each in self._macros.items() if name != value}, {}).expand_value(whole, key)
+        text = self.expand(value, key)
+        return UnquotedText(text).typed() if isinstance(value if whole is None else whole, UnquotedText) else text
 
     def _value_of(self, found: re.Match[str]) -> str:
         name = found[1]

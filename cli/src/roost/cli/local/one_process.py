@@ -138,7 +138,7 @@ def _usable_models(specs: Iterable[ModelSpec], budget_bytes: int) -> Iterator[st
     """Yield the models that can generate text, and warn of each GGUF model that cannot load."""
     for spec in specs:
         if spec.has_file and spec.source.startswith("path:") and not spec.context_bytes:
-            why = f"{spec.source} is missing or unreadable; a relative path starts at ROOST_MODELS_DIR"
+            why = f"{spec.source} is missing or not valid GGUF; a relative path starts at ROOST_MODELS_DIR"
             get_logger().warning("model_cannot_load", model=spec.name, why=why)
         elif spec.has_file and spec.memory_bytes > budget_bytes:
             why = f"it needs {format_size(spec.memory_bytes)}, but --memory is {format_size(budget_bytes)}"

@@ -20,8 +20,8 @@ import typer
 from roost.cli.exits import ExitCode
 from roost.cli.gpu_builds import BUILDS, INDEX, choose_build
 from roost.cli.installation import this_installation
-from roost.cli.options import START, examples
-from roost.cli.runner import print_stderr, require_extras, show_error
+from roost.cli.options import SERVE, examples
+from roost.cli.runner import print_stderr, require_extras
 from roost.cluster.errors import InvalidField
 
 PACKAGE: Final = "xllamacpp"
@@ -33,7 +33,7 @@ class _InstallFailed(Exception):
 
 def register(app: typer.Typer) -> None:
     shown = examples("roost install-gpu", "roost install-gpu --build vulkan --yes")
-    app.command(name="install-gpu", rich_help_panel=START, epilog=shown)(install_gpu)
+    app.command(name="install-gpu", rich_help_panel=SERVE, epilog=shown)(install_gpu)
 
 
 def install_gpu(
@@ -58,7 +58,8 @@ def install_gpu(
             raise InvalidField("build", f"must be one of {', '.join(BUILDS)} (got {build!r:.80})")  # noqa: TRY301
         build, seen = (build, "") if build else choose_build(os.environ)
     except InvalidField as error:
-        raise typer.Exit(show_error(error, as_json=False)) from error
+        print_stderr(f"roost: a GPU build {error.problem}")
+        raise typer.Exit(ExitCode.FAILED) from error
     installed, install = importlib.metadata.distribution(PACKAGE), this_installation().install_command()
     from_index = "--index" if install[0] == "uv" else "--index-url"  # uv's --index-url would yield to a configured index
     wanted = f"{PACKAGE}=={installed.version.partition('+')[0]}"

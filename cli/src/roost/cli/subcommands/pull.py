@@ -9,7 +9,7 @@ from typing import Annotated, Final
 import typer
 
 from roost.cli.connection import Connection, calls_cluster
-from roost.cli.options import DEFAULT_TARGETS, USE, examples
+from roost.cli.options import USE, examples
 from roost.cli.runner import print_stderr, run
 from roost.cli.storage.fetch_progress import download_bar
 from roost.cli.subcommands.services import exec_module
@@ -18,6 +18,7 @@ from roost.client.pull import pull_model
 from roost.cluster.models.hub_choice import names_of
 from roost.cluster.models.sources import hub_source
 from roost.cluster.names import printable
+from roost.service.process.addresses import is_loopback_host
 
 LOAD_TIMEOUT_S: Final = 86_400.0  # a worker gives up a stalled download by itself
 
@@ -40,6 +41,7 @@ def pull(
     """Add models from the hub to the running cluster, and wait until a worker has downloaded and loaded them.
 
     Without a cluster, for a catalogue's names, or with --models or --models-dir, only download them to this machine.
+    Without names, download the whole catalogue.
     """
     sources = [hub_source(name) for name in names or ()]
     flags = [f"{flag}={value}" for flag, value in (("--models", models), ("--models-dir", models_dir)) if value]
@@ -52,7 +54,7 @@ def pull(
             try:
                 await client.models()
             except ClusterUnreachable:
-                if connection.targets != DEFAULT_TARGETS:
+                if not all(is_loopback_host(str(each).rpartition(":")[0].strip("[]")) for each in connection.targets):
                     raise
                 print_stderr(f"roost: no cluster is running, so this only downloads. Serve it with: roost serve {shlex.join(sources)}")
                 exec_module("roost.worker", prepare)

@@ -256,7 +256,7 @@ def _with_folders(written: Catalogue, folders: Sequence[Path], skipped: dict[Pat
         else:
             specs += found.specs
             skipped |= {(folder if folder.is_dir() else folder.parent) / file: why for file, why in found.skipped.items()}
-    found = unique(list({spec.source + spec.mmproj: spec for spec in specs}.values()), written.all_names)
+    found = unique(list({(spec.name, spec.source): spec for spec in specs}.values()), written.all_names)
     skipped |= {Path(file): why for file, why in found.skipped.items()}
     try:
         own = Catalogue([*written, *found.specs], written.groups)

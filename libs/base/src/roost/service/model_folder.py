@@ -56,7 +56,7 @@ def _has_magic(path: Path, _identity: tuple[int, ...]) -> bool:
 
 def is_model_path(path: Path) -> bool:
     """Return whether `path` is a folder of models or a GGUF file, rather than a TOML file that lists models."""
-    return path.suffix.lower() == GGUF_SUFFIX or os.path.isdir(path) or has_gguf_magic(path)  # noqa: PTH112  # Path's raises PermissionError
+    return path.suffix.lower() == GGUF_SUFFIX or os.path.isdir(path) or (path.suffix != ".toml" and has_gguf_magic(path))  # noqa: PTH112
 
 
 def list_files(path: Path, *, max_depth: int = MAX_DEPTH) -> FolderListing:

@@ -7,10 +7,11 @@ from collections.abc import AsyncGenerator
 from contextlib import suppress
 from typing import Final
 
+from roost.client.admin import AdminClient
 from roost.client.client import RoostClient
 from roost.client.errors import CallTimedOut
-from roost.cluster.config_entries import MODEL
-from roost.cluster.errors import EditConflict, InvalidField, RoostError
+from roost.cluster.config_entries import MODEL, ConfigEntry
+from roost.cluster.errors import CommandFailed, EditConflict, InvalidField, ModelLoadFailed, RoostError
 from roost.cluster.models.hub_choice import names_of
 from roost.cluster.models.tiers import StorageTier
 
@@ -20,18 +21,13 @@ POLL_S: Final = 0.5
 async def pull_model(client: RoostClient, source: str, *, on_behalf_of: str = "") -> AsyncGenerator[tuple[int, int], None]:
     """Add the model of an "hf:" source unless the cluster has it, and load it. Yield the bytes that have arrived, and their total or 0.
 
-    A model that no worker can serve is not kept. Raises RoostError.
+    A new model that cannot be downloaded or loaded is not kept. Raises RoostError.
     """
-    name, *aliases = names_of(source)
-    admin, total_bytes = client.admin.on_behalf_of(on_behalf_of) if on_behalf_of else client.admin, 0
-    if not any(name in each.names for each in await client.models()):
-        with suppress(EditConflict):  # another pull was faster
-            entry = (await admin.put(MODEL, name, {"source": source, "aliases": aliases})).entry
-            total_bytes = entry.details.get("size_bytes", 0)
-            if entry.refusals and not entry.workers:
-                await admin.delete(MODEL, name, revision=entry.revision)
-                raise InvalidField("model", f"{name} was not added: {'; '.join(sorted(set(entry.refusals.values())))}")
-    done_bytes, loading = 0, asyncio.ensure_future(_load(client, name, on_behalf_of))
+    name = names_of(source)[0]
+    admin = client.admin.on_behalf_of(on_behalf_of)
+    added = None if any(name in each.names for each in await client.models()) else await _add(admin, source)
+    done_bytes, total_bytes = 0, added.details.get("size_bytes", 0) if added else 0
+    loading = asyncio.ensure_future(_load(client, name, on_behalf_of))
     try:
         while not loading.done():
             yield done_bytes, total_bytes
@@ -39,9 +35,34 @@ async def pull_model(client: RoostClient, source: str, *, on_behalf_of: str = ""
             if not loading.done() and (fetched := await _fetched(client, name)):
                 done_bytes, total_bytes = fetched[0], fetched[1] or total_bytes
         loading.result()
-        yield total_bytes, total_bytes
+    except (ModelLoadFailed, CommandFailed):
+        if added is not None:
+            with suppress(RoostError):
+                await admin.delete(MODEL, name, revision=added.revision)
+        raise
     finally:
         loading.cancel()
+    yield total_bytes, total_bytes
+
+
+async def _add(admin: AdminClient, source: str) -> ConfigEntry | None:
+    """Add an entry and return it. If an earlier pull has the same file under another spelling, give that entry the names instead."""
+    name, *aliases = names_of(source)
+    try:
+        entry = (await admin.put(MODEL, name, {"source": source, "aliases": aliases})).entry
+    except EditConflict:  # another pull was faster
+        return None
+    if entry.refusals and not entry.workers:
+        await admin.delete(MODEL, name, revision=entry.revision)
+        raise InvalidField("model", f"{name} was not added: {'; '.join(sorted(set(entry.refusals.values())))}")
+    for other in await admin.entries(MODEL) if "file_id" in entry.details else ():
+        is_earlier_pull = other.revision < entry.revision and other.settings.keys() == {"source", "aliases"}
+        if is_earlier_pull and other.details.get("file_id") == entry.details["file_id"]:
+            await admin.delete(MODEL, name, revision=entry.revision)
+            settings = {**other.settings, "aliases": [*other.settings["aliases"], name, *aliases]}
+            await admin.put(MODEL, other.name, settings, revision=other.revision)
+            return None
+    return entry
 
 
 async def _load(client: RoostClient, name: str, on_behalf_of: str) -> None:

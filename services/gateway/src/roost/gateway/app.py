@@ -112,7 +112,7 @@ async def gateway(settings: GatewaySettings, *, stop_grace_s: float | None = Non
         expirer = ModelExpirer(client, generations.model_limits)
         stack.push_async_callback(expirer.close)
         backend = Backend(generations, models, expirer, settings.forward_headers.lower().replace(",", " ").split())
-        is_open = is_loopback_host(settings.host) and settings.cluster_tls is None and not access.authenticates
+        is_open = is_loopback_host(settings.host) and settings.cluster_tls is None and not (access.authenticates or access.is_owner_only)
         puller = ModelPuller(client, is_open=is_open)
         application = HttpApplication(backend, generations, max_body_bytes=settings.max_body_bytes, admin=admin.respond, puller=puller)
         gate = HttpGate(application, origins, HttpAuthenticator(access), requests)

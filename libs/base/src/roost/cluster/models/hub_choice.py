@@ -70,6 +70,6 @@ def source_of(file: HubFile, chosen: Quantization) -> str:
 
 
 def names_of(source: str) -> tuple[str, ...]:
-    """Return the name and the aliases of a model that a user has asked for by its hub source: llama.cpp's name, then Ollama's."""
+    """Return the name and the aliases of a model that a user has asked for by its hub source: llama.cpp's, Ollama's and Roost's."""
     name = source.removeprefix("hf:").removesuffix(f":{LATEST}")
-    return name, f"hf.co/{name}"
+    return name, f"hf.co/{name}", f"hf:{name}"

@@ -26,3 +26,13 @@ def listed(models: Sequence[T]) -> list[T]:
     usable = [each for each in models if each.ready_on or not each.model.cannot_run]
     has_own = any(each.model.engine and not each.model.is_builtin and each.model.group is None for each in usable)
     return [each for each in usable if each.ready_on or not each.model.is_builtin] if has_own else usable
+
+
+def shown_names(model: CatalogueModel) -> list[str]:
+    """Return a model's name and aliases, without those that only spell another of them differently."""
+    names = (model.name, *model.aliases)
+    return [
+        name
+        for name in names
+        if not (name.startswith("hf:") and name[3:] in names) and (name == model.name or f"{name}:latest" not in names)
+    ]

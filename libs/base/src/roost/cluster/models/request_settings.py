@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import difflib
 import json
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
@@ -17,8 +18,9 @@ _FIXED: Final = frozenset(
     {"model", "messages", "prompt", "input", "stream", "stream_options", "n", "n_cmpl", "priority", "service_tier"}  # read for routing
     | {"id_slot", "lora", "lora_path", "cache_salt"}  # set by the worker
 )
-_NUMBERS: Final = ("temperature", "top_p", "min_p", "presence_penalty", "frequency_penalty", "repeat_penalty")
-_WHOLE_NUMBERS: Final = ("top_k", "seed", *MAX_TOKENS_FIELDS)
+_NUMBERS: Final = ("temperature", "top_p", "min_p", "presence_penalty", "frequency_penalty", "repeat_penalty", "typical_p")
+_WHOLE_NUMBERS: Final = ("top_k", "seed", "repeat_last_n", *MAX_TOKENS_FIELDS)
+SAMPLING_FIELDS: Final = frozenset({*_NUMBERS, *_WHOLE_NUMBERS})
 
 Values = Mapping[str, object]
 
@@ -55,9 +57,9 @@ class RequestSettings:
         return bool(self.defaults or self.forced or self.removed or self.system)
 
     @property
-    def is_only_sampling(self) -> bool:
-        """Whether the settings leave the form of the output alone, so that another worker can continue it from its text."""
-        return {*self.defaults, *self.forced} <= {*_NUMBERS, *_WHOLE_NUMBERS}
+    def fields(self) -> set[str]:
+        """The request's fields that get a value."""
+        return {*self.defaults, *self.forced}
 
     def changes(self, given: Callable[[str], object]) -> dict[str, object]:
         """Return the new value of each field that the settings touch. `given` returns a request's value. None is an absent field."""
@@ -98,6 +100,10 @@ def _check_value(key: str, name: str, value: object) -> None:
         raise InvalidField(key, "has a dot inside its quotes; remove the quotes to set a key of an object")
     if (name in _NUMBERS and type(value) not in (int, float)) or (name in _WHOLE_NUMBERS and type(value) is not int):
         raise InvalidField(key, f"must be a {'whole ' * (name in _WHOLE_NUMBERS)}number (got {value!r:.80})")
+    if name in ("temperature", "top_p", "min_p", "repeat_penalty") and isinstance(value, int | float) and value < 0:
+        raise InvalidField(key, f"must be 0 or more (got {value})")
+    if name not in SAMPLING_FIELDS and (meant := difflib.get_close_matches(name, SAMPLING_FIELDS, 1, 0.9)):
+        raise InvalidField(key, f"looks misspelt; did you mean {meant[0]}?")
     if name == "stop" and not (isinstance(value, str) or (isinstance(value, list) and all(isinstance(each, str) for each in value))):
         raise InvalidField(key, f"must be a string or a list of strings (got {value!r:.80})")
 

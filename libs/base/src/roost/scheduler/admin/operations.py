@@ -86,10 +86,11 @@ class Operations:
         return await self._command_replicas(UnpinModel(model), worker_id, timeout_s)
 
     def _resolve(self, name: str) -> str:
-        """Return a model's canonical name. Raises InvalidField for a group."""
+        """Return a model's canonical name, or for a variant its model's. Raises InvalidField for a group."""
         if (group := self._scheduler.view.group_of(name)) is not None:
             raise InvalidField("model", f"{name} is a group; name one of its models: {', '.join(group.models)}")
-        return self._scheduler.view.resolve_alias(name)
+        known = self._scheduler.view.model(name := self._scheduler.view.resolve_alias(name))
+        return known.base if known is not None and known.is_variant else name
 
     async def _command_replicas(self, action: UnloadModel | UnpinModel, worker_id: str, timeout_s: float) -> list[OperationResult]:
         view = self._scheduler.view

@@ -16,6 +16,7 @@ from roost.cluster.errors import InvalidField
 from roost.cluster.model_spec import ModelSpec
 from roost.cluster.models.gguf_names import FolderModels, file_spec, models_of, quantization_of, split_stem
 from roost.cluster.models.hub_choice import LATEST, PREFERRED, names_of, quantizations
+from roost.cluster.models.request_settings import ModelVariant
 
 HUB_REPOSITORY: Final = "models--"
 LLAMA_MANIFEST: Final = "manifest="
@@ -38,8 +39,8 @@ def hub_models(folder: Path, sizes: Mapping[PurePath, int], plain: FolderModels)
         for each in quantizations({path.as_posix(): size for path, (_, size) in files.items()}):
             path, projector = files[PurePath(each.path)][0], files[PurePath(each.projector)][0] if each.projector else None
             used |= {projector} if projector else set()
-            name, ollama_name = names_of(f"{repository}:{each.tag}")
-            aliases = tuple(dict.fromkeys((ollama_name, split_stem(path), former.get(f"path:{path}", ollama_name))))
+            name, *spellings = names_of(f"{repository}:{each.tag}")
+            aliases = tuple(dict.fromkeys((*spellings, split_stem(path), former.get(f"path:{path}", split_stem(path)))))
             with suppress(InvalidField):  # `plain` has the reason
                 spec = file_spec(name, path, each.size_bytes, posixpath.relpath(projector, path.parent) if projector else "")
                 specs.append(replace(spec, aliases=aliases))
@@ -109,21 +110,30 @@ def _renamed(spec: ModelSpec, names: Sequence[str], projector: str) -> ModelSpec
 
 
 def unique(specs: Sequence[ModelSpec], taken: Iterable[str] = ()) -> FolderModels:
-    """Make the names unique. Of two models with one name, the later takes its first free alias, or is skipped.
+    """Make the names unique. Of two models with one name, the later takes its first free alias or variant, or is skipped.
 
-    An alias that several models have is dropped.
+    An alias that models of different names have is dropped.
     """
     used, kept, skipped = set(taken), [], {}
-    claims = Counter(name for spec in specs for name in {spec.name, *spec.other_names})
+    owners: defaultdict[str, set[str]] = defaultdict(set)
+    for each in (one for spec in specs for one in _all_names(spec)):
+        for name in (each.name, *each.aliases):
+            owners[name].add(each.name)
     for spec in specs:
-        aliases = [alias for alias in spec.aliases if claims[alias] == 1 and alias not in used and alias != spec.name]
-        name = spec.name if spec.name not in used else aliases.pop(0) if aliases else ""
-        if not name:
+        free = []
+        for each in _all_names(spec):
+            aliases = [alias for alias in each.aliases if len(owners[alias]) == 1 and alias != each.name]
+            if names := [name for name in (each.name, *aliases) if name not in used]:
+                free.append(ModelVariant(names[0], each.request, tuple(names[1:])))
+                used.update(names)
+        if not free:
             skipped[PurePath(spec.source.removeprefix("path:"))] = f"another model has the name {spec.name}"
-            continue
-        free = [each for each in spec.variants if each.name not in used]
-        variants = tuple(replace(each, aliases=tuple(one for one in each.aliases if claims[one] == 1 and one not in used)) for each in free)
-        is_same = (name, tuple(aliases), variants) == (spec.name, spec.aliases, spec.variants)
-        kept.append(spec if is_same else replace(spec, name=name, aliases=tuple(aliases), variants=variants))
-        used.update((name, *kept[-1].other_names))
+        elif (free[0].name, free[0].aliases, tuple(free[1:])) == (spec.name, spec.aliases, spec.variants):
+            kept.append(spec)
+        else:
+            kept.append(replace(spec, name=free[0].name, aliases=free[0].aliases, request=free[0].request, variants=tuple(free[1:])))
     return FolderModels(tuple(kept), skipped)
+
+
+def _all_names(spec: ModelSpec) -> tuple[ModelVariant, ...]:
+    return ModelVariant(spec.name, spec.request, spec.aliases), *spec.variants

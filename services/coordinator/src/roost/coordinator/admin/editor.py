@@ -24,7 +24,7 @@ CONFIRM_S: Final = 5.0  # how long a write waits for the subscribers
 INSPECT_S: Final = 15.0  # for one worker to read a source's metadata
 INSPECTORS: Final = 2  # workers that are asked in turn
 _NUMBERS: Final = ("size_bytes", "context_tokens", "converted_bytes")  # among a model's details
-_TEXTS: Final = ("architecture", "dtype", "unconvertible")
+_TEXTS: Final = ("file_id", "architecture", "dtype", "unconvertible")
 MAX_TEXT: Final = 300
 
 

@@ -15,7 +15,7 @@ from starlette.types import Receive, Scope, Send
 
 from roost.client import ModelSnapshot
 from roost.cluster.errors import InvalidField, NotAllowed, NotIdentified, UnknownModel
-from roost.cluster.models.listing import listed
+from roost.cluster.models.listing import listed, shown_names
 from roost.cluster.names import nearest_names
 from roost.console.admin_relay import AdminCall, Respond
 from roost.gateway.admin.pulls import ModelPuller
@@ -120,7 +120,11 @@ class HttpApplication:
     async def _models(self, call: HttpCall) -> Reply:
         """Serve /v1/models: list all models or describe one."""
         name, visible = call.path[len(_MODEL_PATH) :], await self._backend.visible_models()
-        models = {each: snapshot for snapshot in (visible if name else listed(visible)) for each in snapshot.names}
+        models = {
+            each: snapshot
+            for snapshot in (visible if name else listed(visible))
+            for each in (snapshot.names if name else shown_names(snapshot.model))
+        }
         if not name:
             yield await list_response({"object": "list"}, "data", starmap(_model_entry, models.items()))
         elif name in models:

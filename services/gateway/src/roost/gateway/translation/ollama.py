@@ -12,7 +12,7 @@ from typing import Final
 import msgspec
 
 from roost.client import ModelSnapshot
-from roost.cluster.errors import InvalidField, UnknownModel
+from roost.cluster.errors import InvalidField, NotAllowed, UnknownModel
 from roost.cluster.models.listing import listed
 from roost.cluster.models.sources import hub_file, hub_source
 from roost.cluster.names import check_model_name, nearest_names
@@ -127,30 +127,34 @@ class _OllamaRoutes:
         yield _json(ollama_models.show(await self._snapshot(call)))
 
     async def pull(self, call: HttpCall) -> Reply:
-        """Add a hub model to the cluster, and stream its download's progress. A known model succeeds at once."""
+        """Add a hub model to the cluster, and stream its download's progress. For any other known model, nothing is left to do."""
         request = decode_body(call.body, _PullBody)[0]
-        source = hub_source(_spellings(request)[0])
-        try:
-            await self._snapshot(call)
-        except UnknownModel:
-            if not source or self._puller is None:
-                raise
+        source, steps = hub_source(_spellings(request)[0]), None
+        if source and self._puller is not None:
             source = source if hub_file(source).tag or hub_file(source).path else source + _LATEST  # Ollama takes only GGUF files
-            digest = f"sha256:{hashlib.sha256(source.encode()).hexdigest()}"  # clients keep a bar for each
-            has_started = False
-            async with aclosing(self._puller.pull(call, source)) as steps:
-                async for done_bytes, total_bytes in steps:
-                    if request.stream is not False:
-                        if not has_started:
-                            has_started = True
-                            yield StreamStart([_NDJSON])
-                        sizes = {"status": f"pulling {digest[7:19]}", "digest": digest, "total": total_bytes, "completed": done_bytes}
-                        yield json.dumps(sizes if total_bytes else {"status": "pulling manifest"}).encode() + b"\n"
-            await self._backend.models.update(0.0)
-            if has_started:
-                yield b'{"status": "success"}\n'
-                return
-        yield _json({"status": "success"})
+            try:
+                steps = self._puller.pull(call, source)
+            except NotAllowed as refusal:
+                try:
+                    await self._snapshot(call)
+                except UnknownModel:
+                    raise refusal from None
+        else:
+            await self._snapshot(call)
+        if steps is None:
+            yield _json({"status": "success"})
+            return
+        digest = f"sha256:{hashlib.sha256(source.encode()).hexdigest()}"  # clients keep a bar for each
+        async with aclosing(steps):
+            await anext(steps)  # an error up to here keeps its status
+            if request.stream is not False:
+                yield StreamStart([_NDJSON])
+            async for done_bytes, total_bytes in steps:
+                sizes = {"status": f"pulling {digest[7:19]}", "digest": digest, "total": total_bytes, "completed": done_bytes}
+                if request.stream is not False:
+                    yield json.dumps(sizes if total_bytes else {"status": "pulling manifest"}).encode() + b"\n"
+        await self._backend.models.update(0.0)
+        yield _json({"status": "success"}) if request.stream is False else b'{"status": "success"}\n'
 
     async def tags(self, _: HttpCall) -> Reply:
         yield await list_response({}, "models", ollama_models.tags(listed(await self._backend.visible_models())), end="\n")

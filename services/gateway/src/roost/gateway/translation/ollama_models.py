@@ -11,6 +11,7 @@ from typing import Final
 
 from roost.client import ModelSnapshot
 from roost.cluster.model_spec import LLAMA_SERVER, LLAMACPP, may_have_http_server
+from roost.cluster.models.listing import shown_names
 from roost.gateway.translation.to_chat import Json
 
 _UNKNOWN_TIME: Final = "0001-01-01T00:00:00Z"  # Go's zero time, which Ollama's CLI shows as "Never"
@@ -20,7 +21,7 @@ _FAMILY: Final = "roost"
 
 def tags(models: Iterable[ModelSnapshot]) -> Iterator[Json]:
     """Yield the entries of Ollama's /api/tags (list models): one for each model and for each of its alternative names."""
-    return ({**_entry(snapshot, name), "modified_at": _UNKNOWN_TIME} for snapshot in models for name in snapshot.names)
+    return ({**_entry(snapshot, name), "modified_at": _UNKNOWN_TIME} for snapshot in models for name in shown_names(snapshot.model))
 
 
 def running(models: Iterable[ModelSnapshot]) -> Json:

@@ -56,8 +56,12 @@ class CatalogueReload:
             pass
 
     def is_due(self) -> bool:
-        """Return whether the file or the adopted models have changed since they were last read."""
-        return not self._reloading.locked() and self._file.has_changed()
+        """Return whether the file or the adopted models have changed since they were last read. Also look for missing files."""
+        if self._reloading.locked():
+            return False
+        if self._plans.check_missing_files():  # listings leave such a model out, so no request would notice its file
+            self._driver.catalogue_changed()
+        return self._file.has_changed()
 
     async def __call__(self) -> None:
         """Reload the file. If nothing has changed, the changes that have failed are tried again."""

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import replace
-from typing import Protocol
+from itertools import islice
+from typing import Final, Protocol
 
 from roost.cluster.catalogue import LiveCatalogue
 from roost.cluster.model_spec import DEFAULT_CONTEXT_TOKENS, AdapterFile, ModelSpec
@@ -28,6 +29,9 @@ class RamFacts(Protocol):
 
     def forget(self, name: str) -> None:
         """Drop what was estimated for a model."""
+
+
+MAX_POLLED: Final = 100  # models without a file, at each poll
 
 
 class ModelPlans:
@@ -119,6 +123,15 @@ class ModelPlans:
         """Read a model's files again if one has been replaced or has appeared."""
         if (plan := self._wanted.get(name)) is not None and plan.facts.versions and have_changed(plan.facts.versions):
             self.read_files(name)
+
+    def check_missing_files(self) -> bool:
+        """Read the user's files that were missing or unreadable, and have changed since. Return whether there were any."""
+        local = (plan for plan in self._wanted.values() if plan.facts.file is None and plan.entry.source.startswith("path:"))
+        lacking = islice((plan for plan in local if plan.entry.has_file), MAX_POLLED)
+        changed = [plan.entry.name for plan in lacking if have_changed(plan.facts.versions)]
+        for name in changed:
+            self.read_files(name)
+        return bool(changed)
 
     async def validate_files(self, name: str) -> None:
         """Raise ModelLoadFailed if a file of the model is on disk and unusable, such as a truncated one."""

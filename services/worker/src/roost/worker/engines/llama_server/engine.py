@@ -54,7 +54,7 @@ from roost.worker.engines.upstream.request_body import UpstreamBody
 from roost.worker.engines.upstream.server import Server
 from roost.worker.engines.upstream.watch import ServerWatch
 
-_UNREADABLE: Final = re.compile(r"error loading model(?!: (?:unable|failed) to allocate)|unknown model architecture")
+_UNREADABLE: Final = re.compile(r"error loading model: (?!(?:unable|failed) to allocate)")
 KEY_BYTES: Final = 32
 MAX_WAIT_S: Final = 3600.0  # for one token; the stall detector handles hangs
 

@@ -141,10 +141,11 @@ class ChildProcess:
         return False
 
     def stderr_summary(self) -> str:
-        """Summarise the tail of stderr on one line: the last 3 error lines, or else the last 2 lines."""
+        """Summarise the tail of stderr on one line: the cause and the last 3 error lines, or else the last 2 lines."""
         lines = [line for line in self._stderr if line]
         errors = [line for line in lines if _ERROR_LINE.search(line)]
-        return "; ".join(errors[-3:] or lines[-2:])
+        cause = [line for line in errors[:-3] if "error loading model: " in line]  # llama.cpp's later lines only say that it failed
+        return "; ".join([*cause[:1], *errors[-3:]] or lines[-2:])
 
     def _on_stderr(self, data: bytes) -> None:
         if self._log is not None:

@@ -16,7 +16,7 @@ from msgspec import Raw
 
 from roost.cluster.errors import InvalidField, NotServedHere
 from roost.cluster.model_spec import LLAMA_SERVER, MAX_CONTEXT_TOKENS, ModelSpec
-from roost.cluster.models.request_settings import SYSTEM_ROLES, RequestSettings
+from roost.cluster.models.request_settings import MAX_TOKENS_FIELDS, SAMPLING_FIELDS, SYSTEM_ROLES, RequestSettings
 from roost.relay.json_fields import Fields, is_set, join_object, raw, split_object, value_of
 from roost.relay.media import with_short_media
 from roost.relay.messages import PRIVATE_REQUEST_HEADERS, Headers, HttpRequest, header_of
@@ -33,8 +33,11 @@ from roost.relay.routes import (
     TOKENIZE,
     TRANSLATED_PATHS,
     ModelIn,
+    Route,
+    Task,
     route_for,
 )
+from roost.relay.stream_rules import continues_at_stop_strings
 from roost.worker.engines.upstream.slots import NO_ORIGIN, RequestOrigin
 
 RESERVED_FIELDS: Final = ("id_slot", "lora", "lora_path")  # they select resources of the server that Roost manages
@@ -62,7 +65,7 @@ class UpstreamBody:
         settings = spec.request_for(client_model)
         if settings and request.path in TRANSLATED_PATHS:
             raise NotServedHere(f"the request settings of {client_model} are those of a chat", f"forward to {CHAT.path}")
-        self.http = request if settings.is_only_sampling else replace(request, can_continue=False)
+        self.http = request if not settings or _allows_continuing(settings, spec) else replace(request, can_continue=False)
         self.origin = origin
         self.route = route = route_for(spec, request.method, request.path)
         self.client_model = client_model  # the name by which the client asked, which may be an alias
@@ -79,7 +82,7 @@ class UpstreamBody:
             _check_reserved(fields)
             _check_stream(fields)
             if settings and route not in (TOKENIZE, DETOKENIZE):
-                _apply_settings(fields, settings)
+                _apply_settings(fields, settings, route)
             if route.max_tokens_fields:
                 self._apply_limits(spec)
             if route is TOKENIZE and spec.engine == LLAMA_SERVER and "content" not in fields:  # it would return no tokens for "prompt"
@@ -197,8 +200,18 @@ class UpstreamBody:
                 fields[name] = raw(max(1, bound - tokens))
 
 
-def _apply_settings(fields: Fields, settings: RequestSettings) -> None:
+def _allows_continuing(settings: RequestSettings, spec: ModelSpec) -> bool:
+    """Return whether the settings leave the form of the output alone, so that another worker can continue it from its text."""
+    return all(name in SAMPLING_FIELDS or (name == "stop" and continues_at_stop_strings(spec.engine)) for name in settings.fields)
+
+
+def _apply_settings(fields: Fields, settings: RequestSettings, route: Route) -> None:
     changes = settings.changes(lambda name: value_of(fields, name, object))
+    if route.task in (Task.EMBED, Task.RERANK):
+        changes = {name: value for name, value in changes.items() if value is None or name not in (*SAMPLING_FIELDS, "stop")}
+    for name in MAX_TOKENS_FIELDS if route.max_tokens_fields else ():
+        if name not in route.max_tokens_fields and changes.get(name) is not None:
+            changes[route.max_tokens_fields[0]], changes[name] = changes[name], None
     for name in [name for name in fields if name.lower() in changes]:  # Go servers match field names in any case
         del fields[name]
     for name, value in changes.items():

@@ -49,7 +49,9 @@ def list_repository(file: HubFile, environment: Mapping[str, str]) -> dict[str, 
                     break
                 query = httpx.URL(response.links["next"]["url"]).query
     except (httpx.HTTPError, httpx.InvalidURL, OSError, ValueError, LookupError, TypeError) as error:
-        raise Uninspected(f"the files of hf:{file.repository} cannot be listed: {message_of(error)}") from error
+        raise Uninspected(
+            f"the files of hf:{file.repository} cannot be listed at {hub_url(environment, '')} (HF_ENDPOINT): {message_of(error)}"
+        ) from error
     return sizes
 
 

@@ -23,6 +23,7 @@ from roost.cluster.models.hub_choice import source_of
 from roost.cluster.models.sources import file_name, hub_file, is_hub_repository, needs_file_choice
 from roost.cluster.names import printable
 from roost.cluster.values import Table, table
+from roost.worker.checksums import short_digest
 from roost.worker.engines.gguf.header import MAGIC, later_shard_number, read_shape, shards_of
 from roost.worker.model_files.convert.llama_shape import llama_shape
 from roost.worker.model_files.convert.model_config import UnsupportedModel
@@ -50,11 +51,13 @@ async def inspect_source(source: str, read: ReadStart) -> Details:
 
     - `size_bytes`, `context_tokens`: the size of its weights, and the context that it was trained for.
     - `architecture`: of a GGUF file.
+    - `file_id`: the same for all hub names of one file.
     - `dtype`: of a repository's weights.
     - `converted_bytes` or `unconvertible`: a repository's size as a GGUF file, or why it cannot become one, as a verb phrase.
     """
     if needs_file_choice(source) and (chosen := await asyncio.to_thread(choose_on_hub, source, os.environ)) is not None:
-        return await inspect_source(source_of(hub_file(source), chosen), read) | {"size_bytes": chosen.size_bytes}
+        file = source_of(hub_file(source), chosen)
+        return await inspect_source(file, read) | {"size_bytes": chosen.size_bytes, "file_id": short_digest(file.lower().encode())}
     found = await (_inspect_repository if is_hub_repository(source) else _inspect_file)(source, read)
     return {key: value for key, value in found.items() if value}
 

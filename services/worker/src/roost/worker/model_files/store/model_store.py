@@ -218,6 +218,8 @@ def prepare_models(
         size = sum(part.stat().st_size for part in shards_of(path))
         report(f"{spec.name}: ready, {format_size(size)}, {path}")
         if spec.name not in catalogue:
+            if spec.source.startswith("hf:") and not spec.mmproj:
+                report(f"to serve it alone: roost serve {spec.source}")
             more = f'\noptions.mmproj = "{spec.mmproj}"' if spec.mmproj else ""
             report(f'to serve it, add to your models.toml:\n\n[models."{spec.name}"]\nsource = "{spec.source}"\nsize = {size}{more}')
 
