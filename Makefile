@@ -90,6 +90,7 @@ lint: $(STAMP) ## check style, types, import contracts, protos and generated fil
 	$(BIN)/mypy $(TYPED)
 	$(BIN)/lint-imports
 	@PATH="$(CURDIR)/$(BIN):$$PATH" scripts/check_proto.sh
+	scripts/check_console.sh $(VENV)/node
 	$(BIN)/hadolint Dockerfile deploy/docker/vllm.Dockerfile
 	@$(BIN)/python scripts/generate_docs.py --check
 	@$(BIN)/python scripts/generate_dashboards.py --check

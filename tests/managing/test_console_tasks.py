@@ -40,8 +40,9 @@ async def test_a_model_is_added_loaded_pinned_read_changed_and_removed(cluster, 
     async with open_page(cluster.gateway.console, cluster.signed_in, is_refused=True) as page:
         page.on("dialog", lambda dialog: dialog.accept() if dialog.type == "confirm" else pytest.fail("a script ran"))
         await page.get_by_role("link", name="Models").click()
-        await fill(page, "model-form", "Add", name=name, source="path:tiny.gguf", more='{"limits": {"parallel": 0}}')
-        await page.locator("#model-result.bad").get_by_text("limits.parallel").wait_for()
+        await page.locator("#model-form summary").click()
+        await fill(page, "model-form", "Add", source="path:tiny.gguf", name=name, more='{"limits": {"parallel": 0}}')
+        await page.locator("#model-form label:has([name=more]) + .field-error").get_by_text("limits.parallel").wait_for()
         await fill(page, "model-form", "Add", more="")
         await page.locator("#model-result").get_by_text("Can serve it: w.").wait_for()
         row = page.locator("#model-table tr").filter(has=page.get_by_role("rowheader", name=name, exact=True))
@@ -49,23 +50,22 @@ async def test_a_model_is_added_loaded_pinned_read_changed_and_removed(cluster, 
             await press(page, label, name)
         await row.get_by_text("w (pinned)").wait_for()
         assert await complaints(page) == []
-        for label in ("Unpin", "Logs"):
-            await press(page, label, name)
-        await page.locator("#explanation pre").wait_for()
-        await page.get_by_role("button", name="Close").click()
+        await press(page, "Unpin", name)
+        await row.get_by_role("link").click()
+        await page.locator("#model-logs pre").wait_for()
 
-        await press(page, "Edit", name)
+        await page.locator("#settings-form [name=aliases]").fill("lost")
         await asyncio.to_thread(cluster.roost, "models", "set", name, "idle_unload_s=500")
-        await page.locator("#editor-text").fill(json.dumps(SIMULATED))
         await page.get_by_role("button", name="Save").click()
-        await page.locator("#editor-result.bad").wait_for()
+        await page.locator("#settings-form-result.bad").wait_for()
         assert (await asyncio.to_thread(cluster.admin, "get", "model", name)).settings["idle_unload_s"] == 500
         await page.reload()
-        await press(page, "Edit", name)
-        await page.locator("#editor-text").fill(json.dumps(SIMULATED))
-        await page.get_by_role("button", name="Save").click()
-        await row.get_by_text("published").wait_for()
+        await page.locator("#settings-form summary").click()
+        await fill(page, "settings-form", "Save", source="", more=json.dumps(SIMULATED))
+        await page.locator("#model-state").get_by_text("published").wait_for()
+        assert (await asyncio.to_thread(cluster.admin, "get", "model", name)).settings == SIMULATED | {"idle_unload_s": 500}
         await press(page, "Remove", name)
+        await page.locator("#model-table").wait_for()
         await row.wait_for(state="detached")
         assert await page.locator("img").count() == 0
 
@@ -108,10 +108,25 @@ async def test_a_key_is_created_used_and_revoked(cluster):
 
 async def test_a_keys_holder_signs_in_and_sees_the_quota(cluster):
     key = (await asyncio.to_thread(cluster.admin, "put", "key", "holder", {"tokens_per_month": 500})).secret
-    async with open_page(f"{cluster.gateway.console}#usage", is_refused=True) as page:
+    async with open_page(cluster.gateway.console, is_refused=True) as page:
         await page.locator("#token").fill(key)
         await page.get_by_role("button", name="Sign in").click()
-        await page.locator("#usage-quota").get_by_text("0 of 500 this month").wait_for()
+        await page.locator("#own-quota").get_by_text("0 of 500 this month").wait_for()
+        assert await page.locator("#pages a:visible").all_inner_texts() == ["Cluster", "My key", "Running", "Usage", "History"]
+        assert "holder" in await page.locator("#viewer").inner_text()
+        await page.get_by_role("button", name="Sign out").click()
+        await page.locator("#token").wait_for()
+        assert await page.evaluate("sessionStorage.length") == 0
+
+
+async def test_a_script_error_is_not_blamed_on_the_server(cluster):
+    async with open_page(f"{cluster.gateway.console}#workers", cluster.signed_in, is_refused=True) as page:
+        await page.evaluate("console.error = () => {}")
+        await page.route("**/admin/workers*", lambda route: route.fulfill(json={"workers": [{"name": "w"}]}))
+        await page.locator("#workers-problem").get_by_text("TypeError").wait_for()
+        await page.route("**/admin/keys*", lambda route: route.abort())
+        await page.get_by_role("link", name="Keys").click()
+        await page.locator("#keys-problem").get_by_text("not responding").wait_for()
 
 
 async def test_usage_and_history_show_who_used_what(cluster, tmp_path):

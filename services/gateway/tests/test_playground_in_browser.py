@@ -26,7 +26,7 @@ def console_url(running):
 
 async def send(page, model, prompt):
     await page.get_by_role("combobox", name="Model").select_option(model)
-    await page.get_by_role("textbox", name="Prompt").fill(prompt)
+    await page.get_by_role("textbox", name="Prompt", exact=True).fill(prompt)
     await page.get_by_role("button", name="Send").click()
 
 
@@ -43,7 +43,7 @@ async def test_markup_in_prompt_response_model_name_and_request_id_stays_text(cl
     async with open_page(console_url(running), options) as page, httpx.AsyncClient(timeout=HANG_TIMEOUT_S) as http:
         await send(page, MARKUP, MARKUP)
         await page.locator("#progress").get_by_text("Done").wait_for()
-        assert await page.locator("#response").text_content() == "".join(worker.scripts[0].tokens)
+        assert await page.locator(".response").last.text_content() == "".join(worker.scripts[0].tokens)
         assert f"a has {MARKUP} ready" in await page.locator("#reason").inner_text()
         assert worker.requests[0].messages[0].content == MARKUP
         api = f"http://127.0.0.1:{running.http_port}/v1/completions"
@@ -59,7 +59,7 @@ async def test_a_prompt_can_be_stopped_and_errors_are_shown(cluster, running):
     worker = await cluster.add_worker("a", WorkerScript(hangs_after=2))
     async with open_page(console_url(running)) as page:
         await send(page, "tiny", "Hi")
-        await page.locator("#response").get_by_text("Hello,").wait_for()
+        await page.locator(".response").last.get_by_text("Hello,").wait_for()
         await page.get_by_role("button", name="Stop").click()
         await asyncio.wait_for(worker.cancelled.wait(), HANG_TIMEOUT_S)
         await send(page, "tiny", "é" * (MAX_BODY_BYTES // 2))
@@ -125,14 +125,12 @@ async def test_the_console_that_roost_up_prints_leads_to_a_working_playground(tm
         async with open_page(console, {"viewport": {"width": 1280, "height": 760}}) as page:
             await page.get_by_label("Max tokens").fill("32")
             for action in ("cold start", "warm"):
-                await send(page, "opt-1.3b", "Why is the sky blue?")
+                await send(page, "opt-1.3b", "Why is the sky blue?" if action == "cold start" else "And at night?")
                 await tile(page, "Action").get_by_text(action).wait_for()
                 await page.locator("#progress").get_by_text("Done").wait_for()
-            assert await page.locator("#response").inner_text()
+            assert await page.locator(".response").last.inner_text()
             await tile(page, "Error rate").get_by_text("0 of 2").wait_for()
             await tile(page, "Time to first token").get_by_text("median of 2").wait_for()
-            await page.evaluate("scrollTo(0, 0)")
-            await keep(page, "console-playground", tmp_path)
             await page.locator("#run-id button").click()
             await page.get_by_role("dialog").get_by_role("rowheader", name="worker-").first.wait_for()
     finally:

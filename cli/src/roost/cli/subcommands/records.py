@@ -14,11 +14,14 @@ from roost.cli.connection import Connection, calls_cluster
 from roost.cli.options import OPERATE, AsJson, examples
 from roost.cli.output.tables import console_for_stdout, table
 from roost.cli.runner import print_json, print_stderr, run
+from roost.cli.subcommands.cluster_entries import show_warnings
 from roost.client.records import LOADS, csv_text, fields_of
 from roost.cluster import errors
 from roost.cluster.errors import InvalidField
+from roost.cluster.names import printable
 from roost.service.records.queries import NOT_FAILED
 from roost.service.times import past_time
+from roost.v1.admin_pb2 import RunningRequest
 from roost.v1.records_pb2 import ModelEvent, RecordedRequest, RecordFilter, UsageTotal
 
 _WHEN: Final = "a duration before now such as 15m, 12h or 30d, or a date or time in UTC"
@@ -42,8 +45,11 @@ AsCsv = Annotated[bool, typer.Option("--csv", metavar="", help="Print CSV instea
 def register(app: typer.Typer) -> None:
     epilog = examples("roost usage", "roost usage --by tenant,model --since 7d", "roost usage --by day,key --csv")
     app.command(epilog=epilog, rich_help_panel=OPERATE)(usage)
-    epilog = examples("roost requests", "roost requests --key ada --outcome failed", "roost requests --since 2h --min-wait 10")
+    epilog = examples(
+        "roost requests", "roost requests --running", "roost requests --key ada --outcome failed", "roost requests --since 2h --min-wait 10"
+    )
     app.command(epilog=epilog, rich_help_panel=OPERATE)(requests)
+    app.command(epilog=examples("roost cancel 5f0c2a9e", "roost cancel job-7 --key ci"), rich_help_panel=OPERATE)(cancel)
 
 
 def filter_of(since: str, until: str, key: str = "", tenant: str = "", model: str = "") -> RecordFilter:
@@ -117,6 +123,7 @@ def usage(
 def requests(
     *,
     connection: Connection,
+    running: Annotated[bool, typer.Option("--running", metavar="", help="List the requests that run or wait now, oldest first.")] = False,
     since: Since = "",
     until: Until = "",
     key: Key = "",
@@ -134,6 +141,11 @@ def requests(
 
     async def main() -> None:
         chosen = filter_of(since, until, key, tenant, model)
+        if running:
+            if outcome or min_wait:
+                raise InvalidField("running", "cannot be combined with --outcome or --min-wait, which are about past requests")
+            await _show_running(connection, chosen, limit, as_csv=as_csv, as_json=as_json)
+            return
         async with connection.client() as client:
             found = [each async for each in client.records.requests(chosen, outcome=outcome.lower(), min_wait_s=min_wait, limit=limit)]
         if not found and outcome and outcome.lower() not in _outcomes():
@@ -156,6 +168,49 @@ def requests(
         console_for_stdout().print(rows)
 
     run(main, as_json=as_json)
+
+
+async def _show_running(connection: Connection, chosen: RecordFilter, limit: int, *, as_csv: bool, as_json: bool) -> None:
+    async with connection.client() as client:
+        found = await client.admin.running(chosen, limit=limit)
+    if as_json or as_csv:
+        _print_data("requests", fields_of(RunningRequest()), list(map(fields_of, found.requests)), as_json=as_json)
+    else:
+        rows = table("ID", "KEY", "MODEL", "WORKER", "CLASS", "PHASE", "AGE", "TOKENS", right=("AGE", "TOKENS"))
+        rows.columns[0].no_wrap = True  # it is for copying
+        for each in found.requests:
+            kind = "background" if each.is_background else f"priority {each.priority}"
+            names = (each.request_id, each.key, each.model, each.worker, kind, each.phase)
+            rows.add_row(*(name or "-" for name in names), seconds_text(each.age_s), str(each.tokens))
+        console_for_stdout().print(rows)
+    if found.total > len(found.requests):
+        print_stderr(f"These are the oldest {len(found.requests)} of {found.total}; see --limit.")
+    show_warnings(found.warnings)
+
+
+@calls_cluster
+def cancel(
+    request_id: Annotated[str, typer.Argument(metavar="ID", help="From `roost requests --running`.", show_default=False)],
+    *,
+    connection: Connection,
+    key: Key = "",
+) -> None:
+    """End a running request. Its client gets an error, and it does not fail over."""
+
+    async def main() -> None:
+        chosen = filter_of("", "", key)
+        async with connection.client() as client:
+            keys = {each.key for each in (await client.admin.running(chosen)).requests if each.request_id == request_id}
+            if len(keys) > 1:
+                raise InvalidField("id", f"is used by several keys: {', '.join(sorted(each or '(none)' for each in keys))}. Add --key")
+            ended = await client.admin.cancel(request_id, chosen)
+        show_warnings(ended.warnings)
+        if not ended.requests:
+            raise InvalidField("id", f"{request_id!r:.200} is not running; it may have ended. See `roost requests --running`")
+        for each in ended.requests:
+            print(printable(f"Cancelled {each.request_id}: {each.model}, after {seconds_text(each.age_s)}."))
+
+    run(main)
 
 
 def _outcomes() -> list[str]:

@@ -16,8 +16,7 @@ from roost.cli.runner import print_json, print_stderr, run
 from roost.client.client import RoostClient
 from roost.client.errors import CallTimedOut, ClusterUnreachable
 from roost.client.results import ClusterState, WorkerSnapshot
-from roost.cluster.config_entries import FAILED
-from roost.cluster.errors import InvalidField, RoostError, UnknownWorker
+from roost.cluster.errors import UnknownWorker
 from roost.cluster.worker_state import Liveness
 
 POLL_S = 0.2
@@ -67,7 +66,7 @@ def restart(
             state = await client.state()
             names = workers or [worker.state.node_id for worker in state.workers if worker.liveness is Liveness.LIVE]
             if not force:
-                await _check_no_failed_change(client, names)
+                await client.admin.check_no_failed_change(names)
             took = {}
             for name in names:
                 took[name] = await restart_one(client, name, grace_s=grace, timeout_s=timeout)
@@ -77,18 +76,6 @@ def restart(
         return ExitCode.OK
 
     run(main, as_json=as_json)
-
-
-async def _check_no_failed_change(client: RoostClient, workers: list[str]) -> None:
-    """Raise InvalidField if one of the workers has the only settings with which a model is known to load."""
-    try:
-        changes = (await client.admin.status()).changes
-    except RoostError:  # a sidecar distributes no changes
-        return
-    failed = {each.model for each in changes if each.stage == FAILED}
-    if kept := next((each for each in changes if each.model in failed and each.worker in workers), None):
-        fix = f"correct or undo it first (`roost models show {kept.model}`), or add --force"
-        raise InvalidField("workers", f"the last change of {kept.model} failed, and {kept.worker} would lose its working settings; {fix}")
 
 
 async def restart_one(client: RoostClient, name: str, *, grace_s: float, timeout_s: float) -> float:

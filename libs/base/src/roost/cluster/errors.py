@@ -240,6 +240,15 @@ class HandedOver(RoostError):
         self.worker_id = worker_id
 
 
+class RequestCancelled(RoostError):
+    """An operator or the key's holder has ended the request."""
+
+    reason = "CANCELLED"
+
+    def __init__(self) -> None:
+        super().__init__("the request was cancelled by an operator, or by someone with its key")
+
+
 class Preempted(RoostError):
     """The worker has stopped a background request, or has no capacity to spare for it. The client should queue it again."""
 

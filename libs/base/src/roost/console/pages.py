@@ -114,6 +114,10 @@ class Console:
         query = parse_qs(environ.get("QUERY_STRING", ""))
         if name == "events":
             return self._stream(start_response, _scope(query), caller, browser)
+        if name == "who":
+            may_manage = self._admin is not None and bool(caller.name or browser.is_local)
+            who = {"name": caller.name, "role": caller.role.value, "has_pages": may_manage}
+            return self._respond(start_response, "200 OK", "application/json", dumps(who).encode())
         if name == "explain":
             return self._respond(
                 start_response, "200 OK", "application/json", self._explain(caller, check_request_id(_first_value(query, "request_id")))

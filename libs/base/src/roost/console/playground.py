@@ -1,4 +1,4 @@
-"""Serve the web console's playground, a form that runs one prompt: check the HTTP request, and relay the generation's events.
+"""Serve the web console's playground: check the HTTP request for one turn of a conversation, and relay the generation's events.
 
 Only a gateway has a playground, because only a gateway enforces the API's limits. Other processes link to a gateway's console.
 """
@@ -14,6 +14,7 @@ from contextlib import aclosing
 from typing import Final, NamedTuple, Protocol
 from wsgiref.types import WSGIEnvironment
 
+from roost.cluster.chat import ChatMessage
 from roost.cluster.errors import InvalidField, NoCapacity, NotAllowed, RoostError, ServerStopping
 from roost.cluster.names import check_model_name
 from roost.console.snapshot_cache import run_in_loop, start_in_loop
@@ -25,9 +26,10 @@ from roost.service.auth.http_guard import HttpCaller
 from roost.service.telemetry.logs import get_logger
 
 RUN_METHOD: Final = "/roost.v1.Inference/Chat"  # a role that may call this method may use the playground, as for the HTTP API
-MAX_BODY_BYTES: Final = 64 * 1024
+MAX_BODY_BYTES: Final = 512 * 1024  # a conversation of about 100,000 tokens
 MAX_DISCARDED_BYTES: Final = 4 * MAX_BODY_BYTES  # read of a body that is too large
 MAX_TOKENS: Final = 2048
+MAX_TEMPERATURE: Final = 2
 MAX_RESPONSE_BYTES: Final = 1024 * 1024  # of all events of one prompt; bounds the queue if a model server ignores `max_tokens`
 MAX_RUNNING: Final = 8  # each running prompt has a thread
 MAX_LISTED_MODELS: Final = 1000
@@ -41,6 +43,8 @@ class PlaygroundPrompt(NamedTuple):
     text: str
     max_tokens: int
     is_chat: bool
+    history: tuple[ChatMessage, ...] = ()  # the system prompt and the earlier turns, which only the page keeps
+    temperature: float = 0.0
 
 
 class PlaygroundBackend(Protocol):
@@ -192,4 +196,20 @@ def parse_prompt(body: bytes, content_type: str) -> PlaygroundPrompt:
         raise InvalidField("max_tokens", f"must be a whole number from 1 to {MAX_TOKENS}")
     if not isinstance(is_chat, bool):
         raise InvalidField("chat", "must be true or false")
-    return PlaygroundPrompt(check_model_name(model), text.encode("utf-8", "replace").decode(), max_tokens, is_chat)
+    if type(temperature := fields.get("temperature", 0)) not in (int, float) or not 0 <= temperature <= MAX_TEMPERATURE:
+        raise InvalidField("temperature", f"must be a number from 0 to {MAX_TEMPERATURE}")
+    return PlaygroundPrompt(check_model_name(model), _valid(text), max_tokens, is_chat, _history(fields.get("history", [])), temperature)
+
+
+def _history(given: object) -> tuple[ChatMessage, ...]:
+    def is_message(each: object) -> bool:
+        return isinstance(each, dict) and each.get("role") in ("system", "user", "assistant") and isinstance(each.get("content"), str)
+
+    if not isinstance(given, list) or not all(map(is_message, given)):
+        raise InvalidField("history", "must be a list of messages, each with a role and a content")
+    return tuple(ChatMessage(each["role"], _valid(each["content"])) for each in given)
+
+
+def _valid(text: str) -> str:
+    """Replace lone surrogates, which JSON allows."""
+    return text.encode("utf-8", "replace").decode()

@@ -138,6 +138,7 @@ STATUS: Final[Mapping[type[RoostError], StatusMapping]] = {
         "The request migrates because of a drain, an eviction, or an idle worker elsewhere. It resumes from the last token.",
         {"worker_id": str},
     ),
+    errors.RequestCancelled: StatusMapping(_CODE.CANCELLED, _CALLER, "The request was ended with `roost cancel` or in the console.", {}),
     errors.Preempted: StatusMapping(
         _CODE.UNAVAILABLE, _ELSEWHERE, "A background request has to give way to other work. It queues again and is rerun.", {}
     ),

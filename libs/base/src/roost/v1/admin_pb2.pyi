@@ -7,6 +7,7 @@ from collections import abc as _abc
 from google.protobuf import descriptor as _descriptor
 from google.protobuf import message as _message
 from google.protobuf.internal import containers as _containers
+from roost.v1 import records_pb2 as _records_pb2
 from roost.v1 import worker_pb2 as _worker_pb2
 import builtins as _builtins
 import sys
@@ -156,22 +157,30 @@ class ListEntriesRequest(_message.Message):
     KIND_FIELD_NUMBER: _builtins.int
     NAME_FIELD_NUMBER: _builtins.int
     AFTER_FIELD_NUMBER: _builtins.int
+    CONTAINS_FIELD_NUMBER: _builtins.int
+    LIMIT_FIELD_NUMBER: _builtins.int
     kind: _builtins.str
     """As in ConfigEntry. Required."""
     name: _builtins.str
     """Only the entry with this name. Empty: all."""
     after: _builtins.str
     """Only names after this one. Empty: from the first."""
+    contains: _builtins.str
+    """Only names with this text, in any case. Empty: all."""
+    limit: _builtins.int
+    """The most entries. 0: as many as fit a page."""
     def __init__(
         self,
         *,
         kind: _builtins.str = ...,
         name: _builtins.str = ...,
         after: _builtins.str = ...,
+        contains: _builtins.str = ...,
+        limit: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["after", b"after", "kind", b"kind", "name", b"name"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["after", b"after", "contains", b"contains", "kind", b"kind", "limit", b"limit", "name", b"name"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -185,8 +194,11 @@ class ListEntriesResponse(_message.Message):
 
     ENTRIES_FIELD_NUMBER: _builtins.int
     HAS_MORE_FIELD_NUMBER: _builtins.int
+    TOTAL_FIELD_NUMBER: _builtins.int
     has_more: _builtins.bool
     """True: call again with the last name as `after`."""
+    total: _builtins.int
+    """How many entries match, from this page on. 0: none, or an older coordinator."""
     @_builtins.property
     def entries(self) -> _containers.RepeatedCompositeFieldContainer[Global___ConfigEntry]:
         """Sorted by name."""
@@ -196,10 +208,11 @@ class ListEntriesResponse(_message.Message):
         *,
         entries: _abc.Iterable[Global___ConfigEntry] | None = ...,
         has_more: _builtins.bool = ...,
+        total: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["entries", b"entries", "has_more", b"has_more"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["entries", b"entries", "has_more", b"has_more", "total", b"total"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -651,6 +664,8 @@ class WorkerAnswer(_message.Message):
     PROBLEM_FIELD_NUMBER: _builtins.int
     IS_INVALID_FIELD_NUMBER: _builtins.int
     FIT_FIELD_NUMBER: _builtins.int
+    RUNNING_FIELD_NUMBER: _builtins.int
+    QUANTIZATIONS_FIELD_NUMBER: _builtins.int
     id: _builtins.int
     """As in WorkerQuery."""
     text: _builtins.str
@@ -663,6 +678,14 @@ class WorkerAnswer(_message.Message):
     def fit(self) -> Global___ModelFit:
         """The answer to `fit_of`. Unset: the worker does not have the model, or is too old for the query."""
 
+    @_builtins.property
+    def running(self) -> Global___ListRunningRequestsResponse:
+        """The answer to `running`, or the requests that `cancel` has ended."""
+
+    @_builtins.property
+    def quantizations(self) -> _containers.RepeatedCompositeFieldContainer[Global___HubQuantization]:
+        """The answer to `quantizations_of`."""
+
     def __init__(
         self,
         *,
@@ -671,10 +694,12 @@ class WorkerAnswer(_message.Message):
         problem: _builtins.str = ...,
         is_invalid: _builtins.bool = ...,
         fit: Global___ModelFit | None = ...,
+        running: Global___ListRunningRequestsResponse | None = ...,
+        quantizations: _abc.Iterable[Global___HubQuantization] | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["fit", b"fit"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["fit", b"fit", "running", b"running"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["fit", b"fit", "id", b"id", "is_invalid", b"is_invalid", "problem", b"problem", "text", b"text"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["fit", b"fit", "id", b"id", "is_invalid", b"is_invalid", "problem", b"problem", "quantizations", b"quantizations", "running", b"running", "text", b"text"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -770,7 +795,7 @@ Global___ConfigSnapshot: _TypeAlias = ConfigSnapshot  # noqa: Y015
 
 @_typing.final
 class WorkerQuery(_message.Message):
-    """A question for a worker."""
+    """A question for a worker or gateway."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -778,6 +803,9 @@ class WorkerQuery(_message.Message):
     SOURCE_FIELD_NUMBER: _builtins.int
     LOG_OF_FIELD_NUMBER: _builtins.int
     FIT_OF_FIELD_NUMBER: _builtins.int
+    QUANTIZATIONS_OF_FIELD_NUMBER: _builtins.int
+    RUNNING_FIELD_NUMBER: _builtins.int
+    CANCEL_FIELD_NUMBER: _builtins.int
     id: _builtins.int
     """Identifies the query in the answer."""
     source: _builtins.str
@@ -786,6 +814,16 @@ class WorkerQuery(_message.Message):
     """Return the end of this model's log."""
     fit_of: _builtins.str
     """Return this model's fit."""
+    quantizations_of: _builtins.str
+    """List the quantizations of this hub source's repository."""
+    @_builtins.property
+    def running(self) -> Global___ListRunningRequestsRequest:
+        """For a gateway: list its running requests."""
+
+    @_builtins.property
+    def cancel(self) -> Global___CancelRequestRequest:
+        """For a gateway: end a request."""
+
     def __init__(
         self,
         *,
@@ -793,12 +831,15 @@ class WorkerQuery(_message.Message):
         source: _builtins.str = ...,
         log_of: _builtins.str = ...,
         fit_of: _builtins.str = ...,
+        quantizations_of: _builtins.str = ...,
+        running: Global___ListRunningRequestsRequest | None = ...,
+        cancel: Global___CancelRequestRequest | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["fit_of", b"fit_of", "log_of", b"log_of", "source", b"source", "subject", b"subject"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["cancel", b"cancel", "fit_of", b"fit_of", "log_of", b"log_of", "quantizations_of", b"quantizations_of", "running", b"running", "source", b"source", "subject", b"subject"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["fit_of", b"fit_of", "id", b"id", "log_of", b"log_of", "source", b"source", "subject", b"subject"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cancel", b"cancel", "fit_of", b"fit_of", "id", b"id", "log_of", b"log_of", "quantizations_of", b"quantizations_of", "running", b"running", "source", b"source", "subject", b"subject"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_subject: _TypeAlias = _typing.Literal["source", "log_of", "fit_of"]  # noqa: Y015
+    _WhichOneofReturnType_subject: _TypeAlias = _typing.Literal["source", "log_of", "fit_of", "quantizations_of", "running", "cancel"]  # noqa: Y015
     _WhichOneofArgType_subject: _TypeAlias = _typing.Literal["subject", b"subject"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_subject) -> _WhichOneofReturnType_subject | None: ...
 
@@ -821,7 +862,7 @@ class WatchConfigResponse(_message.Message):
 
     @_builtins.property
     def query(self) -> Global___WorkerQuery:
-        """Sent only to workers."""
+        """A question to answer."""
 
     def __init__(
         self,
@@ -1300,3 +1341,261 @@ class AcceptDatabaseResponse(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___AcceptDatabaseResponse: _TypeAlias = AcceptDatabaseResponse  # noqa: Y015
+
+@_typing.final
+class RunningRequest(_message.Message):
+    """A request that a gateway has admitted and not finished."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    REQUEST_ID_FIELD_NUMBER: _builtins.int
+    KEY_FIELD_NUMBER: _builtins.int
+    TENANT_FIELD_NUMBER: _builtins.int
+    MODEL_FIELD_NUMBER: _builtins.int
+    WORKER_FIELD_NUMBER: _builtins.int
+    GATEWAY_FIELD_NUMBER: _builtins.int
+    PHASE_FIELD_NUMBER: _builtins.int
+    AGE_S_FIELD_NUMBER: _builtins.int
+    TOKENS_FIELD_NUMBER: _builtins.int
+    PRIORITY_FIELD_NUMBER: _builtins.int
+    IS_BACKGROUND_FIELD_NUMBER: _builtins.int
+    request_id: _builtins.str
+    """As in the gateway's log."""
+    key: _builtins.str
+    """As in RecordedRequest."""
+    tenant: _builtins.str
+    """Empty: none."""
+    model: _builtins.str
+    """The name in the request, or the model that its group chose."""
+    worker: _builtins.str
+    """The last worker that it was sent to. Empty: it waits for one."""
+    gateway: _builtins.str
+    """As in Subscriber. Empty in a WorkerAnswer."""
+    phase: _builtins.str
+    """"waiting" for a worker, "queued" at one, "loading", "prefill", "decode", or "running" if the response is not streamed."""
+    age_s: _builtins.float
+    """Seconds since it arrived."""
+    tokens: _builtins.int
+    """The output tokens that the gateway has seen. 0 for a response that is not streamed, and for background work."""
+    priority: _builtins.int
+    """0-9."""
+    is_background: _builtins.bool
+    """True if it is background work."""
+    def __init__(
+        self,
+        *,
+        request_id: _builtins.str = ...,
+        key: _builtins.str = ...,
+        tenant: _builtins.str = ...,
+        model: _builtins.str = ...,
+        worker: _builtins.str = ...,
+        gateway: _builtins.str = ...,
+        phase: _builtins.str = ...,
+        age_s: _builtins.float = ...,
+        tokens: _builtins.int = ...,
+        priority: _builtins.int = ...,
+        is_background: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["age_s", b"age_s", "gateway", b"gateway", "is_background", b"is_background", "key", b"key", "model", b"model", "phase", b"phase", "priority", b"priority", "request_id", b"request_id", "tenant", b"tenant", "tokens", b"tokens", "worker", b"worker"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___RunningRequest: _TypeAlias = RunningRequest  # noqa: Y015
+
+@_typing.final
+class ListRunningRequestsRequest(_message.Message):
+    """A request for the running requests."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    FILTER_FIELD_NUMBER: _builtins.int
+    LIMIT_FIELD_NUMBER: _builtins.int
+    limit: _builtins.int
+    """The most requests, up to 5,000. 0: 5,000."""
+    @_builtins.property
+    def filter(self) -> _records_pb2.RecordFilter:
+        """Only these. `since` and `until` are about their arrival."""
+
+    def __init__(
+        self,
+        *,
+        filter: _records_pb2.RecordFilter | None = ...,
+        limit: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["filter", b"filter"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["filter", b"filter", "limit", b"limit"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ListRunningRequestsRequest: _TypeAlias = ListRunningRequestsRequest  # noqa: Y015
+
+@_typing.final
+class ListRunningRequestsResponse(_message.Message):
+    """The running requests."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    REQUESTS_FIELD_NUMBER: _builtins.int
+    TOTAL_FIELD_NUMBER: _builtins.int
+    WARNINGS_FIELD_NUMBER: _builtins.int
+    total: _builtins.int
+    """How many match, without the limit."""
+    @_builtins.property
+    def requests(self) -> _containers.RepeatedCompositeFieldContainer[Global___RunningRequest]:
+        """Oldest first."""
+
+    @_builtins.property
+    def warnings(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The gateways that have not answered."""
+
+    def __init__(
+        self,
+        *,
+        requests: _abc.Iterable[Global___RunningRequest] | None = ...,
+        total: _builtins.int = ...,
+        warnings: _abc.Iterable[_builtins.str] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["requests", b"requests", "total", b"total", "warnings", b"warnings"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ListRunningRequestsResponse: _TypeAlias = ListRunningRequestsResponse  # noqa: Y015
+
+@_typing.final
+class CancelRequestRequest(_message.Message):
+    """A request to end a running request."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    REQUEST_ID_FIELD_NUMBER: _builtins.int
+    FILTER_FIELD_NUMBER: _builtins.int
+    WITHOUT_KEY_FIELD_NUMBER: _builtins.int
+    request_id: _builtins.str
+    """Required. Clients may choose ids, so every request with this one that passes the filter is ended."""
+    without_key: _builtins.bool
+    """True: only a request without a key."""
+    @_builtins.property
+    def filter(self) -> _records_pb2.RecordFilter:
+        """As in ListRunningRequestsRequest."""
+
+    def __init__(
+        self,
+        *,
+        request_id: _builtins.str = ...,
+        filter: _records_pb2.RecordFilter | None = ...,
+        without_key: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["filter", b"filter"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["filter", b"filter", "request_id", b"request_id", "without_key", b"without_key"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___CancelRequestRequest: _TypeAlias = CancelRequestRequest  # noqa: Y015
+
+@_typing.final
+class CancelRequestResponse(_message.Message):
+    """The result of a cancellation."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    REQUESTS_FIELD_NUMBER: _builtins.int
+    WARNINGS_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def requests(self) -> _containers.RepeatedCompositeFieldContainer[Global___RunningRequest]:
+        """Those that were ended. Empty: none was running."""
+
+    @_builtins.property
+    def warnings(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """As in ListRunningRequestsResponse."""
+
+    def __init__(
+        self,
+        *,
+        requests: _abc.Iterable[Global___RunningRequest] | None = ...,
+        warnings: _abc.Iterable[_builtins.str] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["requests", b"requests", "warnings", b"warnings"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___CancelRequestResponse: _TypeAlias = CancelRequestResponse  # noqa: Y015
+
+@_typing.final
+class ListQuantizationsRequest(_message.Message):
+    """A request for a repository's quantizations."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    SOURCE_FIELD_NUMBER: _builtins.int
+    source: _builtins.str
+    """"hf:ORG/REPO", with any revision or quantization. Required."""
+    def __init__(
+        self,
+        *,
+        source: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["source", b"source"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ListQuantizationsRequest: _TypeAlias = ListQuantizationsRequest  # noqa: Y015
+
+@_typing.final
+class HubQuantization(_message.Message):
+    """A model in a GGUF repository."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    TAG_FIELD_NUMBER: _builtins.int
+    SIZE_BYTES_FIELD_NUMBER: _builtins.int
+    tag: _builtins.str
+    """What follows the colon in its source, such as "Q4_K_M"."""
+    size_bytes: _builtins.int
+    """The bytes of its shards and projector."""
+    def __init__(
+        self,
+        *,
+        tag: _builtins.str = ...,
+        size_bytes: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["size_bytes", b"size_bytes", "tag", b"tag"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___HubQuantization: _TypeAlias = HubQuantization  # noqa: Y015
+
+@_typing.final
+class ListQuantizationsResponse(_message.Message):
+    """A repository's quantizations."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    QUANTIZATIONS_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def quantizations(self) -> _containers.RepeatedCompositeFieldContainer[Global___HubQuantization]:
+        """Smallest first. Empty: it has no GGUF model."""
+
+    def __init__(
+        self,
+        *,
+        quantizations: _abc.Iterable[Global___HubQuantization] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["quantizations", b"quantizations"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ListQuantizationsResponse: _TypeAlias = ListQuantizationsResponse  # noqa: Y015

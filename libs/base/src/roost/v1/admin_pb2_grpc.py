@@ -100,6 +100,21 @@ class AdminStub:
                 request_serializer=roost_dot_v1_dot_admin__pb2.ListUploadsRequest.SerializeToString,
                 response_deserializer=roost_dot_v1_dot_admin__pb2.ListUploadsResponse.FromString,
                 _registered_method=True)
+        self.ListRunningRequests = channel.unary_unary(
+                '/roost.v1.Admin/ListRunningRequests',
+                request_serializer=roost_dot_v1_dot_admin__pb2.ListRunningRequestsRequest.SerializeToString,
+                response_deserializer=roost_dot_v1_dot_admin__pb2.ListRunningRequestsResponse.FromString,
+                _registered_method=True)
+        self.CancelRequest = channel.unary_unary(
+                '/roost.v1.Admin/CancelRequest',
+                request_serializer=roost_dot_v1_dot_admin__pb2.CancelRequestRequest.SerializeToString,
+                response_deserializer=roost_dot_v1_dot_admin__pb2.CancelRequestResponse.FromString,
+                _registered_method=True)
+        self.ListQuantizations = channel.unary_unary(
+                '/roost.v1.Admin/ListQuantizations',
+                request_serializer=roost_dot_v1_dot_admin__pb2.ListQuantizationsRequest.SerializeToString,
+                response_deserializer=roost_dot_v1_dot_admin__pb2.ListQuantizationsResponse.FromString,
+                _registered_method=True)
 
 
 class AdminServicer:
@@ -197,6 +212,27 @@ class AdminServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def ListRunningRequests(self, request, context):
+        """Lists the requests that the connected gateways are running. A client gets only its own.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def CancelRequest(self, request, context):
+        """Ends a running request with the error CANCELLED, without a failover. A client can end only its own.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def ListQuantizations(self, request, context):
+        """Has a worker list the quantizations in a GGUF repository on the hub.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
 
 def add_AdminServicer_to_server(servicer, server):
     rpc_method_handlers = {
@@ -264,6 +300,21 @@ def add_AdminServicer_to_server(servicer, server):
                     servicer.ListUploads,
                     request_deserializer=roost_dot_v1_dot_admin__pb2.ListUploadsRequest.FromString,
                     response_serializer=roost_dot_v1_dot_admin__pb2.ListUploadsResponse.SerializeToString,
+            ),
+            'ListRunningRequests': grpc.unary_unary_rpc_method_handler(
+                    servicer.ListRunningRequests,
+                    request_deserializer=roost_dot_v1_dot_admin__pb2.ListRunningRequestsRequest.FromString,
+                    response_serializer=roost_dot_v1_dot_admin__pb2.ListRunningRequestsResponse.SerializeToString,
+            ),
+            'CancelRequest': grpc.unary_unary_rpc_method_handler(
+                    servicer.CancelRequest,
+                    request_deserializer=roost_dot_v1_dot_admin__pb2.CancelRequestRequest.FromString,
+                    response_serializer=roost_dot_v1_dot_admin__pb2.CancelRequestResponse.SerializeToString,
+            ),
+            'ListQuantizations': grpc.unary_unary_rpc_method_handler(
+                    servicer.ListQuantizations,
+                    request_deserializer=roost_dot_v1_dot_admin__pb2.ListQuantizationsRequest.FromString,
+                    response_serializer=roost_dot_v1_dot_admin__pb2.ListQuantizationsResponse.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
@@ -618,6 +669,87 @@ class Admin:
             '/roost.v1.Admin/ListUploads',
             roost_dot_v1_dot_admin__pb2.ListUploadsRequest.SerializeToString,
             roost_dot_v1_dot_admin__pb2.ListUploadsResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ListRunningRequests(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/roost.v1.Admin/ListRunningRequests',
+            roost_dot_v1_dot_admin__pb2.ListRunningRequestsRequest.SerializeToString,
+            roost_dot_v1_dot_admin__pb2.ListRunningRequestsResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def CancelRequest(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/roost.v1.Admin/CancelRequest',
+            roost_dot_v1_dot_admin__pb2.CancelRequestRequest.SerializeToString,
+            roost_dot_v1_dot_admin__pb2.CancelRequestResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ListQuantizations(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/roost.v1.Admin/ListQuantizations',
+            roost_dot_v1_dot_admin__pb2.ListQuantizationsRequest.SerializeToString,
+            roost_dot_v1_dot_admin__pb2.ListQuantizationsResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -59,6 +59,12 @@ class AdminStub:
     """Consents to the coordinator's database in place of the one that it, its workers or its gateways used before."""
     ListUploads: _grpc.UnaryUnaryMultiCallable[_admin_pb2.ListUploadsRequest, _admin_pb2.ListUploadsResponse]
     """Lists the uploads that the database's models name."""
+    ListRunningRequests: _grpc.UnaryUnaryMultiCallable[_admin_pb2.ListRunningRequestsRequest, _admin_pb2.ListRunningRequestsResponse]
+    """Lists the requests that the connected gateways are running. A client gets only its own."""
+    CancelRequest: _grpc.UnaryUnaryMultiCallable[_admin_pb2.CancelRequestRequest, _admin_pb2.CancelRequestResponse]
+    """Ends a running request with the error CANCELLED, without a failover. A client can end only its own."""
+    ListQuantizations: _grpc.UnaryUnaryMultiCallable[_admin_pb2.ListQuantizationsRequest, _admin_pb2.ListQuantizationsResponse]
+    """Has a worker list the quantizations in a GGUF repository on the hub."""
 
 @_typing.type_check_only
 class AdminAsyncStub(AdminStub):
@@ -91,6 +97,12 @@ class AdminAsyncStub(AdminStub):
     """Consents to the coordinator's database in place of the one that it, its workers or its gateways used before."""
     ListUploads: _aio.UnaryUnaryMultiCallable[_admin_pb2.ListUploadsRequest, _admin_pb2.ListUploadsResponse]  # type: ignore[assignment]
     """Lists the uploads that the database's models name."""
+    ListRunningRequests: _aio.UnaryUnaryMultiCallable[_admin_pb2.ListRunningRequestsRequest, _admin_pb2.ListRunningRequestsResponse]  # type: ignore[assignment]
+    """Lists the requests that the connected gateways are running. A client gets only its own."""
+    CancelRequest: _aio.UnaryUnaryMultiCallable[_admin_pb2.CancelRequestRequest, _admin_pb2.CancelRequestResponse]  # type: ignore[assignment]
+    """Ends a running request with the error CANCELLED, without a failover. A client can end only its own."""
+    ListQuantizations: _aio.UnaryUnaryMultiCallable[_admin_pb2.ListQuantizationsRequest, _admin_pb2.ListQuantizationsResponse]  # type: ignore[assignment]
+    """Has a worker list the quantizations in a GGUF repository on the hub."""
 
 class AdminServicer(metaclass=_abc_1.ABCMeta):
     """Served by the leading coordinator. Writes need its --database, and are durable once they return."""
@@ -198,5 +210,29 @@ class AdminServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_admin_pb2.ListUploadsResponse, _abc.Awaitable[_admin_pb2.ListUploadsResponse]]:
         """Lists the uploads that the database's models name."""
+
+    @_abc_1.abstractmethod
+    def ListRunningRequests(
+        self,
+        request: _admin_pb2.ListRunningRequestsRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_admin_pb2.ListRunningRequestsResponse, _abc.Awaitable[_admin_pb2.ListRunningRequestsResponse]]:
+        """Lists the requests that the connected gateways are running. A client gets only its own."""
+
+    @_abc_1.abstractmethod
+    def CancelRequest(
+        self,
+        request: _admin_pb2.CancelRequestRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_admin_pb2.CancelRequestResponse, _abc.Awaitable[_admin_pb2.CancelRequestResponse]]:
+        """Ends a running request with the error CANCELLED, without a failover. A client can end only its own."""
+
+    @_abc_1.abstractmethod
+    def ListQuantizations(
+        self,
+        request: _admin_pb2.ListQuantizationsRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_admin_pb2.ListQuantizationsResponse, _abc.Awaitable[_admin_pb2.ListQuantizationsResponse]]:
+        """Has a worker list the quantizations in a GGUF repository on the hub."""
 
 def add_AdminServicer_to_server(servicer: AdminServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

@@ -55,6 +55,11 @@ class RecordsStub:
                 request_serializer=roost_dot_v1_dot_records__pb2.ListModelEventsRequest.SerializeToString,
                 response_deserializer=roost_dot_v1_dot_records__pb2.ListModelEventsResponse.FromString,
                 _registered_method=True)
+        self.GetLastUse = channel.unary_unary(
+                '/roost.v1.Records/GetLastUse',
+                request_serializer=roost_dot_v1_dot_records__pb2.GetLastUseRequest.SerializeToString,
+                response_deserializer=roost_dot_v1_dot_records__pb2.GetLastUseResponse.FromString,
+                _registered_method=True)
 
 
 class RecordsServicer:
@@ -89,6 +94,13 @@ class RecordsServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def GetLastUse(self, request, context):
+        """Returns when keys were last used, as far as their requests are still kept.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
 
 def add_RecordsServicer_to_server(servicer, server):
     rpc_method_handlers = {
@@ -111,6 +123,11 @@ def add_RecordsServicer_to_server(servicer, server):
                     servicer.ListModelEvents,
                     request_deserializer=roost_dot_v1_dot_records__pb2.ListModelEventsRequest.FromString,
                     response_serializer=roost_dot_v1_dot_records__pb2.ListModelEventsResponse.SerializeToString,
+            ),
+            'GetLastUse': grpc.unary_unary_rpc_method_handler(
+                    servicer.GetLastUse,
+                    request_deserializer=roost_dot_v1_dot_records__pb2.GetLastUseRequest.FromString,
+                    response_serializer=roost_dot_v1_dot_records__pb2.GetLastUseResponse.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
@@ -222,6 +239,33 @@ class Records:
             '/roost.v1.Records/ListModelEvents',
             roost_dot_v1_dot_records__pb2.ListModelEventsRequest.SerializeToString,
             roost_dot_v1_dot_records__pb2.ListModelEventsResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def GetLastUse(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/roost.v1.Records/GetLastUse',
+            roost_dot_v1_dot_records__pb2.GetLastUseRequest.SerializeToString,
+            roost_dot_v1_dot_records__pb2.GetLastUseResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -41,6 +41,8 @@ class RecordsStub:
     """Lists finished requests, newest first."""
     ListModelEvents: _grpc.UnaryUnaryMultiCallable[_records_pb2.ListModelEventsRequest, _records_pb2.ListModelEventsResponse]
     """Lists loads and unloads, newest first."""
+    GetLastUse: _grpc.UnaryUnaryMultiCallable[_records_pb2.GetLastUseRequest, _records_pb2.GetLastUseResponse]
+    """Returns when keys were last used, as far as their requests are still kept."""
 
 @_typing.type_check_only
 class RecordsAsyncStub(RecordsStub):
@@ -55,6 +57,8 @@ class RecordsAsyncStub(RecordsStub):
     """Lists finished requests, newest first."""
     ListModelEvents: _aio.UnaryUnaryMultiCallable[_records_pb2.ListModelEventsRequest, _records_pb2.ListModelEventsResponse]  # type: ignore[assignment]
     """Lists loads and unloads, newest first."""
+    GetLastUse: _aio.UnaryUnaryMultiCallable[_records_pb2.GetLastUseRequest, _records_pb2.GetLastUseResponse]  # type: ignore[assignment]
+    """Returns when keys were last used, as far as their requests are still kept."""
 
 class RecordsServicer(metaclass=_abc_1.ABCMeta):
     """Served by the leading coordinator, from its --database. A client reads only its own records."""
@@ -90,5 +94,13 @@ class RecordsServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_records_pb2.ListModelEventsResponse, _abc.Awaitable[_records_pb2.ListModelEventsResponse]]:
         """Lists loads and unloads, newest first."""
+
+    @_abc_1.abstractmethod
+    def GetLastUse(
+        self,
+        request: _records_pb2.GetLastUseRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_records_pb2.GetLastUseResponse, _abc.Awaitable[_records_pb2.GetLastUseResponse]]:
+        """Returns when keys were last used, as far as their requests are still kept."""
 
 def add_RecordsServicer_to_server(servicer: RecordsServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

@@ -10,21 +10,22 @@ import os
 import re
 import tempfile
 import zlib
-from collections.abc import AsyncIterator, Callable, Mapping, Sequence
+from collections.abc import AsyncIterator, Callable, Collection, Mapping, Sequence
 from contextlib import aclosing
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final, Generic, TypeVar
 
 from roost.client.transport.cluster_caller import ClusterCaller
-from roost.cluster.config_entries import ConfigEntry
-from roost.cluster.errors import InvalidField, NotServedHere
+from roost.cluster.config_entries import FAILED, ConfigEntry
+from roost.cluster.errors import InvalidField, NotServedHere, RoostError
 from roost.service.config.codec import entry_from_wire
 from roost.service.config.upload_folder import PIECE_BYTES as PIECE_BYTES  # noqa: PLC0414
 from roost.service.config.upload_folder import beside, check_replaceable, copy_upload, read_pieces, uploads_in, whole_files
 from roost.service.model_folder import has_gguf_magic
 from roost.v1 import admin_pb2 as wire
 from roost.v1.admin_pb2_grpc import AdminStub
+from roost.v1.records_pb2 import RecordFilter
 
 WRITE_TIMEOUT_S: Final = 60.0  # a write may wait for a model's metadata and for the workers
 FIT_TIMEOUT_S: Final = 15.0  # the coordinator waits 10 s for the workers
@@ -78,12 +79,19 @@ class AdminClient:
 
     async def entries(self, kind: str) -> tuple[ConfigEntry, ...]:
         """Return all entries of a kind, sorted by name, including the read-only ones of files."""
+        return (await self.search(kind))[0]
+
+    async def search(self, kind: str, contains: str = "", limit: int = 0) -> tuple[tuple[ConfigEntry, ...], int]:
+        """Return the first `limit` (0: all) of the entries whose names have a text in any case, and how many there are."""
         entries: list[ConfigEntry] = []
+        request = wire.ListEntriesRequest(kind=kind, contains=contains, limit=limit)
         while True:
-            page = await self.call("ListEntries", wire.ListEntriesRequest(kind=kind, after=entries[-1].name if entries else ""))
-            entries += map(entry_from_wire, page.entries)
-            if not page.has_more:
-                return tuple(entries)
+            page = await self.call("ListEntries", request)
+            total = len(entries) + page.total
+            entries += (entry_from_wire(each) for each in page.entries if contains.lower() in each.name.lower())  # as an older one does not
+            if not page.has_more or (page.total and 0 < limit <= len(entries)):
+                return tuple(entries[: limit or None]), max(total, len(entries))
+            request.after = page.entries[-1].name
 
     async def get(self, kind: str, name: str) -> ConfigEntry:
         """Return one entry. Raises UnknownEntry."""
@@ -117,6 +125,35 @@ class AdminClient:
     async def fits(self, model: str) -> tuple[wire.ModelFit, ...]:
         """Return how each worker that has a model divides its memory among GPUs and RAM. The model need not be loaded or downloaded."""
         return tuple((await self.call("GetModelFit", wire.GetModelFitRequest(model=model), FIT_TIMEOUT_S)).fits)
+
+    async def check_no_failed_change(self, workers: Collection[str]) -> None:
+        """Raise InvalidField if a restart of one of the workers would lose the only settings with which a model is known to load."""
+        try:
+            changes = (await self.status()).changes
+        except RoostError:  # a sidecar distributes no changes
+            return
+        failed = {each.model for each in changes if each.stage == FAILED}
+        if kept := next((each for each in changes if each.model in failed and each.worker in workers), None):
+            fix = f"correct or undo it first (`roost models show {kept.model}`), or use `roost restart --force`"
+            raise InvalidField(
+                "workers", f"the last change of {kept.model} failed, and {kept.worker} would lose its working settings; {fix}"
+            )
+
+    async def running(self, chosen: RecordFilter | None = None, *, limit: int = 0) -> wire.ListRunningRequestsResponse:
+        """Return the requests that the gateways are running, oldest first. A client gets only its own."""
+        request = wire.ListRunningRequestsRequest(filter=chosen, limit=min(limit, 2**31))
+        response: wire.ListRunningRequestsResponse = await self.call("ListRunningRequests", request, self._timeout_s)
+        return response
+
+    async def cancel(self, request_id: str, chosen: RecordFilter | None = None, *, without_key: bool = False) -> wire.CancelRequestResponse:
+        """End the running requests with this id that pass the filter, and return them."""
+        request = wire.CancelRequestRequest(request_id=request_id, filter=chosen, without_key=without_key)
+        response: wire.CancelRequestResponse = await self.call("CancelRequest", request, self._timeout_s)
+        return response
+
+    async def quantizations(self, source: str) -> tuple[wire.HubQuantization, ...]:
+        """Return the quantizations in the repository of an "hf:" source, smallest first."""
+        return tuple((await self.call("ListQuantizations", wire.ListQuantizationsRequest(source=source), WRITE_TIMEOUT_S)).quantizations)
 
     async def upload(self, paths: Sequence[Path], on_progress: Progress = lambda _: None) -> str:
         """Upload a model's file, followed by any further shards and its projector, unless the coordinator has them. Return its `source`.

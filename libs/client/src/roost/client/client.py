@@ -416,7 +416,9 @@ class RoostClient:
         request = coordinator_pb2.UnpinModelRequest(model=model, worker_id=worker_id)
         return await self._change_replicas(lambda channel: CoordinatorStub(channel).UnpinModel, request, self._timeout_s, on_behalf_of)
 
-    async def drain_worker(self, worker_id: str, *, resume: bool = False, grace_s: float | None = None, restart: bool = False) -> int:
+    async def drain_worker(
+        self, worker_id: str, *, resume: bool = False, grace_s: float | None = None, restart: bool = False, on_behalf_of: str = ""
+    ) -> int:
         """Stop a worker from accepting requests, or let it accept them again if `resume` is set.
 
         Return the number of requests that it still has to finish. Requests still running after `grace_s` seconds resume on other workers
@@ -426,7 +428,11 @@ class RoostClient:
         """
         request = coordinator_pb2.DrainWorkerRequest(worker_id=worker_id, resume=resume, grace_s=grace_s, restart=restart)
         wire = await self._caller.call(
-            lambda channel: CoordinatorStub(channel).DrainWorker, request, timeout_s=self._timeout_s, is_repeatable=False
+            lambda channel: CoordinatorStub(channel).DrainWorker,
+            request,
+            timeout_s=self._timeout_s,
+            is_repeatable=False,
+            on_behalf_of=on_behalf_of,
         )
         return wire.unfinished
 

@@ -17,7 +17,7 @@ from roost.cluster.config_entries import QUOTAS, ConfigEntry
 from roost.cluster.errors import NotServedHere, RoostError
 from roost.cluster.names import printable
 from roost.cluster.worker_state import Liveness
-from roost.service.records.queries import GROUPS, periods_of
+from roost.service.records.queries import GROUPS, MAX_LAST_USES, periods_of
 from roost.service.times import parse_time
 from roost.v1 import records_pb2 as wire
 from roost.v1.records_pb2_grpc import RecordsStub
@@ -81,6 +81,20 @@ class RecordsClient:
         except (RoostError, TimeoutError):
             return {}
         return used
+
+    async def last_use(self, keys: Sequence[ConfigEntry]) -> dict[str, float]:
+        """Return the Unix time of each key's newest request that is still kept, or 0.0. Return {} if the records cannot be read."""
+        found: dict[str, float] = {}
+        try:
+            async with asyncio.timeout(QUOTA_TIMEOUT_S):
+                for start in range(0, len(keys), MAX_LAST_USES):
+                    part = keys[start : start + MAX_LAST_USES]
+                    times = (await self.call("GetLastUse", wire.GetLastUseRequest(keys=[key.name for key in part]))).at
+                    # An earlier key may have had the name.
+                    found |= {key.name: at if (at := times.get(key.name, 0.0)) >= key.details.get("created_at", 0) else 0.0 for key in part}
+        except (RoostError, TimeoutError):
+            return {}
+        return found
 
     def requests(
         self, chosen: wire.RecordFilter, *, outcome: str = "", min_wait_s: float = 0.0, limit: int = 0

@@ -16,8 +16,10 @@ from roost.client import RoostClient
 from roost.console.pages import console
 from roost.gateway.admin.cluster_access import ClusterAccess
 from roost.gateway.admin.model_limits import ModelLimits
+from roost.gateway.admin.own_routes import OwnRoutes
 from roost.gateway.admin.pulls import ModelPuller
 from roost.gateway.admin.routes import AdminRoutes
+from roost.gateway.admin.running import RunningRequests
 from roost.gateway.console_source import GatewayConsoleSource
 from roost.gateway.forwarding.backend import Backend
 from roost.gateway.forwarding.expiry import ModelExpirer
@@ -64,7 +66,9 @@ class RunningGateway:
 
 
 @contextlib.asynccontextmanager
-async def gateway(settings: GatewaySettings, *, stop_grace_s: float | None = None, grpc_host: str = "") -> AsyncIterator[RunningGateway]:
+async def gateway(  # noqa: PLR0915 - it only connects the parts
+    settings: GatewaySettings, *, stop_grace_s: float | None = None, grpc_host: str = ""
+) -> AsyncIterator[RunningGateway]:
     """Run a gateway for the duration of the block, then drain its requests and close the ports.
 
     HTTP and gRPC requests share one grace period: `stop_grace_s`, or else `settings.drain_timeout_s`. Those still open after it end with
@@ -108,12 +112,13 @@ async def gateway(settings: GatewaySettings, *, stop_grace_s: float | None = Non
         await stack.enter_async_context(recorder.running())
         generations.recorder = recorder
         requests, origins = OpenRequests(), AllowedOrigins(settings.origins)
-        admin = AdminRoutes(client, Audit(settings.audit_log, get_logger()))
+        cluster_access.running = RunningRequests(generations)
+        own = OwnRoutes(client, cluster_access.running, generations.model_limits)
+        admin = AdminRoutes(client, Audit(settings.audit_log, get_logger()), own)
         expirer = ModelExpirer(client, generations.model_limits)
         stack.push_async_callback(expirer.close)
         backend = Backend(generations, models, expirer, settings.forward_headers.lower().replace(",", " ").split())
-        is_open = is_loopback_host(settings.host) and settings.cluster_tls is None and not (access.authenticates or access.is_owner_only)
-        puller = ModelPuller(client, is_open=is_open)
+        puller = ModelPuller(client, is_open=_is_open_to_this_machine(settings))
         application = HttpApplication(backend, generations, max_body_bytes=settings.max_body_bytes, admin=admin.respond, puller=puller)
         gate = HttpGate(application, origins, HttpAuthenticator(access), requests)
         http = await stack.enter_async_context(
@@ -135,6 +140,7 @@ async def gateway(settings: GatewaySettings, *, stop_grace_s: float | None = Non
                 has_optional_tls=True,
             )
         )
+        own.api = {"port": http.port, "has_tls": settings.tls is not None}
         await rpc.set_serving(True, LIVENESS, READINESS)
         console_source = GatewayConsoleSource(client, generations, clock=time.monotonic)
         playground = GatewayPlayground(client, generations, requests, max_body_bytes=settings.max_body_bytes, clock=time.monotonic)
@@ -155,6 +161,12 @@ async def gateway(settings: GatewaySettings, *, stop_grace_s: float | None = Non
                 measuring.cancel()
                 watching.cancel()
                 following.cancel()
+
+
+def _is_open_to_this_machine(settings: GatewaySettings) -> bool:
+    """Return whether the gateway gives its callers no right that they would lack at the coordinator."""
+    access = settings.access
+    return is_loopback_host(settings.host) and settings.cluster_tls is None and not (access.authenticates or access.is_owner_only)
 
 
 def _services(client: RoostClient, generations: Generations, settings: GatewaySettings) -> Sequence[ServiceBinding]:

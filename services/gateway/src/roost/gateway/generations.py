@@ -7,6 +7,7 @@ import time
 from collections import deque
 from collections.abc import AsyncGenerator, Callable
 from contextlib import aclosing, nullcontext
+from contextvars import ContextVar
 from dataclasses import dataclass, field, replace
 from typing import Final, cast
 
@@ -18,6 +19,7 @@ from roost.client import (
     Event,
     GenerationInterrupted,
     Pause,
+    Phase,
     Progress,
     Resumed,
     RoostClient,
@@ -44,6 +46,7 @@ from roost.gateway.metrics import Exemplar, GatewayMetrics
 from roost.gateway.records.estimates import OutputRates
 from roost.gateway.records.meter import Meter, after
 from roost.gateway.records.recorder import EndedRun, RequestRecorder, runs_of_call
+from roost.placement.decision import Action
 from roost.relay.messages import HttpChunk
 from roost.service.auth.api_keys import KeyRing
 from roost.service.auth.callers import caller, caller_label
@@ -57,9 +60,12 @@ from roost.service.telemetry.tracing import OpenSpan, Spans, trace_id, tracepare
 RETRY_S: Final = 1.0  # retry delay when full; capacity frees up as soon as any request ends
 BACKGROUND_SHARE: Final = 0.5  # of the requests and their memory; above this, background requests are rejected
 NAME: Final = "the gateway"
+WAITING: Final = "waiting"  # for a worker
 _CUT_SHORT: Final = (*NOT_FAILED, CallTimedOut.reason.lower())  # outcomes that the model's server is not to blame for
 
 GatewayEvent = Event | HttpChunk
+Interrupt = Callable[[RoostError], None]
+interrupt_of_call: ContextVar[Interrupt | None] = ContextVar("interrupt_of_call", default=None)  # ends the client's call with an error
 
 
 @value
@@ -116,6 +122,8 @@ class ServedRequest:
         self.caller = caller.get()
         self.is_background = request.options.get("background", False) or (self.caller is not None and self.caller.is_background)
         self.meter = Meter(now)
+        self.interrupt = interrupt_of_call.get()
+        self.phase = WAITING  # until the first token
         self.runs_of_call = runs_of_call.get()
         self.replaces: list[EndedRun] = []  # failed generations of the same HTTP request
         self.first_token_s = -1.0
@@ -147,7 +155,7 @@ class ServedRequest:
     def end(self, result: str) -> None:
         """Record the request's result and end its tracing span. Free the prompt, since this object is kept for the web console."""
         self.result = result
-        self.request = replace(self.request, prompt="")
+        self.request, self.interrupt = replace(self.request, prompt=""), None
         if self.inference_span is not None:
             self.inference_span.end("" if result == "ok" else result)
         if self._span is not None:
@@ -169,8 +177,10 @@ class ServedRequest:
         elif isinstance(event, Scheduled):
             self.attempts, self.model = event.attempt, event.decision.model or self.model
             self.worker_id, self.action, self.reason = event.decision.worker_id, event.decision.action.value, event.decision.reason
+            self.phase = (Phase.PREFILL if event.decision.action is Action.SERVE else Phase.LOADING).value
         elif isinstance(event, Progress):
             self.queued_at = now
+            self.phase = self.phase if self.phase == WAITING or event.phase is Phase.UNKNOWN else event.phase.value
         elif isinstance(event, Resumed):
             self.resumes += 1
             if self._span is not None:
@@ -198,7 +208,7 @@ class Generations:
         self._clock = clock
         self._spans = Spans() if spans is None else spans
         self._log = get_logger().bind()  # an unbound logger is assembled again for every line
-        self._running = 0
+        self.running: dict[ServedRequest, None] = {}  # oldest first
         self._rates = OutputRates()
         self.latest: deque[ServedRequest] = deque(maxlen=LAST_DECISIONS)  # by start time, newest last
         self.traffic = TrafficWindow()
@@ -249,7 +259,7 @@ class Generations:
             result = "ok"
             raise
         finally:
-            self._running -= 1
+            del self.running[served]
             self._record_end(served, result, falls_back=falls_back)
 
     def _key_checks(self, served: ServedRequest) -> KeyChecks | None:
@@ -269,21 +279,21 @@ class Generations:
             served.runs_of_call[:] = [run for run in served.runs_of_call if run.outcome == "ok"]
         if self._tenants.is_enabled and self._tenants.limits(served.tenant).background:
             served.is_background = True
-        if self._running >= self._limits.max_requests or (served.is_background and self._is_half_full()):
+        if len(self.running) >= self._limits.max_requests or (served.is_background and self._is_half_full()):
             self._count_rejection(NoCapacity)
             self._write_record(served, NoCapacity.reason.lower())
             kind = "background" if served.is_background else "concurrent"
-            raise NoCapacity(f"{NAME} is at its limit for {kind} requests, with {self._running} open", RETRY_S)
+            raise NoCapacity(f"{NAME} is at its limit for {kind} requests, with {len(self.running)} open", RETRY_S)
         served.begin_span(self._spans)
         self.latest.append(served)
-        self._running += 1
+        self.running[served] = None
         self._metrics.record_start()
         return served
 
     def _is_half_full(self) -> bool:
         limits, held_bytes = self._limits, self.request_memory.bytes
-        is_short_of_memory = self._running > 0 and held_bytes > BACKGROUND_SHARE * limits.request_bytes
-        return is_short_of_memory or self._running >= BACKGROUND_SHARE * limits.max_requests
+        is_short_of_memory = len(self.running) > 0 and held_bytes > BACKGROUND_SHARE * limits.request_bytes
+        return is_short_of_memory or len(self.running) >= BACKGROUND_SHARE * limits.max_requests
 
     def generate(self, request: GatewayRequest) -> AsyncGenerator[Event, None]:
         """Run a text generation and yield its events. This is `run()` with a narrower return type, which excludes raw HTTP chunks."""
@@ -319,6 +329,7 @@ class Generations:
             """
             now = self._clock()
             served.meter.add(pause, now)
+            served.phase = WAITING
             if pause.cause is None or isinstance(pause.cause, Preempted):
                 served.retrying_since = now
                 return
@@ -427,4 +438,4 @@ class Generations:
         self.is_stopping = True
 
     def __repr__(self) -> str:
-        return f"<Generations {self._running}/{self._limits.max_requests}{', stopping' if self.is_stopping else ''}>"
+        return f"<Generations {len(self.running)}/{self._limits.max_requests}{', stopping' if self.is_stopping else ''}>"

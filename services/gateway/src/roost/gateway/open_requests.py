@@ -1,4 +1,4 @@
-"""Track open HTTP requests and gRPC calls, so that shutdown or a revoked token can end them with an error."""
+"""Track open HTTP requests and gRPC calls, so that shutdown, a revoked token or `roost cancel` can end them with an error."""
 
 from __future__ import annotations
 
@@ -8,24 +8,27 @@ from types import TracebackType
 from typing import Self
 
 from roost.cluster.errors import RoostError, ServerStopping
-from roost.gateway.generations import NAME
+from roost.gateway.generations import NAME, interrupt_of_call
 from roost.service.rpc.interceptors import Behaviour, Context, WrappingInterceptor
 
 
 class OpenRequest:
-    """One running request, for the duration of an `async with` block. The gateway interrupts it at shutdown or if its token is revoked."""
+    """One running request, for the duration of an `async with` block. The gateway may interrupt it, as at shutdown."""
 
     def __init__(self, requests: OpenRequests) -> None:
         self._requests = requests
         self._timeout = asyncio.timeout(None)
         self.error: RoostError | None = None
+        self._has_ended = False
 
     async def __aenter__(self) -> Self:
         self._requests.add(self)
         await self._timeout.__aenter__()
+        interrupt_of_call.set(self.interrupt)
         return self
 
     async def __aexit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None) -> None:
+        self._has_ended = True
         self._requests.remove(self)
         try:
             await self._timeout.__aexit__(kind, error, trace)
@@ -35,7 +38,7 @@ class OpenRequest:
 
     def interrupt(self, error: RoostError) -> None:
         """Cancel the request, so that its `OpenRequests.track()` block raises `error`. Calling `interrupt()` again does nothing."""
-        if self.error is None:
+        if self.error is None and not self._has_ended:
             self.error = error
             self._timeout.reschedule(0)  # in the past: expires in the next iteration of the event loop
 

@@ -45,11 +45,15 @@ class GatewayPlayground:
 
     async def run(self, prompt: PlaygroundPrompt) -> AsyncGenerator[dict[str, Json], None]:
         """Run a prompt and yield its events. Each has a `kind`, and `at_s`, the seconds since the prompt arrived. Raises RoostError."""
-        content = Chat((ChatMessage("user", prompt.text),)) if prompt.is_chat else prompt.text
-        options = GenerateOptions(max_tokens=prompt.max_tokens)
+        content = Chat((*prompt.history, ChatMessage("user", prompt.text))) if prompt.is_chat else prompt.text
+        options = GenerateOptions(max_tokens=prompt.max_tokens, temperature=prompt.temperature)
+        if prompt.temperature:  # sample as a chat through the API does
+            options["inherited_sampling"] = ("top_k", "top_p", "min_p")
         request = GatewayRequest(PROTOCOL, prompt.model, content, f"playground-{secrets.token_hex(6)}", options)
         began_at = self._clock()
-        with self._generations.request_memory.holding(REQUEST_MEMORY_FACTOR * len(prompt.text.encode())):
+        with self._generations.request_memory.holding(
+            REQUEST_MEMORY_FACTOR * len((content if isinstance(content, str) else content.text).encode())
+        ):
             async with self._requests.track(), aclosing(self._generations.generate(request)) as events:
                 async for event in events:
                     yield {**_describe(event, request.request_id), "at_s": round(self._clock() - began_at, 4)}
@@ -66,6 +70,7 @@ def _describe(event: Event, request_id: str) -> dict[str, Json]:
                 "kind": "scheduled",
                 "request_id": request_id,
                 "worker": decision.worker_id,
+                "model": decision.model,
                 "action": decision.action.value,
                 "waited_for_load": decision.waited_for_load,
                 "reason": decision.reason,
@@ -82,6 +87,7 @@ def _describe(event: Event, request_id: str) -> dict[str, Json]:
                 "kind": "completed",
                 "finish_reason": finish_reason.value,
                 "prompt_tokens": usage.prompt_tokens,
+                "cached_tokens": usage.cached_tokens,
                 "completion_tokens": usage.completion_tokens,
                 "queued_s": timings.queued_s,
                 "load_s": timings.load_s,

@@ -1,8 +1,8 @@
 // Reads the console's stream of frames, each a snapshot of the cluster, and has the other modules render them.
 
-import { call, eventBatches } from "./api.js";
+import { CallError, call, eventBatches, problemOf } from "./api.js";
 import { $ } from "./dom.js";
-import { drawPages } from "./pages.js";
+import { drawPages, setViewer } from "./pages.js";
 import { drawGpus, drawMap, drawTiers } from "./placement.js";
 import { drawPlayground } from "./playground.js";
 import { drawEvents, drawRequests } from "./requests.js";
@@ -10,7 +10,7 @@ import { drawTotals, remember } from "./totals.js";
 
 const RETRY_MS = 1000;
 
-const page = { scope: { first: "", last: "" }, paused: false, opened: null };
+const page = { scope: { first: "", last: "" }, paused: false, isSigningIn: false, opened: null };
 
 function setStatus(text, isBad = false) {
   if ($("status").textContent !== text) $("status").textContent = text;
@@ -22,7 +22,7 @@ function draw(frame) {
   remember(frame);
   if (page.paused) return undefined;
   setStatus("live");
-  $("sign-in").hidden = true;
+  if (!page.isSigningIn) $("sign-in").hidden = true;
   $("shown").hidden = false;
   $("about").textContent = `${frame.who} · ${frame.plane} mode · policy ${frame.policy}`;
   document.title = `Roost: ${frame.who}`;
@@ -31,9 +31,19 @@ function draw(frame) {
   return undefined;
 }
 
+async function identify(signal) {
+  const viewer = await (await call("who", { signal })).json();
+  $("viewer").textContent = viewer.name ? `${viewer.name} (${viewer.role})` : `not signed in (${viewer.role})`;
+  $("sign-out").hidden = !sessionStorage.getItem("token");
+  $("use-key").hidden = Boolean(viewer.name) || !viewer.has_pages;
+  setViewer(viewer);
+}
+
 function showAccessError(error) {
   $("sign-in").hidden = error.status !== 401;
-  $("shown").hidden = true;
+  $("shown").hidden = $("pages").hidden = true;
+  $("viewer").textContent = "";
+  $("sign-out").hidden = !sessionStorage.getItem("token");
   const isFirstVisit = error.status === 401 && !sessionStorage.getItem("token");
   $("sign-in-error").textContent = isFirstVisit ? "" : error.message;
   setStatus(isFirstVisit ? "not signed in" : error.message, !isFirstVisit);
@@ -42,16 +52,18 @@ function showAccessError(error) {
 async function show(scope) {
   page.scope = scope;
   page.opened?.abort();
-  const opened = (page.opened = new AbortController());
+  const opened = new AbortController();
+  page.opened = opened;
   while (!opened.signal.aborted) {
     try {
+      await identify(opened.signal);
       const response = await call(`events?${new URLSearchParams(scope)}`, { signal: opened.signal });
       for await (const frames of eventBatches(response)) draw(frames.at(-1)); // only the latest frame matters
       if (!opened.signal.aborted) setStatus("the server has stopped; reconnecting", true);
     } catch (error) {
       if (opened.signal.aborted) return;
       if (error.status === 401 || error.status === 403) return showAccessError(error);
-      setStatus(error.status ? error.message : "the server is not responding; reconnecting", true);
+      setStatus(error instanceof CallError && !error.status ? "the server is not responding; reconnecting" : problemOf(error), true);
     }
     await new Promise((resolve) => setTimeout(resolve, RETRY_MS));
   }
@@ -65,7 +77,17 @@ $("pause").addEventListener("click", () => {
 });
 $("sign-in").addEventListener("submit", (event) => {
   event.preventDefault();
-  sessionStorage.setItem("token", $("token").value);
-  show(page.scope);
+  sessionStorage.setItem("token", $("token").value.replace(/[^!-~]/g, "")); // a pasted key may bring spaces
+  location.reload(); // nothing that the previous viewer saw stays on the page
+});
+$("use-key").addEventListener("click", () => {
+  page.isSigningIn = true;
+  $("sign-in").hidden = false;
+  $("token").focus();
+});
+$("sign-out").addEventListener("click", () => {
+  sessionStorage.removeItem("token");
+  history.replaceState(null, "", location.pathname);
+  location.reload();
 });
 show(page.scope);

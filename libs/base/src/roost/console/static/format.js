@@ -47,8 +47,12 @@ function elide(parts, all, limit) {
   return label();
 }
 
-/** Describe how much of each of a key's quotas is used, such as "132 of 100 today". */
-export const quotaLines = ({ settings, used }) =>
-  Object.entries({ tokens_per_day: "today", tokens_per_month: "this month" })
-    .filter(([field]) => settings[field])
-    .map(([field, period]) => `${field in used ? count(used[field]) : "?"} of ${count(settings[field])} ${period}`);
+
+export const moment = (at) => new Date(at * 1000).toLocaleString([], { dateStyle: "short", timeStyle: "medium", hour12: false });
+
+/** Format the time since `at`, in Unix seconds. */
+export function ago(at) {
+  const minutes = Math.floor((Date.now() / 1000 - at) / 60);
+  if (minutes < 60) return minutes < 1 ? "just now" : `${minutes} min ago`;
+  return minutes < 48 * 60 ? `${Math.floor(minutes / 60)} h ago` : `${Math.floor(minutes / 1440)} days ago`;
+}

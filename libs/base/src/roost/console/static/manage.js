@@ -1,15 +1,23 @@
 // What the management pages share: calling the gateway's admin routes, tables, and reporting the result of a command.
 
 import { call, problemOf } from "./api.js";
-import { $, make, syncChildren } from "./dom.js";
+import { $, make, patch, syncChildren } from "./dom.js";
+import { count } from "./format.js";
 
 export const MAX_ROWS = 200; // of a table; its filter finds the others
+const TYPING_MS = 150;
 
-/** Call an admin route and return its JSON. `name` is appended to the path. */
-export async function admin(method, path, { name, query, body } = {}) {
+/**
+ * Call an admin route and return its JSON. `name` is appended to the path.
+ * @param {string} method
+ * @param {string} path
+ * @param {{name?: string, query?: Record<string, any>, body?: object}} [options]
+ */
+export async function admin(method, path, options = {}) {
+  const { name, query, body } = options;
   const url = `admin/${path}${name === undefined ? "" : `/${encodeURIComponent(name)}`}${query ? `?${new URLSearchParams(query)}` : ""}`;
-  const options = method === "GET" ? {} : { headers: { "Content-Type": "application/json" }, body: JSON.stringify(body ?? {}) };
-  return (await call(url, { method, ...options })).json();
+  const content = method === "GET" ? {} : { headers: { "Content-Type": "application/json" }, body: JSON.stringify(body ?? {}) };
+  return (await call(url, { method, ...content })).json();
 }
 
 /** Run `work`, and show the sentences that it returns, or its error, in the element `id`. */
@@ -21,10 +29,12 @@ export async function report(id, doing, work) {
   if (doing) show([`${doing}…`], false);
   try {
     const lines = await work();
-    if (lines) show(lines, false);
+    if (lines || (!doing && $(id).failedWork === work)) show(lines ?? [], false); // a refresh clears only its own error
+    if ($(id).failedWork === work || lines) $(id).failedWork = null;
     return true;
   } catch (error) {
-    show([error instanceof SyntaxError ? `The settings are not valid JSON: ${error.message}` : problemOf(error)], true);
+    show([problemOf(error)], true);
+    $(id).failedWork = work;
     return false;
   }
 }
@@ -32,40 +42,50 @@ export async function report(id, doing, work) {
 /** Build a button for one row. Its accessible name includes the row's subject. */
 export const action = (label, subject, onclick) => make("button", { type: "button", "aria-label": `${label} ${subject}`, onclick }, label);
 
-/** Show up to MAX_ROWS of `values` in the table `id`. `cells` returns a row's content, of which the first is its heading. */
-export function drawTable(id, values, cells) {
-  syncChildren($(id).tBodies[0], values.slice(0, MAX_ROWS), (value) => {
-    const [first, ...rest] = cells(value);
-    return make("tr", {}, make("th", { scope: "row" }, first), ...rest.map((cell) => make("td", {}, ...[cell].flat())));
+/**
+ * Show up to MAX_ROWS of `values` in the table `id`. `cells` returns a row's content, of which the first is its heading.
+ * A row stays while its `keyOf` does, so that its buttons keep the focus while its figures change.
+ * @param {string} id
+ * @param {any[]} values
+ * @param {(value: any) => any[]} cells
+ * @param {{total?: number, keyOf?: (value: any) => unknown, classOf?: (value: any) => string}} [options]
+ */
+export function drawTable(id, values, cells, { total = values.length, keyOf = (value) => value, classOf = () => "" } = {}) {
+  const [body] = $(id).tBodies;
+  const labels = [...$(id).tHead.rows[0].cells].map((cell) => cell.textContent); // shown in place of the head on a phone
+  const shown = values.slice(0, MAX_ROWS);
+  const emptyRow = () => make("tr", {}, make("th", { scope: "row" }), ...labels.slice(1).map((label) => make("td", { "data-label": label })));
+  syncChildren(body, shown.map(keyOf), emptyRow);
+  shown.forEach((value, index) => {
+    const row = body.rows[index];
+    row.className = classOf(value);
+    for (const [column, cell] of cells(value).entries()) patch(row.cells[column], [cell].flat().filter((each) => each !== ""));
   });
-  $(id).caption.textContent = values.length > MAX_ROWS ? `The first ${MAX_ROWS} of ${values.length}.` : values.length ? "" : "None.";
-}
-
-/** Call `handle` with a form's values when it is submitted, and empty the form if that returns true. */
-export function onSubmit(id, handle) {
-  $(id).addEventListener("submit", async (event) => {
-    event.preventDefault();
-    const values = Object.fromEntries([...new FormData($(id))].map(([name, value]) => [name, value.trim()]));
-    if (await handle(values)) $(id).reset();
-  });
+  $(id).caption.textContent = total > shown.length ? `The first ${shown.length} of ${count(total)}.` : shown.length ? "" : "None.";
 }
 
 export const withoutEmpty = (fields) => Object.fromEntries(Object.entries(fields).filter(([, value]) => value !== "" && value !== undefined));
 export const listOf = (text) => (text ? text.split(",").map((each) => each.trim()).filter(Boolean) : undefined);
-export const matching = (entries, filterId) => entries.filter(({ name }) => name.toLowerCase().includes($(filterId).value.toLowerCase()));
 
-/** Let the user edit an entry's settings as JSON. The save fails if another operator has changed the entry meanwhile. */
-export function editEntry({ kind, name, settings, revision }, onSaved) {
-  $("editor-title").textContent = `Edit the ${kind} ${name}`;
-  $("editor-text").value = JSON.stringify(settings, null, 2);
-  $("editor-result").replaceChildren();
-  $("editor-save").onclick = () =>
-    report("editor-result", "Saving", async () => {
-      const saved = await admin("PUT", `${kind}s`, { name, body: { settings: JSON.parse($("editor-text").value), revision } });
-      $("editor").close();
-      onSaved(saved);
-    });
-  $("editor").showModal();
+/** Return the query for the first rows whose names have the text of a filter field. */
+export const filtered = (filterId) => ({ contains: $(filterId).value.trim(), limit: MAX_ROWS });
+
+/** Return a function that runs `read` and passes the result to `draw`, unless a later call has begun meanwhile. */
+export function latest(read, draw) {
+  let calls = 0;
+  return async (...values) => {
+    calls += 1;
+    const call = calls;
+    const result = await read(...values);
+    if (call === calls) draw(result, ...values);
+  };
 }
 
-$("editor-close").addEventListener("click", () => $("editor").close());
+/** Call `draw` once the user has paused typing in a filter field. */
+export function onFilter(filterId, resultId, draw) {
+  let timer = 0;
+  $(filterId).addEventListener("input", () => {
+    clearTimeout(timer);
+    timer = setTimeout(() => report(resultId, "", draw), TYPING_MS);
+  });
+}

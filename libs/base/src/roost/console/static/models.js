@@ -1,93 +1,102 @@
-// The Models page: add, change, load, pin and remove the cluster's models, and read their logs.
+// The Models page: list the cluster's models and groups, and add one.
 
+import { problemOf } from "./api.js";
 import { $, make } from "./dom.js";
 import { size } from "./format.js";
-import { action, admin, drawTable, editEntry, listOf, matching, onSubmit, report, withoutEmpty } from "./manage.js";
+import { editEntry, jsonIn, onSubmit, submit } from "./forms.js";
+import { action, admin, drawTable, filtered, latest, listOf, onFilter, report, withoutEmpty } from "./manage.js";
+import { ORIGINS, describeSaved, modelActions, modelLink, removeAction, replicaLines, sourceOf, workersOf } from "./model-parts.js";
 
-const ORIGINS = { api: "database", file: "coordinator's file", worker: "worker's file" };
+const PLACES = { gpu: "fits on the GPU", gpu_and_ram: "fits, partly on the CPU", ram: "fits in RAM", "": "too large" };
+const HUB_NAME = /^(hf:|(https:\/\/)?(hf|huggingface)\.co\/)?\w[\w.-]*\/[\w.@-]+(:[\w.-]+|\/)?$/i;
+const TYPING_MS = 400;
 
-export async function drawModels() {
-  const [{ models }, { groups }, { replicas }] = await Promise.all(["models", "groups", "replicas"].map((path) => admin("GET", path)));
-  const loaded = new Map(Object.entries(replicas));
-  const entries = matching([...models, ...groups], "model-filter").map((entry) => ({ ...entry, replicas: loaded.get(entry.name) ?? [] }));
-  drawTable("model-table", entries, cells);
-}
+const form = $("model-form");
+const field = (name) => form.elements.namedItem(name);
+const adding = { timer: 0, suggestedName: "" };
 
-function cells(entry) {
-  const { kind, name, settings, details, origin, replicas } = entry;
-  const isPinned = replicas.some(({ pinned }) => pinned);
-  const onWorkers = [
-    replicas.length ? action("Unload", name, () => command("unload", "Unloading", name)) : action("Load", name, () => command("load", "Loading", name)),
-    isPinned ? action("Unpin", name, () => command("unpin", "Unpinning", name)) : action("Pin", name, () => command("load", "Pinning", name, { pin: true })),
-    action("Logs", name, () => showLogs(name)),
-  ];
-  const inDatabase = [action("Edit", name, () => editEntry(entry, (saved) => change("", () => describe("Changed", saved)))), action("Remove", name, () => remove(entry))];
+export const drawModels = latest(
+  () => Promise.all(["models", "groups", "replicas"].map((path) => admin("GET", path, path === "replicas" ? {} : { query: filtered("model-filter") }))),
+  ([models, groups, state]) => {
+    const all = [...groups.groups, ...models.models];
+    const own = all.filter(({ origin }) => origin !== "built-in");
+    const shown = own.length && !$("with-built-in").checked ? own : all;
+    const total = models.total + groups.total - (all.length - shown.length);
+    drawTable("model-table", shown, (entry) => cells(entry, state), { total, keyOf: ({ name, revision }) => [name, revision] });
+  },
+);
+
+function cells(entry, state) {
+  const { kind, name, details, origin } = entry;
+  const edit = () => editEntry(entry, (saved) => change("", () => describeSaved("Changed", saved)));
+  const buttons = kind === "model" ? modelActions(name, state, change) : origin === "api" ? [action("Edit", name, edit)] : [];
   return [
-    name,
-    kind === "group" ? `group of ${settings.models?.join(", ") ?? "models"}` : String(settings.source ?? "").replace(/^upload:\w+\//, "uploaded "),
-    details.size_bytes ? size(details.size_bytes) : "",
+    kind === "model" ? modelLink(name) : name,
+    sourceOf(entry),
+    details.size_bytes ? make("span", { class: "whole" }, size(details.size_bytes)) : "",
     ORIGINS[origin] ?? origin,
     workersOf(entry),
-    replicas.map(({ worker, pinned, is_ready: isReady }) => `${worker}${isReady ? "" : " (loading)"}${pinned ? " (pinned)" : ""}`).join(", "),
-    [...(kind === "model" ? onWorkers : []), ...(origin === "api" ? inDatabase : [])],
+    replicaLines(name, state),
+    [...buttons, ...(origin === "api" ? [removeAction(entry, change)] : [])],
   ];
 }
 
-function workersOf({ workers = [], refusals = {}, changes = [] }) {
-  const reasons = reasonsOf(refusals);
-  const failed = changes.find(({ stage }) => stage === "failed");
-  if (failed) {
-    const lines = [`On ${failed.worker}: ${failed.error}`, "The previous settings still serve.", ...failed.previous];
-    return make("details", {}, make("summary", { class: "bad" }, "change failed"), ...lines.map((line) => make("p", {}, line)));
-  }
-  if (!reasons.length) return workers.length ? `all ${workers.length}` : "";
-  const summary = make("summary", { class: workers.length ? false : "bad" }, `${workers.length} of ${workers.length + Object.keys(refusals).length}`);
-  return make("details", {}, summary, ...reasons.map((reason) => make("p", {}, reason)));
-}
+const change = (doing, work) => refreshed(report("model-result", doing, work));
 
-function reasonsOf(refusals) {
-  const byReason = new Map();
-  for (const [worker, why] of Object.entries(refusals)) byReason.set(why, [...(byReason.get(why) ?? []), worker]);
-  return [...byReason].map(([why, workers]) => `Not on ${workers.join(", ")}: ${why}`);
-}
-
-function describe(verb, { kind, name, workers = [], refusals = {}, changes = [], warnings }) {
-  const served = workers.length ? `Can serve it: ${workers.join(", ")}.` : "No connected worker can serve it.";
-  const restarting = changes.length ? ["Its replicas restart one at a time. If that fails, this page says so."] : [];
-  return [`${verb} ${name}.`, ...(kind === "model" ? [served] : []), ...reasonsOf(refusals), ...restarting, ...warnings];
-}
-
-async function change(doing, work) {
-  const isDone = await report("model-result", doing, work);
-  await report("model-result", "", drawModels);
+async function refreshed(work) {
+  const isDone = await work;
+  await report("models-problem", "", drawModels);
   return isDone;
 }
 
-const command = (path, doing, model, more = {}) =>
-  change(`${doing} ${model}`, async () => {
-    const { workers } = await admin("POST", path, { body: { model, ...more } });
-    return [`Done: ${doing.toLowerCase()} ${model}${workers.length ? ` on ${workers.join(", ")}` : ""}.`];
-  });
-
-function remove({ kind, name, revision }) {
-  if (!confirm(`Remove ${name} from every worker? Its running requests finish.`)) return;
-  change(`Removing ${name}`, async () => [`Removed ${name}.`, ...(await admin("DELETE", `${kind}s`, { name, query: { revision } })).warnings]);
-}
-
-function showLogs(model) {
-  report("model-result", "", async () => {
-    const logs = Object.entries((await admin("GET", "logs", { query: { model } })).logs);
-    $("explained-id").textContent = `Log of ${model}`;
-    const parts = logs.flatMap(([worker, text]) => [make("h3", {}, worker), make("pre", { tabindex: "0" }, text || "No output.")]);
-    $("explanation").replaceChildren(...(parts.length ? parts : [make("p", {}, "No worker has started a process for this model.")]));
-    $("explained").showModal();
-  });
-}
-
-onSubmit("model-form", ({ name, source, preset, base, members, more }) =>
-  change(`Adding ${name}`, async () => {
-    const settings = { ...withoutEmpty({ source, preset, base, models: listOf(members) }), ...JSON.parse(more || "{}") };
-    return describe("Added", await admin("PUT", members ? "groups" : "models", { name, body: { settings } }));
-  }),
+const offerQuantizations = latest(
+  async (source) => {
+    if (!HUB_NAME.test(source) || source.toLowerCase().endsWith(".gguf")) return { quantizations: [] };
+    $("quantizations").replaceChildren(make("p", { class: "none" }, "Asking the hub…"));
+    return admin("GET", "quantizations", { query: { source } }).catch((error) => ({ problem: problemOf(error) }));
+  },
+  ({ quantizations, problem }, source) => {
+    if (!quantizations?.length) return $("quantizations").replaceChildren(...(problem ? [make("p", { class: "bad", role: "alert" }, problem)] : []));
+    const typed = source.replace(/^hf:|^https:/i, "").split(":")[1]?.toUpperCase();
+    const fitting = quantizations.filter((each) => each.fits);
+    const usual = fitting.find((each) => each.tag === "Q4_K_M") ?? fitting.at(-1);
+    const chosen = typed && typed !== "LATEST" ? quantizations.find((each) => each.tag.toUpperCase() === typed) : usual;
+    const options = quantizations.map((each) => quantizationOption(each, each === chosen));
+    if (chosen) suggestName(chosen.name);
+    return $("quantizations").replaceChildren(make("fieldset", {}, make("legend", {}, "Quantization, with an estimate of its fit"), ...options));
+  },
 );
-$("model-filter").addEventListener("input", () => report("model-result", "", drawModels));
+
+function quantizationOption({ tag, name, source, size_bytes: bytes, fits }, checked) {
+  const input = make("input", { type: "radio", name: "quantization", value: source, checked });
+  input.addEventListener("change", () => suggestName(name));
+  return make("label", {}, input, make("b", {}, tag), make("span", {}, size(bytes)), make("span", { class: fits ? "none" : "bad" }, PLACES[fits]));
+}
+
+function suggestName(name) {
+  if (["", adding.suggestedName].includes(field("name").value)) field("name").value = name;
+  adding.suggestedName = name;
+}
+
+field("source").addEventListener("input", () => {
+  clearTimeout(adding.timer);
+  suggestName("");
+  offerQuantizations(""); // a choice for the previous text must not be submitted
+  adding.timer = setTimeout(() => offerQuantizations(field("source").value.trim()), TYPING_MS);
+});
+form.addEventListener("reset", () => {
+  clearTimeout(adding.timer);
+  offerQuantizations("");
+});
+onSubmit("model-form", () => {
+  const [name, source, preset, base, models] = ["name", "source", "preset", "base", "models"].map((each) => field(each).value.trim());
+  const add = async () => {
+    const chosen = form.querySelector("[name=quantization]:checked")?.value;
+    const settings = { ...withoutEmpty({ source: chosen ?? source, preset, base, models: listOf(models) }), ...jsonIn(field("more")) };
+    const added = await admin("PUT", models ? "groups" : "models", { name, body: { settings } });
+    return [...describeSaved("Added", added), ...(models ? [] : [make("span", {}, "Open ", modelLink(name), " to load it.")])];
+  };
+  return refreshed(submit(form, "model-result", `Adding ${name}`, add));
+});
+$("with-built-in").addEventListener("change", () => report("models-problem", "", drawModels));
+onFilter("model-filter", "models-problem", drawModels);

@@ -1,34 +1,67 @@
 // Switches between the console's pages by the URL's fragment, and keeps the open one current.
 
+import { drawAccount } from "./account.js";
 import { $ } from "./dom.js";
 import { drawHistory } from "./history.js";
 import { drawKeys } from "./keys.js";
 import { report } from "./manage.js";
+import { drawModel } from "./model.js";
 import { drawModels } from "./models.js";
+import { drawRunning } from "./running.js";
 import { drawUsage } from "./usage.js";
+import { drawWorkers } from "./workers.js";
 
-const REFRESH_MS = 3000;
-const PAGES = { models: [drawModels, "model-result"], keys: [drawKeys, "key-result"], usage: [drawUsage, "usage-result"], history: [drawHistory, "history-result"] };
+const AFTER_ERROR_MS = 10_000;
+const OPERATOR = ["operator"];
+const READERS = ["operator", "client", "monitor", "gateway"];
 
-const state = { isEnabled: false, drawnAt: 0, isDrawing: false };
+/** Each page has the elements NAME-page and NAME-problem. */
+const PAGES = {
+  running: { draw: drawRunning, roles: READERS, refreshMs: 900 },
+  models: { draw: drawModels, roles: OPERATOR, refreshMs: 2000 },
+  model: { draw: () => drawModel(subject()), roles: OPERATOR, refreshMs: 900 },
+  workers: { draw: drawWorkers, roles: OPERATOR, refreshMs: 2000 },
+  keys: { draw: drawKeys, roles: OPERATOR, refreshMs: 3000 },
+  account: { draw: drawAccount, roles: ["client"], refreshMs: 3000 },
+  usage: { draw: drawUsage, roles: READERS, refreshMs: 3000 },
+  history: { draw: drawHistory, roles: READERS, refreshMs: 3000 },
+};
 
-/** Show the page that the URL names. Only a gateway has pages beside the cluster's. */
-export async function drawPages({ has_playground: isGateway } = { has_playground: state.isEnabled }) {
-  const name = isGateway && Object.hasOwn(PAGES, location.hash.slice(1)) ? location.hash.slice(1) : "cluster";
-  state.isEnabled = isGateway;
-  $("pages").hidden = !isGateway;
-  for (const link of $("pages").children) {
-    link.ariaCurrent = link.hash === `#${name}` ? "page" : null;
-    $(`${link.hash.slice(1)}-page`).hidden = link.hash !== `#${name}`;
+const state = { role: "", dueAt: 0, drawing: "" };
+const mayOpen = (name) => Object.hasOwn(PAGES, name) && PAGES[name].roles.includes(state.role);
+
+function subject() {
+  const encoded = location.hash.slice(location.hash.indexOf("/") + 1);
+  try {
+    return decodeURIComponent(encoded);
+  } catch {
+    return encoded; // typed by hand, with a plain %
   }
-  if (name === "cluster" || state.isDrawing || Date.now() - state.drawnAt < REFRESH_MS) return;
-  const [draw, resultId] = PAGES[name];
-  state.isDrawing = true;
-  const isDrawn = await report(resultId, "", draw);
-  Object.assign(state, { isDrawing: false, drawnAt: Date.now() + (isDrawn ? 0 : 10 * REFRESH_MS) });
+}
+
+/** Offer the pages that the viewer may use. Only a gateway has pages beside the cluster's. */
+export function setViewer({ role, has_pages: hasPages }) {
+  state.role = hasPages ? role : "";
+  for (const link of $("pages").children) link.hidden = link.hash !== "#cluster" && !mayOpen(link.hash.slice(1));
+  for (const each of document.querySelectorAll(".for-operators")) each.toggleAttribute("hidden", role !== "operator");
+}
+
+/** Show the page that the URL names. A key's holder starts on their own. */
+export async function drawPages() {
+  const [asked] = (location.hash.slice(1) || "account").split("/");
+  const name = mayOpen(asked) ? asked : "cluster";
+  $("pages").hidden = !state.role;
+  for (const each of ["cluster", ...Object.keys(PAGES)]) $(`${each}-page`).hidden = each !== name;
+  for (const link of $("pages").children) link.ariaCurrent = [`#${name}`, `#${name}s`].includes(link.hash) ? "page" : null;
+  const place = `${name} ${location.hash}`;
+  if (name === "cluster" || state.drawing === place || Date.now() < state.dueAt) return;
+  state.drawing = place;
+  const isDrawn = await report(`${name}-problem`, "", PAGES[name].draw);
+  if (state.drawing === place) Object.assign(state, { drawing: "", dueAt: Date.now() + (isDrawn ? PAGES[name].refreshMs : AFTER_ERROR_MS) });
 }
 
 addEventListener("hashchange", () => {
-  state.drawnAt = 0;
+  state.dueAt = 0;
   drawPages();
+  if (location.hash === "#playground") $("prompt").focus();
 });

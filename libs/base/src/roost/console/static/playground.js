@@ -1,4 +1,4 @@
-// The playground: sends one prompt, streams the response, and shows which worker ran it, why, and how long it took.
+// The playground: keeps a conversation in this page only, and shows for each turn which worker ran it, why, and how long it took.
 
 import { call, eventBatches, problemOf } from "./api.js";
 import { $, make, requestIdButton, syncChildren, tile } from "./dom.js";
@@ -12,7 +12,7 @@ const CACHE_RESULTS = { hit: "already in memory", cold_start: "the worker loaded
 const PHASES = { queued: "Queued", loading: "Loading the model", prefill: "Prefill", decode: "Generating" };
 const ENDINGS = { stop: "Done.", length: "Done: the token limit was reached." };
 
-const form = { listedFor: "", maxBytes: 0, running: null };
+const form = { listedFor: "", maxBytes: 0, running: null, messages: [] };
 
 /** Show the playground on a gateway. On a coordinator or sidecar, show where to find one. */
 export function drawPlayground({ at, totals, has_playground: isHere, gateway_console: url }) {
@@ -36,7 +36,7 @@ async function listModels() {
     $("model").value = chosen;
     $("max-tokens").max = maxTokens;
     form.maxBytes = maxBytes;
-    $("limits").textContent = `Runs like an API request. Up to ${Math.floor(maxBytes / 1024)} KiB and ${maxTokens} tokens.`;
+    $("limits").textContent = `Runs like an API request, and nothing is stored. Up to ${Math.floor(maxBytes / 1024)} KiB and ${maxTokens} tokens.`;
     const isNew = $("usable").hidden;
     $("usable").hidden = false;
     if (isNew && location.hash === "#playground") $("prompt").focus(); // the browser could not scroll to a hidden section
@@ -62,7 +62,7 @@ const ON_EVENT = {
   accepted(run, { cache }) {
     run.cache = cache;
   },
-  progress(run, { phase, ahead, eta_s: eta }) {
+  progress(_run, { phase, ahead, eta_s: eta }) {
     setProgress(`${PHASES[phase] ?? "Waiting"}${ahead ? `, ${ahead} ahead` : ""}${eta >= 1 ? `, about ${seconds(eta)} left` : ""}…`);
   },
   resumed(run, { from, worker, is_migration: isMigration }) {
@@ -71,8 +71,8 @@ const ON_EVENT = {
   },
   token(run, { text, reasoning, at_s: at }) {
     run.firstTokenAt ??= at;
-    $("reasoning").append(reasoning);
-    $("response").append(text);
+    run.reasoning.append(reasoning);
+    run.response.append(text);
     setProgress("Generating…");
   },
   completed(run, event) {
@@ -85,12 +85,27 @@ const ON_EVENT = {
   },
 };
 
-function drawRun({ scheduled, worker, cache, firstTokenAt, completed, notes }) {
+const speedOf = (completed) => (completed?.decode_s > 0 && completed.completion_tokens > 1 ? (completed.completion_tokens - 1) / completed.decode_s : 0);
+
+function turnFigures({ model, scheduled, firstTokenAt, completed }) {
+  const speed = speedOf(completed);
+  const figures = [
+    scheduled?.model || model,
+    firstTokenAt !== undefined && `waited ${seconds(firstTokenAt)}`,
+    completed && `${completed.cached_tokens} of ${completed.prompt_tokens} prompt tokens cached`,
+    speed && `${speed.toFixed(0)} tokens/s`,
+  ];
+  return figures.filter(Boolean).join(" · ");
+}
+
+function drawRun(run) {
+  const { scheduled, worker, cache, firstTokenAt, completed, notes } = run;
+  run.figures.textContent = turnFigures(run);
   $("routing").hidden = !scheduled;
   if (!scheduled) return;
   const waited = scheduled.waited_for_load;
   const phases = completed && [["queue", completed.queued_s], ["load", completed.load_s], ["prefill", completed.prefill_s]];
-  const speed = completed?.decode_s > 0 && completed.completion_tokens > 1 ? (completed.completion_tokens - 1) / completed.decode_s : 0;
+  const speed = speedOf(completed);
   const tiles = [
     ["Worker", worker, `chosen after ${seconds(scheduled.at_s)}`],
     ["Action", waited ? "cold start" : ACTIONS[scheduled.action] ?? words(scheduled.action), waited ? "waited in the scheduler for the load" : CACHE_RESULTS[cache] ?? ""],
@@ -102,14 +117,42 @@ function drawRun({ scheduled, worker, cache, firstTokenAt, completed, notes }) {
   syncChildren($("run-id"), [scheduled.request_id], (id) => requestIdButton(id, () => explain(id)));
 }
 
+/** Add a turn to the page, and return what is known about its run. */
+function beginTurn(model, prompt) {
+  const [reasoning, response, figures] = ["reasoning", "response", "figures"].map((name) => make("p", { class: name }));
+  const turn = make("div", { class: "turn" }, make("p", { class: "asked" }, prompt), reasoning, response, figures);
+  $("output").append(turn);
+  $("output").scrollTop = $("output").scrollHeight;
+  return { model, turn, reasoning, response, figures, notes: [], hasEnded: false };
+}
+
+/** Keep a turn that has an answer, also a partial one. Otherwise give its prompt back, to send again. */
+function endTurn(run, { prompt, chat }) {
+  const content = run.response.textContent;
+  if (content && chat) form.messages.push({ role: "user", content: prompt }, { role: "assistant", content });
+  if (content || run.reasoning.textContent || run.completed) return;
+  run.turn.remove();
+  $("prompt").value ||= prompt;
+}
+
 async function send() {
-  const fields = { model: $("model").value, prompt: $("prompt").value, max_tokens: $("max-tokens").valueAsNumber, chat: $("chat").checked };
+  const system = $("system").value.trim() ? [{ role: "system", content: $("system").value }] : [];
+  const fields = {
+    model: $("model").value,
+    prompt: $("prompt").value,
+    max_tokens: $("max-tokens").valueAsNumber,
+    temperature: $("temperature").valueAsNumber,
+    chat: $("chat").checked,
+    history: $("chat").checked ? [...system, ...form.messages] : [],
+  };
   const body = new TextEncoder().encode(JSON.stringify(fields));
-  const run = { notes: [] };
-  for (const id of ["reasoning", "response"]) $(id).replaceChildren();
+  if (body.length > form.maxBytes) return setProgress(`The conversation has ${body.length} bytes; the limit is ${form.maxBytes}. Start a new chat, or use the API.`, true);
+  const run = beginTurn(fields.model, fields.prompt);
+  $("prompt").value = "";
+  $("new-chat").disabled = true;
   drawRun(run);
-  if (body.length > form.maxBytes) return setProgress(`The request has ${body.length} bytes; the limit is ${form.maxBytes}. Use the API for longer prompts.`, true);
-  const { signal } = (form.running = new AbortController());
+  form.running = new AbortController();
+  const { signal } = form.running;
   $("send").textContent = "Stop";
   setProgress("Waiting for the scheduler…");
   try {
@@ -118,14 +161,16 @@ async function send() {
       const output = $("output");
       const isAtEnd = output.scrollTop + output.clientHeight >= output.scrollHeight - 4;
       for (const event of events) ON_EVENT[event.kind](run, event);
-      if (isAtEnd) output.scrollTop = output.scrollHeight;
       drawRun(run);
+      if (isAtEnd) output.scrollTop = output.scrollHeight;
     }
     if (!run.hasEnded) setProgress("The connection closed before the response was complete.", true);
   } catch (error) {
     setProgress(signal.aborted ? "Stopped." : problemOf(error), !signal.aborted);
   }
+  endTurn(run, fields);
   form.running = null;
+  $("new-chat").disabled = false;
   $("send").textContent = "Send";
   return undefined;
 }
@@ -134,6 +179,13 @@ $("send").addEventListener("click", (event) => {
   if (!form.running) return;
   event.preventDefault(); // stop even if the form has since been emptied
   form.running.abort();
+});
+$("new-chat").addEventListener("click", () => {
+  form.messages = [];
+  $("output").replaceChildren();
+  $("routing").hidden = true;
+  setProgress("");
+  $("prompt").focus();
 });
 $("prompt-form").addEventListener("submit", (event) => {
   event.preventDefault();

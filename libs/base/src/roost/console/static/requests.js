@@ -38,13 +38,13 @@ export function drawEvents({ happened: events }) {
 
 // --- one request ----------------------------------------------------------------------------------------------------------
 
-/** Open a dialog with the scheduler's decisions for one request. */
-export async function explain(id) {
+/** Open a dialog with the scheduler's decisions for one request, after the elements in `details`. */
+export async function explain(id, details = []) {
   const body = await call(`explain?${new URLSearchParams({ request_id: id })}`)
     .then((response) => response.json())
-    .catch((error) => ({ problem: problemOf(error) }));
+    .catch((error) => ({ problem: error.status === 403 ? "Only operators can see routing decisions." : problemOf(error) }));
   $("explained-id").textContent = id;
-  $("explanation").replaceChildren(...(body.problem ? [make("p", {}, body.problem)] : body.decisions.flatMap(describeDecision)));
+  $("explanation").replaceChildren(...details, ...(body.problem ? [make("p", {}, body.problem)] : body.decisions.flatMap(describeDecision)));
   $("explained").showModal();
 }
 

@@ -1,8 +1,9 @@
 // The Usage page: a chart by day, and totals by key, tenant or model.
 
+import { quotaBars } from "./account.js";
 import { call } from "./api.js";
 import { $, make, styled } from "./dom.js";
-import { count, duration, quotaLines } from "./format.js";
+import { count, duration } from "./format.js";
 import { admin, drawTable, report } from "./manage.js";
 
 const COLOURS = 7; // further names share one
@@ -11,14 +12,14 @@ const REFRESH_MS = 15_000;
 const COUNTS = ["requests", "failed", "prompt_tokens", "cached_tokens", "output_tokens"];
 
 const state = { query: "", readAt: 0, rows: [] };
-const chosen = () => Object.fromEntries(new FormData($("usage-form")));
+const chosen = () => Object.fromEntries([...new FormData($("usage-form"))].map(([name, value]) => [name, String(value)]));
 const amount = (row, measure) => (measure === "tokens" ? row.prompt_tokens + row.output_tokens : row[measure]);
 
 export async function drawUsage() {
   const { since, by, measure } = chosen();
   if (state.query !== `${since} ${by}` || Date.now() - state.readAt > (state.rows.length > 1000 ? REFRESH_MS : 0)) {
     const [{ usage }, quota] = await Promise.all([admin("GET", "usage", { query: { since, by: `day,${by}` } }), admin("GET", "quota")]);
-    $("usage-quota").replaceChildren(...quotaLines(quota).map((line) => make("p", {}, `Your key's quota of tokens: ${line}`)));
+    $("usage-quota").replaceChildren(...quotaBars(quota));
     if (chosen().since !== since || chosen().by !== by) return;
     Object.assign(state, { query: `${since} ${by}`, readAt: Date.now(), rows: usage.map((row) => ({ ...row, name: row[by] || "(none)" })) });
   }
@@ -29,14 +30,13 @@ export async function drawUsage() {
     totals.set(row.name, total);
   }
   const ranked = [...totals.values()].sort((one, other) => amount(other, measure) - amount(one, measure));
-  ranked.forEach((total, rank) => (total.colour = Math.min(rank, COLOURS)));
-  drawChart(parseInt(since) + 1, measure, totals, ranked);
+  for (const [rank, total] of ranked.entries()) total.colour = Math.min(rank, COLOURS);
+  drawChart(parseInt(since, 10) + 1, measure, totals, ranked);
   drawTable("usage-table", ranked, (total) => [
     make("span", {}, make("i", { class: `swatch colour-${total.colour}` }), total.name),
     ...COUNTS.map((field) => count(total[field])),
     duration(total.busy_s),
   ]);
-  return [];
 }
 
 function drawChart(dayCount, measure, totals, ranked) {
@@ -52,7 +52,7 @@ function drawChart(dayCount, measure, totals, ranked) {
   $("usage-days").replaceChildren(...[...new Set([days[0], days.at(-1)])].map((day) => make("span", {}, day)));
 }
 
-$("usage-form").addEventListener("change", () => report("usage-result", "", drawUsage));
+$("usage-form").addEventListener("change", () => report("usage-problem", "", drawUsage));
 $("usage-form").addEventListener("submit", (event) => {
   event.preventDefault();
   report("usage-result", "Preparing", async () => {

@@ -16,8 +16,8 @@ from roost.service.auth.roles import Role
 OPERATOR_HEADER: Final = "roost-operator"
 DELEGABLE_METHODS: Final = frozenset(
     {
-        *(f"/roost.v1.Coordinator/{method}" for method in ("LoadModel", "UnloadModel", "UnpinModel")),
-        *(f"/roost.v1.Admin/{method}" for method in ("PutEntry", "DeleteEntry", "GetModelLogs")),
+        *(f"/roost.v1.Coordinator/{method}" for method in ("LoadModel", "UnloadModel", "UnpinModel", "DrainWorker")),
+        *(f"/roost.v1.Admin/{method}" for method in ("PutEntry", "DeleteEntry", "GetModelLogs", "ListQuantizations")),
         "/roost.v1.Scheduler/ExplainDecision",
     }
 )

@@ -155,7 +155,7 @@ class Guard(WrappingInterceptor):
         allowed = roles_for(method)
         needs_identity = self._authenticates or self._tokens is not None or self._config.has_tenants or self._config.identifies_all
         checks_owner = self._config.checks_owner and (Role.CLIENT not in allowed or method in PER_CALLER)
-        is_public = Role.CLIENT in allowed and not (needs_identity or checks_owner)
+        is_public = Role.CLIENT in allowed and not (needs_identity or checks_owner or method in PER_CALLER)
         if method in OPEN_TO_ALL or is_public:
             return behaviour
         if self._revocations is not None and method in self._streaming_methods:

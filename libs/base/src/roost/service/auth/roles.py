@@ -62,12 +62,16 @@ _BY_SERVICE: Final[Mapping[str, Mapping[str, frozenset[Role]]]] = {
         "Restore": _OPERATING,
         "AcceptDatabase": _OPERATING,
         "ListUploads": _OPERATING,
+        "ListRunningRequests": _READING | {Role.CLIENT},  # a client gets only its own
+        "CancelRequest": _OPERATING | {Role.GATEWAY, Role.CLIENT},  # likewise
+        "ListQuantizations": _OPERATING,
     },
     "roost.v1.Records": {
         "AddRecords": _REPORTING | {Role.GATEWAY},
         "GetUsage": _READING | {Role.CLIENT},  # a client gets only its own
         "ListRequests": _READING | {Role.CLIENT},
         "ListModelEvents": _READING,
+        "GetLastUse": _READING,
     },
     "roost.v1.Worker": {
         "Generate": _REQUESTING,
@@ -117,7 +121,9 @@ ROLES: Final[Mapping[str, frozenset[Role]]] = MappingProxyType(
 # These requests carry secrets, so remote callers must use TLS.
 WITH_SECRETS: Final = frozenset({"/roost.v1.Gossip/InstallKey"})
 # A client may call these, but gets only its own records.
-PER_CALLER: Final = frozenset({"/roost.v1.Records/GetUsage", "/roost.v1.Records/ListRequests"})
+PER_CALLER: Final = frozenset(
+    {"/roost.v1.Records/GetUsage", "/roost.v1.Records/ListRequests", "/roost.v1.Admin/ListRunningRequests", "/roost.v1.Admin/CancelRequest"}
+)
 # Load balancers and container engines check health without credentials.
 OPEN_TO_ALL: Final = frozenset({"/grpc.health.v1.Health/Check", "/grpc.health.v1.Health/List", "/grpc.health.v1.Health/Watch"})
 

@@ -19,7 +19,7 @@ from roost.coordinator.admin.servicer import Context
 from roost.coordinator.lease.leadership import Leadership
 from roost.service.auth.callers import caller, check_worker_identity
 from roost.service.auth.roles import Role
-from roost.service.records.queries import restrict
+from roost.service.records.queries import MAX_LAST_USES, restrict
 from roost.service.times import DAY_S, LAST_TIME_S
 from roost.v1 import records_pb2 as wire
 from roost.v1 import records_pb2_grpc
@@ -92,6 +92,14 @@ class RecordsServicer(records_pb2_grpc.RecordsServicer):
         from roost.coordinator.database.record_reads import model_events  # noqa: PLC0415
 
         return await self._read(partial(model_events, request=request))
+
+    async def GetLastUse(self, request: wire.GetLastUseRequest, context: Context) -> wire.GetLastUseResponse:
+        self._check(wire.RecordFilter())
+        from roost.coordinator.database.record_reads import last_use  # noqa: PLC0415
+
+        if len(request.keys) > MAX_LAST_USES or not all(map(str.isprintable, request.keys)):
+            raise InvalidField("keys", f"must be at most {MAX_LAST_USES} printable names")
+        return await self._read(partial(last_use, request=request))
 
     def _check(self, chosen: wire.RecordFilter) -> None:
         """Validate a filter, narrow it to what the caller may read, and resolve its model."""

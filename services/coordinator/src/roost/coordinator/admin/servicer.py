@@ -15,25 +15,30 @@ from typing import IO, Any, Final
 from grpc import aio
 
 from roost.cluster.config_entries import API, FILE, KEY, MODEL, ConfigEntry, check_kind
-from roost.cluster.errors import DatabaseUnavailable, UnknownEntry
-from roost.cluster.names import check_model_name, nearest_names
+from roost.cluster.errors import DatabaseUnavailable, InvalidField, UnknownEntry
+from roost.cluster.models.sources import hub_file
+from roost.cluster.names import check_model_name, check_request_id, nearest_names
 from roost.cluster.redaction import without_secrets
 from roost.coordinator.admin.config import POLL_S, ClusterConfig
-from roost.coordinator.admin.editor import ConfigEditor
-from roost.coordinator.admin.subscribers import WORKER
+from roost.coordinator.admin.editor import INSPECT_S, INSPECTORS, ConfigEditor
+from roost.coordinator.admin.subscribers import GATEWAY, WORKER
 from roost.coordinator.admin.uploads import Uploads
 from roost.service.auth.callers import caller
 from roost.service.auth.roles import Role
 from roost.service.config.codec import entry_to_wire
 from roost.service.config.upload_folder import PIECE_BYTES
 from roost.service.files import PRIVATE_FOLDER, make_folder
+from roost.service.records.queries import MAX_RUNNING_LISTED, restrict
 from roost.service.rpc.incoming import Incoming
 from roost.service.rpc.streams import PeerGone, StopSignal, open_writer, stream_tasks
+from roost.service.telemetry.logs import get_logger
 from roost.v1 import admin_pb2 as wire
 from roost.v1 import admin_pb2_grpc
+from roost.v1.records_pb2 import RecordFilter
 
 PAGE_BYTES: Final = 2_000_000
 LOGS_TIMEOUT_S: Final = 5.0
+RUNNING_TIMEOUT_S: Final = 2.0
 PRUNE_EVERY_S: Final = 3600.0
 
 Context = aio.ServicerContext[Any, Any]
@@ -63,12 +68,13 @@ class ConfigServicer(admin_pb2_grpc.AdminServicer):
     async def ListEntries(self, request: wire.ListEntriesRequest, context: Context) -> wire.ListEntriesResponse:
         self._check_leads()
         entries, subscribers = self._config.listing(check_kind(request.kind)), self._config.subscribers
-        chosen = [entry for entry in entries if entry.name > request.after and request.name in ("", entry.name)]
+        name, after, text = request.name, request.after, request.contains.lower()
+        chosen = [entry for entry in entries if entry.name > after and name in ("", entry.name) and text in entry.name.lower()]
         if request.name and not chosen:
             raise UnknownEntry(request.kind, request.name, nearest_names(request.name, [entry.name for entry in entries]))
-        response, workers, size_bytes = wire.ListEntriesResponse(), subscribers.connected(WORKER), 0
+        response, workers, size_bytes = wire.ListEntriesResponse(total=len(chosen)), subscribers.connected(WORKER), 0
         for entry in chosen:
-            if size_bytes > PAGE_BYTES:
+            if size_bytes > PAGE_BYTES or 0 < request.limit <= len(response.entries):
                 response.has_more = True
                 break
             is_distributed = entry.kind == MODEL and entry.origin in (API, FILE) and entry.settings_json != "{}"
@@ -154,6 +160,47 @@ class ConfigServicer(admin_pb2_grpc.AdminServicer):
         name = check_model_name(request.model)
         return wire.GetModelFitResponse(fits=await self._config.subscribers.fits(name, partial(self._config.is_offered, name)))
 
+    async def ListRunningRequests(self, request: wire.ListRunningRequestsRequest, context: Context) -> wire.ListRunningRequestsResponse:
+        return await self._ask_gateways(request.filter, request.limit, lambda: wire.WorkerQuery(running=request))
+
+    async def CancelRequest(self, request: wire.CancelRequestRequest, context: Context) -> wire.CancelRequestResponse:
+        if not check_request_id(request.request_id):
+            raise InvalidField("request_id", "is required")
+        ended = await self._ask_gateways(request.filter, 0, lambda: wire.WorkerQuery(cancel=request))
+        for each in ended.requests:
+            get_logger().info("request_cancelled", request_id=each.request_id, key=each.key, by=str(caller.get()))
+        return wire.CancelRequestResponse(requests=ended.requests, warnings=ended.warnings)
+
+    async def _ask_gateways(
+        self, chosen: RecordFilter, limit: int, query: Callable[[], wire.WorkerQuery]
+    ) -> wire.ListRunningRequestsResponse:
+        """Narrow the filter to what the caller may see, then send the query to each gateway and merge the answers."""
+        self._check_leads()
+        if (identity := caller.get()) is not None:
+            restrict(chosen, identity)
+        subscribers = self._config.subscribers
+        gateways, merged, requests = subscribers.connected(GATEWAY), wire.ListRunningRequestsResponse(), []
+        answers = await asyncio.gather(*(subscribers.ask(gateway, query(), RUNNING_TIMEOUT_S) for gateway in gateways))
+        for gateway, answer in zip(gateways, answers, strict=True):
+            if answer.problem:
+                merged.warnings.append(f"The requests of the gateway {gateway.hello.name} are left out: {answer.problem}.")
+            merged.total += answer.running.total
+            for each in answer.running.requests:
+                each.gateway = gateway.hello.name
+                requests.append(each)
+        merged.requests.extend(sorted(requests, key=lambda each: -each.age_s)[: min(limit or MAX_RUNNING_LISTED, MAX_RUNNING_LISTED)])
+        return merged
+
+    async def ListQuantizations(self, request: wire.ListQuantizationsRequest, context: Context) -> wire.ListQuantizationsResponse:
+        self._check_leads()
+        hub_file(request.source)
+        subscribers, problem = self._config.subscribers, "no worker is connected"
+        for worker in subscribers.connected(WORKER)[:INSPECTORS]:
+            answer = await subscribers.ask(worker, wire.WorkerQuery(quantizations_of=request.source), INSPECT_S)
+            if not (problem := answer.problem):
+                return wire.ListQuantizationsResponse(quantizations=answer.quantizations)
+        raise InvalidField("source", problem)
+
     async def BackUp(self, request: wire.BackUpRequest, context: Context) -> None:  # type: ignore[override]
         self._check_leads()
         await self._config.refresh()  # a backup of the wrong database must not replace a good one
@@ -196,5 +243,7 @@ def _shown(entry: ConfigEntry) -> wire.ConfigEntry:
     if (identity := caller.get()) is not None and identity.role is Role.MONITOR:
         entry = replace(entry, settings_json=without_secrets(entry.settings_json))
     if entry.kind == KEY:
-        entry = replace(entry, details_json=json.dumps({"starts_with": entry.details.get("starts_with", "")}))
+        entry = replace(
+            entry, details_json=json.dumps({key: value for key, value in entry.details.items() if key in ("starts_with", "created_at")})
+        )
     return entry_to_wire(entry)

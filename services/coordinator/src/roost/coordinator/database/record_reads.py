@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 from typing import Any, Final
 
-from sqlalchemy import BigInteger, ColumnElement, Connection, Table, cast, func, select
+from sqlalchemy import BigInteger, ColumnElement, Connection, Table, bindparam, cast, func, select
 
 from roost.cluster.errors import InvalidField
 from roost.coordinator.database.schema import COUNTS, HAS_WAITED, IS_NOT_OK, KEY_TOKENS, MODEL_EVENTS, REQUESTS, USAGE
@@ -54,6 +54,12 @@ def requests(connection: Connection, request: wire.ListRequestsRequest) -> wire.
         terms += [HAS_WAITED] if request.min_wait_s >= 1 else []
     rows, more = _page(connection, REQUESTS, terms, request)
     return wire.ListRequestsResponse(requests=[wire.RecordedRequest(**row) for row in rows], next=more)
+
+
+def last_use(connection: Connection, request: wire.GetLastUseRequest) -> wire.GetLastUseResponse:
+    """Return the time of each key's newest request. One query for each key reads only the end of its part of the index."""
+    newest = select(func.max(REQUESTS.c.at)).where(REQUESTS.c.key == bindparam("name"))
+    return wire.GetLastUseResponse(at={key: at for key in request.keys if (at := connection.scalar(newest, {"name": key}))})
 
 
 def model_events(connection: Connection, request: wire.ListModelEventsRequest) -> wire.ListModelEventsResponse:

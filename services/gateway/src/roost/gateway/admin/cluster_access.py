@@ -8,6 +8,7 @@ from collections.abc import Sequence
 
 from roost.client.transport.targets import parse_schedulers
 from roost.cluster.config_entries import KEY, TENANT, parse_settings
+from roost.gateway.admin.running import RunningRequests
 from roost.gateway.settings import GatewaySettings
 from roost.service.auth.api_keys import KeyRing
 from roost.service.auth.tenants import Tenants
@@ -22,6 +23,7 @@ class ClusterAccess:
         self.keys, self.tenants = KeyRing(), Tenants(settings.tenants)
         coordinators = [str(target) for target in parse_schedulers(settings.cluster).coordinators]
         self.coordinators = coordinators
+        self.running: RunningRequests | None = None
         self.folder = settings.state_dir or default_state_dir("gateway", coordinators, settings.http_port)
         self.follower = ConfigFollower(coordinators, settings.cluster_tls, self.folder)
         self._is_open = not settings.access.authenticates
@@ -40,7 +42,11 @@ class ClusterAccess:
         return admin_pb2.ConfigReceipt()
 
     async def answer(self, query: admin_pb2.WorkerQuery) -> admin_pb2.WorkerAnswer:
-        return admin_pb2.WorkerAnswer(id=query.id, problem="a gateway answers no queries")
+        if self.running is not None and query.HasField("running"):
+            return admin_pb2.WorkerAnswer(running=self.running.listed(query.running))
+        if self.running is not None and query.HasField("cancel"):
+            return admin_pb2.WorkerAnswer(running=self.running.cancel(query.cancel))
+        return admin_pb2.WorkerAnswer(problem="a gateway does not answer this query")
 
     def begin_change(self, model: str) -> None:
         """Ignore a turn, since a gateway runs no model."""

@@ -6,36 +6,36 @@ import asyncio
 import json
 import time
 from collections.abc import Awaitable, Callable, Mapping
-from typing import Any, Final
+from typing import Final
 
 from google.protobuf.json_format import MessageToDict
 
 from roost.client import RoostClient
 from roost.client.admin import AdminClient
-from roost.cluster.config_entries import KEY, KINDS, parse_settings
+from roost.cluster.config_entries import KEY, KINDS
 from roost.cluster.errors import InvalidField, NotAllowed, RoostError
-from roost.cluster.models.toml_entries import check_keys
 from roost.cluster.setting_names import setting_name, with_setting_names
-from roost.cluster.worker_state import Liveness, ModelPhase
 from roost.console.admin_relay import AdminCall, AdminReply
+from roost.gateway.admin.bodies import Json, body_of, flag_of, limit_of, text_of
+from roost.gateway.admin.own_routes import OwnRoutes
 from roost.gateway.admin.record_routes import OWN_RECORDS, RecordRoutes
+from roost.gateway.admin.worker_routes import WorkerRoutes
 from roost.gateway.http.errors import ApiError, api_error_of
 from roost.service.auth.audit import Audit
 from roost.service.auth.roles import Role
 from roost.service.config.codec import entry_json
 
 _KINDS: Final = {f"{kind}s": kind for kind in KINDS}
-
-Json = Mapping[str, Any]
+_FOR_ANY_KEY: Final = {*(("GET", path) for path in (*OWN_RECORDS, "running", "account")), ("POST", "cancel")}
 
 
 class AdminRoutes:
     """Runs an operator's JSON requests as calls to the coordinator, which audits those that reach it."""
 
-    def __init__(self, client: RoostClient, audit: Audit) -> None:
+    def __init__(self, client: RoostClient, audit: Audit, own: OwnRoutes | None = None) -> None:
         self._client = client
         self._audit = audit
-        records = RecordRoutes(client)
+        records, workers = RecordRoutes(client), WorkerRoutes(client)
         self._routes: Mapping[tuple[str, str], Callable[[AdminCall], Awaitable[Json | str]]] = {
             **{
                 ("GET", route.__name__): route
@@ -43,7 +43,9 @@ class AdminRoutes:
             },
             ("GET", "status"): self._status,
             ("GET", "logs"): self._logs,
-            ("GET", "replicas"): self._replicas,
+            **{("GET", route.__name__): route for route in (workers.workers, workers.replicas, workers.fits, workers.quantizations)},
+            ("POST", "drain"): workers.drain,
+            **({} if own is None else {("GET", "running"): own.running, ("GET", "account"): own.account, ("POST", "cancel"): own.cancel}),
             **dict.fromkeys((("POST", "load"), ("POST", "unload"), ("POST", "unpin")), self._change_replicas),
         }
 
@@ -61,21 +63,24 @@ class AdminRoutes:
             return AdminReply(failure.status, failure.body())
 
     async def _route(self, call: AdminCall) -> Json | str:
-        if call.caller.role is not Role.OPERATOR and not (call.method == "GET" and call.path in OWN_RECORDS):
+        if call.caller.role is not Role.OPERATOR and (call.method, call.path) not in _FOR_ANY_KEY:
             self._audit.record(f"{call.method} /admin/v1/{call.path}"[:200], call.caller, None, "refused")
             raise NotAllowed(str(call.caller), "manage the cluster: that needs an operator's key or token")
         collection, _, name = call.path.partition("/")
         if (route := self._routes.get((call.method, call.path))) is not None:
-            return await route(call)
+            body = await route(call)
+            if call.path == "cancel":  # the coordinator may not see it
+                self._audit.record("POST /admin/v1/cancel", call.caller, None, "done")
+            return body
         kind, admin = _KINDS.get(collection), self._admin(call)
         if kind and call.method == "GET":
-            entries = await self._entries(admin, kind, name)
-            return entries[0] if name else {collection: entries}
+            entries, total = await self._entries(call, kind, name)
+            return entries[0] if name else {collection: entries, "total": total}
         if kind and name and call.method == "PUT":
-            body = _body(call, "settings", "revision")
-            if not isinstance(settings := body.get("settings"), dict):
+            fields = body_of(call, "settings", "revision")
+            if not isinstance(settings := fields.get("settings"), dict):
                 raise InvalidField("settings", "is required, as an object")
-            written = await admin.put(kind, name, settings, revision=_revision(body.get("revision", 0)))
+            written = await admin.put(kind, name, settings, revision=_revision(fields.get("revision", 0)))
             return {**entry_json(written.entry), "warnings": written.warnings, **({"secret": written.secret} if written.secret else {})}
         if kind and name and call.method == "DELETE":
             revision = call.query.get("revision", "0")
@@ -85,13 +90,17 @@ class AdminRoutes:
         routes = ", ".join([f"GET, PUT or DELETE {'|'.join(_KINDS)}[/NAME]", *(" ".join(route) for route in self._routes)])
         raise ApiError(404, "invalid_request_error", "unknown_url", f"unknown path or method; below /admin/v1/ there are: {routes}")
 
-    async def _entries(self, admin: AdminClient, kind: str, name: str) -> list[Json]:
-        """Return the named entry, or all of the kind. A key comes with the tokens that count against its quotas."""
-        entries = [await admin.get(kind, name)] if name else await admin.entries(kind)
+    async def _entries(self, call: AdminCall, kind: str, name: str) -> tuple[list[Json], int]:
+        """Return the named entry, or those of the kind that the query selects, and how many match. A key comes with its use."""
+        admin, limit = self._admin(call), limit_of(call)
+        entries, total = (
+            ((await admin.get(kind, name),), 1) if name else await admin.search(kind, text_of(call.query, "contains", ""), limit)
+        )
         if kind != KEY:
-            return list(map(entry_json, entries))
-        used = await self._client.records.quotas_used(entries, time.time())
-        return [{**entry_json(key), "used": used.get(key.name, {})} for key in entries]
+            return list(map(entry_json, entries)), total
+        records = self._client.records
+        used, last = await asyncio.gather(records.quotas_used(entries, time.time()), records.last_use(entries))
+        return [{**entry_json(key), "used": used.get(key.name, {}), "last_used_at": last.get(key.name)} for key in entries], total
 
     def _admin(self, call: AdminCall) -> AdminClient:
         return self._client.admin.on_behalf_of(call.caller.name)
@@ -102,20 +111,9 @@ class AdminRoutes:
     async def _logs(self, call: AdminCall) -> Json:
         return {"logs": await self._admin(call).logs(call.query.get("model", ""))}
 
-    async def _replicas(self, _: AdminCall) -> Json:
-        replicas: dict[str, list[Json]] = {}
-        for worker in (await asyncio.to_thread(await self._client.unread_state())).workers:
-            for name, status in worker.state.models.items() if worker.liveness is not Liveness.DEAD else ():
-                replica = {"worker": worker.state.node_id, "is_ready": status.phase is ModelPhase.READY, "pinned": status.is_pinned}
-                replicas.setdefault(name, []).append(replica)
-        return {"replicas": replicas}
-
     async def _change_replicas(self, call: AdminCall) -> Json:
-        body = _body(call, "model", "pin") if call.path == "load" else _body(call, "model")
-        if not isinstance(model := body.get("model"), str):
-            raise InvalidField("model", "is required, as a string")
-        if not isinstance(pin := body.get("pin", False), bool):
-            raise InvalidField("pin", "must be true or false")
+        body = body_of(call, "model", "pin") if call.path == "load" else body_of(call, "model")
+        model, pin = text_of(body, "model"), flag_of(body, "pin")
         if call.path == "load":
             outcomes = await self._client.load_model(model, pin=pin, on_behalf_of=call.caller.name)
         elif call.path == "unload":
@@ -123,12 +121,6 @@ class AdminRoutes:
         else:
             outcomes = await self._client.unpin_model(model, on_behalf_of=call.caller.name)
         return {"workers": [each.worker_id for each in outcomes]}
-
-
-def _body(call: AdminCall, *keys: str) -> Json:
-    body = with_setting_names(parse_settings(call.body, "body"), keys)
-    check_keys(body, keys, "a field of this request")
-    return body
 
 
 def _revision(value: object) -> int:

@@ -19,6 +19,7 @@ from roost.cluster.errors import (
     ModelTooLarge,
     NotIdentified,
     QuotaExceeded,
+    RequestCancelled,
     RoostError,
     UnknownModel,
 )
@@ -42,6 +43,7 @@ _BY_KIND: Final[Mapping[type[RoostError], tuple[int, str]]] = {
     ModelLoadFailed: (500, _SERVER),
     ModelTooLarge: (500, _SERVER),
     QuotaExceeded: (429, _NO_QUOTA),
+    RequestCancelled: (499, _INVALID),  # SDKs would retry 409 and 5xx
 }
 _BY_STATUS: Final[Mapping[grpc.StatusCode, tuple[int, str]]] = {
     grpc.StatusCode.INVALID_ARGUMENT: (400, _INVALID),

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 import os
 from collections.abc import Collection, Mapping, Sequence
@@ -12,7 +13,8 @@ from typing import Any, Final
 from roost.cluster.config_entries import GROUP, MODEL, ConfigEntry
 from roost.cluster.errors import RoostError
 from roost.cluster.models.differences import differences, previous_value
-from roost.cluster.models.sources import normalize_entry
+from roost.cluster.models.hub_choice import quantizations
+from roost.cluster.models.sources import hub_file, normalize_entry
 from roost.cluster.redaction import without_secrets
 from roost.service.catalogue_file import CatalogueFile
 from roost.service.config.follower import ConfigFollower, default_state_dir
@@ -26,6 +28,7 @@ from roost.worker.control.source_headers import SourceHeaders
 from roost.worker.engines.command.presets import PRESETS
 from roost.worker.execution.runtime import Runtime
 from roost.worker.model_files.download.hub_access import Uninspected
+from roost.worker.model_files.download.hub_names import list_repository
 from roost.worker.model_files.download.inspection import ReadStart, inspect_source, read_from_web
 from roost.worker.model_files.peers.uploads import UploadReader
 from roost.worker.plans.entry_changes import EntryChanges
@@ -182,9 +185,11 @@ class ClusterModels:
         )
 
     async def answer(self, query: admin_pb2.WorkerQuery) -> admin_pb2.WorkerAnswer:
-        """Return the end of a model's log, its fit, or the metadata of a source."""
+        """Return the end of a model's log, its fit, or the metadata or quantizations of a source."""
         if query.HasField("fit_of"):
             return admin_pb2.WorkerAnswer(fit=await self._fit_of(query.fit_of))
+        if query.HasField("quantizations_of") and self._settings.cluster_models != "off":
+            return await asyncio.to_thread(_quantizations_of, query.quantizations_of)
         if query.HasField("log_of"):
             log = self._runtime.host.logs.get(self._file.catalogue.resolve_alias(query.log_of))
             return (
@@ -199,3 +204,11 @@ class ClusterModels:
             return admin_pb2.WorkerAnswer(text=json.dumps(await inspect_source(query.source, read)))
         except (Uninspected, RoostError) as error:
             return admin_pb2.WorkerAnswer(problem=str(error), is_invalid=isinstance(error, Uninspected) and error.is_invalid)
+
+
+def _quantizations_of(source: str) -> admin_pb2.WorkerAnswer:
+    try:
+        offered = sorted(quantizations(list_repository(hub_file(source), os.environ)), key=lambda each: each.size_bytes)
+    except (Uninspected, RoostError) as error:
+        return admin_pb2.WorkerAnswer(problem=str(error))
+    return admin_pb2.WorkerAnswer(quantizations=[admin_pb2.HubQuantization(tag=each.tag, size_bytes=each.size_bytes) for each in offered])

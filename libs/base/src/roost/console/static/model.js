@@ -1,0 +1,110 @@
+// A model's own page: its state, memory, settings, history and logs.
+
+import { problemOf } from "./api.js";
+import { $, bar, legendOf, make, patch } from "./dom.js";
+import { count, size } from "./format.js";
+import { editIn } from "./forms.js";
+import { eventCells } from "./history.js";
+import { admin, drawTable, latest, report } from "./manage.js";
+import { ORIGINS, describeSaved, modelActions, removeAction, replicaLines, sourceOf, workersOf } from "./model-parts.js";
+
+const PARTS = { weights_bytes: "weights", kv_cache_bytes: "KV cache", buffers_bytes: "buffers" };
+const SLOW_REFRESH_MS = 10_000; // the workers are asked for the memory and the logs
+
+const shown = { name: "", revision: -1, detailsFor: "", detailsAt: 0 };
+
+export function drawModel(name) {
+  if (name !== shown.name) {
+    Object.assign(shown, { name, revision: -1, detailsFor: "" });
+    $("model-name").textContent = name;
+    $("model-details").hidden = true;
+    $("settings-form").isEdited = false;
+    for (const id of ["model-state", "model-actions", "model-page-result", "settings-form-result", "model-memory", "model-logs"]) $(id).replaceChildren();
+    drawTable("model-events", [], eventCells);
+  }
+  return drawState(name);
+}
+
+const drawState = latest(
+  (name) => Promise.all([admin("GET", "models", { name }), admin("GET", "replicas")]),
+  ([entry, state], name) => {
+    const replicas = replicaLines(name, state);
+    const facts = [
+      ["State", ...(replicas.length ? replicas : ["not loaded"])],
+      ["Source", sourceOf(entry)],
+      ["Size", entry.details.size_bytes ? size(entry.details.size_bytes) : ""],
+      ["Defined in", ORIGINS[entry.origin] ?? entry.origin],
+      ["Workers", workersOf(entry)],
+      ["Change", (entry.changes ?? []).map(({ worker, stage }) => `${worker}: ${stage}`).join(", ")],
+    ].filter(([, value]) => value);
+    patch($("model-state"), facts.flatMap(([label, ...value]) => [make("dt", {}, label), make("dd", {}, ...value)]));
+    patch($("model-actions"), [...modelActions(name, state, change), ...(entry.origin === "api" ? [removeAction(entry, leave)] : [])]);
+    $("model-details").hidden = false;
+    drawSettings(entry);
+    const key = `${entry.revision} ${$("model-state").textContent.replace(/[\d.]/g, "")}`;
+    if (key !== shown.detailsFor || Date.now() - shown.detailsAt > SLOW_REFRESH_MS) {
+      Object.assign(shown, { detailsFor: key, detailsAt: Date.now() });
+      for (const draw of [drawMemory, drawEvents, drawLogs]) draw(name).catch((error) => patch($("model-page-result"), [problemOf(error)]));
+    }
+  },
+);
+
+function drawSettings(entry) {
+  const isEditable = entry.origin === "api";
+  $("settings-form").hidden = !isEditable;
+  $("settings-fixed").hidden = isEditable;
+  $("settings-text").textContent = JSON.stringify(entry.settings, null, 2);
+  if (!isEditable || entry.revision === shown.revision || $("settings-form").isEdited) return;
+  shown.revision = entry.revision;
+  editIn("settings-form", entry, (saved) => {
+    drawSettings(saved);
+    $("settings-form-result").focus();
+    return describeSaved("Changed", saved);
+  });
+}
+
+/** Return a function that reads a route for a model. A failure is shown in the element `id`, and leaves the other parts alone. */
+function section(path, id, draw, query = {}) {
+  const read = (model) => admin("GET", path, { query: { model, ...query } }).catch((error) => ({ problem: problemOf(error) }));
+  return latest(read, (found, model) => {
+    if (model === shown.name) patch($(id), found.problem ? [make("p", { class: "bad" }, found.problem)] : draw(found));
+  });
+}
+
+const orElse = (parts, text) => (parts.length ? parts : [make("p", { class: "none" }, text)]);
+const drawMemory = section("fits", "model-memory", ({ fits }) => orElse(fits.flatMap(fitParts), "No connected worker has this model."));
+const drawLogs = section("logs", "model-logs", ({ logs }) => {
+  const parts = Object.entries(logs).flatMap(([worker, text]) => [make("h3", {}, worker), make("pre", { tabindex: "0" }, text || "No output.")]);
+  return orElse(parts, "No worker has started a process for this model.");
+});
+const drawEvents = section(
+  "history",
+  "model-events-problem",
+  ({ events }) => {
+    drawTable("model-events", events, (event) => eventCells(event).toSpliced(1, 1), { classOf: ({ event }) => (event === "load_failed" ? "failed" : "") });
+    return [];
+  },
+  { limit: 10 },
+);
+
+function fitParts(fit) {
+  const layers = fit.gpu_layers ? `, ${fit.gpu_layers} of ${fit.layers} layers on GPUs` : "";
+  const plan = `${fit.is_loaded ? "Loaded" : "Would load"} with ${fit.slots} × ${fit.context_tokens ? count(fit.context_tokens) : "?"} tokens of context${layers}.`;
+  const problem = fit.refusal || fit.problem;
+  const devices = fit.devices.map((device, index) => {
+    const parts = Object.entries(PARTS).map(([field, name], rank) => [`colour-${rank}`, Number(device[field]), name]);
+    const total = parts.reduce((sum, [, bytes]) => sum + Number(bytes), 0);
+    const title = make("p", {}, make("b", {}, device.is_gpu ? `GPU ${index + 1}` : "RAM"), make("span", {}, size(total)));
+    return make("div", {}, title, bar(parts, total), ...(fit.layers ? [legendOf(parts.map(([kind, bytes, name]) => [kind, name, size(bytes)]))] : []));
+  });
+  return [make("h3", {}, fit.worker), make("p", { class: problem ? "bad" : "none" }, problem || plan), make("div", { class: "pools" }, ...devices)];
+}
+
+async function change(doing, work) {
+  await report("model-page-result", doing, work);
+  await report("model-problem", "", () => drawState(shown.name));
+}
+
+async function leave(doing, work) {
+  if (await report("model-page-result", doing, work)) location.hash = "#models";
+}
