@@ -85,7 +85,7 @@ def workers(cluster):
 
 def test_a_grpc_call_is_cancelled(cluster):
     with grpc.insecure_channel(f"127.0.0.1:{cluster.far.port}") as channel:
-        request = inference_pb2.InferenceGenerateRequest(model="slow", prompt="hi", max_tokens=100_000)
+        request = inference_pb2.InferenceGenerateRequest(model="slow", prompt="hi", options={"max_tokens": 100_000})
         call = inference_pb2_grpc.InferenceStub(channel).Generate(request, metadata=[("authorization", f"Bearer {cluster.keys['ada']}")])
         [row] = eventually(lambda: running(cluster, cluster.keys["ada"]))
         cluster.roost("cancel", row["request_id"])
@@ -95,8 +95,8 @@ def test_a_grpc_call_is_cancelled(cluster):
 
 
 def test_a_keys_holder_sees_and_cancels_only_their_own_also_with_the_same_id(cluster):
-    def cancel(key, **body):
-        return cluster.near.request("POST", "/admin/v1/cancel", cluster.keys[key], json={"request_id": "same", **body}).status_code
+    def cancel(holder, **body):
+        return cluster.near.request("POST", "/admin/v1/cancel", cluster.keys[holder], json={"request_id": "same", **body}).status_code
 
     calls = {key: begin(cluster, key, "same") for key in cluster.keys}
     assert [each["key"] for each in running(cluster, cluster.keys["bob"])] == ["bob"]

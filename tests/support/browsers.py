@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 
 BROWSER = next(filter(None, map(shutil.which, ("chromium-headless-shell", "chromium", "google-chrome"))), None)
 PICTURES = Path(__file__).parents[2] / "docs/pictures"
-IN_DOCUMENTS = {"console", "console-thousand", "console-playground", "console-models", "console-running"}
+IN_DOCUMENTS = {"console", "console-thousand", "console-playground", "console-models"}
 NETWORK_CHANGED = "net::ERR_NETWORK_CHANGED"
 LOAD_ATTEMPTS = 20
 MARKUP = "<img src=x onerror=alert(1)>"

@@ -84,6 +84,7 @@ async def test_the_form_is_offered_only_to_a_role_that_may_run_requests(cluster,
         await page.get_by_label("Token", exact=True).fill(token)
         await page.get_by_role("button", name="Sign in").click()
         if role is Role.CLIENT:
+            await page.get_by_role("link", name="Playground").click()
             await send(page, "tiny", "Hi")
             await page.get_by_text("Hello, world").wait_for()
         else:

@@ -43,7 +43,7 @@ export function fieldsFor(kind, settings = {}) {
       ? make("select", { name }, ...hint.map((choice) => make("option", { selected: choice === value }, choice)))
       : make("input", type === "flag" ? { name, type: "checkbox", checked: value === true } : { name, placeholder: hint, value: [value ?? []].flat().join(", ") });
     input.stored = value;
-    return make("label", { class: type ?? false }, label, input);
+    return make("label", { class: ["wide", "flag"].includes(type) && type }, label, input);
   });
   return { labels, rest };
 }

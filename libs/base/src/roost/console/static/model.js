@@ -30,7 +30,7 @@ const drawState = latest(
   ([entry, state], name) => {
     const replicas = replicaLines(name, state);
     const facts = [
-      ["State", ...(replicas.length ? replicas : ["not loaded"])],
+      ["Loaded on", ...(replicas.length ? replicas : ["no worker"])],
       ["Source", sourceOf(entry)],
       ["Size", entry.details.size_bytes ? size(entry.details.size_bytes) : ""],
       ["Defined in", ORIGINS[entry.origin] ?? entry.origin],

@@ -48,8 +48,8 @@ export function setViewer({ role, has_pages: hasPages }) {
 
 /** Show the page that the URL names. A key's holder starts on their own. */
 export async function drawPages() {
-  const [asked] = (location.hash.slice(1) || "account").split("/");
-  const name = mayOpen(asked) ? asked : "cluster";
+  const [asked] = location.hash.slice(1).split("/");
+  const name = ["cluster", "playground"].includes(asked) ? "cluster" : ([asked, "account"].find(mayOpen) ?? "cluster");
   $("pages").hidden = !state.role;
   for (const each of ["cluster", ...Object.keys(PAGES)]) $(`${each}-page`).hidden = each !== name;
   for (const link of $("pages").children) link.ariaCurrent = [`#${name}`, `#${name}s`].includes(link.hash) ? "page" : null;

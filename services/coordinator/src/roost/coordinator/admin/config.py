@@ -253,7 +253,7 @@ class ClusterConfig:
         if kind in (MODEL, GROUP):
             file = self._catalogue.file
             for name, model in self._configured().items():
-                origin = FROM_WORKER if name not in file.own else BUILT_IN if file.is_builtin else FILE
+                origin = BUILT_IN if model.is_builtin else FILE if file.own.resolve_alias(name) in file.own else FROM_WORKER
                 details = json.dumps({"size_bytes": model.size_bytes, "context_tokens": model.context_tokens})
                 yield ConfigEntry(MODEL if model.group is None else GROUP, name, details_json=details, origin=origin)
         yield from self.stored.entries.values()
