@@ -124,7 +124,7 @@ async def test_an_operator_adds_chats_cancels_edits_uses_up_a_quota_and_drains(s
         headers = {"Authorization": f"Bearer {key}", "X-Request-Id": MARKUP}
         long = asyncio.create_task(http.post("/completions", json=body, headers=headers))
         await by_keyboard(page, "link", "Running")
-        await page.locator("#running-table").get_by_text("generating").wait_for()
+        await page.locator("#running-table").get_by_text("decode").wait_for()
         await look(page, "running", tmp_path)
         await by_keyboard(page, "button", f"Cancel {MARKUP}")
         assert json.loads((await long).text.strip().rpartition("data: ")[2])["error"]["code"] == "cancelled"

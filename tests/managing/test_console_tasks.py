@@ -59,7 +59,8 @@ async def test_a_model_is_added_loaded_pinned_read_changed_and_removed(cluster, 
         await page.get_by_role("button", name="Save").click()
         await page.locator("#settings-form-result.bad").wait_for()
         assert (await asyncio.to_thread(cluster.admin, "get", "model", name)).settings["idle_unload_s"] == 500
-        await page.reload()
+        await page.get_by_role("button", name="Discard edits").click()
+        await page.locator("[name=idle_unload_s][value='500s']").wait_for()
         await page.locator("#settings-form summary").click()
         await fill(page, "settings-form", "Save", source="", more=json.dumps(SIMULATED))
         await page.locator("#model-state").get_by_text("published").wait_for()

@@ -110,6 +110,16 @@ def test_a_keys_holder_sees_and_cancels_only_their_own_also_with_the_same_id(clu
     eventually(lambda: cluster.roost_json("requests", "--key=bob", "--outcome=cancelled")["requests"])
 
 
+def test_one_id_on_two_gateways_is_cancelled_on_the_chosen_one(cluster):
+    key, far = cluster.keys["ada"], begin(cluster, "ada", "twice")
+    near = cluster.threads.submit(cluster.near.request, "POST", "/v1/chat/completions", key, {"X-Request-Id": "twice"}, json=ENDLESS)
+    eventually(lambda: len(running(cluster, key)) == 2)
+    for row, call in zip(running(cluster, key), (far, near), strict=True):
+        body = {"request_id": "twice", "gateway": row["gateway"]}
+        assert len(cluster.near.request("POST", "/admin/v1/cancel", key, json=body).json()["cancelled"]) == 1
+        assert call.result(HANG_TIMEOUT_S).status_code == 499
+
+
 def test_background_work_that_waits_for_a_worker_is_listed_and_cancelled(cluster):
     def drain(**body):
         for name in ("w1", "w2"):

@@ -22,6 +22,7 @@ def chosen(tag, files=FILES):
         *[(f"{prefix}o/r:Q4_K_M", "hf:o/r:Q4_K_M") for prefix in ("", "hf:", "hf.co/", "huggingface.co/", "https://huggingface.co/")],
         ("o/r-GGUF", "hf:o/r-GGUF"),
         ("https://huggingface.co/o/r/", "hf:o/r"),
+        ("https://huggingface.co/o/r/tree/main", "hf:o/r"),
         ("o/r@v2:q8_0", "hf:o/r@v2:q8_0"),
         ("hf.co/o/r/blob/main/f.gguf", "hf:o/r@main/f.gguf"),
         ("models/chat.gguf", "path:models/chat.gguf"),

@@ -181,7 +181,7 @@ async def _show_running(connection: Connection, chosen: RecordFilter, limit: int
         for each in found.requests:
             kind = "background" if each.is_background else f"priority {each.priority}"
             names = (each.request_id, each.key, each.model, each.worker, kind, each.phase)
-            rows.add_row(*(name or "-" for name in names), seconds_text(each.age_s), str(each.tokens))
+            rows.add_row(*(name or "-" for name in names), seconds_text(each.age_s), "-" if each.phase == "running" else str(each.tokens))
         console_for_stdout().print(rows)
     if found.total > len(found.requests):
         print_stderr(f"These are the oldest {len(found.requests)} of {found.total}; see --limit.")
@@ -200,9 +200,6 @@ def cancel(
     async def main() -> None:
         chosen = filter_of("", "", key)
         async with connection.client() as client:
-            keys = {each.key for each in (await client.admin.running(chosen)).requests if each.request_id == request_id}
-            if len(keys) > 1:
-                raise InvalidField("id", f"is used by several keys: {', '.join(sorted(each or '(none)' for each in keys))}. Add --key")
             ended = await client.admin.cancel(request_id, chosen)
         show_warnings(ended.warnings)
         if not ended.requests:

@@ -1412,8 +1412,11 @@ class ListRunningRequestsRequest(_message.Message):
 
     FILTER_FIELD_NUMBER: _builtins.int
     LIMIT_FIELD_NUMBER: _builtins.int
+    REQUEST_ID_FIELD_NUMBER: _builtins.int
     limit: _builtins.int
     """The most requests, up to 5,000. 0: 5,000."""
+    request_id: _builtins.str
+    """Only those with this id. Empty: all."""
     @_builtins.property
     def filter(self) -> _records_pb2.RecordFilter:
         """Only these. `since` and `until` are about their arrival."""
@@ -1423,10 +1426,11 @@ class ListRunningRequestsRequest(_message.Message):
         *,
         filter: _records_pb2.RecordFilter | None = ...,
         limit: _builtins.int = ...,
+        request_id: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["filter", b"filter"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["filter", b"filter", "limit", b"limit"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["filter", b"filter", "limit", b"limit", "request_id", b"request_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1475,10 +1479,13 @@ class CancelRequestRequest(_message.Message):
     REQUEST_ID_FIELD_NUMBER: _builtins.int
     FILTER_FIELD_NUMBER: _builtins.int
     WITHOUT_KEY_FIELD_NUMBER: _builtins.int
+    GATEWAY_FIELD_NUMBER: _builtins.int
     request_id: _builtins.str
-    """Required. Clients may choose ids, so every request with this one that passes the filter is ended."""
+    """Required. Clients may choose ids: all of a key's requests with it are ended. If several keys use it, the filter must name one."""
     without_key: _builtins.bool
     """True: only a request without a key."""
+    gateway: _builtins.str
+    """Only on this gateway, as in RunningRequest. Empty: on all."""
     @_builtins.property
     def filter(self) -> _records_pb2.RecordFilter:
         """As in ListRunningRequestsRequest."""
@@ -1489,10 +1496,11 @@ class CancelRequestRequest(_message.Message):
         request_id: _builtins.str = ...,
         filter: _records_pb2.RecordFilter | None = ...,
         without_key: _builtins.bool = ...,
+        gateway: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["filter", b"filter"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["filter", b"filter", "request_id", b"request_id", "without_key", b"without_key"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["filter", b"filter", "gateway", b"gateway", "request_id", b"request_id", "without_key", b"without_key"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

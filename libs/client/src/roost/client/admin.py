@@ -145,9 +145,11 @@ class AdminClient:
         response: wire.ListRunningRequestsResponse = await self.call("ListRunningRequests", request, self._timeout_s)
         return response
 
-    async def cancel(self, request_id: str, chosen: RecordFilter | None = None, *, without_key: bool = False) -> wire.CancelRequestResponse:
+    async def cancel(
+        self, request_id: str, chosen: RecordFilter | None = None, *, without_key: bool = False, gateway: str = ""
+    ) -> wire.CancelRequestResponse:
         """End the running requests with this id that pass the filter, and return them."""
-        request = wire.CancelRequestRequest(request_id=request_id, filter=chosen, without_key=without_key)
+        request = wire.CancelRequestRequest(request_id=request_id, filter=chosen, without_key=without_key, gateway=gateway)
         response: wire.CancelRequestResponse = await self.call("CancelRequest", request, self._timeout_s)
         return response
 

@@ -113,8 +113,9 @@ async def gateway(  # noqa: PLR0915 - it only connects the parts
         generations.recorder = recorder
         requests, origins = OpenRequests(), AllowedOrigins(settings.origins)
         cluster_access.running = RunningRequests(generations)
-        own = OwnRoutes(client, cluster_access.running, generations.model_limits)
-        admin = AdminRoutes(client, Audit(settings.audit_log, get_logger()), own)
+        audit = Audit(settings.audit_log, get_logger())
+        own = OwnRoutes(client, cluster_access.running, generations.model_limits, audit)
+        admin = AdminRoutes(client, audit, own)
         expirer = ModelExpirer(client, generations.model_limits)
         stack.push_async_callback(expirer.close)
         backend = Backend(generations, models, expirer, settings.forward_headers.lower().replace(",", " ").split())

@@ -123,6 +123,7 @@ class ServedRequest:
         self.is_background = request.options.get("background", False) or (self.caller is not None and self.caller.is_background)
         self.meter = Meter(now)
         self.interrupt = interrupt_of_call.get()
+        self.priority = request.options.get("priority", 0)  # at most its tenant's, once it runs
         self.phase = WAITING  # until the first token
         self.runs_of_call = runs_of_call.get()
         self.replaces: list[EndedRun] = []  # failed generations of the same HTTP request
@@ -355,6 +356,7 @@ class Generations:
             priority, max_priority, options["tenant_weight"] = options.get("priority", 0), limits.priority, limits.weight
             if max_priority < priority < PRIORITIES:  # an out-of-range priority is left for validation to reject
                 options["priority"], options["asked_priority"] = max_priority, priority
+                served.priority = max_priority
         if isinstance(request.prompt, Forward):
             return self._client.forward(request.model, request.prompt, **options)
         return self._client.generate(request.model, request.prompt, **options)

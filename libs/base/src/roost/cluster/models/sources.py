@@ -19,6 +19,7 @@ _BARE: Final = re.compile(rf"(?=\w){_REPOSITORY}(?::(?P<tag>\w[\w.-]*))?")
 _HUB_HOST: Final = re.compile(
     r"(?:https://)?(?:hf|huggingface)\.co/(?=[\w.-]+/[\w.@-]+(?:/?|:[\w.-]+)$)|(?:hf|huggingface)\.co/", re.IGNORECASE
 )
+_TREE_PAGE: Final = re.compile(r"(?:https://)?(?:hf|huggingface)\.co/([\w.-]+/[\w.-]+)/tree/([\w.-]+)/?")
 _PLAIN: Final = re.compile(r"(?:file://(?:localhost)?(?=/))?(?P<path>(?:[A-Za-z]:)?[^:]+\.gguf)", re.IGNORECASE)
 _API_PATH: Final = re.compile(r"/+(?:(?:chat/)?completions/*)?(?=#|$)")
 _PAGE: Final = re.compile(r"(?<=^https://huggingface\.co/)([^/]+/[^/]+)/blob/")
@@ -69,6 +70,8 @@ def hub_source(written: str) -> str:
     """
     if written.startswith("hf:"):
         return written
+    if page := _TREE_PAGE.fullmatch(written):
+        return f"hf:{page[1]}{'' if page[2] == 'main' else f'@{page[2]}'}"
     if host := _HUB_HOST.match(written):
         return "hf:" + re.sub(r"/(?:blob|resolve)/([\w.-]+)/", r"@\1/", written[host.end() :].rstrip("/"), count=1)
     found = _BARE.fullmatch(written)

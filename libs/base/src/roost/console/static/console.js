@@ -45,8 +45,8 @@ function showAccessError(error) {
   $("viewer").textContent = "";
   $("sign-out").hidden = !sessionStorage.getItem("token");
   const isFirstVisit = error.status === 401 && !sessionStorage.getItem("token");
-  $("sign-in-error").textContent = isFirstVisit ? "" : error.message;
-  setStatus(isFirstVisit ? "not signed in" : error.message, !isFirstVisit);
+  $("sign-in-error").textContent = isFirstVisit ? "" : "This key or token is unknown, expired or revoked.";
+  setStatus(error.status === 401 ? "not signed in" : error.message, !isFirstVisit);
 }
 
 async function show(scope) {

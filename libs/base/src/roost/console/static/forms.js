@@ -12,9 +12,9 @@ const FIELDS = {
     ["limits.context_tokens", "Context (tokens)", "grows as needed"],
     ["limits.parallel", "Parallel requests", "automatic"],
     ["gpus", "GPUs", "automatic"],
-    ["min_copies", "Least replicas", "0"],
-    ["max_copies", "Most replicas", "any"],
-    ["idle_unload_s", "Unload when idle for", "never, or 5m"],
+    ["min_copies", "Min replicas", "0"],
+    ["max_copies", "Max replicas", "any"],
+    ["idle_unload_s", "Unload when idle for", "never, or 5m", "idle"],
     ["workers", "Only these workers", "all", "list"],
     ["request.defaults.temperature", "Default temperature", "the model's", "number"],
   ],
@@ -23,7 +23,7 @@ const FIELDS = {
   key: [
     ["role", "Role", ["client", "operator"]],
     ["tenant", "Tenant", "none"],
-    ["models", "Only these models", "all", "list"],
+    ["models", "Only these models", "all, or one, two", "list"],
     ["expires", "Expires (UTC)", "never, or 90 days"],
     ["tokens_per_day", "Tokens per day", "any"],
     ["tokens_per_month", "Tokens per month", "any"],
@@ -41,11 +41,16 @@ export function fieldsFor(kind, settings = {}) {
     const value = take(rest, name.split("."));
     const input = Array.isArray(hint)
       ? make("select", { name }, ...hint.map((choice) => make("option", { selected: choice === value }, choice)))
-      : make("input", type === "flag" ? { name, type: "checkbox", checked: value === true } : { name, placeholder: hint, value: [value ?? []].flat().join(", ") });
+      : make("input", type === "flag" ? { name, type: "checkbox", checked: value === true } : { name, placeholder: hint, value: textOf(value, type) });
     input.stored = value;
     return make("label", { class: ["wide", "flag"].includes(type) && type }, label, input);
   });
   return { labels, rest };
+}
+
+function textOf(value, type) {
+  if (type === "idle" && typeof value === "number") return !value ? "never" : value % 60 ? `${value}s` : `${value / 60}m`;
+  return [value ?? []].flat().join(", ");
 }
 
 function take(table, path) {
@@ -73,7 +78,7 @@ function valueIn(input, type) {
   const text = input.value.trim();
   if (text && input.stored !== undefined && input.value === input.defaultValue) return input.stored; // a name may have a comma
   if (type === "number" && text && !Number.isFinite(Number(text))) throw mistake(input.name, "Must be a number, such as 0.7.");
-  return !text ? undefined : type === "list" ? listOf(text) : type === "number" ? Number(text) : text;
+  return !text || text === "automatic" ? undefined : type === "list" ? listOf(text) : type === "number" ? Number(text) : text;
 }
 
 /** Return the JSON object in a field, which may be empty or absent. */
@@ -138,13 +143,12 @@ export function editIn(id, entry, onSaved) {
   const more = make("textarea", { name: "more", rows: 5, spellcheck: "false" }, hasRest ? JSON.stringify(rest, null, 2) : "");
   const others = make("details", { open: hasRest }, make("summary", {}, "Other settings"), make("label", {}, "As JSON", more));
   $(id).replaceChildren(...labels, others, make("button", {}, "Save"));
-  $(id).isEdited = false;
+  Object.assign($(id), { isEdited: false, ariaBusy: null });
   $(id).oninput = () => Object.assign($(id), { isEdited: true });
   $(id).onsubmit = (event) => {
     event.preventDefault();
     submit($(id), `${id}-result`, "Saving", async () => {
       const saved = await admin("PUT", `${kind}s`, { name, body: { settings: settingsIn($(id), layout), revision } });
-      $(id).isEdited = false;
       return onSaved(saved);
     });
   };
@@ -152,13 +156,17 @@ export function editIn(id, entry, onSaved) {
 
 /** Edit an entry in a dialog. */
 export function editEntry(entry, onSaved) {
-  $("editor-title").textContent = `Edit the ${entry.kind} ${entry.name}`;
+  const title = `Edit the ${entry.kind} ${entry.name}`;
+  $("editor-title").textContent = title;
   $("editor-form-result").replaceChildren();
-  editIn("editor-form", entry, (saved) => {
-    $("editor").close();
-    onSaved(saved);
+  editIn("editor-form", entry, async (saved) => {
+    if ($("editor-title").textContent === title) $("editor").close();
+    await onSaved(saved);
+    // The row has been drawn again, so the browser cannot return to its button.
+    if (document.activeElement === document.body) [...document.querySelectorAll("button")].find((each) => each.ariaLabel === `Edit ${entry.name}`)?.focus();
   });
   $("editor").showModal();
+  $("editor-form").elements[0].focus();
 }
 
 $("editor-close").addEventListener("click", () => $("editor").close());

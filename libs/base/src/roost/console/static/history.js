@@ -47,13 +47,14 @@ function openRequest(each) {
     ["Worker", each.worker],
     ["Tokens", `${tokensOf(each)}, with ${count(each.cached_tokens)} of the prompt cached`],
   ].filter(([, value]) => value);
-  const parts = Object.entries(PHASES).map(([field, name], rank) => [`colour-${rank}`, each[field], name]);
+  const { decode_s: _, ...unsplit } = { ...PHASES, prefill_s: "prefill and decode" }; // a response that is not streamed hides its first token
+  const parts = Object.entries(each.output_tokens > 1 && !each.decode_s ? unsplit : PHASES).map(([field, name], rank) => [`colour-${rank}`, each[field], name]);
   const details = [
     make("dl", { class: "facts" }, ...facts.flatMap(([label, value]) => [make("dt", {}, label), make("dd", {}, value)])),
     make("h3", {}, `Where its ${duration(timeOf(each))} went`),
     bar(parts, timeOf(each)),
     legendOf(parts.map(([kind, value, name]) => [kind, name, duration(value)])),
-    make("h3", {}, "Why it was routed so"),
+    make("h3", {}, "Routing decision"),
   ];
   explain(each.request_id, details);
 }

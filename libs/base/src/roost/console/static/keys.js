@@ -25,9 +25,9 @@ function keyCells(key) {
     background ? `${role}, background` : role,
     tenant,
     models?.join(", ") ?? "all",
-    make("time", {}, expires.replace(/T00:00:00Z$/, "")),
+    make("time", {}, expires.replace(/T00:00:00Z$/, "").replace(/T(\d\d:\d\d).*/, " $1")),
     quotas.length ? quotas : "no quota",
-    key.last_used_at === null ? "unknown" : key.last_used_at ? ago(key.last_used_at) : "not lately",
+    key.last_used_at === null ? "unknown" : key.last_used_at ? ago(key.last_used_at) : "no record",
     actions(key, "Revoke"),
   ];
 }

@@ -29,12 +29,10 @@ export async function report(id, doing, work) {
   if (doing) show([`${doing}…`], false);
   try {
     const lines = await work();
-    if (lines || (!doing && $(id).failedWork === work)) show(lines ?? [], false); // a refresh clears only its own error
-    if ($(id).failedWork === work || lines) $(id).failedWork = null;
+    show(lines ?? [], false);
     return true;
   } catch (error) {
     show([problemOf(error)], true);
-    $(id).failedWork = work;
     return false;
   }
 }

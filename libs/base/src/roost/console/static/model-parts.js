@@ -54,7 +54,7 @@ export function workersOf({ workers = [], refusals = {}, changes = [] }) {
     const lines = [`On ${failed.worker}: ${failed.error}`, "The previous settings still serve.", ...failed.previous];
     return make("details", {}, make("summary", { class: "bad" }, "change failed"), ...lines.map((line) => make("p", {}, line)));
   }
-  if (!reasons.length) return workers.length ? `all ${workers.length}` : "";
+  if (!reasons.length) return workers.length ? `${workers.length} of ${workers.length}` : "";
   const summary = make("summary", { class: workers.length ? false : "bad" }, `${workers.length} of ${workers.length + Object.keys(refusals).length}`);
   return make("details", {}, summary, ...reasons.map((reason) => make("p", {}, reason)));
 }

@@ -28,6 +28,7 @@ export function drawModel(name) {
 const drawState = latest(
   (name) => Promise.all([admin("GET", "models", { name }), admin("GET", "replicas")]),
   ([entry, state], name) => {
+    if (name !== shown.name) return;
     const replicas = replicaLines(name, state);
     const facts = [
       ["Loaded on", ...(replicas.length ? replicas : ["no worker"])],
@@ -51,12 +52,15 @@ const drawState = latest(
 
 function drawSettings(entry) {
   const isEditable = entry.origin === "api";
-  $("settings-form").hidden = !isEditable;
+  $("settings-form").hidden = $("discard").hidden = !isEditable;
   $("settings-fixed").hidden = isEditable;
+  $("settings-text").hidden = !Object.keys(entry.settings).length;
   $("settings-text").textContent = JSON.stringify(entry.settings, null, 2);
   if (!isEditable || entry.revision === shown.revision || $("settings-form").isEdited) return;
   shown.revision = entry.revision;
   editIn("settings-form", entry, (saved) => {
+    if (saved.name !== shown.name) return []; // the operator has moved on meanwhile
+    $("settings-form").isEdited = false;
     drawSettings(saved);
     $("settings-form-result").focus();
     return describeSaved("Changed", saved);
@@ -104,6 +108,13 @@ async function change(doing, work) {
   await report("model-page-result", doing, work);
   await report("model-problem", "", () => drawState(shown.name));
 }
+
+$("discard").addEventListener("click", () => {
+  $("settings-form").isEdited = false;
+  shown.revision = -1;
+  $("settings-form-result").replaceChildren();
+  report("model-problem", "", () => drawState(shown.name));
+});
 
 async function leave(doing, work) {
   if (await report("model-page-result", doing, work)) location.hash = "#models";

@@ -1,14 +1,14 @@
 // The Models page: list the cluster's models and groups, and add one.
 
-import { problemOf } from "./api.js";
+import { CallError, problemOf } from "./api.js";
 import { $, make } from "./dom.js";
 import { size } from "./format.js";
 import { editEntry, jsonIn, onSubmit, submit } from "./forms.js";
-import { action, admin, drawTable, filtered, latest, listOf, onFilter, report, withoutEmpty } from "./manage.js";
+import { MAX_ROWS, action, admin, drawTable, filtered, latest, listOf, onFilter, report, withoutEmpty } from "./manage.js";
 import { ORIGINS, describeSaved, modelActions, modelLink, removeAction, replicaLines, sourceOf, workersOf } from "./model-parts.js";
 
 const PLACES = { gpu: "fits on the GPU", gpu_and_ram: "fits, partly on the CPU", ram: "fits in RAM", "": "too large" };
-const HUB_NAME = /^(hf:|(https:\/\/)?(hf|huggingface)\.co\/)?\w[\w.-]*\/[\w.@-]+(:[\w.-]+|\/)?$/i;
+const HUB_NAME = /^(hf:|(https:\/\/)?(hf|huggingface)\.co\/)?\w[\w.-]*\/[\w.@-]+(:[\w.-]+|\/(tree\/[\w.-]+\/?)?)?$/i;
 const TYPING_MS = 400;
 
 const form = $("model-form");
@@ -91,6 +91,9 @@ form.addEventListener("reset", () => {
 onSubmit("model-form", () => {
   const [name, source, preset, base, models] = ["name", "source", "preset", "base", "models"].map((each) => field(each).value.trim());
   const add = async () => {
+    const similar = await admin("GET", "models", { query: { contains: name, limit: MAX_ROWS } });
+    const isTaken = similar.models.some((each) => each.name === name && !["api", "built-in"].includes(each.origin));
+    if (isTaken) throw new CallError(`A model from a folder or file has the name ${name}.`, 409, "name");
     const chosen = form.querySelector("[name=quantization]:checked")?.value;
     const settings = { ...withoutEmpty({ source: chosen ?? source, preset, base, models: listOf(models) }), ...jsonIn(field("more")) };
     const added = await admin("PUT", models ? "groups" : "models", { name, body: { settings } });

@@ -4,7 +4,7 @@ import { $, make, patch } from "./dom.js";
 import { count, duration } from "./format.js";
 import { MAX_ROWS, action, admin, drawTable, latest, onFilter, report, withoutEmpty } from "./manage.js";
 
-const PHASES = { waiting: "waiting for a worker", queued: "queued", loading: "loading the model", decode: "generating" };
+const PHASES = { waiting: "waiting for a worker", queued: "queued", loading: "loading the model" };
 
 const query = () => withoutEmpty({ key: $("running-key").value.trim(), model: $("running-model").value.trim(), limit: MAX_ROWS });
 
@@ -20,7 +20,7 @@ function cells(request) {
   const { request_id: id, key, model, worker, gateway, phase } = request;
   const cancel = async () => {
     await report("running-result", `Cancelling ${id}`, async () => {
-      await admin("POST", "cancel", { body: { request_id: id, key } });
+      await admin("POST", "cancel", { body: { request_id: id, key, gateway } });
       return [`Cancelled ${id}.`];
     });
     $("running-result").focus(); // its button is about to go

@@ -19,7 +19,7 @@ function workerParts({ name, state, busy_slots: busy, slots, queued, pools }) {
   const resume = state === "draining";
   const buttons = [
     action(resume ? "Resume" : "Drain", name, () => command(name, { resume })),
-    action("Restart", name, () => confirm(`Restart ${name}? Its requests get 30 s to finish, and its models are unloaded.`) && command(name, { restart: true })),
+    action("Restart", name, () => confirm(`Restart ${name}? After 30 s its requests move to other workers; any that cannot move finish first. Its models are unloaded.`) && command(name, { restart: true })),
   ];
   return [
     make("h3", {}, name),

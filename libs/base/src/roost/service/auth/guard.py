@@ -27,7 +27,7 @@ from roost.service.auth.callers import (
 )
 from roost.service.auth.delegation import DELEGABLE_METHODS, delegating_operator
 from roost.service.auth.owner import is_owners_peer
-from roost.service.auth.roles import OPEN_TO_ALL, PER_CALLER, WITH_SECRETS, Role, roles_for
+from roost.service.auth.roles import ALSO_AUDITED, OPEN_TO_ALL, PER_CALLER, WITH_SECRETS, Role, roles_for
 from roost.service.auth.tokens import KnownTokens, RevocationWatcher, TokenRevoked
 from roost.service.config_health import HEALTH_CHECK, with_config_health
 from roost.service.rpc.interceptors import Behaviour, Context, Handler, WrappingInterceptor, returns_awaitable
@@ -160,7 +160,7 @@ class Guard(WrappingInterceptor):
             return behaviour
         if self._revocations is not None and method in self._streaming_methods:
             behaviour = self._until_revoked(method, behaviour, self._revocations)
-        if allowed <= {Role.OPERATOR, Role.COORDINATOR, Role.SIDECAR}:
+        if allowed <= {Role.OPERATOR, Role.COORDINATOR, Role.SIDECAR} or method in ALSO_AUDITED:
             return self._audited(method, allowed, behaviour)
         if checks_owner:
             return self._for_owner(method, allowed, behaviour)

@@ -124,6 +124,8 @@ WITH_SECRETS: Final = frozenset({"/roost.v1.Gossip/InstallKey"})
 PER_CALLER: Final = frozenset(
     {"/roost.v1.Records/GetUsage", "/roost.v1.Records/ListRequests", "/roost.v1.Admin/ListRunningRequests", "/roost.v1.Admin/CancelRequest"}
 )
+# These are audited although a client may call them.
+ALSO_AUDITED: Final = frozenset({"/roost.v1.Admin/CancelRequest"})
 # Load balancers and container engines check health without credentials.
 OPEN_TO_ALL: Final = frozenset({"/grpc.health.v1.Health/Check", "/grpc.health.v1.Health/List", "/grpc.health.v1.Health/Watch"})
 

@@ -25,13 +25,13 @@ from roost.coordinator.admin.subscribers import GATEWAY, WORKER
 from roost.coordinator.admin.uploads import Uploads
 from roost.service.auth.callers import caller
 from roost.service.auth.roles import Role
+from roost.service.catalogue_file import truncate_names
 from roost.service.config.codec import entry_to_wire
 from roost.service.config.upload_folder import PIECE_BYTES
 from roost.service.files import PRIVATE_FOLDER, make_folder
 from roost.service.records.queries import MAX_RUNNING_LISTED, restrict
 from roost.service.rpc.incoming import Incoming
 from roost.service.rpc.streams import PeerGone, StopSignal, open_writer, stream_tasks
-from roost.service.telemetry.logs import get_logger
 from roost.v1 import admin_pb2 as wire
 from roost.v1 import admin_pb2_grpc
 from roost.v1.records_pb2 import RecordFilter
@@ -166,20 +166,25 @@ class ConfigServicer(admin_pb2_grpc.AdminServicer):
     async def CancelRequest(self, request: wire.CancelRequestRequest, context: Context) -> wire.CancelRequestResponse:
         if not check_request_id(request.request_id):
             raise InvalidField("request_id", "is required")
-        ended = await self._ask_gateways(request.filter, 0, lambda: wire.WorkerQuery(cancel=request))
-        for each in ended.requests:
-            get_logger().info("request_cancelled", request_id=each.request_id, key=each.key, by=str(caller.get()))
+        if not (request.filter.key or request.without_key):
+            same = await self.ListRunningRequests(
+                wire.ListRunningRequestsRequest(filter=request.filter, request_id=request.request_id), context
+            )
+            if len(keys := {each.key or "(none)" for each in same.requests}) > 1:
+                raise InvalidField("request_id", f"is used by several keys: {', '.join(truncate_names(sorted(keys)))}. Name one (--key)")
+        ended = await self._ask_gateways(request.filter, 0, lambda: wire.WorkerQuery(cancel=request), only=request.gateway)
         return wire.CancelRequestResponse(requests=ended.requests, warnings=ended.warnings)
 
     async def _ask_gateways(
-        self, chosen: RecordFilter, limit: int, query: Callable[[], wire.WorkerQuery]
+        self, chosen: RecordFilter, limit: int, query: Callable[[], wire.WorkerQuery], *, only: str = ""
     ) -> wire.ListRunningRequestsResponse:
         """Narrow the filter to what the caller may see, then send the query to each gateway and merge the answers."""
         self._check_leads()
         if (identity := caller.get()) is not None:
             restrict(chosen, identity)
         subscribers = self._config.subscribers
-        gateways, merged, requests = subscribers.connected(GATEWAY), wire.ListRunningRequestsResponse(), []
+        gateways = [each for each in subscribers.connected(GATEWAY) if only in ("", each.hello.name)]
+        merged, requests = wire.ListRunningRequestsResponse(), []
         answers = await asyncio.gather(*(subscribers.ask(gateway, query(), RUNNING_TIMEOUT_S) for gateway in gateways))
         for gateway, answer in zip(gateways, answers, strict=True):
             if answer.problem:

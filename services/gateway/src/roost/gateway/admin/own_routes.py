@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+
 from roost.client import ClusterUnreachable, RoostClient
 from roost.client.records import fields_of
 from roost.cluster.errors import NotAllowed, NotServedHere, RoostError
@@ -12,6 +14,7 @@ from roost.gateway.admin.bodies import Json, body_of, limit_of, text_of
 from roost.gateway.admin.model_limits import ModelLimits
 from roost.gateway.admin.running import RunningRequests
 from roost.gateway.http.errors import ApiError
+from roost.service.auth.audit import Audit
 from roost.service.auth.callers import caller
 from roost.service.auth.roles import Role
 from roost.service.errors import RemoteError
@@ -26,7 +29,8 @@ _NO_COORDINATOR = (NotServedHere, ClusterUnreachable, RemoteError)  # the last f
 class OwnRoutes:
     """`api` says where this gateway's HTTP API listens."""
 
-    def __init__(self, client: RoostClient, here: RunningRequests, limits: ModelLimits) -> None:
+    def __init__(self, client: RoostClient, here: RunningRequests, limits: ModelLimits, audit: Audit) -> None:
+        self._audit = audit
         self._client = client
         self._here = here
         self._limits = limits
@@ -47,26 +51,34 @@ class OwnRoutes:
         return {"requests": list(map(fields_of, found.requests)), "total": found.total, "warnings": list(found.warnings)}
 
     async def cancel(self, call: AdminCall) -> Json:
-        """End a running request. With `key`, only that key's; "" then stands for a caller without one."""
-        if call.caller.role not in (Role.OPERATOR, Role.CLIENT):
-            raise NotAllowed(str(call.caller), "cancel a request")
-        body = body_of(call, "request_id", "key")
-        request = wire.CancelRequestRequest(request_id=text_of(body, "request_id"), without_key=body.get("key") == "")
-        request.filter.key = text_of(body, "key", "")
-        restrict(request.filter, call.caller)
-        ended = self._here.cancel(request)  # first, so that it works during an outage
-        warnings = []
+        """End a running request. `key` and `gateway` tell apart those with one id; the key "" stands for a caller without one."""
+        body = body_of(call, "request_id", "key", "gateway")
+        request = wire.CancelRequestRequest(request_id=text_of(body, "request_id"), gateway=text_of(body, "gateway", ""))
+        request.filter.key, request.without_key = text_of(body, "key", ""), body.get("key") == ""
+        result = "refused"
         try:
-            if not ended.requests:
-                elsewhere = await self._client.admin.cancel(request.request_id, request.filter, without_key=request.without_key)
-                ended.requests.extend(elsewhere.requests)
-                warnings = list(elsewhere.warnings)
+            if call.caller.role not in (Role.OPERATOR, Role.CLIENT):
+                raise NotAllowed(str(call.caller), "cancel a request")
+            restrict(request.filter, call.caller)
+            result = "failed"
+            ended = await self._cancel(request)
+            result = "done"
+            return {"cancelled": list(map(fields_of, ended))}
+        finally:
+            self._audit.record("POST /admin/v1/cancel", call.caller, request, result)
+
+    async def _cancel(self, request: wire.CancelRequestRequest) -> Sequence[wire.RunningRequest]:
+        try:
+            answer = await self._client.admin.cancel(
+                request.request_id, request.filter, without_key=request.without_key, gateway=request.gateway
+            )
+            ended, warnings = answer.requests, list(answer.warnings)
         except _NO_COORDINATOR as error:
-            warnings = [_only_here(error)]
-        if not ended.requests:
+            ended, warnings = self._here.cancel(request).requests, [_only_here(error)]
+        if not ended:
             message = " ".join((f"No request with the id {request.request_id[:200]!r} is running.", *warnings))
             raise ApiError(404, "invalid_request_error", "unknown_request", message, "request_id")
-        return {"cancelled": list(map(fields_of, ended.requests))}
+        return ended
 
     async def account(self, call: AdminCall) -> Json:
         """Return the models that the caller may use, and where to call them."""

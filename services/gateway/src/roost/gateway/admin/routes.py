@@ -68,10 +68,7 @@ class AdminRoutes:
             raise NotAllowed(str(call.caller), "manage the cluster: that needs an operator's key or token")
         collection, _, name = call.path.partition("/")
         if (route := self._routes.get((call.method, call.path))) is not None:
-            body = await route(call)
-            if call.path == "cancel":  # the coordinator may not see it
-                self._audit.record("POST /admin/v1/cancel", call.caller, None, "done")
-            return body
+            return await route(call)
         kind, admin = _KINDS.get(collection), self._admin(call)
         if kind and call.method == "GET":
             entries, total = await self._entries(call, kind, name)

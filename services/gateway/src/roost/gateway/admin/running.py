@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Iterable
 from typing import Final
 
 from roost.client import Phase
@@ -26,28 +25,28 @@ class RunningRequests:
 
     def listed(self, request: wire.ListRunningRequestsRequest) -> wire.ListRunningRequestsResponse:
         """Return the oldest requests that pass the filter."""
-        calls = self._calls(self._generations.running, request.filter)
+        calls = self._calls(request.request_id, request.filter)
         shown = calls[: min(request.limit or MAX_RUNNING_LISTED, MAX_RUNNING_LISTED)]
         return wire.ListRunningRequestsResponse(requests=map(_described, shown), total=len(calls))
 
     def cancel(self, request: wire.CancelRequestRequest) -> wire.ListRunningRequestsResponse:
         """End the requests with an id, and return them. Their workers stop as they do when a client leaves."""
-        named = (each for each in self._generations.running if each.request.request_id == request.request_id)
         ended = wire.ListRunningRequestsResponse()
-        for call in self._calls(named, request.filter):
+        for call in self._calls(request.request_id, request.filter) if request.request_id else ():
             if (interrupt := call[0].interrupt) is not None and not (request.without_key and holder_of(call[0].caller)):
                 ended.requests.append(_described(call))
                 interrupt(RequestCancelled())
                 get_logger().info("request_cancelled", request_id=request.request_id, key=ended.requests[-1].key)
         return ended
 
-    def _calls(self, running: Iterable[ServedRequest], chosen: RecordFilter) -> list[list[ServedRequest]]:
+    def _calls(self, request_id: str, chosen: RecordFilter) -> list[list[ServedRequest]]:
         resolve, offset_s = self._generations.model_limits.directory.resolve_alias, time.time() - time.monotonic()
         calls: dict[object, list[ServedRequest]] = {}
-        for each in running:
+        for each in self._generations.running:
             tenant, at = "" if each.caller is None else each.caller.tenant, each.began_at + offset_s
             if (
-                chosen.key in ("", holder_of(each.caller))
+                request_id in ("", each.request.request_id)
+                and chosen.key in ("", holder_of(each.caller))
                 and (tenant == chosen.tenant or not (chosen.tenant or chosen.without_tenant))
                 and (not chosen.model or resolve(chosen.model) in (resolve(each.model), each.request.model))
                 and chosen.since <= at < (chosen.until or at + 1)
@@ -72,6 +71,6 @@ def _described(call: list[ServedRequest]) -> wire.RunningRequest:
         phase=phase,
         age_s=time.monotonic() - first.began_at,
         tokens=tokens,
-        priority=min(9, max(0, first.request.options.get("priority", 0))),
+        priority=min(9, max(0, first.priority)),
         is_background=first.is_background,
     )
