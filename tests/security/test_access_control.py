@@ -71,16 +71,16 @@ async def test_an_operator_loads_unloads_and_explains_through_a_gateway_and_a_cl
     assert delegated() == [(method, "ada", "done") for method in ("LoadModel", "UnloadModel", "ExplainDecision")]
 
 
-async def test_only_a_gateway_acts_for_an_operator_and_only_to_load_unload_and_explain(cluster):
+async def test_only_a_gateway_acts_for_an_operator_and_only_in_the_listed_calls(cluster):
     for certificate, operator in (("client", "ada"), ("worker", "ada"), ("gateway", "")):
         async with RoostClient(cluster.address(), tls=cluster.tls(certificate)) as client:
             with pytest.raises(NotAllowed):
                 await client.load_model("small", on_behalf_of=operator)
     async with open_channel(cluster.address(), tls=cluster.tls("gateway")) as channel:
-        drain = coordinator_pb2_grpc.CoordinatorStub(channel).DrainWorker(
-            coordinator_pb2.DrainWorkerRequest(worker_id="worker"), metadata=[("roost-operator", "ada")], timeout=HANG_TIMEOUT_S
+        plan = coordinator_pb2_grpc.CoordinatorStub(channel).Plan(
+            coordinator_pb2.PlanRequest(), metadata=[("roost-operator", "ada")], timeout=HANG_TIMEOUT_S
         )
-        assert await drain.code() is grpc.StatusCode.PERMISSION_DENIED
+        assert await plan.code() is grpc.StatusCode.PERMISSION_DENIED
 
 
 async def test_a_gateway_does_not_vouch_for_a_caller_that_it_has_not_authenticated(cluster):

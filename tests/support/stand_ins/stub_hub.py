@@ -85,7 +85,8 @@ def stub_hub() -> Iterator[StubHub]:
         def _respond(self, *, is_body_wanted: bool) -> None:
             path = self.path.partition("?")[0]
             hub.asked.append(f"{self.command} {path} {self.headers.get('Range', '')}".strip())
-            content = hub.files.get(path, hub.tree(path))
+            if (content := hub.files.get(path)) is None:
+                content = hub.tree(path)
             if hub.token and self.headers.get("Authorization") != f"Bearer {hub.token}":
                 self._refuse(401, "GatedRepo")
             elif content is None:

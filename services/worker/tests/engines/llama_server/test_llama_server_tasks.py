@@ -143,8 +143,8 @@ async def test_a_missing_or_wrong_projector_fails_the_check(served: Served, tiny
         await served.engine.check(planned_spec(spec, tiny_model))
 
 
-@pytest.mark.parametrize("name", ["hf:org/repo/mmproj.gguf", "mmproj", "a\0.gguf"])
-def test_a_projector_must_be_a_gguf_path(tiny_model: Path, name: str) -> None:
+@pytest.mark.parametrize("name", ["hf:org/repo/mmproj.gguf", "a\0.gguf"])
+def test_a_projector_must_be_a_path(tiny_model: Path, name: str) -> None:
     with pytest.raises(InvalidField, match=r"options\.mmproj"):
         llama_server_spec(tiny_model, options={"mmproj": name})
 

@@ -55,6 +55,7 @@ class ChildProcess:
         self._process, self._receive, self._died = process, receive, died
         self._log: Callable[[bytes], None] | None = None  # until the process has a model
         self._reader = FrameReader()
+        self._load_error = ""  # llama.cpp's later lines only say that the load failed
         self._stderr: deque[str] = deque(maxlen=STDERR_LINES)
         self._stdin: asyncio.WriteTransport | None = None
         self._watcher: asyncio.Task[None] | None = None
@@ -144,13 +145,16 @@ class ChildProcess:
         """Summarise the tail of stderr on one line: the cause and the last 3 error lines, or else the last 2 lines."""
         lines = [line for line in self._stderr if line]
         errors = [line for line in lines if _ERROR_LINE.search(line)]
-        cause = [line for line in errors[:-3] if "error loading model: " in line]  # llama.cpp's later lines only say that it failed
-        return "; ".join([*cause[:1], *errors[-3:]] or lines[-2:])
+        cause = [self._load_error] if self._load_error and self._load_error not in errors[-3:] else []
+        return "; ".join([*cause, *errors[-3:]] or lines[-2:])
 
     def _on_stderr(self, data: bytes) -> None:
         if self._log is not None:
             self._log(data)
         lines = data.decode("utf-8", "replace").splitlines()
+        self._load_error = next(
+            (line.strip()[:STDERR_LINE_CHARACTERS] for line in lines if "error loading model: " in line), self._load_error
+        )
         self._stderr.extend(line.strip()[:STDERR_LINE_CHARACTERS] for line in lines)
 
     def _on_stdout(self, data: bytes) -> None:
