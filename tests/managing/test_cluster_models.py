@@ -35,13 +35,13 @@ def fetches(cluster, worker):
 @needs_xllamacpp
 @pytest.mark.e2e
 def test_a_local_file_is_uploaded_once_and_then_copied_between_workers(cluster):
-    builtin, file = cluster.gateway.models(), write_tiny_gguf(cluster.folder / "my model.gguf", trained=4096)
+    file = write_tiny_gguf(cluster.folder / "my model.gguf", trained=4096)
     added = cluster.roost_json("models", "add", "mine", "--cluster", "--source", file)
     details = {"size_bytes": file.stat().st_size, "context_tokens": 4096, "architecture": "llama"}
     assert (added["details"], added["workers"]) == (details, ["large", "small"])
     assert cluster.roost_json("models", "add", "twin", "--cluster", "--source", file)["settings"] == added["settings"]
     [upload] = (cluster.folder / "state/uploads").iterdir()
-    eventually(lambda: cluster.gateway.models() == builtin | {"mine", "twin"})
+    eventually(lambda: cluster.gateway.models() == {"mine", "twin"})  # they hide the built-in ones
 
     for worker in ("large", "small"):
         cluster.roost("load", "mine", "--worker", worker)

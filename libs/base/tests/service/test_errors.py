@@ -48,6 +48,7 @@ ONE_OF_EACH: list[RoostError] = [
     errors.WorkerDraining("worker-1"),
     errors.HandedOver("worker-1"),
     errors.Preempted(),
+    errors.RequestCancelled(),
     errors.StateGone("worker-1"),
     errors.DeadlineImpossible(0.1, 3.25),
     errors.WorkerUnreachable("worker-1", "it holds no stream"),
