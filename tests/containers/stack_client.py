@@ -27,7 +27,10 @@ GPU_PANELS = (
     *("Host memory of GPU workers", "GPU memory of the cluster"),
 )
 # Panels for events that the tests do not cause.
-MAY_BE_EMPTY = {"Firing alerts", "Drops by reason", "Fetch progress", "Fetch speed", "Wake time by model", *GPU_PANELS}
+MAY_BE_EMPTY = {
+    *("Firing alerts", "Drops by reason", "Fetch progress", "Fetch speed", "Wake time by model", "Background wait", "Preemptions"),
+    *GPU_PANELS,
+}
 MAY_BE_EMPTY_WITHOUT_COORDINATOR = {
     *MAY_BE_EMPTY,
     *("Commands to workers", "Regret of sidecar decisions", "Decisions compared with a sidecar"),
