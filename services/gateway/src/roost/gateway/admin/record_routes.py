@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Callable, Mapping
-from typing import Any, Final, TypeVar
+from collections.abc import Callable
+from typing import Final, TypeVar
 
 from roost.client import RoostClient
 from roost.client.records import csv_text, fields_of, stays
@@ -14,6 +14,7 @@ from roost.cluster.errors import InvalidField
 from roost.cluster.models.toml_entries import check_keys
 from roost.cluster.quantities import parse_count, parse_duration
 from roost.console.admin_relay import AdminCall
+from roost.gateway.admin.bodies import Json
 from roost.service.records.queries import restrict
 from roost.service.times import past_time
 from roost.v1 import records_pb2 as wire
@@ -22,7 +23,6 @@ OWN_RECORDS: Final = ("usage", "requests", "quota")
 MAX_TIMELINE_EVENTS: Final = 10_000
 _FILTER: Final = ("since", "until", "key", "tenant", "model")
 
-Json = Mapping[str, Any]
 N = TypeVar("N", int, float)
 
 
