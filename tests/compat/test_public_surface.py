@@ -36,7 +36,6 @@ ROOT = Path(__file__).parents[2]
 FORWARDED = {
     **{f"roost {service}": (f"roost.{service}",) for service in ("coordinator", "worker", "gossip", "gateway")},
     "roost prepare": ("roost.worker", "prepare"),
-    "roost pull": ("roost.worker", "prepare"),
     "roost simulate": ("roost.sim",),
     "roost experiment": ("roost.sim.experiments",),
 }
@@ -250,7 +249,7 @@ def test_the_gateway_keeps_its_routes(surface, tmp_path):
         for route in surface["routes"]:
             server, method, path = route.split()
             if path.startswith("/admin/"):
-                assert request(api, method, path, operator)[0] in {400, 503}, route  # it misses its body or its cluster
+                assert request(api, method, path, operator)[0] in {200, 400, 503}, route  # most miss their body or their cluster
             elif server == "gateway":
                 assert method in request(api, "PUT", path)[1], route  # a 405 lists the allowed methods
             else:

@@ -1,6 +1,5 @@
 """What release d93fb81c (0.2.0) added opens whole: its databases, backups, uploads, snapshots, spools and notes on model files."""
 
-import asyncio
 import hashlib
 import json
 import os
@@ -14,9 +13,8 @@ from hang_timeout import HANG_TIMEOUT_S
 from managed_cluster import managed_cluster
 from postgres import NEEDS_POSTGRES, running_postgres
 from prometheus_client import CollectorRegistry
-from stored_releases import FIXTURES, private_copy
+from stored_releases import FIXTURES, assert_same, private_copy, read_database
 
-from roost.client import RoostClient
 from roost.cluster.errors import QuotaExceeded
 from roost.cluster.lineage import Lineage
 from roost.gateway.records.recorder import RequestRecorder
@@ -48,31 +46,6 @@ def key(name):
     return (RELEASE / f"expected/{name}.token").read_text().strip()
 
 
-def assert_same(found, written):
-    """Compare the fields that the release had. Later ones are no fault."""
-    assert len(found) == len(written)
-    for record, fields in zip(found, written, strict=True):
-        for name, value in fields.items():
-            has = getattr(record, name)
-            assert ({each: has.get(each) for each in value} if name == "details" else has) == value, (name, fields)
-
-
-def read(cluster):
-    """Return the database's content, in the form of `ANSWERS`."""
-
-    async def call():
-        async with RoostClient(cluster.address, timeout_s=HANG_TIMEOUT_S) as client:
-            entries = [each for kind in ("model", "group", "key", "tenant") for each in await client.admin.entries(kind)]
-            return {
-                "entries": [each for each in entries if each.origin == "api"],
-                "usage": await client.records.usage(THEN, ["day", "key", "tenant", "model"]),
-                "requests": [each async for each in client.records.requests(THEN)],
-                "events": [each async for each in client.records.model_events(THEN)],
-            }
-
-    return asyncio.run(call())
-
-
 def assert_keys_hold(gateway):
     """Check the secrets, a scope, the roles, and that the revoked key stays so."""
     assert [gateway.chat("other", key(name)).status_code for name in ("ada", "gone")] == [403, 401]
@@ -94,7 +67,7 @@ def test_a_database_and_a_backup_keep_every_entry_record_and_upload(source, kind
     with managed_cluster(tmp_path, KEEP_RECORDS, database=url) as cluster, grpc.insecure_channel(cluster.address) as channel:
         if source == "backup":
             cluster.admin("restore", files / "roost.backup")
-        for name, found in read(cluster).items():
+        for name, found in read_database(cluster.address, THEN).items():
             assert_same(found, ANSWERS[name])
         upload = admin_pb2.DownloadFileRequest(source=cluster.admin("get", "model", "mine").settings["source"])
         header, *pieces = (each.part for each in admin_pb2_grpc.AdminStub(channel).DownloadFile(upload, timeout=HANG_TIMEOUT_S))
@@ -145,7 +118,7 @@ def test_a_gateway_and_a_worker_start_from_their_snapshots_and_deliver_their_spo
 
         cluster.processes.start_coordinator()
         eventually(lambda: not list(tmp_path.glob("*/spool/18f5c73e8*.batch")))
-        found = read(cluster)
+        found = read_database(cluster.address, THEN)
         for name in ("requests", "events"):
             assert_same(found[name], ANSWERS[f"spooled_{name}"] + ANSWERS[name])
         cluster.await_subscribers(2)

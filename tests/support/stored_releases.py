@@ -1,5 +1,6 @@
-"""Make the files that earlier releases stored usable again, since git keeps no file modes and the fixtures have no TLS keys."""
+"""Open the files that earlier releases stored. That takes preparation: git keeps no file modes, and the fixtures have no TLS keys."""
 
+import asyncio
 import datetime as dt
 import shutil
 from pathlib import Path
@@ -7,6 +8,9 @@ from pathlib import Path
 from cryptography import x509
 from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
+from hang_timeout import HANG_TIMEOUT_S
+
+from roost.client import RoostClient
 
 FIXTURES = Path(__file__).parents[1] / "compat/fixtures"
 
@@ -43,3 +47,28 @@ def with_new_keys(folder, key_name=None, later=dt.timedelta()):
         pem = key.private_bytes(serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8, serialization.NoEncryption())
         (folder / f"{name}.key").write_bytes(pem)
     return folder
+
+
+def read_database(address, period):
+    """Return a coordinator's entries, and its records of `period`, in the form of a release's `expected/answers.json`."""
+
+    async def call():
+        async with RoostClient(address, timeout_s=HANG_TIMEOUT_S) as client:
+            entries = [each for kind in ("model", "group", "key", "tenant") for each in await client.admin.entries(kind)]
+            return {
+                "entries": [each for each in entries if each.origin == "api"],
+                "usage": await client.records.usage(period, ["day", "key", "tenant", "model"]),
+                "requests": [each async for each in client.records.requests(period)],
+                "events": [each async for each in client.records.model_events(period)],
+            }
+
+    return asyncio.run(call())
+
+
+def assert_same(found, written):
+    """Compare the fields that the release had. Later ones are no fault."""
+    assert len(found) == len(written)
+    for record, fields in zip(found, written, strict=True):
+        for name, value in fields.items():
+            has = getattr(record, name)
+            assert ({each: has.get(each) for each in value} if name == "details" else has) == value, (name, fields)
