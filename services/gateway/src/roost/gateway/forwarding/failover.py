@@ -9,11 +9,11 @@ The first step that applies is taken:
 
 from __future__ import annotations
 
-from roost.gateway.forwarding.sent_log import SentLog
-from roost.gateway.forwarding.splice import ChoicesContinuation, ChoicesRerun, Diverged, EventsRerun, SentChoices, Splice
 from roost.gateway.http.errors import ApiError
 from roost.relay.messages import HttpChunk
 from roost.relay.routes import StreamFormat
+from roost.relay.sent_log import SentLog
+from roost.relay.splice import ChoicesContinuation, ChoicesRerun, Diverged, EventsRerun, SentChoices, Splice
 from roost.relay.sse import DONE
 
 
