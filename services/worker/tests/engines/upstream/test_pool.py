@@ -3,7 +3,7 @@
 import asyncio
 from contextlib import closing, suppress
 
-from roost.worker.engines.upstream.pool import ConnectionPool
+from roost.worker.engines.upstream.pool import BATCH_MAX_PARTS, UNBATCHED_READS, ConnectionPool
 
 
 async def test_closing_the_pool_also_closes_a_connection_whose_response_has_not_ended():
@@ -24,3 +24,29 @@ async def test_closing_the_pool_also_closes_a_connection_whose_response_has_not_
         assert exchange.error is not None
         await disconnected.wait()
     assert not exchange.is_complete
+
+
+async def test_on_shared_cores_only_the_middle_of_a_stream_waits_and_only_for_a_few_parts(monkeypatch):
+    monkeypatch.setattr("roost.worker.engines.upstream.pool.SHARED_CORES_BATCH_S", 3600)
+    writers, arrived = asyncio.Queue(), asyncio.Queue()
+
+    async def wakes(part):
+        changed = exchange.changed()
+        writer.write(b"%x\r\n%s\r\n" % (len(part), part))
+        await arrived.get()
+        return changed.done()
+
+    async with await asyncio.start_server(lambda _, writer: writers.put_nowait(writer), "127.0.0.1") as server:
+        pool = ConnectionPool(f"http://127.0.0.1:{server.sockets[0].getsockname()[1]}", (), shares_cores=True)
+        exchange = pool.send("POST", "/v1/completions", (), b"{}", lambda: arrived.put_nowait(None))
+        with closing(await writers.get()) as writer, closing(pool):
+            writer.write(b"HTTP/1.1 200 OK\r\ntransfer-encoding: chunked\r\n\r\n")
+            await arrived.get()
+            for _ in range(UNBATCHED_READS):
+                assert await wakes(b"a")
+                assert exchange.take() == b"a"
+            assert [await wakes(b"b") for _ in range(BATCH_MAX_PARTS)] == [False] * (BATCH_MAX_PARTS - 1) + [True]
+            assert exchange.take() == b"b" * BATCH_MAX_PARTS
+            assert not await wakes(b"c")
+            assert await wakes(b"")
+            assert (exchange.take(), exchange.is_complete) == (b"c", True)

@@ -24,6 +24,10 @@ LAST_BYTES_S: Final = 0.5  # for the end of a response after its last event, so 
 # With many responses in flight, the later small parts of a body wait this long for others, and their readers then run back to back.
 BATCH_S: Final = 0.005
 BATCH_MIN_RESPONSES: Final = 8
+# A model on the CPU stands still whenever a reader takes one of its cores, so its tokens always wait for others.
+SHARED_CORES_BATCH_S: Final = 0.1
+BATCH_MAX_PARTS: Final = 8
+UNBATCHED_READS: Final = 3  # the first token may follow an event without text
 _JOIN_BELOW_BYTES: Final = 32 * 1024
 _IDENTITY: Final = ("accept-encoding", "identity")  # compression does not pay for streamed tokens
 
@@ -48,9 +52,15 @@ class Exchange:
         self.close: Callable[[], object]  # set by the sender, and again whenever the request moves to another connection
         self.resume_reading: Callable[[], object] | None = None  # set while the connection is paused
         self.buffered_bytes = 0
-        self.was_read = False  # the reader has taken a part of the body
+        self._reads = 0  # in which the reader took a part of the body
         self._chunks: list[bytes] = []
         self._waiter: asyncio.Future[None] | None = None
+
+    @property
+    def can_wait(self) -> bool:
+        """Whether the buffer has only a few small parts from the middle of the body."""
+        is_small = self.buffered_bytes < _JOIN_BELOW_BYTES and len(self._chunks) < BATCH_MAX_PARTS
+        return is_small and self._reads >= UNBATCHED_READS and not self.is_complete
 
     def feed(self, data: bytes) -> None:
         """Buffer a part of the body. Call `wake` afterwards."""
@@ -76,7 +86,7 @@ class Exchange:
     def take(self) -> bytes:
         """Remove and return the response body bytes that have arrived since the last call, which may be none."""
         data, self._chunks, self.buffered_bytes = b"".join(self._chunks), [], 0
-        self.was_read = self.was_read or bool(data)
+        self._reads += bool(data)
         if self.resume_reading is not None:
             self.resume_reading()
             self.resume_reading = None
@@ -133,7 +143,7 @@ class _Connection(asyncio.Protocol):
         elif exchange.buffered_bytes > MAX_BUFFERED_BYTES and self.exchange is exchange and exchange.resume_reading is None:
             self.transport.pause_reading()
             exchange.resume_reading = self.transport.resume_reading
-        if exchange.was_read and not exchange.is_complete and exchange.buffered_bytes < _JOIN_BELOW_BYTES:
+        if exchange.can_wait:
             self._pool.wake_in_batch(exchange)
         else:
             exchange.wake()
@@ -178,12 +188,16 @@ class _Connection(asyncio.Protocol):
 
 
 class ConnectionPool:
-    """Keep-alive HTTP connections to the host of `url`, bounded by the worker's concurrency limit. `headers` go with every request."""
+    """Keep-alive HTTP connections to the host of `url`, bounded by the worker's concurrency limit. `headers` go with every request.
 
-    def __init__(self, url: str, headers: Headers, tls: ssl.SSLContext | None = None) -> None:
+    `shares_cores`: the server computes on the cores that this process runs on.
+    """
+
+    def __init__(self, url: str, headers: Headers, tls: ssl.SSLContext | None = None, *, shares_cores: bool = False) -> None:
         parts = urlsplit(url)
         self._host, self._port = parts.hostname or "", parts.port or (80 if tls is None else 443)
         self._tls = tls
+        self._shares_cores = shares_cores
         self._fixed = _header_lines((("host", parts.netloc.rpartition("@")[2].encode("idna").decode()), _IDENTITY, *headers))
         self._loop = asyncio.get_running_loop()
         self._idle: list[_Connection] = []
@@ -191,12 +205,12 @@ class ConnectionPool:
         self.connections: set[_Connection] = set()  # open ones, idle or not
 
     def wake_in_batch(self, exchange: Exchange) -> None:
-        """Wake the task that reads this HTTP response. Under load, group such wake-ups for up to BATCH_S seconds to save CPU."""
-        if len(self.connections) - len(self._idle) < BATCH_MIN_RESPONSES:
+        """Wake the task that reads this HTTP response. Under load or on shared cores, group such wake-ups to save CPU."""
+        if not self._shares_cores and len(self.connections) - len(self._idle) < BATCH_MIN_RESPONSES:
             exchange.wake()
             return
         if not self._batch:
-            self._loop.call_later(BATCH_S, self._wake_batch)
+            self._loop.call_later(SHARED_CORES_BATCH_S if self._shares_cores else BATCH_S, self._wake_batch)
         self._batch.append(exchange)
 
     def _wake_batch(self) -> None:
