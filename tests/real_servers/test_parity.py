@@ -11,6 +11,7 @@ import random
 import re
 import subprocess
 import sys
+from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from pathlib import Path
 
@@ -145,6 +146,26 @@ def test_a_tiny_model_generates_the_same(roost, models, plain, name):
         assert_same(roost, name, server, requests, 0.05)
     assert ok(roost.http.post("/v1/embeddings", json={"model": name, "input": "a cat"}))["data"][0]["embedding"]
     assert ok(roost.chat(name))["choices"]
+
+
+@pytest.mark.parametrize("kind", ["dense", "sliding-window", "hybrid"])
+def test_long_and_overlapping_answers_are_those_that_llama_cpp_gives_one_at_a_time(tmp_path, plain, kind):
+    """The answers do not fit the cache together, so each is paused. Both servers keep float32, as a random model has many near ties."""
+    file = TINY_KINDS[kind](tmp_path / "m.gguf", trained=2048, only_words=True)
+    exact = {"flash_attn": "off", "cache_type_k": "f32", "cache_type_v": "f32"}
+    options = "".join(f'options.{name} = "{value}"\n' for name, value in exact.items())
+    greedy = {"model": "m", "temperature": 0}
+    requests = [
+        (CHAT, greedy | {"messages": user(words(300, 1)), "max_tokens": 1200}),
+        (CHAT, greedy | {"messages": user(words(300, 2)), "stream": True, "stream_options": {"include_usage": True}}),
+        (COMPLETIONS, greedy | {"prompt": words(300, 3), "max_tokens": 1200, "stream": True}),
+        (CHAT, greedy | {"messages": user(words(5, 4)), "max_tokens": 12}),
+    ]
+    with example_cluster(tmp_path, f'[models.m]\nsource = "path:{file}"\n{options}') as roost, ThreadPoolExecutor(len(requests)) as pool:
+        ours = list(pool.map(lambda request: answer(roost.http, *request), requests))
+    with plain(file, **{f"LLAMA_ARG_{name.upper()}": value for name, value in exact.items()}) as server:
+        theirs = [answer(server.http, *request) for request in requests]
+    assert gist(ours) == gist(theirs)
 
 
 def test_a_sliding_window_model_reuses_its_system_prompt_after_a_long_chat_as_llama_cpp_does(tmp_path, plain):

@@ -13,6 +13,7 @@ pytestmark = [pytest.mark.slow, needs_xllamacpp, pytest.mark.xdist_group("specul
 OPTIONS = {
     "plain": "",
     "draft": 'options = { draft = "small.gguf", draft_tokens = 4 }',
+    "own-draft": 'options.draft = "m.gguf"\nlimits.parallel = 1',
     "ngram": 'options.speculative = "ngram-simple"',
     "missing": 'options.draft = "missing.gguf"',
     "truncated": 'options.draft = "half.gguf"',
@@ -42,15 +43,22 @@ def test_drafts_are_made_and_change_no_text(roost, model):
     assert fast["timings"]["draft_n"] > 0 == plain["timings"].get("draft_n", 0)
 
 
-def test_a_restored_conversation_continues_with_a_draft_model(roost):
-    prompt = "bacadafa" * 200
-    turn = prompt + ok(complete(roost, "draft", prompt))["choices"][0]["text"] + " go on"
-    undisturbed = ok(complete(roost, "draft", turn))["choices"][0]["text"]
-    ok(complete(roost, "draft", prompt))
-    with roost.cluster.worker(WORKER) as stub:
-        stub.UnloadModel(worker_pb2.WorkerUnloadModelRequest(model="draft"))
-    restored = ok(complete(roost, "draft", turn))
-    assert (restored["choices"][0]["text"], restored["timings"]["cache_n"] > len(prompt)) == (undisturbed, True)
+@pytest.mark.parametrize("is_unloaded", [True, False])
+def test_a_restored_conversation_continues_with_a_draft_model_that_has_seen_its_end(roost, is_unloaded):
+    """The model is its own draft model, and has one slot."""
+    prompt = ("bacadafa" if is_unloaded else "gahajaka") * 300
+    turn = prompt + ok(complete(roost, "own-draft", prompt))["choices"][0]["text"] + " go on"
+    undisturbed = ok(complete(roost, "own-draft", turn))
+    ok(complete(roost, "own-draft", prompt))
+    if is_unloaded:
+        with roost.cluster.worker(WORKER) as stub:
+            stub.UnloadModel(worker_pb2.WorkerUnloadModelRequest(model="own-draft"))
+    else:
+        ok(complete(roost, "own-draft", "a title"))
+    restored = ok(complete(roost, "own-draft", turn))
+    assert restored["choices"][0]["text"] == undisturbed["choices"][0]["text"]
+    assert 1000 < restored["timings"]["cache_n"] < len(prompt) - 1000
+    assert ok(complete(roost, "own-draft", "hi"))["choices"]
 
 
 def test_a_bad_draft_model_shows_before_a_load(roost):

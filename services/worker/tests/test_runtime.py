@@ -191,7 +191,7 @@ async def test_an_abandoned_load_is_stopped_when_its_memory_is_needed() -> None:
 
 
 async def test_a_model_in_constant_demand_does_not_starve_another() -> None:
-    async with world(catalogue_of(hot=80, rare=80), slots=2) as here:
+    async with world(catalogue_of(hot=80, rare=80), slots=2, aging_s=0.1) as here:
         stop = asyncio.Event()
 
         async def demand() -> None:

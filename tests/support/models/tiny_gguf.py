@@ -17,6 +17,8 @@ _HEADS = 4
 _LETTERS = [chr(letter) for letter in range(ord("a"), ord("z") + 1)]
 _SPECIAL = ["<unk>", "<s>", "</s>"]
 _PIECES = [f"\u2581{first}{second}" for first in _LETTERS for second in "aeiou"] + ["\u2581", *_LETTERS]
+_WORD_STARTS = [f"\u2581{first}" for first in _LETTERS]  # through which the tokenizer reaches the words
+_FIRST_LETTER = len(_SPECIAL) + 256 + _PIECES.index("\u2581")  # the tokens from here on are not whole words
 
 
 def write_tiny_gguf(
@@ -31,11 +33,13 @@ def write_tiny_gguf(
     window: int = 0,
     experts: int = 0,
     metadata: Mapping[str, int | float] | None = None,
+    only_words: bool = False,
 ) -> Path:
     """Write a llama model with `blocks` blocks of random weights, whose vocabulary has words, letters and every byte.
 
     It generates letters and words but rarely "</s>". To make it stop, pass a token that it does generate as `end_token`. Without a
     `chat_template` it does not support chat. With a `window` it is a Gemma 3 model, in which every second block has a sliding window.
+    With `only_words`, its text tokenizes back to the tokens that it generated, as a real model's does.
     """
     rng = np.random.default_rng(seed)
     writer = gguf.GGUFWriter(str(path), "gemma3" if window else "llama")
@@ -60,7 +64,7 @@ def write_tiny_gguf(
     if experts:
         writer.add_expert_count(experts)
         writer.add_expert_used_count(2)
-    tokens = _vocabulary(writer, end_token)
+    tokens = _vocabulary(writer, end_token, only_words=only_words)
     if chat_template:
         writer.add_chat_template(chat_template)
 
@@ -70,6 +74,8 @@ def write_tiny_gguf(
     add("token_embd.weight", tokens, _EMBEDDING)
     output = rng.normal(0.0, 0.3, (tokens, _EMBEDDING)).astype(np.float32)
     output[: len(_SPECIAL) + 256] = 0.0  # neither special tokens nor single bytes are ever the likeliest
+    if only_words:
+        output[_FIRST_LETTER:] = 0.0
     writer.add_tensor("output.weight", output)
     writer.add_tensor("output_norm.weight", np.ones(_EMBEDDING, dtype=np.float32))
     norms = dict.fromkeys(("attn_norm", "ffn_norm"), _EMBEDDING)
@@ -94,7 +100,7 @@ def write_tiny_gguf(
     return path
 
 
-def write_tiny_hybrid_gguf(path: Path, *, seed: int = 1, trained: int = 4096, is_tied: bool = True) -> Path:
+def write_tiny_hybrid_gguf(path: Path, *, seed: int = 1, trained: int = 4096, is_tied: bool = True, only_words: bool = False) -> Path:
     """Write an LFM2 model with a recurrent block and an attention block, and the vocabulary and chat template of `write_tiny_gguf`.
 
     With `is_tied`, the token embeddings are also the output layer.
@@ -110,7 +116,7 @@ def write_tiny_hybrid_gguf(path: Path, *, seed: int = 1, trained: int = 4096, is
     writer.add_layer_norm_rms_eps(1e-5)
     writer.add_shortconv_l_cache(cached)
     writer.add_chat_template(CHAT_TEMPLATE)
-    tokens = _vocabulary(writer, end_token=2)
+    tokens = _vocabulary(writer, end_token=2, only_words=only_words)
     shapes = {"token_embd": (tokens, _EMBEDDING), "blk.0.shortconv.conv": (_EMBEDDING, cached)}
     shapes |= {"blk.0.shortconv.in_proj": (3 * _EMBEDDING, _EMBEDDING), "blk.0.shortconv.out_proj": (_EMBEDDING, _EMBEDDING)}
     shapes |= {f"blk.1.attn_{name}": (_EMBEDDING, _EMBEDDING) for name in ("q", "k", "v", "output")}
@@ -121,6 +127,8 @@ def write_tiny_hybrid_gguf(path: Path, *, seed: int = 1, trained: int = 4096, is
         norms |= {f"blk.{block}.{name}_norm": _EMBEDDING for name in ("attn", "ffn")}
     weights = {name: rng.normal(0.0, 0.3, shape) for name, shape in shapes.items()} | {name: np.ones(size) for name, size in norms.items()}
     weights["token_embd"][: len(_SPECIAL) + 256] *= 0.01  # neither special tokens nor single bytes are ever the likeliest
+    if only_words:
+        weights["token_embd"][_FIRST_LETTER:] *= 0.01
     if not is_tied:
         weights["output"] = weights["token_embd"] * rng.uniform(0.5, 1.5, _EMBEDDING)
     for name, values in weights.items():
@@ -133,7 +141,7 @@ def write_tiny_hybrid_gguf(path: Path, *, seed: int = 1, trained: int = 4096, is
 
 
 # One writer for each way in which llama.cpp keeps or computes a sequence.
-TINY_KINDS: Mapping[str, Callable[[Path], Path]] = {
+TINY_KINDS: Mapping[str, Callable[..., Path]] = {
     "dense": partial(write_tiny_gguf, trained=4096),
     "sliding-window": partial(write_tiny_gguf, trained=4096, window=128),
     "moe": partial(write_tiny_gguf, trained=4096, experts=4),
@@ -141,15 +149,16 @@ TINY_KINDS: Mapping[str, Callable[[Path], Path]] = {
 }
 
 
-def _vocabulary(writer: gguf.GGUFWriter, end_token: int) -> int:
+def _vocabulary(writer: gguf.GGUFWriter, end_token: int, *, only_words: bool = False) -> int:
     """Adds the tokenizer; returns how many tokens it has."""
     byte_tokens = [f"<0x{byte:02X}>" for byte in range(256)]
-    tokens = [*_SPECIAL, *byte_tokens, *_PIECES]
+    pieces = [*_PIECES, *_WORD_STARTS] if only_words else _PIECES
+    tokens = [*_SPECIAL, *byte_tokens, *pieces]
     kinds = [gguf.TokenType.UNKNOWN, gguf.TokenType.CONTROL, gguf.TokenType.CONTROL]
-    kinds += [gguf.TokenType.BYTE] * len(byte_tokens) + [gguf.TokenType.NORMAL] * len(_PIECES)
+    kinds += [gguf.TokenType.BYTE] * len(byte_tokens) + [gguf.TokenType.NORMAL] * len(pieces)
     writer.add_tokenizer_model("llama")
     writer.add_token_list(tokens)
-    writer.add_token_scores([0.0] * (len(_SPECIAL) + 256) + [-float(at) for at in range(len(_PIECES))])
+    writer.add_token_scores([0.0] * (len(_SPECIAL) + 256) + [-float(at) for at in range(len(pieces))])
     writer.add_token_types(kinds)
     writer.add_bos_token_id(1)
     writer.add_eos_token_id(end_token)

@@ -3,13 +3,14 @@
 import asyncio
 
 import pytest
-from engine_subjects import needs_xllamacpp
+from engine_subjects import needs_cyllama, needs_xllamacpp
 from planning import planned_spec
 from server_worker import eventually, ready, worker_with
 from structlog.testing import capture_logs
 from tiny_gguf import write_tiny_gguf
 
 from roost.cluster.catalogue import parse_catalogue
+from roost.cluster.errors import InvalidField
 from roost.worker.requests.generation import GenerationRequest, NumberedToken
 
 pytestmark = [pytest.mark.slow, needs_xllamacpp]
@@ -18,7 +19,7 @@ TOKEN_BYTES = 2 * 256  # of KV cache
 
 @pytest.fixture(scope="module")
 def file(tmp_path_factory):
-    return write_tiny_gguf(tmp_path_factory.mktemp("models") / "m.gguf", trained=8192)
+    return write_tiny_gguf(tmp_path_factory.mktemp("models") / "m.gguf", trained=8192, only_words=True)
 
 
 def entries(file, names, keys=""):
@@ -29,123 +30,129 @@ def memory_for(file, models, more_tokens):
     return str(models * planned_spec(parse_catalogue(entries(file, "m"), "").get("m"), file).memory_bytes + more_tokens * TOKEN_BYTES)
 
 
-async def generate(running, model, prompt="hello", max_tokens=3):
-    """A high `max_tokens` asks for space for a long answer, which ends at its first vowel."""
-    request = GenerationRequest(model=model, prompt=prompt, max_tokens=max_tokens, stop=tuple("aeiou") if max_tokens > 1000 else ())
+async def generate(running, model, prompt_tokens=2, max_tokens=3, **fields):
+    request = GenerationRequest(model=model, prompt=" ".join(["ba"] * prompt_tokens), max_tokens=max_tokens, **fields)
     return [event.text async for event in running.runtime.generate(request) if isinstance(event, NumberedToken)]
 
 
-def shape(running, model):
+def cache(running, model):
     spec = running.runtime.preparation.plans.running[model].spec
-    return spec.context_tokens, spec.max_parallel
-
-
-def set_load_s(running, model, seconds):
-    running.runtime.core.times.set_load_s(model, seconds)
+    return spec.total_context_tokens, spec.max_parallel
 
 
 @pytest.mark.e2e
-async def test_one_caller_gets_one_slot_and_callers_who_have_waited_as_long_as_a_restart_get_more(file, tmp_path):
+async def test_a_model_has_4_slots_from_its_first_load_and_callers_cause_no_restart(file, tmp_path):
     async with worker_with(tmp_path, entries(file, "m")) as running:
         alone = await generate(running, "m")
-        assert shape(running, "m") == (8192, 1)
+        assert cache(running, "m") == (8192, 4)
         assert running.reporter.state().models["m"].max_parallel == 4
-        set_load_s(running, "m", 1e6)
-        assert await asyncio.gather(*(generate(running, "m") for _ in range(3))) == [alone] * 3
-        assert (shape(running, "m"), running.runtime.core.loads) == ((8192, 1), 1)
-        set_load_s(running, "m", 1e-9)
-        assert await asyncio.gather(*(generate(running, "m") for _ in range(3))) == [alone] * 3
-        assert (shape(running, "m"), running.runtime.core.loads) == ((8192, 4), 2)
-        await running.runtime.unload("m")
-        await generate(running, "m")
-        assert shape(running, "m") == (8192, 1)
+        running.runtime.core.times.set_load_s("m", 1e-9)
+        assert await asyncio.gather(*(generate(running, "m") for _ in range(9))) == [alone] * 9
+        assert running.runtime.core.loads == 1
 
 
 @pytest.mark.parametrize(
-    ("keys", "callers", "expected"), [("", 2, (8192, 2)), ("", 9, (8192, 4)), ("limits.context_tokens = 512", 3, (512, 4))]
+    ("keys", "expected"),
+    [
+        ("limits.parallel = 6", (6 * 2048, 6)),
+        ("limits.context_tokens = 512", (512, 4)),
+        ("limits = { parallel = 3, context_tokens = 512 }", (3 * 512, 3)),
+    ],
 )
-async def test_callers_who_arrive_during_a_load_get_their_slots_from_that_load(file, tmp_path, keys, callers, expected):
+async def test_stated_limits_are_there_from_the_start(file, tmp_path, keys, expected):
     async with worker_with(tmp_path, entries(file, "m", keys)) as running:
-        set_load_s(running, "m", 1e6)
-        assert all(await asyncio.gather(*(generate(running, "m") for _ in range(callers))))
-        assert (shape(running, "m"), running.runtime.core.loads) == (expected, 1)
-
-
-async def test_a_model_whose_first_context_fills_the_budget_still_gets_slots(file, tmp_path):
-    async with worker_with(tmp_path, entries(file, "m"), memory=memory_for(file, 1, 7500)) as running:
         await generate(running, "m")
-        assert shape(running, "m") == (8192, 1)
-        set_load_s(running, "m", 1e-9)
-        await asyncio.gather(*(generate(running, "m") for _ in range(4)))
-        assert shape(running, "m")[1] > 1
+        assert cache(running, "m") == expected
 
 
-async def test_stated_slots_are_there_from_the_start(file, tmp_path):
-    async with worker_with(tmp_path, entries(file, "m", "limits.parallel = 3")) as running:
+async def test_a_stated_context_limits_each_request_although_overlap_has_grown_the_cache(file, tmp_path):
+    async with worker_with(tmp_path, entries(file, "m", "limits.context_tokens = 512")) as running:
         await generate(running, "m")
-        assert shape(running, "m") == (8192, 3)
+        while cache(running, "m")[0] == 512:
+            running.runtime.core.times.set_load_s("m", 1e-9)
+            answers = await asyncio.gather(*(generate(running, "m", 300, 512) for _ in range(4)))
+            assert [len(answer) for answer in answers] == [512 - 301] * 4
+            await eventually(lambda: ready(running))
+        with pytest.raises(InvalidField):
+            await generate(running, "m", 600)
+        assert len(await generate(running, "m", 300, 512)) == 512 - 301
 
 
-async def test_slots_take_the_space_for_long_answers_but_evict_no_model_that_is_in_use(file, tmp_path):
-    async with worker_with(tmp_path, entries(file, "ab"), memory=memory_for(file, 2, 2048)) as running:
-        await generate(running, "a")
+async def test_a_high_limit_costs_no_memory_up_front(file, tmp_path):
+    async with worker_with(tmp_path, entries(file, "ab"), memory=memory_for(file, 2, 0)) as running:
+        for model in "ab":
+            await generate(running, model, max_tokens=32_000, stop=tuple("aeiou"))
+        assert (ready(running), running.runtime.core.loads) == ({"a", "b"}, 2)
+
+
+@pytest.mark.parametrize("keys", ["", pytest.param('engine = "llamacpp"', marks=needs_cyllama)])
+async def test_an_answer_that_outgrows_the_cache_goes_on_after_a_restart_that_evicts(file, tmp_path, keys):
+    catalogue = entries(file, "a", keys) + entries(file, "b")
+    specs = parse_catalogue(catalogue, "")
+    memory = sum(planned_spec(spec, file).memory_bytes for spec in specs)
+    async with worker_with(tmp_path, catalogue, memory=str(memory), threads=1) as running:
         await generate(running, "b")
-        assert (shape(running, "a"), shape(running, "b")) == ((4096, 1), (2048, 1))
-        set_load_s(running, "a", 1e-9)
-        set_load_s(running, "b", 1e6)
-        await asyncio.gather(*(generate(running, "a") for _ in range(6)))
-        assert (shape(running, "a"), ready(running)) == ((2048, 2), {"a", "b"})
-        for name in "ab":
-            set_load_s(running, name, 1e-9)
-        await asyncio.gather(*(generate(running, "a") for _ in range(6)))
-        assert (shape(running, "a")[1], ready(running)) == (4, {"a"})
+        assert len(await generate(running, "a", 1500, 1200)) == 1200
+        assert ready(running) == {"a"}
+
+
+async def test_an_answer_ends_at_the_context_if_a_pinned_model_has_the_memory(file, tmp_path):
+    async with worker_with(tmp_path, entries(file, "ab"), memory=memory_for(file, 2, 0)) as running:
+        await running.runtime.load("b", is_pinned=True)
+        assert len(await generate(running, "a", 1000, 3000)) == 2048 - 1001
+        assert (ready(running), running.runtime.core.loads) == ({"a", "b"}, 2)
 
 
 @pytest.mark.parametrize(("prompt_tokens", "kept"), [(5, {"a", "b", "c"}), (5000, {"b", "c"})])
 async def test_spare_memory_is_given_back_before_a_model_is_evicted_but_not_what_prompts_need(file, tmp_path, prompt_tokens, kept):
-    size_bytes = int(memory_for(file, 1, 0))
-    async with worker_with(tmp_path, entries(file, "abcd"), memory=str(3 * size_bytes + 1000)) as running:
-        await generate(running, "a", "b" * prompt_tokens, max_tokens=5000)
+    async with worker_with(tmp_path, entries(file, "a"), memory=memory_for(file, 3, 2)) as running:
+        await generate(running, "a", prompt_tokens)
+        assert cache(running, "a")[0] == 8192
+        await add_models(running, tmp_path, entries(file, "abc"))
         await generate(running, "b")
-        assert shape(running, "a") == (8192, 1)
         with capture_logs() as logs:
             await generate(running, "c")
             await eventually(lambda: ready(running) == kept)
         assert running.runtime.core.evictions == 3 - len(kept)
-        assert [line["model"] for line in logs if line["event"] == "spare_memory_returned"] == sorted(kept & {"a"})
+        if "a" in kept:
+            assert "a" in [line["model"] for line in logs if line["event"] == "spare_memory_returned"]
         assert running.runtime.core.cache.used_bytes <= running.runtime.core.cache.budget_bytes
 
 
+async def add_models(running, folder, catalogue):
+    (folder / "models.toml").write_text(catalogue)
+    await running.reload()
+
+
 async def test_a_load_uses_the_memory_that_its_eviction_frees(file, tmp_path):
-    async with worker_with(tmp_path, entries(file, "ab"), memory=memory_for(file, 1, 6144)) as running:
+    async with worker_with(tmp_path, entries(file, "ab"), memory=memory_for(file, 1, 3072)) as running:
         for model in "ab":
-            await generate(running, model, max_tokens=4000)
-            assert (shape(running, model), ready(running)) == ((4096, 1), {model})
+            await generate(running, model)
+            assert (cache(running, model), ready(running)) == ((5120, 4), {model})
         assert running.runtime.core.loads == 2
 
 
-async def test_a_model_that_gave_back_memory_keeps_its_place_in_the_eviction_order_and_can_grow_again(file, tmp_path):
-    async with worker_with(tmp_path, entries(file, "abcd"), memory=memory_for(file, 3, 2)) as running:
-        await generate(running, "a", max_tokens=5000)
-        for model in "bc":
-            await generate(running, model)
-        await eventually(lambda: ready(running) == set("abc") and not running.runtime.core.cache.get("a").is_in_use)
-        assert min(running.runtime.core.cache.resident, key=lambda each: each.last_use).name == "a"
-        for model in "bc":
-            await running.runtime.unload(model)
-        await generate(running, "a", max_tokens=5000)
-        assert shape(running, "a") == (8192, 1)
-
-
-async def test_a_model_whose_file_has_gone_restarts_neither_for_slots_nor_to_give_back_memory(file, tmp_path):
+async def test_a_model_whose_file_has_gone_restarts_neither_to_grow_nor_to_give_back_memory(file, tmp_path):
     gone = write_tiny_gguf(tmp_path / "gone.gguf", trained=8192)
-    async with worker_with(tmp_path, entries(gone, "a") + entries(file, "bcd"), memory=memory_for(file, 3, 2)) as running:
+    async with worker_with(tmp_path, entries(gone, "a"), memory=memory_for(file, 3, 2)) as running:
         alone = await generate(running, "a")
-        await generate(running, "a", max_tokens=5000)
         await running.runtime.load("a", is_pinned=True)
+        await add_models(running, tmp_path, entries(gone, "a") + entries(file, "bc"))
         gone.unlink()
-        set_load_s(running, "a", 1e-9)
-        assert await asyncio.gather(*(generate(running, "a") for _ in range(3))) == [alone] * 3
         for model in "bc":
             await generate(running, model)
         assert await generate(running, "a") == alone
+
+
+async def test_background_work_waits_rather_than_restart_a_model_that_was_used_lately(file, tmp_path):
+    async with worker_with(tmp_path, entries(file, "ab"), memory=memory_for(file, 2, 0)) as running:
+        for model in "ab":
+            await generate(running, model)
+        sweep = asyncio.create_task(generate(running, "a", 5000, is_background=True))
+        await eventually(lambda: running.runtime.core.slots.waits.parked)
+        await generate(running, "b")
+        assert (running.runtime.core.loads, sweep.done()) == (2, False)
+        for residency in running.runtime.core.cache.resident:
+            residency.recent_until = 0.0
+        assert len(await sweep) == 3
+        assert running.runtime.core.loads == 3

@@ -18,18 +18,16 @@ from roost.cluster.catalogue import Catalogue, LiveCatalogue, ModelSpec, parse_c
 from roost.worker.control.model_sizes import ModelSizes
 from roost.worker.engines.context import EngineContext
 from roost.worker.engines.gguf.header import Array, BadGguf, Header, read_header, read_shape, shards_of
-from roost.worker.engines.gguf.memory import MemoryNeeds, estimate_memory, kv_cache_bytes
+from roost.worker.engines.gguf.memory import estimate_memory, kv_cache_bytes
 from roost.worker.engines.interface import Sampling
 from roost.worker.engines.llama_server.engine import LlamaServerModel
 from roost.worker.engines.llamacpp.engine import LlamaCppModel
 from roost.worker.engines.registry import build_engines
 from roost.worker.model_files.store.model_store import ModelStore
 from roost.worker.plans.facts import Machine
-from roost.worker.plans.memory import fit_to_budget
 from roost.worker.plans.model_plans import ModelPlans
 
 MB = 1_000_000
-NEEDS = MemoryNeeds(weights=253 * MB, context=300 * MB, process=95 * MB)
 
 
 def spec(**changes: object) -> ModelSpec:
@@ -53,32 +51,60 @@ def tiny(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return tiny_gguf.write_tiny_gguf(tmp_path_factory.mktemp("models") / "tiny.gguf")
 
 
-def test_weights_contexts_and_process_count() -> None:
-    planned = fit_to_budget(spec(max_parallel=2), NEEDS, 10_000 * MB)
-    assert (planned.size_bytes, planned.memory_bytes, planned.max_parallel) == (253 * MB, (253 + 2 * 300 + 95) * MB, 2)
+def planned(path: Path, budget_bytes: int, **changes: object) -> ModelSpec:
+    return planned_spec(spec(context_tokens=512, max_tokens=512, **changes), path, budget_bytes)
+
+
+def test_weights_contexts_and_process_count(tiny: Path) -> None:
+    plan = planned(tiny, 10_000 * MB, max_parallel=2)
+    needs = estimate_file_memory(tiny, plan)
+    assert (plan.size_bytes, plan.max_parallel) == (tiny.stat().st_size, 2)
+    assert plan.memory_bytes == needs.weights + 2 * needs.context + needs.process
+
+
+@pytest.mark.parametrize(("contexts", "parallel"), [(100, 8), (8, 8), (7.9, 7), (2, 2), (1.5, 1), (0.9, 1)])
+def test_as_many_contexts_are_made_as_the_budget_holds(tiny: Path, contexts: float, parallel: int) -> None:
+    needs = estimate_file_memory(tiny, planned(tiny, 10_000 * MB))
+    budget_bytes = needs.total(0) + round(contexts * needs.context)
+    plan = planned(tiny, budget_bytes)
+    assert (plan.max_parallel, plan.memory_bytes) == (parallel, min(needs.total(parallel), budget_bytes))
+
+
+@given(st.integers(1, 64), st.integers(1, 100 * MB))
+def test_a_model_is_charged_its_full_need_or_the_whole_budget(tiny: Path, parallel: int, budget: int) -> None:
+    plan = planned(tiny, budget, max_parallel=parallel)
+    needs = estimate_file_memory(tiny, plan)
+    assert 1 <= plan.max_parallel <= parallel
+    assert plan.memory_bytes in (needs.total(plan.max_parallel), budget)
+    assert (plan.memory_bytes <= budget) == (needs.weights + needs.context <= budget)
+
+
+def test_the_catalogue_size_is_used_if_it_exceeds_the_file_size(tiny: Path) -> None:
+    assert planned(tiny, 24_000 * MB, size_bytes=20_000 * MB).size_bytes == 20_000 * MB
+    assert planned(tiny, 24_000 * MB, size_bytes=1).size_bytes == tiny.stat().st_size
 
 
 @pytest.mark.parametrize(
-    ("budget_mb", "parallel", "memory_mb"),
-    [(10_000, 8, 2748), (2748, 8, 2748), (2747, 7, 2448), (948, 2, 948), (700, 1, 648), (600, 1, 600), (553, 1, 553), (552, 1, 648)],
+    ("keys", "slots", "cache_tokens"),
+    [
+        ("", 4, 2048),
+        ("limits.parallel = 8", 8, 8 * 2048),
+        ("limits.context_tokens = 4096", 4, 4096),
+        ("limits = { context_tokens = 4096, parallel = 3 }", 3, 3 * 4096),
+    ],
 )
-def test_as_many_contexts_are_made_as_the_budget_holds(budget_mb: int, parallel: int, memory_mb: int) -> None:
-    planned = fit_to_budget(spec(), NEEDS, budget_mb * MB)
-    assert (planned.max_parallel, planned.memory_bytes) == (parallel, memory_mb * MB)
+def test_the_least_cache_is_one_context_unless_the_entry_names_its_slots(tmp_path: Path, keys: str, slots: int, cache_tokens: int) -> None:
+    path = tiny_gguf.write_tiny_gguf(tmp_path / "m.gguf", trained=8192)
+    plan = planned_spec(parse_catalogue(f'[models.m]\nsource = "path:{path}"\n{keys}', "").get("m"), path)
+    assert (plan.max_parallel, plan.total_context_tokens) == (slots, cache_tokens)
 
 
-@given(st.integers(1, 2000), st.integers(1, 400), st.integers(0, 200), st.integers(1, 64), st.integers(1, 3000))
-def test_a_model_is_charged_its_full_need_or_the_whole_budget(weights: int, context: int, process: int, parallel: int, budget: int) -> None:
-    needs = MemoryNeeds(weights, context, process)
-    planned = fit_to_budget(spec(max_parallel=parallel), needs, budget)
-    assert 1 <= planned.max_parallel <= parallel
-    assert planned.memory_bytes in (needs.total(planned.max_parallel), budget)
-    assert (planned.memory_bytes <= budget) == (weights + context <= budget)
-
-
-def test_the_catalogue_size_is_used_if_it_exceeds_the_file_size() -> None:
-    assert fit_to_budget(spec(size_bytes=20_000 * MB), NEEDS, 24_000 * MB).size_bytes == 20_000 * MB
-    assert fit_to_budget(spec(size_bytes=1), NEEDS, 24_000 * MB).size_bytes == 253 * MB
+@pytest.mark.parametrize(("kind", "costs_more"), [("dense", False), ("sliding-window", True), ("hybrid", True)])
+def test_slots_cost_memory_only_for_their_windows_and_recurrent_states(tmp_path: Path, kind: str, *, costs_more: bool) -> None:
+    path = tiny_gguf.TINY_KINDS[kind](tmp_path / "m.gguf")
+    entries = parse_catalogue(f'[models.four]\nsource = "path:{path}"\n[models.one]\nsource = "path:{path}"\nlimits.parallel = 1', "")
+    four, one = (planned_spec(entries.get(name), path).memory_bytes for name in ("four", "one"))
+    assert (four > one) if costs_more else (four == one)
 
 
 def test_the_cache_is_layers_times_heads_times_tokens() -> None:

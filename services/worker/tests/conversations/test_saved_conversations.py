@@ -103,6 +103,25 @@ async def test_a_conversation_survives_an_unload_and_gives_the_same_answer(tmp_p
         assert talk.messages == await undisturbed(running)
 
 
+@pytest.mark.parametrize("is_stream", [False, True])
+async def test_an_error_on_a_restored_slot_costs_its_file_and_a_prefill(tmp_path, monkeypatch, stores, is_stream):
+    """A draft model that keeps a token of the slot's last prompt fails on the restored conversation."""
+    monkeypatch.setattr("roost.worker.engines.llama_server.engine.DRAFT_CONTEXT_TOKENS", 0)
+    monkeypatch.setattr(slot_calls.SlotCalls, "reset", lambda self, number, _: self.prefill(number, [0], {"cache_prompt": False}))
+    async with serving(tmp_path, 'options.draft = "m.gguf"') as running:
+        talk = Talk()
+        await talk.turn(running)
+        await Talk(1).turn(running)
+        before = list(stores[0])
+        body = json.dumps({"messages": talk.messages, "max_tokens": 4, "stream": is_stream}).encode()
+        request = GenerationRequest(model="m", http=HttpRequest("/v1/chat/completions", body, is_stream=is_stream))
+        completed = [event async for event in running.runtime.generate(request)][-1]
+        assert (completed.completion_tokens, completed.cached_tokens) == (4, 0)
+        assert len(before) == 1
+        assert before[0] not in list(stores[0])
+        assert running.runtime.core.loads == 1
+
+
 async def test_requests_that_turn_the_cache_off_do_not_end_the_saving_of_others(tmp_path):
     async with serving(tmp_path) as running:
         uncached, other = Talk(1, tenant="a"), Talk(2, tenant="b")
@@ -252,7 +271,7 @@ async def test_saves_that_exceed_the_disk_together_keep_the_newest_conversations
         for talk in talks:
             await talk.turn(running)
         [server] = stores[-1].servers
-        free = store.FREE_BYTES + round(2.5 * server.state_bytes(max(each.conversation.tokens for each in server.free.values())))
+        free = store.FREE_BYTES + round(2.5 * server.layout.state_bytes(max(each.conversation.tokens for each in server.free.values())))
         monkeypatch.setattr(shutil, "disk_usage", lambda _: SimpleNamespace(free=free - stores[-1].size_bytes))
         await running.runtime.unload("m")
         assert len(list(stores[-1])) == 2

@@ -30,8 +30,15 @@ def test_a_short_side_request_leaves_long_conversations_alone():
 
 
 def test_a_long_new_conversation_leaves_a_recent_short_one_alone_if_the_older_long_one_can_be_saved():
-    contents = holding(SYSTEM), holding(b"hello")
-    assert [choose(SYSTEM.upper(), *contents, can_save=can_save).number for can_save in (True, False)] == [0, 1]
+    contents = holding(b"hi"), holding(SYSTEM), holding(b"hello")
+    assert [choose(SYSTEM.upper(), *contents, can_save=can_save).number for can_save in (True, False)] == [1, 2]
+
+
+def test_long_prompts_take_the_high_slots_and_short_ones_a_slot_below_a_running_prefill():
+    assert [choose(text, *[EMPTY] * 4).number for text in (SYSTEM, b"a title")] == [3, 0]
+    assert choose(SYSTEM, EMPTY, holding(b"hello")).number == 1
+    assert choose(SYSTEM, EMPTY, holding(SYSTEM.upper())).number == 0
+    assert choose_slot({0: holding(b"hello"), 2: EMPTY, 3: holding(b"a title")}, ME, b"a title", 0, can_save=True, prefilling=1).number == 0
 
 
 def test_a_new_conversation_takes_a_saved_slot_first_and_else_the_least_recently_used():

@@ -2,11 +2,9 @@
 
 from __future__ import annotations
 
-import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from roost.cluster.errors import NoCapacity
 from roost.cluster.worker_state import CacheResult
 from roost.worker.core.cache.residency import Lease, Residency, Stage
 from roost.worker.core.jobs import Job
@@ -125,8 +123,15 @@ def test_a_full_queue_rejects_with_the_expected_wait_for_a_free_position() -> No
     rejection = slots.queue_full_error(2.5)
     assert "1 requests wait for 1 slots" in str(rejection)
     assert rejection.retry_after_s == 2.5
-    with pytest.raises(NoCapacity):
-        slots.admit(job(residency("a", is_ready=False)), 0.0)
+
+
+def test_a_running_job_can_return_to_a_full_queue() -> None:
+    slots = Slots(1, queue_capacity=1, aging_s=10.0)
+    running = job(residency("a"))
+    assert slots.try_start(running, 0.0)
+    slots.admit(job(residency("b", is_ready=False)), 0.0)
+    slots.requeue(running, 1.0)
+    assert (slots.queue_depth, slots.next(1.0)) == (2, running)
 
 
 def test_cancelling_frees_a_jobs_slot_or_queue_position() -> None:

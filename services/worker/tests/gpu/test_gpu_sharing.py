@@ -119,11 +119,11 @@ async def test_an_embedder_whose_work_costs_more_than_a_swap_takes_the_gpu_unles
 async def test_an_embedder_returns_to_the_cpu_when_its_batches_are_followed_by_short_queries(tmp_path, install_gpus):
     install_gpus(SMALL_CARD, context_bytes=2 * MB)
     async with gpu_worker(tmp_path, embedder(tmp_path) + llama("chat", tmp_path, 100)) as running:
-        encoders = running.runtime.preparation.encoders
-        count = encoders.after_request
+        encoders = running.runtime.core.sizer.encoders
+        count = encoders.record
         await generate(running, "chat")
         for tokens, rounds in ((10**8, 2), (1, 4)):
-            encoders.after_request = lambda name, *_, tokens=tokens: count(name, tokens * 1e-4, tokens)
+            encoders.record = lambda name, *_, tokens=tokens, **device: count(name, tokens * 1e-4, tokens, **device)
             for _ in range(rounds):
                 await embed(running)
                 await embed(running)
@@ -132,19 +132,26 @@ async def test_an_embedder_returns_to_the_cpu_when_its_batches_are_followed_by_s
         assert (is_on_gpu(running, "embed"), is_on_gpu(running, "chat")) == (False, True)
 
 
-@pytest.mark.parametrize(("keys", "slots"), [("", 1), ("limits.parallel = 4", 4)])
-async def test_only_slots_that_the_entry_names_push_a_model_off_its_gpu(tmp_path, install_gpus, keys, slots):
-    install_gpus(SMALL_CARD, context_bytes=2 * MB)
-    file = write_tiny_gguf(tmp_path / "m.gguf", trained=8192, blocks=20)
-    async with gpu_worker(tmp_path, f'[models.m]\nsource = "path:{file}"\n{keys}') as running:
-        assert [event async for event in running.runtime.generate(GenerationRequest(model="m", prompt="b" * 2500, max_tokens=1))]
-        set_load_s(running, 1e-9, "m")
-        await asyncio.gather(*(generate(running, "m") for _ in range(4)))
-        assert running.runtime.preparation.plans.running["m"].spec.max_parallel == slots
+async def test_a_long_prompt_pushes_layers_off_the_gpu_until_it_has_faded(tmp_path, install_gpus, monkeypatch):
+    gpus = install_gpus(SMALL_CARD, context_bytes=2 * MB)
+    file = write_tiny_gguf(tmp_path / "m.gguf", trained=16_384, blocks=8)
+    async with gpu_worker(tmp_path, f'[models.m]\nsource = "path:{file}"\n', threads=1) as running:
+        await generate(running, "m")
+        first = running.runtime.core.cache.get("m").option
+        assert (first.tokens > 4096, first.offloaded_bytes) == (True, 0)
+        request = GenerationRequest(model="m", prompt="b" * (first.tokens + 100), max_tokens=1)
+        assert [event async for event in running.runtime.generate(request)]
+        assert running.runtime.core.cache.get("m").option.offloaded_bytes
+        monkeypatch.setattr("roost.worker.core.memory.demand.MIN_FADE_S", 0.0)
+        await generate(running, "m")
+        set_load_s(running, 0.01, "m")
+        await eventually(lambda: running.runtime.core.loads == 3)
+        assert not running.runtime.core.cache.get("m").option.offloaded_bytes
+    assert not gpus.failures()
 
 
 async def test_in_a_container_a_models_own_growth_is_not_taken_for_another_program(tmp_path, server_gpus, monkeypatch):
-    monkeypatch.setattr("roost.worker.control.gpu_sharing.GROWTH_SAMPLES", 10**6)
+    monkeypatch.setattr("roost.worker.control.memory_review.GROWTH_SAMPLES", 10**6)
     server_gpus(CARD, hides_pids=True)
     async with gpu_worker(tmp_path, server("a", tmp_path, 85)) as running:
         await complete(running, "a")

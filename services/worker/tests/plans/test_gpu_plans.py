@@ -20,7 +20,6 @@ from roost.worker.plans.file_facts import read_gguf
 from roost.worker.plans.fit import fit_of
 from roost.worker.plans.layouts import GpuSpace
 from roost.worker.plans.plan import plan_for
-from roost.worker.plans.shapes import Shape
 from roost.worker.requests.generation import GenerationRequest, NumberedToken
 
 HOST_BYTES = 2000 * MB
@@ -34,10 +33,10 @@ def model_file(tmp_path_factory):
     return cache(lambda kind, blocks: write_tiny_gguf(folder / f"{kind}{blocks}.gguf", blocks=blocks, trained=8192, **KINDS[kind]))
 
 
-def plan_on(cards_mb, path, keys="", shape=None, **space):
+def plan_on(cards_mb, path, keys="", cache_tokens=None, **space):
     entry, capacities = parse_catalogue(f'[models.m]\nsource = "path:{path}"\n{keys}', "").get("m"), [size * MB for size in cards_mb]
     machine = Machine(HOST_BYTES + sum(capacities), HOST_BYTES, GpuSpace(sorted(capacities, reverse=True), 2 * MB, **space))
-    return plan_for(entry, Facts(file=read_gguf(path, entry), shape=shape), machine)
+    return plan_for(entry, Facts(file=read_gguf(path, entry), cache_tokens=cache_tokens), machine)
 
 
 @hypothesis_settings(max_examples=150)
@@ -46,10 +45,10 @@ def plan_on(cards_mb, path, keys="", shape=None, **space):
     blocks=st.sampled_from([2, 7, 16]),
     cards_mb=st.lists(st.integers(0, 60), min_size=1, max_size=4),
     keys=st.sampled_from(["", 'preset = "llama.cpp"', 'preset = "llama.cpp"\nargs = ["-ncmoe", "3"]', 'options.cache_type_k = "q8_0"']),
-    shape=st.none() | st.builds(Shape, st.sampled_from([2048, 8192]), st.integers(1, 4)),
+    cache_tokens=st.none() | st.sampled_from([2304, 8192, 32_768]),
 )
-def test_a_plan_never_exceeds_a_budget_and_reserves_all_that_it_places(model_file, kind, blocks, cards_mb, keys, shape):
-    plan = plan_on(cards_mb, path := model_file(kind, blocks), keys, shape)
+def test_a_plan_never_exceeds_a_budget_and_reserves_all_that_it_places(model_file, kind, blocks, cards_mb, keys, cache_tokens):
+    plan = plan_on(cards_mb, path := model_file(kind, blocks), keys, cache_tokens)
     pools = [MemoryPool(HOST, HOST_BYTES), *(MemoryPool("gpu", size * MB) for size in cards_mb)]
     assert too_large("m", plan.holding, HOST_BYTES + sum(cards_mb) * MB, pools) is None
     devices = fit_of(plan).devices

@@ -58,12 +58,13 @@ async def world(
     queue_capacity: int = 64,
     max_parallel: int = 4,
     load_timeout_s: float = 60.0,
+    aging_s: float = 10.0,
 ) -> AsyncIterator[World]:
     """Create a runtime with a steered engine. The default is models a, b and c of 40 MB each in 100 MB of memory."""
     registry = CollectorRegistry()
     metrics, engine = WorkerMetrics(registry), SteeredEngine(max_parallel=max_parallel)
     limits = {"memory": budget_mb * MB, "slots": slots, "queue_capacity": queue_capacity, "load_timeout_s": load_timeout_s}
-    settings = settings_for(**limits, eviction="lru")
+    settings = settings_for(**limits, eviction="lru", aging_s=aging_s)
     file = CatalogueFile(None, "", default=lambda: catalogue or catalogue_of(a=40, b=40, c=40))
     around = Surroundings(FoundGpus(), None, metrics, lambda _: None, tuple)
     runtime = WorkerModels(settings, ClusterEntries(settings, file, EntryCheck(settings)), {"simulated": engine}, around).runtime

@@ -59,7 +59,7 @@ class EngineKind:
     - `is_external`: the model runs in a server that is not part of Roost, so `size` is optional and the server enforces its own limits.
     - `check_adapter`: validates the entry of a LoRA adapter, which has its base model's settings. Unset if the engine has no adapters.
     - `can_grow_context`: whether a worker may restart the model of an entry that names no context with a longer one.
-    - `can_grow_slots`: whether a worker may start the model of an entry that names no `limits.parallel` with 1 slot, and add more later.
+    - `can_grow_slots`: whether the worker chooses the slots of an entry that names no `limits.parallel`.
     - `lacks_tools`: whether an entry's server is known to be unable to call tools.
     - `lacks_pictures`: whether an entry's server is known to be unable to read pictures.
     - `data_options`: the options that a distributed entry may have, since they cannot run a program or read a file or a secret. Unset if
@@ -172,11 +172,12 @@ class ModelSpec:
     - `workers`: the names of the workers that may serve the model, which may have wildcards; empty for all.
     - `is_encoder`: set by a worker: the model's file shows that it cannot generate text.
     - `embeds`: set by a worker: whether the server must compute embeddings, if it cannot do all its tasks at once; None until it matters.
-    - `slot_limit`: if the entry names no `limits.parallel`, the most slots that a worker may give it as requests overlap; otherwise 0.
+    - `slot_limit`: if the entry names no `limits.parallel`, the slots that it gets where they fit; otherwise 0.
     - `request`, `variants`: what the model's name does to a request, and its further names with other such settings.
     - `is_builtin`: the model is one of the defaults, which nobody has configured.
     - `can_think`: set by a worker: the model's chat template has a thinking mode.
     - `confined_to`: set by a worker for a distributed entry that it does not trust: the only folders whose files the entry may name.
+    - `cache_tokens`: set by a worker: the size of the KV cache that the slots share; 0 if each has a whole context.
     """
 
     name: str
@@ -215,6 +216,7 @@ class ModelSpec:
     variants: tuple[ModelVariant, ...] = ()
     is_builtin: bool = field(default=False, compare=False)
     can_think: bool = field(default=False, compare=False)
+    cache_tokens: int = 0
 
     def __post_init__(self) -> None:
         check_model_name(self.name, "name")
@@ -289,6 +291,11 @@ class ModelSpec:
     def context_limit(self) -> int:
         """The most tokens of prompt and output that a request can have, or 0 if that is unknown."""
         return self.max_context_tokens if self.grows_context else self.context_tokens
+
+    @property
+    def total_context_tokens(self) -> int:
+        """The tokens that the KV caches of all slots hold together."""
+        return self.cache_tokens or self.context_tokens * self.max_parallel
 
     @property
     def is_confined(self) -> bool:

@@ -9,7 +9,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 
 from roost.cluster.catalogue import Catalogue, ModelSpec
 from roost.cluster.errors import ModelInUse, ModelLoadFailed, Preempted, RoostError
@@ -23,6 +23,7 @@ from roost.sim.workers.storage import SimDisk, Storage, catalogue_without_tiers,
 from roost.worker.core.cache.residency import Residency, Stage
 from roost.worker.core.effects import Close, Effect, Grant, Preempt, Ready, Reject, ReportChange, StartFetch, StartLoad, StopFetch
 from roost.worker.core.jobs import Holder, Job
+from roost.worker.core.memory.options import NO_NEED, CacheNeed, ModelOptions
 from roost.worker.core.reporting.outcomes import Outcomes
 from roost.worker.core.reporting.reports import ReportBuilder
 from roost.worker.core.slots import Slots
@@ -48,13 +49,17 @@ class Tier:
 
 @dataclass(frozen=True, slots=True)
 class SimWorkerConfig:
-    """A simulated worker's configuration. `warm` names the models that are resident at startup, and `pinned` those of them that stay."""
+    """A simulated worker's configuration. `warm` names the models that are resident at startup, and `pinned` those of them that stay.
+
+    `options` has the models whose KV cache follows their requests. The others have the one size of their entries.
+    """
 
     capacity: Capacity
     warm: tuple[str, ...] = ()
     load_factor: float = 1.0
     storage: Storage = NO_TIERS
     pinned: frozenset[str] = frozenset()
+    options: Mapping[str, ModelOptions] = field(default_factory=dict)
 
     def for_tier(self, tier: Tier) -> SimWorkerConfig:
         """Return this configuration with the memory and load time multipliers of `tier`, to simulate a worker with different hardware."""
@@ -113,7 +118,10 @@ class SimWorker:
         """Start or restart the simulated worker, with only the models listed in its `warm` setting loaded."""
         self.epoch += 1
         self.is_up = True
-        core = self.core = WorkerCore(self.node_id, self._catalogue, self._config.capacity, unmeasured_load_s=self._unmeasured_load_s)
+        config = self._config
+        core = self.core = WorkerCore(
+            self.node_id, self._catalogue, config.capacity, unmeasured_load_s=self._unmeasured_load_s, options_of=config.options.get
+        )
         # outcomes for a second scheduler, which gets its own reports
         self.second_outcomes = core.add_outcome_buffer() if self._has_second_scheduler else Outcomes()
         self.active_requests: dict[Holder, SimRequest] = {}
@@ -193,8 +201,11 @@ class SimWorker:
         """Admit a request. Raises NoCapacity, ModelTooLarge or UnknownModel."""
         now = self._event_queue.now
         self.count_busy()
+        need = CacheNeed(required=req.prompt_tokens) if self._config.options else NO_NEED
         try:
-            job = self.core.arrive(req, now, waited_s=now - req.arrival_s, time_left_s=req.time_left_s, max_tokens=req.output_tokens)
+            job = self.core.arrive(
+                req, now, waited_s=now - req.arrival_s, time_left_s=req.time_left_s, max_tokens=req.output_tokens, need=need
+            )
         except RoostError:
             self._perform_effects()
             raise
@@ -210,6 +221,8 @@ class SimWorker:
         req.worker, req.due_at = None, -1.0
         self.count_busy()
         residency = job.lease.residency
+        if is_ok and residency.option is not None:
+            self.core.resizer.record_use(job, req.prompt_tokens + req.output_tokens, self._event_queue.now)
         self.core.release(job, self._event_queue.now, is_ok=is_ok)
         if job.granted_at is not None:
             self._timing.stopped(self, req, residency)
@@ -324,7 +337,7 @@ class SimWorker:
                 for listener in self.on_arrival if effect.is_load_only else self.on_change:
                     listener()
             case Grant():
-                self._timing.started(self, self.active_requests[effect.job], effect.job.lease.residency)
+                self._start(effect.job)
             case Preempt(job):
                 self._event_queue.at(self._event_queue.now, self._preempt, job)
             case StartLoad(residency):
@@ -338,6 +351,14 @@ class SimWorker:
                 self.disk.start_fetch(self.core, residency)
             case Ready() | StopFetch():
                 pass  # the scheduler learns of a load from reports, and a cancelled fetch ends at its next event
+
+    def _start(self, job: Job) -> None:
+        """Run a request, unless its model first restarts with a larger KV cache."""
+        req, residency = self.active_requests[job], job.lease.residency
+        tokens = req.prompt_tokens + req.output_tokens
+        is_too_small = residency.option is not None and tokens > residency.option.tokens and not job.is_preempted
+        if not (is_too_small and self.core.resizer.grow(job, CacheNeed(required=tokens), self._event_queue.now)):
+            self._timing.started(self, req, residency)
 
     def _preempt(self, job: Job) -> None:
         """Stop a background request. Its output was held back, so it starts again from its beginning."""

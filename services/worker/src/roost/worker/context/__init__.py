@@ -1,1 +1,1 @@
-"""Fit requests and KV caches to each other: grow a model's context and slots on demand, and lower an output limit that does not fit."""
+"""Fit requests and KV caches to each other: estimate what a request needs, and read an engine's rejection for its length."""

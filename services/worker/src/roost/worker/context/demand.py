@@ -1,4 +1,4 @@
-"""Estimate how much context a request needs, without a tokenizer. No IO."""
+"""Estimate how much KV cache a request needs, without a tokenizer. No IO."""
 
 from __future__ import annotations
 
@@ -8,45 +8,48 @@ from msgspec import Raw
 
 from roost.cluster.chat import Chat, text_of_prompt
 from roost.cluster.embedding import Embedding, Input
-from roost.cluster.model_spec import MAX_PARALLEL
 from roost.cluster.prefix import TOKEN_BYTES
 from roost.relay.media import with_short_media
 from roost.relay.routes import COMPLETIONS, INFILL, LLAMA_COMPLETION, Task
+from roost.worker.core.memory.options import NO_NEED, CacheNeed
 from roost.worker.engines.upstream.request_body import UpstreamBody
 
-DENSE_FACTOR: Final = 1.5  # code, JSON and other languages have up to this many more tokens per byte
+DENSE_FACTOR: Final = 1.5  # code, JSON and other languages have up to this many more tokens per byte, and indented text as many fewer
+SIDE_SHARE: Final = 0.125  # of a long prompt, left free beside it for short requests
 INFILL_TOKENS: Final = 2048  # to which llama.cpp cuts the text around the cursor
 SHORT_ANSWER_TOKENS: Final = 512
-USUAL_ANSWER_TOKENS: Final = 4096  # for a request without a limit
-LONG_ANSWER_TOKENS: Final = 16_384  # a higher limit only means "do not cut the answer"
+USUAL_ANSWER_TOKENS: Final = 3072  # for a request with a higher limit, or none
 
 
 class ContextDemand(NamedTuple):
-    """A request's estimated prompt length, and its limit on output tokens (0: none). With `ignores_eos` it runs to that limit.
-
-    Each of its `choices` takes a slot.
-    """
+    """A request's estimated prompt length, and its limit on output tokens (0: none). With `ignores_eos` it runs to that limit."""
 
     prompt_tokens: int = 0
     max_tokens: int = 0
     ignores_eos: bool = False
-    choices: int = 1
 
-    def after(self, prompt_tokens: int) -> int:
-        """Return the context that holds a prompt of `prompt_tokens` and the output that is likely to follow it."""
-        short = min(self.max_tokens or SHORT_ANSWER_TOKENS, SHORT_ANSWER_TOKENS)
-        return prompt_tokens + max(short, self.max_tokens if self.ignores_eos else 0)
+    def need(self, context_limit: int) -> CacheNeed:
+        """Return the cache that the request needs, judging by the estimate. A prompt that is probably too long evicts nothing."""
+        if self.prompt_tokens > DENSE_FACTOR * context_limit:
+            return NO_NEED
+        required = round(self.prompt_tokens / DENSE_FACTOR) if self.prompt_tokens < context_limit else 0
+        output_tokens = self.max_tokens if self.ignores_eos and self.max_tokens else self._output_up_to(SHORT_ANSWER_TOKENS)
+        likely = round((1 + SIDE_SHARE) * self.prompt_tokens) + output_tokens
+        return CacheNeed(required, min(likely, context_limit), self.ample_after(self.prompt_tokens))
 
-    @property
-    def likely_tokens(self) -> int:
-        """The context below which the request would probably be rejected or cut short."""
-        return self.after(self.prompt_tokens)
+    def exact_need(self, prompt_tokens: int, context_limit: int) -> CacheNeed:
+        """Return the cache that the request needs, given the length of its prompt."""
+        required = min(prompt_tokens + self._output_up_to(SHORT_ANSWER_TOKENS), context_limit)
+        return CacheNeed(required, required, self.ample_after(prompt_tokens))
 
-    @property
-    def ample_tokens(self) -> int:
-        """The context that leaves space for a long answer."""
-        answer_tokens = min(self.max_tokens or USUAL_ANSWER_TOKENS, LONG_ANSWER_TOKENS)
-        return max(self.likely_tokens, round(DENSE_FACTOR * self.prompt_tokens) + answer_tokens)
+    def ample_after(self, tokens: int) -> int:
+        """Return the cache that leaves space after `tokens` for the answer and the next turns."""
+        if self.ignores_eos and self.max_tokens:
+            return round(DENSE_FACTOR * (tokens + self.max_tokens))
+        return round(DENSE_FACTOR * tokens) + self._output_up_to(USUAL_ANSWER_TOKENS)
+
+    def _output_up_to(self, tokens: int) -> int:
+        return min(self.max_tokens or tokens, tokens)
 
 
 NO_DEMAND: Final = ContextDemand(0, 1)
@@ -66,4 +69,4 @@ def demand_of(prompt: Input | UpstreamBody, max_tokens: int) -> ContextDemand:
     if prompt.route is INFILL:  # llama.cpp silently drops the `input_extra` that does not fit beside a whole batch and twice the output
         extra_bytes = len(prompt.field("input_extra", Raw) or b"")
         tokens = INFILL_TOKENS + round(DENSE_FACTOR * extra_bytes / TOKEN_BYTES) + 2 * prompt.max_tokens
-    return ContextDemand(tokens, prompt.max_tokens, prompt.ignores_eos, int(max(1, min(prompt.choices, MAX_PARALLEL + 1))))
+    return ContextDemand(tokens, prompt.max_tokens, prompt.ignores_eos)

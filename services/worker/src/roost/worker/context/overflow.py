@@ -35,6 +35,11 @@ def rejected_prompt_tokens(message: str) -> int | None:
     return _number(_REJECTED_PROMPT, message) if _PROMPT_TOO_LONG.search(message) else None
 
 
+def is_cache_full(message: str) -> bool:
+    """Return whether llama.cpp has failed a request because its shared KV cache was full."""
+    return "Context size has been exceeded" in message
+
+
 def with_context(message: str, tokens: int) -> str:
     """Make llama.cpp's error for a long prompt state the context that the model can grow to, instead of its present one."""
     return _LOADED_CONTEXT.sub(rf"\g<1>{tokens}", message)

@@ -1,92 +1,108 @@
-"""Decide, for one running request, whether its model needs a longer context, or it must be sent again with a lower output limit."""
+"""Tell the core what one request needs of its model's KV cache, and decide what follows a rejection for its length. No IO."""
 
 from __future__ import annotations
 
 from dataclasses import replace
+from functools import cached_property
 from typing import Final
 
 from roost.cluster.catalogue import ModelSpec
 from roost.cluster.embedding import Input
 from roost.cluster.errors import InvalidField
-from roost.cluster.model_spec import engine_kind
+from roost.cluster.model_spec import COMMAND, MAX_CONTEXT_TOKENS, engine_kind
 from roost.relay.messages import HttpChunk
 from roost.worker.context.demand import ContextDemand, demand_of
-from roost.worker.context.growth import ModelGrowth, can_grow
-from roost.worker.context.overflow import lowered_max_tokens, rejected_prompt_tokens, with_context
-from roost.worker.core.jobs import Job
-from roost.worker.engines.interface import FinishReason, Sampling
+from roost.worker.context.overflow import is_cache_full, lowered_max_tokens, rejected_prompt_tokens, with_context
+from roost.worker.core.memory.options import NO_NEED, CacheNeed
+from roost.worker.engines.interface import Sampling
 from roost.worker.engines.upstream.request_body import UpstreamBody
 
 MAX_ERROR_BYTES: Final = 8192  # of a response that are searched; some servers repeat the prompt
+LONG_OUTPUT_TOKENS: Final = 8192  # from here on, a response without a limit ends rather than evict a model or push weights to RAM
 
 
 class RequestFit:
-    """Fits one request and its model's context to each other. `resumed_tokens` counts the output from before a failover.
+    """One request's needs. `resumed_tokens` counts the output from before a failover."""
 
-    Every remedy doubles the context or lowers the output limit, so a request is sent only a few times.
-    """
-
-    def __init__(self, growth: ModelGrowth, prompt: Input | UpstreamBody, sampling: Sampling, resumed_tokens: int) -> None:
+    def __init__(self, prompt: Input | UpstreamBody, sampling: Sampling, resumed_tokens: int) -> None:
         self.sampling = sampling
-        self._growth = growth
         self._prompt = prompt
         self._resumed_tokens = resumed_tokens
 
-    @property
+    @cached_property
     def _demand(self) -> ContextDemand:
         return demand_of(self._prompt, self.sampling.max_tokens if self.sampling.max_tokens_is_explicit else 0)
 
-    def before_wait(self, job: Job) -> None:
-        """Tell the model what a request needs that cannot start at once."""
-        self._growth.request_waits(job, lambda: self._demand)
+    def estimated_need(self, spec: ModelSpec) -> CacheNeed:
+        """Return what the request probably needs of a model."""
+        if not spec.grows_context:
+            return NO_NEED
+        limit = spec.context_limit or MAX_CONTEXT_TOKENS  # it is unknown until the model's file is there
+        need = self._demand.need(limit)
+        if spec.engine == COMMAND and not spec.cache_tokens and need is not NO_NEED:  # its responses cannot be paused
+            whole = self._demand.prompt_tokens + min(self._demand.max_tokens, LONG_OUTPUT_TOKENS)
+            return need.merged(CacheNeed(likely=min(whole, limit)))
+        return need
 
-    def before_start(self, loaded: ModelSpec, job: Job) -> None:
-        """Ask for a longer context or more slots than `loaded` has, if the request or those behind it need them."""
-        if can_grow(loaded):
-            self._growth.grow_for(loaded, job, self._demand)
+    def need_to_go_on(self, tokens: int, output_tokens: int) -> CacheNeed:
+        """Return the need of a request that cannot start or go on in less than `tokens`. It has generated `output_tokens`."""
+        is_optional = not self._demand.max_tokens and self._resumed_tokens + output_tokens >= LONG_OUTPUT_TOKENS
+        return CacheNeed(0 if is_optional else tokens, tokens, self._demand.ample_after(tokens))
 
-    def after_response(self, loaded: ModelSpec, chunk: HttpChunk) -> HttpChunk | None:
-        """Return a server's error response for the client, or None if the request is to be sent again."""
-        if self._remedy(loaded, chunk.body[:MAX_ERROR_BYTES].decode("latin-1")):
+    def need_after_rejection(self, loaded: ModelSpec, message: str) -> CacheNeed | None:
+        """Return the need of a request that the server has rejected with `message`, or None if no larger cache would help."""
+        if loaded.cache_tokens and is_cache_full(message):  # by the inputs of one request, which nobody had counted
+            return CacheNeed(2 * loaded.cache_tokens)
+        tokens = rejected_prompt_tokens(message)
+        if tokens is None or not loaded.grows_context or tokens >= loaded.context_limit:
             return None
-        if loaded.context_limit <= loaded.context_tokens:
-            return chunk
-        return replace(chunk, body=with_context(chunk.body.decode("latin-1"), loaded.context_limit).encode("latin-1"))
+        if not tokens and self._demand.prompt_tokens > 2 * loaded.context_limit:
+            return None
+        # The server has not counted it. Doubling the context keeps the attempts few.
+        tokens = tokens or max(self._demand.prompt_tokens, 2 * loaded.context_tokens)
+        return self._demand.exact_need(max(tokens, loaded.context_tokens), loaded.context_limit)
 
-    def after_error(self, loaded: ModelSpec, error: InvalidField) -> None:
-        """Raise InvalidField for an engine's rejection, unless the request is to be sent again."""
-        if self._remedy(loaded, error.problem):
-            return
-        if loaded.context_limit <= loaded.context_tokens or rejected_prompt_tokens(error.problem) is None:
-            raise error
-        raise InvalidField(error.field, with_context(error.problem, loaded.context_limit)) from error
-
-    def finished(self, loaded: ModelSpec, reason: FinishReason | None, prompt_tokens: int, completion_tokens: int) -> None:
-        """Record whether the context cut the answer short. `prompt_tokens` is 0 if the server did not count them."""
-        if not loaded.grows_context or not completion_tokens:
-            return
-        self._growth.record_length(loaded, prompt_tokens + completion_tokens)
-        if prompt_tokens:
-            is_full = prompt_tokens + completion_tokens >= loaded.context_tokens - 1
-        else:
-            is_full = reason is FinishReason.LENGTH and 2 * (self._demand.prompt_tokens + completion_tokens) > loaded.context_tokens
-        if is_full and not 0 < self._demand.max_tokens <= completion_tokens:
-            self._growth.record_cut(loaded)
-
-    def _remedy(self, loaded: ModelSpec, message: str) -> bool:
-        """Put the cause of a rejection right, and return whether that was possible."""
+    def lower_max_tokens(self, loaded: ModelSpec, message: str) -> bool:
+        """Lower an output limit that a server such as vLLM has rejected with `message`. Return whether that may help."""
         demand = self._demand
-        if loaded.grows_context and (tokens := rejected_prompt_tokens(message)) is not None:
-            return self._growth.grows_after_rejection(loaded, demand, tokens)
         sent = demand.max_tokens - self._resumed_tokens
-        if (
-            sent <= 1
-            or not engine_kind(loaded.engine).is_external
-            or not (tokens := lowered_max_tokens(message, sent, demand.prompt_tokens))
-        ):
+        if sent <= 1 or not engine_kind(loaded.engine).is_external:
+            return False
+        tokens = lowered_max_tokens(message, sent, demand.prompt_tokens)
+        if not tokens:
             return False
         if isinstance(self._prompt, UpstreamBody):
             self._prompt.bound_output(self._resumed_tokens + tokens, only_given=True)
         else:
             self.sampling = replace(self.sampling, max_tokens=self._resumed_tokens + tokens)
+        del self._demand
         return True
+
+    def was_cut(self, loaded: ModelSpec, prompt_tokens: int, output_tokens: int) -> bool:
+        """Return whether a response has ended only because the model's present context is full."""
+        is_full = prompt_tokens + output_tokens >= loaded.context_tokens - 1
+        return is_full and loaded.context_tokens < loaded.context_limit and not 0 < self._demand.max_tokens <= output_tokens
+
+
+def message_of_response(chunk: HttpChunk) -> str:
+    """Return the start of a server's error response, as text to search."""
+    return chunk.body[:MAX_ERROR_BYTES].decode("latin-1")
+
+
+def response_for_client(loaded: ModelSpec, chunk: HttpChunk) -> HttpChunk:
+    """Return a server's error response, stating the context that the model can grow to if the prompt exceeds that too."""
+    if not _exceeds_limit(loaded, message_of_response(chunk)):
+        return chunk
+    return replace(chunk, body=with_context(chunk.body.decode("latin-1"), loaded.context_limit).encode("latin-1"))
+
+
+def error_for_client(loaded: ModelSpec, error: InvalidField) -> InvalidField:
+    """Return an engine's rejection, stating the context that the model can grow to if the prompt exceeds that too."""
+    if not _exceeds_limit(loaded, error.problem):
+        return error
+    return InvalidField(error.field, with_context(error.problem, loaded.context_limit))
+
+
+def _exceeds_limit(loaded: ModelSpec, message: str) -> bool:
+    tokens = rejected_prompt_tokens(message)
+    return tokens is not None and loaded.context_tokens < loaded.context_limit and not 0 < tokens < loaded.context_limit

@@ -18,8 +18,8 @@ from roost.worker.adapters.manager import AdapterManager
 from roost.worker.control.adoption import Adoption
 from roost.worker.control.catalogue_reload import CatalogueReload
 from roost.worker.control.cluster_models import ClusterEntries, ClusterModels
-from roost.worker.control.gpu_sharing import GpuSharing
 from roost.worker.control.load_times import SavedLoadTimes
+from roost.worker.control.memory_review import MemoryReview
 from roost.worker.control.model_sizes import ModelSizes
 from roost.worker.control.read_ahead import ReadAhead
 from roost.worker.control.reconciler import Reconciler
@@ -122,7 +122,8 @@ class WorkerModels:
             settings.max_sleepers,
             settings.protect_s,
         )
-        driver = self._driver = EffectDriver(WorkerCore(settings.name, catalogue, capacity, unmeasured_load_s=self._unmeasured_load_s))
+        core = WorkerCore(settings.name, catalogue, capacity, unmeasured_load_s=self._unmeasured_load_s, options_of=plans.options_of)
+        driver = self._driver = EffectDriver(core)
         catalogue.cannot_run = partial(cannot_run, plans, store, driver.core.cache.budget)
         self.conversations = ConversationStore(
             models_dir, settings.conversation_disk, driver.core.times.record_saving, self._fetch_conversation, metrics.conversation_event
@@ -147,11 +148,11 @@ class WorkerModels:
 
         checks = PreflightChecks(self.engines, clock=clock)
         checks.add_observer(history.check_failed)
-        preparation = ModelPreparation(driver, host, plans, checks, AdapterManager(driver, host, plans, store), clock)
+        preparation = ModelPreparation(driver, host, plans, checks, AdapterManager(driver, host, plans, store))
         has_own_folder = settings.state_dir is not None or settings.port != 0  # workers on "any free port" share their default folder
         pins = SavedPins(pins_file(cluster.folder, settings.node_id) if has_own_folder else None)
         runtime = self.runtime = Runtime(driver, host, preparation, metrics, clock=clock, pins=pins)
-        self._gpu_sharing = None if gpus is None else GpuSharing(driver, runtime, plans, gpus, clock)
+        self._memory_review = MemoryReview(driver, plans, gpus, clock)
         self._read_ahead, command = ReadAhead(driver, self._fetcher.weight_files), self.engines.get(COMMAND)
         self.spare_keeper = SpareKeeper(driver, plans, host, command.starter) if isinstance(command, CommandEngine) else None
 
@@ -180,11 +181,10 @@ class WorkerModels:
             "load times": self._load_times.run(),
             "cluster models": self._cluster_models.run(),
             "read-ahead": self._read_ahead.run(),
+            "memory review": self._memory_review.run(),
         }
         if self.spare_keeper is not None:
             loops["vLLM spare"] = self.spare_keeper.run()
-        if self._gpu_sharing is not None:
-            loops["gpu sharing"] = self._gpu_sharing.run()
         started = [tasks.create_task(loop, name=name) for name, loop in loops.items()]
         await self._sync.wait_first_round()
         return started

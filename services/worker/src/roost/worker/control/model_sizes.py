@@ -152,6 +152,7 @@ def identity_of(spec: ModelSpec) -> str:
             spec.context_tokens,
             spec.max_parallel,
             spec.gpus,
+            *([spec.cache_tokens] if spec.cache_tokens else []),
         )
     )
 

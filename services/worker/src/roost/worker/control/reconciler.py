@@ -129,10 +129,10 @@ class Reconciler:
             self._changes.complete(name)
             self._restart(name)
             return
-        holding, pinned = self._plans.preview(wanted).holding, [each for each in cache.resident if each.is_fixed and each.name != name]
+        holding = self._plans.preview(wanted).holding
         if (error := cache.budget.too_large(name, holding)) is not None:
             self._changes.advance(name, ChangeStage.FAILED, str(error))
-        elif not cache.budget.fits_beside(holding, pinned):
+        elif not cache.fits_beside_pinned(name, holding):
             self._changes.advance(name, ChangeStage.FAILED, "it does not fit beside the pinned models")
         else:
             self._changes.advance(name, ChangeStage.ON_TRIAL)

@@ -1,9 +1,4 @@
-"""Decide when a worker keeps a vLLM spare, and for which model.
-
-1. A spare is worth its RAM only if vLLM models swap: they do not all fit, or one has been evicted.
-2. It may take only the budget that the models in memory leave, and goes as soon as a load needs that.
-3. It is prepared only while no model loads. It is for the load that waits for memory, or else for the likeliest next one.
-"""
+"""Prepare and drop the spare vLLM process, as the core's `SpareProcessPolicy` says. It is prepared only while no model loads."""
 
 from __future__ import annotations
 
@@ -12,7 +7,6 @@ import time
 from itertools import islice
 from typing import Final
 
-from roost.cluster.memory.pools import Holding
 from roost.cluster.sizes import format_size
 from roost.service.telemetry.logs import get_logger
 from roost.worker.core.cache.residency import Stage
@@ -41,9 +35,8 @@ class SpareKeeper:
         self._plans = plans
         self._host = host
         self._starter = starter
-        self._models: dict[str, None] = {}  # the vLLM models, likeliest first
-        self._requested = ""
-        self._has_evicted = self._has_warned = False
+        self._policy = driver.core.spare_process
+        self._has_warned = False
         self._changes = 0  # of the entries and of the models in memory, and lost spares
         self._seen: object = None
         self._wake = asyncio.Event()
@@ -52,20 +45,19 @@ class SpareKeeper:
 
     def _entry_changed(self, name: str) -> None:
         if name in self._plans and is_own_vllm(self._plans[name].entry):
-            self._models.setdefault(name)
-        elif name in self._models:
-            del self._models[name]
+            self._policy.models.setdefault(name)
+        elif name in self._policy.models:
+            del self._policy.models[name]
         else:
             return
         self._changes += 1
         self._wake.set()
 
     def _handle_effect(self, effect: Effect) -> None:
-        if not self._models:
+        if not self._policy.models:
             return
-        if type(effect) is Close and effect.residency.name in self._models:
-            self._models = {effect.residency.name: None, **self._models}
-            self._has_evicted |= effect.is_eviction
+        if type(effect) is Close:
+            self._policy.record_unload(effect.residency.name, is_eviction=effect.is_eviction)
         if type(effect) is Close or type(effect) is StartLoad:
             self._changes += 1
             self._wake.set()
@@ -75,19 +67,19 @@ class SpareKeeper:
     async def run(self) -> None:
         """Keep doing so until cancelled."""
         while True:
-            await wait_at_most(CHECK_S if self._models else None, self._wake.wait())
+            await wait_at_most(CHECK_S if self._policy.models else None, self._wake.wait())
             self._wake.clear()
-            if self._starter.cache is not None and self._models and self._seen is None:
-                self._starter.cache.start(self._launch_of(next(iter(self._models))))
+            if self._starter.cache is not None and self._policy.models and self._seen is None:
+                self._starter.cache.start(self._launch_of(next(iter(self._policy.models))))
                 self._seen = ()
             if self._starter.spares is not None:
                 await self._update(self._starter.spares)
 
     async def prepare(self, name: str) -> str:
         """Have a spare ready for a model's next load, whether or not models swap. Return "", or why that is impossible."""
-        if (spares := self._starter.spares) is None or name not in self._models:
+        if (spares := self._starter.spares) is None or name not in self._policy.models:
             return "the worker starts it without a spare"
-        self._requested = name
+        self._policy.requested = name
         while not (why := spares.why_impossible(self._launch_of(name)) or self._why_no_space(spares)):
             if spares.idle is not None and spares.idle.is_ready and spares.idle.launch == self._launch_of(name):
                 break
@@ -101,13 +93,13 @@ class SpareKeeper:
         loading = [each.name for each in self._cache.resident if each.stage is Stage.LOADING]
         waiting = [each.name for each in self._cache.waiting]
         no_space, idle = self._why_no_space(spares), spares.idle
-        seen = (self._changes, loading, waiting[:1], self._requested, no_space, idle, idle and idle.is_ready)
+        seen = (self._changes, loading, waiting[:1], self._policy.requested, no_space, idle, idle and idle.is_ready)
         if seen == self._seen:
             return
-        self._seen, target = seen, self._target(spares, waiting)
+        self._seen, target = seen, self._target(spares)
         if idle is not None and any(self._would_take(name) and self._launch_of(name) == idle.launch for name in loading):
             return  # its memory is that load's now
-        if no_space or not (target or (self._models and self._swaps())):
+        if no_space or not (target or self._policy.do_models_swap()):
             if target and not self._has_warned:
                 log.info("vllm_spare_skipped", why=no_space)
                 self._has_warned = True
@@ -117,29 +109,22 @@ class SpareKeeper:
         self._price(spares, loading)
 
     def _why_no_space(self, spares: Spares) -> str:
-        if self._cache.budget.fits_beside(Holding(spares.size_bytes), self._cache.resident):
+        if self._policy.has_space(spares.size_bytes):
             return ""
         return f"the models in memory leave less than {format_size(spares.size_bytes)} of the worker's RAM budget"
 
-    def _swaps(self) -> bool:
-        return self._has_evicted or not self._cache.budget.fits_together(self._plans[name].holding for name in self._models)
-
-    def _target(self, spares: Spares, waiting: list[str]) -> str:
+    def _target(self, spares: Spares) -> str:
         """Return the model that most probably starts next, or "" if no spare is needed."""
-        likely = self._models if self._swaps() else ()
-        starting = (name for names in (waiting, [self._requested], likely) for name in names if self._needs_start(name))
+        starting = filter(self._would_take, self._policy.candidates())
         return next((name for name in islice(starting, MAX_GUESSES) if not spares.why_impossible(self._launch_of(name))), "")
-
-    def _needs_start(self, name: str) -> bool:
-        held, fixed = self._cache.get(name), (each for each in self._cache.resident if each.is_fixed)
-        is_out = held is None or held.stage is Stage.CLOSING or held.is_draining
-        return is_out and self._would_take(name) and self._cache.budget.fits_beside(self._plans[name].holding, fixed)
 
     def _would_take(self, name: str) -> bool:
         """Return whether the model's next load would take a spare. One that sleeps only wakes."""
         held = self._cache.get(name)
         return (
-            name in self._models and not (held and held.awake) and VllmSpeedup.SPARE in self._starter.speedups_for(self._plans[name].spec)
+            name in self._policy.models
+            and not (held and held.awake)
+            and VllmSpeedup.SPARE in self._starter.speedups_for(self._plans[name].spec)
         )
 
     def _launch_of(self, name: str) -> Launch:

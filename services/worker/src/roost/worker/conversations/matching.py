@@ -12,6 +12,7 @@ from typing import Final, NamedTuple
 from roost.cluster.prefix import MIN_SAVED_TOKENS, TOKEN_BYTES
 
 MIN_PREFIX_SHARE: Final = 0.1  # of a prompt; a shorter match does not justify overwriting another conversation
+LONG_PREFILL_TOKENS: Final = 1024  # llama.cpp prefills the lowest slot first, so a prefill of this length delays the higher ones
 MAX_TEXT_BYTES: Final = 2 * 1024 * 1024  # of each prompt, kept for matching
 
 
@@ -42,11 +43,16 @@ class Conversation:
 
 
 class SlotContent(NamedTuple):
-    """What an idle slot holds. `conversation` is None if that is unknown. `is_doubtful`: another request of its owner may have used it."""
+    """What an idle slot holds. `conversation` is None if that is unknown. `is_doubtful`: another request of its owner may have used it.
+
+    `cells` is at least the part of the KV cache that it takes. With `is_counted`, the server has given the conversation's tokens.
+    """
 
     conversation: Conversation | None
     is_doubtful: bool = False
     is_saved: bool = False
+    cells: int = 0
+    is_counted: bool = False
 
     @property
     def unsaved_tokens(self) -> int:
@@ -66,13 +72,19 @@ class SlotChoice(NamedTuple):
     restores: bool
 
 
-def choose_slot(free: Mapping[int, SlotContent], owner: Owner, text: bytes, saved_tokens: int, *, can_save: bool) -> SlotChoice:
-    """Choose among the `free` slots, which are in LRU order. `saved_tokens` is what the best saved conversation shares with the request."""
+def choose_slot(
+    free: Mapping[int, SlotContent], owner: Owner, text: bytes, saved_tokens: int, *, can_save: bool, prefilling: int | None = None
+) -> SlotChoice:
+    """Choose among the `free` slots, which are in LRU order. `saved_tokens` is what the best saved conversation shares with the request.
+
+    A long prompt takes a high slot, and a short one a slot below `prefilling`, the lowest in which a long prefill runs.
+    """
     shared = {number: 0 if each.conversation is None else each.conversation.shared_tokens(owner, text) for number, each in free.items()}
     best = max(free, key=lambda number: (shared[number], not free[number].is_doubtful))
-    # A short side request, such as for a title, leaves the long conversations alone. A long one can afford to wait for a save.
-    protects_long = not (can_save and len(text) >= MIN_SAVED_TOKENS * TOKEN_BYTES)
-    spare = min(free, key=lambda number: (protects_long and free[number].unsaved_tokens >= MIN_SAVED_TOKENS, free[number] is not EMPTY))
+    spare = _spare_slot(free, text, can_save=can_save, prefilling=prefilling)
+    if 0 < shared[best] < MIN_SAVED_TOKENS:  # little is lost by leaving it
+        is_misplaced = best == 0 if is_long_prefill(text) else prefilling is not None and spare < prefilling < best
+        best = spare if is_misplaced else best
     if saved_tokens >= MIN_SAVED_TOKENS + (0 if free[best].is_doubtful else shared[best]):
         return SlotChoice(spare, saved_tokens, restores=True)
     content = free[best].conversation
@@ -84,6 +96,29 @@ def choose_slot(free: Mapping[int, SlotContent], owner: Owner, text: bytes, save
         if is_costly or common_prefix_length(text, content.text) < MIN_PREFIX_SHARE * len(text):
             best = spare
     return SlotChoice(best, shared[best], restores=False)
+
+
+def _spare_slot(free: Mapping[int, SlotContent], text: bytes, *, can_save: bool, prefilling: int | None) -> int:
+    """Return the slot for a request that continues none of them."""
+    # A short side request, such as for a title, leaves the long conversations alone. A long one can afford to wait for a save.
+    protects_long = not (can_save and len(text) >= MIN_SAVED_TOKENS * TOKEN_BYTES)
+    is_long = is_long_prefill(text)
+    can_leave_first = any(number and content.unsaved_tokens < MIN_SAVED_TOKENS for number, content in free.items())
+
+    def cost(number: int) -> tuple[bool, bool, bool, int]:
+        content = free[number]
+        is_misplaced = number == 0 and can_leave_first if is_long else prefilling is not None and number > prefilling
+        is_protected = protects_long and content.unsaved_tokens >= MIN_SAVED_TOKENS
+        if content is not EMPTY:
+            return is_protected, is_misplaced, True, 0
+        return is_protected, is_misplaced, False, -number if is_long else number
+
+    return min(free, key=cost)
+
+
+def is_long_prefill(text: bytes, shared_tokens: int = 0) -> bool:
+    """Return whether a prompt has so many new tokens that it should leave a lower slot to short requests."""
+    return len(text) // TOKEN_BYTES - shared_tokens >= LONG_PREFILL_TOKENS
 
 
 def common_prefix_length(one: bytes, other: bytes) -> int:

@@ -31,7 +31,7 @@ def concurrency_of(resident: Iterable[Residency], catalogue: Catalogue) -> Concu
     for each in resident:
         if each.stage in (Stage.LOADING, Stage.READY) and each.name in catalogue:
             spec = catalogue.get(each.name)
-            parallel = max(spec.slot_limit, each.max_parallel if each.stage is Stage.READY else spec.max_parallel)
+            parallel = each.max_parallel if each.stage is Stage.READY else spec.max_parallel
             if _has_own_slots(spec, each):
                 own_slots += parallel
             else:

@@ -5,14 +5,16 @@ from __future__ import annotations
 import itertools
 
 from roost.cluster.catalogue import Catalogue
-from roost.cluster.errors import HandedOver, Preempted, RoostError
+from roost.cluster.errors import EngineFailed, HandedOver, Preempted, RoostError
 from roost.cluster.memory.pools import Holding
+from roost.cluster.worker_state import CacheResult
 from roost.worker.core.admission.deadlines import DeadlineAdmission
 from roost.worker.core.cache.model_cache import ModelCache
-from roost.worker.core.cache.residency import CacheEffect, Cause, Lease, RejectLeases, Residency, Stage
+from roost.worker.core.cache.residency import CacheEffect, Cause, HoldReload, Lease, RejectLeases, Residency, Stage
 from roost.worker.core.concurrency import concurrency_of
 from roost.worker.core.effects import Grant, Preempt, Ready, Reject
 from roost.worker.core.jobs import Holder, Job, Preload
+from roost.worker.core.memory.options import CacheNeed
 from roost.worker.core.outbox import CoreOutbox
 from roost.worker.core.slots import Slots
 
@@ -79,9 +81,12 @@ class JobDispatcher:
                 self._preempt(job)
         # One at a time, since each frees a slot. The newest loses the least work.
         if wanted and not any(job.is_preempted for job in slots.background_running):
-            newest_first = reversed(slots.background_running)
-            if (newest := next((job for job in newest_first if any(slots.holds_slot_of(job, each) for each in wanted)), None)) is not None:
-                self._preempt(newest)
+            # A job that waits for its model's KV cache gains nothing from a slot of another model.
+            lacking_slots = {job.lease.residency for job in queued if slots.waits.may_start(job)} & wanted
+            for job in reversed(slots.background_running):
+                if job.lease.residency in wanted or any(slots.holds_slot_of(job, each) for each in lacking_slots):
+                    self._preempt(job)
+                    break
         if wanted:
             for job in [job for job in slots.background_queue if job.lease.residency in wanted]:
                 if job.lease in self.holders:  # an earlier one's release may have rejected it
@@ -98,8 +103,12 @@ class JobDispatcher:
             if isinstance(effect, RejectLeases):
                 for holder in sorted((self.holders.pop(lease) for lease in effect.leases), key=arrival_order):
                     self.reject(holder, effect.error)
-                continue
-            self._outbox.effects.append(effect)
+            elif isinstance(effect, HoldReload):
+                preload = Preload(effect.lease.residency.name, 0.0, CacheResult.HIT, effect.lease, next(self.numbers))
+                self.holders[effect.lease] = preload
+                self.preloads.append(preload)
+            else:
+                self._outbox.effects.append(effect)
         if effects:
             self.count_slots()
 
@@ -124,6 +133,43 @@ class JobDispatcher:
             self.preloads.remove(holder)
         self._outbox.effects.append(Reject(holder, error))
 
+    def requeue(self, job: Job, now: float, *, lacks_cache: bool = False, is_parked: bool = False) -> None:
+        """Put a running job back in the queue, at its old place. Raises EngineFailed if its model has crashed, or Preempted.
+
+        With `lacks_cache`, it waits until another job has freed some KV cache. With `is_parked`, it waits until its model may restart.
+        """
+        _check_running(job)
+        slots = self._slots
+        if job.charged_s and job.granted_at is not None:
+            slots.queue.settle(job, now - job.granted_at)
+        self._cache.pause(job.lease)
+        slots.requeue(job, now)
+        if lacks_cache:
+            slots.waits.wait(job)
+        else:
+            slots.waits.freed(job)
+        if is_parked:
+            slots.waits.parked[job] = None
+        self.advance(now)
+
+    def restart_for(self, job: Job, now: float, cause: Cause, *, is_for_cache: bool = False) -> None:
+        """Put a running job back in the queue, and restart its model once the other running jobs have ended. See `requeue`."""
+        _check_running(job)
+        job.lease.residency.is_growing |= is_for_cache
+        self.mark_outdated(job.lease.residency, cause)
+        self.requeue(job, now)
+
+    def drop_parked(self, name: str, now: float) -> None:
+        """Return the background jobs that wait for a model's restart to their schedulers, so that they do not keep it in use."""
+        for job in [each for each in self._slots.waits.parked if each.model == name]:
+            self.abort(job, Preempted(), now)
+            self._outbox.has_changes = True
+
+    def restart_idle(self, residency: Residency, now: float, cause: Cause, need: CacheNeed, *, is_frugal: bool = False) -> None:
+        """Restart a model that nobody is using."""
+        self.apply_cache_effects(self._cache.restart_idle(residency, now, cause, need, is_frugal=is_frugal))
+        self.advance(now)
+
     def mark_outdated(self, residency: Residency, cause: Cause) -> None:
         """Start no more requests on a model, and restart it once its running requests have ended."""
         if not residency.is_outdated:
@@ -134,13 +180,11 @@ class JobDispatcher:
         """Restart each model that is outdated and has no running request, if a request or load command waits for it."""
         for residency in [each for each in self._outdated if not each.running]:
             cause = self._outdated.pop(residency)
-            residency.is_outdated = False
+            residency.is_outdated = residency.is_growing = False
             if residency.stage is Stage.READY and residency.leases:
-                spec, lease, was_pinned = self._catalogue.get(residency.name), next(iter(residency.leases)), residency.is_pinned
-                self.apply_cache_effects(self._cache.lost(residency, now, cause))
+                spec = self._catalogue.get(residency.name)
+                self.apply_cache_effects(self._cache.restart(residency, now, cause))
                 self.apply_cache_effects(self._cache.resize(spec.name, Holding(spec.memory_bytes, spec.footprint), now, is_for_next=True))
-                if was_pinned:
-                    self.apply_cache_effects(self._cache.pin(lease, now))
 
     def _complete_preloads(self, now: float) -> None:
         ready = [each for each in self.preloads if each.lease.residency.stage is Stage.READY and not each.lease.residency.is_outdated]
@@ -151,6 +195,13 @@ class JobDispatcher:
                 self.apply_cache_effects(self._cache.pin(preload.lease, now))
             self._outbox.effects.append(Ready(preload))
             self.apply_cache_effects(self._cache.release(preload.lease, now))
+
+
+def _check_running(job: Job) -> None:
+    if job.lease.residency.stage is not Stage.READY:
+        raise EngineFailed(job.model, "the model was lost", is_model_lost=True)
+    if job.is_preempted:
+        raise Preempted
 
 
 def arrival_order(holder: Holder) -> int:

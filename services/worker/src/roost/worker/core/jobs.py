@@ -80,6 +80,16 @@ class Job:
     caller: str = ""
     is_background: bool = False
     is_preempted: bool = False  # it was told to stop, and keeps its slot until it is released
+    has_output: bool = False  # a part of its response has been generated, so it is the last to lose its place in the queue
+    outgrown_tokens: int = 0  # the KV cache that its model had when it last restarted for this job
+    was_growth_required: bool = False  # that restart could evict
+    cache_wait_began_at: float | None = None  # while it waits for other requests' KV cache
+
+    def record_output(self) -> None:
+        """Record that a part of the response exists, so that the job is neither re-routed nor too late if it returns to the queue."""
+        self.has_output = True
+        self.can_reroute = False
+        self.deadline = None
 
 
 @dataclass(eq=False, slots=True)

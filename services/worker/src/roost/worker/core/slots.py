@@ -14,9 +14,10 @@ from collections.abc import Callable
 from roost.cluster.errors import NoCapacity
 from roost.placement.queueing.fairness import Tenant
 from roost.worker.core.cache.residency import Residency
-from roost.worker.core.concurrency import Concurrency
+from roost.worker.core.concurrency import MAX_SLOTS, Concurrency
 from roost.worker.core.fair.job_queue import FairJobQueue
 from roost.worker.core.jobs import Job
+from roost.worker.core.memory.waits import CacheWaits
 
 MIN_RETRY_S = 0.1
 MAX_RETRY_S = 60.0
@@ -33,7 +34,8 @@ class Slots:
         self.slots = slots
         self.queue_capacity = queue_capacity
         self.busy = 0
-        self.queue = FairJobQueue(queue_capacity, aging_s, service_s)
+        self.queue = FairJobQueue(queue_capacity + MAX_SLOTS, aging_s, service_s)  # running jobs may return to a full queue
+        self.waits = CacheWaits()
         self.background_queue: dict[Job, None] = {}  # by arrival
         self.background_running: dict[Job, None] = {}  # by start
         self.background: dict[str, tuple[int, int]] = {}  # the running and queued background jobs of each model that has any
@@ -109,7 +111,7 @@ class Slots:
         return self.queue.position(job, now)
 
     def admit(self, job: Job, now: float, waited_s: float = 0.0) -> None:
-        """Queue a request. `waited_s`, its earlier wait in other queues, counts towards priority aging. Raises NoCapacity if full."""
+        """Queue a request. `waited_s`, its earlier wait in other queues, counts towards priority aging. Check `is_full` first."""
         if job.is_background:
             self.background_queue[job] = None
             self._count_background(job, 0, 1)
@@ -117,6 +119,12 @@ class Slots:
             self.queue.push(job, now, waited_s)
         self._queued[job.model] = self._queued.get(job.model, 0) + 1
         self._changed[job.model] = None
+
+    def requeue(self, job: Job, now: float) -> None:
+        """Move a running job back to the queue, where it counts as having waited since its arrival."""
+        self._stop(job)
+        job.granted_at = None
+        self.admit(job, now, now - job.accepted_at)
 
     def has_slot_for(self, residency: Residency) -> bool:
         """Return whether a request for this model could start now."""
@@ -137,6 +145,8 @@ class Slots:
         """
         if (self.queue.depth and not self.is_full) or not self.has_slot_for(job.lease.residency):
             return False
+        if self.waits.waiting and self.waits.is_awaited(job.model):
+            return False
         self._run(job, now)
         return True
 
@@ -155,11 +165,15 @@ class Slots:
         return job
 
     def _can_run(self, job: Job) -> bool:
+        waits = self.waits
+        if (waits.waiting or waits.parked) and not waits.may_start(job):
+            return False
         return self.has_slot_for(job.lease.residency)
 
     def _run(self, job: Job, now: float) -> None:
         job.granted_at = now
         self.busy += 1
+        self.waits.started(job)
         if job.is_background:
             self.background_running[job] = None
             self._count_background(job, 1, 0)
@@ -172,19 +186,24 @@ class Slots:
         """Free the slot or queue entry of a finished or cancelled job. Call once per job."""
         self._changed[job.model] = None
         if job.granted_at is not None:
-            self.busy -= 1
-            if job.model in self._cpu_models:
-                self._cpu_busy -= 1
-            _decrement(self._running, job.model)
-            if job.is_background:
-                del self.background_running[job]
-                self._count_background(job, -1, 0)
+            self._stop(job)
         elif job in self.background_queue:
             del self.background_queue[job]
             self._count_background(job, 0, -1)
             _decrement(self._queued, job.model)
         elif self.queue.remove(job):
             _decrement(self._queued, job.model)
+        self.waits.freed(job)
+
+    def _stop(self, job: Job) -> None:
+        self.busy -= 1
+        self.waits.stopped(job)
+        if job.model in self._cpu_models:
+            self._cpu_busy -= 1
+        _decrement(self._running, job.model)
+        if job.is_background:
+            del self.background_running[job]
+            self._count_background(job, -1, 0)
 
     def _count_background(self, job: Job, more_running: int, more_queued: int) -> None:
         running, queued = self.background.pop(job.model, (0, 0))

@@ -1,11 +1,12 @@
 """The worker's state machine: requests (jobs) from arrival to completion, and the models they need. No IO, clock or tasks.
 
 The caller passes the current time to a method, then executes the actions from `effects()` in order. Requests go to `WorkerCore`,
-load and unload commands to its `commands`, their results to its `lifecycle`, and those of downloads to its `fetches`. Invariants:
+load and unload commands to its `commands`, their results to its `lifecycle`, those of downloads to its `fetches`, and what requests
+need of a KV cache to its `resizer`. Invariants:
 
-- Each accepted job is granted a slot (allowed to run), rejected or cancelled exactly once.
+- Each accepted job is granted a slot (allowed to run), rejected or cancelled, once for each time that it enters the queue.
 - Every change to the reported state (the state that schedulers see) is followed by one `ReportChange` action.
-- Only idle unloading depends on time alone, and the caller polls for it.
+- Only idle unloading and `resizer.review` depend on time alone, and the caller polls for them.
 """
 
 from __future__ import annotations
@@ -18,7 +19,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 
 from roost.cluster.catalogue import Catalogue, ModelSpec
-from roost.cluster.errors import EngineFailed, HandedOver, Preempted, RoostError, WorkerDraining
+from roost.cluster.errors import HandedOver, Preempted, RoostError, WorkerDraining
 from roost.cluster.memory.pools import MemoryPool
 from roost.cluster.models.tiers import StoredModel
 from roost.cluster.names import BACKGROUND
@@ -37,6 +38,10 @@ from roost.worker.core.jobs import Holder, IncomingRequest, Job
 from roost.worker.core.loading.commands import LoadCommands
 from roost.worker.core.loading.fetches import ModelFetches
 from roost.worker.core.loading.lifecycle import ModelLifecycle
+from roost.worker.core.memory.options import NO_NEED, CacheNeed, ModelOptions
+from roost.worker.core.memory.resizer import ModelResizer
+from roost.worker.core.memory.sizer import SizedModels
+from roost.worker.core.memory.spare_process import SpareProcessPolicy
 from roost.worker.core.outbox import CoreOutbox
 from roost.worker.core.reporting.failures import ModelFailures
 from roost.worker.core.reporting.outcomes import Outcomes
@@ -72,10 +77,19 @@ class Capacity:
 class WorkerCore:
     """Decides when a worker's requests run and which models it keeps in memory. Not thread-safe; times are monotonic seconds.
 
-    `unmeasured_load_s` gives the engine's load time estimate for a model that was never loaded.
+    `unmeasured_load_s` gives the engine's load time estimate for a model that was never loaded. `options_of` gives the ways in which a
+    model can run, or None if its entry describes the only one.
     """
 
-    def __init__(self, node_id: str, catalogue: Catalogue, capacity: Capacity, *, unmeasured_load_s: Callable[[ModelSpec], float]) -> None:
+    def __init__(
+        self,
+        node_id: str,
+        catalogue: Catalogue,
+        capacity: Capacity,
+        *,
+        unmeasured_load_s: Callable[[ModelSpec], float],
+        options_of: Callable[[str], ModelOptions | None] = lambda _: None,
+    ) -> None:
         self.node_id = node_id
         self.catalogue = catalogue
         self.catalogue_version = 0  # grows whenever schedulers need the list of models again
@@ -101,13 +115,18 @@ class WorkerCore:
             port_of=lambda name: catalogue.get(name).fixed_port if name in catalogue else 0,
             aging_s=capacity.aging_s,
             protect_s=capacity.protect_s,
+            models=SizedModels(catalogue, options_of, self.expected.load_s),
         )
+        assert self.cache.sizer is not None  # noqa: S101 - it was given the models
+        self.sizer = self.cache.sizer
         self._deadlines = DeadlineAdmission(self.slots, self.cache, self.times)
         self._outbox = CoreOutbox(self.outcomes)
         self._dispatcher = JobDispatcher(
             catalogue, self.cache, self.slots, self._deadlines, self._outbox, has_fixed_slots=capacity.slots > 0
         )
-        self.lifecycle = ModelLifecycle(self.cache, self._dispatcher, self.times, self.failures)
+        self.resizer = ModelResizer(self.cache, self.sizer, self._dispatcher, self.slots.waits, self.expected.load_s)
+        self.spare_process = SpareProcessPolicy(catalogue, self.cache)
+        self.lifecycle = ModelLifecycle(self.cache, self._dispatcher, self.resizer, self.times, self.failures)
         self.fetches = ModelFetches(catalogue, self.cache, self._dispatcher, self.lifecycle, self._outbox)
         self.commands = LoadCommands(node_id, catalogue, self.cache, self._dispatcher, self.fetches, self.expected.load_s)
         self._expiry = self.commands.expiry
@@ -117,12 +136,20 @@ class WorkerCore:
     # --- requests ---------------------------------------------------------------------------------
 
     def arrive(  # noqa: C901, PLR0912, PLR0915
-        self, request: IncomingRequest, now: float, *, waited_s: float = 0.0, time_left_s: float = 0.0, max_tokens: int = 0
+        self,
+        request: IncomingRequest,
+        now: float,
+        *,
+        waited_s: float = 0.0,
+        time_left_s: float = 0.0,
+        max_tokens: int = 0,
+        need: CacheNeed = NO_NEED,
     ) -> Job:
         """Accept a request: queue it, and start loading its model if needed.
 
-        `waited_s` is the time already spent queued elsewhere, and `time_left_s` the time until its deadline (0.0: none). Raises
-        UnknownModel, WorkerDraining, NoCapacity, DeadlineImpossible, ModelTooLarge or Preempted, and reports that to the scheduler.
+        `waited_s` is the time already spent queued elsewhere, and `time_left_s` the time until its deadline (0.0: none). `need` sizes the
+        load. Raises UnknownModel, WorkerDraining, NoCapacity, DeadlineImpossible, ModelTooLarge or Preempted, and reports that to the
+        scheduler.
         """
         slots, cache, tenant = self.slots, self.cache, request.tenant
         priority, is_background = request.priority, request.is_background
@@ -153,12 +180,20 @@ class WorkerCore:
                 acquired = self.fetches.join_fetch(spec, now)
             else:
                 acquired = cache.acquire(
-                    spec.name, spec.memory_bytes, now, spare and cache.evictable_of(spare), spec.footprint, tenant=tenant, priority=priority
+                    spec.name,
+                    spec.memory_bytes,
+                    now,
+                    spare and cache.evictable_of(spare),
+                    spec.footprint,
+                    tenant=tenant,
+                    priority=priority,
+                    need=need,
                 )
         except RoostError:
             self.reject_decision(request.decision_id)
             raise
         found, lease = acquired.result, acquired.lease
+        lease.need = need
         if priority:  # a lease on a download has none yet
             lease.priority, lease.is_use = priority, not is_background
         # A request that waited in the scheduler for this load counts as a join, not as a hit.
@@ -208,7 +243,7 @@ class WorkerCore:
         residency = self.cache.get(name)
         if residency is None or not residency.takes_new_requests or self.fetches.must_fetch(adapter or name):
             return False
-        return self.slots.has_slot_for(residency)
+        return self.slots.has_slot_for(residency) and not self.slots.waits.is_awaited(name)
 
     def reject_decision(self, decision_id: str) -> None:
         """Queue a notice to the scheduler that a request was rejected on arrival.
@@ -248,20 +283,9 @@ class WorkerCore:
         """Restart a model's server before the request `job` runs.
 
         The request returns to the queue, and the restart waits for the model's other running requests. Raises EngineFailed if the model has
-        crashed, or NoCapacity if the queue is full.
+        crashed, or Preempted.
         """
-        if job.lease.residency.stage is not Stage.READY:
-            raise EngineFailed(job.model, "the model was lost", is_model_lost=True)
-        if job.is_preempted:
-            raise Preempted
-        if self.slots.is_full and not job.is_background:
-            raise self.slots.queue_full_error(self._queue_space_in_s(now))
-        self._dispatcher.mark_outdated(job.lease.residency, cause)
-        self.cache.pause(job.lease)
-        self.slots.release(job)
-        job.granted_at = None
-        self.slots.admit(job, now, now - job.accepted_at)
-        self._dispatcher.advance(now)
+        self._dispatcher.restart_for(job, now, cause)
 
     def reroute(self, name: str, requests: int, now: float) -> int:
         """Send up to `requests` of the model's queued requests back to their clients to try other workers, from the head of the queue.
@@ -410,5 +434,5 @@ class WorkerCore:
         return f"<WorkerCore {self.node_id}{' draining' if self._dispatcher.is_draining else ''} {self.slots!r} {self.cache!r}>"
 
 
-def _displacement_rank(job: Job) -> tuple[int, int]:
-    return -(job.requested_priority or job.priority), job.number
+def _displacement_rank(job: Job) -> tuple[bool, int, int]:
+    return not job.has_output, -(job.requested_priority or job.priority), job.number

@@ -19,7 +19,9 @@ from roost.relay.prompt_reuse import PromptReuse
 from roost.worker.byte_chunks import ByteChunks
 from roost.worker.core.timings import SpareUse
 from roost.worker.engines.upstream.request_body import UpstreamBody
-from roost.worker.engines.upstream.slots import NO_ORIGIN, RequestOrigin
+from roost.worker.engines.upstream.segments import SegmentedResponse
+from roost.worker.engines.upstream.slots import NO_ORIGIN, RequestOrigin, Shortage
+from roost.worker.engines.upstream.sse import StreamParser
 
 PREFILL_PROGRESS_S: Final = 0.5  # interval between PrefillProgress events
 NO_CHAT_TEMPLATE: Final = (
@@ -110,12 +112,26 @@ class KvCache:
 
 
 @dataclass(frozen=True, slots=True)
+class Paused:
+    """The last event of a call whose response is not complete. Start the request again, on any server of the model, with `Resume.paused`.
+
+    `shortage` is set if the KV cache cannot hold the request now. Otherwise its segment has ended, with `tokens` of prompt and output.
+    `response` and `parser` are its state so far.
+    """
+
+    shortage: Shortage | None = None
+    tokens: int = 0
+    response: SegmentedResponse | None = None
+    parser: StreamParser | None = None
+
+
+@dataclass(frozen=True, slots=True)
 class Resume:
     """The earlier output of an interrupted generation, from which an engine continues after a failover or migration.
 
     `ids` holds all `first_index` earlier tokens, or is empty if the previous engine gave no ids. `text` is their text as sent to the
     caller. `fingerprint` identifies the engine and weights that started the generation, and `max_tokens` counts from that start. `state` is
-    the transferred KV cache; an engine that lacks a usable one repeats the prefill.
+    the transferred KV cache; an engine that lacks a usable one repeats the prefill. `paused` has the output since, on this worker.
     """
 
     first_index: int
@@ -124,6 +140,7 @@ class Resume:
     fingerprint: str = ""
     policy: ResumePolicy = ResumePolicy.FAST
     state: KvCache | None = None
+    paused: Paused | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -199,7 +216,7 @@ class Exported:
     state: KvCache | None
 
 
-GenerationEvent = PrefillProgress | Stalled | PrefillDone | GeneratedToken | HttpChunk | Finished | Exported
+GenerationEvent = PrefillProgress | Stalled | PrefillDone | GeneratedToken | HttpChunk | Finished | Exported | Paused
 Events = AsyncGenerator[GenerationEvent, None]
 
 
@@ -225,8 +242,8 @@ class LoadedModel(Protocol):
     def generate(self, prompt: Prompt, sampling: Sampling, resume: Resume | None = None) -> AsyncGenerator[GenerationEvent, None]:
         """Generate a completion. Yield any `PrefillProgress`, then `PrefillDone`, the tokens, and finally `Finished`.
 
-        A generation that migrates ends with `Exported` instead. `Stalled` may occur at any point. After a failover, `resume` holds the
-        earlier output, and only new tokens are yielded.
+        A generation that migrates ends with `Exported` instead, and one that must go on later with `Paused`. `Stalled` may occur at any
+        point. After a failover or a pause, `resume` holds the earlier output, and only new tokens are yielded.
 
         Raises InvalidField if the prompt is empty or too long, has unknown token ids, or is a chat that the model cannot render. Raises
         NoCapacity if the engine is busy, or EngineFailed, which affects other requests only if `is_model_lost` is set.
@@ -244,7 +261,7 @@ class Embedder(Protocol):
     """A loaded model that supports embeddings."""
 
     def embed(self, embedding: Embedding, request_id: str) -> AsyncGenerator[GenerationEvent, None]:
-        """Compute embeddings. Yield `PrefillDone`, one `GeneratedToken` per input with the vector in `delta`, then `Finished`."""
+        """Compute embeddings. Yield `PrefillDone`, a `GeneratedToken` per input with its vector in `delta` and `Finished`, or `Paused`."""
 
 
 @runtime_checkable
@@ -260,7 +277,7 @@ class Forwarding(Protocol):
     """A loaded model that has an HTTP server. Its engine's `EngineKind.routes` says which routes that serves."""
 
     def forward(self, request: UpstreamBody, request_id: str, resume: Resume | None) -> Events:
-        """Proxy an HTTP request. Yield `PrefillDone` for a stream, the response as `HttpChunk`s, then `Finished` or `Exported`.
+        """Proxy an HTTP request. Yield `PrefillDone` for a stream, the response as `HttpChunk`s, then `Finished`, `Exported` or `Paused`.
 
         Raises NotServedHere if the caller should translate the request, and the errors of `LoadedModel.generate`.
         """

@@ -1,15 +1,25 @@
-"""What `Generate` and `Forward` share around a call to a model server: the request's slot, and the KV cache that moves with it."""
+"""What `Generate` and `Forward` share around a call to a model server: its slot, its part of the KV cache, and its pause or export."""
 
 from __future__ import annotations
 
+import secrets
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any, Self
 
+from roost.cluster.errors import EngineFailed
+from roost.relay.json_fields import join_object, raw, split_object
+from roost.relay.messages import HttpRequest
 from roost.relay.stream_rules import Continues
-from roost.worker.engines.interface import Exported, KvCache, Resume, Stalled
+from roost.service.telemetry.logs import get_logger
+from roost.worker.engines.interface import Exported, KvCache, Paused, Resume, Stalled
 from roost.worker.engines.upstream.client import Call, UpstreamClient
-from roost.worker.engines.upstream.slots import RequestOrigin, SlotLease, SlotPool
+from roost.worker.engines.upstream.generation_body import GENERATING_PATHS, GenerationBody
+from roost.worker.engines.upstream.segments import SegmentedResponse
+from roost.worker.engines.upstream.slots import RequestOrigin, Shortage, SlotLease, SlotPool
+from roost.worker.engines.upstream.sse import StreamParser
+
+log = get_logger()
 
 
 @dataclass(frozen=True, slots=True)
@@ -23,38 +33,119 @@ class ServerTraits:
     takes_salt: bool = False  # it divides its prefix cache by `cache_salt`
 
 
-class ServerRequest:
-    """One request's slot, which it holds from `take_slot` to the end of the `with` block. Set `call` once the request is sent."""
+def split_resume(resume: Resume | None) -> tuple[Resume | None, Paused | None]:
+    """Return the output from before a failover, and the pause on this worker. Either may be None."""
+    if resume is None:
+        return None, None
+    if not resume.first_index:
+        return None, resume.paused
+    return replace(resume, paused=None), resume.paused
 
-    def __init__(self, client: UpstreamClient, traits: ServerTraits) -> None:
+
+class ServerRequest:
+    """One call's slot, which it holds from `take_slot` to the end of the `with` block. Pass the call to `attach` once it is sent."""
+
+    def __init__(self, client: UpstreamClient, traits: ServerTraits, paused: Paused | None = None) -> None:
         self._client = client
         self._traits = traits
         self._slot: SlotLease | None = None
+        self._response = None if paused is None else paused.response
+        self._call: Call[Any] | None = None
+        self._earlier_events = 0
         self._max_bytes = 0
-        self.call: Call[Any] | None = None
         self.has_kv_cache = False  # that of a migrated request was restored
         self.is_exporting = False  # the request must stop and call `export`
 
     def __enter__(self) -> Self:
         return self
 
-    def __exit__(self, *_: object) -> None:
-        if self._slot is not None:
-            parser = None if self.call is None else self.call.parser
-            self._slot.release(None if parser is None or not (parser.timings or parser.events) else parser.timings or {})
+    def __exit__(self, _kind: object, error: BaseException | None, _traceback: object) -> None:
+        if self._slot is None:
+            return
+        if isinstance(error, EngineFailed) and self._slot.is_restored:  # the file may have crashed the server
+            self._slot.distrust()
+        self._slot.release(self._timings())
 
-    async def take_slot(self, text: bytes | None, origin: RequestOrigin, resume: Resume | None = None) -> None:
-        """Take the best slot for the prompt `text`, with the KV cache of its conversation or migration. See `SlotPool.take`."""
-        if (slots := self._traits.slots) is not None:
-            kv_cache = () if resume is None or resume.state is None or not slots.can_export else resume.state.take(self._traits.fingerprint)
-            self._slot = await slots.take(text, origin)
-            self.has_kv_cache = bool(kv_cache) and await self._slot.restore(kv_cache)
+    def _timings(self) -> object:
+        """Return the call's timings, {} if it has output but no timings, or None if it has neither."""
+        call = self._call
+        if call is None:
+            return None
+        timings = call.parser.timings if call.response is None else call.response.timings
+        if call.response is not None and not call.response.request.is_single:  # they are those of any one prompt
+            return {}
+        return timings or ({} if call.parser.events > self._earlier_events else None)
 
     @property
-    def fields(self) -> Mapping[str, object]:
-        """The request body fields that select the slot and the LoRA adapter."""
-        adapter = self._client.server.fields or {}
-        return adapter if self._slot is None else {**self._slot.request_fields, **adapter}
+    def has_sent(self) -> bool:
+        """Whether an earlier segment has begun the response's stream."""
+        return self._response is not None and self._response.has_sent
+
+    async def take_slot(
+        self, http: HttpRequest, text: bytes | None, origin: RequestOrigin, resume: Resume | None = None
+    ) -> Shortage | None:
+        """Take the best slot for a request with the prompt `text`, and the KV cache of its conversation or migration.
+
+        Return what the request lacks if it cannot run now. `http.is_stream` is whether its client reads a stream. See `SlotPool.take`.
+        """
+        slots = self._traits.slots
+        if slots is None:
+            return None
+        if self._response is None and http.path in GENERATING_PATHS:
+            body = GenerationBody(http.path, http.body)
+            can_continue = body.can_continue(resumes_grammars=Continues.CHATS in self._traits.continues)
+            self._response = SegmentedResponse(body, secrets.randbits(31), can_continue=can_continue, is_read_live=http.is_stream)
+        taken = await slots.take(text, origin, self._response or len(http.body))
+        if isinstance(taken, Shortage):
+            return taken
+        self._slot = taken
+        if resume is not None and resume.state is not None and slots.can_export:
+            kv_cache = resume.state.take(self._traits.fingerprint)
+            self.has_kv_cache = bool(kv_cache) and await taken.restore(kv_cache)
+        return None
+
+    @property
+    def adapter_fields(self) -> Mapping[str, object]:
+        """The request body fields that select the LoRA adapter."""
+        return self._client.server.fields or {}
+
+    def body_for(self, body: bytes) -> bytes:
+        """Return the body to send for the one that the slot was taken for. It names the slot, and begins the response's next segment."""
+        slot = self._slot
+        if slot is None or not (slot.request_fields or self._response):
+            return body
+        if self._response is None:
+            fields = split_object(body)
+        else:
+            allowance = slot.allowance
+            fields = self._response.begin(allowance.max_tokens, is_last=allowance.is_last, may_be_damaged=slot.is_restored)
+        return join_object({**fields, **{name: raw(value) for name, value in slot.request_fields.items()}})
+
+    def replace_body(self, body: bytes) -> None:
+        """Take note of a body that lacks an option which the server has rejected."""
+        if self._response is not None:
+            self._response.request = GenerationBody(self._response.request.path, body)
+
+    def attach(self, call: Call[Any]) -> None:
+        """Take note of the call. One that an earlier attempt has left keeps its own response."""
+        self._call = call
+        self._earlier_events = call.parser.events
+        self._response = call.response = call.response or self._response
+
+    def lacking(self, shortage: Shortage, parser: StreamParser | None = None) -> Paused:
+        """Return the event for a request that `take_slot` has turned away."""
+        return Paused(shortage, 0, self._response, parser)
+
+    async def pause(self) -> Paused | None:
+        """Return the event for a call that has ended before its response, or None."""
+        response, slot = self._response, self._slot
+        if response is None or slot is None or self._call is None or not response.is_paused:
+            return None
+        if response.has_failed:
+            log.warning("request_retried", model=self._client.name, was_restored=slot.is_restored)
+            slot.distrust()
+            await slot.erase()
+        return Paused(None, slot.allowance.cells, response, self._call.parser)
 
     @property
     def exporter(self) -> Callable[[int], None] | None:
@@ -63,8 +154,8 @@ class ServerRequest:
 
     def _request_export(self, max_bytes: int) -> None:
         self.is_exporting, self._max_bytes = True, max_bytes
-        if self.call is not None:
-            self.call.exchange.wake()
+        if self._call is not None:
+            self._call.exchange.wake()
 
     async def export(self, tokens: int) -> Exported:
         """Export the slot's KV cache, of about `tokens` tokens, after the call has been closed."""

@@ -1,8 +1,6 @@
-"""Check a model, and choose the files, LoRA adapters, devices and KV cache of its next start, before anything is evicted for it."""
+"""Check a model, and choose the files and LoRA adapters of its next start, before anything is evicted for it."""
 
 from __future__ import annotations
-
-from collections.abc import Callable
 
 from roost.cluster.catalogue import ModelSpec
 from roost.cluster.chat import Chat
@@ -11,12 +9,9 @@ from roost.cluster.errors import ModelLoadFailed
 from roost.cluster.worker_state import CacheResult
 from roost.relay.routes import CHAT
 from roost.worker.adapters.manager import AdapterManager
-from roost.worker.context.demand import demand_of
-from roost.worker.context.growth import ModelGrowth, can_grow
 from roost.worker.core.cache.residency import Cause, Stage
 from roost.worker.driver import EffectDriver
 from roost.worker.engines.upstream.request_body import UpstreamBody
-from roost.worker.execution.encoders import EncoderPlacement
 from roost.worker.hosting.model_host import ModelHost
 from roost.worker.plans.model_plans import ModelPlans
 from roost.worker.requests.preflight import PreflightChecks
@@ -32,11 +27,8 @@ class ModelPreparation:
         plans: ModelPlans,
         checks: PreflightChecks,
         adapters: AdapterManager,
-        clock: Callable[[], float],
     ) -> None:
         self.plans = plans
-        self.growth = ModelGrowth(driver, host, plans, clock)
-        self.encoders = EncoderPlacement(driver.core, plans)
         self.adapters = adapters
         self._host = host
         self._driver = driver
@@ -44,9 +36,7 @@ class ModelPreparation:
         self._checks = checks
         checks.add_observer(self._on_preflight_failure)
 
-    async def preflight(
-        self, spec: ModelSpec, prompt: Input | UpstreamBody = "", max_tokens: int = 0, *, is_background: bool = False
-    ) -> None:
+    async def preflight(self, spec: ModelSpec, prompt: Input | UpstreamBody = "") -> None:
         """Check the prompt and the model before anything is queued, loaded or evicted for them. Raises InvalidField or ModelLoadFailed."""
         if not isinstance(prompt, UpstreamBody):
             self._checks.check_prompt(spec, prompt)
@@ -63,9 +53,6 @@ class ModelPreparation:
                 await self._checks.check_chat(spec)
             if spec.has_adapters:
                 await self.adapters.prepare_start(spec, adapter)
-            self.encoders.place(spec.name)
-            if not is_background:  # it makes no space, and its model grows once the request is admitted
-                self.growth.prepare_start(spec.name, demand_of(prompt, max_tokens) if prompt and can_grow(spec) else None)
 
     def restart_cause(self, name: str) -> Cause | None:
         """Return why a model in memory must restart, given its files as they are now."""

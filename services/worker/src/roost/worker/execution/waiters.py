@@ -39,7 +39,7 @@ class Waiters:
 
     def _handle_effect(self, effect: Effect) -> None:
         match effect:
-            case Grant(holder) | Ready(holder) if holder in self._waiting:  # nobody waits for a restart that returns spare memory
+            case Grant(holder) | Ready(holder) if holder in self._waiting:  # nobody waits for the restart of an idle model
                 _resolve(self._waiting[holder])
             case Reject(holder, error) if holder in self._waiting:
                 future = self._waiting[holder]

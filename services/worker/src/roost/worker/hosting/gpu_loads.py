@@ -16,6 +16,7 @@ from roost.cluster.model_spec import GpuSetup, ModelSpec
 from roost.cluster.sizes import format_size
 from roost.service.telemetry.logs import get_logger
 from roost.worker.core.cache.residency import Residency
+from roost.worker.core.memory.resizer import GpuPressure
 from roost.worker.engines.command.declaration import sleeping_host_bytes
 from roost.worker.engines.interface import InProcess, LoadedModel, Sleepable, UnloadFailed
 from roost.worker.engines.logs import ModelLogs
@@ -38,6 +39,7 @@ _OUT_OF_MEMORY: Final = re.compile(
 # What a sleeping server is expected to keep of each GPU until that is measured. vLLM keeps 1-2 GiB.
 LEFTOVER_BYTES: Final = 2 * 1024**3
 LEFTOVER_SHARE: Final = 0.125
+FULL_SHARE: Final = 0.1  # of its margin; a GPU with no more free memory is full
 
 log = get_logger()
 
@@ -169,10 +171,13 @@ class GpuLoads:
         if (usage := self._usages.get(residency.key)) is not None:
             self._monitor.expect_growth(usage)
 
-    def is_crowded_out(self, residency: Residency) -> bool:
-        """Return whether other programs have filled one of a loaded model's GPUs."""
+    def pressure_on(self, residency: Residency) -> GpuPressure | None:
+        """Return how far other programs have filled one of a loaded model's GPUs since its load, or None if they leave enough."""
         usage = self._usages.get(residency.key)
-        return usage is not None and self._monitor.is_crowded_out(usage)
+        if usage is None or not self._monitor.is_crowded_out(usage):
+            return None
+        is_full = min(self._monitor.free_bytes(usage.cards)) <= FULL_SHARE * self._space.margin_bytes
+        return GpuPressure.FULL if is_full else GpuPressure.TIGHT
 
     async def close(self, residency: Residency, close: Callable[[], Awaitable[None]]) -> None:
         """Unload a model through the callback `close`, and wait until its GPU memory is free. Raises UnloadFailed."""

@@ -31,7 +31,6 @@ class ModelHistory:
         self._metrics = metrics
         self._clock = clock
         self._asked: list[tuple[str, Cause]] = []
-        self._expected: dict[str, Cause] = {}
         self._ready: set[Residency] = set()
         self._failed_checks: dict[str, str] = {}  # the last recorded cause, by model
 
@@ -44,24 +43,20 @@ class ModelHistory:
         finally:
             self._asked.remove((model, cause))
 
-    def expect_load(self, model: str, cause: Cause) -> None:
-        """Give the model's next load this cause."""
-        self._expected[model] = cause
-
-    def _cause_of(self, name: str) -> Cause:
-        expected = self._expected.pop(name, REQUEST)
-        return next((cause for model, cause in self._asked if model == name), expected)
+    def _cause_of(self, residency: Residency) -> Cause:
+        asked = (cause for model, cause in self._asked if model == residency.name)
+        return next(asked, residency.load_cause or REQUEST)
 
     def loaded(self, residency: Residency, max_parallel: int, *, has_slept: bool = False) -> None:
         """Record a load, before the cache is told of it."""
         self._ready.add(residency)
         self._failed_checks.pop(residency.name, None)
-        cause = self._cause_of(residency.name)
+        cause = self._cause_of(residency)
         self._emit(residency, "woke" if has_slept else "loaded", cause, self._clock() - residency.load_started_at, max_parallel)
 
     def load_failed(self, residency: Residency, why: str) -> None:
         """Record a load or a download that has failed."""
-        cause = self._cause_of(residency.name)
+        cause = self._cause_of(residency)
         self._emit(residency, "load_failed", Cause(cause.reason, why), self._clock() - residency.load_started_at)
 
     def check_failed(self, error: ModelLoadFailed) -> None:

@@ -71,6 +71,15 @@ class _HostedModel:
             self.sleep.interrupt.set()
 
 
+def _log_cache(residency: Residency, plan: ModelPlan) -> None:
+    """Log a load whose KV cache has been made smaller for others, or is larger than its least."""
+    sizes = {"context_tokens": plan.spec.context_tokens, "parallel": plan.spec.max_parallel}
+    if residency.is_frugal and residency.load_cause is not None:
+        log.info("spare_memory_returned", model=residency.name, why=residency.load_cause.detail, **sizes)
+    elif plan.facts.cache_tokens is not None:
+        log.info("context_grown", model=residency.name, **sizes)
+
+
 class ModelHost:
     """Loads and unloads models when the worker's state machine requests it, and reports each result back. `gpus` is None without one."""
 
@@ -189,10 +198,6 @@ class ModelHost:
             self._core.commands.unload(name, self._clock(), Cause("low_memory"))
         self._driver.dispatch()
 
-    def restart_load(self, residency: Residency) -> None:
-        """End a load that is under way, and begin it again with the model's present plan."""
-        self._hosted[residency.key].request_close()
-
     def discount_download(self, name: str, seconds: float) -> None:
         """Take time that a starting server spent on other work, such as a download, out of its load time and timeout."""
         for residency, timeout in self._loading.items():
@@ -223,7 +228,8 @@ class ModelHost:
         if self._tasks is None:
             self._core.lifecycle.failed(residency, ModelLoadFailed(residency.name, "the worker is stopping"), self._clock())
             return
-        hosted = self._hosted[residency.key] = _HostedModel(self._plans.start(residency.name))
+        hosted = self._hosted[residency.key] = _HostedModel(self._plans.start(residency.name, residency.option))
+        _log_cache(residency, hosted.plan)
         self._changes.load_began(hosted.plan)
         self._tasks.create_task(self._run_model(residency, hosted), name=f"model {residency.name}")
 
@@ -249,8 +255,6 @@ class ModelHost:
             self._ended(residency)
             return
         if (model := hosted.model) is not None:
-            if residency.stage is Stage.LOADING and self._tasks is not None:
-                hosted.end.clear()  # `restart_load` came too late, so its first request restarts it
             is_timed = not (isinstance(model, Adoptable) and model.was_resident)
             can_sleep = isinstance(model, Sleepable) and model.can_sleep
             asleep = self.gpus.asleep_estimate(residency, hosted.spec) if self.gpus is not None and can_sleep else None
@@ -266,7 +270,7 @@ class ModelHost:
             self._driver.dispatch()
             await self._hold_then_close(residency, hosted, model)
         self._remove(residency, hosted)
-        if residency.stage is Stage.LOADING:  # it failed to wake or its plan has changed, so its requests wait for a new server
+        if residency.stage is Stage.LOADING:  # it failed to wake, so its requests wait for a new server
             self._requeue(residency)
         else:
             if model is not None or residency.is_evicted:
@@ -323,7 +327,8 @@ class ModelHost:
             del self._loading[residency]
         elapsed_s = self._clock() - started
         self._metrics.load_ended(residency.name, is_ok=True, seconds=elapsed_s)
-        log.info("model_loaded", model=residency.name, elapsed_s=round(elapsed_s, 3), size_bytes=residency.size_bytes)
+        sizes = {"slots": spec.max_parallel, "cache_tokens": spec.total_context_tokens} if residency.option is not None else {}
+        log.info("model_loaded", model=residency.name, elapsed_s=round(elapsed_s, 3), size_bytes=residency.size_bytes, **sizes)
         return model
 
     async def _hold_then_close(self, residency: Residency, hosted: _HostedModel, model: LoadedModel) -> None:

@@ -12,7 +12,6 @@ from roost.worker.engines.context import MemoryUse
 from roost.worker.engines.gguf.header import Header
 from roost.worker.plans.layouts import GpuSpace
 from roost.worker.plans.llama_layout import Placement
-from roost.worker.plans.shapes import Shape
 
 Versions = Mapping[Path, FileVersion | None]  # None: the file is missing
 
@@ -72,7 +71,7 @@ class Facts:
     """What is known of one model.
 
     - `versions`: of all its files. `file` is None unless it runs on llama.cpp and its GGUF file can be read.
-    - `shape`: the context and slots that its requests have needed and the free memory has allowed, or None for its default ones.
+    - `cache_tokens`: the size of the KV cache that the core has chosen for its server, or None for its least one.
     - `adapters`, `embeds`: the LoRA adapters and the mode that its requests need.
     - `is_on_cpu`: it is an embedder or reranker that leaves the GPUs to a larger model.
     - `weights_bytes`: the size that its source states, or 0.
@@ -82,7 +81,7 @@ class Facts:
     file: GgufFile | None = None
     ram: ServerRam | None = None
     gpu: GpuHistory = field(default_factory=GpuHistory)
-    shape: Shape | None = None
+    cache_tokens: int | None = None
     adapters: tuple[AdapterFile, ...] = ()
     embeds: bool | None = None
     is_on_cpu: bool = False

@@ -24,6 +24,15 @@ class Fit(NamedTuple):
     host_expert_bytes: int = 0
 
 
+def offloaded_bytes(plan: ModelPlan) -> int:
+    """Return the bytes of the weights that a model on a worker with GPUs keeps in RAM. It is 0 if all its layers are there in full."""
+    if plan.spec.footprint is None:
+        return 0
+    fit = fit_of(plan)
+    is_complete = fit.gpu_layers == fit.layers and not fit.host_expert_bytes
+    return 0 if is_complete else fit.devices[-1].weights
+
+
 def fit_of(plan: ModelPlan, *, reads_tensors: bool = False) -> Fit:
     """Return the parts of a plan's memory. What is reserved beyond the estimated parts, such as a GPU's context, counts as buffers.
 
@@ -36,7 +45,7 @@ def fit_of(plan: ModelPlan, *, reads_tensors: bool = False) -> Fit:
     layers, placement, expert_bytes = file.header.get_int("block_count") + 1, placement_of(spec), 0
     if spec.engine == LLAMACPP or len(reserved) == 1:
         on_cpu = estimate_file_memory(file, spec)
-        uses = [DeviceUse(False, on_cpu.weights, on_cpu.context * spec.max_parallel)]
+        uses = [DeviceUse(False, on_cpu.weights, on_cpu.caches(spec.max_parallel))]
     else:
         needs = llama_needs(file, spec)
         uses, in_ram = device_uses(needs, placement), set(placement.host_experts)

@@ -35,13 +35,13 @@ def llama_needs(file: GgufFile, spec: ModelSpec) -> LlamaNeeds:
     """Estimate the GPU and host memory of a GGUF model with the settings in `spec`."""
     header, slots = file.header, spec.max_parallel
     own = server_needs(spec, header, file.weights_bytes)
-    kv_cache, patterns = (own.context - own.checkpoints) * slots, host_patterns_of(spec, header.get_int("block_count"))
+    kv_cache, patterns = own.caches(slots) - own.checkpoints * slots, host_patterns_of(spec, header.get_int("block_count"))
     attached = DeviceUse(True, file.projector_bytes, 0, file.projector_compute_bytes)
     host = DeviceUse(False, input_bytes(file), own.checkpoints * slots, own.process)
     if (draft := file.draft) is not None:
         needs = server_needs(spec, draft.header, draft.weights_bytes, is_draft=True)
         buffers = needs.compute + _gpu_buffers(spec, draft.header, slots)
-        attached = attached.plus(needs.weights, (needs.context - needs.checkpoints) * slots, buffers)
+        attached = attached.plus(needs.weights, needs.caches(slots) - needs.checkpoints * slots, buffers)
         host = host.plus(input_bytes(draft), needs.checkpoints * slots, needs.process)
     if is_cache_in_ram := bool(llama_options(spec).get("keeps_cache_in_ram")):
         kv_cache, host = 0, host.plus(kv_cache=kv_cache)
@@ -61,7 +61,7 @@ def _gpu_buffers(spec: ModelSpec, header: Header, outputs: int) -> int:
     """Return what a GPU reserves at the start, whereas RAM is taken only when used: a batch's mask, and the logits of `outputs` tokens."""
     if takes_whole_inputs(spec, header):  # an encoder computes no logits, and its mask is counted with its activations
         return 0
-    cells = spec.context_tokens * spec.max_parallel
+    cells = spec.total_context_tokens
     mask_bytes = MASK_BYTES * (2 if llama_options(spec).get("flash_attn") == "off" else 1)
     batch_tokens = min(batch_tokens_of(spec, header), cells)
     if window := header.get_int("attention.sliding_window"):  # those layers have a mask of their own
@@ -70,8 +70,7 @@ def _gpu_buffers(spec: ModelSpec, header: Header, outputs: int) -> int:
 
 
 def _layers(file: GgufFile, spec: ModelSpec, patterns: Sequence[str], *, is_cache_in_ram: bool) -> list[Layer]:
-    window_batch = batch_tokens_of(spec, file.header) if keeps_windows_only(spec) else 0
-    caches = [] if is_cache_in_ram else layer_cache_bytes(file.header, spec.context_tokens, cache_types_of(spec), window_batch=window_batch)
+    caches = [] if is_cache_in_ram else _layer_caches(file.header, spec)
     searches = []
     for pattern in patterns:
         with suppress(re.error):  # llama.cpp reports it
@@ -79,7 +78,16 @@ def _layers(file: GgufFile, spec: ModelSpec, patterns: Sequence[str], *, is_cach
     _, *blocks, output = file.layers()
     tensors_and_caches = [*zip(blocks, chain(caches, repeat(0)), strict=False), (output, 0)]
     moves_experts = not spec.command  # the worker adds no flag to a command that the user wrote out
-    return [_layer(tensors, cache * spec.max_parallel, searches, moves_experts=moves_experts) for tensors, cache in tensors_and_caches]
+    return [_layer(tensors, cache, searches, moves_experts=moves_experts) for tensors, cache in tensors_and_caches]
+
+
+def _layer_caches(header: Header, spec: ModelSpec) -> list[int]:
+    """Return the bytes of each layer's KV cache, for all slots."""
+    window_batch = batch_tokens_of(spec, header) if keeps_windows_only(spec) else 0
+    types = cache_types_of(spec)
+    if spec.cache_tokens:
+        return layer_cache_bytes(header, spec.cache_tokens, types, window_batch=window_batch, slots=spec.max_parallel)
+    return [size * spec.max_parallel for size in layer_cache_bytes(header, spec.context_tokens, types, window_batch=window_batch)]
 
 
 def _layer(tensors: Mapping[str, int], kv_cache: int, host_patterns: Sequence[re.Pattern[str]], *, moves_experts: bool) -> Layer:

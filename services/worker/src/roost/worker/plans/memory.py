@@ -1,4 +1,8 @@
-"""Fit a GGUF model's context length and concurrency to the memory budget. No IO."""
+"""Give a GGUF model its KV cache and slots, and fit them to the memory budget. No IO.
+
+The slots of llama.cpp's server share one cache if the worker admits their requests. In any other case, each slot has a cache of its own,
+and a size means that of each.
+"""
 
 from __future__ import annotations
 
@@ -7,47 +11,103 @@ from dataclasses import replace
 from typing import Final
 
 from roost.cluster.catalogue import ModelSpec
-from roost.cluster.model_spec import DEFAULT_CONTEXT_TOKENS, LLAMACPP, MAX_CONTEXT_TOKENS, MAX_PARALLEL
+from roost.cluster.model_spec import DEFAULT_CONTEXT_TOKENS, LLAMA_SERVER, LLAMACPP, MAX_CONTEXT_TOKENS
+from roost.worker.engines.command.command_line import can_share_cache
 from roost.worker.engines.gguf.memory import CONTEXT_STEP, MemoryNeeds, estimate_memory
-from roost.worker.engines.gguf.pooling import is_causal, takes_whole_inputs, with_tasks
+from roost.worker.engines.gguf.pooling import pooling_of, takes_whole_inputs, with_tasks
 from roost.worker.engines.gguf.settings import batch_tokens_of, server_needs
 from roost.worker.plans.facts import GgufFile
-from roost.worker.plans.shapes import Shape, shaped
 
 SLACK: Final = 0.08  # share by which a sole model may exceed the budget; about 10% with estimation error
 FIRST_ENCODER_TOKENS: Final = 512
 
 
-def with_shape(entry: ModelSpec, file: GgufFile | None, shape: Shape | None, budget_bytes: int) -> ModelSpec:
-    """Return an entry with `shape`, or with the context and slots that it starts from for None."""
+def cache_tokens_of(spec: ModelSpec) -> int:
+    """Return the size of a planned model's cache."""
+    return spec.cache_tokens or spec.context_tokens
+
+
+def most_cache_tokens(spec: ModelSpec) -> int:
+    """Return the largest cache that a planned model's requests could fill."""
+    return spec.context_limit * (spec.max_parallel if spec.cache_tokens else 1)
+
+
+def with_cache(entry: ModelSpec, file: GgufFile | None, cache_tokens: int | None, budget_bytes: int) -> ModelSpec:
+    """Return an entry with a cache of `cache_tokens`, or its least one for None, and as many of its slots as `budget_bytes` hold."""
     if file is None:
         return entry
-    if file.can_think:
-        entry = replace(entry, can_think=True)
-    if entry.slot_limit and (takes_whole_inputs(entry, file.header) or not is_causal(file.header)):  # its slots have no KV cache
-        entry = replace(entry, slot_limit=0)
-    first = Shape(entry.context_tokens, 1 if entry.slot_limit else entry.max_parallel)
-    if entry.has_file:
-        spec = shaped(with_tasks(entry, file.header, is_reranker=file.is_reranker), shape or first)
-        return _with_first_context(spec, file) if shape is None else spec
-    if not (entry.grows_context or entry.slot_limit):
-        return entry
-    shape = shape or first
-    size_bytes = entry.size_bytes and entry.size_bytes + max(0, extra_bytes(entry, file, shape))  # a server's `size` includes its KV cache
-    limit = longest_context(file, replace(entry, size_bytes=0), budget_bytes) if entry.grows_context else 0
-    return replace(shaped(entry, shape), size_bytes=size_bytes, max_context_tokens=limit)
-
-
-def fit_file(spec: ModelSpec, file: GgufFile, budget_bytes: int) -> ModelSpec:
-    """Return `spec` with its memory estimated, and its concurrency reduced until the model fits the budget."""
-    spec = _fit_context(spec, file, budget_bytes)
+    spec = replace(entry, can_think=True) if file.can_think else entry
+    if spec.has_file:
+        spec = _with_first_context(with_tasks(spec, file.header, is_reranker=file.is_reranker), file)
+    elif not (spec.grows_context or spec.slot_limit):
+        return spec
+    if _shares_cache(spec, file):
+        spec = replace(spec, cache_tokens=spec.context_tokens)
+    if spec.has_file:
+        spec = _fit_context(spec, file, budget_bytes)
     if spec.grows_context:
-        spec = replace(spec, max_context_tokens=longest_context(file, spec, budget_bytes))
-    fitted = fit_to_budget(spec, estimate_file_memory(file, spec), budget_bytes)
-    if fitted.slot_limit < spec.slot_limit and spec.grows_context and spec.context_tokens > DEFAULT_CONTEXT_TOKENS:
-        short = replace(spec, context_tokens=DEFAULT_CONTEXT_TOKENS)  # slots may take the space for long answers
-        return replace(fitted, slot_limit=fit_to_budget(short, estimate_file_memory(file, short), budget_bytes).slot_limit)
-    return fitted
+        stated_bytes = spec.size_bytes if spec.has_file else 0  # a server's `size` includes its KV cache
+        spec = replace(spec, max_context_tokens=longest_context(file, replace(spec, size_bytes=stated_bytes), budget_bytes))
+    least = _with_most_slots(spec, file, 0, budget_bytes)
+    if cache_tokens is None:
+        return least
+    larger = _with_most_slots(replace(spec, max_parallel=least.max_parallel), file, cache_tokens, budget_bytes)
+    if spec.has_file or not spec.size_bytes:
+        return larger
+    return replace(larger, size_bytes=spec.size_bytes + max(0, _total_bytes(file, larger) - _total_bytes(file, least)))
+
+
+def _shares_cache(spec: ModelSpec, file: GgufFile) -> bool:
+    if not (spec.grows_context or spec.slot_limit):  # the entry asks for a whole context in each slot
+        return False
+    if pooling_of(spec, file.header):  # the server spreads an embedder's inputs over its slots as it likes
+        return False
+    return spec.engine == LLAMA_SERVER or can_share_cache(spec)
+
+
+def _with_most_slots(spec: ModelSpec, file: GgufFile, tokens: int, budget_bytes: int) -> ModelSpec:
+    """Return `spec`, which has its least context, with a cache of at least `tokens` and the most slots that fit. That is at least 1."""
+
+    def with_slots(slots: int) -> ModelSpec:
+        if not spec.cache_tokens:
+            return replace(spec, max_parallel=slots, context_tokens=max(tokens, spec.context_tokens))
+        # Each slot that the entry names can hold the least context at any time.
+        cache_tokens = max(tokens, spec.context_tokens * (1 if spec.slot_limit else slots))
+        context_tokens = max(spec.context_tokens, min(cache_tokens, spec.context_limit))
+        return replace(spec, max_parallel=slots, context_tokens=context_tokens, cache_tokens=cache_tokens)
+
+    with_all = with_slots(spec.max_parallel)
+    if _total_bytes(file, with_all) <= budget_bytes:
+        return with_all
+    fitting = bisect_right(range(1, spec.max_parallel), budget_bytes, key=lambda slots: _total_bytes(file, with_slots(slots)))
+    return with_slots(max(1, fitting))
+
+
+def _with_one_slot(spec: ModelSpec, tokens: int) -> ModelSpec:
+    return replace(spec, max_parallel=1, context_tokens=tokens, cache_tokens=tokens if spec.cache_tokens else 0)
+
+
+def _total_bytes(file: GgufFile, spec: ModelSpec) -> int:
+    return _needs(file, spec).total(spec.max_parallel)
+
+
+def _needs(file: GgufFile, spec: ModelSpec) -> MemoryNeeds:
+    """Estimate a model's memory. A built-in engine's weights count as at least the entry's `size`."""
+    needs = estimate_file_memory(file, spec)
+    return replace(needs, weights=max(needs.weights, spec.size_bytes)) if spec.has_file else needs
+
+
+def with_memory(spec: ModelSpec, file: GgufFile, budget_bytes: int) -> ModelSpec:
+    """Return `spec` with its estimated memory.
+
+    If the weights and the KV cache do not fit, the estimate stays above the budget, so requests for the model are rejected. If they fit
+    but the process overhead does not, the estimate is capped at the budget, so that the model can still load.
+    """
+    needs = _needs(file, spec)
+    memory_bytes = needs.total(spec.max_parallel)
+    if memory_bytes - needs.process <= budget_bytes:
+        memory_bytes = min(memory_bytes, budget_bytes)
+    return replace(spec, size_bytes=needs.weights, context_bytes=max(1, memory_bytes - needs.weights))
 
 
 def _fit_context(spec: ModelSpec, file: GgufFile, budget_bytes: int) -> ModelSpec:
@@ -55,32 +115,23 @@ def _fit_context(spec: ModelSpec, file: GgufFile, budget_bytes: int) -> ModelSpe
 
     If the weights and KV cache exceed the budget even without that overhead, change nothing: the model is rejected later.
     """
-    most = int(budget_bytes * (1 + SLACK))
-
-    def takes(tokens: int) -> tuple[int, int]:
-        needs = estimate_file_memory(file, replace(spec, context_tokens=tokens))
-        weights = max(needs.weights, spec.size_bytes)
-        return weights + needs.context, weights + needs.context + needs.process
-
-    bare, whole = takes(spec.context_tokens)
-    if bare > budget_bytes or whole <= most:
+    most_bytes = int(budget_bytes * (1 + SLACK))
+    needs = _needs(file, _with_one_slot(spec, spec.context_tokens))
+    if needs.total(1) - needs.process > budget_bytes or needs.total(1) <= most_bytes:
         return spec
-    steps = range(1, spec.context_tokens // CONTEXT_STEP + 1)
-    fitting = bisect_right(steps, most, key=lambda step: takes(step * CONTEXT_STEP)[1])
-    return replace(spec, context_tokens=fitting * CONTEXT_STEP) if fitting else spec
+    lengths = range(CONTEXT_STEP, spec.context_tokens + 1, CONTEXT_STEP)
+    fitting = bisect_right(lengths, most_bytes, key=lambda tokens: _total_bytes(file, _with_one_slot(spec, tokens)))
+    if not fitting:
+        return spec
+    return replace(_with_one_slot(spec, lengths[fitting - 1]), max_parallel=spec.max_parallel)
 
 
 def _with_first_context(spec: ModelSpec, file: GgufFile) -> ModelSpec:
-    """Cap a default context length at the model's training length. An encoder's starts shorter, because each token takes up to 1 MB."""
+    """Cap a default context length at the model's training length. An embedder's starts shorter, as a token can take up to 1 MB."""
     tokens = file.header.get_int("context_length") or DEFAULT_CONTEXT_TOKENS
-    if spec.grows_context and takes_whole_inputs(spec, file.header):
+    if spec.grows_context and spec.engine == LLAMA_SERVER and pooling_of(spec, file.header):
         tokens = min(tokens, int(spec.options.get("batch_tokens", FIRST_ENCODER_TOKENS)))
     return replace(spec, context_tokens=tokens) if tokens < spec.context_tokens == DEFAULT_CONTEXT_TOKENS else spec
-
-
-def extra_bytes(spec: ModelSpec, file: GgufFile, shape: Shape) -> int:
-    """Return how much more memory the model takes with `shape` than as `spec` describes it."""
-    return estimate_file_memory(file, shaped(spec, shape)).total(shape.parallel) - estimate_file_memory(file, spec).total(spec.max_parallel)
 
 
 def longest_context(file: GgufFile, spec: ModelSpec, budget_bytes: int) -> int:
@@ -90,13 +141,13 @@ def longest_context(file: GgufFile, spec: ModelSpec, budget_bytes: int) -> int:
     if takes_whole_inputs(spec, header):
         trained = min(trained, int(spec.options.get("batch_tokens", trained)))
 
-    def takes(tokens: int) -> int:
-        needs = estimate_file_memory(file, replace(spec, context_tokens=tokens))
-        return replace(needs, weights=max(needs.weights, spec.size_bytes)).total(1)
+    def bytes_for(tokens: int) -> int:
+        return _total_bytes(file, _with_one_slot(spec, tokens))
 
-    if trained <= spec.context_tokens or takes(trained) <= budget_bytes:
+    if trained <= spec.context_tokens or bytes_for(trained) <= budget_bytes:
         return trained
-    return max(spec.context_tokens, CONTEXT_STEP * bisect_right(range(CONTEXT_STEP, trained, CONTEXT_STEP), budget_bytes, key=takes))
+    fitting = bisect_right(range(CONTEXT_STEP, trained, CONTEXT_STEP), budget_bytes, key=bytes_for)
+    return max(spec.context_tokens, CONTEXT_STEP * fitting)
 
 
 def estimate_file_memory(file: GgufFile, spec: ModelSpec) -> MemoryNeeds:
@@ -107,22 +158,10 @@ def estimate_file_memory(file: GgufFile, spec: ModelSpec) -> MemoryNeeds:
         return estimate_memory(header, weights_bytes=weights_bytes, context_tokens=spec.context_tokens, batch_tokens=batch_tokens)
     needs = server_needs(spec, header, weights_bytes + file.projector_bytes)
     draft = MemoryNeeds(0) if file.draft is None else server_needs(spec, file.draft.header, file.draft.weights_bytes, is_draft=True)
-    process = needs.process + draft.process + file.projector_compute_bytes
-    return replace(needs, weights=needs.weights + draft.weights, context=needs.context + draft.context, process=process)
-
-
-def fit_to_budget(spec: ModelSpec, needs: MemoryNeeds, budget_bytes: int) -> ModelSpec:
-    """Return `spec` with `max_parallel` reduced until the weights and one KV cache per concurrent request fit in `budget_bytes`.
-
-    If the weights and one KV cache do not fit, the memory estimate stays above the budget, so requests for the model are rejected. If
-    they fit but the process overhead does not, the estimate is capped at the budget, so that the model can still load.
-    """
-    needs = replace(needs, weights=max(needs.weights, spec.size_bytes))
-    available = budget_bytes - needs.weights - needs.process
-    most = max(1, available // needs.context) if needs.context else MAX_PARALLEL
-    parallel = min(spec.max_parallel, most)
-    memory_bytes = needs.total(parallel)
-    if needs.weights + needs.context <= budget_bytes:
-        memory_bytes = min(memory_bytes, budget_bytes)
-    context_bytes, slot_limit = max(1, memory_bytes - needs.weights), min(spec.slot_limit, most)
-    return replace(spec, size_bytes=needs.weights, max_parallel=parallel, context_bytes=context_bytes, slot_limit=slot_limit)
+    return replace(
+        needs,
+        weights=needs.weights + draft.weights,
+        context=needs.context + draft.context,
+        shared=needs.shared + draft.shared,
+        process=needs.process + draft.process + file.projector_compute_bytes,
+    )

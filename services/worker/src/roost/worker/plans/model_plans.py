@@ -12,11 +12,12 @@ from roost.cluster.model_spec import DEFAULT_CONTEXT_TOKENS, AdapterFile, ModelS
 from roost.cluster.models.differences import differences
 from roost.service.telemetry.logs import get_logger
 from roost.worker.core.cache.residency import Cause
+from roost.worker.core.memory.options import ModelOptions, RunOption
 from roost.worker.model_files.store.model_store import ModelStore
 from roost.worker.plans.facts import Facts, GgufFile, GpuHistory, Machine, ServerRam
 from roost.worker.plans.file_facts import find_gguf, have_changed, read_versions
+from roost.worker.plans.options import options_for, with_option
 from roost.worker.plans.plan import ModelPlan, plan_for, restart_cause, settings_for
-from roost.worker.plans.shapes import Shape
 
 log = get_logger()
 
@@ -46,6 +47,7 @@ class ModelPlans:
         self._wanted: dict[str, ModelPlan] = {}
         self._quantized: dict[str, set[str]] = {}  # the models that are quantized from each model
         self._causes: dict[str, Cause | None] = {}  # of `restart_cause`, which each request asks for
+        self._options: dict[str, tuple[ModelSpec, Facts, Machine, ModelOptions]] = {}  # with what they were computed from
         self._entry_watchers: list[Callable[[str], None]] = []
         self._plan_watchers: list[Callable[[str], None]] = []
 
@@ -71,20 +73,19 @@ class ModelPlans:
         """Return the plan that an entry would get, without putting it into effect. `file` stands in for one that is not on disk. Blocks."""
         return self._plan(entry, self._with_files(entry, Facts()) if file is None else Facts(file=file))
 
-    def default_plan(self, name: str) -> ModelPlan:
-        """Return the plan that a model would have with its default context and slots."""
-        plan = self._wanted[name]
-        return (
-            plan
-            if plan.facts.shape is None
-            else self._plan(plan.entry, replace(plan.facts, shape=None, gpu=GpuHistory(plan.facts.gpu.factor)))
-        )
-
-    def gpu_plan(self, name: str, shape: Shape | None) -> ModelPlan:
-        """Return the plan with which a model would start now if it had `shape` and could use the GPUs. Its RAM is not estimated again."""
-        entry, facts = self._wanted[name].entry, self._wanted[name].facts
-        history = replace(facts.gpu, started=None) if shape == facts.shape else GpuHistory(facts.gpu.factor)
-        return plan_for(entry, replace(facts, shape=shape, gpu=history, is_on_cpu=False), self.machine)
+    def options_of(self, name: str) -> ModelOptions | None:
+        """Return the ways in which a GGUF model could start now. Return None for another model, or one whose file has gone."""
+        plan = self._wanted.get(name)
+        if plan is None or plan.facts.file is None or name in self.catalogue.retired or not self.has_files(name):
+            return None
+        facts = with_option(plan.facts, None, is_on_cpu=False)
+        if not plan.entry.has_file:
+            facts = replace(facts, ram=self._ram.ram_of(settings_for(plan.entry, facts, self.machine)))
+        known = self._options.get(name)
+        if known is None or known[:3] != (plan.entry, facts, self.machine):
+            options = options_for(plan_for(plan.entry, facts, self.machine), plan.facts.file, self.machine)
+            known = self._options[name] = (plan.entry, facts, self.machine, options)
+        return known[3]
 
     # --- facts ---
 
@@ -114,6 +115,7 @@ class ModelPlans:
         """Drop a model that is not in memory."""
         self._unlink(self._wanted.pop(name).entry)
         self._causes.pop(name, None)
+        self._options.pop(name, None)
         self.catalogue.remove(name)
         self._ram.forget(name)
         for watcher in self._entry_watchers:
@@ -152,20 +154,19 @@ class ModelPlans:
             return facts
         versions = read_versions(entry, self._store)
         if any(versions.get(path) not in (None, before) for path, before in facts.versions.items()):
-            facts = replace(facts, gpu=GpuHistory(), shape=None)  # they were for other weights
+            facts = replace(facts, gpu=GpuHistory(), cache_tokens=None)  # they were for other weights
         elif facts.file is not None and None in versions.values():
             return facts  # a running server still has the file that has gone
         return replace(facts, versions=versions, file=find_gguf(entry, self._store))
 
-    def set_shape(self, name: str, shape: Shape | None) -> None:
-        """Give a model another context and number of slots, or its default ones for None."""
-        if (plan := self._wanted[name]).facts.shape != shape:  # the measurements were of another KV cache
-            self._set(plan.entry, replace(plan.facts, shape=shape, gpu=GpuHistory(plan.facts.gpu.factor)))
-
     def set_on_cpu(self, name: str, *, is_on_cpu: bool) -> None:
-        """Record whether an embedder or reranker leaves the GPUs to a larger model."""
-        if (plan := self._wanted[name]).facts.is_on_cpu != is_on_cpu:
-            self._set(plan.entry, replace(plan.facts, is_on_cpu=is_on_cpu, gpu=replace(plan.facts.gpu, started=None)))
+        """Record where an embedder or reranker that is not in memory would run, so that schedulers expect the right evictions."""
+        self._set_option(name, None, is_on_cpu=is_on_cpu)
+
+    def _set_option(self, name: str, cache_tokens: int | None, *, is_on_cpu: bool) -> None:
+        plan = self._wanted[name]
+        if (plan.facts.cache_tokens, plan.facts.is_on_cpu) != (cache_tokens, is_on_cpu):
+            self._set(plan.entry, with_option(plan.facts, cache_tokens, is_on_cpu=is_on_cpu))
 
     def set_weights(self, name: str, size_bytes: int) -> None:
         """Record the size that a model's source states. It decides the number of GPUs of a server whose files are not on disk."""
@@ -222,9 +223,13 @@ class ModelPlans:
 
     # --- the plans in memory ---
 
-    def start(self, name: str) -> ModelPlan:
-        """Return the plan with which a model's load begins now, and remember it."""
+    def start(self, name: str, option: RunOption | None) -> ModelPlan:
+        """Return the plan with which a model's load begins now, and remember it. `option` is what the core has chosen, if anything."""
         self.check_files(name)
+        if option is not None and (options := self.options_of(name)) is not None:
+            sizes = options.on_cpu if option.is_on_cpu and options.on_cpu is not None else options.sizes
+            tokens = min(option.tokens, sizes.most)
+            self._set_option(name, tokens if tokens > sizes.least else None, is_on_cpu=sizes is options.on_cpu)
         chosen = self._wanted[name].facts.adapters
         if (kept := tuple(each for each in chosen if each.name in self and self[each.name].entry.base == name)) != chosen:
             self.set_adapters(name, kept)  # the file of a removed adapter may be gone
@@ -243,11 +248,12 @@ class ModelPlans:
             self._causes.pop(name, None)
 
     def stopped(self, name: str) -> None:
-        """Record that a model has freed its memory, so that its next load may use other GPUs."""
+        """Record that a model has freed its memory, so that its next load may have another cache and other GPUs."""
         del self.running[name]
         self._causes.pop(name, None)
-        if (plan := self._wanted.get(name)) is not None and plan.spec.footprint is not None:
-            self._set(plan.entry, replace(plan.facts, gpu=replace(plan.facts.gpu, started=None)))
+        plan = self._wanted.get(name)
+        if plan is not None and (plan.spec.footprint is not None or plan.facts.cache_tokens is not None):
+            self._set(plan.entry, with_option(plan.facts, None, is_on_cpu=plan.facts.is_on_cpu))
 
     def restart_cause(self, name: str) -> Cause | None:
         """Return why a model in memory must restart to run as it is planned now, or None."""
@@ -258,4 +264,4 @@ class ModelPlans:
     def describes_running(self, name: str) -> bool:
         """Return whether the wanted plan's memory is that of the server in memory, if there is one."""
         running = self.running.get(name)
-        return running is None or (self.restart_cause(name) is None and running.facts.shape == self._wanted[name].facts.shape)
+        return running is None or (self.restart_cause(name) is None and running.facts.cache_tokens == self._wanted[name].facts.cache_tokens)

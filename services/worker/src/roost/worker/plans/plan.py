@@ -13,7 +13,7 @@ from roost.worker.engines.gguf.pooling import pooling_of
 from roost.worker.plans.facts import Facts, Machine, ServerRam
 from roost.worker.plans.gpu_placement import place_on_gpus, uses_gpu
 from roost.worker.plans.layouts import GpuSpace
-from roost.worker.plans.memory import fit_file, with_shape
+from roost.worker.plans.memory import with_cache, with_memory
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -40,8 +40,8 @@ class ModelPlan:
 def plan_for(entry: ModelSpec, facts: Facts, machine: Machine) -> ModelPlan:
     """Return the plan for a catalogue entry.
 
-    1. The context and slots are those that the entry names, or else those that its requests have needed.
-    2. A GGUF model gets as many of those slots as the budget holds.
+    1. The KV cache is the one that the core has chosen, or else the least that the entry allows.
+    2. A GGUF model gets as many of its slots as the budget holds.
     3. A server that is not part of Roost counts with its measured RAM, or else with an estimate, or else with the whole budget.
     4. A model that can use GPUs takes the fewest that hold it. llama.cpp keeps in RAM what does not fit.
     """
@@ -52,7 +52,7 @@ def plan_for(entry: ModelSpec, facts: Facts, machine: Machine) -> ModelPlan:
     if space is not None and not uses_gpu(spec, space):
         space = None
     if spec.has_file and facts.file is not None:
-        spec = fit_file(spec, facts.file, machine.host_bytes if space is None else machine.total_bytes)
+        spec = with_memory(spec, facts.file, _budget_for(spec, machine))
     if facts.adapters or facts.embeds is not None:
         spec = replace(spec, adapter_files=facts.adapters, embeds=facts.embeds)
     if space is None:
@@ -65,7 +65,13 @@ def plan_for(entry: ModelSpec, facts: Facts, machine: Machine) -> ModelPlan:
 
 def settings_for(entry: ModelSpec, facts: Facts, machine: Machine) -> ModelSpec:
     """Return the settings of a model's plan that do not depend on its server's RAM."""
-    return with_shape(replace(entry, gpus=0) if facts.is_on_cpu else entry, facts.file, facts.shape, machine.total_bytes)
+    spec = replace(entry, gpus=0) if facts.is_on_cpu else entry
+    return with_cache(spec, facts.file, facts.cache_tokens, _budget_for(spec, machine))
+
+
+def _budget_for(spec: ModelSpec, machine: Machine) -> int:
+    may_use_gpus = machine.gpus is not None and uses_gpu(spec, machine.gpus)
+    return machine.total_bytes if may_use_gpus else machine.host_bytes
 
 
 def _on_host(spec: ModelSpec, ram: ServerRam | None, machine: Machine) -> ModelSpec:
@@ -97,8 +103,8 @@ def _on_gpus(spec: ModelSpec, facts: Facts, machine: Machine, space: GpuSpace, *
 def restart_cause(loaded: ModelPlan, wanted: ModelPlan) -> Cause | None:
     """Return why a model that runs as `loaded` must restart to run as `wanted`, or None.
 
-    Memory and placement alone are no reason, since they follow from measurements of the running server. Neither is a file that has gone:
-    the server still has its only content.
+    The core decides about the cache's size and the placement, so they are no reason. Neither is a file that has gone: the server still
+    has its only content.
     """
     if changed := differences(loaded.entry, wanted.entry):
         return Cause("changed", ", ".join(map(describe, changed)))
@@ -108,17 +114,11 @@ def restart_cause(loaded: ModelPlan, wanted: ModelPlan) -> Cause | None:
         before = loaded.facts.versions.get(path, version)
         if None not in (before, version) and before != version:
             return Cause("restarted", f"{path.name} was replaced")
-    if loaded.facts.is_on_cpu and not wanted.facts.is_on_cpu:
-        return Cause("restarted", "to move it from the CPU to a GPU")
     return _unmet_need(loaded.spec, replace(wanted.spec, embeds=wanted.facts.embeds))
 
 
 def _unmet_need(old: ModelSpec, new: ModelSpec) -> Cause | None:
     """Return what requests need of a model that it was not started with."""
-    if new.grows_context and new.context_tokens > old.context_tokens:
-        return Cause("restarted", f"its context grew from {old.context_tokens} to {new.context_tokens} tokens")
-    if new.slot_limit and new.max_parallel > old.max_parallel:
-        return Cause("restarted", f"its slots grew from {old.max_parallel} to {new.max_parallel}")
     if lacking := [file.name for file in new.adapter_files if file not in old.adapter_files]:
         return Cause("restarted", f"it was started without the adapter {lacking[0]}")
     if new.embeds not in (None, old.embeds):

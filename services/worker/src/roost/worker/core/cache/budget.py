@@ -61,12 +61,17 @@ class MemoryBudget:
 
         `wanted` is the new model's memory requirement. `waiting` lists models that are queued to load.
         """
-        free = self._empty()
-        for each in loaded:
-            free.give(each.holding, -1)
+        free = self.free_beside(loaded)
         for each in waiting:
             free.claim(each.holding)
         return free.gpus_for(wanted) is not None
+
+    def free_beside(self, loaded: Iterable[Residency]) -> FreeMemory:
+        """Return the memory that would be free if the worker held only the models in `loaded`."""
+        free = self._empty()
+        for each in loaded:
+            free.give(each.holding, -1)
+        return free
 
     def fits_together(self, models: Iterable[Holding]) -> bool:
         """Return whether all these models would fit an empty worker at once."""

@@ -19,6 +19,8 @@ from roost.worker.core.cache.residency import CacheEffect, Cause, Residency, Sta
 from roost.worker.core.cache.sleep import larger, needs_of
 from roost.worker.core.cache.table import ResidencyTable, move_leases, reject_leases
 from roost.worker.core.fair.loads import FairLoads
+from roost.worker.core.memory.options import CacheNeed
+from roost.worker.core.memory.sizer import ModelSizer
 
 PINNED_RETRY_S = 5.0  # only an operator removes pins, so retrying sooner does not help
 
@@ -26,7 +28,8 @@ PINNED_RETRY_S = 5.0  # only an operator removes pins, so retrying sooner does n
 class LoadPlanner:
     """Serves the queue of loads in `table`. Call `plan` after every change that may let a load start."""
 
-    def __init__(self, table: ResidencyTable, evictor: Evictor, aging_s: float) -> None:
+    def __init__(self, table: ResidencyTable, evictor: Evictor, sizer: ModelSizer | None, aging_s: float) -> None:
+        self._sizer = sizer
         self._aging_s = aging_s
         self._overtaken: tuple[Residency | None, float] = None, 0.0  # the head of the queue, and when it was first overtaken
         self.fair: FairLoads | None = None
@@ -47,6 +50,7 @@ class LoadPlanner:
             self._drop_background_loads(effects)
         while self._table.waiting:
             head, tenant = self._next_load(now)
+            self._size(head, effects, now)
             if self._table.has_priorities and head.urgency == BACKGROUND and not self._evictor.has_spare_memory_for(head, now):
                 self._reject(head, Preempted(), effects)
                 continue
@@ -75,6 +79,23 @@ class LoadPlanner:
             why = f"{name} takes {wanted.size_bytes} bytes and {pinned}"
             stuck = ", ".join(each.name for each in self._table.resident.values() if each.is_stuck)
             raise NoCapacity(f"{why}, or held by {stuck}, whose unload failed" if stuck else why, PINNED_RETRY_S)
+
+    def _size(self, head: Residency, effects: list[CacheEffect], now: float) -> None:
+        """Give the next load the KV cache and device that the sizer chooses, and restart the models that shrink for it."""
+        resident = self._table.resident.get(head.name)
+        if self._sizer is None or (resident is not None and resident.stage is Stage.READY):
+            return
+        if (choice := self._sizer.for_load(head, now)) is None:
+            return
+        head.option = choice.option if choice.option.tokens else None
+        if head.option is not None and not head.is_retry:  # a retry has reserved whole GPUs
+            head.size_bytes, head.footprint = head.option.holding
+        priority = min(0, head.urgency)
+        cause = Cause("restarted", f"to give its spare memory to {head.name}")
+        for spare in choice.shrunk:
+            head.is_frugal = True
+            need = CacheNeed(required=spare.smaller.tokens)
+            effects += self._table.restart_idle(self._table.resident[spare.name], cause, need, is_frugal=True, priority=priority)
 
     def _next_load(self, now: float) -> tuple[Residency, Tenant | None]:
         """Return the queued model load to start next, and the tenant to charge for its load time (None without tenants)."""

@@ -11,7 +11,7 @@ model has at most one residency with memory, and at most one in the FIFO queue o
 - A load for background requests evicts only idle models that nothing else has used lately, and is dropped for any other load.
 - Every lease is either released by its holder or rejected.
 
-`ResidencyTable` holds the entries, `LoadPlanner` decides which loads start, and `Evictor` frees memory for them.
+`ResidencyTable` holds the entries, `LoadPlanner` decides which loads start, `ModelSizer` how large they are, and `Evictor` frees memory.
 """
 
 from __future__ import annotations
@@ -34,6 +34,8 @@ from roost.worker.core.cache.sleep import on_gpus_of
 from roost.worker.core.cache.table import ResidencyTable, move_leases, reject_leases
 from roost.worker.core.cache.victims import LeastRecentlyUsed, VictimOrder
 from roost.worker.core.fair.loads import FairLoads
+from roost.worker.core.memory.options import NO_NEED, CacheNeed
+from roost.worker.core.memory.sizer import ModelSizer, SizedModels
 
 MAX_WAITING_LOADS = 256  # distinct models waiting for memory; beyond this, requests should go to another worker
 PROTECT_S = 60.0  # a pause between the turns of a chat
@@ -70,7 +72,7 @@ class ModelCache:
 
     `victims` sets the eviction order. Models for which `keeps` returns true are evicted last. `port_of` returns a model's fixed
     port, or 0. A model counts as used lately for `protect_s` after a request, or for PROTECT_LOADS of its loads.
-    Times are monotonic seconds.
+    Without `models`, every model has one fixed size. Times are monotonic seconds.
     """
 
     def __init__(  # noqa: PLR0913
@@ -85,6 +87,7 @@ class ModelCache:
         port_of: Callable[[str], int] = lambda _: 0,
         aging_s: float = 10.0,
         protect_s: float = PROTECT_S,
+        models: SizedModels | None = None,
     ) -> None:
         self._protect_s = protect_s
         self.budget = MemoryBudget(budget_bytes, pools)
@@ -94,7 +97,8 @@ class ModelCache:
         self._keeps = keeps
         self._table = ResidencyTable(self.budget, port_of)
         self._evictor = Evictor(self._table, self._order, keeps, max_sleepers)
-        self._planner = LoadPlanner(self._table, self._evictor, aging_s)
+        self.sizer = None if models is None else ModelSizer(self._table, models, self._evictor.is_protected)
+        self._planner = LoadPlanner(self._table, self._evictor, self.sizer, aging_s)
         self._uses = itertools.count(1)
 
     def share_fairly(self, fair: FairLoads) -> None:
@@ -169,6 +173,10 @@ class ModelCache:
             return False
         return self.budget.fits_beside(Holding(size_bytes, footprint), staying, self.waiting)
 
+    def fits_beside_pinned(self, name: str, wanted: Holding) -> bool:
+        """Return whether the model would fit if every other model that can be evicted had gone."""
+        return self.budget.fits_beside(wanted, [each for each in self.resident if each.is_fixed and each.name != name])
+
     def is_protected(self, residency: Residency, now: float) -> bool:
         """Return whether background work must leave the model in memory."""
         return self._evictor.is_protected(residency, now)
@@ -189,6 +197,7 @@ class ModelCache:
         *,
         tenant: Tenant | None = None,
         priority: int = 0,
+        need: CacheNeed = NO_NEED,
     ) -> Acquired:
         """Take a reference to a model for one request, and queue the model's load if needed. Raises ModelTooLarge, NoCapacity.
 
@@ -196,10 +205,12 @@ class ModelCache:
         """
         result = self.find(name)
         if result is _COLD_START:
+            if self.sizer is not None and (options := self.sizer.options_of(name)) is not None:
+                size_bytes, footprint = self.sizer.least(name, options, now).holding
             self.check_capacity(name, Holding(size_bytes, footprint), tenant)
             self._table.queue_load(name, size_bytes, in_place_of, footprint)
         residency = self._table.waiting.get(name) or self._table.resident[name]
-        lease = Lease(residency, False, tenant, priority != BACKGROUND, priority)
+        lease = Lease(residency, False, tenant, priority != BACKGROUND, priority, need)
         residency.leases.add(lease)
         if priority:
             self._table.has_priorities = True
@@ -332,6 +343,14 @@ class ModelCache:
             move_leases(stranded, residency, self._table.queue_reload(residency))
         return (close, *self._planner.plan(now))
 
+    def restart(self, residency: Residency, now: float, cause: Cause) -> tuple[CacheEffect, ...]:
+        """Stop a ready model that has no running request, and load it again for those that wait."""
+        return (self._table.restart(residency, cause), *self._planner.plan(now))
+
+    def restart_idle(self, residency: Residency, now: float, cause: Cause, need: CacheNeed, *, is_frugal: bool) -> tuple[CacheEffect, ...]:
+        """Stop an idle model, and load it again for `need`. With `is_frugal`, it gets no more than that."""
+        return (*self._table.restart_idle(residency, cause, need, is_frugal=is_frugal), *self._planner.plan(now))
+
     def closed(self, residency: Residency, now: float) -> tuple[CacheEffect, ...]:
         """Record that a model has finished unloading: free its memory, and start the waiting loads that now fit."""
         self._table.drop(residency)
@@ -392,12 +411,6 @@ class ModelCache:
             fresh.is_retry, fresh.is_pinned = is_retry, fresh.is_pinned or residency.is_pinned
             move_leases(list(residency.leases), residency, fresh)
             self._table.waiting = {fresh.name: fresh, **self._table.waiting}
-        return self._planner.plan(now)
-
-    def load_last(self, name: str, now: float) -> tuple[CacheEffect, ...]:
-        """Move a load that waits for memory to the end of the queue."""
-        if (waiting := self._table.waiting.pop(name, None)) is not None:
-            self._table.waiting[name] = waiting
         return self._planner.plan(now)
 
     def set_pools(self, pools: tuple[MemoryPool, ...], now: float) -> tuple[CacheEffect, ...] | None:

@@ -10,6 +10,7 @@ from roost.cluster.errors import RoostError
 from roost.cluster.memory.pools import Footprint, Holding
 from roost.cluster.names import BACKGROUND
 from roost.placement.queueing.fairness import Tenant
+from roost.worker.core.memory.options import NO_NEED, CacheNeed, RunOption
 
 
 class Stage(enum.Enum):
@@ -56,6 +57,10 @@ class Residency:
     awake: Holding | None = None  # what it has when ready; set only from going to sleep until it has woken
     closing_since: float = 0.0
     is_outdated: bool = False  # its plan has changed, so it starts no request and restarts once the running ones have ended
+    is_growing: bool = False  # that restart is for a larger KV cache, so its running responses pause for it
+    option: RunOption | None = None  # the KV cache and device that were chosen for its load; None for a model without such a choice
+    is_frugal: bool = False  # memory is being shared out, so its load takes no more than it needs
+    load_cause: Cause | None = None  # of a restart that no caller waits for
     is_stuck: bool = False  # its last unload failed
     port: int = 0  # the fixed port that its server listens on, or 0
     last_use: int = 0
@@ -113,6 +118,7 @@ class Lease:
     tenant: Tenant | None = None  # None for a load command, and on a worker that has seen no tenant
     is_use: bool = True  # False for background work, and for a restart that no request has asked for
     priority: int = 0  # 0-9, or BACKGROUND
+    need: CacheNeed = NO_NEED  # of its model's next load
 
     def __repr__(self) -> str:
         return f"<Lease on {self.residency!r}{' running' if self.is_running else ''}>"
@@ -158,4 +164,11 @@ class RejectLeases:
     error: RoostError
 
 
-CacheEffect = StartFetch | StopFetch | StartLoad | Close | RejectLeases
+@dataclass(frozen=True, slots=True)
+class HoldReload:
+    """An action of the model cache: release `lease` once its model, which restarts without a caller, is ready."""
+
+    lease: Lease
+
+
+CacheEffect = StartFetch | StopFetch | StartLoad | Close | RejectLeases | HoldReload

@@ -118,8 +118,6 @@ class Statuses:
 
     def _status(self, residency: Residency, phase: ModelPhase, ready_in_s: float, max_parallel: int) -> ModelStatus:
         name, slots = residency.name, self._slots
-        if name in self._catalogue:  # a model adds slots only for the requests that schedulers send it
-            max_parallel = max(max_parallel, self._catalogue.get(name).slot_limit)
         size_bytes, footprint = (residency.size_bytes, residency.footprint) if residency.has_memory else (0, None)
         running, queued = slots.foreground(name)
         background, is_protected = 0, False

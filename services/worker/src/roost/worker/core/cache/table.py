@@ -8,7 +8,8 @@ from collections.abc import Callable
 from roost.cluster.errors import RoostError
 from roost.cluster.memory.pools import Footprint
 from roost.worker.core.cache.budget import MemoryBudget
-from roost.worker.core.cache.residency import Cause, Close, Lease, RejectLeases, Residency, Stage, StartLoad
+from roost.worker.core.cache.residency import CacheEffect, Cause, Close, HoldReload, Lease, RejectLeases, Residency, Stage, StartLoad
+from roost.worker.core.memory.options import CacheNeed
 
 
 class ResidencyTable:
@@ -40,6 +41,24 @@ class ResidencyTable:
         fresh.recent_until, fresh.priority, fresh.priority_until = lost.recent_until, lost.priority, lost.priority_until
         self.changed[lost.name] = None
         return self.waiting.setdefault(lost.name, fresh)
+
+    def restart(self, residency: Residency, cause: Cause) -> Close:
+        """Return the action that stops a model without running requests, and queue its next load for the others. It keeps its pin."""
+        fresh = self.queue_reload(residency)
+        fresh.is_pinned |= residency.is_pinned
+        move_leases(list(residency.leases), residency, fresh)
+        return self.close(residency, is_eviction=False, cause=cause)
+
+    def restart_idle(
+        self, residency: Residency, cause: Cause, need: CacheNeed, *, is_frugal: bool, priority: int = 0
+    ) -> tuple[CacheEffect, ...]:
+        """Return the actions that restart an idle model for `need`. It keeps its place in the eviction order."""
+        lease = Lease(residency, is_use=False, priority=priority, need=need)
+        residency.leases.add(lease)
+        close = self.restart(residency, cause)
+        lease.residency.is_frugal = is_frugal
+        lease.residency.load_cause = cause
+        return HoldReload(lease), close
 
     def stop_waiting(self, residency: Residency) -> None:
         """Remove an entry from the queue of loads."""

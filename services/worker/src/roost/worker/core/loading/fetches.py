@@ -94,6 +94,7 @@ class ModelFetches:
                 self._dispatcher.reject(holder, error)
             else:
                 acquired.lease.priority, acquired.lease.is_use = holder.lease.priority, holder.lease.is_use
+                acquired.lease.need = holder.lease.need
                 acquired.lease.tenant, holder.lease = holder.lease.tenant, acquired.lease
                 self._dispatcher.holders[acquired.lease] = holder
                 self._dispatcher.apply_cache_effects(acquired.effects)

@@ -7,6 +7,7 @@ from roost.cluster.memory.pools import Holding, MemoryPool
 from roost.worker.core.cache.model_cache import ModelCache
 from roost.worker.core.cache.residency import Cause, Residency, Stage
 from roost.worker.core.dispatcher import JobDispatcher
+from roost.worker.core.memory.resizer import ModelResizer
 from roost.worker.core.reporting.failures import ModelFailures
 from roost.worker.core.timings import MeasuredTimes, SpareUse
 
@@ -14,7 +15,10 @@ from roost.worker.core.timings import MeasuredTimes, SpareUse
 class ModelLifecycle:
     """Takes the results of the `StartLoad` and `Close` actions, and counts and times them. Times are monotonic seconds."""
 
-    def __init__(self, cache: ModelCache, dispatcher: JobDispatcher, times: MeasuredTimes, failures: ModelFailures) -> None:
+    def __init__(
+        self, cache: ModelCache, dispatcher: JobDispatcher, resizer: ModelResizer, times: MeasuredTimes, failures: ModelFailures
+    ) -> None:
+        self._resizer = resizer
         self.loads = 0  # successful loads
         self.evictions = 0
         self._cache = cache
@@ -45,6 +49,7 @@ class ModelLifecycle:
         elif is_timed:  # false for a model that its server already had in memory
             self._times.loaded(residency.name, now - residency.load_started_at, spare)
         self._failures.loaded(residency.name)
+        self._resizer.loaded(residency)
         self._dispatcher.apply_cache_effects(self._cache.loaded(residency, max_parallel, now))
         self._dispatcher.count_slots()
         self._dispatcher.advance(now)
@@ -106,11 +111,6 @@ class ModelLifecycle:
     def requeue(self, residency: Residency, holding: Holding, now: float, *, is_retry: bool) -> None:
         """Retry a model load whose memory estimate was wrong, ahead of other waiting loads. `holding` is the corrected estimate."""
         self._dispatcher.apply_cache_effects(self._cache.requeue(residency, holding, now, is_retry=is_retry))
-        self._dispatcher.advance(now)
-
-    def load_last(self, name: str, now: float) -> None:
-        """Let all other loads that wait for memory go ahead of this model's."""
-        self._dispatcher.apply_cache_effects(self._cache.load_last(name, now))
         self._dispatcher.advance(now)
 
     def set_pools(self, pools: tuple[MemoryPool, ...], now: float) -> None:

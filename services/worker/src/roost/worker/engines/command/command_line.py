@@ -44,6 +44,7 @@ _AMD_VARIABLES: Final = ("HIP_VISIBLE_DEVICES", "CUDA_VISIBLE_DEVICES")
 _SLOT_FLAGS: Final = frozenset(
     {"--slot-save-path", "--parallel", "-np", "--kv-unified", "-kvu", "--embedding", "--embeddings", "--reranking", "--rerank"}
 )
+_CACHE_FLAGS: Final = frozenset({"-c", "--ctx-size", "--no-kv-unified", "-no-kvu", "--kv-unified-per-slot", "--context-shift"})
 _JOINED_VALUE: Final = re.compile(r"--?[a-z][\w-]*=")
 _BATCH_FLAG: Final = re.compile(r" (?:--max[-_]num[-_]seqs|--max-running-requests)[ =](\d{1,9})(?= |$)")  # vLLM's and SGLang's
 _COPIES_FLAG: Final = re.compile(r" (?:--data[-_]parallel[-_]size|--dp-size|-dp)[ =]")  # each copy has a batch of its own
@@ -145,6 +146,13 @@ def has_managed_slots(spec: ModelSpec) -> bool:
     return bool(preset_of(spec).slot_args and spec.source) and not (spec.command or spec.stop_command or flags & _SLOT_FLAGS)
 
 
+def can_share_cache(spec: ModelSpec) -> bool:
+    """Return whether the server's slots may share one KV cache: the worker admits their requests, and the entry leaves the size to it."""
+    flags = {word.partition("=")[0] for word in spec.args}
+    has_own_setting = bool(flags & _CACHE_FLAGS) or any(f"{_ENV}{name}" in spec.options for name in preset_of(spec).shared_cache_env)
+    return has_managed_slots(spec) and not has_own_setting
+
+
 def uses_store(spec: ModelSpec) -> bool:
     """Return whether the worker supplies the model's files to the server that it launches, rather than the server downloading them."""
     return spec.engine == COMMAND and bool(spec.source) and (preset_of(spec).needs_gguf or not is_hub_repository(spec.source))
@@ -157,6 +165,7 @@ def template_of(spec: ModelSpec) -> CommandLine:
     gpu_args = preset.gpu_args if spec.gpu_setup and spec.gpu_setup.devices else ""
     sleep_args, sleep_env = (preset.sleep_args, preset.sleep_env) if sleeps(spec) else ("", {})
     slot_args = preset.slot_args if has_managed_slots(spec) else ""
+    cache_env = preset.shared_cache_env if spec.cache_tokens else {}
     lora_args, lora_env = (preset.adapters.args, preset.adapters.env) if spec.has_adapters and preset.adapters else ("", ())
     file = (
         preset.pinned_file if is_hub_repository(spec.source) and hub_file(spec.source).revision != "main" and not spec.command else "{file}"
@@ -177,7 +186,7 @@ def template_of(spec: ModelSpec) -> CommandLine:
     return CommandLine(
         tuple(command),
         spec.stop_command,
-        {**_gpu_environment(spec, env), **preset.env, **sleep_env, **dict(lora_env), **args_env, **env},
+        {**_gpu_environment(spec, env), **preset.env, **cache_env, **sleep_env, **dict(lora_env), **args_env, **env},
         str(ready_path),
         str(served_name),
     )

@@ -44,8 +44,8 @@ from roost.worker.engines.command.presets import PRESETS, READ_BYTES_PER_S
 from roost.worker.engines.command.sleep_calls import SleepCalls
 from roost.worker.engines.command.starter import ReadyServer, ServerStarter, ServerStartRequest, VllmSpeedup
 from roost.worker.engines.context import EngineContext
-from roost.worker.engines.gguf.header import BadGguf, read_shape, shards_of
-from roost.worker.engines.gguf.memory import saved_state_bytes
+from roost.worker.engines.gguf.header import BadGguf, Header, read_shape, shards_of
+from roost.worker.engines.gguf.memory import CONTEXT_STEP, saved_state_bytes
 from roost.worker.engines.gguf.settings import FULL_WINDOWS, cache_types_of, checkpoints_of, keeps_windows_only, server_needs
 from roost.worker.engines.interface import UnloadFailed
 from roost.worker.engines.managed.control_api import ControlApi
@@ -56,7 +56,8 @@ from roost.worker.engines.openai.model import OpenAIModel
 from roost.worker.engines.openai.wire import ListedModel
 from roost.worker.engines.process.model_process import expected_load_s
 from roost.worker.engines.slots.calls import SlotCalls
-from roost.worker.engines.slots.server_slots import ServerSlots
+from roost.worker.engines.slots.pool import AdapterSlots
+from roost.worker.engines.slots.server_slots import ServerSlots, SlotLayout
 from roost.worker.engines.text import MAX_CHARACTERS_PER_TOKEN
 from roost.worker.engines.upstream.connections import authorization, new_client
 from roost.worker.engines.upstream.pool import ConnectionPool
@@ -67,6 +68,31 @@ from roost.worker.engines.upstream.watch import ServerWatch
 DEFAULT_CHECK_TIMEOUT_S: Final = 30.0  # longer than for a remote server, because a server that counts as hung is killed
 MIN_STALL_S: Final = 4 * MEASURE_S  # several samples must show that a silent server is not computing
 KEY_BYTES: Final = 32
+
+
+def _slot_layout(spec: ModelSpec, header: Header, listed_context: int) -> SlotLayout:
+    """Describe a llama.cpp server's slots. `listed_context` is what it says that each can hold, or 0."""
+    server_context = listed_context or spec.context_tokens
+    context = min(server_context, spec.context_tokens)
+    capacity, context_limit, parts = spec.cache_tokens, max(context, spec.context_limit), 1
+    if not capacity:  # the entry may have set the server's context itself
+        context = server_context
+        capacity = context * spec.max_parallel
+        context_limit = max(context, spec.context_limit) if spec.grows_context else context
+    elif server_context * spec.max_parallel <= capacity + spec.max_parallel * CONTEXT_STEP and context < spec.context_tokens:
+        capacity = context * spec.max_parallel  # a build that cannot share its cache divides it
+        parts = spec.max_parallel
+    state_bytes = partial(saved_state_bytes, header, cache_types_of(spec), checkpoints_of(spec))
+    return SlotLayout(
+        spec.max_parallel,
+        capacity,
+        context,
+        context_limit,
+        state_bytes,
+        server_context=server_context if server_context > context else 0,
+        parts=parts,
+        is_on_gpu=bool(spec.gpu_setup and spec.gpu_setup.devices),
+    )
 
 
 class CommandEngine:
@@ -135,14 +161,16 @@ class CommandEngine:
             client = new_client(spec, server, headers)
             watch = ServerWatch(server, client, TtftLimit(), MIN_STALL_S)
             try:
-                calls = None if folder is None else SlotCalls(spec.name, folder, client, server.root_url, watch)
-                slots, slots_fingerprint = await self._slots(spec, file, calls)
-                if slots is not None:
-                    port_lock.callback(slots.close)
+                header, slots_fingerprint = (None, "") if folder is None else await self._slot_facts(spec, file)
                 ready, listed = await self._start(ServerStartRequest(spec, line, client, httpx.URL(server.root_url), port_lock), server)
             except BaseException:
                 await client.aclose()
                 raise
+            slots = None
+            if folder is not None and header is not None:
+                calls = SlotCalls(spec.name, folder, client, server.root_url, watch)
+                slots = ServerSlots(spec.name, self._context.conversations, calls, _slot_layout(spec, header, listed.context_tokens))
+                port_lock.callback(slots.close)
             endpoints = SERVER_ENDPOINTS[preset_of(spec).sleep_endpoints] if sleeps(spec) else None
             sleep_calls = None if endpoints is None else SleepCalls(spec.name, endpoints, ControlApi(server, endpoints.needs, client))
             freeze_check = FreezeCheck(server, client, watch)
@@ -153,8 +181,10 @@ class CommandEngine:
         self._context.on_cache_kept(spec, bool(ready.cache_scope))
         fingerprint = f"engine={spec.preset or spec.engine};{WEIGHTS}={without_secrets(spec.source) or spec.name}"
         dialect = Completions(server, fingerprint, CONTINUES_BY_OWNER.get(listed.owner, Continues.NOTHING))
-        pool = ConnectionPool(server.base_url, tuple((name.lower(), value) for name, value in headers.items()))
-        slot_pool = None if slots is None else slots.pool(slots_fingerprint, can_export=False)  # `fingerprint` lacks the weights' hash
+        shares_cores = slots is not None and not slots.layout.is_on_gpu
+        pool = ConnectionPool(server.base_url, tuple((name.lower(), value) for name, value in headers.items()), shares_cores=shares_cores)
+        # `fingerprint` lacks the weights' hash, so no KV cache is exported.
+        slot_pool = None if slots is None else AdapterSlots(slots, slots_fingerprint, can_export=False)
         batched = replace(spec, max_parallel=batch_size(spec, line))
         upstream = OpenAIModel(
             batched,
@@ -184,20 +214,23 @@ class CommandEngine:
         held.callback(folder.close)
         return folder
 
-    async def _slots(self, spec: ModelSpec, file: Path | None, calls: SlotCalls | None) -> tuple[ServerSlots | None, str]:
-        """Return the slots of a llama.cpp server whose conversations the worker saves, and the fingerprint of their KV caches."""
-        if file is None or calls is None or not has_managed_slots(spec) or not self._context.conversations.budget_bytes:
+    async def _slot_facts(self, spec: ModelSpec, file: Path | None) -> tuple[Header | None, str]:
+        """Return the model's header and the fingerprint of its KV caches, if the worker chooses the slots of its llama.cpp server."""
+        store = self._context.conversations
+        if file is None or not has_managed_slots(spec) or not (store.budget_bytes or spec.cache_tokens):
             return None, ""
         try:
             header = await asyncio.to_thread(read_shape, file)
         except (OSError, BadGguf):  # the server will say what is wrong
             return None, ""
-        settings = sha256(repr((spec.args, sorted(spec.options.items()), spec.max_parallel)).encode(errors="replace")).hexdigest()[:16]
+        if not store.budget_bytes:
+            return header, f"engine={spec.preset}"
+        streams = "shared" if spec.cache_tokens else spec.max_parallel
+        settings = sha256(repr((spec.args, sorted(spec.options.items()), streams)).encode(errors="replace")).hexdigest()[:16]
         fingerprint = f"engine={spec.preset};settings={settings};{WEIGHTS}={await self._context.files.sha256_of(spec, file)}"
-        store, state_bytes = self._context.conversations, partial(saved_state_bytes, header, cache_types_of(spec), checkpoints_of(spec))
         if not keeps_windows_only(spec) or FULL_WINDOWS in self._context.environment:
             store.stop_saving(Owner(spec.name, fingerprint, ""), "with --swa-full, llama.cpp restores sliding windows with gaps")
-        return ServerSlots(spec.name, store, calls, count=spec.max_parallel, state_bytes=state_bytes), fingerprint
+        return header, fingerprint
 
     async def _start(self, request: ServerStartRequest, server: Server) -> tuple[ReadyServer, ListedModel]:
         try:

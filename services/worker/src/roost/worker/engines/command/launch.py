@@ -89,7 +89,7 @@ def placeholder_values(spec: ModelSpec, context: EngineContext, file: Path | Non
         "threads": _threads(spec, context),
         "parallel": spec.max_parallel,
         "context": spec.context_tokens,
-        "total_context": spec.context_tokens * spec.max_parallel,
+        "total_context": spec.total_context_tokens,
         "slot_folder": "",
     }
     return {name: str(value) for name, value in values.items()}

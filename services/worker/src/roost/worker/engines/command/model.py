@@ -39,7 +39,7 @@ class StartedServer:
     freeze_check: FreezeCheck
     sleep_calls: SleepCalls | None = None  # None without sleep mode
     adapter_calls: AdapterCalls | None = None  # None unless it was started with LoRA enabled
-    slots: ServerSlots | None = None  # None unless the worker saves its conversations
+    slots: ServerSlots | None = None  # None unless the worker chooses its slots
     spare_use: SpareUse | None = None  # None unless it was a spare
 
 

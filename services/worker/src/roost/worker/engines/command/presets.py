@@ -42,6 +42,7 @@ class Preset:
     - `default_args`; `fit_context_args` without a context length; `cpu_args` on the CPU: added unless the entry's `args` name a
       `--config` file, which they would override.
     - `slot_args`: added so that the worker can save and restore conversations, unless the entry changes the server's slots itself.
+    - `shared_cache_env`: set if the slots share one KV cache.
     - `gpu_args`: added if the model runs on GPUs. With `can_split`, a model that is too large for one GPU gets several.
     - `thread_variables`: set to the model's CPU threads, for a server that has no flag for them, unless the user has set them.
     - `sleep_endpoints`: names the server's sleep and wake endpoints in `SERVER_ENDPOINTS`. `sleep_args` and `sleep_env` enable them.
@@ -66,6 +67,7 @@ class Preset:
     fit_context_args: str = ""
     cpu_args: str = ""
     slot_args: str = ""
+    shared_cache_env: Mapping[str, str] = field(default_factory=dict)
     gpu_args: str = ""
     can_split: bool = False
     env: Mapping[str, str] = field(default_factory=dict)
@@ -97,6 +99,7 @@ PRESETS: Final[Mapping[str, Preset]] = {
         "--jinja --no-warmup",
         context_args="--ctx-size {total_context}",
         slot_args="--slot-save-path {slot_folder}",
+        shared_cache_env={"LLAMA_ARG_KV_UNIFIED": "1"},
         gpu_args="--n-gpu-layers {gpu_layers} --tensor-split {gpu_split}",
         # The prompt cache in host memory would grow by up to 8 GiB. Versions that lack a variable ignore it, unlike a flag.
         env={"LLAMA_API_KEY": "{key}", "LLAMA_ARG_CACHE_RAM": "0", "LLAMA_ARG_FIT": "off"}

@@ -6,6 +6,7 @@ import math
 from collections import defaultdict
 from collections.abc import AsyncGenerator, Mapping
 from contextlib import aclosing
+from dataclasses import replace
 from itertools import groupby
 from typing import Final
 
@@ -20,8 +21,8 @@ from roost.relay.stream_rules import server_continues
 from roost.worker.engines.forward.llama_completions import LlamaCompletionRelay, echoed_prompts
 from roost.worker.engines.forward.response_relay import ResponseRelay, packed_embeddings
 from roost.worker.engines.forward.server_quirks import counting_all_choices, is_llama_cpp, quirk_fields, relay_for
-from roost.worker.engines.interface import NO_CHAT_TEMPLATE, Finished, FinishReason, GenerationEvent, PrefillDone, Resume
-from roost.worker.engines.server_request import ServerRequest, ServerTraits, stalled
+from roost.worker.engines.interface import NO_CHAT_TEMPLATE, Finished, FinishReason, GenerationEvent, Paused, PrefillDone, Resume
+from roost.worker.engines.server_request import ServerRequest, ServerTraits, split_resume, stalled
 from roost.worker.engines.upstream.cache_salt import salt_fields
 from roost.worker.engines.upstream.client import Call, UpstreamClient
 from roost.worker.engines.upstream.errors import relayed_error
@@ -51,35 +52,43 @@ class Forwarder:
         added = request.usage_fields() if self._asks_usage else {}
         return self._attempt(request, request_id, resume, OptionTrial(self._rejected_options[request.route.path], added))
 
-    async def _attempt(
+    async def _attempt(  # noqa: C901
         self, request: UpstreamBody, request_id: str, resume: Resume | None, trial: OptionTrial
     ) -> AsyncGenerator[GenerationEvent, None]:
+        resume, paused = split_resume(resume)
         can_continue = request.http.can_continue and server_continues(self._traits.continues, request.route)
         if resume is not None and not (can_continue and resume.first_index < (request.max_tokens or math.inf)):
             resume = None
         async with self._client:
-            with ServerRequest(self._client, self._traits) as running:
-                call = running.call = await self._start(request, request_id, resume, running, trial)
-                relay, has_started = call.parser, False
+            with ServerRequest(self._client, self._traits, paused) as running:
+                call = await self._start(request, request_id, resume, running, trial, paused)
+                if isinstance(call, Paused):
+                    yield call
+                    return
+                relay, has_started, has_sent = call.parser, False, paused is not None and running.has_sent
                 with call:
                     while not (call.is_ended or running.is_exporting):
                         call.may_stall_midway = can_continue and relay.is_plain_text
                         counted = relay.events
                         events = await call.read()
-                        if events and has_started:
-                            yield HttpChunk(events, relay.events - counted, True, is_plain_text=relay.is_plain_text)
-                        elif events:
+                        if events and not has_started:
                             self._check_streaming(request)
                             has_started, call.park_key = True, None
                             trial.succeeded()
                             why = "" if resume is None else "the response was continued from its text"
                             yield PrefillDone(0, why, running.has_kv_cache, running.exporter if can_continue else None, can_continue)
-                            headers = _public_headers(call.exchange.headers)
+                        if events and has_sent:
+                            yield HttpChunk(events, relay.events - counted, True, is_plain_text=relay.is_plain_text)
+                        elif events:
+                            has_sent, headers = True, _public_headers(call.exchange.headers)
                             yield HttpChunk(events, relay.events - counted, True, 200, headers, resume is not None, relay.is_plain_text)
                         elif call.is_stalled:
                             yield stalled(self._client)
                 if running.is_exporting and not (relay.is_over or relay.is_whole):
                     yield await running.export(len(request.http.body) // TOKEN_BYTES + relay.events)
+                    return
+                if (pause := await running.pause()) is not None:
+                    yield pause
                     return
                 rest = await self._final_chunks(request, call)
             if rest and rest[0].status in (400, 422) and trial.should_retry(rest[0].body.decode(errors="replace")):
@@ -92,34 +101,49 @@ class Forwarder:
         yield _finished(request, relay, resume)
 
     async def _start(
-        self, request: UpstreamBody, request_id: str, resume: Resume | None, running: ServerRequest, trial: OptionTrial
-    ) -> Call[ResponseRelay]:
-        """Send the request, or find the call that its earlier attempt left."""
+        self,
+        request: UpstreamBody,
+        request_id: str,
+        resume: Resume | None,
+        running: ServerRequest,
+        trial: OptionTrial,
+        paused: Paused | None,
+    ) -> Call[ResponseRelay] | Paused:
+        """Send the request or its next segment, or find the call that its earlier attempt left. Return Paused if it cannot run now."""
         http, route, server = request.http, request.route, self._server
         if not self._traits.can_chat and route not in PLAIN_PROMPT_ROUTES and (route.task is Task.GENERATE or route is APPLY_TEMPLATE):
             raise InvalidField("messages", NO_CHAT_TEMPLATE)
         quirks = quirk_fields(request, self._spec.preset, server.owner)
-        relay = relay_for(request, self._spec, server.owner)
-        if isinstance(relay, LlamaCompletionRelay):
-            relay.echoed = [await self._text_of(prompt, request_id) for prompt in echoed_prompts(request)]
-        relay = counting_all_choices(request, relay, self._spec, server.owner)
-        relay.hides_usage = bool(trial.options)
+        relay = None if paused is None else paused.parser
+        if not isinstance(relay, ResponseRelay):
+            relay = await self._new_relay(request, request_id)
+            relay.hides_usage = bool(trial.options)
         salt: Mapping[str, object] = {}
         if self._traits.takes_salt:
             salt = salt_fields(route, request.origin.tenant, lambda name: request.field(name, object), server.cache_scope)
+        fields = {**running.adapter_fields, **quirks, **trial.options, **salt, **relay.request_fields}
+        body = request.encode(server.model, fields, None if resume is None else (resume.text, resume.first_index))
         if (slots := self._traits.slots) is not None and route.task is not Task.TOKENIZE:
-            if route is MESSAGES and slots.saves:  # the gateway then sends a chat
+            if route is MESSAGES and (slots.saves or slots.shares_cache):  # the gateway then sends a chat
                 raise NotServedHere(f"llama.cpp cannot select a slot on {MESSAGES.path}", f"forward to {CHAT.path}")
             takes_one = (route is CHAT or route in PLAIN_PROMPT_ROUTES) and request.is_one_generation
-            await running.take_slot(request.prompt_text() if takes_one else None, request.origin, resume)
-        fields = {**running.fields, **quirks, **trial.options, **salt, **relay.request_fields}
-        body = request.encode(server.model, fields, None if resume is None else (resume.text, resume.first_index))
+            text = request.prompt_text() if takes_one else None
+            if (shortage := await running.take_slot(replace(http, body=body), text, request.origin, resume)) is not None:
+                return running.lacking(shortage, relay)
+            body = running.body_for(body)
         key = request_id, body
         call: Call[ResponseRelay] = self._client.reattach(key) or self._client.call(
             route, HttpRequest(http.path, body, request.headers, http.method, http.is_stream), request_id, relay
         )
         call.park_key, call.is_single = key, route.stream is StreamFormat.OPENAI and request.is_one_generation
+        running.attach(call)
         return call
+
+    async def _new_relay(self, request: UpstreamBody, request_id: str) -> ResponseRelay:
+        relay = relay_for(request, self._spec, self._server.owner)
+        if isinstance(relay, LlamaCompletionRelay):
+            relay.echoed = [await self._text_of(prompt, request_id) for prompt in echoed_prompts(request)]
+        return counting_all_choices(request, relay, self._spec, self._server.owner)
 
     async def _text_of(self, prompt: list[object], request_id: str) -> str:
         """Return the text of a prompt that consists of texts and token ids. Raises InvalidField or EngineFailed."""

@@ -37,7 +37,11 @@ def relay_for(request: UpstreamBody, spec: ModelSpec, owner: str) -> ResponseRel
     Raises NotServedHere for more choices than llama.cpp has slots, so that the gateway runs each choice as a request of its own.
     """
     route = request.route
-    if (spec.engine == LLAMA_SERVER or spec.slot_limit) and route in (CHAT, COMPLETIONS) and request.choices > spec.max_parallel:
+    if (
+        (spec.engine == LLAMA_SERVER or spec.slot_limit or spec.cache_tokens)
+        and route in (CHAT, COMPLETIONS)
+        and request.choices > spec.max_parallel
+    ):
         if request.field("echo", bool):
             raise InvalidField("n", f"must be at most {spec.max_parallel} with echo, because {spec.name} has that many slots")
         raise NotServedHere(f"{spec.name} generates at most {spec.max_parallel} choices at a time", "call Generate for each")

@@ -32,9 +32,14 @@ class MemoryNeeds:
     process: int = 0
     compute: int = 0  # the part of `process` that is compute buffers
     checkpoints: int = 0  # the part of `context` that is context checkpoints, which stay in host RAM
+    shared: int = 0  # the KV cache, if the requests share one; it is then no part of `context`
 
     def total(self, parallel: int) -> int:
-        return self.weights + parallel * self.context + self.process
+        return self.weights + self.caches(parallel) + self.process
+
+    def caches(self, parallel: int) -> int:
+        """Return the bytes of all KV caches and context checkpoints."""
+        return self.shared + parallel * self.context
 
 
 CELL_BYTES_BY_TYPE: Final = {
@@ -64,18 +69,26 @@ def estimate_server_memory(  # noqa: PLR0913
     checkpoints: int = CONTEXT_CHECKPOINTS,
     is_encoder: bool = False,
     slots: int = 1,
+    cache_tokens: int = 0,
 ) -> MemoryNeeds:
     """Estimate the memory needs under llama-server, where contexts share a compute buffer. `cache_types` is (key type, value type).
 
+    `cache_tokens` is the size of the KV cache if the slots share one.
     For each token of an encoder's batch, llama.cpp keeps a row of the attention mask, and clears a row of logits in host RAM.
     """
-    compute = compute_bytes(header, context_tokens * (1 if is_encoder else slots), batch_tokens, is_flash=is_flash)
+    compute = compute_bytes(header, cache_tokens or context_tokens * (1 if is_encoder else slots), batch_tokens, is_flash=is_flash)
     process = PROCESS_BYTES + header.vocabulary * TOKEN_BYTES
     if is_encoder:
         compute += batch_tokens * batch_tokens * MASK_BYTES
         process += batch_tokens * header.vocabulary * FLOAT_BYTES
     process += compute
-    context = kv_cache_bytes(header, context_tokens, cache_types, window_batch=batch_tokens if keeps_windows_only else 0)
+    window_batch = batch_tokens if keeps_windows_only else 0
+    if cache_tokens:
+        shared = sum(layer_cache_bytes(header, cache_tokens, cache_types, window_batch=window_batch, slots=slots))
+        # The checkpoints are largest if the slots have equal parts of the cache.
+        copies = checkpoints * checkpoint_bytes(header, cache_tokens // slots, cache_types, keeps_windows_only=keeps_windows_only)
+        return MemoryNeeds(weights_bytes, copies, process, compute, copies, shared)
+    context = kv_cache_bytes(header, context_tokens, cache_types, window_batch=window_batch)
     copies = checkpoints * checkpoint_bytes(header, context_tokens, cache_types, keeps_windows_only=keeps_windows_only)
     return MemoryNeeds(weights_bytes, context + copies, process, compute, copies)
 
@@ -92,8 +105,8 @@ def kv_cache_bytes(header: Header, context_tokens: int, cache_types: tuple[str, 
     return sum(layer_cache_bytes(header, context_tokens, cache_types, window_batch=window_batch))
 
 
-def layer_cache_bytes(header: Header, context_tokens: int, cache_types: tuple[str, str], *, window_batch: int) -> list[int]:
-    """Return the bytes that each layer keeps for one full context.
+def layer_cache_bytes(header: Header, context_tokens: int, cache_types: tuple[str, str], *, window_batch: int, slots: int = 1) -> list[int]:
+    """Return the bytes that each layer keeps for one full context, which `slots` sequences share. Each has its own window and state.
 
     Sliding-window layers count in full, as the `llamacpp` engine keeps all their tokens. For llama.cpp's server, pass its batch size as
     `window_batch`: those layers then keep their window and one batch.
@@ -101,9 +114,9 @@ def layer_cache_bytes(header: Header, context_tokens: int, cache_types: tuple[st
     key_bytes, value_bytes = (CELL_BYTES_BY_TYPE[name] for name in cache_types)
     sizes = []
     for layer in layer_caches(header):
-        tokens = min(context_tokens, layer.window + window_batch) if layer.window and window_batch else context_tokens
+        tokens = min(context_tokens, slots * layer.window + window_batch) if layer.window and window_batch else context_tokens
         cells = -(-tokens // CONTEXT_STEP) * CONTEXT_STEP
-        sizes.append(round(cells * (layer.keys * key_bytes + layer.values * value_bytes)) + layer.state * FLOAT_BYTES)
+        sizes.append(round(cells * (layer.keys * key_bytes + layer.values * value_bytes)) + slots * layer.state * FLOAT_BYTES)
     return sizes
 
 

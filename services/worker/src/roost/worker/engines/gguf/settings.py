@@ -137,4 +137,5 @@ def server_needs(spec: ModelSpec, header: Header, weights_bytes: int, *, is_draf
         checkpoints=checkpoints_of(spec),
         is_encoder=takes_whole_inputs(spec, header),
         slots=spec.max_parallel,
+        cache_tokens=spec.cache_tokens,
     )

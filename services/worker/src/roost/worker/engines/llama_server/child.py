@@ -46,8 +46,9 @@ def parameters_of(command: Message) -> xllamacpp.CommonParams:
     parameters.mmproj.path, parameters.mmproj_use_gpu = get_str(command, "mmproj"), layers != 0
     parameters.hostnames, parameters.port, parameters.api_keys = [HOST], 0, [get_str(command, "key")]
     parameters.ui, parameters.endpoint_slots, parameters.slot_save_path = False, True, get_str(command, "slot_folder")
-    parameters.n_parallel, parameters.n_ctx = parallel, parallel * get_int(command, "context_tokens")
-    # A saved KV cache then fits a server with any number of slots. Each slot keeps to its share, so none can fill the cache.
+    parameters.n_parallel = parallel
+    parameters.n_ctx = int(str(command.get("cache_tokens", 0))) or parallel * get_int(command, "context_tokens")
+    # The slots share the cache, and the worker keeps them from filling it. A saved KV cache fits a server with any number of slots.
     parameters.kv_unified, parameters.kv_unified_per_slot = True, get_int(command, "context_tokens")
     parameters.n_ubatch = get_int(command, "batch_tokens")
     parameters.cpuparams.n_threads = parameters.cpuparams_batch.n_threads = threads
@@ -134,7 +135,10 @@ def fingerprint_of(command: Message) -> str:
         "pooling",
     )
     parts = {"engine": "llama-server", "xllamacpp": xllamacpp.__version__, "kv_cache": "unified", CPU_TYPE: cpu_fingerprint()}
-    return ";".join(f"{name}={value}" for name, value in (parts | {name: str(command[name]) for name in named}).items())
+    parts |= {name: str(command[name]) for name in named}
+    if command.get("grows_context"):  # unused context changes no token, so replicas with caches of other sizes are alike
+        parts["context_tokens"] = "grows"
+    return ";".join(f"{name}={value}" for name, value in parts.items())
 
 
 def main() -> int:

@@ -34,7 +34,7 @@ from roost.worker.engines.gguf.cache_layout import CONTEXT_CHECKPOINTS
 from roost.worker.engines.gguf.engine import GgufEngine, GgufModel, draft_of, projector_of
 from roost.worker.engines.gguf.header import CHAT_TEMPLATE, Header, read_header
 from roost.worker.engines.gguf.installed import ADOPT_ADVICE, PACKAGES, SERVER_MISSING
-from roost.worker.engines.gguf.memory import saved_state_bytes
+from roost.worker.engines.gguf.memory import checkpoint_bytes, saved_state_bytes
 from roost.worker.engines.gguf.pooling import RANK, has_classifier, is_reranker, pooling_of, with_tasks
 from roost.worker.engines.gguf.settings import batch_tokens_of, cache_types_of, host_override
 from roost.worker.engines.interface import Events, Resume, Sampling
@@ -47,7 +47,8 @@ from roost.worker.engines.process.launcher import ChildLauncher
 from roost.worker.engines.process.model_process import ModelProcess
 from roost.worker.engines.process.stall_detection import CHECK_S
 from roost.worker.engines.slots.calls import SlotCalls
-from roost.worker.engines.slots.server_slots import ServerSlots
+from roost.worker.engines.slots.pool import AdapterSlots
+from roost.worker.engines.slots.server_slots import ServerSlots, SlotLayout
 from roost.worker.engines.upstream.client import ServerOwner
 from roost.worker.engines.upstream.pool import CONNECT_TIMEOUT_S, ConnectionPool
 from roost.worker.engines.upstream.request_body import UpstreamBody
@@ -55,6 +56,7 @@ from roost.worker.engines.upstream.server import Server
 from roost.worker.engines.upstream.watch import ServerWatch
 
 _UNREADABLE: Final = re.compile(r"error loading model: (?!(?:unable|failed) to allocate)")
+DRAFT_CONTEXT_TOKENS: Final = 1024  # of a restored conversation that a draft model sees; its guesses depend mostly on recent text
 KEY_BYTES: Final = 32
 MAX_WAIT_S: Final = 3600.0  # for one token; the stall detector handles hangs
 
@@ -145,20 +147,20 @@ class LlamaServerModel(GgufModel, ServesAdapters, ServerOwner):
         server = replace(Server.of(self._spec, source=f"{address}/v1#{self._spec.name}"), timeout_s=MAX_WAIT_S)
         can_chat = bool(self._spec.options.get("chat_template") or header.metadata.get(CHAT_TEMPLATE))
         dialect = LlamaServer(server, get_str(ready, "fingerprint"), header.vocabulary, can_chat=can_chat)
-        pool, files = ConnectionPool(address, (("authorization", f"Bearer {key}"),)), self._spec.adapter_files
+        pool = ConnectionPool(address, (("authorization", f"Bearer {key}"),), shares_cores=not _is_on_gpu(self._spec))
+        files = self._spec.adapter_files
         if files:
             server = replace(server, fields=adapter_fields(None))
         watch = ServerWatch(server, self._client)
         if "pooling" not in self._spec.options:
-            state_bytes = partial(saved_state_bytes, header, cache_types_of(self._spec), CONTEXT_CHECKPOINTS)
             calls = SlotCalls(self._spec.name, folder, self._client, address, watch)
-            self._slots = ServerSlots(self._spec.name, self._store, calls, count=self._spec.max_parallel, state_bytes=state_bytes)
-        slots = None if self._slots is None else self._slots.pool(dialect.fingerprint, server.fields)
+            self._slots = ServerSlots(self._spec.name, self._store, calls, _slot_layout(self._spec, header))
+        slots = None if self._slots is None else AdapterSlots(self._slots, dialect.fingerprint, server.fields)
         self._upstream = OpenAIModel(self._spec, server, self._client, dialect, slots=slots, pool=pool, watch=watch)
         self._upstream.set_owner(self)
         for index, file in enumerate(files):
             fields = adapter_fields(index)
-            slots = None if self._slots is None else self._slots.pool(f"{dialect.fingerprint};{ADAPTER}={file.digest}", fields)
+            slots = None if self._slots is None else AdapterSlots(self._slots, f"{dialect.fingerprint};{ADAPTER}={file.digest}", fields)
             self._adapter_models[file] = self._upstream.with_adapter(file.digest, fields, slots)
         self._loaded_adapters = {file.name: file for file in files} or NO_ADAPTERS
 
@@ -263,6 +265,25 @@ class LlamaServerModel(GgufModel, ServesAdapters, ServerOwner):
         return f"<LlamaServerModel {self._process}>"
 
 
+def _is_on_gpu(spec: ModelSpec) -> bool:
+    return bool(spec.gpu_setup and spec.gpu_setup.devices)
+
+
+def _slot_layout(spec: ModelSpec, header: Header) -> SlotLayout:
+    types = cache_types_of(spec)
+    # A model with checkpoints could not be cut back by a few tokens, and its checkpoints hold the draft model's cache.
+    has_checkpoints = checkpoint_bytes(header, spec.context_tokens, types, keeps_windows_only=True) > 0
+    return SlotLayout(
+        spec.max_parallel,
+        spec.total_context_tokens,
+        spec.context_tokens,
+        spec.context_limit,
+        partial(saved_state_bytes, header, types, CONTEXT_CHECKPOINTS),
+        is_on_gpu=_is_on_gpu(spec),
+        draft_tokens=DRAFT_CONTEXT_TOKENS if "draft" in spec.options and not has_checkpoints else 0,
+    )
+
+
 def load_command(spec: ModelSpec, path: Path, header: Header, threads: int) -> Message:
     """Return the settings from which the child process builds llama.cpp's parameters."""
     (keys, values), setup, pooling = cache_types_of(spec), spec.gpu_setup, pooling_of(spec, header)
@@ -278,6 +299,8 @@ def load_command(spec: ModelSpec, path: Path, header: Header, threads: int) -> M
         "adapters": json.dumps([file.path for file in spec.adapter_files]),
         "parallel": spec.max_parallel,
         "context_tokens": spec.context_tokens,
+        "cache_tokens": spec.cache_tokens,
+        "grows_context": spec.grows_context,
         "batch_tokens": batch_tokens,
         "may_shrink_batch": not (needs_whole_batch or "batch_tokens" in spec.options),
         "threads": int(spec.options.get("threads", threads)),

@@ -32,9 +32,9 @@ from roost.worker.engines.openai.dialects import Dialect, UpstreamRequest
 from roost.worker.engines.openai.embedding import embedding_body, read_embeddings
 from roost.worker.engines.openai.rerun import SentPrefix
 from roost.worker.engines.openai.wire import ResponseParser, usage_after_resume
-from roost.worker.engines.server_request import ServerRequest, ServerTraits, stalled
+from roost.worker.engines.server_request import ServerRequest, ServerTraits, split_resume, stalled
 from roost.worker.engines.upstream.cache_salt import salt_fields
-from roost.worker.engines.upstream.client import Call, P, UpstreamClient
+from roost.worker.engines.upstream.client import Call, UpstreamClient
 from roost.worker.engines.upstream.errors import NO_SUCH_ROUTE, error_for_response
 from roost.worker.engines.upstream.option_support import OptionTrial, RejectedOptions
 from roost.worker.engines.upstream.slots import RequestOrigin
@@ -42,6 +42,14 @@ from roost.worker.engines.upstream.sse import StreamParser
 
 _END: Final = Chunk(is_done=True)
 _EMBEDDING_ORIGIN: Final = RequestOrigin("(embeddings)")  # no tenant can have this name
+
+
+def _http_request(route: Route, trial: OptionTrial, running: ServerRequest) -> HttpRequest:
+    """Return the request with the options that are left to try. Raises InvalidField."""
+    if "lora_path" in trial.options:  # SGLang would select an adapter by it
+        raise InvalidField("lora_path", "is set by Roost; leave it out")
+    body = json.dumps({**trial.options, **running.adapter_fields}, ensure_ascii=False).encode(errors="replace")
+    return HttpRequest(route.path, body, is_stream=route is not EMBEDDINGS)
 
 
 def _slot_text(prompt: Prompt) -> bytes:
@@ -106,10 +114,11 @@ class Generator:
         self._dialect = dialect
         self._rejected_options: defaultdict[str, RejectedOptions] = defaultdict(RejectedOptions)  # by path
 
-    async def generate(self, prompt: Prompt, sampling: Sampling, resume: Resume | None) -> AsyncGenerator[GenerationEvent, None]:
+    async def generate(self, prompt: Prompt, sampling: Sampling, resume: Resume | None) -> AsyncGenerator[GenerationEvent, None]:  # noqa: C901
         """Stream a generation, treating each chunk as one token. Token ids come only from llama-server's /completion."""
         if not prompt:
             raise InvalidField("prompt", "is empty; there is nothing to continue")
+        resume, paused = split_resume(resume)
         client, request = self._client, self._dialect.build_request(prompt, sampling, resume)
         if resume is not None and resume.first_index >= sampling.max_tokens:  # all tokens were sent, but not the final event
             yield PrefillDone(0, request.approximate_because)
@@ -117,12 +126,17 @@ class Generator:
             return
         trial = self._trial(request.route, request.body, sampling.origin.tenant)
         async with client:
-            with ServerRequest(client, self._traits) as running:
-                await running.take_slot(
-                    _slot_text(prompt) if request.body.get("cache_prompt") is not False else b"", sampling.origin, resume
-                )
+            with ServerRequest(client, self._traits, paused) as running:
+                run = None if paused is None else paused.parser
+                if not isinstance(run, _Generation):
+                    run = _Generation(client.name, request, sampling, resume)
+                http = _http_request(request.route, trial, running)
+                text = _slot_text(prompt) if request.body.get("cache_prompt") is not False else b""
+                if (shortage := await running.take_slot(http, text, sampling.origin, resume)) is not None:
+                    yield running.lacking(shortage, run)
+                    return
                 while True:
-                    call = running.call = self._start(prompt, sampling, _Generation(client.name, request, sampling, resume), running, trial)
+                    call = self._start(prompt, sampling, run, running, http)
                     run = call.parser
                     with call:
                         while not (call.is_ended or run.tokens.is_over or running.is_exporting):
@@ -135,19 +149,26 @@ class Generator:
                     if running.is_exporting and not (run.tokens.is_over or run.tokens.is_complete):
                         yield await running.export(run.prefill.prefill_total + run.next_index)
                         return
+                    if not run.tokens.is_over and (pause := await running.pause()) is not None:
+                        yield pause
+                        return
                     if run.tokens.is_over or self._read_end(call, request.route, trial):
                         break
+                    run = _Generation(client.name, request, sampling, resume)
+                    http = _http_request(request.route, trial, running)
+                    running.replace_body(http.body)
             trial.succeeded()
             for event in run.take_events(client.now(), running, is_last=True):
                 yield event
         client.owner.record_success()
         yield run.finished()
 
-    def _start(self, prompt: Prompt, sampling: Sampling, run: _Generation, running: ServerRequest, trial: OptionTrial) -> Call[_Generation]:
+    def _start(self, prompt: Prompt, sampling: Sampling, run: _Generation, running: ServerRequest, http: HttpRequest) -> Call[_Generation]:
         """Send the request, or find the call that its earlier attempt left."""
-        call: Call[_Generation] = self._client.reattach((sampling.request_id, prompt, sampling, run.next_index)) or self._send(
-            run.request.route, trial.options, running.fields, sampling.request_id, run
+        call: Call[_Generation] = self._client.reattach((sampling.request_id, prompt, sampling, run.next_index)) or self._client.call(
+            run.request.route, replace(http, body=running.body_for(http.body)), sampling.request_id, run
         )
+        running.attach(call)
         call.is_single, call.may_stall_midway = True, not (isinstance(prompt, Chat) and "tools" in prompt.option_values())
         call.parser.has_begun, call.parser.reported_at = False, self._client.now()
         return call
@@ -169,10 +190,15 @@ class Generator:
         trial = self._trial(EMBEDDINGS, embedding_body(client.server.model, embedding), embedding.tenant)
         async with client:
             with ServerRequest(client, self._traits) as running:
-                await running.take_slot(None, _EMBEDDING_ORIGIN)
+                if (shortage := await running.take_slot(_http_request(EMBEDDINGS, trial, running), None, _EMBEDDING_ORIGIN)) is not None:
+                    yield running.lacking(shortage)
+                    return
                 while whole is None or not self._is_accepted(EMBEDDINGS, trial, whole):
                     parser = StreamParser(EMBEDDINGS.stream)
-                    call = client.reattach(key) or self._send(EMBEDDINGS, trial.options, running.fields, request_id, parser)
+                    http = _http_request(EMBEDDINGS, trial, running)
+                    call = client.reattach(key) or client.call(
+                        EMBEDDINGS, replace(http, body=running.body_for(http.body)), request_id, parser
+                    )
                     call.park_key, call.may_stall = key, True
                     with call:
                         while not call.is_ended:
@@ -196,12 +222,6 @@ class Generator:
         if self._traits.takes_salt:
             body = {**body, **salt_fields(route, tenant, body.get, self._client.server.cache_scope)}
         return OptionTrial(self._rejected_options[route.path], body)
-
-    def _send(self, route: Route, body: Mapping[str, object], fields: Mapping[str, object], request_id: str, parser: P) -> Call[P]:
-        if "lora_path" in body:  # SGLang would select an adapter by it
-            raise InvalidField("lora_path", "is set by Roost; leave it out")
-        encoded = json.dumps({**body, **fields}, ensure_ascii=False).encode(errors="replace")
-        return self._client.call(route, HttpRequest(route.path, encoded, is_stream=route is not EMBEDDINGS), request_id, parser)
 
     def _is_accepted(self, route: Route, trial: OptionTrial, response: tuple[int, Headers, bytes]) -> bool:
         """Return True for a success, and False if the server rejected an option that the next attempt omits. Raises any other error."""

@@ -1,1 +1,1 @@
-"""Save and restore the conversations in a llama.cpp server's slots."""
+"""Admit requests to the slots and the KV cache of a llama.cpp server, and save and restore the conversations in them."""

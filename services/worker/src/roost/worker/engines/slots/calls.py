@@ -1,15 +1,16 @@
-"""Have a llama.cpp server write a slot's KV cache to a file, or read it from one."""
+"""Have a llama.cpp server write a slot's KV cache to a file, read it from one, or erase it."""
 
 from __future__ import annotations
 
 import asyncio
 import os
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
 import httpx
+import msgspec
 
 from roost.service.telemetry.logs import get_logger
 from roost.worker.conversations.files import SlotFolder
@@ -45,10 +46,36 @@ class SlotCalls:
         """Prepare a used slot for a restore. Return whether that succeeded.
 
         A restore keeps the slot's last adapter, and llama.cpp b9222 even its last context checkpoints, from which it then continues the
-        restored conversation. A prompt of one token replaces both.
+        restored conversation. A prompt of one token replaces both. That token is then erased, or a draft model would keep it.
         """
-        body = {"prompt": [0], "n_predict": 0, "cache_prompt": False, "id_slot": number, **adapter_fields}
-        return bool(await self._post("/completion", body, is_copy=False))
+        return await self.prefill(number, [0], {"cache_prompt": False, **adapter_fields}) and await self.erase(number)
+
+    async def prefill(self, number: int, ids: Sequence[int], fields: Mapping[str, object]) -> bool:
+        """Make a slot hold these tokens. Return whether that succeeded."""
+        return bool(await self._post("/completion", {"prompt": ids, "n_predict": 0, "id_slot": number, **fields}, is_copy=False))
+
+    async def erase(self, number: int) -> bool:
+        """Free a slot's part of the KV cache once it is idle. Return whether that succeeded."""
+        return bool(await self._post(f"/slots/{number}?action=erase", {}, is_copy=False))
+
+    async def busy_slots(self) -> frozenset[int]:
+        """Return the slots that are running a request, or none on failure."""
+        try:
+            with self._watch.side_call(is_copy=False):
+                slots = (await self._client.get(f"{self._url}/slots")).raise_for_status().json()
+            return frozenset(slot["id"] for slot in slots if slot["is_processing"])
+        except (httpx.HTTPError, ValueError, RuntimeError, LookupError, TypeError):
+            return frozenset()
+
+    async def query(self, path: str, body: bytes) -> Mapping[str, Any]:
+        """Return the JSON response of a call that changes nothing, or {} on failure."""
+        try:
+            with self._watch.side_call(is_copy=False):
+                response = await self._client.post(f"{self._url}{path}", content=body, headers={"Content-Type": "application/json"})
+            reply = msgspec.json.decode(response.raise_for_status().content)
+        except (httpx.HTTPError, ValueError, RuntimeError):  # the request itself then finds out what is wrong
+            return {}
+        return reply if isinstance(reply, dict) else {}
 
     async def _post(self, path: str, body: Mapping[str, object], *, is_copy: bool) -> Mapping[str, Any]:
         """Return a call's JSON response, or {} on failure. The server cannot stop a call, so it stays watched after a cancellation."""

@@ -20,6 +20,7 @@ from roost.relay.messages import MAX_RESPONSE_BYTES, Headers, HttpRequest, heade
 from roost.relay.routes import Route, StreamFormat, Task
 from roost.worker.engines.upstream.errors import is_html, status_in_event
 from roost.worker.engines.upstream.pool import LAST_BYTES_S, ConnectFailed, Exchange, ResponseFailed
+from roost.worker.engines.upstream.segments import SegmentedResponse
 from roost.worker.engines.upstream.server import Server, request_id_header
 from roost.worker.engines.upstream.sse import StreamParser
 from roost.worker.engines.upstream.ttft_limit import STALL_BACKOFF, STALLED_TTFT_WEIGHT
@@ -50,6 +51,7 @@ class Call(Generic[P]):
     - `may_stall_midway`: so is later silence. Servers hold back the parts of a tool call.
     - `is_single`: the response has one choice, so its finish reason ends it.
     - `park_key`: the key under which a retry finds the call if it is left while stalled, or None.
+    - `response`: the response of which this call is a segment, or None. The parser gets only what that passes on.
     """
 
     def __init__(self, client: UpstreamClient, route: Route, http: HttpRequest, parser: P) -> None:
@@ -57,6 +59,7 @@ class Call(Generic[P]):
         self.may_stall = http.is_stream
         self.may_stall_midway = self.is_single = False
         self.park_key: Hashable = None
+        self.response: SegmentedResponse | None = None
         self.is_stream: bool | None = None  # whether the response is one, known from its first bytes
         self.has_output = self.is_stalled = self.is_ended = False
         self.waiting_since = math.inf
@@ -93,7 +96,7 @@ class Call(Generic[P]):
         else:
             self.exchange.close()
 
-    async def read(self) -> bytes:
+    async def read(self) -> bytes:  # noqa: C901 - runs for every token
         """Wait for the server, and return the stream's new events. Return b"" if there are none, as when `is_stalled` has become true.
 
         Raises InvalidField if a response that is not a stream is too large.
@@ -108,9 +111,16 @@ class Call(Generic[P]):
         data, is_last = exchange.take(), exchange.is_complete
         self.is_ended = is_last or exchange.error is not None
         if not self.is_stream and not self._read_start(data):
+            if self.is_ended and self.response is not None and exchange.error is None:
+                self._parts = [self.response.take_whole(exchange.status, b"".join(self._parts))]
+                parser.broken = self.response.broken
             return b""
         counted = parser.events
-        events = parser.feed(data) if data else b""
+        passed = data if self.response is None else self.response.feed(data, is_end=is_last)
+        events = parser.feed(passed) if passed else b""
+        if self.response is not None:
+            parser.broken = parser.broken or self.response.broken
+            self.is_ended |= self.response.is_paused or self.response.is_over
         if is_last and not parser.broken:
             events += parser.feed(b"")
         if parser.events:  # comments count too, once the engine has shown that it works

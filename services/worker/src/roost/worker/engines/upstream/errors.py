@@ -44,11 +44,16 @@ def context_setting(spec: ModelSpec) -> str:
     return "the model's training, or the worker's --memory" if spec.grows_context else "limits.context_tokens in models.toml"
 
 
+def is_client_error(message: str) -> bool:
+    """Return whether llama-server's message for status 500 is about a mistake in the request."""
+    return _TOO_LARGE in message or any(phrase in message for phrase in _CLIENT_ERRORS)
+
+
 def error_for_status(spec: ModelSpec, status: int, message: str, retry_after_s: float = RETRY_AFTER_S) -> RoostError:
     """Map a server's error status and message to a Roost error."""
     what = f"the server returned {status}: {message}" if message else f"the server returned {status}"
     is_too_large = status == 413 or _TOO_LARGE in message
-    if is_too_large or status in (400, 422, 501) or any(phrase in message for phrase in _CLIENT_ERRORS):
+    if is_too_large or status in (400, 422, 501) or is_client_error(message):
         is_length = is_too_large or any(word in message.lower() for word in ("context", "too long", "length", "exceed"))
         if spec.engine == LLAMA_SERVER and "context size" in message:
             what += f": {context_setting(spec)}"

@@ -38,6 +38,7 @@ from roost.relay.routes import (
     route_for,
 )
 from roost.relay.stream_rules import continues_at_stop_strings
+from roost.worker.engines.upstream.continuation import begun_message, continue_chat, continue_prompt
 from roost.worker.engines.upstream.slots import NO_ORIGIN, RequestOrigin
 
 RESERVED_FIELDS: Final = ("id_slot", "lora", "lora_path")  # they select resources of the server that Roost manages
@@ -160,9 +161,7 @@ class UpstreamBody:
 
     def assistant_prefill(self) -> dict[str, Any]:
         """Return the chat's last message if it is the assistant's and the response must not `echo` it, else {}."""
-        messages = value_of(self._fields, "messages", list[Raw])
-        last = value_of({"last": messages[-1]}, "last", dict) if messages else None
-        return last if last and last.get("role") == "assistant" and not value_of(self._fields, "echo", bool) else {}
+        return {} if value_of(self._fields, "echo", bool) else begun_message(self._fields) or {}
 
     def prompt_text(self) -> bytes:
         """Return the prompt's fields as JSON text, for finding a KV cache of a similar prompt. Empty if the request wants none."""
@@ -191,10 +190,9 @@ class UpstreamBody:
 
     def _continue(self, fields: Fields, text: str, tokens: int) -> None:
         if self.route is CHAT:
-            fields["messages"] = raw([*(value_of(fields, "messages", list[Raw]) or ()), {"role": "assistant", "content": text}])
-            fields["continue_final_message"], fields["add_generation_prompt"] = raw(True), raw(False)
+            continue_chat(fields, text)
         else:
-            fields["prompt"] = raw(msgspec.json.decode(fields["prompt"], type=str) + text)
+            continue_prompt(fields, text)
         for name in self.route.max_tokens_fields:
             if (bound := value_of(fields, name, int) or 0) > 0:
                 fields[name] = raw(max(1, bound - tokens))

@@ -1,0 +1,68 @@
+"""Have the core review the idle models' memory about once a second, with what other programs have done to the GPUs."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from typing import Final
+
+from roost.cluster.worker_state import CacheResult
+from roost.worker.core.memory.resizer import GpuPressure
+from roost.worker.driver import EffectDriver
+from roost.worker.gpu import monitor
+from roost.worker.hosting.gpu_loads import GpuLoads
+from roost.worker.plans.model_plans import ModelPlans
+from roost.worker.plans.options import can_leave_gpus
+
+GROWTH_SAMPLES: Final = 4  # after a request, in which the memory that it has added to its server shows
+
+
+class MemoryReview:
+    """Calls `ModelResizer.review`, and keeps the plans of unloaded encoders on the device that they would get. `gpus` may be None."""
+
+    def __init__(self, driver: EffectDriver, plans: ModelPlans, gpus: GpuLoads | None, clock: Callable[[], float]) -> None:
+        self._driver = driver
+        self._core = driver.core
+        self._plans = plans
+        self._gpus = gpus
+        self._clock = clock
+        self._encoders: set[str] = set()
+        self._placed_for: object = None
+        plans.watch_entries(self._entry_changed)
+
+    async def run(self) -> None:
+        """Keep doing so until cancelled."""
+        while True:
+            await asyncio.sleep(monitor.SAMPLE_S)
+            self._place_encoders()
+            self._core.resizer.review(self._clock(), self._pressure())
+            self._driver.dispatch()
+
+    def _entry_changed(self, name: str) -> None:
+        self._placed_for = None
+        self._encoders.discard(name)
+        if name not in self._plans:
+            self._core.sizer.forget(name)
+        elif can_leave_gpus(self._plans[name], self._plans.machine):
+            self._encoders.add(name)
+
+    def _place_encoders(self) -> None:
+        sizer, cache = self._core.sizer, self._core.cache
+        state = sizer.encoders.last_on_gpus, self._plans.machine, [each.key for each in cache.resident]
+        if not self._encoders or state == self._placed_for:
+            return
+        self._placed_for = state
+        for name in list(self._encoders):
+            is_out = cache.get(name) is None and cache.find(name) is CacheResult.COLD_START
+            if is_out and (options := self._plans.options_of(name)) is not None:
+                self._plans.set_on_cpu(name, is_on_cpu=sizer.least(name, options, self._clock()).is_on_cpu)
+
+    def _pressure(self) -> dict[str, GpuPressure]:
+        if self._gpus is None:
+            return {}
+        resident = list(self._core.cache.resident)
+        for each in resident:
+            if each.is_in_use or self._clock() - each.idle_since < GROWTH_SAMPLES * monitor.SAMPLE_S:
+                self._gpus.expect_growth(each)
+        found = {each.name: self._gpus.pressure_on(each) for each in resident}
+        return {name: pressure for name, pressure in found.items() if pressure is not None}

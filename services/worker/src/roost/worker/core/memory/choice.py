@@ -1,0 +1,179 @@
+"""The one function that decides with which KV cache and on which device a model loads or restarts, and who makes space for it."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from typing import Final, NamedTuple
+
+from roost.cluster.memory.pools import FreeMemory, Holding
+from roost.worker.core.memory.options import CacheNeed, CacheSizes, ModelOptions, RunOption
+
+GPU_TOKENS: Final = 4096  # a cache up to this size may push weights off the GPUs, as in llama.cpp's fitting
+OFFLOAD_GROWTH: Final = 1.5  # a cache that pushes weights to RAM gets this multiple of its need, or each turn would restart the model
+
+
+class Claim(NamedTuple):
+    """A model that is about to load or restart.
+
+    Without `is_generous`, it gets no more than `need`. `is_worth_a_swap`: an encoder's work on the CPU costs more than swapping would.
+    """
+
+    options: ModelOptions
+    need: CacheNeed
+    is_generous: bool = True
+    is_worth_a_swap: bool = False
+
+
+class SpareCache(NamedTuple):
+    """An idle model that holds `holding`, and whose recent requests need only the option `smaller`."""
+
+    name: str
+    holding: Holding
+    smaller: RunOption
+
+
+class MemoryView(NamedTuple):
+    """A worker's memory, without that of the claiming model.
+
+    - `free`: what the loaded and the waiting models leave.
+    - `reclaimable`: what is free once every model that may be evicted has gone.
+    - `spares`: the models that could shrink, least recently used first.
+    - `unloaded`: the least memory of the catalogue's other models that are not loaded.
+    - `beside_rival`: for an encoder, what is free beside the larger model that needs the GPUs next. None if there is no such model.
+    """
+
+    free: FreeMemory
+    reclaimable: FreeMemory
+    spares: Sequence[SpareCache] = ()
+    unloaded: Sequence[Holding] = ()
+    beside_rival: FreeMemory | None = None
+
+
+class MemoryChoice(NamedTuple):
+    """How a model runs, and the models that restart with a smaller cache for it. With `evicts`, the eviction policy frees its memory."""
+
+    option: RunOption
+    shrunk: Sequence[SpareCache] = ()
+    evicts: bool = False
+
+
+def choose(claim: Claim, memory: MemoryView) -> MemoryChoice:
+    """Choose a model's option, and where its memory comes from. The first step that works decides.
+
+    1. Free memory holds what its requests are likely to need. It then also gets a generous part of the rest.
+    2. Idle models shrink to what their own requests have needed lately, if that makes the space.
+    3. It makes do with less than is likely, as long as that covers what is required.
+    4. Models are evicted for what is required. If even that cannot fit, the model gets its least cache.
+
+    Only a required cache may slow the model down, by pushing weights to RAM, taking a further GPU or costing a slot.
+    """
+    need = claim.need
+    sizes = sizes_for(claim, memory)
+    required = sizes.covering(need.required)
+    if not memory.reclaimable.has_space_for(required.holding):
+        required = sizes.covering(0)
+    is_fast = _speed_test(sizes, required)
+    likely = sizes.largest(required, need.likely, is_fast)
+    ample_tokens = need.ample
+    if likely.tokens <= claim.options.context_tokens:  # no single request could use more
+        ample_tokens = min(ample_tokens, claim.options.context_tokens)
+
+    def largest_in(free: FreeMemory, low: RunOption, up_to: int) -> RunOption:
+        return sizes.largest(low, up_to, lambda option: free.has_space_for(option.holding) and is_fast(option))
+
+    if memory.free.has_space_for(likely.holding):
+        free = memory.free
+        if likely.tokens == sizes.least:  # short requests take nothing that would keep the whole catalogue from fitting
+            left, companions = _beside_unloaded(memory, likely)
+            free = left if companions == len(memory.unloaded) else free
+        ample = largest_in(free, likely, ample_tokens)
+        return MemoryChoice(_generous(claim, memory, ample, largest_in) if claim.is_generous else ample)
+
+    for wanted in (likely, required):
+        shrunk = _fewest_to_shrink(wanted.holding, memory)
+        if shrunk is not None:
+            free = _after_shrinking(memory.free, shrunk)
+            return MemoryChoice(largest_in(free, wanted, max(likely.tokens, ample_tokens)), shrunk)
+    return MemoryChoice(required, evicts=True)
+
+
+def sizes_for(claim: Claim, memory: MemoryView) -> CacheSizes:
+    """Choose a model's device. An encoder runs on the CPU if it would swap with a larger model, until its work is worth the swaps."""
+    options = claim.options
+    if options.on_cpu is None or memory.beside_rival is None:
+        return options.sizes
+    on_gpu = options.sizes.covering(0)
+    if memory.beside_rival.has_space_for(on_gpu.holding):
+        return options.sizes
+    if claim.is_worth_a_swap and on_gpu.gpus and memory.reclaimable.has_space_for(on_gpu.holding):
+        return options.sizes
+    return options.on_cpu
+
+
+def _speed_test(sizes: CacheSizes, required: RunOption) -> Callable[[RunOption], bool]:
+    """Return a function that says whether the model is as fast with an option as the `required` cache allows."""
+    allowed_tokens = max(GPU_TOKENS, required.tokens)
+    if required.offloaded_bytes > sizes.covering(0).offloaded_bytes:
+        allowed_tokens = max(allowed_tokens, round(OFFLOAD_GROWTH * required.tokens))
+    slowest = sizes.covering(allowed_tokens)
+    max_offloaded_bytes = max(slowest.offloaded_bytes, required.offloaded_bytes)
+    max_gpus = max(slowest.gpus, required.gpus)
+
+    def is_fast(option: RunOption) -> bool:
+        if option.slots < required.slots or (required.gpus and not option.gpus):
+            return False
+        return option.offloaded_bytes <= max_offloaded_bytes and option.gpus <= max_gpus
+
+    return is_fast
+
+
+def _generous(claim: Claim, memory: MemoryView, low: RunOption, largest_in: Callable[[FreeMemory, RunOption, int], RunOption]) -> RunOption:
+    """Return the option to start with, which leaves space for the unloaded models that fit beside `low`.
+
+    On a GPU it is half of what could be had, so that those models get a cache too. There they are ignored unless they all fit.
+    """
+    start_tokens = claim.options.start_tokens
+    if start_tokens <= low.tokens:
+        return low
+    left, companions = _beside_unloaded(memory, low)
+    if not companions or not low.gpus or claim.options.on_cpu is not None:
+        return largest_in(left, low, start_tokens)
+    if companions < len(memory.unloaded):
+        left = memory.free
+    most = largest_in(left, low, 2 * start_tokens)
+    return largest_in(left, low, min(start_tokens, (low.tokens + most.tokens) // 2))
+
+
+def _beside_unloaded(memory: MemoryView, option: RunOption) -> tuple[FreeMemory, int]:
+    """Return what is free once the unloaded models that fit beside `option` have their least memory, and how many they are."""
+    left = memory.free
+    companions = 0
+    for holding in memory.unloaded:
+        trial = left.copy()
+        trial.claim(holding)
+        if left.has_space_for(holding) and trial.has_space_for(option.holding):
+            left = trial
+            companions += 1
+    return left, companions
+
+
+def _fewest_to_shrink(wanted: Holding, memory: MemoryView) -> list[SpareCache] | None:
+    """Return the models that must shrink for `wanted`, or None if all of them are not enough. The least recently used go first."""
+    shrunk = list(memory.spares)
+    if memory.free.has_space_for(wanted):
+        return []
+    if not _after_shrinking(memory.free, shrunk).has_space_for(wanted):
+        return None
+    for spare in reversed(memory.spares):
+        without = [each for each in shrunk if each is not spare]
+        if _after_shrinking(memory.free, without).has_space_for(wanted):
+            shrunk = without
+    return shrunk
+
+
+def _after_shrinking(free: FreeMemory, shrunk: Sequence[SpareCache]) -> FreeMemory:
+    after = free.copy()
+    for spare in shrunk:
+        after.give(spare.holding)
+        after.claim(spare.smaller.holding)
+    return after

@@ -1,0 +1,44 @@
+"""Remember how much KV cache a model's requests have needed lately. Times are monotonic seconds."""
+
+from __future__ import annotations
+
+from typing import Final, NamedTuple
+
+# A need counts for this many of the model's restart times, so that shrinking and growing again takes a small share of the time.
+FADE_RESTARTS: Final = 8
+MIN_FADE_S: Final = 10.0
+# The latest need counts longer, because its conversation may only be waiting for its user.
+LATEST_RESTARTS: Final = 30
+MIN_LATEST_S: Final = 60.0
+MAX_NEEDS: Final = 32
+NEXT_TURN_SHARE: Final = 0.25  # by which a conversation is expected to grow
+
+
+class _PastNeed(NamedTuple):
+    at: float
+    tokens: int
+
+
+class RecentDemand:
+    """One model's recent needs. `waited_s` is how long its requests have waited for each other's cache since it last started."""
+
+    def __init__(self) -> None:
+        self.waited_s = 0.0
+        self.outgrown_tokens = 0  # the context that has cut a response short since then
+        self._needs: list[_PastNeed] = []  # each is later and smaller than the one before
+
+    def record(self, tokens: int, now: float) -> None:
+        """Record that a request, or several that overlapped, needed `tokens`."""
+        larger = [each for each in self._needs if each.tokens > tokens]
+        self._needs = [*larger[: MAX_NEEDS - 1], _PastNeed(now, tokens)]
+
+    def tokens(self, now: float, restart_s: float) -> int:
+        """Return the largest need that has not faded, with space for its next turn."""
+        if not self._needs:
+            return 0
+        latest = self._needs[-1]
+        if now - latest.at > max(MIN_LATEST_S, LATEST_RESTARTS * restart_s):
+            return 0
+        fade_s = max(MIN_FADE_S, FADE_RESTARTS * restart_s)
+        self._needs = [each for each in self._needs if each is latest or now - each.at <= fade_s]
+        return round((1 + NEXT_TURN_SHARE) * self._needs[0].tokens)

@@ -1,0 +1,272 @@
+"""Restart loaded models with another KV cache or on another device: for a request, or while they are idle. Times are monotonic seconds."""
+
+from __future__ import annotations
+
+import enum
+from collections.abc import Callable, Mapping
+from typing import Final
+
+from roost.cluster.names import BACKGROUND
+from roost.worker.core.cache.model_cache import ModelCache
+from roost.worker.core.cache.residency import Cause, Residency, Stage
+from roost.worker.core.dispatcher import JobDispatcher
+from roost.worker.core.jobs import Job
+from roost.worker.core.memory.options import NO_NEED, CacheNeed, ModelOptions, RunOption
+from roost.worker.core.memory.sizer import ModelSizer
+from roost.worker.core.memory.waits import CacheWaits
+
+QUIET_RESTARTS: Final = 3  # a model restarts unasked once it has been idle, and the gain possible, for this many of its restart times
+CROWDED_RESTARTS: Final = 3  # a model that is never idle grows once requests have waited for each other this many times as long
+MIN_GAIN: Final = 0.1  # of a model's weights in RAM must move to GPUs
+
+
+class GpuPressure(enum.Enum):
+    """How much of a model's GPU another program has taken."""
+
+    TIGHT = enum.auto()  # most of the margin
+    FULL = enum.auto()  # all that it could get, so it probably wants more
+
+
+class _Growth(enum.Enum):
+    NOW = enum.auto()
+    LATER = enum.auto()
+    NEVER = enum.auto()
+
+
+class ModelResizer:
+    """Asks the sizer whether a restart would help, and has the dispatcher carry it out. The load that follows chooses again."""
+
+    def __init__(
+        self, cache: ModelCache, sizer: ModelSizer, dispatcher: JobDispatcher, waits: CacheWaits, restart_s: Callable[[str], float]
+    ) -> None:
+        self._cache = cache
+        self._sizer = sizer
+        self._dispatcher = dispatcher
+        self._waits = waits
+        self._restart_s = restart_s
+        self._gain_since: dict[Residency, float] = {}
+        self._last_move: dict[str, tuple[RunOption, RunOption]] = {}
+
+    # --- for a request ---
+
+    def prepare(self, job: Job, need: CacheNeed, now: float) -> bool:
+        """Restart the model of a job that is about to run, if it is an encoder that belongs on a GPU or its cache is probably too small.
+
+        Return whether the job is back in the queue. No other request has to wait for such an estimate.
+        """
+        residency = job.lease.residency
+        running = residency.option
+        if running is None:
+            return False
+        demand = self._sizer.demand.get(job.model)
+        if demand is not None and demand.outgrown_tokens >= running.tokens:
+            need = need.merged(CacheNeed(likely=running.tokens + 1))
+        if not (running.is_on_cpu or (need.likely > running.tokens and residency.running == 1)):
+            return False
+        options = self._sizer.options_of(job.model)
+        if options is None or residency.stage is not Stage.READY:
+            return False
+        if running.is_on_cpu and not job.is_background and self._is_worth_a_gpu(job.model, options, now):
+            self._dispatcher.restart_for(job, now, Cause("restarted", "to move it from the CPU to a GPU"))
+            return True
+        return residency.running == 1 and self.grow(job, need._replace(required=0), now)
+
+    def grow(self, job: Job, need: CacheNeed, now: float) -> bool:
+        """Get a running job a larger cache. Return whether that is possible; the job is then back in the queue."""
+        residency = job.lease.residency
+        tokens = _tokens_of(residency)
+        need = need.merged(CacheNeed(ample=2 * tokens))
+        growth = self._growth_for(job, need, now)
+        if growth is _Growth.NEVER:
+            return False
+        job.lease.need = need
+        if growth is _Growth.LATER:
+            self._dispatcher.requeue(job, now, is_parked=True)
+        else:
+            job.outgrown_tokens = tokens
+            job.was_growth_required = need.required > tokens
+            self._dispatcher.restart_for(job, now, Cause("restarted", f"its context grew beyond {tokens} tokens"), is_for_cache=True)
+        return True
+
+    def wait_for_cache(self, job: Job, own_tokens: int, all_tokens: int, now: float) -> None:
+        """Put a job back in the queue until other requests free `own_tokens`. Together they would need `all_tokens`."""
+        residency = job.lease.residency
+        job.lease.need = job.lease.need.merged(CacheNeed(required=own_tokens))
+        if not job.is_background:
+            demand = self._sizer.demand[job.model]
+            demand.record(all_tokens, now)
+            is_worth_it = demand.waited_s >= CROWDED_RESTARTS * self._restart_s(job.model)
+            if is_worth_it and self.grow(job, CacheNeed(own_tokens, all_tokens), now):
+                return
+            job.cache_wait_began_at = now
+        self._dispatcher.requeue(job, now, lacks_cache=residency.stage is Stage.READY)
+
+    def give_way(self, job: Job, tokens: int, now: float) -> bool:
+        """Between two segments of a response, queue the job if others wait for the cache, and return whether. It has `tokens` so far."""
+        job.record_output()
+        job.lease.need = job.lease.need.merged(CacheNeed(required=tokens))
+        residency = job.lease.residency
+        if residency.is_outdated and not residency.is_growing:  # the server that has begun the response finishes it
+            return False
+        if not (self._waits.is_awaited(job.model) or residency.is_growing):
+            return False
+        self._dispatcher.requeue(job, now)
+        return True
+
+    def resumed(self, job: Job, now: float) -> None:
+        """Record that a job has been granted again."""
+        if job.cache_wait_began_at is not None:
+            self._sizer.demand[job.model].waited_s += now - max(job.cache_wait_began_at, job.lease.residency.ready_at)
+            job.cache_wait_began_at = None
+
+    def record_cut(self, job: Job) -> None:
+        """Record that the context has ended a response which cannot be continued, so that the model's next request gets a longer one."""
+        self._sizer.demand[job.model].outgrown_tokens = _tokens_of(job.lease.residency)
+
+    def record_use(self, job: Job, tokens: int, now: float) -> None:
+        """Record the length of a finished request."""
+        residency = job.lease.residency
+        options = None if residency.option is None else self._sizer.options_of(job.model)
+        if options is not None and options.on_cpu is not None and residency.option is not None:
+            seconds = now - (job.granted_at or job.accepted_at)
+            self._sizer.encoders.record(job.model, seconds, tokens, is_on_cpu=residency.option.is_on_cpu)
+        elif residency.footprint is not None and residency.footprint.gpus:
+            self._sizer.encoders.record_other(job.model)
+        if options is not None and not job.is_background:
+            self._sizer.demand[job.model].record(min(tokens, _tokens_of(residency)), now)
+
+    def _growth_for(self, job: Job, need: CacheNeed, now: float) -> _Growth:
+        residency = job.lease.residency
+        options = self._sizer.options_of(job.model)
+        if options is None:
+            return _Growth.NEVER
+        tokens = max(_tokens_of(residency), options.sizes.least)
+        wanted = min(max(need.required, need.likely), options.sizes.most)
+        is_more_urgent = need.required > tokens and not job.was_growth_required
+        if wanted <= tokens or (job.outgrown_tokens >= tokens and not is_more_urgent):  # its last restart has gained nothing
+            return _Growth.NEVER
+        if self._sizer.for_restart(job.model, options, need, now).option.tokens < wanted:
+            return _Growth.NEVER
+        if not job.is_background:
+            return _Growth.NOW
+        is_used = now < residency.recent_until or residency.urgency != BACKGROUND
+        if not is_used and self._sizer.for_restart(job.model, options, need, now, is_background=True).option.tokens >= wanted:
+            return _Growth.NOW
+        return _Growth.LATER if need.required > tokens else _Growth.NEVER
+
+    def _is_worth_a_gpu(self, name: str, options: ModelOptions, now: float) -> bool:
+        choice = self._sizer.for_restart(name, options, NO_NEED, now)
+        return not choice.option.is_on_cpu and (choice.evicts or bool(choice.shrunk))  # a free GPU can wait until it is idle
+
+    # --- while idle ---
+
+    def review(self, now: float, pressure: Mapping[str, GpuPressure]) -> None:
+        """Look at the idle models, about once a second, and change at most one. `pressure` has those whose GPU another program wants.
+
+        1. A model under pressure gives up its spare cache. If it has none, or the GPU is full, it is unloaded.
+        2. A model returns to the GPUs once there is space, or once the long requests that pushed its weights to RAM have faded.
+        3. A model whose requests have waited for each other gets a larger cache, if memory is free.
+        """
+        self._wake_parked(now)
+        resident = list(self._cache.resident)
+        if any(each.stage is Stage.CLOSING and not each.is_stuck for each in resident):  # that may be enough
+            return
+        for each in sorted(resident, key=lambda each: each.last_use):
+            if each.name in pressure and self._relieve(each, pressure[each.name], now):
+                return
+        if self._dispatcher.is_draining or self._cache.has_waiting:
+            return
+        ready = [each for each in resident if each.stage is Stage.READY and each.option is not None]
+        self._gain_since = {each: self._gain_since.get(each, now) for each in ready if self._may_gain(each, now)}
+        for each, since in self._gain_since.items():
+            quiet_s = now - max(since, each.idle_since)
+            if not each.is_in_use and quiet_s >= QUIET_RESTARTS * self._restart_s(each.name):
+                self._gain_since[each] = now
+                if self._improve(each, now):
+                    return
+
+    def _wake_parked(self, now: float) -> None:
+        for job in list(self._waits.parked):
+            if job.lease.residency.stage is not Stage.READY or self._growth_for(job, job.lease.need, now) is not _Growth.LATER:
+                del self._waits.parked[job]
+                self._dispatcher.advance(now)
+
+    def _relieve(self, residency: Residency, pressure: GpuPressure, now: float) -> bool:
+        self._dispatcher.drop_parked(residency.name, now)
+        smaller = self._sizer.without_spare(residency, now)
+        running = residency.option
+        may_stay = pressure is GpuPressure.TIGHT or residency.is_pinned
+        if smaller is not None and running is not None and may_stay and smaller.offloaded_bytes <= running.offloaded_bytes:
+            cause = Cause("restarted", "to leave GPU memory to another program")
+            self._dispatcher.restart_idle(residency, now, cause, CacheNeed(required=smaller.tokens), is_frugal=True)
+            return True
+        is_idle = residency.stage in (Stage.READY, Stage.ASLEEP) and not residency.is_in_use and not residency.is_fixed
+        if not is_idle or any(holder.model == residency.name for holder in self._dispatcher.holders.values()):
+            return False
+        unloaded = self._cache.unload(residency.name, now, Cause("low_memory", "another program has filled its GPU"))
+        self._dispatcher.apply_cache_effects(unloaded.effects)
+        self._dispatcher.advance(now)
+        return True
+
+    def _may_gain(self, residency: Residency, now: float) -> bool:
+        """Return whether a restart looks useful, at the cost of one option. `_improve` has the last word."""
+        running = residency.option
+        is_crowded = self._is_crowded(residency.name)
+        if running is None or not (running.offloaded_bytes or running.is_on_cpu or is_crowded):
+            return False
+        options = self._sizer.options_of(residency.name)
+        if options is None:
+            return False
+        if running.is_on_cpu:
+            return is_crowded or not self._sizer.least(residency.name, options, now).is_on_cpu
+        needed = min(running.tokens, self._sizer.recent_tokens(residency.name, now))
+        return is_crowded or _is_faster(options.sizes.covering(needed), running)
+
+    def _is_crowded(self, name: str) -> bool:
+        demand = self._sizer.demand.get(name)
+        return demand is not None and demand.waited_s > 0 and demand.waited_s >= self._restart_s(name)
+
+    def _improve(self, residency: Residency, now: float) -> bool:
+        name = residency.name
+        running = residency.option
+        options = self._sizer.options_of(name)
+        if running is None or options is None:
+            return False
+        recent = self._sizer.recent_tokens(name, now)
+        is_crowded = self._is_crowded(name)
+        self._sizer.demand[name].waited_s = 0.0
+        need = CacheNeed(min(recent, running.tokens), recent, 2 * running.tokens if is_crowded else 0)
+        choice = self._sizer.for_restart(name, options, need, now)
+        better = choice.option
+        if choice.evicts or choice.shrunk or self._last_move.get(name) == (running, better):  # that restart has changed nothing
+            return False
+        if _is_faster(better, running):
+            cause = Cause("restarted", "to use GPU memory that has become free")
+        elif is_crowded and better.tokens >= recent > running.tokens:
+            cause = Cause("restarted", f"its requests waited for each other's context, beyond {running.tokens} tokens")
+        else:
+            return False
+        self._last_move[name] = (running, better)
+        self._dispatcher.restart_idle(residency, now, cause, need)
+        return True
+
+    def loaded(self, residency: Residency) -> None:
+        """Record that a model has started anew."""
+        demand = self._sizer.demand.get(residency.name)
+        if demand is not None:
+            demand.waited_s = 0.0
+            demand.outgrown_tokens = 0
+        move = self._last_move.get(residency.name)
+        if move is not None and move[0] != residency.option:
+            del self._last_move[residency.name]
+
+
+def _tokens_of(residency: Residency) -> int:
+    return 0 if residency.option is None else residency.option.tokens
+
+
+def _is_faster(option: RunOption, running: RunOption) -> bool:
+    """Return whether an option has a good part of the weights on GPUs that `running` keeps in RAM."""
+    if running.is_on_cpu:
+        return option.gpus > 0
+    return option.gpus > 0 and option.offloaded_bytes < (1 - MIN_GAIN) * running.offloaded_bytes

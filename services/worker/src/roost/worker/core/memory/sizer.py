@@ -1,0 +1,173 @@
+"""Collect the inputs of `choose` from the model cache, for a load that waits and for a restart that is being considered."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Callable
+from dataclasses import dataclass
+from functools import reduce
+from itertools import islice
+from typing import Final
+
+from roost.cluster.catalogue import Catalogue
+from roost.cluster.memory.pools import FreeMemory, Holding
+from roost.cluster.models.builtin_models import unlisted_names
+from roost.cluster.names import BACKGROUND
+from roost.worker.core.cache.residency import Residency, Stage
+from roost.worker.core.cache.sleep import needs_of
+from roost.worker.core.cache.table import ResidencyTable
+from roost.worker.core.memory.choice import Claim, MemoryChoice, MemoryView, SpareCache, choose, sizes_for
+from roost.worker.core.memory.demand import RecentDemand
+from roost.worker.core.memory.encoders import EncoderWork
+from roost.worker.core.memory.options import NO_NEED, CacheNeed, ModelOptions, RunOption
+
+MAX_UNLOADED: Final = 64  # models that a generous start leaves space for
+
+
+@dataclass(frozen=True, slots=True)
+class SizedModels:
+    """The catalogue, each model's options (None if it has only the one that its entry describes), and its restart time in seconds."""
+
+    catalogue: Catalogue
+    options_of: Callable[[str], ModelOptions | None]
+    restart_s: Callable[[str], float]
+
+
+class ModelSizer:
+    """Puts questions to `choose`, and changes nothing. `is_protected` says whether background work must leave a model alone."""
+
+    def __init__(self, table: ResidencyTable, models: SizedModels, is_protected: Callable[[Residency, float], bool]) -> None:
+        self.options_of = models.options_of
+        self.demand: defaultdict[str, RecentDemand] = defaultdict(RecentDemand)
+        self.encoders = EncoderWork()
+        self._table = table
+        self._catalogue = models.catalogue
+        self._restart_s = models.restart_s
+        self._is_protected = is_protected
+
+    def for_load(self, head: Residency, now: float) -> MemoryChoice | None:
+        """Choose for the load at the head of the queue. Return None if neither it nor a loaded model has a choice."""
+        options = self.options_of(head.name)
+        if options is None:
+            if all(each.option is None for each in self._table.resident.values()):
+                return None
+            options = ModelOptions.fixed(needs_of(head, self._table.resident.get(head.name)))
+        need = reduce(CacheNeed.merged, (lease.need for lease in head.leases), NO_NEED)
+        is_generous = not (head.is_frugal or head.is_retry)
+        claim = self._claim(head.name, options, need, now, is_generous=is_generous)
+        return choose(claim, self._view(head.name, options, now, is_background=head.urgency == BACKGROUND))
+
+    def for_restart(self, name: str, options: ModelOptions, need: CacheNeed, now: float, *, is_background: bool = False) -> MemoryChoice:
+        """Choose for a loaded model, as if it restarted now."""
+        claim = self._claim(name, options, need, now)
+        return choose(claim, self._view(name, options, now, is_background=is_background))
+
+    def least(self, name: str, options: ModelOptions, now: float) -> RunOption:
+        """Return the option with the least cache, on the device that the model would get now."""
+        sizes = options.sizes
+        if options.on_cpu is not None:
+            sizes = sizes_for(self._claim(name, options, NO_NEED, now), self._view(name, options, now))
+        return sizes.covering(0)
+
+    def recent_tokens(self, name: str, now: float) -> int:
+        """Return the cache that the model's recent requests have needed."""
+        demand = self.demand.get(name)
+        return 0 if demand is None else demand.tokens(now, self._restart_s(name))
+
+    def without_spare(self, residency: Residency, now: float) -> RunOption | None:
+        """Return the option that an idle model could shrink to, or None if it has no spare cache."""
+        running = residency.option
+        if running is None or residency.stage is not Stage.READY or residency.is_in_use or residency.is_stuck:
+            return None
+        options = self.options_of(residency.name)
+        if options is None or residency.name in self._table.waiting:
+            return None
+        sizes = options.on_cpu if running.is_on_cpu and options.on_cpu is not None else options.sizes
+        smaller = sizes.covering(self.recent_tokens(residency.name, now))
+        return smaller if smaller.tokens < running.tokens else None
+
+    def forget(self, name: str) -> None:
+        """Drop what is known of a model that was removed."""
+        self.demand.pop(name, None)
+        self.encoders.forget(name)
+
+    def _claim(self, name: str, options: ModelOptions, need: CacheNeed, now: float, *, is_generous: bool = True) -> Claim:
+        need = need.merged(CacheNeed(ample=self.recent_tokens(name, now)))
+        if options.on_cpu is None:
+            return Claim(options, need, is_generous)
+        rival = self._rival()
+        swap_s = self._restart_s(name) + (self._restart_s(rival) if rival else 0.0)
+        return Claim(options, need, is_generous, self.encoders.is_worth_a_swap(name, swap_s))
+
+    def _view(self, name: str, options: ModelOptions, now: float, *, is_background: bool = False) -> MemoryView:
+        budget = self._table.budget
+        others = [each for each in self._table.resident.values() if _stays_beside(each, name)]
+        free = budget.free_beside(others)
+        for waiting in self._table.waiting.values():
+            if waiting.name != name:
+                free.claim(self._least_of_waiting(waiting))
+        kept = [each for each in others if each.is_fixed or each.name == name]
+        shrinkable = others
+        if is_background:
+            kept += [each for each in others if each not in kept and self._is_protected(each, now)]
+            shrinkable = [each for each in others if each not in kept]
+        spares = []
+        for each in sorted(shrinkable, key=lambda each: each.last_use):
+            smaller = self.without_spare(each, now)
+            if smaller is not None:
+                spares.append(SpareCache(each.name, each.holding, smaller))
+        unloaded = self._unloaded(name) if options.start_tokens else []
+        return MemoryView(free, budget.free_beside(kept), spares, unloaded, self._beside_rival(options, free))
+
+    def _least_of_waiting(self, waiting: Residency) -> Holding:
+        """Return the memory that a waiting load needs. Its own `holding` may be that of the larger server which it replaces."""
+        options = self.options_of(waiting.name)
+        if options is None or options.on_cpu is not None:
+            return waiting.holding
+        required = max((lease.need.required for lease in waiting.leases), default=0)
+        return options.sizes.covering(required).holding
+
+    def _unloaded(self, name: str) -> list[Holding]:
+        table = self._table
+        hidden = unlisted_names(self._catalogue.names)
+        holdings = []
+        for spec in islice(self._catalogue, MAX_UNLOADED + len(hidden)):
+            is_held = spec.name == name or spec.name in table.resident or spec.name in table.waiting
+            if is_held or spec.base or not spec.memory_bytes or (spec.is_simulated and spec.name in hidden):
+                continue
+            holding = Holding(spec.memory_bytes, spec.footprint)
+            if table.budget.too_large(spec.name, holding) is None:
+                holdings.append(holding)
+        return holdings
+
+    def _beside_rival(self, options: ModelOptions, free: FreeMemory) -> FreeMemory | None:
+        if options.on_cpu is None or not (rival := self._rival()):
+            return None
+        spec = self._catalogue.get(rival)
+        is_smaller = options.sizes.covering(0).holding.size_bytes < spec.memory_bytes
+        if not is_smaller or self._table.budget.too_large("", options.on_cpu.covering(0).holding) is not None:
+            return None
+        beside = free.copy()
+        resident = self._table.resident.get(rival)
+        if rival not in self._table.waiting and (resident is None or resident.stage is Stage.CLOSING):
+            beside.claim(Holding(spec.memory_bytes, spec.footprint))
+        return beside
+
+    def _rival(self) -> str:
+        """Return the model that is likely to need the GPUs next: the last one that did, or else the largest. Return "" if there is none."""
+        if self.encoders.last_on_gpus in self._catalogue:
+            return self.encoders.last_on_gpus
+        on_gpus = [spec for spec in self._catalogue if spec.footprint is not None and spec.footprint.gpus]
+        for spec in sorted(on_gpus, key=lambda spec: spec.memory_bytes, reverse=True):
+            options = self.options_of(spec.name)
+            is_encoder = options is not None and options.on_cpu is not None
+            if not is_encoder and self._table.budget.too_large(spec.name, Holding(spec.memory_bytes, spec.footprint)) is None:
+                return spec.name
+        return ""
+
+
+def _stays_beside(residency: Residency, name: str) -> bool:
+    """Return whether a cache entry keeps its memory while the model `name` loads. A model that sleeps or goes to sleep does."""
+    if residency.awake is not None or residency.is_stuck:
+        return True
+    return residency.name != name and residency.stage is not Stage.CLOSING

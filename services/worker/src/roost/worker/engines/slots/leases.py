@@ -1,0 +1,205 @@
+"""A request's hold on one slot of a llama.cpp server, or on those that the server chooses. See `SlotLease`."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+from collections.abc import Mapping, Sequence
+from contextlib import ExitStack
+from pathlib import Path
+from typing import BinaryIO, Final
+
+from roost.cluster.prefix import MIN_SAVED_TOKENS, TOKEN_BYTES
+from roost.service.telemetry.logs import get_logger
+from roost.worker.byte_chunks import CHUNK_BYTES, ByteChunks
+from roost.worker.conversations.matching import EMPTY, UNKNOWN, Conversation, Owner, SlotContent
+from roost.worker.conversations.store import SavedConversation, copy_limit_s
+from roost.worker.engines.slots.server_slots import ServerSlots, doubted, is_foreign
+from roost.worker.engines.upstream.slots import Allowance
+from roost.worker.engines.upstream.sse import prompt_token_s, token_count
+from roost.worker.timeouts import scaled_timeout
+
+REUSED_SHARE: Final = 0.25  # of the expected tokens; a restore that gives fewer has not paid
+OUTPUT_WEIGHT: Final = 0.3  # of a response, in the usual number of output tokens
+
+log = get_logger()
+
+
+class UnpinnedSlots:
+    """The lease of a request whose slots the server chooses, such as one for several choices or for embeddings.
+
+    It may leave `slot_cells` in any slot.
+    """
+
+    is_restored = False
+
+    def __init__(self, slots: ServerSlots, owner: Owner, allowance: Allowance, slot_cells: int) -> None:
+        self.allowance = allowance
+        self._slots = slots
+        self._owner = owner
+        self._slot_cells = slot_cells
+        is_shared = any(is_foreign(each, owner) for each in slots.free.values()) or not slots.free
+        self.request_fields: Mapping[str, object] = {"cache_prompt": False} if is_shared else {}
+        slots.reserved += allowance.cells
+        slots.unpinned.append(owner)
+        slots.doubt(owner)
+
+    async def restore(self, kv_cache: ByteChunks) -> bool:  # noqa: ARG002
+        return False
+
+    async def export_kv_cache(self, tokens: int, max_bytes: int) -> ByteChunks:  # noqa: ARG002
+        return ()
+
+    def distrust(self) -> None:
+        pass
+
+    async def erase(self) -> None:
+        pass
+
+    def release(self, timings: object) -> None:  # noqa: ARG002
+        self._slots.reserved -= self.allowance.cells
+        self._slots.unpinned.remove(self._owner)
+        self._slots.doubt(self._owner, self._slot_cells)
+
+
+class Slot:
+    """The idle slot `number`, taken for the prompt `request`. It reserves `cells` of the KV cache until it is released."""
+
+    def __init__(
+        self,
+        slots: ServerSlots,
+        number: int,
+        request: Conversation,
+        allowance: Allowance,
+        cells: int,
+        adapter_fields: Mapping[str, object] | None,
+    ) -> None:
+        self.allowance = allowance
+        self.is_restored = False
+        self._slots = slots
+        self._number = number
+        self._content = slots.free.pop(number, UNKNOWN)  # a server that has closed has no slots
+        self._request = request
+        self._cells = cells
+        self._adapter_fields = adapter_fields
+        self._source: SavedConversation | None = None
+        self._restored_tokens = 0  # that the request is expected to reuse
+        self._is_erased = False
+        slots.reserved += cells
+
+    @property
+    def request_fields(self) -> Mapping[str, object]:
+        """The request body fields that select this slot. They keep the server from reusing another owner's tokens."""
+        fields: dict[str, object] = {"id_slot": self._number}
+        return {**fields, "cache_prompt": False} if is_foreign(self._content, self._request.owner) else fields
+
+    async def restore_saved(self, saved: SavedConversation, shared_tokens: int) -> None:
+        """Restore a saved conversation. If that fails, or would take longer than its prefill, the request repeats the prefill."""
+        slots, store = self._slots, self._slots.store
+        slots.token_s = slots.token_s or saved.token_s  # a server that only restores never measures a prefill
+        with ExitStack() as held:
+            path, is_copied = held.enter_context(slots.calls.folder.new_file()), False
+            try:
+                async with scaled_timeout(copy_limit_s(shared_tokens, slots.token_s)):
+                    await asyncio.shield(saved.checksum)
+                    is_copied = held.enter_context(store.space_for_copy(saved)) and await store.write_to(saved, path)
+            except TimeoutError:
+                log.info("conversation_not_restored", model=slots.model, why="copying it is slower than its prefill")
+            if is_copied and await self._restore(path):
+                self._content = SlotContent(saved.conversation, is_saved=True)
+                self._source = saved
+                # Of a mere prefix, a model with context checkpoints may reuse nothing, which says nothing about its other restores.
+                self._restored_tokens = shared_tokens if shared_tokens == saved.conversation.tokens else 0
+            elif is_copied:
+                store.drop(saved)
+        store.on_event("restored" if self.is_restored else "restore_failed")
+
+    async def _restore(self, path: Path) -> bool:
+        calls = self._slots.calls
+        is_clean = self._content is EMPTY and self._adapter_fields is None
+        self._content = UNKNOWN
+        is_ready = is_clean or await calls.reset(self._number, self._adapter_fields or {})
+        self.is_restored = is_ready and await calls.restore(self._number, path)
+        return self.is_restored
+
+    async def rewind(self, ids: Sequence[int]) -> None:
+        """Cut the slot back to these first tokens of the prompt, if there are any, so that the server computes the rest again."""
+        if ids:
+            self._restored_tokens = min(self._restored_tokens, len(ids))
+            await self._slots.calls.prefill(self._number, ids, self._adapter_fields or {})
+
+    async def restore(self, kv_cache: ByteChunks) -> bool:
+        """Restore the KV cache of a migrated request. Return whether that succeeded."""
+        with self._slots.calls.folder.new_file() as path:
+            try:
+                await asyncio.to_thread(_write_pieces, path.open("wb"), kv_cache)
+            except OSError as error:  # the disk is full: fall back to a prefill
+                log.warning("state_not_put_in", slot=self._number, error=str(error))
+                return False
+            if await self._restore(path):
+                self._content = SlotContent(self._request)
+                self._source = None
+                self._restored_tokens = 0
+        return self.is_restored
+
+    def distrust(self) -> None:
+        """Delete the file that the slot was restored from."""
+        if self._source is not None:
+            self._slots.store.drop(self._source)
+            self._slots.store.on_event("restore_failed")
+            self._source = None
+
+    async def erase(self) -> None:
+        """Empty the slot after an error."""
+        self._content = UNKNOWN
+        self._is_erased = await self._slots.calls.erase(self._number)
+
+    async def export_kv_cache(self, tokens: int, max_bytes: int) -> ByteChunks:
+        """Export the slot's KV cache. Return () if that fails or it exceeds `max_bytes`."""
+        if self._slots.layout.state_bytes(tokens) > max_bytes or (descriptor := await self._slots.calls.save(self._number)) is None:
+            return ()
+        return await asyncio.to_thread(_read_pieces, os.fdopen(descriptor, "rb"), max_bytes)
+
+    def release(self, timings: object) -> None:
+        """Free the slot. After a response without timings, it counts with all that it had reserved."""
+        slots, request, content = self._slots, self._request, self._content
+        if self._is_erased:
+            content = EMPTY
+        elif timings is not None:
+            content = self._served(timings if isinstance(timings, dict) else {})
+        elif is_foreign(content, request.owner):  # the request may have overwritten a part of it
+            content = SlotContent(None, cells=self._cells)
+        elif content is EMPTY:
+            content = SlotContent(Conversation(request.owner), cells=self._cells)
+        else:
+            content = content._replace(cells=self._cells, is_counted=False)
+        for owner in slots.unpinned:
+            content = doubted(content, owner)
+        slots.reserved -= self._cells
+        slots.prefilling.discard(self._number)
+        slots.free[self._number] = content
+
+    def _served(self, timings: Mapping[str, object]) -> SlotContent:
+        """Return what the slot holds after the response, and learn from llama.cpp's `timings`, which a cut response lacks."""
+        slots, request = self._slots, self._request
+        cached, computed, predicted = (token_count(timings.get(name)) for name in ("cache_n", "prompt_n", "predicted_n"))
+        slots.token_s = prompt_token_s(timings) or slots.token_s
+        if self._restored_tokens and cached >= 0:
+            slots.store.record_reuse(request.owner, is_reused=cached >= min(MIN_SAVED_TOKENS, REUSED_SHARE * self._restored_tokens))
+        if min(cached, computed, predicted) < 0:
+            prompt_tokens = len(request.text) // TOKEN_BYTES if computed < 0 else max(0, cached) + computed
+            conversation = Conversation(request.owner, request.text, prompt_tokens, prompt_tokens + max(0, predicted))
+            return SlotContent(conversation, cells=self._cells)
+        conversation = Conversation(request.owner, request.text, cached + computed, cached + computed + predicted)
+        slots.usual_output_tokens += OUTPUT_WEIGHT * (predicted - slots.usual_output_tokens)
+        return SlotContent(conversation, cells=conversation.tokens, is_counted=True)
+
+
+def _write_pieces(file: BinaryIO, pieces: ByteChunks) -> None:
+    with file:
+        file.writelines(pieces)
+
+
+def _read_pieces(file: BinaryIO, max_bytes: int) -> ByteChunks:
+    with file:
+        return () if os.fstat(file.fileno()).st_size > max_bytes else tuple(iter(lambda: file.read(CHUNK_BYTES), b""))

@@ -1,0 +1,191 @@
+"""Read and rewrite llama.cpp's events and responses for `SegmentedResponse`: those of chats, completions and its own routes. No IO."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping, Sequence
+from typing import Any, Final, NamedTuple
+
+from roost.cluster.values import table
+from roost.relay.json_fields import Fields
+from roost.relay.splice import SentChoices
+from roost.relay.sse import split_events
+from roost.worker.engines.upstream.continuation import begun_message
+from roost.worker.engines.upstream.sse import token_count
+
+_IDENTITY: Final = ("id", "created")
+_PROMPT_TIMINGS: Final = ("cache_n", "prompt_n", "prompt_ms", "prompt_per_token_ms", "prompt_per_second")
+_SUMMED_TIMINGS: Final = ("predicted_ms", "draft_n", "draft_n_accepted")
+_TEXT_FIELDS: Final = ("content", "reasoning_content", "text")
+_TAG_CHARACTERS: Final = 32  # at the end of a message, which may turn out to be the start of a tool call
+
+_Object = dict[str, Any]
+
+
+class SentText(NamedTuple):
+    """The text of a stream so far, and the number of events that had any."""
+
+    content: str
+    reasoning: str
+    events: int
+
+
+class Totals:
+    """What the earlier segments of a response add to the counts of the present one."""
+
+    def __init__(self) -> None:
+        self._identity: _Object = {}
+        self._prompt: _Object = {}  # the first segment's timings
+        self._sums: dict[str, float] = {}
+
+    @property
+    def prompt_tokens(self) -> int:
+        """The length of the request's own prompt, or 0 if no segment has ended."""
+        return token_count(self._prompt.get("cache_n"), 0) + token_count(self._prompt.get("prompt_n"), 0)
+
+    def identify(self, events: bytes) -> None:
+        """Take the response's id from its first events."""
+        for _, data in split_events(events):
+            if data is not None:
+                self._identity = {name: data[name] for name in _IDENTITY if name in data}
+                return
+
+    def add(self, timings: Mapping[str, Any], kept_tokens: int) -> None:
+        """Count a segment that has ended. Its prompt had `kept_tokens` of earlier output."""
+        self._prompt = self._prompt or _own_prompt(timings, kept_tokens)
+        if not kept_tokens:
+            self._sums.clear()
+        for name in _SUMMED_TIMINGS:
+            if isinstance(timings.get(name), int | float):
+                self._sums[name] = self._sums.get(name, 0) + timings[name]
+
+    def applied(self, data: _Object, kept_tokens: int) -> _Object:
+        """Give a later segment's event or response the id and the counts of the whole response."""
+        data |= {name: value for name, value in self._identity.items() if name in data}
+        if "tokens_predicted" in data:
+            data["tokens_predicted"] = token_count(data["tokens_predicted"], 0) + kept_tokens
+        if "tokens_evaluated" in data:
+            data["tokens_evaluated"] = self.prompt_tokens or max(1, token_count(data["tokens_evaluated"], 0) - kept_tokens)
+        timings = data.get("timings")
+        if not isinstance(timings, dict) or not timings:
+            return data
+        timings |= self._prompt or _own_prompt(timings, kept_tokens)
+        self._add_output(timings, kept_tokens)
+        if isinstance(usage := data.get("usage"), dict):
+            cached = token_count(timings.get("cache_n"), 0)
+            prompt = cached + token_count(timings.get("prompt_n"), 0)
+            output = token_count(usage.get("completion_tokens"), 0) + kept_tokens
+            usage |= {"prompt_tokens": prompt, "completion_tokens": output, "total_tokens": prompt + output}
+            if "prompt_tokens_details" in usage:
+                usage["prompt_tokens_details"] = {"cached_tokens": cached}
+        return data
+
+    def _add_output(self, timings: _Object, kept_tokens: int) -> None:
+        if not kept_tokens:
+            return
+        tokens = timings["predicted_n"] = token_count(timings.get("predicted_n"), 0) + kept_tokens
+        for name, earlier in self._sums.items():
+            timings[name] = timings.get(name, 0) + earlier
+        if milliseconds := timings.get("predicted_ms"):
+            timings["predicted_per_token_ms"] = milliseconds / tokens
+            timings["predicted_per_second"] = 1000 * tokens / milliseconds
+
+
+def _own_prompt(timings: Mapping[str, Any], kept_tokens: int) -> _Object:
+    """Return a segment's timings of the prompt, without the earlier output in it."""
+    own = {name: timings[name] for name in _PROMPT_TIMINGS if name in timings}
+    if own and kept_tokens:
+        tokens = max(1, token_count(own.get("cache_n"), 0) + token_count(own.get("prompt_n"), 0) - kept_tokens)
+        own["cache_n"] = min(token_count(own.get("cache_n"), 0), tokens)
+        own["prompt_n"] = tokens - own["cache_n"]
+    return own
+
+
+def _choices(data: Mapping[str, Any]) -> list[_Object]:
+    choices = data.get("choices")
+    return [each for each in choices if isinstance(each, dict)] if isinstance(choices, list) else []
+
+
+def is_opening(data: _Object) -> bool:
+    """Return whether an event only announces a response: it has the role, or the prefill's progress."""
+    if "prompt_progress" in data:
+        return True
+    deltas = [table(choice.get("delta")) for choice in _choices(data)]
+    return bool(deltas) and all("role" in delta and not any(map(delta.get, (*_TEXT_FIELDS, "tool_calls"))) for delta in deltas)
+
+
+def is_text(event: bytes) -> bool:
+    """Return whether an event carries generated text, and nothing that ends the response."""
+    for _, data in split_events(event.rstrip(b"\n") + b"\n\n"):
+        if data is None or data.get("stop") is True or any(choice.get("finish_reason") for choice in _choices(data)):
+            return False
+        holders = [data, *_choices(data), *(table(choice.get("delta")) for choice in _choices(data))]
+        return any(holder.get(name) for holder in holders for name in _TEXT_FIELDS)
+    return False
+
+
+def has_reached(results: Sequence[_Object], max_tokens: int, kept_tokens: int) -> bool:
+    """Return whether a segment's last events or results say that a choice ran into `max_tokens`. Their counts include `kept_tokens`."""
+    choices = [choice for each in results for choice in _choices(each)]
+    endings = [choice["finish_reason"] for choice in choices if choice.get("finish_reason")]
+    endings += [each["stop_type"] for each in results if each.get("stop_type")]
+    if not {"length", "limit"} & set(endings):
+        return False
+    counts = [token_count(table(each.get("timings")).get("predicted_n")) for each in results if each.get("timings")]
+    # Another limit, such as one on the time, may have ended it. Of several choices, llama.cpp may count only the first.
+    return len(endings) > 1 or not counts or max(counts) - kept_tokens >= max_tokens
+
+
+def text_of_events(events: bytes) -> SentText | None:
+    """Return the text of a stream with one choice, or None if it has more than that, such as a tool call."""
+    sent = SentChoices(events)
+    if sent.calls or not sent.fields.keys() <= {(0, name) for name in _TEXT_FIELDS}:
+        return None
+    if sent.fields:
+        content = sent.fields.get((0, "content")) or sent.fields.get((0, "text"), "")
+        return SentText(content, sent.fields.get((0, "reasoning_content"), ""), sent.tokens)
+    pieces = [data["content"] for _, data in split_events(events) if data is not None and isinstance(data.get("content"), str)]
+    return SentText("".join(pieces), "", len(list(filter(None, pieces))))
+
+
+def _text_holder(response: _Object) -> tuple[_Object, str]:
+    """Return the object of a whole response that has its text, and the text's key."""
+    choice = next(iter(_choices(response)), None)
+    if choice is None:
+        return response, "content"
+    return (choice["message"], "content") if isinstance(choice.get("message"), dict) else (choice, "text")
+
+
+def text_of_whole(response: _Object, request: Fields) -> tuple[str, str]:
+    """Return the new content and reasoning of a response that was not streamed. llama.cpp repeats a message that the request began."""
+    holder, key = _text_holder(response)
+    content = str(holder.get(key) or "").rstrip("\ufffd")  # the limit may have split a character
+    reasoning = str(holder.get("reasoning_content") or "").rstrip("\ufffd")
+    begun = begun_message(request) or {}
+    return _after(content, begun.get("content") or ""), _after(reasoning, begun.get("reasoning_content") or "")
+
+
+def _after(text: str, start: str) -> str:
+    return text.removeprefix(start if text.startswith(start) else start.strip())
+
+
+def without_stop_prefix(text: str, stop_strings: Iterable[str]) -> str:
+    """Remove the end of a text that could begin a stop string, since the server looks for those only in new output."""
+    lengths = (length for stop in stop_strings for length in range(1, len(stop)) if text.endswith(stop[:length]))
+    return text[: len(text) - max(lengths, default=0)]
+
+
+def joined_whole(earlier: _Object, response: _Object, content: str, reasoning: str) -> _Object:
+    """Put the text that a continuation started from before its own. A chat's response usually has it already."""
+    holder, key = _text_holder(response)
+    is_chat = holder is not response and key == "content"
+    start = (reasoning.strip() or content.strip())[:-_TAG_CHARACTERS]
+    if is_chat and start in str(holder.get("reasoning_content" if reasoning.strip() else "content") or ""):
+        return response
+    holder[key] = content + str(holder.get(key) or "")
+    if reasoning:
+        holder["reasoning_content"] = reasoning + str(holder.get("reasoning_content") or "")
+    if isinstance(response.get("tokens"), list):
+        response["tokens"] = [*earlier.get("tokens", ()), *response["tokens"]]
+    if "prompt" in earlier:
+        response["prompt"] = earlier["prompt"]
+    return response

@@ -1,0 +1,269 @@
+"""Send a request that has been granted to its model, as many times as its response takes.
+
+It is sent again after each segment of a paused response, and after a rejection that a larger KV cache or a lower limit puts right. In
+between, it may go back to the queue: for a restart, or until other requests have freed some of the cache.
+"""
+
+from __future__ import annotations
+
+from collections.abc import AsyncGenerator, Callable
+from contextlib import aclosing
+from dataclasses import dataclass, field, replace
+
+from roost.cluster.catalogue import ModelSpec
+from roost.cluster.embedding import Input
+from roost.cluster.errors import EngineFailed, HandedOver, InvalidField, RoostError
+from roost.cluster.fingerprints import ADAPTER, WEIGHTS, difference
+from roost.cluster.model_spec import LLAMACPP
+from roost.relay.messages import HttpChunk
+from roost.service.telemetry.logs import get_logger
+from roost.worker.context.overflow import is_cache_full
+from roost.worker.context.request_fit import RequestFit, error_for_client, message_of_response, response_for_client
+from roost.worker.core.cache.residency import Cause
+from roost.worker.core.jobs import Job
+from roost.worker.core.memory.options import STEP_TOKENS, CacheNeed
+from roost.worker.driver import EffectDriver
+from roost.worker.engines import boundary
+from roost.worker.engines.adapter_model import AdapterModel
+from roost.worker.engines.interface import (
+    Exported,
+    FinishReason,
+    GeneratedToken,
+    LoadedModel,
+    Paused,
+    PrefillDone,
+    Resume,
+    ResumePolicy,
+    Stalled,
+)
+from roost.worker.engines.upstream.request_body import UpstreamBody
+from roost.worker.execution.kv_transfer import PendingKvCache
+from roost.worker.execution.preparation import ModelPreparation
+from roost.worker.execution.stream_recorder import StreamRecorder
+from roost.worker.execution.waiters import Waiters
+from roost.worker.hosting.model_host import ModelHost
+from roost.worker.metrics import WorkerMetrics
+from roost.worker.requests.generation import AcceptedEvent, GenerationEvent, GenerationRequest
+from roost.worker.requests.progress import RequestProgress
+
+log = get_logger()
+
+
+@dataclass(slots=True)
+class AdmittedRequest:
+    """An admitted request. `spec` is the model or adapter that it names, and `adapter` its hold on that adapter."""
+
+    request: GenerationRequest
+    spec: ModelSpec
+    engine_input: Input | UpstreamBody
+    job: Job
+    fit: RequestFit
+    progress: RequestProgress
+    adapter: AdapterModel | None = None
+    resume: Resume | None = None
+    tokens: list[GeneratedToken] = field(default_factory=list)  # of the present attempt, on an engine that does not pause by itself
+    has_begun: bool = False  # an attempt has finished its prefill
+    is_answered: bool = False
+    is_queued: bool = False  # it must wait for another grant
+
+    def release_adapter(self) -> None:
+        if self.adapter is not None:
+            self.adapter.release()
+            self.adapter = None
+
+
+def lacks_adapter_cause(name: str) -> Cause:
+    """Return the cause for restarting a server that cannot add an adapter while it runs."""
+    return Cause("restarted", f"it was started without the adapter {name}")
+
+
+class RequestAttempts:
+    """Runs each granted request until its response is complete."""
+
+    def __init__(
+        self,
+        driver: EffectDriver,
+        host: ModelHost,
+        preparation: ModelPreparation,
+        waiters: Waiters,
+        metrics: WorkerMetrics,
+        *,
+        clock: Callable[[], float],
+    ) -> None:
+        self._core = driver.core
+        self._resizer = driver.core.resizer
+        self._host = host
+        self._preparation = preparation
+        self._waiters = waiters
+        self._recorder = StreamRecorder(driver, metrics, clock=clock)
+        self._clock = clock
+
+    async def stream(  # noqa: C901, PLR0912 - one loop, because each generator costs every token some CPU
+        self, run: AdmittedRequest, accepted: AcceptedEvent, state: PendingKvCache | None
+    ) -> AsyncGenerator[GenerationEvent | Exported, None]:
+        """Send a request to its model and yield the response."""
+        request, job, progress, recorder = run.request, run.job, run.progress, self._recorder
+        await self._reconcile(run)
+        if self._resizer.prepare(job, job.lease.need, self._clock()):
+            await self._wait_in_queue(run)
+        model = await self._ready_model(run)
+        progress.granted(self._clock(), job.lease.residency.ready_at)
+        run.resume = request.resume
+        if run.resume is not None and state is not None:
+            run.resume = replace(run.resume, state=await state)
+        while not run.is_answered:
+            loaded = self._host.loaded_spec(job)
+            keeps_tokens = loaded.engine == LLAMACPP and loaded.context_tokens < loaded.context_limit
+            paused = None
+            run.is_answered = True
+            try:
+                async with aclosing(boundary.start(model, run.engine_input, run.fit.sampling, run.resume)) as events:
+                    async for event in events:
+                        if isinstance(event, HttpChunk):
+                            if event.status >= 400 and self._puts_right(run, loaded, message_of_response(event)):
+                                break
+                            chunk = event if event.status < 400 else response_for_client(loaded, event)
+                            yield recorder.count_chunk(request, job, progress, chunk)
+                        elif isinstance(event, GeneratedToken):
+                            if keeps_tokens:
+                                run.tokens.append(event)
+                            yield recorder.count_token(request, job, progress, event)
+                        elif isinstance(event, Stalled):
+                            recorder.handle_stall(request, job, progress, event)
+                        elif isinstance(event, Paused):
+                            paused = event
+                        elif isinstance(event, PrefillDone) and run.has_begun:
+                            progress.request_export = event.request_export
+                        else:
+                            run.has_begun |= isinstance(event, PrefillDone)
+                            if (outgoing := recorder.handle_event(event, progress, accepted, model.fingerprint)) is not None:
+                                yield outgoing
+            except Exception as error:  # noqa: BLE001 - it is raised unless it can be put right
+                self._put_right_or_raise(run, loaded, error)
+            if paused is not None:
+                self._pause(run, paused)
+            elif run.is_answered and progress.reason is FinishReason.LENGTH and not loaded.cache_tokens:
+                self._after_cut(run, loaded, model.fingerprint)
+            if run.is_queued:
+                fingerprint = model.fingerprint
+                await self._wait_in_queue(run)
+                model = await self._ready_model(run)
+                self._check_same_model(run, loaded, difference(fingerprint, model.fingerprint))
+                if not job.has_output:
+                    progress.granted(self._clock(), job.lease.residency.ready_at)
+        self._resizer.record_use(job, progress.prompt_tokens + progress.completion_tokens, self._clock())
+
+    # --- what follows an attempt ---
+
+    def _pause(self, run: AdmittedRequest, paused: Paused) -> None:
+        """Prepare the next attempt of a request that has ended a segment, or has found too little space in the KV cache."""
+        job, shortage, response, now = run.job, paused.shortage, paused.response, self._clock()
+        run.is_answered = False
+        run.resume = replace(run.resume or Resume(0), paused=paused)
+        run.progress.request_export = None
+        if shortage is None:
+            log.info("response_paused", model=job.model, request_id=run.request.request_id, tokens=paused.tokens)
+            run.is_queued = self._resizer.give_way(job, paused.tokens, now)
+        elif shortage.all_tokens:
+            self._resizer.wait_for_cache(job, shortage.own_tokens, shortage.all_tokens, now)
+            run.is_queued = True
+        elif response is not None:
+            response.may_grow = self._grow(run, run.fit.need_to_go_on(shortage.own_tokens, response.generated_tokens))
+
+    def _after_cut(self, run: AdmittedRequest, loaded: ModelSpec, fingerprint: str) -> None:
+        """Handle a response that has ended at its length on an engine that does not pause. If it can, it goes on as after a failover."""
+        progress = run.progress
+        tokens = progress.prompt_tokens + progress.completion_tokens
+        if not run.fit.was_cut(loaded, progress.prompt_tokens, progress.completion_tokens):
+            return
+        if not run.tokens:
+            self._resizer.record_cut(run.job)
+            return
+        earlier = run.resume or Resume(0, policy=ResumePolicy.EXACT)
+        ids = (*earlier.ids, *(token.id for token in run.tokens))
+        first_index = earlier.first_index + len(run.tokens)
+        text = earlier.text + "".join(token.text for token in run.tokens)
+        has_ids = len(ids) == first_index and min(ids) >= 0
+        run.job.record_output()
+        if self._grow(run, run.fit.need_to_go_on(tokens + STEP_TOKENS, progress.tokens_here)):
+            run.resume = Resume(first_index, ids if has_ids else (), text, fingerprint, earlier.policy)
+            run.tokens.clear()
+            progress.request_export = None
+
+    def _check_same_model(self, run: AdmittedRequest, loaded: ModelSpec, differences: tuple[str, ...]) -> None:
+        """Keep a paused response from going on with other weights or another kind of server. Raises HandedOver if its client has a part."""
+        if run.resume is None or run.resume.paused is None:
+            return
+        shares_cache = bool(self._host.loaded_spec(run.job).cache_tokens)
+        if shares_cache == bool(loaded.cache_tokens) and not {"engine", WEIGHTS, ADAPTER}.intersection(differences):
+            return
+        if run.has_begun:
+            raise HandedOver(self._core.node_id)
+        run.resume = replace(run.resume, paused=None)
+
+    def _puts_right(self, run: AdmittedRequest, loaded: ModelSpec, message: str) -> bool:
+        """Put the cause of a rejection right if that is possible, and return whether the request is to be sent again."""
+        need = run.fit.need_after_rejection(loaded, message)
+        if need is not None and self._grow(run, need):
+            run.resume = run.resume and replace(run.resume, paused=None)
+            return True
+        run.is_answered = need is not None or not run.fit.lower_max_tokens(loaded, message)
+        return not run.is_answered
+
+    def _put_right_or_raise(self, run: AdmittedRequest, loaded: ModelSpec, error: Exception) -> None:
+        """Raise an engine's error as a RoostError, unless the request is to be sent again."""
+        if not isinstance(error, RoostError):
+            raise boundary.failure(run.job.model, error) from error
+        if run.progress.tokens_here:
+            raise error
+        if isinstance(error, InvalidField):
+            if not self._puts_right(run, loaded, error.problem):
+                raise error_for_client(loaded, error) from error.__cause__
+        elif not (isinstance(error, EngineFailed) and loaded.cache_tokens and is_cache_full(error.why)):
+            raise error
+        elif not self._puts_right(run, loaded, error.why):
+            problem = f"needs more than the {loaded.cache_tokens} tokens of KV cache that fit in memory; send fewer inputs at a time"
+            raise InvalidField("input", problem) from error
+
+    def _grow(self, run: AdmittedRequest, need: CacheNeed) -> bool:
+        """Ask for a larger KV cache. Return whether the request gets one; it is then back in the queue."""
+        if not self._resizer.grow(run.job, need, self._clock()):
+            return False
+        run.is_queued = True
+        run.is_answered = False
+        return True
+
+    # --- the queue and restarts ---
+
+    async def _wait_in_queue(self, run: AdmittedRequest) -> None:
+        run.release_adapter()
+        run.is_queued = False
+        await self._waiters.wait(run.job)
+        self._resizer.resumed(run.job, self._clock())
+
+    async def _reconcile(self, run: AdmittedRequest) -> None:
+        """Restart the request's model if it does not run as planned."""
+        if (cause := self._preparation.restart_cause(run.job.model)) is not None:
+            await self._restart_for(run, cause)
+
+    async def _ready_model(self, run: AdmittedRequest) -> LoadedModel | AdapterModel:
+        """Return the model or adapter to send a request to, after any restart for the settings, adapter or mode that it needs."""
+        job, plans = run.job, self._preparation.plans
+        if plans.restart_cause(job.model) is not None:
+            await self._reconcile(run)
+        while True:
+            if job.adapter and run.adapter is None:
+                run.adapter = await self._preparation.adapters.acquire(self._core.catalogue.get(run.spec.name))
+                if run.adapter is None:
+                    await self._restart_for(run, lacks_adapter_cause(run.spec.name))
+                    continue
+            if not boundary.has_modes(base := self._host.model(job)) or (embeds := await base.mode_for(run.engine_input)) is None:
+                return run.adapter or self._host.model(job)
+            plans.set_embeds(job.model, embeds=embeds)
+            await self._reconcile(run)
+
+    async def _restart_for(self, run: AdmittedRequest, cause: Cause) -> None:
+        """Restart the request's model with its present plan, and wait until the request may run again."""
+        run.release_adapter()
+        self._core.restart_for(run.job, self._clock(), cause)
+        await self._wait_in_queue(run)

@@ -1,0 +1,316 @@
+"""Requests share the KV cache of a real llama.cpp server: none fails, and a response that is paused arrives as one."""
+
+import asyncio
+import json
+import random
+import shutil
+from dataclasses import replace
+
+import pytest
+from engine_subjects import needs_xllamacpp
+from installed_servers import SEARCH_PATH
+from planning import planned_spec
+from server_worker import worker_with
+from structlog.testing import capture_logs
+from tiny_gguf import TINY_KINDS
+
+from roost.cluster.catalogue import parse_catalogue
+from roost.cluster.chat import Chat, ChatMessage
+from roost.cluster.errors import HandedOver, InvalidField, NotServedHere
+from roost.placement.queueing.fairness import Tenant
+from roost.relay.messages import HttpChunk, HttpRequest
+from roost.relay.sse import DONE, split_events
+from roost.worker.engines.slots import admission, calls, pool, server_slots
+from roost.worker.engines.upstream import segments
+from roost.worker.requests.generation import CompletedEvent, GenerationRequest, NumberedToken
+from roost.worker.requests.resume_point import Generated
+
+pytestmark = [needs_xllamacpp, pytest.mark.slow]
+PROGRAM = shutil.which("llama-server", path=SEARCH_PATH)
+PRESET = f'preset = "llama.cpp"\noptions.program = "{PROGRAM}"'
+ON_PRESET = pytest.param("dense", PRESET, marks=pytest.mark.skipif(not PROGRAM, reason="needs llama-server"), id="preset")
+CHAT, COMPLETIONS, NATIVE = "/v1/chat/completions", "/v1/completions", "/completion"
+# A random model has many near ties, which the rounding of a float16 cache would decide differently in batches of other sizes.
+# Its small heads are also several times faster without flash attention.
+EXACT = 'options = { flash_attn = "off", cache_type_k = "f32", cache_type_v = "f32" }'
+EXACT_PRESET = 'args = ["-fa", "off", "-ctk", "f32", "-ctv", "f32"]'
+WORDS_GRAMMAR = 'root ::= (" " [b-d] [aeiou])+'
+
+
+def serving(folder, kind="dense", keys="", trained=4096):
+    keys = f"{keys}\n{EXACT_PRESET}" if keys else EXACT
+    path = TINY_KINDS[kind](folder / "m.gguf", only_words=True, trained=trained)
+    return worker_with(folder, f'[models.m]\nsource = "path:{path}"\n{keys}\n', memory="2GB", threads=1)
+
+
+def words(count, seed=0):
+    rng = random.Random(seed)
+    return " ".join(rng.choice("bcdfg") + rng.choice("aeiou") for _ in range(count))
+
+
+def prompt_fields(path, text):
+    return {"messages": [{"role": "user", "content": text}]} if path == CHAT else {"prompt": text}
+
+
+async def post(running, path, tenant=None, **fields):
+    """Return a response's events, or the whole response as the only one, and what the worker has counted."""
+    http = HttpRequest(path, json.dumps(fields).encode(), is_stream=bool(fields.get("stream")))
+    events = [event async for event in running.runtime.generate(GenerationRequest(model="m", http=http, tenant=tenant))]
+    chunks = [event for event in events if isinstance(event, HttpChunk)]
+    body = b"".join(chunk.body for chunk in chunks)
+    assert [chunk.status for chunk in chunks if chunk.status] == [200], body
+    if not fields.get("stream"):
+        return [json.loads(body)], events[-1]
+    assert body.count(DONE) == (path != NATIVE)
+    return [data for _, data in split_events(body) if data is not None], events[-1]
+
+
+def text_of(results, index=0):
+    choices = [choice for result in results for choice in result.get("choices", [result]) if choice.get("index", 0) == index]
+    holders = [choice.get("delta") or choice.get("message") or choice for choice in choices]
+    return "".join(holder.get("content") or holder.get("text") or "" for holder in holders)
+
+
+def endings_of(results):
+    return [choice["finish_reason"] for result in results for choice in result.get("choices", ()) if choice.get("finish_reason")]
+
+
+def events_named(logs, name):
+    return [line for line in logs if line["event"] == name]
+
+
+@pytest.fixture
+def short_segments(monkeypatch):
+    """Return a function that makes responses pause after about 40 tokens."""
+
+    def shorten():
+        for name in ("MIN_TOKENS", "USUAL_TOKENS", "MAX_TOKENS"):
+            monkeypatch.setattr(admission, name, 40)
+
+    return shorten
+
+
+REQUESTS = [
+    *((path, {"stream": stream}) for path in (CHAT, COMPLETIONS, NATIVE) for stream in (False, True)),
+    (CHAT, {"stream": True, "stream_options": {"include_usage": True}, "logprobs": True, "stop": ["no such text"]}),
+    (CHAT, {"logprobs": True}),
+    (CHAT, {"stream": True, "grammar": WORDS_GRAMMAR}),
+    (NATIVE, {"stream": True, "grammar": WORDS_GRAMMAR}),
+    (NATIVE, {"stream": True, "prompt": [300, 301, 302]}),
+    (CHAT, {"stream": True, "n": 2}),
+    (COMPLETIONS, {"n": 2}),
+    (COMPLETIONS, {"stream": True, "echo": True}),
+    (CHAT, {"messages": [{"role": "user", "content": "ba"}, {"role": "assistant", "content": " da de"}]}),
+]
+
+
+@pytest.mark.e2e
+@pytest.mark.parametrize(("kind", "keys"), [("dense", ""), ON_PRESET])
+async def test_a_paused_response_is_the_one_that_was_not_paused(tmp_path, short_segments, kind, keys):
+    async def ask(path, fields):
+        return await post(running, path, **{**prompt_fields(path, words(50)), "max_tokens": 150, "temperature": 0, **fields})
+
+    async with serving(tmp_path, kind, keys) as running:
+        wholes = [await ask(*request) for request in REQUESTS]
+        short_segments()
+        for request, (whole, counted) in zip(REQUESTS, wholes, strict=True):
+            with capture_logs() as logs:
+                paused, completed = await ask(*request)
+            assert events_named(logs, "response_paused"), request
+            assert (text_of(paused), text_of(paused, 1)) == (text_of(whole), text_of(whole, 1)), request
+            assert (endings_of(paused), len(paused)) == (endings_of(whole), len(whole)), request
+            assert (completed.prompt_tokens, completed.completion_tokens) == (counted.prompt_tokens, counted.completion_tokens), request
+            assert len({result.get("id") for result in paused}) == 1, request
+            for name in ("prompt_tokens", "completion_tokens"):
+                assert (paused[-1].get("usage") or {}).get(name) == (whole[-1].get("usage") or {}).get(name), request
+
+
+@pytest.mark.parametrize("kind", ["dense", "sliding-window", "hybrid"])
+async def test_a_paused_generation_over_grpc_has_the_same_tokens_and_counts(tmp_path, short_segments, kind):
+    async def generate(prompt):
+        events = [event async for event in running.runtime.generate(GenerationRequest(model="m", max_tokens=150, **prompt))]
+        assert [type(event) for event in events].count(CompletedEvent) == 1
+        tokens = [(event.index, event.text) for event in events if isinstance(event, NumberedToken)]
+        return tokens, len(events), events[-1].prompt_tokens, events[-1].completion_tokens, events[-1].reason
+
+    prompts = [{"prompt": words(50)}, {"chat": Chat((ChatMessage("user", words(50)),))}]
+    async with serving(tmp_path, kind) as running:
+        await running.runtime.load("m")
+        wholes = [await generate(prompt) for prompt in prompts]
+        short_segments()
+        assert [await generate(prompt) for prompt in prompts] == wholes
+
+
+async def test_a_sampled_stream_that_cannot_be_continued_is_rerun_to_its_end(tmp_path, short_segments):
+    short_segments()
+    async with serving(tmp_path) as running:
+        fields = {"stream": True, "grammar": WORDS_GRAMMAR, "ignore_eos": True, "temperature": 1, "max_tokens": 200}
+        _, completed = await post(running, CHAT, **prompt_fields(CHAT, words(50)), **fields)
+        assert completed.completion_tokens == 200
+
+
+async def test_a_generation_that_has_failed_over_is_rerun_to_its_end(tmp_path, short_segments):
+    async with serving(tmp_path) as running:
+        request = GenerationRequest(model="m", prompt=words(50), max_tokens=150)
+        whole = [event async for event in running.runtime.generate(request) if isinstance(event, NumberedToken)]
+        sent = Generated(tuple(token.id for token in whole[:10]), "".join(token.text for token in whole[:10]), 10)
+        sent = replace(sent, fingerprint=running.runtime.host.fingerprints()["m"])
+        short_segments()
+        rest = [event async for event in running.runtime.generate(replace(request, generated=sent)) if isinstance(event, NumberedToken)]
+    assert [token.text for token in rest] == [token.text for token in whole[10:]]
+
+
+async def test_a_stream_whose_rerun_differs_ends_once(tmp_path, short_segments, monkeypatch):
+    short_segments()
+    monkeypatch.setattr(segments.SegmentedResponse, "_own_seed", property(lambda _: None, lambda *_: None), raising=False)
+    async with serving(tmp_path) as running:
+        fields = {"stream": True, "grammar": WORDS_GRAMMAR, "ignore_eos": True, "temperature": 5, "max_tokens": 200}
+        results, completed = await post(running, NATIVE, prompt=words(50), **fields)
+    assert ([result["stop"] for result in results].count(True), completed.prompt_tokens, completed.completion_tokens) == (1, 51, 40)
+
+
+async def test_text_that_is_withheld_for_a_stop_string_at_a_pause_is_not_lost(tmp_path, short_segments):
+    async with serving(tmp_path) as running:
+        fields = {"prompt": words(50), "max_tokens": 150, "temperature": 0}
+        text = text_of((await post(running, COMPLETIONS, **fields))[0])
+        short_segments()
+        for stream in (False, True):
+            results, _ = await post(running, COMPLETIONS, **fields, stop=[text[3 * 30 : 3 * 44] + "!"], stream=stream)
+            assert text_of(results) == text
+
+
+async def test_prompts_and_choices_that_do_not_fit_together_take_turns(tmp_path):
+    path = TINY_KINDS["dense"](tmp_path / "m.gguf", only_words=True)
+    entry = f'[models.m]\nsource = "path:{path}"\n{EXACT}'
+    memory = planned_spec(parse_catalogue(entry, "").get("m"), path).memory_bytes
+    async with worker_with(tmp_path, entry, memory=str(memory), threads=1) as running:
+        fields = {"max_tokens": 300, "temperature": 0}
+        results, _ = await post(running, COMPLETIONS, prompt=[words(900, seed) for seed in range(4)], **fields)
+        assert [len(text_of(results, index).split()) for index in range(4)] == [300] * 4
+        with pytest.raises(NotServedHere):  # the gateway then sends each choice alone
+            await post(running, COMPLETIONS, prompt=words(1500), n=4, **fields)
+        with pytest.raises(InvalidField, match="fewer inputs"):
+            await post(running, "/v1/embeddings", input=[words(2000, seed) for seed in range(12)])
+
+
+async def test_a_request_takes_no_slot_that_the_server_has_given_to_several_choices(tmp_path):
+    async with serving(tmp_path, trained=32_768) as running:
+        body = json.dumps({**prompt_fields(CHAT, "ba"), "stream": True, "n": 3, "max_tokens": 5000}).encode()
+        choices = running.runtime.generate(GenerationRequest(model="m", http=HttpRequest(CHAT, body, is_stream=True)))
+        while not isinstance(await anext(choices), HttpChunk):
+            pass
+        for seed in range(4):
+            await post(running, CHAT, **prompt_fields(CHAT, words(5, seed)), max_tokens=2)
+        assert "= 5000 tokens" not in " ".join(" ".join(running.runtime.host.logs.get("m").of_last_run()).replace("/", "=").split())
+        await choices.aclose()
+
+
+async def test_a_paused_stream_does_not_go_on_with_other_weights(tmp_path, short_segments):
+    async with serving(tmp_path, trained=16_384) as running:
+        short_segments()
+        body = json.dumps({**prompt_fields(CHAT, "ba"), "stream": True, "max_tokens": 400}).encode()
+        stream = running.runtime.generate(GenerationRequest(model="m", http=HttpRequest(CHAT, body, is_stream=True)))
+        while not isinstance(await anext(stream), HttpChunk):
+            pass
+        TINY_KINDS["dense"](tmp_path / "new.gguf", only_words=True, seed=2).rename(tmp_path / "m.gguf")
+        running.runtime.preparation.plans.check_files("m")
+        running.runtime.core.cache.get("m").is_growing = True  # as if another request waited for a larger cache
+        with pytest.raises(HandedOver):
+            async for _ in stream:
+                pass
+
+
+async def test_a_stop_string_is_found_across_a_pause(tmp_path, short_segments):
+    async with serving(tmp_path) as running:
+        fields = {"prompt": words(50), "max_tokens": 150, "temperature": 0}
+        text = text_of((await post(running, COMPLETIONS, **fields))[0])
+        stop = text[3 * 36 : 3 * 44]
+        short_segments()
+        for stream in (False, True):
+            results, _ = await post(running, COMPLETIONS, **fields, stop=[stop], stream=stream)
+            assert (text_of(results), endings_of(results)) == (text[: text.index(stop)], ["stop"])
+
+
+def random_request(rng, chats, most_choices):
+    """Return a request that may take most of a context of 2,048 tokens, and how many tokens it must get."""
+    path = rng.choice([CHAT, CHAT, COMPLETIONS, NATIVE])
+    chat = rng.randrange(len(chats))
+    if len(chats[chat]) > 3 * 1100 or rng.random() < 0.2:
+        chats[chat] = ""
+    chats[chat] += " " + words(rng.choice([5, 300, 500]), rng.random())
+    max_tokens = rng.choice([4, 100, min(1400, 2000 - len(chats[chat]) // 3)])
+    fields = {**prompt_fields(path, chats[chat].strip()), "max_tokens": max_tokens, "temperature": 0, "ignore_eos": True}
+    choices = most_choices if path != NATIVE and max_tokens == 4 and rng.random() < 0.5 else 1
+    return path, {**fields, "n": choices, "stream": rng.random() < 0.5}, choices * max_tokens
+
+
+@pytest.mark.parametrize(("kind", "keys"), [("dense", ""), ("sliding-window", ""), ("hybrid", ""), ON_PRESET])
+async def test_no_request_fails_or_is_cut_however_the_cache_is_filled(tmp_path, monkeypatch, kind, keys):
+    monkeypatch.setattr(server_slots, "SAVE_MULTIPLE", 0.0)
+    rng, chats = random.Random(kind), [""] * 5
+    most_choices = 1 if kind == "sliding-window" else 2  # llama.cpp cannot reuse the window's cells while choices share them
+
+    async def caller():
+        for _ in range(5):
+            path, fields, expected = random_request(rng, chats, most_choices)
+            request = asyncio.create_task(post(running, path, rng.choice([None, Tenant("a")]), **fields))
+            if rng.random() < 0.2:
+                await asyncio.wait({request}, timeout=rng.random() / 10)
+                request.cancel()
+                await asyncio.wait({request})
+            else:
+                assert (await request)[1].completion_tokens == expected
+
+    async with serving(tmp_path, kind, keys, trained=2048) as running:
+        await running.runtime.load("m")
+        running.runtime.core.times.set_load_s("m", 1e6)  # so that waiting never earns a larger cache
+        with capture_logs() as logs:
+            await asyncio.gather(*(caller() for _ in range(6)))
+        output = "\n".join(running.runtime.host.logs.get("m").of_last_run())
+    assert events_named(logs, "response_paused")
+    assert not events_named(logs, "request_retried")
+    assert "purging slot" not in output
+    assert "failed to find free space" not in output
+
+
+async def test_requests_survive_a_cache_that_fills_although_they_were_admitted(tmp_path, monkeypatch):
+    """Stands for a chat template that adds more to a prompt than the worker allows for."""
+    admit = pool.admit
+    overbooked = iter(range(3))
+
+    def admit_everything_at_first(claim, cache):
+        return admission.Allowance(0) if next(overbooked, None) is not None else admit(claim, cache)
+
+    monkeypatch.setattr(pool, "admit", admit_everything_at_first)
+    monkeypatch.setattr(pool.AdapterSlots, "_bound", lambda *_: None)
+    async with serving(tmp_path, trained=2048) as running:
+        await running.runtime.load("m")
+        fields = [{**prompt_fields(CHAT, words(300, seed)), "max_tokens": 1200, "temperature": 0, "stream": seed > 0} for seed in range(3)]
+        with capture_logs() as logs:
+            answers = await asyncio.gather(*(post(running, CHAT, **each) for each in fields))
+    assert events_named(logs, "request_retried")
+    assert [len(text_of(results).split()) for results, _ in answers] == [1200] * 3
+
+
+async def test_a_short_request_runs_beside_an_answer_without_a_limit(tmp_path):
+    async with serving(tmp_path, trained=32_768) as running:
+        body = json.dumps({**prompt_fields(CHAT, "ba"), "stream": True}).encode()
+        endless = running.runtime.generate(GenerationRequest(model="m", http=HttpRequest(CHAT, body, is_stream=True)))
+        while not isinstance(await anext(endless), HttpChunk):
+            pass
+        _, completed = await post(running, CHAT, **prompt_fields(CHAT, "da"), max_tokens=32_000, stop=["a", "e", "i", "o", "u"])
+        assert (completed.completion_tokens > 0, running.runtime.core.slots.busy, running.runtime.core.loads) == (True, 1, 1)
+        await endless.aclose()
+
+
+@pytest.mark.parametrize(("max_tokens", "is_erased"), [(8, False), (200, True)])
+async def test_an_idle_conversation_is_saved_and_erased_only_for_an_answer_that_it_would_slow(tmp_path, monkeypatch, max_tokens, is_erased):
+    monkeypatch.setattr(server_slots, "SAVE_MULTIPLE", 0.0)
+    erased, erase = [], calls.SlotCalls.erase
+    monkeypatch.setattr(calls.SlotCalls, "erase", lambda self, number: erased.append(number) or erase(self, number))
+    async with serving(tmp_path, trained=16_384) as running:
+        long = {**prompt_fields(CHAT, words(3000)), "max_tokens": 2}
+        await post(running, CHAT, **long)
+        await post(running, CHAT, **prompt_fields(CHAT, "da"), max_tokens=max_tokens)
+        assert erased == ([3] if is_erased else [])
+        assert (await post(running, CHAT, **long))[1].cached_tokens > 2900
