@@ -27,6 +27,10 @@ _STATE = tempfile.TemporaryDirectory(prefix="roost-state-", ignore_cleanup_error
 os.environ["XDG_STATE_HOME"] = _STATE.name
 atexit.register(_STATE.cleanup)
 
+# Parallel tests outnumber the cores. A model's threads would then spend most of their time waiting for each other.
+if "PYTEST_XDIST_WORKER" in os.environ:
+    os.environ["OMP_THREAD_LIMIT"] = "1"
+
 MARKS = re.compile(r"\bmark\.(slow|theory|containers)\b")
 
 

@@ -47,6 +47,7 @@ def test_only_operators_write_and_each_write_is_audited(tmp_path):
         trust = ssl.create_default_context(cafile=tmp_path / "authority.pem")
         options = {"headers": {"Authorization": f"Bearer {key}"}, "json": {"settings": SIMULATED}, "verify": trust, "trust_env": False}
         eventually(lambda: httpx.put(f"https://localhost:{port}/admin/v1/models/m", **options, timeout=HANG_TIMEOUT_S).status_code == 200)
+        eventually(lambda: sum(line["method"].endswith("PutEntry") for line in cluster.audit()) >= 6)
         writes = [line for line in cluster.audit() if line["method"].endswith("PutEntry")]
         assert [line["result"] for line in writes] == ["refused"] * 4 + ["done"] * 2
         assert [(line["caller"], line["on"]["name"], line.get("via")) for line in writes[4:]] == [
