@@ -1,0 +1,114 @@
+"""Compare `roost serve FILE` with plain llama.cpp when requests overlap, with no flag on either.
+
+    python bench/worker/bench_overlap.py [--model FILE] [--rounds 5] [--idle-tokens 7850]
+
+Both are loaded at once and take turns. Each figure is the median of the rounds, and each ratio the median of the rounds' ratios.
+
+- "second caller": the seconds to the first token of a short chat that arrives during a long answer.
+- "N callers": output tokens per second, with 48 tokens for each chat.
+- "beside idle": output tokens per second of a 200-token answer, including its wait, after a long conversation has had a turn.
+
+The exit status is 1 if a required figure is missed.
+"""
+
+from __future__ import annotations
+
+import argparse
+import json
+import statistics
+import sys
+import tempfile
+import time
+from collections.abc import Callable, Generator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, closing
+from functools import partial
+from pathlib import Path
+
+import httpx
+from bench_engines import TIMEOUT_S, roost_serve
+
+from roost.cluster.models.builtin_models import builtin_catalogue
+from roost.worker.model_files.store.model_store import ModelStore
+
+sys.path.append(str(Path(__file__).parents[2] / "tests/support"))
+from installed_servers import plain_llama
+
+REQUIRED_EXTRA_S = 1.0
+REQUIRED_RATIO = 0.9
+REQUIRED_IDLE_RATIO = 0.85
+SENTENCE = "The cat sat on the mat and looked at the door. "
+SENTENCE_TOKENS = 12
+HTTP = httpx.Client(timeout=TIMEOUT_S, trust_env=False, limits=httpx.Limits(max_connections=None))
+
+
+def stream(url: str, text: str, tokens: int) -> Generator[str, None, None]:
+    """Yield the pieces of a chat's answer, which has exactly `tokens` tokens."""
+    body = {"model": "m", "messages": [{"role": "user", "content": text}], "max_tokens": tokens}
+    body |= {"temperature": 0, "ignore_eos": True, "stream": True}
+    with HTTP.stream("POST", f"{url}/v1/chat/completions", json=body) as response:
+        for line in response.raise_for_status().iter_lines():
+            if line.startswith("data: {") and (piece := json.loads(line[6:])["choices"][0]["delta"].get("content")):
+                yield piece
+
+
+def second_caller_s(url: str, number: int) -> float:
+    long = stream(url, f"Tell story number {number}.", 600)
+    with closing(long), closing(stream(url, f"Give chat {number} a title.", 8)) as short:
+        next(long)
+        began_at = time.perf_counter()
+        next(short)
+        return time.perf_counter() - began_at
+
+
+def tokens_per_s(callers: int, tokens: int, url: str, number: int) -> float:
+    prompts = [f"Story {number}.{caller}:" for caller in range(callers)]
+    with ThreadPoolExecutor(callers) as pool:
+        began_at = time.perf_counter()
+        list(pool.map(lambda prompt: list(stream(url, prompt, tokens)), prompts))
+        return callers * tokens / (time.perf_counter() - began_at)
+
+
+def beside_idle(idle_tokens: int, url: str, number: int) -> float:
+    list(stream(url, SENTENCE * (idle_tokens // SENTENCE_TOKENS + number), 1))
+    return tokens_per_s(1, 200, url, number)
+
+
+def compare(measure: Callable[[str, int], float], peer_url: str, roost_url: str, rounds: int) -> tuple[float, float, float]:
+    """Return the peer's figure, Roost's, and their ratio. A first round warms both up."""
+    pairs = [(measure(peer_url, number), measure(roost_url, number)) for number in range(rounds + 1)][1:]
+    peer, roost = (statistics.median(column) for column in zip(*pairs, strict=True))
+    return peer, roost, statistics.median(own / other for other, own in pairs)
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=(__doc__ or "").splitlines()[0])
+    parser.add_argument("--model", type=Path, help="a GGUF file (default: SmolLM2 135M)")
+    parser.add_argument("--rounds", type=int, default=5)
+    parser.add_argument("--idle-tokens", type=int, default=7850, help="with the answer, it must fit the 8,192 tokens of SmolLM2")
+    args = parser.parse_args()
+    catalogue = builtin_catalogue()
+    store = ModelStore(catalogue, Path("~/.cache/roost/models").expanduser())
+    file = args.model.absolute() if args.model else store.prepare(catalogue.get("smollm2-135m-instruct"), print)
+    rates: dict[str, tuple[Callable[[str, int], float], float]] = {
+        "1 caller": (partial(tokens_per_s, 1, 48), REQUIRED_RATIO),
+        "4 callers": (partial(tokens_per_s, 4, 48), REQUIRED_RATIO),
+        "16 callers": (partial(tokens_per_s, 16, 48), REQUIRED_RATIO),
+        "beside idle": (partial(beside_idle, args.idle_tokens), REQUIRED_IDLE_RATIO),
+    }
+    with tempfile.TemporaryDirectory() as folder, ExitStack() as running:
+        peer_url = running.enter_context(plain_llama(Path(folder), file)).url
+        roost_url = running.enter_context(roost_serve(Path(folder) / "roost", f'source = "path:{file}"'))
+        print(f"{'':16}{'llama.cpp':>10}{'roost':>10}{'ratio':>8}")
+        peer, roost, ratio = compare(second_caller_s, peer_url, roost_url, args.rounds)
+        print(f"{'second caller':16}{peer:10.2f}{roost:10.2f}{ratio:8.2f}", flush=True)
+        is_missed = roost > peer + REQUIRED_EXTRA_S
+        for name, (measure, required) in rates.items():
+            peer, roost, ratio = compare(measure, peer_url, roost_url, args.rounds)
+            print(f"{name:16}{peer:10.1f}{roost:10.1f}{ratio:8.2f}", flush=True)
+            is_missed |= ratio < required
+    sys.exit(is_missed)
+
+
+if __name__ == "__main__":
+    main()
