@@ -76,7 +76,7 @@ def requests_to_generate(question, long_text):
         *((CHAT, chat | {"seed": seed}) for seed in range(3)),
         (CHAT, chat | {"seed": 1, "stream": True, "stream_options": {"include_usage": True}}),
         (CHAT, chat | {"seed": 1, "temperature": 1.3, "top_k": 0}),
-        (CHAT, chat | likely | {"messages": user(long_text), "max_tokens": 3}),
+        (CHAT, chat | likely | {"messages": user(long_text), "max_tokens": 2}),  # SmolLM2's third token is a near tie
         (CHAT, chat | greedy | {"messages": [*user("Hi"), thought, *user(question)]}),
         (CHAT, chat | greedy | {"grammar": 'root ::= "yes" | "no"'}),
         (CHAT, chat | greedy | {"response_format": {"type": "json_schema", "json_schema": {"name": "x", "schema": schema}}}),

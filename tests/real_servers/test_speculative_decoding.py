@@ -57,7 +57,8 @@ def test_a_restored_conversation_continues_with_a_draft_model_that_has_seen_its_
         ok(complete(roost, "own-draft", "a title"))
     restored = ok(complete(roost, "own-draft", turn))
     assert restored["choices"][0]["text"] == undisturbed["choices"][0]["text"]
-    assert 1000 < restored["timings"]["cache_n"] < len(prompt) - 1000
+    assert restored["timings"]["cache_n"] > 1000
+    assert restored["timings"]["prompt_n"] > 1000
     assert ok(complete(roost, "own-draft", "hi"))["choices"]
 
 

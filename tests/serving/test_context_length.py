@@ -80,9 +80,9 @@ def test_models_that_fit_together_with_the_default_context_still_do(file, tmp_pa
         for model in ("m", "other"):
             ok(complete(roost, 5, model, max_tokens=32_000, stop=list("abcdefghijklmnop ")))
         assert resident(roost) == {"m": (size_bytes, 4), "other": (size_bytes, 4)}
-        with ThreadPoolExecutor() as pool:  # the short requests survive the restart
+        with ThreadPoolExecutor() as pool:  # they take turns in the cache
             assert all(map(ok, pool.map(lambda tokens: complete(roost, tokens), (5, 6000, 5, 3000))))
-        assert resident(roost) == {"m": (size_bytes, 1), "other": (size_bytes, 4)}
+        assert resident(roost) == {"m": (size_bytes, 4), "other": (size_bytes, 4)}
 
         ok(complete(roost, 8300))
         assert roost.loaded() == {"m"}
@@ -92,9 +92,10 @@ def test_models_that_fit_together_with_the_default_context_still_do(file, tmp_pa
 
 
 def test_the_listed_context_is_what_the_memory_holds(file, tmp_path):
-    spec = default_spec(file)
-    with example_cluster(tmp_path, entry(file), "--memory", str(estimate_file_memory(file, spec).total(3))) as roost:
-        assert eventually(lambda: listed(roost)) == 3 * spec.context_tokens
+    keys = "limits = { parallel = 1, context_tokens = 6144 }"
+    spec = planned_spec(parse_catalogue(entry(file, keys=keys), "").get("m"), file)
+    with example_cluster(tmp_path, entry(file, keys=""), "--memory", str(estimate_file_memory(file, spec).total(1))) as roost:
+        assert eventually(lambda: listed(roost)) == spec.context_tokens
         ok(complete(roost, listed(roost) - 10))
         assert complete(roost, listed(roost) + 10).json()["error"]["code"] == "context_length_exceeded"
 
@@ -105,11 +106,12 @@ def test_an_answer_may_be_longer_than_the_default_context(file, tmp_path):
         assert ok(complete(roost, 5, max_tokens=2100, ignore_eos=True))["usage"]["completion_tokens"] == 2100
 
 
-def test_an_answer_that_the_context_cut_short_gets_a_longer_one_next_time(file, tmp_path):
-    with example_cluster(tmp_path, entry(file), "--memory", str(default_spec(file).memory_bytes)) as roost:
+def test_a_stated_limit_is_honoured_after_a_prompt_that_nearly_fills_the_cache(file, tmp_path):
+    with example_cluster(tmp_path, entry(file, keys=""), "--memory", str(default_spec(file).memory_bytes)) as roost:
+        ok(complete(roost, 5))
         never_stops = {"max_tokens": 100, "logit_bias": {"2": -100}}
-        lengths = [ok(complete(roost, 2000, **never_stops))["usage"]["completion_tokens"] for _ in range(2)]
-        assert lengths[0] < lengths[1] == 100
+        for tokens in (2000, 4050):
+            assert ok(complete(roost, tokens, **never_stops))["usage"]["completion_tokens"] == 100
 
 
 def test_a_grown_context_serves_grpc_and_outlasts_a_reload(file, tmp_path):
