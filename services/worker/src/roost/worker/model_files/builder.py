@@ -19,7 +19,7 @@ from roost.cluster.model_spec import LLAMA_SERVER, LLAMACPP
 from roost.worker.checksums import hash_file
 from roost.worker.engines.gguf.installed import SERVER_MISSING, is_installed
 from roost.worker.engines.process.sandbox import filter_environment, sandboxed_command
-from roost.worker.model_files.fetch_job import UNCONVERTIBLE, FetchJob, WantedFile, download_environment
+from roost.worker.model_files.fetch_job import FetchAborted, UNCONVERTIBLE, FetchJob, WantedFile, download_environment
 from roost.worker.model_files.store.inventory import folder_bytes
 
 POLL_S: Final = 0.1  # interval between checks for cancellation
@@ -138,7 +138,10 @@ class DownloadWatch:
         job.hub_bytes += max(0, self._done_bytes - before)
         job.set_bytes(self._wanted.key, self._done_bytes, self._size_bytes)
         if self._size_bytes > max(known_bytes, self._done_bytes):
-            self._wanted.reserve(self._size_bytes - self._done_bytes)
+            try:
+                self._wanted.reserve(self._size_bytes - self._done_bytes)
+            except FetchAborted:  # the bytes that arrived meanwhile were counted twice
+                self._wanted.reserve(max(0, self._size_bytes - folder_bytes(self._wanted.staging)))
 
 
 def run(command: Sequence[str], log: Path, builder: ModelBuilder, on_poll: Callable[[], None] | None = None) -> tuple[int, list[str]]:
