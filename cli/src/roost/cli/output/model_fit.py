@@ -35,6 +35,10 @@ def _shape(fit: ModelFit) -> str:
     state = "loaded with" if fit.is_loaded else "needs this for"
     slots = f"{fit.slots} {'slot' if fit.slots == 1 else 'slots'}"
     context = f" and {fit.context_tokens:,} tokens of context" if fit.context_tokens else ""
+    if fit.cache_tokens > fit.context_tokens:
+        context += f" each, in a shared KV cache of {fit.cache_tokens:,} tokens"
+    elif fit.cache_tokens and fit.slots > 1:
+        context += ", which they share"
     limits = [f"{fit.max_slots} slots"] if fit.max_slots > fit.slots else []
     if fit.max_context_tokens > fit.context_tokens:
         limits.append(f"{fit.max_context_tokens:,} tokens")

@@ -1134,6 +1134,7 @@ class ModelFit(_message.Message):
     IS_LOADED_FIELD_NUMBER: _builtins.int
     REFUSAL_FIELD_NUMBER: _builtins.int
     PROBLEM_FIELD_NUMBER: _builtins.int
+    CACHE_TOKENS_FIELD_NUMBER: _builtins.int
     worker: _builtins.str
     """The worker's node_id. Empty in a WorkerAnswer."""
     context_tokens: _builtins.int
@@ -1156,6 +1157,8 @@ class ModelFit(_message.Message):
     """Why the worker cannot serve the model. Empty: no reason is known."""
     problem: _builtins.str
     """Why the sizes are unknown. Empty: they are known."""
+    cache_tokens: _builtins.int
+    """The size of the KV cache that the slots share. 0: each slot has a context of its own."""
     @_builtins.property
     def devices(self) -> _containers.RepeatedCompositeFieldContainer[Global___DeviceMemory]:
         """The GPUs first, and RAM last. Empty: see `problem`, or the model runs in a remote server."""
@@ -1175,10 +1178,11 @@ class ModelFit(_message.Message):
         is_loaded: _builtins.bool = ...,
         refusal: _builtins.str = ...,
         problem: _builtins.str = ...,
+        cache_tokens: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["context_tokens", b"context_tokens", "devices", b"devices", "gpu_layers", b"gpu_layers", "host_expert_bytes", b"host_expert_bytes", "is_loaded", b"is_loaded", "layers", b"layers", "max_context_tokens", b"max_context_tokens", "max_slots", b"max_slots", "problem", b"problem", "refusal", b"refusal", "slots", b"slots", "worker", b"worker"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cache_tokens", b"cache_tokens", "context_tokens", b"context_tokens", "devices", b"devices", "gpu_layers", b"gpu_layers", "host_expert_bytes", b"host_expert_bytes", "is_loaded", b"is_loaded", "layers", b"layers", "max_context_tokens", b"max_context_tokens", "max_slots", b"max_slots", "problem", b"problem", "refusal", b"refusal", "slots", b"slots", "worker", b"worker"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -72,12 +72,10 @@ class _HostedModel:
 
 
 def _log_cache(residency: Residency, plan: ModelPlan) -> None:
-    """Log a load whose KV cache has been made smaller for others, or is larger than its least."""
-    sizes = {"context_tokens": plan.spec.context_tokens, "parallel": plan.spec.max_parallel}
+    """Log a load whose KV cache has been made smaller for others."""
     if residency.is_frugal and residency.load_cause is not None:
-        log.info("spare_memory_returned", model=residency.name, why=residency.load_cause.detail, **sizes)
-    elif plan.facts.cache_tokens is not None:
-        log.info("context_grown", model=residency.name, **sizes)
+        cache_tokens = plan.spec.total_context_tokens
+        log.info("spare_memory_returned", model=residency.name, why=residency.load_cause.detail, cache_tokens=cache_tokens)
 
 
 class ModelHost:

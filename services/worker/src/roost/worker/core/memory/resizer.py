@@ -85,7 +85,9 @@ class ModelResizer:
         else:
             job.outgrown_tokens = tokens
             job.was_growth_required = need.required > tokens
-            self._dispatcher.restart_for(job, now, Cause("restarted", f"its context grew beyond {tokens} tokens"), is_for_cache=True)
+            self._dispatcher.restart_for(
+                job, now, Cause("restarted", f"its requests needed more than its KV cache of {tokens} tokens"), is_for_cache=True
+            )
         return True
 
     def wait_for_cache(self, job: Job, own_tokens: int, all_tokens: int, now: float) -> None:
