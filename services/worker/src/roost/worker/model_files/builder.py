@@ -19,7 +19,7 @@ from roost.cluster.model_spec import LLAMA_SERVER, LLAMACPP
 from roost.worker.checksums import hash_file
 from roost.worker.engines.gguf.installed import SERVER_MISSING, is_installed
 from roost.worker.engines.process.sandbox import filter_environment, sandboxed_command
-from roost.worker.model_files.fetch_job import FetchAborted, UNCONVERTIBLE, FetchJob, WantedFile, download_environment
+from roost.worker.model_files.fetch_job import UNCONVERTIBLE, FetchAborted, FetchJob, WantedFile, download_environment
 from roost.worker.model_files.store.inventory import folder_bytes
 
 POLL_S: Final = 0.1  # interval between checks for cancellation
