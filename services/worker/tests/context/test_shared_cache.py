@@ -5,6 +5,7 @@ import json
 import random
 import shutil
 from dataclasses import replace
+from types import SimpleNamespace
 
 import pytest
 from engine_subjects import needs_xllamacpp
@@ -20,8 +21,11 @@ from roost.cluster.errors import HandedOver, InvalidField, NotServedHere
 from roost.placement.queueing.fairness import Tenant
 from roost.relay.messages import HttpChunk, HttpRequest
 from roost.relay.sse import DONE, split_events
+from roost.worker.conversations.matching import Owner
 from roost.worker.engines.slots import admission, calls, pool, server_slots
+from roost.worker.engines.slots.leases import UnpinnedSlots
 from roost.worker.engines.upstream import segments
+from roost.worker.engines.upstream.slots import Allowance
 from roost.worker.requests.generation import CompletedEvent, GenerationRequest, NumberedToken
 from roost.worker.requests.resume_point import Generated
 
@@ -205,6 +209,25 @@ async def test_a_request_takes_no_slot_that_the_server_has_given_to_several_choi
         await choices.aclose()
 
 
+async def test_a_slot_that_the_server_chose_is_erased_if_its_request_ends_while_the_server_lists_it_as_busy():
+    erased = []
+
+    async def busy_slots():
+        choices.release(None)
+        return frozenset({2})
+
+    async def erase(number):
+        erased.append(number)
+        return True
+
+    layout = server_slots.SlotLayout(4, 2048, 2048, 2048, state_bytes=lambda tokens: tokens)
+    slots = server_slots.ServerSlots("m", SimpleNamespace(servers=set()), SimpleNamespace(busy_slots=busy_slots, erase=erase), layout)
+    choices = UnpinnedSlots(slots, Owner("m", "", ""), Allowance(1500), slot_cells=1500)
+    await slots.find_busy()
+    await slots.make_space(1000)
+    assert 2 in erased
+
+
 async def test_a_paused_stream_does_not_go_on_with_other_weights(tmp_path, short_segments):
     async with serving(tmp_path, trained=16_384) as running:
         short_segments()
@@ -250,11 +273,11 @@ async def test_no_request_fails_or_is_cut_however_the_cache_is_filled(tmp_path, 
     rng, chats = random.Random(kind), [""] * 5
     most_choices = 1 if kind == "sliding-window" else 2  # llama.cpp cannot reuse the window's cells while choices share them
 
-    async def caller():
-        for _ in range(5):
+    async def caller(requests, cancelled_share):
+        for _ in range(requests):
             path, fields, expected = random_request(rng, chats, most_choices)
             request = asyncio.create_task(post(running, path, rng.choice([None, Tenant("a")]), **fields))
-            if rng.random() < 0.2:
+            if rng.random() < cancelled_share:
                 await asyncio.wait({request}, timeout=rng.random() / 10)
                 request.cancel()
                 await asyncio.wait({request})
@@ -265,8 +288,10 @@ async def test_no_request_fails_or_is_cut_however_the_cache_is_filled(tmp_path, 
         await running.runtime.load("m")
         running.runtime.core.times.set_load_s("m", 1e6)  # so that waiting never earns a larger cache
         with capture_logs() as logs:
-            await asyncio.gather(*(caller() for _ in range(6)))
+            await asyncio.gather(*(caller(3, 0.0) for _ in range(6)))
         output = "\n".join(running.runtime.host.logs.get("m").of_last_run())
+        # The server goes on with a cancelled request for up to a second, so from here the cache may fill. No request may fail for it.
+        await asyncio.gather(*(caller(2, 0.5) for _ in range(6)))
     assert events_named(logs, "response_paused")
     assert not events_named(logs, "request_retried")
     assert "purging slot" not in output

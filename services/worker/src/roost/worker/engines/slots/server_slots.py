@@ -70,7 +70,11 @@ class ServerSlots:
 
     async def find_busy(self) -> None:
         """Ask the server which slots it has given to the unpinned requests. A call for one of those would wait until that has ended."""
-        self._busy = await self.calls.busy_slots() if self.unpinned else frozenset()
+        while running := len(self.unpinned):
+            self._busy = await self.calls.busy_slots()
+            if len(self.unpinned) == running:  # or a slot that counts as busy holds cells that nobody reserves
+                return
+        self._busy = frozenset()
 
     def idle(self) -> dict[int, SlotContent]:
         """Return the free slots that no unpinned request was using at the last `find_busy`."""
