@@ -13,6 +13,7 @@ from roost.cluster.models.groups import ModelGroup
 from roost.cluster.models.tiers import FetchRates, StorageTier, StoredModel
 from roost.cluster.worker_state import (
     PRIORITIES,
+    AgentTasks,
     CacheCounters,
     CacheResult,
     CatalogueModel,
@@ -48,6 +49,7 @@ FULL = WorkerState(
             footprint=Footprint(1, 10, 2, (0,), (10,)),
             background=3,
             is_protected=True,
+            tasks=AgentTasks(2, 1, 3, 4.0, 0.5, 0.75),
         ),
         "loading": ModelStatus("loading", ModelPhase.LOADING, 3, ready_in_s=8.0),
     },

@@ -9,6 +9,7 @@ print(sum(run.waits) / len(run.waits))
 """
 
 from roost.sim.faults import FailingLoads, Fault, kill_coordinator, kill_worker, partition, restart_coordinator, restart_worker
+from roost.sim.load.agents import agent_loop
 from roost.sim.load.arrivals import closed_loop, diurnal, flash_crowd, gamma, poisson, renewal
 from roost.sim.load.clients import Delays
 from roost.sim.load.distributions import (
@@ -45,6 +46,7 @@ __all__ = [
     "Storage",
     "Tier",
     "Tokens",
+    "agent_loop",
     "closed_loop",
     "deterministic",
     "diurnal",

@@ -11,6 +11,7 @@ from typing import Final
 
 from roost.cluster.memory.pools import MAX_GPUS
 from roost.cluster.view import MAX_WORKERS
+from roost.sim.load.agents import AgentLoop
 from roost.sim.load.arrivals import Arrivals, ClosedLoop
 from roost.sim.load.clients import Delays
 from roost.sim.load.distributions import Distribution, Popularity, as_distribution
@@ -97,11 +98,11 @@ def check_storage(storage: Storage, *, can_sleep: bool) -> None:
         raise ValueError("storage.sleepers needs gpus and host_bytes: a model sleeps by moving from its GPUs to host memory")
 
 
-def check_arrivals(arrivals: Arrivals | ClosedLoop | Distribution | None, trace: Iterable[Ask] | None) -> None:
+def check_arrivals(arrivals: Arrivals | ClosedLoop | AgentLoop | Distribution | None, trace: Iterable[Ask] | None) -> None:
     """Raise ValueError unless exactly one of `arrivals` and `trace` is given, and `arrivals` has a supported type."""
     if (arrivals is None) == (trace is None):
         raise ValueError("give either arrivals or a trace")
-    if not (arrivals is None or isinstance(arrivals, Distribution | ClosedLoop) or hasattr(arrivals, "times")):
+    if not (arrivals is None or isinstance(arrivals, Distribution | ClosedLoop | AgentLoop) or hasattr(arrivals, "times")):
         raise ValueError(f"arrivals must be poisson(rate), gamma(rate, cv), a distribution of gaps, ... (got {arrivals!r})")
 
 

@@ -24,6 +24,7 @@ class Run:
     samples: tuple[WorkerSample, ...]
     events: tuple[tuple[float, str], ...]
     totals: Mapping[str, float]
+    task_times: tuple[float, ...] = ()  # of agents' tasks, from the first request to the last response
 
     @property
     def waits(self) -> Sequence[float]:

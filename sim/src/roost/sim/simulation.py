@@ -17,10 +17,11 @@ from roost.placement.tuning.values import DEFAULT_TUNING, Tuning
 from roost.sim.checks import as_duration, check, check_arrivals, check_storage, checked_trace
 from roost.sim.event_queue import EventQueue
 from roost.sim.faults import FailingLoads, Fault
+from roost.sim.load.agents import AgentLoop
 from roost.sim.load.arrivals import Arrivals, ClosedLoop, Renewal
 from roost.sim.load.clients import NO_DELAYS, ClientConfig, Clients, Delays
 from roost.sim.load.distributions import Distribution, Popularity, uniform
-from roost.sim.load.traffic import ClosedSource, OpenSource, TrafficSource
+from roost.sim.load.traffic import AgentSource, ClosedSource, OpenSource, TrafficSource
 from roost.sim.planes import central, gossip
 from roost.sim.planes.factory import ControlPlaneBuilder, GossipSetting, SchedulerFactory, choose_view_config
 from roost.sim.planes.report_links import Reports
@@ -50,7 +51,7 @@ class Simulation:
     InvalidField naming the invalid argument.
 
     Workload:
-    - `arrivals`: `poisson`, `gamma`, `renewal`, `diurnal`, `flash_crowd` or `closed_loop`. `trace` gives recorded requests instead.
+    - `arrivals`: `poisson`, `gamma`, `renewal`, `diurnal`, `flash_crowd`, `closed_loop` or `agent_loop`. `trace` gives recorded requests.
     - `service`: the time per request, as `exponential`, `deterministic`, `gamma_time`, `lognormal`, `uniform_between` or "trace". The
       first token arrives after the fraction `first_token_share` of it. Without `service`, token counts determine the time.
     - `tokens`: prompt and output lengths; by default log-normal, with means 200 and 100.
@@ -85,7 +86,7 @@ class Simulation:
         *,
         workers: int = 1,
         slots: int = 1,
-        arrivals: Arrivals | ClosedLoop | Distribution | None = None,
+        arrivals: Arrivals | ClosedLoop | AgentLoop | Distribution | None = None,
         trace: Iterable[Ask] | None = None,
         service: Distribution | float | Literal["trace"] | None = None,
         tokens: Tokens | None = None,
@@ -219,6 +220,8 @@ class Simulation:
         self._traffic: TrafficSource
         if arrivals is None:
             self._traffic = OpenSource(*parts, with_service(checked_trace(trace or (), len(self.ledger.models)), drawn_service, seed))
+        elif isinstance(arrivals, AgentLoop):
+            self._traffic = AgentSource(*parts, loop=arrivals, sampler=sampler, models=len(specs), seed=seed)
         elif isinstance(arrivals, ClosedLoop):
             self._traffic = ClosedSource(*parts, loop=arrivals, sampler=sampler, rng=rng_for(seed, "think"))
         else:
@@ -267,7 +270,17 @@ class Simulation:
             totals["wakes"] = float(sum(worker.all_wakes for worker in self.machines))
             totals["peer_copies"] = float(sum(disk.copies for disk in disks))
             totals["downloads"] = float(sum(disk.downloads for disk in disks))
-        run = Run(self.plane_name, self.policy, self.seed, ran_s, self.ledger, tuple(self._sampler.samples), tuple(self.events), totals)
+        run = Run(
+            self.plane_name,
+            self.policy,
+            self.seed,
+            ran_s,
+            self.ledger,
+            tuple(self._sampler.samples),
+            tuple(self.events),
+            totals,
+            tuple(self._traffic.task_times),
+        )
         if self.ledger.closed == len(self.ledger):
             self.agenda.run_until(self.agenda.now + LAST_REPORTS_S)
         return run

@@ -12,7 +12,7 @@ from roost.cluster.errors import InvalidField
 from roost.cluster.memory.pools import MAX_GPUS, Footprint, MemoryPool
 from roost.cluster.models.groups import ModelGroup
 from roost.cluster.models.tiers import MAX_STORED_MODELS, NOTHING_STORED, UNMEASURED_RATES, FetchRates, StoredModel
-from roost.cluster.names import PRIORITIES, check_aliases, check_model_name, check_worker_name
+from roost.cluster.names import PRIORITIES, check_aliases, check_model_name, check_priority, check_worker_name
 from roost.cluster.values import value
 
 MAX_RESIDENT_MODELS = 10_000  # more than any memory holds; a larger report is a bug or an attack
@@ -69,6 +69,31 @@ class Liveness(enum.Enum):
 
 
 @value
+class AgentTasks:
+    """The callers that are in the middle of a task on one model of a worker, and so are expected back.
+
+    - `announced`: those whose last response was a tool call, or whose running request offers tools.
+    - `inferred`: those that have merely kept returning at once. `priority` is the highest of both kinds.
+    - `reload_s`, `prefill_s`: what an eviction would cost each of them.
+    - `return_share`: of the model's recent requests, those that were expected. They are no sign of further users.
+    """
+
+    announced: int = 0
+    inferred: int = 0
+    priority: int = 0
+    reload_s: float = 0.0
+    prefill_s: float = 0.0
+    return_share: float = 0.0
+
+    def __post_init__(self) -> None:
+        if not (0 <= self.reload_s <= MAX_DURATION_S and 0 <= self.prefill_s <= MAX_DURATION_S):
+            raise InvalidField("models.tasks", f"each duration {INVALID_DURATION}")
+        if not 0 <= self.return_share <= 1:
+            raise InvalidField("models.tasks.return_share", f"must be 0.0-1.0 (got {self.return_share})")
+        check_priority(self.priority)
+
+
+@value
 class ModelStatus:
     """The state of one resident model. `ready_in_s` is the expected remaining load time; 0.0 if it is ready or unknown.
 
@@ -86,6 +111,7 @@ class ModelStatus:
     footprint: Footprint | None = None  # only while the model has memory, on a worker with pools
     background: int = 0  # running and queued background requests, which `in_flight` and `queued` leave out
     is_protected: bool = False  # background work may not evict it
+    tasks: AgentTasks | None = None
 
     def __post_init__(self) -> None:
         check_model_name(self.name, "models.name")

@@ -8,7 +8,8 @@ With the default `expected-wait` policy, every arrival, worker report and timer 
    request's own wait for a slot, memory, the load and prefill, plus the delay that eviction and slot contention cause other requests.
 3. Bind or wait (`late_binding.py`). Assign the request if that worker can start it soon, and reserve its slot until a report confirms its
    arrival. Otherwise keep it queued. A load that evicts other users' model waits until the queue's total wait equals their delay, or
-   until the queue's starvation deadline. Reject a request that cannot start by its own deadline or within `longest_wait_s`.
+   until the queue's starvation deadline. One that interrupts an agent's task waits for a bounded turn (`cost/turns.py`). Reject a request
+   that cannot start by its own deadline or within `longest_wait_s`.
 4. Replicate (`plans/replication/`). Load another replica once the model's queueing delay exceeds the replica's cost.
 
 Sidecars schedule from stale state, so they wait in step 3 only for loads, and correct mistakes by re-routing (`rerouting.py`).

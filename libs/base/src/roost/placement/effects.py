@@ -47,6 +47,14 @@ class RerouteEffect(NamedTuple):
     requests: int
 
 
+class ReadAheadEffect(NamedTuple):
+    """Tell a worker which model it is likely to load next, so that it can read the files into its page cache."""
+
+    node_id: str
+    model: str
+    why: str = ""
+
+
 class LivenessEffect(enum.Enum):
     """A notification that a worker joined or left the cluster, or that its health status changed."""
 
@@ -67,6 +75,6 @@ class WorkerChangedEffect(NamedTuple):
     silent_s: float = 0.0
 
 
-CommandEffect = LoadEffect | MigrateEffect | RerouteEffect
+CommandEffect = LoadEffect | MigrateEffect | RerouteEffect | ReadAheadEffect
 """A command to send to a worker."""
 Effect = ResultEffect | CommandEffect | WorkerChangedEffect

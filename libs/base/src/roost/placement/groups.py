@@ -16,6 +16,7 @@ from roost.cluster.model_spec import OPENAI
 from roost.cluster.models.groups import MAX_MEMBERS, ModelGroup, members_of
 from roost.cluster.view import ClusterView
 from roost.cluster.worker_state import MIN_READY_IN_S
+from roost.placement.cost.turns import TURN_RULE
 from roost.placement.placer import Placer
 from roost.placement.planning import Planner
 from roost.placement.policies.policy import Choice, Deferral, QueueState
@@ -124,6 +125,8 @@ class GroupRouter:
             deferral = placer.choose(request, state)
             if isinstance(deferral, Deferral) and deferral.rule == "load-deferral":
                 wait_s += min(deferral.retry_in_s, self._dispatcher.starvation_deadline_s(model, now))
+            elif isinstance(deferral, Deferral) and deferral.rule == TURN_RULE:
+                wait_s += deferral.retry_in_s
         return wait_s
 
     def count_diversion(self, request: PlacementRequest, bound_s: float, now: float) -> None:
@@ -144,7 +147,8 @@ class GroupRouter:
             before = _Diversions(now, now, 0)
         diverted = self._diverted[model] = _Diversions(before.first_at, now, before.requests + 1)
         is_due = now - diverted.first_at >= self._dispatcher.starvation_deadline_s(model, now)
-        if isinstance(choice := placer.choose(request, QueueState(0, diverted.requests * bound_s, 1.0, is_due)), Choice):
+        state = QueueState(0, diverted.requests * bound_s, 1.0, is_due, oldest_s=now - diverted.first_at)
+        if isinstance(choice := placer.choose(request, state), Choice):
             del self._diverted[model]
             self._planner.load_for(request, choice.candidate.node_id, "a group prefers it, and its requests go to another model", now)
 

@@ -11,7 +11,7 @@ from collections.abc import Callable, Collection
 from roost.cluster.memory.victims import Victims
 from roost.placement.config import SchedulerConfig
 from roost.placement.decision import Decision
-from roost.placement.effects import CommandEffect, LoadEffect, MigrateEffect
+from roost.placement.effects import CommandEffect, LoadEffect, MigrateEffect, ReadAheadEffect
 from roost.placement.placer import Placer
 from roost.placement.plans.background import BackgroundPlanner, owner_of
 from roost.placement.plans.plan import Plan, PlannedLoad
@@ -37,6 +37,7 @@ class Planner:
         """Rebuild the rules that load or migrate models, discarding their state."""
         config, placer, context = self._config, self._placer, self._placer.plan_context
         self._plans = enabled_plans(config.plans, context, is_view_shared=config.is_view_shared) if config.can_send_commands else ()
+        self._read_ahead: dict[str, str] = {}  # the model that each worker was last told to prepare for
         self._wait_listeners = tuple(plan for plan in self._plans if type(plan).on_wait is not Plan.on_wait)
         self.next_sample_at = -math.inf if self._plans and placer.can_defer else math.inf
         enabled = [name for name in config.plans if config.can_send_commands and (not config.is_view_shared or name in SHARED_PLANS)]
@@ -61,6 +62,16 @@ class Planner:
         """Start loading an extra replica, if one is justified, for a request that remains in the scheduler's queue."""
         for plan in self._plans:
             self._start_charged_load(plan.on_deferred(request, deferral, now), request, now)
+        if deferral.read_ahead_on:
+            self._start_read_ahead(deferral.read_ahead_on, request.model)
+
+    def _start_read_ahead(self, node_id: str, model: str) -> None:
+        """Have a worker prepare for the first model that waits for it."""
+        queued, fleet = self._placer.demand.queued_by_model, self._placer.fleet
+        self._read_ahead = {node: name for node, name in self._read_ahead.items() if name in queued and not fleet.replica_count(name)}
+        if node_id not in self._read_ahead:
+            self._read_ahead[node_id] = model
+            self._emit(ReadAheadEffect(node_id, model, "it is next after an agent's task"))
 
     def on_hit(self, request: PlacementRequest, now: float) -> None:
         """After a model cache hit, start loading an extra replica if one is justified, such as when the model's workers are nearly full."""

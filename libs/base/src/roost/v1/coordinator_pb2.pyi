@@ -161,6 +161,7 @@ class Command(_message.Message):
     CANCEL_FIELD_NUMBER: _builtins.int
     UNPIN_MODEL_FIELD_NUMBER: _builtins.int
     HAND_ON_FIELD_NUMBER: _builtins.int
+    READ_AHEAD_FIELD_NUMBER: _builtins.int
     TERM_FIELD_NUMBER: _builtins.int
     command_id: _builtins.str
     """Unique within the sender's epoch, and echoed in the result. Never empty."""
@@ -190,6 +191,10 @@ class Command(_message.Message):
     def hand_on(self) -> Global___HandOnCommand:
         """Re-route queued requests to other workers."""
 
+    @_builtins.property
+    def read_ahead(self) -> Global___ReadAheadCommand:
+        """Prepare for a model's load."""
+
     def __init__(
         self,
         *,
@@ -200,13 +205,14 @@ class Command(_message.Message):
         cancel: Global___CancelCommand | None = ...,
         unpin_model: Global___UnpinModelCommand | None = ...,
         hand_on: Global___HandOnCommand | None = ...,
+        read_ahead: Global___ReadAheadCommand | None = ...,
         term: _builtins.int = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "cancel", b"cancel", "drain", b"drain", "hand_on", b"hand_on", "load_model", b"load_model", "unload_model", b"unload_model", "unpin_model", b"unpin_model"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "cancel", b"cancel", "drain", b"drain", "hand_on", b"hand_on", "load_model", b"load_model", "read_ahead", b"read_ahead", "unload_model", b"unload_model", "unpin_model", b"unpin_model"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "cancel", b"cancel", "command_id", b"command_id", "drain", b"drain", "hand_on", b"hand_on", "load_model", b"load_model", "term", b"term", "unload_model", b"unload_model", "unpin_model", b"unpin_model"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "cancel", b"cancel", "command_id", b"command_id", "drain", b"drain", "hand_on", b"hand_on", "load_model", b"load_model", "read_ahead", b"read_ahead", "term", b"term", "unload_model", b"unload_model", "unpin_model", b"unpin_model"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_action: _TypeAlias = _typing.Literal["load_model", "unload_model", "drain", "cancel", "unpin_model", "hand_on"]  # noqa: Y015
+    _WhichOneofReturnType_action: _TypeAlias = _typing.Literal["load_model", "unload_model", "drain", "cancel", "unpin_model", "hand_on", "read_ahead"]  # noqa: Y015
     _WhichOneofArgType_action: _TypeAlias = _typing.Literal["action", b"action"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_action) -> _WhichOneofReturnType_action | None: ...
 
@@ -319,6 +325,28 @@ class HandOnCommand(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___HandOnCommand: _TypeAlias = HandOnCommand  # noqa: Y015
+
+@_typing.final
+class ReadAheadCommand(_message.Message):
+    """Reads a model's weights and saved conversations into the page cache, because it is to be loaded next. Evicts nothing."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    MODEL_FIELD_NUMBER: _builtins.int
+    model: _builtins.str
+    """Catalogue name, 1-128 characters."""
+    def __init__(
+        self,
+        *,
+        model: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["model", b"model"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ReadAheadCommand: _TypeAlias = ReadAheadCommand  # noqa: Y015
 
 @_typing.final
 class UnpinModelCommand(_message.Message):

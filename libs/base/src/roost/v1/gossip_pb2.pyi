@@ -745,6 +745,7 @@ class ResidencyRecord(_message.Message):
     MAX_PARALLEL_FIELD_NUMBER: _builtins.int
     BACKGROUND_FIELD_NUMBER: _builtins.int
     PROTECTED_FIELD_NUMBER: _builtins.int
+    TASKS_FIELD_NUMBER: _builtins.int
     phase: _messages_pb2.ModelPhase.ValueType
     """Loading or ready."""
     size_bytes: _builtins.int
@@ -767,6 +768,10 @@ class ResidencyRecord(_message.Message):
     def footprint(self) -> _messages_pb2.Footprint:
         """As in ModelStatus."""
 
+    @_builtins.property
+    def tasks(self) -> _messages_pb2.AgentTasks:
+        """As ModelStatus.tasks, updated when a count halves or doubles, or the cost moves by 10%. Absent: none."""
+
     def __init__(
         self,
         *,
@@ -779,10 +784,11 @@ class ResidencyRecord(_message.Message):
         max_parallel: _builtins.int = ...,
         background: _builtins.int = ...,
         protected: _builtins.bool = ...,
+        tasks: _messages_pb2.AgentTasks | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["footprint", b"footprint"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["footprint", b"footprint", "tasks", b"tasks"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["background", b"background", "footprint", b"footprint", "in_use", b"in_use", "max_parallel", b"max_parallel", "phase", b"phase", "pinned", b"pinned", "protected", b"protected", "ready_in_s", b"ready_in_s", "size_bytes", b"size_bytes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["background", b"background", "footprint", b"footprint", "in_use", b"in_use", "max_parallel", b"max_parallel", "phase", b"phase", "pinned", b"pinned", "protected", b"protected", "ready_in_s", b"ready_in_s", "size_bytes", b"size_bytes", "tasks", b"tasks"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -590,6 +590,7 @@ class ModelStatus(_message.Message):
     FOOTPRINT_FIELD_NUMBER: _builtins.int
     BACKGROUND_FIELD_NUMBER: _builtins.int
     PROTECTED_FIELD_NUMBER: _builtins.int
+    TASKS_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     """Catalogue name, 1-128 characters."""
     phase: Global___ModelPhase.ValueType
@@ -614,6 +615,10 @@ class ModelStatus(_message.Message):
     def footprint(self) -> Global___Footprint:
         """Where the model's memory is. Absent: all of size_bytes is in the host pool."""
 
+    @_builtins.property
+    def tasks(self) -> Global___AgentTasks:
+        """The callers that are expected back. Absent: none, and none lately."""
+
     def __init__(
         self,
         *,
@@ -628,14 +633,57 @@ class ModelStatus(_message.Message):
         footprint: Global___Footprint | None = ...,
         background: _builtins.int = ...,
         protected: _builtins.bool = ...,
+        tasks: Global___AgentTasks | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["footprint", b"footprint"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["footprint", b"footprint", "tasks", b"tasks"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["background", b"background", "footprint", b"footprint", "in_flight", b"in_flight", "max_parallel", b"max_parallel", "name", b"name", "phase", b"phase", "pinned", b"pinned", "protected", b"protected", "queued", b"queued", "ready_in_s", b"ready_in_s", "size_bytes", b"size_bytes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["background", b"background", "footprint", b"footprint", "in_flight", b"in_flight", "max_parallel", b"max_parallel", "name", b"name", "phase", b"phase", "pinned", b"pinned", "protected", b"protected", "queued", b"queued", "ready_in_s", b"ready_in_s", "size_bytes", b"size_bytes", "tasks", b"tasks"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___ModelStatus: _TypeAlias = ModelStatus  # noqa: Y015
+
+@_typing.final
+class AgentTasks(_message.Message):
+    """The callers that are in the middle of a task on one model of a worker. Background requests are left out."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    ANNOUNCED_FIELD_NUMBER: _builtins.int
+    INFERRED_FIELD_NUMBER: _builtins.int
+    PRIORITY_FIELD_NUMBER: _builtins.int
+    RELOAD_S_FIELD_NUMBER: _builtins.int
+    PREFILL_S_FIELD_NUMBER: _builtins.int
+    RETURN_SHARE_FIELD_NUMBER: _builtins.int
+    announced: _builtins.int
+    """Callers whose last response was a tool call, or whose running request offers tools. 0: none."""
+    inferred: _builtins.int
+    """Other callers, which have kept returning at once. 0: none."""
+    priority: _builtins.int
+    """The highest priority among them, 0-9."""
+    reload_s: _builtins.float
+    """Seconds to make the model ready again after an eviction. 0: nobody is expected."""
+    prefill_s: _builtins.float
+    """Mean seconds that an eviction would cost each caller for its KV cache. 0: none, or not known."""
+    return_share: _builtins.float
+    """The share of the model's recent requests that were expected, 0.0-1.0."""
+    def __init__(
+        self,
+        *,
+        announced: _builtins.int = ...,
+        inferred: _builtins.int = ...,
+        priority: _builtins.int = ...,
+        reload_s: _builtins.float = ...,
+        prefill_s: _builtins.float = ...,
+        return_share: _builtins.float = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["announced", b"announced", "inferred", b"inferred", "prefill_s", b"prefill_s", "priority", b"priority", "reload_s", b"reload_s", "return_share", b"return_share"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___AgentTasks: _TypeAlias = AgentTasks  # noqa: Y015
 
 @_typing.final
 class MemoryPool(_message.Message):

@@ -9,6 +9,7 @@ from roost.v1.messages_pb2 import ACTION_MIGRATE as ACTION_MIGRATE
 from roost.v1.messages_pb2 import ACTION_SERVE as ACTION_SERVE
 from roost.v1.messages_pb2 import ACTION_UNSPECIFIED as ACTION_UNSPECIFIED
 from roost.v1.messages_pb2 import Action as Action
+from roost.v1.messages_pb2 import AgentTasks as AgentTasks
 from roost.v1.messages_pb2 import CACHE_RESULT_COLD_START as CACHE_RESULT_COLD_START
 from roost.v1.messages_pb2 import CACHE_RESULT_HIT as CACHE_RESULT_HIT
 from roost.v1.messages_pb2 import CACHE_RESULT_JOIN as CACHE_RESULT_JOIN

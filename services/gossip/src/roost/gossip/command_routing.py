@@ -19,7 +19,17 @@ from roost.gossip.local_worker import LocalWorker
 from roost.gossip.protocol.node import Node
 from roost.gossip.wire.record_format import sidecar_of
 from roost.scheduler.admin.codec import command_to_wire, result_from_wire
-from roost.scheduler.admin.commands import Action, Cancel, Command, CommandResult, Drain, LoadModel, RerouteRequests, UnpinModel
+from roost.scheduler.admin.commands import (
+    Action,
+    Cancel,
+    Command,
+    CommandResult,
+    Drain,
+    LoadModel,
+    ReadModelAhead,
+    RerouteRequests,
+    UnpinModel,
+)
 from roost.scheduler.admin.streams import CommandIds
 from roost.service.errors import RemoteError, from_rpc_error
 from roost.service.process.startup import CannotStart
@@ -120,7 +130,7 @@ def _is_visible(view: ClusterView, worker_id: str, action: Action) -> bool:
     if isinstance(action, UnpinModel):
         status = entry.state.models.get(action.model)
         return status is None or not status.is_pinned
-    return isinstance(action, Cancel | RerouteRequests) or action.model not in entry.state.models
+    return isinstance(action, Cancel | RerouteRequests | ReadModelAhead) or action.model not in entry.state.models
 
 
 def _to_roost_error(worker_id: str, address: str, action: Action, error: grpc.aio.AioRpcError) -> RoostError:

@@ -9,6 +9,7 @@ from roost.cluster.limits import REROUTE_ATTEMPTS
 from roost.flow.flow import Flow
 from roost.placement.decision import Decision
 from roost.placement.queueing.fairness import Tenant
+from roost.worker.core.agent_tasks import PLAIN_STEP, TaskStep
 from roost.worker.core.jobs import Job
 
 
@@ -51,6 +52,8 @@ class SimRequest:
     requested_priority: int = 0  # always 0: the simulator caps no priorities
     caller: str = ""  # always empty: the simulator has no API keys
     conversation: int = 0  # see `Ask`
+    step: TaskStep = PLAIN_STEP
+    calls_tool: bool = False  # its response is a tool call
     group: str = ""  # the group that it asked for, once `model` is the one that was chosen
     excluded: frozenset[str] = frozenset()
     decision: Decision | None = None  # the latest decision

@@ -1,17 +1,21 @@
-"""Feed requests to the simulated clients, in an open or a closed loop."""
+"""Feed requests to the simulated clients, in an open loop, a closed loop or as agents' tasks."""
 
 from __future__ import annotations
 
 import math
 from collections.abc import Iterator
+from dataclasses import dataclass
 from random import Random
 
 from roost.sim.event_queue import EventQueue
+from roost.sim.load.agents import AgentLoop
 from roost.sim.load.arrivals import ClosedLoop
 from roost.sim.load.clients import Clients
 from roost.sim.load.request import SimRequest
 from roost.sim.request_log import RequestLog
+from roost.sim.seeds import rng_for
 from roost.sim.workload import Ask, RequestSampler
+from roost.worker.core.agent_tasks import PLAIN_STEP, TaskStep
 
 
 class TrafficSource:
@@ -20,6 +24,7 @@ class TrafficSource:
     def __init__(self, event_queue: EventQueue, request_log: RequestLog, clients: Clients, entry_count: int) -> None:
         self.is_generating = True
         self.last_s = math.inf
+        self.task_times: list[float] = []
         self._event_queue = event_queue
         self._request_log = request_log
         self._clients = clients
@@ -35,7 +40,7 @@ class TrafficSource:
         """Return whether all requests have arrived and finished."""
         return not self.is_generating and self._request_log.closed == len(self._request_log)
 
-    def _start(self, request: Ask, client: int) -> None:
+    def _start(self, request: Ask, client: int, step: TaskStep = PLAIN_STEP, *, calls_tool: bool = False) -> None:
         self._remaining -= 1
         number = self._request_log.open(request.at_s, request.model)
         req = SimRequest(
@@ -49,6 +54,7 @@ class TrafficSource:
         )
         req.priority, req.tenant, req.excluded = request.priority, request.tenant, request.excluded
         req.conversation, req.is_background = request.conversation, request.is_background
+        req.step, req.calls_tool = step, calls_tool
         req.first_sidecar = (number if client < 0 else client) % self._entry_count
         self._clients.begin(req)
 
@@ -113,3 +119,67 @@ class ClosedSource(TrafficSource):
 
     def _think(self, req: SimRequest) -> None:
         self._event_queue.at(self._event_queue.now + self._loop.think.sample(self._rng), self._send_next, req.client)
+
+
+@dataclass(slots=True)
+class _Agent:
+    rng: Random  # its own, so that its tasks are the same under every policy
+    steps_left: int = 0
+    began_at: float = 0.0
+    history: int = 0  # its requests so far
+
+
+class AgentSource(TrafficSource):
+    """Agents that loop through tasks. Each finishes the task that it has begun. `task_times` has the seconds of every finished one."""
+
+    def __init__(  # noqa: PLR0913
+        self,
+        event_queue: EventQueue,
+        request_log: RequestLog,
+        clients: Clients,
+        entry_count: int,
+        *,
+        loop: AgentLoop,
+        sampler: RequestSampler,
+        models: int,
+        seed: int,
+    ) -> None:
+        super().__init__(event_queue, request_log, clients, entry_count)
+        self._loop = loop
+        self._sampler = sampler
+        self._models = models
+        self._agents = [_Agent(rng_for(seed, f"agent {number}")) for number in range(loop.agents)]
+        clients.ended = self._go_on
+
+    def begin(self, requests: int | None, duration_s: float | None) -> None:
+        super().begin(requests, duration_s)
+        for number in range(self._loop.agents):
+            self._event_queue.at(self._loop.ramp_s * number / self._loop.agents, self._begin_task, number)
+
+    def has_ended(self) -> bool:
+        return super().has_ended() and not any(agent.steps_left for agent in self._agents)
+
+    def _begin_task(self, number: int) -> None:
+        if self._remaining <= 0 or self._event_queue.now >= self.last_s:
+            self.is_generating = False
+            return
+        agent = self._agents[number]
+        agent.steps_left = max(1, math.ceil(self._loop.steps.sample(agent.rng)))
+        agent.began_at = self._event_queue.now
+        self._send_step(number)
+
+    def _send_step(self, number: int) -> None:
+        agent, calls_tools = self._agents[number], self._loop.calls_tools
+        agent.history += 1
+        request = self._sampler.sample(self._event_queue.now, number % self._models)
+        step = TaskStep(b"agent %d," % number * agent.history, calls_tools)
+        self._start(request, number, step, calls_tool=calls_tools and agent.steps_left > 1)
+
+    def _go_on(self, req: SimRequest) -> None:
+        agent, now = self._agents[req.client], self._event_queue.now
+        agent.steps_left -= 1
+        if agent.steps_left:
+            self._event_queue.at(now + self._loop.tool.sample(agent.rng), self._send_step, req.client)
+            return
+        self.task_times.append(now - agent.began_at)
+        self._event_queue.at(now + self._loop.pause.sample(agent.rng), self._begin_task, req.client)

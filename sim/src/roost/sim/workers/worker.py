@@ -15,7 +15,7 @@ from roost.cluster.catalogue import Catalogue, ModelSpec
 from roost.cluster.errors import ModelInUse, ModelLoadFailed, Preempted, RoostError
 from roost.cluster.memory.victims import NO_PREFERRED_VICTIMS, Victims
 from roost.cluster.worker_state import CatalogueModel, DecisionOutcome, ModelFailure, WorkerState
-from roost.placement.effects import CommandEffect, LoadEffect, RerouteEffect
+from roost.placement.effects import CommandEffect, LoadEffect, MigrateEffect, RerouteEffect
 from roost.sim.event_queue import EventQueue
 from roost.sim.load.request import SimRequest
 from roost.sim.workers.durations import TimingModel
@@ -184,14 +184,17 @@ class SimWorker:
         """
         now = self._event_queue.now
         state = self._reports.next_report(now, now + WALL_OFFSET_S, None, has_catalogue=has_catalogue, outcomes=outcomes, follows=follows)
-        if self._heartbeat_at <= now and (at := self.core.statuses.recheck_at) < math.inf:
+        at = self.core.statuses.recheck_at
+        if at < math.inf and (self._heartbeat_at <= now or at < self._heartbeat_at):
             self._heartbeat_at = at
             self._event_queue.at(at, self._heartbeat, None)
         return report_without_tiers(state) if self._config.storage.is_hidden else state
 
     def _heartbeat(self, _: None) -> None:
-        """Report again when a model's protection from background work may have ended, as a real worker does with its next heartbeat."""
+        """Report again when a model's status may have changed with time alone, as a real worker does."""
         if self.is_up:
+            self.core.review_turns(self._event_queue.now)
+            self._perform_effects()
             for listener in self.on_change:
                 listener()
 
@@ -204,7 +207,7 @@ class SimWorker:
         need = CacheNeed(required=req.prompt_tokens) if self._config.options else NO_NEED
         try:
             job = self.core.arrive(
-                req, now, waited_s=now - req.arrival_s, time_left_s=req.time_left_s, max_tokens=req.output_tokens, need=need
+                req, now, waited_s=now - req.arrival_s, time_left_s=req.time_left_s, max_tokens=req.output_tokens, need=need, step=req.step
             )
         except RoostError:
             self._perform_effects()
@@ -223,6 +226,7 @@ class SimWorker:
         residency = job.lease.residency
         if is_ok and residency.option is not None:
             self.core.resizer.record_use(job, req.prompt_tokens + req.output_tokens, self._event_queue.now)
+        job.calls_tool, job.tokens = req.calls_tool, req.prompt_tokens + req.output_tokens
         self.core.release(job, self._event_queue.now, is_ok=is_ok)
         if job.granted_at is not None:
             self._timing.stopped(self, req, residency)
@@ -260,7 +264,7 @@ class SimWorker:
             self.preload(command.model, command.victims)
         elif isinstance(command, RerouteEffect):
             self.reroute(command.model, command.requests)
-        else:
+        elif isinstance(command, MigrateEffect):  # the simulator has no page cache to read ahead into
             self.migrate(command.model)
 
     def preload(self, model: str, leaving: Victims = NO_PREFERRED_VICTIMS) -> None:

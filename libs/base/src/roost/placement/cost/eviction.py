@@ -12,11 +12,13 @@ from collections.abc import Iterable, Iterator, Sequence
 
 from roost.cluster.names import MAX_NAMED_VICTIMS
 from roost.cluster.values import value
+from roost.cluster.worker_state import AgentTasks
 from roost.placement.cost.demand import eviction_delay_s, swap_delay_s
 from roost.placement.cost.estimates import WaitEstimator
 from roost.placement.cost.memory import EvictionCache, EvictionPlan, Residents, Victim
 from roost.placement.cost.pooled_memory import ExpectedMemory
 from roost.placement.cost.queueing_theory import drain_s, finished_s, mean_waiting
+from roost.placement.cost.turns import TURN_RULE, TaskHold
 from roost.placement.state.candidate import Candidate
 from roost.placement.state.fleet import Fleet
 from roost.placement.state.occupancy import unattributed_queue
@@ -145,7 +147,9 @@ class EvictionCosts:
         # Both the number of delayed requests and their wait shrink with the downtime, so the share is squared. A load from disk gets no
         # such discount, because it occupies the GPUs on which the evicted model must wake.
         share = max([self.estimates.downtime_share(candidate, victim.model, model) for victim in victims])
-        return EvictionPlan(plan.memory_s, plan.eviction_s * share * share, plan.freed_slots, plan.unload_s, plan.own_s * share * share)
+        tasks_s = self.tasks_delay_s(plan.holds)  # already priced by the time to wake
+        eviction_s = tasks_s + max(0.0, plan.eviction_s - tasks_s) * share * share
+        return plan._replace(eviction_s=eviction_s, own_s=plan.own_s * share * share)
 
     def _pooled_plan_for(self, candidate: Candidate, model: str) -> EvictionPlan:
         """Estimate the delay caused by evicting models so that `model` fits on a GPU worker, allowing for loads already assigned there."""
@@ -200,11 +204,14 @@ class EvictionCosts:
     def _plan_eviction(self, candidate: Candidate, victims: Iterable[Victim], missing_bytes: float, *, is_replica: bool) -> EvictionPlan:
         """Return the cost of evicting `victims` from the worker, in order, until `missing_bytes` more bytes are free."""
         memory_s = eviction_s = freed_slots = unload_s = own_s = 0.0
+        holds: tuple[TaskHold, ...] = ()
         for victim in victims:
             missing_bytes -= victim.size_bytes
             if is_replica:
                 eviction_s += self._replacement_cost_s(candidate, victim.model)
             elif victim.cost_s:
+                if (hold := self._hold_on(candidate, victim.model)) is not None:
+                    holds += (hold,)
                 to_others_s, to_self_s = self._delays_s(candidate, victim)
                 eviction_s, own_s = eviction_s + to_others_s + to_self_s, own_s + to_self_s
             memory_s = max(memory_s, victim.evictable_in_s)
@@ -212,7 +219,7 @@ class EvictionCosts:
             unload_s = max(unload_s, self.estimates.unload_s(candidate, victim.model))  # victims unload in parallel
             if missing_bytes <= 0:
                 break
-        return EvictionPlan(memory_s, eviction_s, freed_slots, unload_s, own_s)
+        return EvictionPlan(memory_s, eviction_s, freed_slots, unload_s, own_s, holds)
 
     def _delays_s(self, candidate: Candidate, victim: Victim) -> tuple[float, float]:
         """Split an eviction's cost into the delay to other users, and the delay to the user who waits for the load.
@@ -221,8 +228,44 @@ class EvictionCosts:
         demand is still the cheapest.
         """
         share = self.demand.others_share(victim.model, self.now, self.estimates.model_service_s(candidate, victim.model))
-        unbounded_s, load_s = (1.0 - share) * victim.cost_s, self.estimates.disk_load_s(candidate, victim.model)
-        return share * victim.cost_s, unbounded_s and unbounded_s * load_s / (unbounded_s + load_s)
+        tasks_s = self._tasks_cost_s(candidate, victim.model)
+        rate_s = max(0.0, victim.cost_s - tasks_s)
+        unbounded_s, load_s = (1.0 - share) * rate_s, self.estimates.disk_load_s(candidate, victim.model)
+        return tasks_s + share * rate_s, unbounded_s and unbounded_s * load_s / (unbounded_s + load_s)
+
+    def tasks_delay_s(self, holds: Iterable[TaskHold]) -> float:
+        """Return the total delay to the tasks that an eviction interrupts."""
+        return math.fsum([hold.delay_s(self._tuning.turn_loads) for hold in holds])
+
+    def _tasks_cost_s(self, candidate: Candidate, model: str) -> float:
+        """Return the delay to the callers that the worker expects back. If another replica can serve them, they lose only their prefill."""
+        if (tasks := self._tasks_on(candidate, model)) is None:
+            return 0.0
+        if (hold := self._hold_on(candidate, model)) is not None:
+            return hold.delay_s(self._tuning.turn_loads)
+        return self._expected_callers(candidate, model, tasks) * tasks.prefill_s
+
+    def _hold_on(self, candidate: Candidate, model: str) -> TaskHold | None:
+        tasks = self._tasks_on(candidate, model)
+        if tasks is None or self._fleet.ready_on(model).keys() - {candidate.node_id}:
+            return None
+        if not (callers := self._expected_callers(candidate, model, tasks)):
+            return None
+        since = candidate.ready_since.get(model, -math.inf) if model in candidate.ready else math.inf
+        return TaskHold(callers * (1 + tasks.priority), tasks.priority, tasks.reload_s + tasks.prefill_s, since)
+
+    def _tasks_on(self, candidate: Candidate, model: str) -> AgentTasks | None:
+        status = candidate.state.models.get(model)
+        if status is None or status.tasks is None or not self._fleet.rules.apply(TURN_RULE):
+            return None
+        return status.tasks
+
+    def _expected_callers(self, candidate: Candidate, model: str, tasks: AgentTasks) -> float:
+        """Count the callers that an eviction would delay. One that has announced nothing may be the very user who waits for the load."""
+        if not tasks.inferred:
+            return tasks.announced
+        others_share = self.demand.others_share(model, self.now, self.estimates.model_service_s(candidate, model))
+        return tasks.announced + others_share * tasks.inferred
 
     def _eviction_order(self, candidate: Candidate, pending: Sequence[str] | None = None) -> Iterator[Victim]:
         """Yield the worker's models in the order in which it would evict them.
@@ -275,9 +318,18 @@ class EvictionCosts:
         load_s = self.estimates.disk_load_s(candidate, model)
         # The new model loads and stays for its minimum time. Then another worker finishes its running requests and reloads this one.
         downtime_s = (2.0 + self._tuning.residency_loads) * load_s + drain_s(usage.service_s, candidate.slots_for(model))
-        return eviction_delay_s(usage.rate, downtime_s, waiting) / max(1, usage.replicas)
+        return eviction_delay_s(usage.rate, downtime_s, waiting) / max(1, usage.replicas) + self._tasks_cost_s(candidate, model)
 
     def _eviction_cost_s(self, candidate: Candidate, model: str, usage: ModelUsage) -> float:
+        tasks = self._tasks_on(candidate, model)
+        if tasks is None:
+            return self._rate_cost_s(candidate, model, usage)
+        if usage.replicas <= 1:  # an agent sends one request and waits, so its steps must not count as arrivals too
+            usage = ModelUsage(usage.rate * (1.0 - tasks.return_share), usage.service_s, usage.replicas)
+        return self._rate_cost_s(candidate, model, usage) + self._tasks_cost_s(candidate, model)
+
+    def _rate_cost_s(self, candidate: Candidate, model: str, usage: ModelUsage) -> float:
+        """Return the delay to the requests that would arrive at the model's rate."""
         replicas, slots, busy_slots = max(1, usage.replicas), candidate.slots_for(model), usage.rate * usage.service_s
         others = (replicas - 1) * slots
         if not others:

@@ -8,6 +8,7 @@ from typing import NamedTuple
 from roost.cluster.memory.pools import Holding
 from roost.cluster.values import value
 from roost.cluster.worker_state import ModelStatus, WorkerState
+from roost.placement.cost.turns import TaskHold
 
 
 class Victim(NamedTuple):
@@ -36,7 +37,7 @@ class EvictionPlan(NamedTuple):
     """The predicted effect of evicting models for a load: the wait for memory, the delay to other requests, and the slots freed.
 
     `unload_s` is how long the evicted models then take to release their memory, for example by going to sleep. `own_s` is the part of
-    `eviction_s` that falls on the waiting user's own later requests.
+    `eviction_s` that falls on the waiting user's own later requests. `holds` are the tasks that the evictions would interrupt.
     """
 
     memory_s: float
@@ -44,6 +45,7 @@ class EvictionPlan(NamedTuple):
     freed_slots: float
     unload_s: float = 0.0
     own_s: float = 0.0
+    holds: tuple[TaskHold, ...] = ()
 
 
 class EvictionCache:

@@ -6,6 +6,7 @@ from collections.abc import Sequence
 
 from roost.cluster.models.tiers import StorageTier
 from roost.cluster.tracking.stored_models import has_adapter_loaded
+from roost.placement.cost.turns import TURN_RULE
 from roost.placement.decision import CachedPrompt, Move
 from roost.placement.request import PlacementRequest
 from roost.placement.state.candidate import Candidate, Estimate
@@ -38,6 +39,8 @@ def with_rules(text: str, chosen_by: str, held_by: str) -> str:
 
     An example is "(queued by rule A, placed by rule B)". An empty rule name is left out.
     """
+    if held_by == TURN_RULE:
+        text += "; it waited for an agent's task on another model"
     rules = [f"{action} by rule {rule}" for action, rule in (("queued", held_by), ("placed", chosen_by)) if rule]
     return f"{text} ({', '.join(rules)})"
 

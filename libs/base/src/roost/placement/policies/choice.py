@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Mapping
 from dataclasses import field
 from types import MappingProxyType
@@ -31,6 +32,8 @@ class QueueState:
     over_share_backlog: int = 0  # requests behind this one, if its tenant is over its fair share; they justify no eviction
     held_by: str = ""  # the placement rule that last kept this queue waiting, for `roost explain`
     is_outnumbered: bool = False  # another tenant has far more requests queued than this request's tenant
+    oldest_s: float = 0.0  # how long the oldest request has waited
+    may_wait_s: float = math.inf  # how much longer the queue may wait for agents' tasks
 
     def for_load(self) -> QueueState:
         """Return a copy that lets the routing policy keep a request queued only to put off a costly model load, not to wait for a slot."""
@@ -43,6 +46,8 @@ class QueueState:
             self.is_new,
             is_for_load=True,
             held_by=self.held_by,
+            oldest_s=self.oldest_s,
+            may_wait_s=self.may_wait_s,
         )
 
 
@@ -73,10 +78,11 @@ class Deferral:
     """A routing policy's decision to keep a request queued and try again within `retry_in_s` seconds.
 
     `cost` is the expected delay if the request were sent to a worker now. `replicate_to`, if set, names a worker that should load the model
-    meanwhile. `rule` names the scheduling rule responsible.
+    meanwhile, and `read_ahead_on` one that should prepare to. `rule` names the scheduling rule responsible.
     """
 
     retry_in_s: float
     cost: Cost
     replicate_to: str = ""
     rule: str = "late-binding"
+    read_ahead_on: str = ""

@@ -15,6 +15,7 @@ from typing import NamedTuple
 
 from roost.cluster.errors import NoCapacity, NoWorkers, RoostError
 from roost.cluster.names import PRIORITIES
+from roost.placement.cost.turns import TURN_RULE
 from roost.placement.decision import Action, Decision
 from roost.placement.placer import Placer
 from roost.placement.policies.policy import Deferral, QueueState
@@ -284,27 +285,7 @@ class Dispatcher:
         try:
             if request.deadline_s:
                 request = replace(request, deadline_s=max(1e-6, request.deadline_s - (now - ticket.since)))
-            if self._replica_exceeds_share(request, now):
-                state = QueueState(
-                    weight=1.0 + request.priority,
-                    can_send_commands=self._can_send_commands,
-                    over_share_backlog=len(queue.tickets) - 1,
-                    held_by=queue.held_by,
-                )
-            else:
-                is_one_tenant = not self._shares.has_several_tenants
-                is_due = due_in_s <= 0 and self._placer.rules.apply("starvation-deadline")
-                state = QueueState(
-                    0,
-                    queue.waited_s(now),
-                    queue.weight,
-                    is_due,
-                    self._can_send_commands,
-                    is_one_tenant=is_one_tenant,
-                    held_by=queue.held_by,
-                    is_outnumbered=request.tenant is not None and self._shares.is_outnumbered(request.tenant),
-                )
-            result = self._placer.decide_or_defer(request, state, now)
+            result = self._placer.decide_or_defer(request, self._state_for_head(queue, request, due_in_s, now), now)
         except NoWorkers as error:
             is_starting = isinstance(error, WorkersStarting)
             backoff_s = error.retry_after_s if is_starting else self._placer.failures.backoff_remaining_s(request, self._placer.fleet, now)
@@ -320,13 +301,39 @@ class Dispatcher:
         if isinstance(result, Deferral):
             if self._on_deferred is not None:
                 self._on_deferred(request, result, now)
-            queue.held_by = result.rule
+            if queue.held_by != TURN_RULE or self._placer.fleet.has_ready(request.model):  # a drain may follow the turn
+                queue.held_by = result.rule
             queue.retry_at = self._retry_at(request.model, result, due_in_s, now)
             return None
         if result.action is Action.SERVE and not ticket.found_ready:
             self._placer.statistics.recount_as_join(result.decision_id)
             return replace(result, waited_for_load=True)
         return result
+
+    def _state_for_head(self, queue: ModelQueue, request: PlacementRequest, due_in_s: float, now: float) -> QueueState:
+        if self._replica_exceeds_share(request, now):
+            return QueueState(
+                weight=1.0 + request.priority,
+                can_send_commands=self._can_send_commands,
+                over_share_backlog=len(queue.tickets) - 1,
+                held_by=queue.held_by,
+            )
+        is_due = due_in_s <= 0 and self._placer.rules.apply("starvation-deadline")
+        is_outnumbered = request.tenant is not None and self._shares.is_outnumbered(request.tenant)
+        oldest_s = now - queue.oldest_since()
+        latest_s = self._tuning.starvation_latest_share * self._longest_wait_s
+        return QueueState(
+            0,
+            queue.waited_s(now),
+            queue.weight,
+            is_due,
+            self._can_send_commands,
+            is_one_tenant=not self._shares.has_several_tenants,
+            held_by=queue.held_by,
+            is_outnumbered=is_outnumbered,
+            oldest_s=oldest_s,
+            may_wait_s=0.0 if is_outnumbered else latest_s - oldest_s,
+        )
 
     def _retry_at(self, model: str, deferral: Deferral, due_in_s: float, now: float) -> float:
         """Return when to try a deferred queue again.
@@ -372,9 +379,8 @@ class Dispatcher:
             return QueueState(min(1, ahead), weight=1.0 + request.priority, can_send_commands=self._can_send_commands, is_new=True)
         if queue is None:
             return self._empty_queue_states[request.priority]
-        return QueueState(
-            ahead, queue.waited_s(now), queue.weight + 1 + request.priority, can_send_commands=self._can_send_commands, is_new=True
-        )
+        weight, oldest_s = queue.weight + 1 + request.priority, now - queue.oldest_since()
+        return QueueState(ahead, queue.waited_s(now), weight, can_send_commands=self._can_send_commands, is_new=True, oldest_s=oldest_s)
 
     def _replica_exceeds_share(self, request: PlacementRequest, now: float) -> bool:
         """Return whether loading another replica would put the request's tenant over its fair share of worker time."""

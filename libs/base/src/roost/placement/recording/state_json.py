@@ -18,6 +18,7 @@ from roost.cluster.models.tiers import NOTHING_STORED, FetchRates, StorageTier, 
 from roost.cluster.report_fields import WIRE_NAMES, scalar_values
 from roost.cluster.worker_state import (
     NOTHING_FAILS,
+    AgentTasks,
     CacheCounters,
     CacheResult,
     CatalogueModel,
@@ -153,6 +154,9 @@ def columns(row: object, *defaults: object) -> Sequence[Any]:
 
 def _optional_status_columns(status: ModelStatus) -> tuple[Json, ...]:
     footprint = None if status.footprint is None else _footprint_to_json(status.footprint)
+    if (tasks := status.tasks) is not None:
+        row = tasks.announced, tasks.inferred, tasks.priority, tasks.reload_s, tasks.prefill_s, tasks.return_share
+        return footprint, status.background, status.is_protected, row
     if status.background or status.is_protected:
         return footprint, status.background, status.is_protected
     return () if footprint is None else (footprint,)
@@ -161,8 +165,8 @@ def _optional_status_columns(status: ModelStatus) -> tuple[Json, ...]:
 def _models(rows: Json) -> Mapping[str, ModelStatus]:
     models = {}
     for row in cast("Rows", rows):
-        name, phase, size_bytes, in_flight, queued, ready_in_s, is_pinned, max_parallel, footprint, background, is_protected = columns(
-            row, "", "", 0, 0, 0, 0.0, False, 0, None, 0, False
+        name, phase, size_bytes, in_flight, queued, ready_in_s, is_pinned, max_parallel, footprint, background, is_protected, tasks = (
+            columns(row, "", "", 0, 0, 0, 0.0, False, 0, None, 0, False, None)
         )
         models[name] = ModelStatus(
             name=name,
@@ -175,6 +179,7 @@ def _models(rows: Json) -> Mapping[str, ModelStatus]:
             max_parallel=max_parallel,
             background=background,
             is_protected=is_protected,
+            tasks=None if tasks is None else AgentTasks(*columns(tasks)),
             footprint=None if footprint is None else _footprint_from_json(footprint),
         )
     return models

@@ -20,6 +20,7 @@ RULES: Final[Mapping[str, str]] = MappingProxyType(
         "late-binding": "Keep a request in the scheduler's queue until a worker can start it soon.",
         "prefetch": "Send a busy worker its next requests early, so that its slots do not idle.",
         "load-deferral": "Postpone a model load until its requests' total wait equals the delay that its evictions would cause.",
+        "agent-turn": "Count an agent's unfinished task in that delay, for at most 4 load times.",
         # Replicate.
         "queue-replica": "Add a replica when one request's expected wait exceeds the load time plus the delay to other requests.",
         "spare-replica": "Add a replica in memory that no other model needs, once a model's requests have queued long enough.",

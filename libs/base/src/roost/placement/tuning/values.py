@@ -63,6 +63,7 @@ class Tuning:
     prefetch_queued_deviations: float = 2.0  # the same if the queue can supply all workers; a slot idles 10 ms per request otherwise
     prefetch_max_s: float = 0.3  # a longer queue at the worker gives up too much of late binding
     deferral_factor: float = 1.0  # total wait per second of eviction cost; 1 is the ski rental rule, within twice the optimum
+    turn_loads: float = 4.0  # the longest that agents' tasks keep another model waiting; more gains little, and chats wait longer
     negligible_eviction_loads: float = 0.1  # has no effect; accepted for compatibility
     cheap_eviction_loads: float = 2.0  # the same
     min_batch_requests: float = 2.0  # the same

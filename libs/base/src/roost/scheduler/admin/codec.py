@@ -21,6 +21,7 @@ from roost.scheduler.admin.commands import (
     CommandResult,
     Drain,
     LoadModel,
+    ReadModelAhead,
     RerouteRequests,
     UnloadModel,
     UnpinModel,
@@ -62,6 +63,8 @@ def command_to_wire(command: Command) -> coordinator_pb2.Command:
             )
         case RerouteRequests(model, requests):
             wire.hand_on.CopyFrom(coordinator_pb2.HandOnCommand(model=model, requests=requests))
+        case ReadModelAhead(model):
+            wire.read_ahead.CopyFrom(coordinator_pb2.ReadAheadCommand(model=model))
         case UnpinModel(model):
             wire.unpin_model.CopyFrom(coordinator_pb2.UnpinModelCommand(model=model))
         case Drain(is_resume, grace_s, restarts):
@@ -76,7 +79,7 @@ def command_from_wire(command: coordinator_pb2.Command) -> Command:
     return Command(command.command_id, _action_from_wire(command), command.term)
 
 
-def _action_from_wire(command: coordinator_pb2.Command) -> Action:
+def _action_from_wire(command: coordinator_pb2.Command) -> Action:  # noqa: PLR0911 - one for each action
     match command.WhichOneof("action"):
         case "load_model":
             load = command.load_model
@@ -89,6 +92,8 @@ def _action_from_wire(command: coordinator_pb2.Command) -> Action:
             )
         case "hand_on":
             return RerouteRequests(check_model_name(command.hand_on.model), command.hand_on.requests)
+        case "read_ahead":
+            return ReadModelAhead(check_model_name(command.read_ahead.model))
         case "unpin_model":
             return UnpinModel(check_model_name(command.unpin_model.model))
         case "drain":
@@ -96,7 +101,7 @@ def _action_from_wire(command: coordinator_pb2.Command) -> Action:
         case "cancel":
             return Cancel(command.cancel.command_id)
         case _:
-            raise InvalidField("action", "must be one of load_model, unload_model, hand_on, unpin_model, drain, cancel")
+            raise InvalidField("action", "must be one of load_model, unload_model, hand_on, read_ahead, unpin_model, drain, cancel")
 
 
 def drain_from_wire(drain: coordinator_pb2.DrainCommand | coordinator_pb2.DrainWorkerRequest) -> Drain:

@@ -42,6 +42,14 @@ class RerouteRequests:
 
 
 @dataclass(frozen=True, slots=True)
+class ReadModelAhead:
+    """Read a model's weights and saved conversations into the page cache."""
+
+    model: str
+    kind = "read_ahead"
+
+
+@dataclass(frozen=True, slots=True)
 class UnpinModel:
     """Let a pinned model be evicted again."""
 
@@ -71,7 +79,7 @@ class Cancel:
     kind = "cancel"
 
 
-Action = LoadModel | UnloadModel | RerouteRequests | UnpinModel | Drain | Cancel
+Action = LoadModel | UnloadModel | RerouteRequests | ReadModelAhead | UnpinModel | Drain | Cancel
 
 
 @dataclass(frozen=True, slots=True)

@@ -11,12 +11,13 @@ from collections.abc import Callable
 from typing import Final
 
 from roost.cluster.errors import NoCapacity, RoostError
-from roost.placement.effects import CommandEffect, LoadEffect, RerouteEffect
-from roost.scheduler.admin.commands import Action, LoadModel, RerouteRequests, UnloadModel
+from roost.placement.effects import CommandEffect, LoadEffect, MigrateEffect, ReadAheadEffect, RerouteEffect
+from roost.scheduler.admin.commands import Action, LoadModel, ReadModelAhead, RerouteRequests, UnloadModel
 from roost.scheduler.admin.operations import CommandRouter
 from roost.service.telemetry.logs import Logger
 
 MAX_PENDING_COMMANDS: Final = 64  # each worker loads 1 model at a time; queued requests trigger a dropped load again
+_EVENT_PREFIXES: Final = {LoadEffect: "load", RerouteEffect: "hand_on", MigrateEffect: "move", ReadAheadEffect: "read_ahead"}
 
 
 class CommandDispatcher:
@@ -61,8 +62,8 @@ class CommandDispatcher:
             self._pending.discard((effect.node_id, model))
 
     def _log_method(self, effect: CommandEffect) -> Callable[..., object]:
-        """Return the logging function for a command: debug level for request re-routes, which are frequent, and info otherwise."""
-        return self._log.debug if isinstance(effect, RerouteEffect) else self._log.info
+        """Return the logging function for a command: debug level for re-routes and read-aheads, which are frequent, and info otherwise."""
+        return self._log.debug if isinstance(effect, RerouteEffect | ReadAheadEffect) else self._log.info
 
     def _log_rejection(self, effect: CommandEffect, why: str, *, is_expected: bool = False) -> None:
         log_method = self._log.info if is_expected else self._log.warning
@@ -75,6 +76,8 @@ def _action(effect: CommandEffect) -> Action:
             return LoadModel(model, victims=victims)
         case RerouteEffect(_, model, _, requests):
             return RerouteRequests(model, requests)
+        case ReadAheadEffect(_, model):
+            return ReadModelAhead(model)
         case _:
             return UnloadModel(effect.model, migrates=True)
 
@@ -85,4 +88,4 @@ def _may_lose_race(effect: CommandEffect) -> bool:
 
 
 def _event_prefix(effect: CommandEffect) -> str:
-    return "load" if isinstance(effect, LoadEffect) else "hand_on" if isinstance(effect, RerouteEffect) else "move"
+    return _EVENT_PREFIXES[type(effect)]

@@ -24,6 +24,7 @@ from roost.cluster.worker_state import (
     MAX_OUTCOMES,
     MAX_RESIDENT_MODELS,
     NOTHING_FAILS,
+    AgentTasks,
     CacheCounters,
     CacheResult,
     CatalogueModel,
@@ -107,7 +108,24 @@ def model_to_wire(status: ModelStatus) -> state_pb2.ModelStatus:
     )
     if status.footprint is not None:
         wire.footprint.CopyFrom(footprint_to_wire(status.footprint))
+    if status.tasks is not None:
+        wire.tasks.CopyFrom(tasks_to_wire(status.tasks))
     return wire
+
+
+def tasks_to_wire(tasks: AgentTasks) -> state_pb2.AgentTasks:
+    return state_pb2.AgentTasks(
+        announced=tasks.announced,
+        inferred=tasks.inferred,
+        priority=tasks.priority,
+        reload_s=tasks.reload_s,
+        prefill_s=tasks.prefill_s,
+        return_share=tasks.return_share,
+    )
+
+
+def _tasks_from_wire(wire: state_pb2.AgentTasks) -> AgentTasks:
+    return AgentTasks(wire.announced, wire.inferred, wire.priority, wire.reload_s, wire.prefill_s, wire.return_share)
 
 
 def model_from_wire(wire: state_pb2.ModelStatus, pool_count: int = 0) -> ModelStatus:
@@ -133,6 +151,7 @@ def model_from_wire(wire: state_pb2.ModelStatus, pool_count: int = 0) -> ModelSt
         footprint,
         wire.background,
         wire.protected,
+        _tasks_from_wire(wire.tasks) if wire.HasField("tasks") else None,
     )
 
 

@@ -18,6 +18,7 @@ from roost.cluster.report_fields import gossiped_values
 from roost.cluster.values import value
 from roost.cluster.worker_state import (
     ENOUGH_SAMPLES,
+    AgentTasks,
     CacheCounters,
     CatalogueModel,
     GpuSource,
@@ -52,7 +53,7 @@ MAX_PUBLISHED_DEMAND: Final = 64  # the most requested models
 MAX_DEVICE_BYTES: Final = 200  # with the longest name, a pool's record stays within 512 bytes
 TIMING_STEP: Final = 1.1  # republish a timing when it changes by this factor
 DEMAND_STEP: Final = 1.5  # republish a request rate when it changes by this factor; low rates vary by 10% from noise alone
-BACKGROUND_STEP: Final = 1.9  # republish a count of background requests when it about halves or doubles
+BACKGROUND_STEP: Final = 1.9  # republish a count of background requests or agents when it about halves or doubles
 MAX_RATE_PER_S: Final = 1e6  # far more than a sidecar can serve
 PROGRESS_STEP: Final = 0.1  # republish a fetch when it has advanced by this share of its size
 # Sleeping models hold memory. An unlisted adapter misleads schedulers least, because it loads quickly.
@@ -200,6 +201,7 @@ def published_status(status: ModelStatus, in_use: AbstractSet[str], slots: int) 
         footprint=status.footprint,
         background=status.background,
         is_protected=status.is_protected,
+        tasks=status.tasks,
     )
 
 
@@ -208,9 +210,9 @@ def is_significant_change(before: Record, after: Record) -> bool:  # noqa: PLR09
     if before is after or before == after:
         return False
     if isinstance(before, ModelStatus) and isinstance(after, ModelStatus):
-        if not before.background / BACKGROUND_STEP <= after.background <= before.background * BACKGROUND_STEP:
+        if _has_doubled_or_halved(before.background, after.background) or _have_tasks_changed(before.tasks, after.tasks):
             return True
-        return replace(before, ready_in_s=after.ready_in_s, background=after.background) != after
+        return replace(before, ready_in_s=after.ready_in_s, background=after.background, tasks=after.tasks) != after
     if isinstance(before, ModelTiming) and isinstance(after, ModelTiming):
         return (
             _has_moved(before.service_time_s, after.service_time_s)
@@ -229,6 +231,22 @@ def is_significant_change(before: Record, after: Record) -> bool:  # noqa: PLR09
     if isinstance(before, StoredModel) and isinstance(after, StoredModel) and before.tier is after.tier is StorageTier.FETCHING:
         return _has_progressed(before, after)
     return True
+
+
+def _have_tasks_changed(before: AgentTasks | None, after: AgentTasks | None) -> bool:
+    if before is None or after is None:
+        return before is not after
+    return (
+        before.priority != after.priority
+        or _has_doubled_or_halved(before.announced, after.announced)
+        or _has_doubled_or_halved(before.inferred, after.inferred)
+        or _has_doubled_or_halved(1.0 - before.return_share, 1.0 - after.return_share)
+        or _has_moved(before.reload_s + before.prefill_s, after.reload_s + after.prefill_s)
+    )
+
+
+def _has_doubled_or_halved(before: float, after: float) -> bool:
+    return not before / BACKGROUND_STEP <= after <= before * BACKGROUND_STEP
 
 
 def _has_progressed(before: StoredModel, after: StoredModel) -> bool:

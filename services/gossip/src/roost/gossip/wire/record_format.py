@@ -43,6 +43,7 @@ from roost.service.codec.workers import (
     counters_from_wire,
     counters_to_wire,
     model_from_wire,
+    tasks_to_wire,
 )
 from roost.v1 import gossip_pb2, state_pb2
 
@@ -101,6 +102,7 @@ def _to_wire(record: Record) -> Message:  # noqa: C901, PLR0911  # one for each 
                 max_parallel=record.max_parallel,
                 background=record.background,
                 protected=record.is_protected,
+                tasks=None if record.tasks is None else tasks_to_wire(record.tasks),
                 footprint=None if record.footprint is None else footprint_to_wire(record.footprint),
             )
         case WorkerRecord():
@@ -137,6 +139,7 @@ def _residency(data: bytes, name: str) -> ModelStatus:
             max_parallel=message.max_parallel,
             background=message.background,
             protected=message.protected,
+            tasks=message.tasks if message.HasField("tasks") else None,
             footprint=message.footprint if message.HasField("footprint") else None,
         ),
         MAX_POOLS,  # the worker's own number is in another record

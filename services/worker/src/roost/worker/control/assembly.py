@@ -153,7 +153,8 @@ class WorkerModels:
         pins = SavedPins(pins_file(cluster.folder, settings.node_id) if has_own_folder else None)
         runtime = self.runtime = Runtime(driver, host, preparation, metrics, clock=clock, pins=pins)
         self._memory_review = MemoryReview(driver, plans, gpus, clock)
-        self._read_ahead, command = ReadAhead(driver, self._fetcher.weight_files), self.engines.get(COMMAND)
+        self._read_ahead = ReadAhead(driver, self._fetcher.weight_files, self.conversations)
+        command = self.engines.get(COMMAND)
         self.spare_keeper = SpareKeeper(driver, plans, host, command.starter) if isinstance(command, CommandEngine) else None
 
         self._sync = ServerSync(servers, plans, driver, runtime, on_memory=self._measured, find_peer_owner=self.ownership.find_owner)

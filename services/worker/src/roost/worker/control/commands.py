@@ -10,7 +10,17 @@ from google.rpc import code_pb2
 
 from roost.cluster.errors import NoCapacity, RoostError
 from roost.scheduler.admin.codec import command_from_wire
-from roost.scheduler.admin.commands import Action, Cancel, Command, Drain, LoadModel, RerouteRequests, UnloadModel, UnpinModel
+from roost.scheduler.admin.commands import (
+    Action,
+    Cancel,
+    Command,
+    Drain,
+    LoadModel,
+    ReadModelAhead,
+    RerouteRequests,
+    UnloadModel,
+    UnpinModel,
+)
 from roost.scheduler.admin.streams import MAX_COMMANDS
 from roost.service.errors import to_refusal
 from roost.service.telemetry.logs import get_logger
@@ -55,7 +65,7 @@ class CommandHandler:
         finally:
             self._in_progress -= 1
         result.elapsed_s = self._clock() - started
-        log_result = log.debug if command.WhichOneof("action") == "hand_on" else log.info  # re-routes are as frequent as requests
+        log_result = log.debug if command.WhichOneof("action") in ("hand_on", "read_ahead") else log.info  # these are frequent
         log_result("command_done", command=command.WhichOneof("action"), term=command.term, code=result.code, message=result.message)
         return result
 
@@ -81,6 +91,8 @@ class CommandHandler:
                 await self._runtime.unload(model, when_free=when_free, migrates=migrates, cause=commanded_by(operator))
             case RerouteRequests(model, requests):
                 self._runtime.reroute(model, requests)
+            case ReadModelAhead(model):
+                self._runtime.expect_load(model)
             case UnpinModel(model):
                 self._runtime.unpin(model)
                 await self._runtime.pins.save()

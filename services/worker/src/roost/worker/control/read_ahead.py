@@ -1,4 +1,4 @@
-"""Read the weights of the next model to load into the page cache, while it waits for another model to free its memory."""
+"""Read the next model's weights and saved conversations into the page cache, while it waits for another model to free its memory."""
 
 from __future__ import annotations
 
@@ -14,29 +14,43 @@ import psutil
 
 from roost.cluster.model_spec import ModelSpec
 from roost.service.process.memory_limit import machine_memory_bytes
-from roost.worker.core.cache.residency import Residency
-from roost.worker.core.effects import Effect, ReportChange
+from roost.worker.conversations.store import ConversationStore
+from roost.worker.core.effects import Effect, ExpectLoad, ReportChange
 from roost.worker.driver import EffectDriver
 
 STEP_BYTES: Final = 16 * 1024 * 1024  # between checks for the end of the wait
+MAX_CONVERSATIONS: Final = 4  # the model's most recent ones, as many as it usually has slots
 SPARE_SHARE: Final = 0.9  # of the RAM that nothing uses
 
 
 class ReadAhead:
-    """Reads for the load at the head of the queue, until that load starts. `weight_files` may block."""
+    """Reads for the load at the head of the queue, or else for the one that a scheduler has announced, until that load starts.
 
-    def __init__(self, driver: EffectDriver, weight_files: Callable[[ModelSpec], Sequence[Path]]) -> None:
+    `weight_files` may block.
+    """
+
+    def __init__(self, driver: EffectDriver, weight_files: Callable[[ModelSpec], Sequence[Path]], conversations: ConversationStore) -> None:
         self._core = driver.core
         self._weight_files = weight_files
-        self._head: Residency | None = None
+        self._conversations = conversations
+        self._announced = ""
+        self._next = ""
         self._has_changed = asyncio.Event()
         self._stop = threading.Event()
         driver.add_observer(self._handle_effect)
 
     def _handle_effect(self, effect: Effect) -> None:
-        is_concerned = type(effect) is ReportChange and (self._head is not None or self._core.cache.has_waiting)
-        if is_concerned and (head := next(self._core.cache.waiting, None)) is not self._head:
-            self._head = head
+        cache = self._core.cache
+        if type(effect) is ExpectLoad:
+            self._announced = effect.model
+        elif type(effect) is not ReportChange or not (self._next or cache.has_waiting):
+            return
+        if self._announced and cache.get(self._announced) is not None:
+            self._announced = ""
+        head = next(cache.waiting, None)
+        name = self._announced if head is None else head.name
+        if name != self._next:
+            self._next = name
             self._stop.set()
             self._has_changed.set()
 
@@ -47,30 +61,45 @@ class ReadAhead:
             while True:
                 await self._has_changed.wait()
                 self._has_changed.clear()
-                if (head := self._head) is not None and cache.get(head.name) is None and not catalogue.get(head.name).is_simulated:
+                name = self._next
+                if name in catalogue and cache.get(name) is None and not catalogue.get(name).is_simulated:
                     self._stop = threading.Event()
                     held_bytes = sum(each.holding.host_bytes for each in cache.resident)
-                    await asyncio.to_thread(self._read, catalogue.get(head.name), held_bytes, self._stop)
+                    saved = self._conversations.open_latest(name, MAX_CONVERSATIONS)
+                    await asyncio.to_thread(self._read, catalogue.get(name), saved, held_bytes, self._stop)
         finally:
             self._stop.set()
 
-    def _read(self, spec: ModelSpec, held_bytes: int, stop: threading.Event) -> None:
-        # The kernel counts mapped weights as available, but reading over them would stall the models that are still running.
-        unused_bytes = min(psutil.virtual_memory().available, machine_memory_bytes()) - held_bytes
-        read_files(self._weight_files(spec), int(SPARE_SHARE * unused_bytes), stop)
+    def _read(self, spec: ModelSpec, saved: Sequence[int], held_bytes: int, stop: threading.Event) -> None:
+        """Read a model's weights and then the `saved` files, which are closed afterwards."""
+        try:
+            # The kernel counts mapped weights as available, but reading over them would stall the models that are still running.
+            unused_bytes = min(psutil.virtual_memory().available, machine_memory_bytes()) - held_bytes
+            left_bytes = int(SPARE_SHARE * unused_bytes)
+            left_bytes -= read_files(self._weight_files(spec), left_bytes, stop)
+            for descriptor in saved:
+                left_bytes -= _read_file(descriptor, left_bytes, stop)
+        finally:
+            for descriptor in saved:
+                os.close(descriptor)
 
 
 def read_files(files: Iterable[Path], limit_bytes: int, stop: threading.Event) -> int:
     """Bring the first `limit_bytes` of the files into the page cache, unless `stop` is set first. Return the bytes read. Blocks."""
     left_bytes = limit_bytes
     for path in files:
-        with suppress(OSError):  # the load reports a bad file. Outside Linux, sendfile needs a socket
-            if not path.is_file():
-                continue
-            with path.open("rb", buffering=0) as file, Path(os.devnull).open("wb", buffering=0) as null:
-                offset = 0
-                while left_bytes > 0 and not stop.is_set():
-                    if not (sent := os.sendfile(null.fileno(), file.fileno(), offset, min(STEP_BYTES, left_bytes))):
-                        break
-                    offset, left_bytes = offset + sent, left_bytes - sent
+        with suppress(OSError):  # the load reports a bad file
+            if path.is_file():
+                with path.open("rb", buffering=0) as file:
+                    left_bytes -= _read_file(file.fileno(), left_bytes, stop)
     return limit_bytes - left_bytes
+
+
+def _read_file(descriptor: int, limit_bytes: int, stop: threading.Event) -> int:
+    offset = 0
+    with suppress(OSError), Path(os.devnull).open("wb", buffering=0) as null:  # outside Linux, sendfile needs a socket
+        while offset < limit_bytes and not stop.is_set():
+            if not (sent := os.sendfile(null.fileno(), descriptor, offset, min(STEP_BYTES, limit_bytes - offset))):
+                break
+            offset += sent
+    return offset

@@ -280,7 +280,7 @@ class ReportLink(Generic[Up, Down]):
         report = delta_to_wire(state, session.last)
         session.last = state
         now = self._clock()
-        self._schedule.sent(now, state.failing)
+        self._schedule.sent(now, state.failing, self._core.statuses.recheck_at)
         self._outcomes.sent(len(outcomes), now)
         if self._catalogue_version != self._core.catalogue_version:  # it changed while it was encoded
             self._on_change()

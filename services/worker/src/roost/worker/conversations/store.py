@@ -137,6 +137,11 @@ class ConversationStore:
                 best, most = saved, tokens
         return best, most
 
+    def open_latest(self, model: str, count: int) -> list[int]:
+        """Return new descriptors for the files of a model's last `count` conversations. The caller closes them."""
+        latest = [saved for saved in self if saved.file >= 0 and saved.conversation.owner.model == model]
+        return [os.dup(saved.file) for saved in latest[:count]]
+
     def begin(self, conversation: Conversation, token_s: float, size_bytes: int) -> SavedConversation:
         """Announce a conversation, and reserve `size_bytes` for it. Write it after `wait_closed`, and follow with `finish` or `drop`."""
         self._reserve(size_bytes)

@@ -9,6 +9,7 @@ from roost.cluster.errors import EngineFailed, HandedOver, Preempted, RoostError
 from roost.cluster.memory.pools import Holding
 from roost.cluster.worker_state import CacheResult
 from roost.worker.core.admission.deadlines import DeadlineAdmission
+from roost.worker.core.agent_tasks import TaskTracker
 from roost.worker.core.cache.model_cache import ModelCache
 from roost.worker.core.cache.residency import CacheEffect, Cause, HoldReload, Lease, RejectLeases, Residency, Stage
 from roost.worker.core.concurrency import concurrency_of
@@ -25,13 +26,14 @@ class JobDispatcher:
     Unless `has_fixed_slots`, the number of slots follows the loaded models.
     """
 
-    def __init__(
+    def __init__(  # noqa: PLR0913
         self,
         catalogue: Catalogue,
         cache: ModelCache,
         slots: Slots,
         deadlines: DeadlineAdmission,
         outbox: CoreOutbox,
+        tasks: TaskTracker,
         *,
         has_fixed_slots: bool,
     ) -> None:
@@ -45,6 +47,7 @@ class JobDispatcher:
         self._slots = slots
         self._deadlines = deadlines
         self._outbox = outbox
+        self._tasks = tasks
         self._has_fixed_slots = has_fixed_slots
 
     def advance(self, now: float) -> None:
@@ -128,10 +131,17 @@ class JobDispatcher:
         if isinstance(holder, Job):
             if not isinstance(error, HandedOver | Preempted):
                 self._outbox.count_lookup(holder)
+            self.end_step(holder, holder.accepted_at, is_ok=False)
             self._slots.release(holder)
         else:
             self.preloads.remove(holder)
         self._outbox.effects.append(Reject(holder, error))
+
+    def end_step(self, job: Job, now: float, *, is_ok: bool) -> None:
+        """Record the end of a request in its conversation. Call this before its model may be evicted."""
+        if job.conversation is not None:
+            run_s = now - job.granted_at if is_ok and job.granted_at is not None else None
+            self._tasks.end(job.model, job.conversation, now, run_s=run_s, calls_tool=job.calls_tool, tokens=job.tokens)
 
     def requeue(self, job: Job, now: float, *, lacks_cache: bool = False, is_parked: bool = False) -> None:
         """Put a running job back in the queue, at its old place. Raises EngineFailed if its model has crashed, or Preempted.

@@ -14,6 +14,7 @@ __all__ = [
     "STATE_CHANGED",
     "Close",
     "Effect",
+    "ExpectLoad",
     "Grant",
     "Preempt",
     "Ready",
@@ -58,6 +59,13 @@ class Reject:
 
 
 @dataclass(frozen=True, slots=True)
+class ExpectLoad:
+    """An action of the worker's state machine: prepare to load this model, whose requests still wait in a scheduler."""
+
+    model: str
+
+
+@dataclass(frozen=True, slots=True)
 class ReportChange:
     """An action of the worker's state machine: send the schedulers a new state report."""
 
@@ -66,4 +74,4 @@ class ReportChange:
 
 STATE_CHANGED, LOAD_CHANGED = ReportChange(is_load_only=False), ReportChange(is_load_only=True)
 
-Effect = Grant | Preempt | StartFetch | StopFetch | StartLoad | Close | Ready | Reject | ReportChange
+Effect = Grant | Preempt | StartFetch | StopFetch | StartLoad | Close | Ready | Reject | ExpectLoad | ReportChange

@@ -9,6 +9,7 @@ from roost.cluster.tracking.run_times import RunEstimate
 from roost.cluster.worker_state import CacheResult
 from roost.placement.queueing.fairness import Tenant
 from roost.placement.queueing.priority_queue import QueueHandle
+from roost.worker.core.agent_tasks import TrackedConversation
 from roost.worker.core.cache.residency import Lease
 
 
@@ -84,6 +85,9 @@ class Job:
     outgrown_tokens: int = 0  # the KV cache that its model had when it last restarted for this job
     was_growth_required: bool = False  # that restart could evict
     cache_wait_began_at: float | None = None  # while it waits for other requests' KV cache
+    conversation: TrackedConversation | None = None  # None for background work
+    calls_tool: bool = False  # its response does; set by the caller before it releases the job
+    tokens: int = 0  # of its prompt and response; likewise
 
     def record_output(self) -> None:
         """Record that a part of the response exists, so that the job is neither re-routed nor too late if it returns to the queue."""

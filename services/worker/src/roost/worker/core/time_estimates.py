@@ -7,6 +7,8 @@ from typing import Final
 
 from roost.cluster.catalogue import Catalogue, ModelSpec
 from roost.cluster.models.tiers import WAKE_BYTES_PER_S
+from roost.placement.cost.estimates import NEVER_MEASURED
+from roost.placement.policies.expected_wait.conversations import RESTORE_BYTES_PER_S
 from roost.worker.core.cache.residency import Residency
 from roost.worker.core.timings import MeasuredTimes
 
@@ -40,6 +42,23 @@ class TimeEstimates:
         if residency.awake is None:
             return self.load_s(residency.name)
         return self._times.measured_wake_s(residency.name) or residency.awake.size_bytes / WAKE_BYTES_PER_S
+
+    def reload_s(self, name: str, residency: Residency | None) -> float:
+        """Return the expected seconds until a model is ready again after an eviction. One that can sleep only has to wake."""
+        if residency is None or residency.asleep is None:
+            return self.load_s(name)
+        timing = self._times.timings.get(name, NEVER_MEASURED)
+        return timing.unload_time_s + (timing.wake_time_s or residency.size_bytes / WAKE_BYTES_PER_S)
+
+    def lost_prefill_s(self, name: str, tokens: int) -> float:
+        """Return the seconds that an eviction costs a conversation of this length: its prefill, or less if it is saved and restored."""
+        timing = self._times.timings.get(name, NEVER_MEASURED)
+        if timing.keeps_kv_in_ram:
+            return 0.0
+        prefill_s = tokens * timing.prompt_token_s
+        if not timing.kv_token_bytes:
+            return prefill_s
+        return min(prefill_s, 2 * tokens * timing.kv_token_bytes / RESTORE_BYTES_PER_S)
 
     def service_s(self, name: str) -> float:
         """Return the expected seconds that a request for the model holds a slot."""

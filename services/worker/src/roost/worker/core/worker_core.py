@@ -6,7 +6,7 @@ need of a KV cache to its `resizer`. Invariants:
 
 - Each accepted job is granted a slot (allowed to run), rejected or cancelled, once for each time that it enters the queue.
 - Every change to the reported state (the state that schedulers see) is followed by one `ReportChange` action.
-- Only idle unloading and `resizer.review` depend on time alone, and the caller polls for them.
+- Only idle unloading, `review_turns` and `resizer.review` depend on time alone, and the caller polls for them.
 """
 
 from __future__ import annotations
@@ -26,13 +26,14 @@ from roost.cluster.names import BACKGROUND
 from roost.cluster.worker_state import CacheResult, CatalogueModel
 from roost.placement.queueing.fairness import NO_TENANT, Tenant
 from roost.worker.core.admission.deadlines import DeadlineAdmission
+from roost.worker.core.agent_tasks import PLAIN_STEP, SwapCost, TaskStep, TaskTracker
 from roost.worker.core.cache.eviction import EVICTIONS
 from roost.worker.core.cache.model_cache import PROTECT_S, ModelCache
 from roost.worker.core.cache.residency import Cause, Stage
 from roost.worker.core.cache.statuses import Statuses
 from roost.worker.core.concurrency import CPU_SLOTS
 from roost.worker.core.dispatcher import JobDispatcher, arrival_order
-from roost.worker.core.effects import LOAD_CHANGED, STATE_CHANGED, Effect, Grant
+from roost.worker.core.effects import LOAD_CHANGED, STATE_CHANGED, Effect, ExpectLoad, Grant
 from roost.worker.core.fair.loads import FairLoads
 from roost.worker.core.jobs import Holder, IncomingRequest, Job
 from roost.worker.core.loading.commands import LoadCommands
@@ -106,6 +107,7 @@ class WorkerCore:
         )
         self.expected = TimeEstimates(catalogue, self.times, unmeasured_load_s)
         victims = EVICTIONS[capacity.eviction](self.expected.load_s, capacity.memory_bytes)
+        self.tasks = TaskTracker(self._swap_cost)
         self.cache = ModelCache(
             capacity.memory_bytes,
             victims=victims,
@@ -116,13 +118,14 @@ class WorkerCore:
             aging_s=capacity.aging_s,
             protect_s=capacity.protect_s,
             models=SizedModels(catalogue, options_of, self.expected.load_s),
+            tasks_of=self.tasks.unfinished,
         )
         assert self.cache.sizer is not None  # noqa: S101 - it was given the models
         self.sizer = self.cache.sizer
         self._deadlines = DeadlineAdmission(self.slots, self.cache, self.times)
         self._outbox = CoreOutbox(self.outcomes)
         self._dispatcher = JobDispatcher(
-            catalogue, self.cache, self.slots, self._deadlines, self._outbox, has_fixed_slots=capacity.slots > 0
+            catalogue, self.cache, self.slots, self._deadlines, self._outbox, self.tasks, has_fixed_slots=capacity.slots > 0
         )
         self.resizer = ModelResizer(self.cache, self.sizer, self._dispatcher, self.slots.waits, self.expected.load_s)
         self.spare_process = SpareProcessPolicy(catalogue, self.cache)
@@ -131,11 +134,11 @@ class WorkerCore:
         self.commands = LoadCommands(node_id, catalogue, self.cache, self._dispatcher, self.fetches, self.expected.load_s)
         self._expiry = self.commands.expiry
         self.tiers = self.fetches.tiers
-        self.statuses = Statuses(catalogue, self.cache, self.slots, self.expected, self.tiers)
+        self.statuses = Statuses(catalogue, self.cache, self.slots, self.expected, self.tiers, self.tasks)
 
     # --- requests ---------------------------------------------------------------------------------
 
-    def arrive(  # noqa: C901, PLR0912, PLR0915
+    def arrive(  # noqa: C901, PLR0912, PLR0913, PLR0915
         self,
         request: IncomingRequest,
         now: float,
@@ -144,6 +147,7 @@ class WorkerCore:
         time_left_s: float = 0.0,
         max_tokens: int = 0,
         need: CacheNeed = NO_NEED,
+        step: TaskStep = PLAIN_STEP,
     ) -> Job:
         """Accept a request: queue it, and start loading its model if needed.
 
@@ -212,6 +216,9 @@ class WorkerCore:
         )
         self._expiry.claim(job.model, job.caller, now)
         job.deadline = deadline
+        if not is_background:
+            owner = "" if request.tenant is None else request.tenant.name, job.caller
+            job.conversation = self.tasks.begin(job.model, owner, step, job.priority, now - waited_s)
         self._dispatcher.holders[lease] = job
         self._outbox.record_outcome(request.decision_id, result)
         if acquired.effects:
@@ -270,6 +277,7 @@ class WorkerCore:
                 if holder.adapter:
                     self.failures.served(holder.adapter)
             self._outbox.count_lookup(holder)
+            self._dispatcher.end_step(holder, now, is_ok=is_ok)
             self._expiry.renew(holder.model, holder.caller, now)
             if holder.charged_s and holder.granted_at is not None:
                 self.slots.queue.settle(holder, now - holder.granted_at)
@@ -301,6 +309,17 @@ class WorkerCore:
         if rerouted:
             self._dispatcher.advance(now)
         return len(rerouted)
+
+    def review_turns(self, now: float) -> None:
+        """Start the loads that waited for an agent which has not returned, or whose turn is over."""
+        if self.cache.has_waiting:
+            self._dispatcher.apply_cache_effects(self.cache.replan(now))
+            self._dispatcher.advance(now)
+
+    def expect_load(self, name: str) -> None:
+        """Pass on a scheduler's notice that the model is to be loaded next. Raises UnknownModel."""
+        spec = self.catalogue.get(name)
+        self._outbox.effects.append(ExpectLoad(spec.base or spec.name))
 
     # --- draining and migration ---
 
@@ -418,6 +437,9 @@ class WorkerCore:
         self._outbox.has_changes = True
 
     # --- internals ---
+
+    def _swap_cost(self, name: str, tokens: int) -> SwapCost:
+        return SwapCost(self.expected.reload_s(name, self.cache.get(name)), self.expected.lost_prefill_s(name, tokens))
 
     def _queue_space_in_s(self, now: float) -> float:
         """Estimate the seconds until the queue has space: until a slot frees up or, if none is busy, the first load finishes."""

@@ -41,6 +41,7 @@ from roost.worker.metrics import WorkerMetrics
 from roost.worker.requests.generation import AcceptedEvent, DequeuedEvent, GenerationEvent, GenerationRequest
 from roost.worker.requests.named_settings import with_settings
 from roost.worker.requests.progress import RequestProgress
+from roost.worker.requests.tool_calls import ToolCallFinder, step_of
 
 
 @dataclass(slots=True)
@@ -107,8 +108,9 @@ class RequestRunner:
             request = with_settings(request, spec.request_for(request.model))
             engine_input = self._engine_input(request, spec)
             await self._preparation.preflight(spec, engine_input)
-        job, fit, position = self._admit(request, engine_input)
-        granted, progress = self._waiters.wait(job), progress or RequestProgress()
+        progress = progress or RequestProgress()
+        job, fit, position = self._admit(request, engine_input, progress)
+        granted = self._waiters.wait(job)
         progress.accepted(job, request.generated.first_index)
         progress.approximate_because = request.generated.approximate_because
         run, result = AdmittedRequest(request, spec, engine_input, job, fit, progress), "failed"
@@ -158,7 +160,9 @@ class RequestRunner:
         now = self._clock()
         return progress.running_status(now) or waiting_status(self._core, progress.job, now)
 
-    def _admit(self, request: GenerationRequest, engine_input: Input | UpstreamBody) -> tuple[Job, RequestFit, int]:
+    def _admit(
+        self, request: GenerationRequest, engine_input: Input | UpstreamBody, progress: RequestProgress
+    ) -> tuple[Job, RequestFit, int]:
         """Queue the request, and start loading its model if needed. Return its job, its needs and its position in the queue."""
         if request.http is not None:
             sampling = Sampling(0, request_id=request.request_id)  # the body has the parameters
@@ -167,6 +171,9 @@ class RequestRunner:
                 sampling = request.sampling_for(self._core.catalogue.get(request.model))
         if sampling.seed is None and sampling.temperature > 0:
             sampling = replace(sampling, seed=secrets.randbits(32))
+        step = step_of(engine_input)
+        if step.offers_tools:
+            progress.tool_calls = ToolCallFinder()
         now = self._clock()
         position = self._core.position(request, now, waited_s=request.waited_s)
         fit = RequestFit(engine_input, sampling, request.generated.first_index)
@@ -174,7 +181,13 @@ class RequestRunner:
             spec = self._core.catalogue.get(request.model)
             need = fit.estimated_need(self._core.catalogue.get(spec.base) if spec.base else spec)
             job = self._core.arrive(
-                request, now, waited_s=request.waited_s, time_left_s=request.time_left_s, max_tokens=request.max_tokens, need=need
+                request,
+                now,
+                waited_s=request.waited_s,
+                time_left_s=request.time_left_s,
+                max_tokens=request.max_tokens,
+                need=need,
+                step=step,
             )
         except RoostError:
             self._count_rejection(request.model)

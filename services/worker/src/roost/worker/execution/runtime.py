@@ -194,6 +194,11 @@ class Runtime:
             self._metrics.migrated("queue", is_handed_over=True)
         self._driver.dispatch()
 
+    def expect_load(self, name: str) -> None:
+        """Prepare for the load of a model whose requests wait in a scheduler. Raises UnknownModel."""
+        self.core.expect_load(name)
+        self._driver.dispatch()
+
     def drain(self, *, resume: bool, grace_s: float | None = None, restarts: bool = False) -> int:
         """Stop accepting new requests, and return the number of unfinished ones.
 

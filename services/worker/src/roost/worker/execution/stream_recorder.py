@@ -95,12 +95,16 @@ class StreamRecorder:
         """Record a generated token, and return it with its position in the output."""
         if token.delta and progress.is_plain_text:
             progress.is_plain_text = is_plain_text(token.delta)
+        if token.delta and progress.tool_calls is not None:
+            progress.tool_calls.feed(token.delta.encode("utf-8", "replace"))
         return NumberedToken(self._record_tokens(request, job, progress, 1), token.id, token.text, token.delta)
 
     def count_chunk(self, request: GenerationRequest, job: Job, progress: RequestProgress, chunk: HttpChunk) -> HttpChunk:
         """Record the tokens in a chunk of a forwarded response, and return the chunk."""
         progress.is_plain_text = chunk.is_plain_text
         progress.is_rejected |= chunk.status >= 400
+        if progress.tool_calls is not None:
+            progress.tool_calls.feed(chunk.body)
         if chunk.tokens:
             self._record_tokens(request, job, progress, chunk.tokens)
         return chunk
@@ -138,6 +142,8 @@ class StreamRecorder:
         times = progress.times(self._clock())
         if progress.untimed_reuse is not None and progress.tokens_here > 0 and not progress.is_rejected:
             self._learn_prefill(request, job.model, progress, progress.untimed_reuse, times)
+        job.tokens = progress.prompt_tokens + progress.completion_tokens
+        job.calls_tool = progress.tool_calls is not None and progress.tool_calls.is_found
         if job.deadline is not None:
             job.deadline.tokens = progress.tokens_here
         self._metrics.generated(job.model, max(0, progress.completion_tokens - progress.tokens))  # one chunk may carry several tokens

@@ -9,6 +9,7 @@ from roost.worker.core.jobs import Job
 from roost.worker.core.request_status import GenerationPhase, RequestStatus, prefill_status
 from roost.worker.engines.interface import FinishReason, PrefillDone
 from roost.worker.requests.generation import PhaseTimes
+from roost.worker.requests.tool_calls import ToolCallFinder
 
 
 class RequestProgress:
@@ -25,6 +26,7 @@ class RequestProgress:
         self.untimed_reuse: PromptReuse | None = None  # set if the engine may cache prefixes but did not time its prefill
         self.request_export: Callable[[int], None] | None = None  # see PrefillDone
         self.is_plain_text = True  # false once a tool call or reasoning was sent: then no other worker can resume it
+        self.tool_calls: ToolCallFinder | None = None  # set if the request offers tools
         self.can_continue = True  # see PrefillDone
         self.is_rejected = False  # the model server rejected a forwarded request
         self.reason: FinishReason | None = None

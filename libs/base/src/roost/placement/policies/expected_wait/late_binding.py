@@ -1,6 +1,7 @@
 """Decide whether to send a request to a worker now or keep it in the scheduler's queue.
 
-A request may wait for a free slot, for free memory, or until enough requests have queued to justify a costly model load.
+A request may wait for a free slot, for free memory, for the end of an agent's task, or until enough requests have queued to justify
+a costly model load.
 """
 
 from __future__ import annotations
@@ -8,6 +9,7 @@ from __future__ import annotations
 import math
 
 from roost.placement.cost.costs import CostModel
+from roost.placement.cost.turns import TURN_RULE
 from roost.placement.decision import Cost
 from roost.placement.policies.policy import Deferral, QueueState
 from roost.placement.request import PlacementRequest
@@ -35,6 +37,8 @@ class LateBinding:
         if not candidate.has_or_loads(request.model):
             if request.priority and not self._is_ready_for(request) and self._outranks_victims(request, candidate):
                 return None
+            if (for_turn := self._defer_for_turn(request, queue_state, candidate, cost)) is not None:
+                return for_turn
             # A flood's overdue loads would fill the worker's memory ahead of a quiet tenant's, so they are sent one at a time.
             may_be_flood = request.tenant is not None and not queue_state.is_outnumbered
             is_due = queue_state.is_due and not (may_be_flood and _has_loads(candidate) and self._fleet.rules.apply("tenant-binding"))
@@ -50,14 +54,47 @@ class LateBinding:
 
         The worker then loads it as soon as their running responses have ended.
         """
-        estimates, state, now = self._costs.estimates, candidate.state, self._costs.now
+        estimates, state = self._costs.estimates, candidate.state
         staying = [
             name
             for name in {*state.models, *candidate.reserved.by_model}
-            if self._costs.demand.priority(name, now) >= request.priority or (name in state.models and state.models[name].is_pinned)
+            if self._priority_of(candidate, name) >= request.priority or (name in state.models and state.models[name].is_pinned)
         ]
         needed_bytes = sum([estimates.size_bytes(candidate, name) for name in (request.model, *staying)])
         return needed_bytes <= state.memory_capacity_bytes - candidate.unusable_bytes
+
+    def _priority_of(self, candidate: Candidate, model: str) -> int:
+        """Return the highest priority of the model's recent requests. Its worker also knows that of other schedulers' agents."""
+        priority = self._costs.demand.priority(model, self._costs.now)
+        status = candidate.state.models.get(model)
+        return priority if status is None or status.tasks is None else max(priority, status.tasks.priority)
+
+    def _defer_for_turn(self, request: PlacementRequest, queue_state: QueueState, candidate: Candidate, cost: Cost) -> Deferral | None:
+        """Postpone a load that would interrupt agents' tasks, until its requests have waited as long as the agents would.
+
+        Only the wait since the agents' model became ready counts, so that each model gets a turn. The turn is bounded.
+        """
+        holds = [hold for hold in self._costs.eviction.plan_for(candidate, request.model).holds if hold.priority >= request.priority]
+        if not holds:
+            return None
+        estimates, turn_loads = self._costs.estimates, self._tuning.turn_loads
+        load_s = min(cost.load_s, estimates.disk_load_s(candidate, request.model))  # a download needs no memory
+        break_even_s = self._tuning.deferral_factor * math.fsum([hold.delay_s(turn_loads, load_s) for hold in holds]) / queue_state.weight
+        turn_s = max([hold.turn_s(turn_loads, load_s) for hold in holds])
+        used_s = max(0.0, min(queue_state.oldest_s, self._costs.now - min([hold.since for hold in holds])))
+        # Queues that end turns sooner could overtake this one for ever.
+        cycle_s = turn_s + turn_s / turn_loads + estimates.model_service_s(candidate, request.model)
+        round_s = cycle_s * self._count_rivals(request.model, queue_state.oldest_s)
+        left_s = min(min(break_even_s, turn_s) - used_s, round_s - queue_state.oldest_s, queue_state.may_wait_s)
+        if left_s <= 0 or not self._fleet.rules.apply("load-deferral"):
+            return None
+        return Deferral(left_s, cost, rule=TURN_RULE, read_ahead_on="" if candidate.loading else candidate.node_id)
+
+    def _count_rivals(self, model: str, within_s: float) -> int:
+        """Count the models that were in demand lately and are not loaded, including `model`. Each may have had a turn, or be next."""
+        demand = self._costs.demand
+        wanted = {model, *demand.queued_by_model, *demand.requested_since(self._costs.now - within_s), *demand.remote_rates()}
+        return sum([not self._fleet.has_ready(name) for name in wanted])
 
     def _defer_for_slot(self, request: PlacementRequest, queue_state: QueueState, candidate: Candidate, cost: Cost) -> Deferral | None:
         """Return how long the request should stay in the scheduler's queue for a free worker slot, or None to send it now."""
@@ -143,7 +180,8 @@ class LateBinding:
         """
         if candidate.queue_depth or _has_loads(candidate) or queue_state.waited_s < self._break_even_s(model, queue_state, candidate, cost):
             return False
-        if queue_state.waited_s < queue_state.weight * cost.memory_s:
+        has_had_turn = bool(self._costs.eviction.plan_for(candidate, model).holds)
+        if queue_state.waited_s < queue_state.weight * cost.memory_s and not has_had_turn:
             return False
         return not self._costs.other_queues_s(candidate, model)
 
@@ -155,7 +193,8 @@ class LateBinding:
         """
         ready_in_s = cost.memory_s + cost.load_s
         ahead_s = (queue_state.weight + self._costs.demand.rate(model, self._costs.now) * ready_in_s / 2.0) * ready_in_s
-        others_s = cost.eviction_s - self._costs.eviction.plan_for(candidate, model).own_s
+        plan = self._costs.eviction.plan_for(candidate, model)
+        others_s = cost.eviction_s - plan.own_s - self._costs.eviction.tasks_delay_s(plan.holds)  # `_defer_for_turn` waits for those
         return self._tuning.deferral_factor * others_s - ahead_s - self._remote_wait_s(model, queue_state)
 
     def _remote_wait_s(self, model: str, queue_state: QueueState) -> float:

@@ -4,22 +4,33 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable
+from typing import Final
 
 from roost.cluster.errors import Preempted
 from roost.cluster.memory.pools import Holding
 from roost.cluster.names import BACKGROUND
+from roost.cluster.worker_state import AgentTasks
 from roost.placement.queueing.fairness import Tenant
+from roost.placement.tuning.values import DEFAULT_TUNING
 from roost.worker.core.cache.residency import CacheEffect, Cause, RejectLeases, Residency, Stage
 from roost.worker.core.cache.sleep import begin_sleep, may_sleep, needs_of
 from roost.worker.core.cache.table import ResidencyTable, move_leases
 from roost.worker.core.cache.victims import VictimOrder
 from roost.worker.core.fair.loads import FairLoads
 
+UNKNOWN_FOR_S: Final = 1.0  # until a load has reached every sidecar, and the requests that they sent meanwhile have arrived
+
+TasksOf = Callable[[str, float], AgentTasks | None]
+"""Returns a model's unfinished tasks at a given time, or None if it has none."""
+
 
 class Evictor:
     """Applies the eviction policy `order`. Models for which `keeps` returns true are evicted last."""
 
-    def __init__(self, table: ResidencyTable, order: VictimOrder, keeps: Callable[[str], bool], max_sleepers: int) -> None:
+    def __init__(
+        self, table: ResidencyTable, order: VictimOrder, keeps: Callable[[str], bool], max_sleepers: int, tasks_of: TasksOf
+    ) -> None:
+        self._tasks_of = tasks_of
         self.fair: FairLoads | None = None
         self._table = table
         self._budget = table.budget
@@ -53,6 +64,8 @@ class Evictor:
             each for each in displaced if each.stage is not Stage.LOADING or each.urgency == BACKGROUND
         ]  # its own requests run first
         draining: set[str] = set()
+        if head is not None and any(self._has_turn_before(victim, head, now) for victim in victims):
+            return draining
         for victim in victims:
             if self._table.has_priorities:
                 self._clear_queue(victim, 0 if head is None else head.urgency, effects, now)
@@ -70,6 +83,18 @@ class Evictor:
                 if sleeps:
                     self._go_to_sleep(victim, effects)
         return draining
+
+    def _has_turn_before(self, victim: Residency, head: Residency, now: float) -> bool:
+        """Return whether a load must leave agents their turn, because its scheduler cannot have known of them.
+
+        When a turn ends, all sidecars with waiting requests send them at once. Without this, only the last model would get a turn.
+        """
+        if head.queued_at > victim.load_started_at + UNKNOWN_FOR_S or victim.is_draining or victim.stage is not Stage.READY:
+            return False
+        tasks = self._tasks_of(victim.name, now)
+        if tasks is None or tasks.priority < head.urgency:
+            return False
+        return now < victim.ready_at + DEFAULT_TUNING.turn_loads * (tasks.reload_s + tasks.prefill_s)
 
     def likely_gpus(self, wanted: Holding, now: float) -> tuple[int, ...]:
         """Return the GPUs that a load would probably get. A scheduler or a tenant's share may choose other victims."""
@@ -146,8 +171,9 @@ class Evictor:
     def _victims(self, now: float) -> list[Residency]:
         """Return the models that may be evicted, in eviction order.
 
-        Idle models come first, then draining models. Sleeping models and models with a minimum replica count come later. The eviction
-        policy breaks ties. A model with only background requests counts as idle, and goes before those that were used lately.
+        Idle models come first, then draining models. Sleeping models, models with a minimum replica count and those of unfinished tasks
+        come later. The eviction policy breaks ties. A model with only background requests counts as idle, and goes before those that were
+        used lately.
         """
         has_priorities = self._table.has_priorities
 
@@ -169,6 +195,7 @@ class Evictor:
                 not each.is_draining,
                 each.stage is Stage.ASLEEP,
                 keeps(each.name),
+                self._tasks_of(each.name, now) is not None,
                 has_priorities and now < each.recent_until,
                 each.is_in_use,
                 rank(each, now),

@@ -27,7 +27,7 @@ from roost.cluster.values import value
 from roost.cluster.worker_state import CacheResult
 from roost.placement.queueing.fairness import Tenant
 from roost.worker.core.cache.budget import MemoryBudget
-from roost.worker.core.cache.evictor import Evictor
+from roost.worker.core.cache.evictor import Evictor, TasksOf
 from roost.worker.core.cache.load_planner import LoadPlanner
 from roost.worker.core.cache.residency import CacheEffect, Cause, Lease, Residency, Stage
 from roost.worker.core.cache.sleep import on_gpus_of
@@ -88,6 +88,7 @@ class ModelCache:
         aging_s: float = 10.0,
         protect_s: float = PROTECT_S,
         models: SizedModels | None = None,
+        tasks_of: TasksOf = lambda _name, _now: None,
     ) -> None:
         self._protect_s = protect_s
         self.budget = MemoryBudget(budget_bytes, pools)
@@ -96,7 +97,7 @@ class ModelCache:
         self._order: VictimOrder = victims or LeastRecentlyUsed()
         self._keeps = keeps
         self._table = ResidencyTable(self.budget, port_of)
-        self._evictor = Evictor(self._table, self._order, keeps, max_sleepers)
+        self._evictor = Evictor(self._table, self._order, keeps, max_sleepers, tasks_of)
         self.sizer = None if models is None else ModelSizer(self._table, models, self._evictor.is_protected)
         self._planner = LoadPlanner(self._table, self._evictor, self.sizer, aging_s)
         self._uses = itertools.count(1)
@@ -209,6 +210,7 @@ class ModelCache:
                 size_bytes, footprint = self.sizer.least(name, options, now).holding
             self.check_capacity(name, Holding(size_bytes, footprint), tenant)
             self._table.queue_load(name, size_bytes, in_place_of, footprint)
+            self._table.waiting[name].queued_at = now
         residency = self._table.waiting.get(name) or self._table.resident[name]
         lease = Lease(residency, False, tenant, priority != BACKGROUND, priority, need)
         residency.leases.add(lease)
@@ -261,6 +263,10 @@ class ModelCache:
         if residency.stage is _WAITING and not residency.is_in_use:
             self._table.stop_waiting(residency)
             residency.stage = Stage.GONE
+        return self._planner.plan(now)
+
+    def replan(self, now: float) -> tuple[CacheEffect, ...]:
+        """Start the loads that only had to wait for time to pass."""
         return self._planner.plan(now)
 
     def pin(self, lease: Lease, now: float) -> tuple[CacheEffect, ...]:

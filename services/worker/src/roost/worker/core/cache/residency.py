@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import enum
+import math
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
@@ -64,6 +65,7 @@ class Residency:
     is_stuck: bool = False  # its last unload failed
     port: int = 0  # the fixed port that its server listens on, or 0
     last_use: int = 0
+    queued_at: float = math.inf  # when a request or command asked for the load; infinite for a reload
     load_started_at: float = 0.0
     ready_at: float = 0.0
     idle_since: float = 0.0

@@ -11,6 +11,7 @@ from roost.cluster.models.tiers import StorageTier, StoredModel
 from roost.cluster.tracking.change_log import ChangeLog
 from roost.cluster.tracking.table_versions import edited
 from roost.cluster.worker_state import MIN_READY_IN_S, ModelPhase, ModelStatus
+from roost.worker.core.agent_tasks import TaskTracker
 from roost.worker.core.cache.model_cache import ModelCache
 from roost.worker.core.cache.residency import Residency, Stage
 from roost.worker.core.slots import Slots
@@ -28,7 +29,10 @@ class Statuses:
     A model that is finishing its last requests before eviction is omitted, unless a reload is already queued.
     """
 
-    def __init__(self, catalogue: Catalogue, cache: ModelCache, slots: Slots, expected: TimeEstimates, tiers: Tiers) -> None:
+    def __init__(
+        self, catalogue: Catalogue, cache: ModelCache, slots: Slots, expected: TimeEstimates, tiers: Tiers, tasks: TaskTracker
+    ) -> None:
+        self._tasks = tasks
         self._tiers = tiers
         self._fetching: list[str] = []  # at the last refresh
         self._asleep: set[str] = set()
@@ -42,7 +46,7 @@ class Statuses:
         self._pending: dict[str, ModelStatus] = {}  # changes for the next snapshot
         self._in_transition: dict[str, Residency] = {}
         self._now = 0.0
-        self.recheck_at = math.inf  # when a model's protection from background work may end
+        self.recheck_at = math.inf  # when a model's protection from background work, or the wait for one of its callers, may end
         self._reports_protection = False
 
     def report_protection(self) -> None:
@@ -125,8 +129,21 @@ class Statuses:
             background, is_protected = sum(slots.background.get(name, ())), self._cache.is_protected(residency, self._now)
             if is_protected:  # a load command's hold on the model ends without a change of its status
                 self.recheck_at = min(self.recheck_at, max(self._now + RECHECK_S, residency.recent_until))
+        tasks, changes_at = self._tasks.tasks(name, self._now)
+        self.recheck_at = min(self.recheck_at, changes_at)
         return ModelStatus(
-            name, phase, size_bytes, running, queued, ready_in_s, residency.is_fixed, max_parallel, footprint, background, is_protected
+            name,
+            phase,
+            size_bytes,
+            running,
+            queued,
+            ready_in_s,
+            residency.is_fixed,
+            max_parallel,
+            footprint,
+            background,
+            is_protected,
+            tasks,
         )
 
     def _set(self, status: ModelStatus) -> None:

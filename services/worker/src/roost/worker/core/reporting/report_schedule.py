@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Mapping
 
 from roost.cluster.worker_state import NOTHING_FAILS, ModelFailure
@@ -33,10 +34,11 @@ class ReportSchedule:
         is_earlier, self._gap_s = gap_s < self._gap_s, gap_s
         return is_earlier
 
-    def sent(self, now: float, failing: Mapping[str, ModelFailure] = NOTHING_FAILS) -> None:
+    def sent(self, now: float, failing: Mapping[str, ModelFailure] = NOTHING_FAILS, changes_at: float = math.inf) -> None:
+        """Record a report. `changes_at` is when time alone will change the state."""
         self._sent_at = now
         self._failing = failing
-        self._gap_s = self._interval_s
+        self._gap_s = min(self._interval_s, max(MIN_GAP_S, changes_at - now))
 
     def due_in(self, now: float) -> float:
         """Return the seconds until the worker must next report its state to the scheduler, or 0.0 if that is due already."""

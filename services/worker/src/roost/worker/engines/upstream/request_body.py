@@ -45,6 +45,7 @@ RESERVED_FIELDS: Final = ("id_slot", "lora", "lora_path")  # they select resourc
 COMPLETION_TOKENS: Final = 4096  # for a completion without max_tokens on llama-server, since a base model may never stop
 PLAIN_PROMPT_ROUTES: Final = (COMPLETIONS, LLAMA_COMPLETION, INFILL)  # they need no chat template
 _BATCH: Final = re.compile(rb"\[(?!\s*\d)")  # a list that starts with a token id is one prompt
+_LIST_OF_OBJECTS: Final = re.compile(rb"\[\s*\{")
 _NOT_STREAMED: Final = (b"null", b"false", b"0", b'"false"', b'"0"')
 _LLAMA_MAX_TOKENS: Final = "n_predict"  # takes precedence over max_tokens in llama.cpp
 _HEADER_NAME: Final = re.compile(r"[a-z0-9!#$%&'*+.^_`|~-]+")
@@ -167,7 +168,16 @@ class UpstreamBody:
         """Return the prompt's fields as JSON text, for finding a KV cache of a similar prompt. Empty if the request wants none."""
         if value_of(self._fields, "cache_prompt", bool) is False:
             return b""
-        return with_short_media(b"".join([memoryview(self._fields[name]) for name in self.route.prompt_fields if name in self._fields]))
+        return with_short_media(self.prompt_json())
+
+    def prompt_json(self) -> bytes:
+        """Return the prompt's fields as the client wrote them."""
+        return b"".join([memoryview(self._fields[name]) for name in self.route.prompt_fields if name in self._fields])
+
+    @property
+    def offers_tools(self) -> bool:
+        """Whether the request lists tools that the response may call."""
+        return any(_LIST_OF_OBJECTS.match(memoryview(self._fields[name])) for name in ("tools", "functions") if name in self._fields)
 
     def encode(self, model: str, extra: Mapping[str, object], sent: tuple[str, int] | None = None) -> bytes:
         """Serialize the request body for the model server, adding the fields in `extra`.
