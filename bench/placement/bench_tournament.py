@@ -3,6 +3,7 @@
     python bench/placement/bench_tournament.py --regimes 200 --seed 1 --jobs 2
     python bench/placement/bench_tournament.py --loads long --regimes 40 --policies affinity --again 0 --faster 30
     python bench/placement/bench_tournament.py --few-users --regimes 100 --policies affinity --again 0
+    python bench/placement/bench_tournament.py --agents --regimes 32 --policies without:agent-turn,affinity --again 0
 
 A regime is a cluster and a workload (`tournament.regimes`), simulated with the same requests for every policy. The report lists
 regimes in which the best baseline beats the default by over 10% in mean, p50, p95 or p99 TTFT, and counts the reverse case. A baseline with
@@ -15,6 +16,8 @@ seeds, and only those runs count. The number of initial losses is reported too. 
 time divided by N. A scheduler without a time scale of its own then waits 1/N as long, apart from network delays and report intervals.
 
 `--few-users` draws small clusters with 1 to 5 users, who wait for each response, think, and sometimes switch models.
+
+`--agents` draws clusters whose coding agents use more models than fit, and also reports the mean time of their tasks.
 
 `--keep FILE` caches results. Baseline results stay valid when the default policy changes; `--label` names the default policy's version.
 """
@@ -32,7 +35,7 @@ from pathlib import Path
 
 from rich.console import Console
 from rich.table import Table
-from tournament.regimes import ALIKE, LONG, SHORT, UNLIKE, Regime, few_user_regimes, long_load_regimes, random_regimes
+from tournament.regimes import ALIKE, LONG, SHORT, UNLIKE, Regime, agent_regimes, few_user_regimes, long_load_regimes, random_regimes
 from tournament.scoring import (
     Comparison,
     PolicyRun,
@@ -101,12 +104,13 @@ def main() -> None:
     parser.add_argument("--seed", type=int, default=1, help="seed for the regimes")
     parser.add_argument("--loads", choices=(SHORT, LONG), default=SHORT, help="short: 0.3-10 s, 1-8 slots; long: 15-120 s, 16-64 slots")
     parser.add_argument("--few-users", action="store_true", help="1-5 users who wait for each response; loads of 0.3-60 s")
+    parser.add_argument("--agents", action="store_true", help="coding agents on 1-4 workers; loads of 3-60 s")
     parser.add_argument("--faster", type=float, default=0.0, help="also compare with a run that is this many times faster; 0: none")
     parser.add_argument("--repeats", type=int, default=1, help="runs to average per regime")
     parser.add_argument("--again", type=int, default=3, help="reruns that decide an initially lost regime; 0: none")
     parser.add_argument("--answers", choices=(ALIKE, UNLIKE), default=ALIKE, help="unlike: some models' responses are 5 or 25 times longer")
     parser.add_argument("--planes", default="central", help="central, gossip, or both with a comma")
-    parser.add_argument("--policies", default=",".join(BASELINES), help="comma-separated baselines")
+    parser.add_argument("--policies", default=",".join(BASELINES), help="comma-separated baselines, or without:RULE")
     parser.add_argument("--jobs", type=int, default=1, help="processes")
     parser.add_argument("--keep", type=Path, default=None, help="result cache file")
     parser.add_argument("--label", default="", help="the default policy's label in the cache file")
@@ -114,7 +118,13 @@ def main() -> None:
     options = parser.parse_args()
     if options.few_users and (options.loads, options.answers) != (SHORT, ALIKE):
         parser.error("--few-users cannot be combined with --loads or --answers")
-    draw = few_user_regimes if options.few_users else long_load_regimes if options.loads == LONG else random_regimes
+    if options.agents and (options.few_users or options.faster or (options.loads, options.answers) != (SHORT, ALIKE)):
+        parser.error("--agents cannot be combined with --few-users, --faster, --loads or --answers")
+    draw = long_load_regimes if options.loads == LONG else random_regimes
+    if options.few_users:
+        draw = few_user_regimes
+    elif options.agents:
+        draw = agent_regimes
     regimes = [replace(regime, answers=options.answers) for regime in draw(options.regimes, options.seed)]
     cache = ResultCache(options.keep, options.label)
     for plane in options.planes.split(","):
@@ -158,6 +168,9 @@ def print_ratios(plane: str, results: Outcomes, cache: ResultCache, options: arg
             f"rejected or unfinished: {sum(each.failed for each in ours)} against {sum(each.failed for each in theirs)} "
             f"of {sum(each.served + each.failed for each in ours)} requests"
         )
+        if options.agents:
+            loads = sum(each.loads for each in ours), sum(each.loads for each in theirs)
+            print(f"  task time × {ratio_of(ours, theirs, 'task'):.2f}; {loads[0]} loads against {loads[1]}")
         for users in sorted({regime.users for regime in results} - {0}):
             alike = [outcomes for regime, outcomes in results.items() if regime.users == users]
             ratio = ratio_of([each[DEFAULT_POLICY] for each in alike], [each[policy] for each in alike], "mean")

@@ -2,6 +2,7 @@
 
     python bench/worker/bench_swapping.py [--rounds 3] [--seconds 10] [--clients 8] [--tokens 16] [--baseline PYTHON] [--only NAME,...]
     python bench/worker/bench_swapping.py --latency [--swaps 20]
+    python bench/worker/bench_swapping.py --agents 3 --only roost-built-in,ollama
 
 Needs llama-server and ollama: scripts/install_model_servers.sh llama.cpp ollama. A default run takes about 4 minutes.
 conda-forge builds llama.cpp without AVX. For a fair comparison, build it for your CPU and link it into $ROOST_TEST_SERVERS/bin.
@@ -16,6 +17,10 @@ Loads and the most models in memory at once ("at once") are counted in the same 
 each other's cores, 4 short slots, and none of the steps of a load that Roost skips. "baseline" is the Roost that `--baseline` runs.
 
 With --latency, there is memory for 1 model. All contenders run at once, and take turns at 1-token requests that alternate between 2 models.
+
+With --agents, there is memory for 1 model too, and each agent has its own. An agent does 2 tasks of 8 steps, with a tool time of about
+0.3 s between steps and a pause of 10 s between tasks. Its conversation grows by about 100 tokens a step. So small a model makes no
+proper tool calls, and Ollama offers no tools for it, so they are plain text: Roost has to learn that the agents return.
 """
 
 from __future__ import annotations
@@ -30,6 +35,7 @@ import threading
 import time
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import AbstractContextManager, ExitStack, contextmanager, suppress
 from dataclasses import dataclass, field, replace
 from functools import partial
@@ -59,6 +65,8 @@ TIMEOUT_S = 120.0
 WATCH_S = 0.05  # well below the time that a load takes
 SETTLE_S = 0.2  # lets one contender's background work end before the next one is timed
 WORKER = "worker-1"
+AGENT_TASKS, TASK_STEPS, PAUSE_S = 2, 8, 10.0
+TOOL_WORDS = ("file", "line", "test", "passed", "failed", "error", "value", "name", "list", "return")
 
 
 @dataclass(frozen=True)
@@ -226,6 +234,40 @@ async def send_load(url: str, args: argparse.Namespace, seed: int, tally: SwapTa
     tally.rates.append((len(tally.latencies_s) - completed) / seconds)
 
 
+def run_agents(url: str, args: argparse.Namespace, seed: int) -> list[float]:
+    """Return the seconds that each task of each agent took."""
+
+    def work(number: int) -> list[float]:
+        rng, took_s = random.Random(f"{seed} {number}"), []
+        messages = [{"role": "system", "content": f"You are agent {number}."}]
+        time.sleep(number)
+        for task in range(AGENT_TASKS):
+            time.sleep(PAUSE_S if task else 0.0)
+            began_at = time.perf_counter()
+            for step in range(TASK_STEPS):
+                time.sleep(rng.lognormvariate(-1.2, 0.6) if step else 0.0)
+                messages.append({"role": "user", "content": f"The tool printed: {' '.join(rng.choices(TOOL_WORDS, k=70))}. Explain it."})
+                body = {"model": MODELS[number], "messages": messages, "max_tokens": args.tokens, "temperature": 0}
+                response = httpx.post(f"{url}/v1/chat/completions", json=body, timeout=10 * TIMEOUT_S, trust_env=False).raise_for_status()
+                messages.append({"role": "assistant", "content": response.json()["choices"][0]["message"]["content"]})
+            took_s.append(time.perf_counter() - began_at)
+        return took_s
+
+    with ThreadPoolExecutor(args.agents) as pool:
+        return [each for tasks in pool.map(work, range(args.agents)) for each in tasks]
+
+
+def compare_agents(setup: SwapSetup, tallies: Mapping[str, SwapTally], args: argparse.Namespace) -> None:
+    """Print each contender's mean task time and its loads."""
+    for number in range(args.rounds):
+        for name, tally in tallies.items():
+            with CONTENDERS[name](setup) as (url, pid), counting_loads(pid, setup.folder, tally):
+                tally.latencies_s += run_agents(url, args, number)
+    print("contender         task s  tasks  loads")
+    for name, tally in tallies.items():
+        print(f"{name:17} {statistics.fmean(tally.latencies_s):6.1f} {len(tally.latencies_s):6} {tally.loads:6}")
+
+
 def print_table(tallies: Mapping[str, SwapTally]) -> None:
     print("\ncontender         requests/s  (per turn)  tokens/s   p50 s   p95 s  completed  failures  loads  at once")
     for name, tally in tallies.items():
@@ -267,6 +309,7 @@ def main() -> None:
     parser.add_argument("--only", default=",".join(CONTENDERS), help="comma-separated contenders (default: %(default)s)")
     parser.add_argument("--latency", action="store_true", help="time single swaps instead of measuring throughput")
     parser.add_argument("--swaps", type=int, default=20, help="swaps per contender with --latency")
+    parser.add_argument("--agents", type=int, choices=(2, 3, 4), help="time the tasks of this many agents instead")
     args = parser.parse_args()
     tallies = {name: SwapTally() for name in args.only.split(",")}
     if args.baseline:
@@ -279,8 +322,11 @@ def main() -> None:
     if absent := missing(*{"ollama" if "ollama" in name else "llama-server" for name in tallies.keys() - {"roost-built-in", "baseline"}}):
         parser.error(f"not installed: {', '.join(absent)}; run scripts/install_model_servers.sh llama.cpp ollama")
     with tempfile.TemporaryDirectory(prefix="roost-swapping-") as folder:
-        setup, names = SwapSetup(Path(folder).resolve(), 1 if args.latency else RESIDENT), list(tallies)
+        setup, names = SwapSetup(Path(folder).resolve(), 1 if args.latency or args.agents else RESIDENT), list(tallies)
         write_models(setup)
+        if args.agents:
+            compare_agents(setup, tallies, args)
+            return
         if args.latency:
             compare_latency(setup, names, args.swaps)
             return

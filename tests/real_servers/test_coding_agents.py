@@ -5,15 +5,20 @@ The model server is a stand-in with only chat completions and, like Qwen 3.5's t
 
 import itertools
 import json
+import sys
 import uuid
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
+import slow_start
 from coding_agents import codex, opencode
 from example_cluster import ONE_AT_A_TIME, example_cluster, needs
+from hang_timeout import HANG_TIMEOUT_S
 from scripted_server import scripted_server
 
 pytestmark = [pytest.mark.slow, ONE_AT_A_TIME]
 CHAT = "/v1/chat/completions"
+LOAD_S = 15  # longer than an agent takes to start or to run a tool, also on a busy machine
 
 
 @pytest.fixture(scope="module")
@@ -96,3 +101,24 @@ def test_opencode_completes_a_turn_with_a_tool_call(running, note):
     turn = opencode(note.parent, url, "m", "Read the note.")
     assert (turn.code, note.read_text() in turn.answer) == (0, True), turn.log
     assert_each_prompt_extends_the_last(server)
+
+
+@needs("codex", "opencode")
+def test_two_agents_with_memory_for_one_model_each_keep_it_through_their_tool_calls(tmp_path):
+    agents = {"a": codex, "b": opencode}
+    with scripted_server() as for_codex, scripted_server() as for_opencode, ThreadPoolExecutor() as pool:
+        catalogue, servers = "", {"a": for_codex, "b": for_opencode}
+        for model, server in servers.items():
+            (tmp_path / model).mkdir()
+            for number in range(8):
+                (tmp_path / model / f"{number}.txt").write_text(f"note-{number}")
+            command = json.dumps([sys.executable, "-I", "-S", slow_start.__file__, "{port}", str(server.server_port), str(LOAD_S)])
+            catalogue += f'[models.{model}]\ncommand = {command}\nsize = "100MB"\noptions.ready_path = "/v1/models"\n'
+        script_calls(for_codex, [("exec_command", {"cmd": f"cat {number}.txt", "login": False}) for number in range(8)])
+        script_calls(for_opencode, [("read", {"filePath": str(tmp_path / "b" / f"{number}.txt")}) for number in range(8)])
+
+        with example_cluster(tmp_path, catalogue, "--memory", "110MB", "--gpus", "none") as roost:
+            url = str(roost.http.base_url).rstrip("/")
+            turns = list(pool.map(lambda model: agents[model](tmp_path / model, url, model, "Read the notes.", 4 * HANG_TIMEOUT_S), agents))
+            assert [(turn.code, "note-7" in turn.answer) for turn in turns] == [(0, True)] * 2, turns
+            assert roost.report().cache.loads <= 4

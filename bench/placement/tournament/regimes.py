@@ -14,7 +14,8 @@ from statistics import fmean
 
 from roost.cluster.catalogue import ModelSpec
 from roost.placement.tuning.values import DEFAULT_TUNING, Tuning
-from roost.sim.load.arrivals import closed_loop
+from roost.sim.load.agents import PAUSES, TASK_STEPS, AgentLoop, agent_loop
+from roost.sim.load.arrivals import ClosedLoop, closed_loop
 from roost.sim.load.clients import Delays
 from roost.sim.load.distributions import drifting, exponential, gamma_time, zipf
 from roost.sim.planes.report_links import Reports
@@ -42,6 +43,7 @@ LONGEST_SHORT_LOAD_S = 10.0
 LONG_TARGET_REQUESTS, LONG_SHORTEST_S, LONG_LONGEST_S = 2_500, 1200.0, 3600.0  # the same for long loads
 LONG_HIGHEST_RATE_PER_S = 4.0
 USER_TURNS = 150  # a run lasts this many turns of a user, if a quarter of them wait for a load
+AGENT_TASKS = 10  # a run lasts this many tasks of an agent, if each waits for 2 loads
 DELAYS = Delays(ask_s=0.001, send_s=0.0005, reply_s=0.0005, spread=0.5)
 REPORTS = Reports()
 
@@ -57,6 +59,7 @@ class Regime:
     - `speedup`: divides every time of the workload and the models, but not of the network. The other fields hold the undivided times.
     - `users`: if above 0, this many users replace the open loop and `busy`. Each waits for its response, thinks for a mean of `think_s`,
       and then keeps its model with probability `stickiness`.
+    - `agents`: if above 0, this many coding agents replace the open loop and `busy`. They share out the models.
     """
 
     workers: int
@@ -75,6 +78,7 @@ class Regime:
     users: int = 0
     think_s: float = 0.0
     stickiness: float = 0.0
+    agents: int = 0
 
     @property
     def is_overcommitted(self) -> bool:
@@ -88,6 +92,8 @@ class Regime:
     @property
     def duration_s(self) -> float:
         """The seconds of traffic to simulate, from 40 to 300, or 1,200 to 3,600 with long loads. Higher rates get shorter runs."""
+        if self.agents:
+            return AGENT_TASKS * (PAUSES.mean + TASK_STEPS * self.service_s + 2.0 * self.load_s)
         if self.users:
             return USER_TURNS * (self.think_s + self.service_s + self.load_s / 4.0)
         rate = self.rate_per_s
@@ -102,6 +108,8 @@ class Regime:
         words = (self.arrivals, self.sizes, self.popularity, self.answers)
         extras = "".join(f" {word}" for word in words if word not in {POISSON, EQUAL, STEADY, ALIKE})
         traffic = f"{self.users} users, {self.think_s:g} s think, {self.stickiness:g} sticky" if self.users else f"{self.busy:g} busy"
+        if self.agents:
+            traffic = f"{self.agents} agents"
         return (
             f"{self.workers}×{self.slots}×{self.spaces}, {self.models} models z{self.skew:g}, {self.service_s:g} s service, "
             f"{self.load_s:g} s loads, {traffic}{extras}"
@@ -145,6 +153,12 @@ class Regime:
     def _time_scale(self, spec: ModelSpec) -> float:
         return self.load_s / self.speedup * BANDWIDTH_BY_TIER[DEFAULT_TIER] / spec.size_bytes
 
+    def _loop(self) -> ClosedLoop | AgentLoop:
+        if self.agents:
+            return agent_loop(self.agents)
+        think = exponential(self.think_s / self.speedup) if self.think_s else 0.0
+        return closed_loop(self.users, think, ramp_s=self.think_s / self.speedup, stickiness=self.stickiness)
+
     def simulation(
         self, policy: str, seed: int, plane: str = "central", *, tuning: Tuning = DEFAULT_TUNING, requests: Iterable[Ask] | None = None
     ) -> Simulation:
@@ -152,12 +166,11 @@ class Regime:
         specs = self.specs()
         mean_bytes = equal_models(1, self.slots)[0].size_bytes
         memory_bytes = max(self.spaces * mean_bytes, *(spec.size_bytes for spec in specs))
-        is_closed = self.users > 0 and requests is None
-        think = exponential(self.think_s / self.speedup) if self.think_s else 0.0
+        is_closed = (self.users > 0 or self.agents > 0) and requests is None
         return Simulation(
             workers=self.workers,
             slots=self.slots,
-            arrivals=closed_loop(self.users, think, ramp_s=self.think_s / self.speedup, stickiness=self.stickiness) if is_closed else None,
+            arrivals=self._loop() if is_closed else None,
             popularity=zipf(self.models, self.skew),
             trace=None if is_closed else self.requests(seed) if requests is None else requests,
             service=exponential(self.service_s / self.speedup) if is_closed else "trace",
@@ -197,6 +210,28 @@ def few_user_regimes(number: int, seed: int) -> list[Regime]:
     """Return `number` small overcommitted clusters with 1 to 5 users, in rotation. A think time of 0 is an agent's back-to-back calls."""
     rng = rng_for(seed, "few-user regimes")
     return [_few_user_regime(rng, users=1 + index % 5) for index in range(number)]
+
+
+def agent_regimes(number: int, seed: int) -> list[Regime]:
+    """Return `number` clusters of 1 to 4 workers whose coding agents use more models than fit."""
+    rng = rng_for(seed, "agent regimes")
+    return [_agent_regime(rng, workers=1 + index % 4) for index in range(number)]
+
+
+def _agent_regime(rng: Random, workers: int) -> Regime:
+    spaces = rng.choice([1, 1, 2])
+    models = max(workers * spaces + 1, round(workers * spaces * rng.choice([1.5, 2.0, 3.0])))
+    return Regime(
+        workers=workers,
+        slots=rng.choice([4, 16]),
+        spaces=spaces,
+        models=models,
+        skew=0.0,
+        service_s=rng.choice([2.0, 5.0, 10.0]),
+        load_s=rng.choice([3.0, 10.0, 30.0, 60.0]),
+        busy=0.0,
+        agents=models * rng.choice([1, 1, 2]),
+    )
 
 
 def _few_user_regime(rng: Random, users: int) -> Regime:

@@ -7,18 +7,24 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import asdict, dataclass, fields, replace
 from statistics import fmean, geometric_mean
 
+from roost.placement.registry import DEFAULT_POLICY
+from roost.placement.tuning.values import DEFAULT_TUNING, Tuning
 from roost.sim.run import Run
 from roost.sim.summary import jains_index, quantile
 from tournament.regimes import Regime
 
 MEASURES = ("mean", "p50", "p95", "p99")
+WITHOUT = "without:"  # before a rule's name: the default policy without that rule
 MARGIN = 1.1  # differences below 10% count as a tie
 NOTICEABLE_S = 0.005  # so do differences below this, a tenth of the minimum report interval
 
 
 @dataclass(frozen=True, slots=True)
 class PolicyScore:
-    """One run's request counts and TTFT statistics in seconds. `jain` is Jain's fairness index of the per-model mean TTFTs."""
+    """One run's request counts and TTFT statistics in seconds. `jain` is Jain's fairness index of the per-model mean TTFTs.
+
+    `task` is the mean time of agents' tasks, or 0.0 without agents.
+    """
 
     served: int
     failed: int
@@ -29,6 +35,7 @@ class PolicyScore:
     worst: float
     loads: int
     jain: float
+    task: float = 0.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -49,7 +56,10 @@ class PolicyRun:
 def simulate_policy(policy_run: PolicyRun) -> PolicyScore:
     """Simulate one policy on one cluster and workload, and return its request counts and TTFT statistics, without the speedup."""
     regime = policy_run.regime
-    simulation = regime.simulation(policy_run.policy, policy_run.seed, policy_run.plane)
+    policy, tuning = policy_run.policy, DEFAULT_TUNING
+    if policy.startswith(WITHOUT):
+        policy, tuning = DEFAULT_POLICY, Tuning(disabled_rules=frozenset({policy.removeprefix(WITHOUT)}))
+    simulation = regime.simulation(policy, policy_run.seed, policy_run.plane, tuning=tuning)
     outcome = outcome_of(simulation.run(duration_s=regime.duration_s / regime.speedup))
     gc.collect()
     return replace(outcome, **{name: getattr(outcome, name) * regime.speedup for name in (*MEASURES, "worst")})
@@ -74,6 +84,7 @@ def outcome_of(run: Run) -> PolicyScore:
         worst=waits_s[-1],
         loads=int(run.totals["loads"]),
         jain=jains_index([fmean(each) for each in by_model.values()]),
+        task=fmean(run.task_times or [0.0]),
     )
 
 
@@ -153,7 +164,7 @@ def mean_of(outcomes: Sequence[PolicyScore]) -> PolicyScore:
     means = {each.name: fmean(float(getattr(outcome, each.name)) for outcome in outcomes) for each in fields(PolicyScore)}
     return replace(
         outcomes[0],
-        **{name: means[name] for name in (*MEASURES, "jain")},
+        **{name: means[name] for name in (*MEASURES, "jain", "task")},
         served=sum(outcome.served for outcome in outcomes),
         failed=sum(outcome.failed for outcome in outcomes),
         worst=max(outcome.worst for outcome in outcomes),
