@@ -74,3 +74,16 @@ async def test_an_announced_model_is_read_with_its_saved_conversation_and_nothin
         assert (await CommandHandler(running.runtime, clock=time.monotonic).execute(command)).code == 0
         await eventually(lambda: read[2000])
         assert (read, ready(running)) == ({SIZE: SIZE, 2000: 2000}, {"a"})
+
+
+async def test_an_announcement_ends_with_the_next_load(tmp_path, weights, monkeypatch):
+    read = []
+    monkeypatch.setattr(read_ahead, "read_files", lambda files, *_: read.append(list(files)) or 0)
+    others = "".join(stand_in(name, tmp_path, size="80MB") for name in "ac")
+    async with worker_with(tmp_path, others + stand_in("b", tmp_path, size="80MB", more=f'source = "path:{weights}"')) as running:
+        for count in (1, 2):
+            running.runtime.expect_load("b")
+            await eventually(lambda count=count: read.count([weights]) >= count)
+            for model in "ac":
+                await complete(running, model)
+            assert read.count([weights]) == count

@@ -22,7 +22,9 @@ class Callers:
         history = self.histories.setdefault(name, [name * 50])
         history.append(f"step {len(history)} of {name}")
         self.now += after_s
-        conversation = self.tracker.begin("m", ("", owner), TaskStep(json.dumps(history, indent=1).encode(), offers_tools), 0, self.now)
+        step = TaskStep(json.dumps(history, indent=1).encode(), offers_tools, has_tool_result=offers_tools and len(history) > 2)
+        conversation = self.tracker.begin("m", ("", owner), step, 0, self.now)
+        self.expected_while_running = self.expected()
         self.now += 1.0
         self.tracker.end("m", conversation, self.now, run_s=1.0 if is_ok else None, calls_tool=calls_tool, tokens=tokens)
         return self
@@ -57,6 +59,25 @@ def test_a_conversation_with_slow_tools_stops_holding_and_starts_again_with_quic
     assert callers.expected() == (1, 0)
     assert callers.step(after_s=60.0).expected() == (0, 0)
     assert callers.step().expected() == (1, 0)
+
+
+def test_soon_after_a_slow_tool_only_a_usual_gap_is_waited_for():
+    callers = Callers().step().step().step(after_s=60.0).step()
+    assert [callers.expected(in_s) for in_s in (0.5, 2.0)] == [(1, 0), (0, 0)]
+    assert callers.step().step().expected(in_s=9.0) == (1, 0)
+
+
+def test_chats_that_are_offered_tools_and_call_none_soon_stop_counting():
+    callers = Callers()
+    counts = [callers.step(f"chat {number}", after_s=5.0, calls_tool=False).expected_while_running[0] for number in range(5)]
+    assert counts == [1, 1, 1, 0, 0]
+    assert callers.step(after_s=5.0).step().expected_while_running == (1, 0)
+
+
+def test_a_new_session_with_the_same_system_prompt_is_another_conversation():
+    callers = Callers()
+    callers.histories = {name: ["The system prompt. " * 500] for name in ("first", "other")}
+    assert callers.step("first").step("other", after_s=0.9, calls_tool=False).expected() == (1, 0)
 
 
 def test_a_slow_tool_says_nothing_of_another_conversation():

@@ -78,6 +78,17 @@ def test_the_turn_ends_before_the_queue_times_out():
     assert Scheduler(longest_wait_s=20.0).report(AGENT).wait()[0] < 20.0
 
 
+@pytest.mark.parametrize(("pause_s", "wait_s"), [(1.0, TURN_S - 31.0), (600.0, TURN_S)])
+def test_a_client_that_times_out_and_retries_soon_keeps_the_time_that_it_has_waited(pause_s, wait_s):
+    scheduler = Scheduler().report(AGENT)
+    ticket = scheduler.send()
+    scheduler.now += 30.0
+    scheduler.decider.handle_timer(scheduler.now)
+    scheduler.decider.cancel(ticket, scheduler.now)
+    scheduler.now += pause_s
+    assert scheduler.wait()[0] == pytest.approx(wait_s, abs=0.6)
+
+
 def test_the_end_of_the_task_ends_the_wait_and_the_decision_gives_its_cause():
     scheduler = Scheduler().report(AGENT)
     scheduler.send()

@@ -39,6 +39,13 @@ AGING_S = 10.0  # a queued request gains 1 priority level per this time
 _QueueKey = tuple[str, frozenset[str]]
 
 
+class _TurnWait(NamedTuple):
+    """Since when a model has waited for agents' tasks. A client that times out and retries before `until` keeps that credit."""
+
+    since: float
+    until: float
+
+
 class Binding(NamedTuple):
     """The result for a request that was queued: its handle (`ticket`), and the chosen worker or the error."""
 
@@ -82,6 +89,7 @@ class Dispatcher:
         self.last_ticket = 0  # the number of the last ticket
         self._queues: dict[_QueueKey, ModelQueue] = {}
         self._deadlines = StarvationDeadlines(placer.fleet, placer.estimates)
+        self._turn_waits: dict[str, _TurnWait] = {}  # by model; snapshots omit them
         self._held_by = ""  # the placement rule that deferred the last new request
         self._stuck_since = math.inf  # when the last new request arrived, if no worker was eligible for it
         self.count = 0  # queued requests; read-only
@@ -228,7 +236,7 @@ class Dispatcher:
         """Replace the queues with those of a snapshot. `last_ticket` is the serial number of the last request that was queued."""
         self.last_ticket = last_ticket
         self._deadlines = StarvationDeadlines(self._placer.fleet, self._placer.estimates)
-        self._queues = {}
+        self._queues, self._turn_waits = {}, {}
         for tickets, retry_at, is_stuck, served_at in queues:
             request = tickets[0].request
             queue = self._queues[request.model, request.excluded] = ModelQueue(HARD_QUEUE_LIMIT, self._aging_s, self._shares)
@@ -299,16 +307,30 @@ class Dispatcher:
             return error
         queue.stuck_since = math.inf
         if isinstance(result, Deferral):
-            if self._on_deferred is not None:
-                self._on_deferred(request, result, now)
-            if queue.held_by != TURN_RULE or self._placer.fleet.has_ready(request.model):  # a drain may follow the turn
-                queue.held_by = result.rule
+            self._defer(queue, request, result, now)
             queue.retry_at = self._retry_at(request.model, result, due_in_s, now)
             return None
+        self._turn_waits.pop(request.model, None)
         if result.action is Action.SERVE and not ticket.found_ready:
             self._placer.statistics.recount_as_join(result.decision_id)
             return replace(result, waited_for_load=True)
         return result
+
+    def _defer(self, queue: ModelQueue, request: PlacementRequest, deferral: Deferral, now: float) -> None:
+        if self._on_deferred is not None:
+            self._on_deferred(request, deferral, now)
+        if deferral.rule == TURN_RULE:
+            until = now + deferral.retry_in_s + self._tuning.turn_loads * self._deadlines.turn_s(request.model)
+            self._turn_waits[request.model] = _TurnWait(self._waiting_since(queue, request.model, now), until)
+        if queue.held_by != TURN_RULE or self._placer.fleet.has_ready(request.model):  # a drain may follow the turn
+            queue.held_by = deferral.rule
+
+    def _waiting_since(self, queue: ModelQueue, model: str, now: float) -> float:
+        """Return the arrival of the model's oldest request, counting those that gave up while they waited for agents' tasks."""
+        earlier = self._turn_waits.get(model)
+        if earlier is None or now > earlier.until:
+            return queue.oldest_since()
+        return min(earlier.since, queue.oldest_since())
 
     def _state_for_head(self, queue: ModelQueue, request: PlacementRequest, due_in_s: float, now: float) -> QueueState:
         if self._replica_exceeds_share(request, now):
@@ -320,7 +342,7 @@ class Dispatcher:
             )
         is_due = due_in_s <= 0 and self._placer.rules.apply("starvation-deadline")
         is_outnumbered = request.tenant is not None and self._shares.is_outnumbered(request.tenant)
-        oldest_s = now - queue.oldest_since()
+        oldest_s = now - self._waiting_since(queue, request.model, now)
         latest_s = self._tuning.starvation_latest_share * self._longest_wait_s
         return QueueState(
             0,
@@ -332,7 +354,7 @@ class Dispatcher:
             held_by=queue.held_by,
             is_outnumbered=is_outnumbered,
             oldest_s=oldest_s,
-            may_wait_s=0.0 if is_outnumbered else latest_s - oldest_s,
+            may_wait_s=0.0 if is_outnumbered else latest_s - (now - queue.oldest_since()),
         )
 
     def _retry_at(self, model: str, deferral: Deferral, due_in_s: float, now: float) -> float:

@@ -15,6 +15,7 @@ import psutil
 from roost.cluster.model_spec import ModelSpec
 from roost.service.process.memory_limit import machine_memory_bytes
 from roost.worker.conversations.store import ConversationStore
+from roost.worker.core.cache.residency import Stage
 from roost.worker.core.effects import Effect, ExpectLoad, ReportChange
 from roost.worker.driver import EffectDriver
 
@@ -24,7 +25,7 @@ SPARE_SHARE: Final = 0.9  # of the RAM that nothing uses
 
 
 class ReadAhead:
-    """Reads for the load at the head of the queue, or else for the one that a scheduler has announced, until that load starts.
+    """Reads for the load at the head of the queue, or else for the one that a scheduler has announced, until a load starts.
 
     `weight_files` may block.
     """
@@ -33,7 +34,7 @@ class ReadAhead:
         self._core = driver.core
         self._weight_files = weight_files
         self._conversations = conversations
-        self._announced = ""
+        self._is_announced = False
         self._next = ""
         self._has_changed = asyncio.Event()
         self._stop = threading.Event()
@@ -41,18 +42,19 @@ class ReadAhead:
 
     def _handle_effect(self, effect: Effect) -> None:
         cache = self._core.cache
-        if type(effect) is ExpectLoad:
-            self._announced = effect.model
-        elif type(effect) is not ReportChange or not (self._next or cache.has_waiting):
-            return
-        if self._announced and cache.get(self._announced) is not None:
-            self._announced = ""
-        head = next(cache.waiting, None)
-        name = self._announced if head is None else head.name
-        if name != self._next:
-            self._next = name
-            self._stop.set()
-            self._has_changed.set()
+        if type(effect) is ExpectLoad and not cache.has_waiting:
+            self._read_next(effect.model, is_announced=True)
+        elif type(effect) is ReportChange and (self._next or cache.has_waiting):
+            head = next(cache.waiting, None)
+            if head is not None and head.name != self._next:
+                self._read_next(head.name)
+            elif head is None and (not self._is_announced or any(each.stage is Stage.LOADING for each in cache.resident)):
+                self._read_next("")
+
+    def _read_next(self, name: str, *, is_announced: bool = False) -> None:
+        self._next, self._is_announced = name, is_announced
+        self._stop.set()
+        self._has_changed.set()
 
     async def run(self) -> None:
         """Keep doing so until cancelled."""

@@ -21,7 +21,9 @@ MAX_CONVERSATIONS: Final = 32  # per model; with more at a time, its request rat
 WEIGHT: Final = 0.4  # of the latest gap, in a conversation's averages
 LIKELY: Final = 0.5
 MATCHED_ODDS: Final = 0.2  # so that one quick return is enough: an agent that is evicted after each step seldom gets the same worker twice
-GAPS: Final = 4.0  # after a plain answer, a conversation is expected for this many of its usual gaps
+TRUSTED: Final = 0.9  # a slow tool takes the odds below this, and 3 quick ones back
+MAX_UNUSED_OFFERS: Final = 3  # after that many, the model's callers are taken for chats until one calls a tool
+GAPS: Final = 4.0  # after a plain answer, or if not trusted, a conversation is expected for this many of its usual gaps
 MIN_GAP_S: Final = 0.1  # a usual gap is at least this, since a busy machine delays any caller
 SHARE_REQUESTS: Final = 16  # over which the share of expected requests is averaged
 _MARK_BYTES: Final = 256
@@ -29,10 +31,11 @@ _CLOSING: Final = b' \t\r\n"]}'  # of JSON text, which the next prompt has furth
 
 
 class TaskStep(NamedTuple):
-    """What a request shows of its conversation: the prompt's bytes, and whether the response may be a tool call."""
+    """What a request shows of its conversation: the prompt's bytes, whether it offers tools, and whether it has a tool's result."""
 
     prompt: bytes = b""
     offers_tools: bool = False
+    has_tool_result: bool = False
 
 
 PLAIN_STEP: Final = TaskStep()
@@ -52,7 +55,7 @@ class TrackedConversation:
     owner: tuple[str, str]  # the tenant and the caller
     tool_odds: float  # of a return in time after a tool call
     answer_odds: float = 0.0  # the same after a plain answer
-    gap_s: float = 0.0  # the usual one of the latter returns
+    gap_s: float = 0.0  # the usual one of its returns in time
     length: int = 0
     end_checksum: int = 0
     middle_checksum: int = 0
@@ -63,6 +66,7 @@ class TrackedConversation:
     run_s: float = 0.0  # of its last response
     ended_at: float = math.inf  # infinite while it has a request
     calls_tool: bool = False  # its last response did, or its running one may
+    has_called_tool: bool = False
     expected_until: float = -math.inf
 
     @property
@@ -74,6 +78,7 @@ class TrackedConversation:
 class _ModelCallers:
     conversations: dict[TrackedConversation, None] = field(default_factory=dict)  # by their last arrival
     expected: dict[TrackedConversation, None] = field(default_factory=dict)  # may include some whose time has passed
+    unused_offers: int = 0  # consecutive conversations that were offered tools and called none
     requests: int = 0
     return_share: float = 0.0
 
@@ -88,7 +93,7 @@ class TaskTracker:
     def begin(self, model: str, owner: tuple[str, str], step: TaskStep, priority: int, sent_at: float) -> TrackedConversation:
         """Record a request that its caller sent at `sent_at`, and return its conversation. Follow it with `end`."""
         callers = self._models.get(model) or self._models.setdefault(model, _ModelCallers())
-        conversation = _continued_by(callers, owner, step.prompt) or _script_of(callers, owner, sent_at)
+        conversation = _continued_by(callers, owner, step) or _script_of(callers, owner, sent_at)
         was_expected = False
         if conversation is None:
             conversation = TrackedConversation(owner, _first_tool_odds(callers, owner, sent_at) if step.offers_tools else 1.0)
@@ -102,13 +107,20 @@ class TaskTracker:
         conversation.steps += 1
         conversation.priority = priority
         conversation.ended_at = math.inf
-        conversation.calls_tool = step.offers_tools and conversation.tool_odds >= LIKELY
+        may_call = step.offers_tools and (conversation.has_called_tool or callers.unused_offers < MAX_UNUSED_OFFERS)
+        conversation.calls_tool = may_call and conversation.tool_odds >= LIKELY
         _expect(callers, conversation, math.inf)
         _keep(callers, conversation)
         return conversation
 
     def end(self, model: str, conversation: TrackedConversation, now: float, *, run_s: float | None, calls_tool: bool, tokens: int) -> None:
         """Record the end of a request. `run_s` is None unless it got a whole response."""
+        callers = self._models[model]
+        if calls_tool:
+            conversation.has_called_tool = True
+            callers.unused_offers = 0
+        elif conversation.calls_tool and not conversation.has_called_tool and run_s is not None:
+            callers.unused_offers += 1
         conversation.ended_at = now
         conversation.run_s = run_s or 0.0
         conversation.calls_tool = calls_tool and run_s is not None
@@ -116,10 +128,11 @@ class TaskTracker:
         until = -math.inf
         if run_s is not None and conversation.is_likely_back:
             expected_s = self._quick_s(model, conversation)
-            if not calls_tool:
+            is_in_doubt = conversation.tool_odds < TRUSTED and conversation.gap_s > 0  # the tool may be waiting for another model
+            if is_in_doubt or not calls_tool:
                 expected_s = min(expected_s, GAPS * max(MIN_GAP_S, conversation.gap_s))
             until = now + expected_s
-        _expect(self._models[model], conversation, until)
+        _expect(callers, conversation, until)
 
     def tasks(self, model: str, now: float) -> tuple[AgentTasks | None, float]:
         """Return what to report of the model's callers, and when that changes unless one of them returns."""
@@ -151,8 +164,7 @@ class TaskTracker:
         is_quick = gap_s <= self._quick_s(model, conversation)
         if conversation.calls_tool:
             conversation.tool_odds += WEIGHT * (is_quick - conversation.tool_odds)
-            return
-        if is_quick or conversation.is_likely_back:  # otherwise it may have been evicted, and gone on at another worker
+        elif is_quick or conversation.is_likely_back:  # otherwise it may have been evicted, and gone on at another worker
             conversation.answer_odds += WEIGHT * (is_quick - conversation.answer_odds)
         if is_quick:
             usual_s = conversation.gap_s or gap_s
@@ -175,14 +187,15 @@ def _mark(conversation: TrackedConversation, prompt: bytes) -> None:
         conversation.middle_checksum = _checksum(prompt, length // 2)
 
 
-def _continued_by(callers: _ModelCallers, owner: tuple[str, str], prompt: bytes) -> TrackedConversation | None:
-    """Return the idle conversation that a prompt extends. Agents edit their last messages, so after a tool call half of it is enough."""
+def _continued_by(callers: _ModelCallers, owner: tuple[str, str], step: TaskStep) -> TrackedConversation | None:
+    """Return the idle conversation that a prompt extends. Agents edit their last messages, so with a tool's result half is enough."""
+    prompt = step.prompt
     if not prompt:
         return None
     length = _length_of(prompt)
     idle = [each for each in reversed(callers.conversations) if each.ended_at < math.inf and each.length and each.owner == owner]
     found = next((each for each in idle if each.length < length and each.end_checksum == _checksum(prompt, each.length)), None)
-    if found is None:
+    if found is None and step.has_tool_result:
         found = next((each for each in idle if each.calls_tool and each.middle_checksum == _checksum(prompt, each.length // 2)), None)
     if found is not None and not found.is_matched:
         found.is_matched = True

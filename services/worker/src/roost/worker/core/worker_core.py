@@ -216,6 +216,9 @@ class WorkerCore:
         )
         self._expiry.claim(job.model, job.caller, now)
         job.deadline = deadline
+        if time_left_s and found is not _HIT:
+            needed_s = self.expected.load_s(spec.name) + self.expected.service_s(spec.name)
+            lease.residency.must_start_at = min(lease.residency.must_start_at, now + time_left_s - needed_s)
         if not is_background:
             owner = "" if request.tenant is None else request.tenant.name, job.caller
             job.conversation = self.tasks.begin(job.model, owner, step, job.priority, now - waited_s)

@@ -16,17 +16,20 @@ _TOOL_CALL: Final = re.compile(
     rb'|"function_call"\s*:\s*\{'  # their older form
     rb'|"type"\s*:\s*"(?:tool_use|(?:function|custom_tool|local_shell|shell|apply_patch|computer)_call)"'  # Messages and Responses
 )
+_TOOL_RESULT: Final = re.compile(rb'_(?:call|use)_id"|"call_id"|"role"\s*:\s*"(?:tool|function)"')
 _OVERLAP_BYTES: Final = 128  # a body that is not a stream may be cut anywhere
 
 
 def step_of(request: Input | UpstreamBody) -> TaskStep:
-    """Return a request's prompt, in a form that the conversation's next prompt extends, and whether it offers tools."""
+    """Return a request's prompt, in a form that the conversation's next prompt extends, and what it shows of tools."""
     if isinstance(request, UpstreamBody):
-        return TaskStep(request.prompt_json(), request.offers_tools)
-    if isinstance(request, Chat):
+        prompt, offers_tools = request.prompt_json(), request.offers_tools
+    elif isinstance(request, Chat):
         text = "".join([part for message in request.messages for part in (message.role, message.content, message.more)])
-        return TaskStep(text.encode("utf-8", "replace"), bool(request.options and request.option_values().get("tools")))
-    return TaskStep(request.encode("utf-8", "replace")) if isinstance(request, str) else PLAIN_STEP
+        prompt, offers_tools = text.encode("utf-8", "replace"), bool(request.options and request.option_values().get("tools"))
+    else:
+        return TaskStep(request.encode("utf-8", "replace")) if isinstance(request, str) else PLAIN_STEP
+    return TaskStep(prompt, offers_tools, offers_tools and _TOOL_RESULT.search(prompt) is not None)
 
 
 class ToolCallFinder:

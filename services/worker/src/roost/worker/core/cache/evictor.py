@@ -94,7 +94,8 @@ class Evictor:
         tasks = self._tasks_of(victim.name, now)
         if tasks is None or tasks.priority < head.urgency:
             return False
-        return now < victim.ready_at + DEFAULT_TUNING.turn_loads * (tasks.reload_s + tasks.prefill_s)
+        turn_ends_at = victim.ready_at + DEFAULT_TUNING.turn_loads * (tasks.reload_s + tasks.prefill_s)
+        return now < turn_ends_at < head.must_start_at
 
     def likely_gpus(self, wanted: Holding, now: float) -> tuple[int, ...]:
         """Return the GPUs that a load would probably get. A scheduler or a tenant's share may choose other victims."""
@@ -188,14 +189,17 @@ class Evictor:
             and (residency.stage in (Stage.READY, Stage.ASLEEP) or (residency.stage is Stage.LOADING and not is_busy(residency)))
         ]
         rank, keeps = self._order.rank, self._keeps
+        held = {each for each in candidates if not each.is_draining and self._tasks_of(each.name, now) is not None}
+        is_drain_begun = bool(self._table.draining)  # an agent's next tool call must not undo that choice
         return sorted(
             candidates,
             key=lambda each: (
+                is_drain_begun and each in held,
                 is_busy(each),
                 not each.is_draining,
                 each.stage is Stage.ASLEEP,
                 keeps(each.name),
-                self._tasks_of(each.name, now) is not None,
+                each in held,
                 has_priorities and now < each.recent_until,
                 each.is_in_use,
                 rank(each, now),

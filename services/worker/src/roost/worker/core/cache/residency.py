@@ -66,6 +66,7 @@ class Residency:
     port: int = 0  # the fixed port that its server listens on, or 0
     last_use: int = 0
     queued_at: float = math.inf  # when a request or command asked for the load; infinite for a reload
+    must_start_at: float = math.inf  # for its requests to meet their deadlines
     load_started_at: float = 0.0
     ready_at: float = 0.0
     idle_since: float = 0.0
