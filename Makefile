@@ -22,7 +22,7 @@ FAST := -m "not slow and not containers" --numprocesses 5
 QUICK := (not slow and not containers and not theory) or (e2e and not theory)
 # More workers than cores, because half of the tests mostly wait. Tests that share a cluster share a pytest.mark.xdist_group.
 PARALLEL := --numprocesses 5 --dist loadgroup
-LONG := -m theory --marked --numprocesses 4 --dist loadgroup
+LONG := -m theory --marked --numprocesses 4 --dist loadgroup --no-loadscope-reorder
 UP_ARGS ?=
 SERVICES ?=
 SEED ?= 1

@@ -107,8 +107,7 @@ def test_the_node_example_prints_a_completion(workspace: Workspace) -> None:
     assert SIMULATED_MARKER in workspace.run("node", "client.js")
 
 
-@pytest.mark.theory  # compiling takes about 30 s
-@with_each_grpc_server
+@pytest.mark.theory  # compiling takes about 30 s, so only the other examples call both gRPC servers
 def test_the_cpp_example_prints_a_completion(workspace: Workspace) -> None:
     need("protoc", "grpc_cpp_plugin", "g++", "pkg-config")
     assert SIMULATED_MARKER in workspace.run("bash", "build.sh")

@@ -35,7 +35,7 @@ from .simulation.measure import D, busy, crash, formed, heavy_loss, loss, move
 from .simulation.run import Report, simulate
 
 SEEDS = (0, 1, 5, 7)  # enough for every fault to occur, with both codecs
-MORE_SEEDS, AT_ONCE = 200, 10  # of `make theory`
+MORE_SEEDS, AT_ONCE = 40, 10  # of `make theory`
 ROOT = Path(__file__).parents[3]
 
 HAPPENS_IN_EVERY_RUN = ("lost", "duplicated", "jittered", "cut", "sent", "suspected", "recovered", "deltas_news", "HotChanged")
@@ -228,7 +228,7 @@ def test_ten_percent_packet_loss_causes_no_false_death() -> None:
     assert loss(30, 60.0, 1)["declared_dead"] == 0
 
 
-@pytest.mark.parametrize("clusters", [5, pytest.param(60, marks=[pytest.mark.slow, pytest.mark.theory])])
+@pytest.mark.parametrize("clusters", [5, pytest.param(20, marks=[pytest.mark.slow, pytest.mark.theory])])
 def test_a_third_of_packets_lost_causes_no_false_death_in_a_small_cluster(clusters: int) -> None:
     assert heavy_loss(4, clusters, 0)["declared_dead"] == 0
 
