@@ -2,7 +2,7 @@
 
     python bench/worker/bench_swapping.py [--rounds 3] [--seconds 10] [--clients 8] [--tokens 16] [--baseline PYTHON] [--only NAME,...]
     python bench/worker/bench_swapping.py --latency [--swaps 20]
-    python bench/worker/bench_swapping.py --agents 3 --only roost-built-in,ollama
+    python bench/worker/bench_swapping.py --agents 2 --rounds 1 --only roost-built-in,ollama
 
 Needs llama-server and ollama: scripts/install_model_servers.sh llama.cpp ollama. A default run takes about 4 minutes.
 conda-forge builds llama.cpp without AVX. For a fair comparison, build it for your CPU and link it into $ROOST_TEST_SERVERS/bin.
@@ -19,7 +19,7 @@ each other's cores, 4 short slots, and none of the steps of a load that Roost sk
 With --latency, there is memory for 1 model. All contenders run at once, and take turns at 1-token requests that alternate between 2 models.
 
 With --agents, there is memory for 1 model too, and each agent has its own. An agent does 2 tasks of 8 steps, with a tool time of about
-0.3 s between steps and a pause of 10 s between tasks. Its conversation grows by about 100 tokens a step. So small a model makes no
+0.3 s between steps and a pause of 10 s between tasks. Its conversation grows by about 50 tokens a step. So small a model makes no
 proper tool calls, and Ollama offers no tools for it, so they are plain text: Roost has to learn that the agents return.
 """
 
@@ -246,7 +246,7 @@ def run_agents(url: str, args: argparse.Namespace, seed: int) -> list[float]:
             began_at = time.perf_counter()
             for step in range(TASK_STEPS):
                 time.sleep(rng.lognormvariate(-1.2, 0.6) if step else 0.0)
-                messages.append({"role": "user", "content": f"The tool printed: {' '.join(rng.choices(TOOL_WORDS, k=70))}. Explain it."})
+                messages.append({"role": "user", "content": f"The tool printed: {' '.join(rng.choices(TOOL_WORDS, k=15))}. Explain it."})
                 body = {"model": MODELS[number], "messages": messages, "max_tokens": args.tokens, "temperature": 0}
                 response = httpx.post(f"{url}/v1/chat/completions", json=body, timeout=10 * TIMEOUT_S, trust_env=False).raise_for_status()
                 messages.append({"role": "assistant", "content": response.json()["choices"][0]["message"]["content"]})

@@ -117,7 +117,7 @@ def test_two_agents_with_memory_for_one_model_each_keep_it_through_their_tool_ca
         script_calls(for_codex, [("exec_command", {"cmd": f"cat {number}.txt", "login": False}) for number in range(8)])
         script_calls(for_opencode, [("read", {"filePath": str(tmp_path / "b" / f"{number}.txt")}) for number in range(8)])
 
-        with example_cluster(tmp_path, catalogue, "--memory", "110MB", "--gpus", "none") as roost:
+        with example_cluster(tmp_path, catalogue, "--memory", "110MB") as roost:
             url = str(roost.http.base_url).rstrip("/")
             turns = list(pool.map(lambda model: agents[model](tmp_path / model, url, model, "Read the notes.", 4 * HANG_TIMEOUT_S), agents))
             assert [(turn.code, "note-7" in turn.answer) for turn in turns] == [(0, True)] * 2, turns
