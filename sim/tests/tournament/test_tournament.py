@@ -59,7 +59,10 @@ def test_few_user_regimes_are_overcommitted_and_have_1_to_5_users() -> None:
 @pytest.mark.parametrize(("users", "at_most"), [(1, 1.01), (3, 0.9)])
 def test_a_few_users_wait_no_longer_than_under_affinity(users: int, at_most: float) -> None:
     regime = replace(SMALL, workers=1, spaces=1, load_s=3.0, users=users, think_s=0.5, stickiness=0.8)
-    ours, affinity = (simulate_policy(PolicyRun(regime, policy, 1)) for policy in ("expected-wait", "affinity"))
+    seeds = range(1, 9)  # one run's mean varies by a third
+    ours, affinity = (
+        mean_of([simulate_policy(PolicyRun(regime, policy, seed)) for seed in seeds]) for policy in ("expected-wait", "affinity")
+    )
     assert ours.mean <= at_most * affinity.mean
 
 

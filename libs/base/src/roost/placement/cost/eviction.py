@@ -18,7 +18,7 @@ from roost.placement.cost.estimates import WaitEstimator
 from roost.placement.cost.memory import EvictionCache, EvictionPlan, Residents, Victim
 from roost.placement.cost.pooled_memory import ExpectedMemory
 from roost.placement.cost.queueing_theory import drain_s, finished_s, mean_waiting
-from roost.placement.cost.turns import TURN_RULE, TaskHold
+from roost.placement.cost.turns import TaskHold
 from roost.placement.state.candidate import Candidate
 from roost.placement.state.fleet import Fleet
 from roost.placement.state.occupancy import unattributed_queue
@@ -256,7 +256,7 @@ class EvictionCosts:
 
     def _tasks_on(self, candidate: Candidate, model: str) -> AgentTasks | None:
         status = candidate.state.models.get(model)
-        if status is None or status.tasks is None or not self._fleet.rules.apply(TURN_RULE):
+        if status is None or status.tasks is None or not self._fleet.rules.apply("agent-turn"):
             return None
         return status.tasks
 

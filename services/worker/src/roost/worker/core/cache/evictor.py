@@ -89,7 +89,8 @@ class Evictor:
 
         When a turn ends, all sidecars with waiting requests send them at once. Without this, only the last model would get a turn.
         """
-        if head.queued_at > victim.load_started_at + UNKNOWN_FOR_S or victim.is_draining or victim.stage is not Stage.READY:
+        known_at = min(victim.ready_at, victim.load_started_at + UNKNOWN_FOR_S)  # a later request may be the agent's own user's
+        if head.queued_at >= known_at or victim.is_draining or victim.stage is not Stage.READY:
             return False
         tasks = self._tasks_of(victim.name, now)
         if tasks is None or tasks.priority < head.urgency:
