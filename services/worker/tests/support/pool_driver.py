@@ -15,6 +15,7 @@ from roost.worker.core.effects import Close, Grant, Ready, Reject, StartLoad
 from roost.worker.core.worker_core import Capacity, WorkerCore
 
 GPUS, GPU_BYTES, HOST_BYTES, SLOTS, QUEUE = 4, 100, 100, 4, 12
+LONGEST_TURN_S = 4.0  # 4 load times
 FOOTPRINTS = {
     "small": Footprint(1, 30, 5),
     "half": Footprint(1, 50, 5),
@@ -69,6 +70,15 @@ class PoolDriver:
     def step(self, event):
         self.now += 0.01
         event()
+        self.apply_effects()
+        give_up_at = self.now + LONGEST_TURN_S
+        while self.waiting and not self.is_in_progress():  # a model may be kept for a caller that is expected back
+            assert self.now < give_up_at, "requests wait, and nothing is under way"
+            self.now += 0.01
+            self.core.review_turns(self.now)
+            self.apply_effects()
+
+    def apply_effects(self):
         for effect in self.core.effects():
             match effect:
                 case Grant(job):
@@ -89,7 +99,6 @@ class PoolDriver:
                 case _:
                     self.other_effect(effect)
         assert [pool.used_bytes for pool in self.core.cache.budget.pools] == self.used()
-        assert not self.waiting or self.is_in_progress(), "requests wait, and nothing is under way"
 
     def other_effect(self, effect):
         pass
