@@ -5,7 +5,7 @@ import pytest
 from engine_subjects import needs_xllamacpp
 from example_cluster import WORKER, example_cluster, ok
 from hang_timeout import HANG_TIMEOUT_S
-from tiny_gguf import write_tiny_gguf
+from tiny_gguf import TINY_KINDS, write_tiny_gguf
 
 from roost.v1 import admin_pb2, admin_pb2_grpc, worker_pb2
 
@@ -27,6 +27,9 @@ def roost(tmp_path_factory):
     small = write_tiny_gguf(folder / "small.gguf", trained=4096, blocks=1)
     (folder / "half.gguf").write_bytes(small.read_bytes()[:-1000])
     catalogue = "".join(f'[models.{name}]\nsource = "path:{file}"\n{keys}\n' for name, keys in OPTIONS.items())
+    for kind in ("sliding-window", "hybrid"):
+        path = TINY_KINDS[kind](folder / f"{kind}.gguf", trained=4096)
+        catalogue += f'[models.{kind}]\nsource = "path:{path}"\noptions.draft = "{path.name}"\nlimits.parallel = 1\n'
     with example_cluster(folder, catalogue, "--memory", "2GB") as cluster:
         yield cluster
 
@@ -60,6 +63,17 @@ def test_a_restored_conversation_continues_with_a_draft_model_that_has_seen_its_
     assert restored["timings"]["cache_n"] > 1000
     assert restored["timings"]["prompt_n"] > 1000
     assert ok(complete(roost, "own-draft", "hi"))["choices"]
+
+
+@pytest.mark.parametrize("model", ["sliding-window", "hybrid"])
+def test_a_model_that_cannot_rewind_keeps_its_text_with_a_draft_model_across_an_unload(roost, model):
+    prompt = "bacadafa" * 100
+    turn = prompt + ok(complete(roost, model, prompt))["choices"][0]["text"] + " go on"
+    undisturbed = ok(complete(roost, model, turn))
+    ok(complete(roost, model, prompt))
+    with roost.cluster.worker(WORKER) as stub:
+        stub.UnloadModel(worker_pb2.WorkerUnloadModelRequest(model=model))
+    assert ok(complete(roost, model, turn))["choices"][0]["text"] == undisturbed["choices"][0]["text"]
 
 
 def test_a_bad_draft_model_shows_before_a_load(roost):

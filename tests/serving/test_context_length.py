@@ -100,6 +100,13 @@ def test_the_listed_context_is_what_the_memory_holds(file, tmp_path):
         assert complete(roost, listed(roost) + 10).json()["error"]["code"] == "context_length_exceeded"
 
 
+def test_a_context_above_the_training_length_is_not_advertised(file, tmp_path):
+    catalogue = entry(file) + entry(file, "too-long", f"limits.context_tokens = {2 * TRAINED}")
+    with example_cluster(tmp_path, catalogue, "--memory", "2GB") as roost:
+        eventually(lambda: [each["id"] for each in ok(roost.http.get("/v1/models"))["data"]] == ["m"])
+        assert str(TRAINED) in complete(roost, 5, "too-long").json()["error"]["message"]
+
+
 def test_an_answer_may_be_longer_than_the_default_context(file, tmp_path):
     with example_cluster(tmp_path, entry(file), "--memory", str(default_spec(file).memory_bytes)) as roost:
         ok(complete(roost, 5))

@@ -28,3 +28,9 @@ def test_a_worker_without_figures_is_named_only_if_it_has_a_problem():
 def test_json_has_numbers_and_every_field():
     shown = fit_json(ModelFit(devices=DEVICES))
     assert (shown["is_loaded"], shown["devices"][1]["weights_bytes"], shown["devices"][1]["kv_cache_bytes"]) == (False, 13 * GB, 0)
+
+
+def test_slots_that_the_memory_cannot_hold_are_named():
+    *_, lowered = fit_lines([ModelFit(worker="w", devices=DEVICES, slots=2, wanted_slots=8)])
+    *_, whole = fit_lines([ModelFit(worker="w", devices=DEVICES, slots=8, wanted_slots=8)])
+    assert ("2 of its 8" in lowered, "--memory" in lowered, whole.split()[0]) == (True, True, "RAM")

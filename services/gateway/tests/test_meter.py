@@ -86,3 +86,9 @@ def test_a_whole_response_without_counts_is_estimated_from_its_text():
 def test_tokenizing_and_rejected_requests_are_free():
     assert used(forward("/tokenize", prompt=TEXT), [(1, UNCOUNTED)], 1)[:4] == (0, 0, 0, False)
     assert used(forward("/v1/completions", prompt=TEXT), [(9, UNCOUNTED)], 9, has_failed=True)[:4] == (0, 0, 0, False)
+
+
+def test_the_decode_of_an_unstreamed_response_is_neither_prefill_nor_queueing():
+    done = Completed(FinishReason.STOP, Usage(5, 100), Timings(prefill_s=2.0, decode_s=7.0), None)
+    got = used(forward("/v1/completions", prompt=TEXT), [(0, SCHEDULED), (10, done)], 10)
+    assert (got.queued_s, got.prefill_s, got.decode_s) == (1.0, 2.0, 7.0)

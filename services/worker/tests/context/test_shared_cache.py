@@ -83,6 +83,12 @@ def events_named(logs, name):
     return [line for line in logs if line["event"] == name]
 
 
+async def test_an_unstreamed_response_reports_its_servers_decode_time(tmp_path):
+    async with serving(tmp_path) as running:
+        [result], completed = await post(running, COMPLETIONS, prompt="ba", max_tokens=30, ignore_eos=True)
+    assert completed.times.decode_s == pytest.approx(result["timings"]["predicted_ms"] / 1000)
+
+
 @pytest.fixture
 def short_segments(monkeypatch):
     """Return a function that makes responses pause after about 40 tokens."""

@@ -24,7 +24,7 @@ def fit_lines(fits: Sequence[ModelFit]) -> Iterator[str]:
     workers: dict[tuple[str, ...], list[str]] = {}
     for fit in fits:
         if fit.devices:
-            workers.setdefault((_shape(fit), *_rows(fit), *_in_ram(fit)), []).append(fit.worker)
+            workers.setdefault((_shape(fit), *_rows(fit), *_in_ram(fit), *_lost_slots(fit)), []).append(fit.worker)
         elif fit.problem and not fit.refusal:
             workers.setdefault((f"its memory is unknown ({fit.problem})",), []).append(fit.worker)
     for (title, *lines), names in workers.items():
@@ -51,6 +51,11 @@ def _rows(fit: ModelFit) -> Iterator[str]:
         parts = device.weights_bytes, device.kv_cache_bytes, device.buffers_bytes
         rows.append([f"GPU {number}" if device.is_gpu else "RAM", *map(size_text, (*parts, sum(parts)) if fit.layers else [sum(parts)])])
     return (name.ljust(6) + "".join(cell.rjust(10) for cell in cells) for name, *cells in rows)
+
+
+def _lost_slots(fit: ModelFit) -> Iterator[str]:
+    if fit.slots < fit.wanted_slots:
+        yield f"The worker's memory holds only {fit.slots} of its {fit.wanted_slots} slots. Raise --memory, or lower limits.context_tokens."
 
 
 def _in_ram(fit: ModelFit) -> Iterator[str]:

@@ -389,7 +389,7 @@ class Placer:
             chosen.state.address,
             action,
             estimate.wait_s,
-            with_rules(why, choice.rule, held_by) if choice.rule or held_by else why,
+            with_rules(why, choice.rule, held_by, self.tuning.turn_loads) if choice.rule or held_by else why,
             age_s if (age_s := now - chosen.entry.received_at) > 0.0 else 0.0,
             self.policy,
             moves=moves,

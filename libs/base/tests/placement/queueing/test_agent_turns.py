@@ -95,6 +95,7 @@ def test_the_end_of_the_task_ends_the_wait_and_the_decision_gives_its_cause():
     scheduler.now += 1.0
     [decision] = [each.result for each in scheduler.report(None).decider.effects() if isinstance(each, ResultEffect)]
     assert "agent-turn" in decision.reason
+    assert "4 load times" in decision.reason
 
 
 def test_a_load_goes_to_the_worker_without_a_task():

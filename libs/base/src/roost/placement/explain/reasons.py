@@ -34,13 +34,13 @@ def with_cached(text: str, cached: CachedPrompt) -> str:
     return f"{text}; about {cached.tokens} prompt tokens are {where}"
 
 
-def with_rules(text: str, chosen_by: str, held_by: str) -> str:
+def with_rules(text: str, chosen_by: str, held_by: str, turn_loads: float) -> str:
     """Add to a routing explanation which scheduling rules kept the request queued (`held_by`) and chose its worker (`chosen_by`).
 
     An example is "(queued by rule A, placed by rule B)". An empty rule name is left out.
     """
     if held_by == TURN_RULE:
-        text += "; it waited for an agent's task on another model"
+        text += f"; it waited for an agent's task on another model, whose turn lasts at most {turn_loads:g} load times"
     rules = [f"{action} by rule {rule}" for action, rule in (("queued", held_by), ("placed", chosen_by)) if rule]
     return f"{text} ({', '.join(rules)})"
 

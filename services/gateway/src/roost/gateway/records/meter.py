@@ -91,8 +91,10 @@ class Meter:
         total_s, body, self._body = now - self._began_at, self._body, b""
         head_s, decode_s = (first_token_s, total_s - first_token_s) if first_token_s >= 0 else (total_s, 0.0)
         if (done := self.completed) is not None:
+            if not done.resumes:
+                decode_s = done.timings.decode_s
+                head_s = min(head_s, max(0.0, total_s - decode_s))  # an unstreamed response arrives after its decode
             prefill_s, load_s = min(done.timings.prefill_s, head_s), self._load_s + done.timings.load_s
-            decode_s = decode_s if done.resumes else done.timings.decode_s
             counts, is_estimate = (done.usage.prompt_tokens, done.usage.cached_tokens, done.usage.completion_tokens), False
             if not has_failed and (done.usage.is_estimate or not counts[0]):  # older workers do not mark a missing count
                 counts = counts[0] or estimates.prompt_tokens(prompt), counts[1], counts[2] or estimates.tokens_in_response(prompt, body)

@@ -163,5 +163,6 @@ def _fill_in(message: admin_pb2.ModelFit, plan: ModelPlan) -> None:
             message.devices.add(is_gpu=use.is_gpu, weights_bytes=use.weights, kv_cache_bytes=use.kv_cache, buffers_bytes=use.buffers)
     message.context_tokens, message.max_context_tokens = spec.context_tokens, spec.context_limit
     message.slots, message.max_slots = spec.max_parallel, spec.max_parallel
+    message.wanted_slots = plan.entry.max_parallel
     message.cache_tokens = spec.cache_tokens
     message.layers, message.gpu_layers, message.host_expert_bytes = fit.layers, fit.gpu_layers, fit.host_expert_bytes

@@ -71,6 +71,7 @@ class StreamRecorder:
             case Finished(reason, prompt_tokens, completion_tokens, prompt_token_s, reuse):
                 progress.finished(reason, prompt_tokens, completion_tokens)
                 progress.cached_tokens, progress.is_estimate = 0 if reuse is None else max(0, reuse.reused), event.is_estimate
+                progress.reported_decode_s = event.decode_s
                 if prompt_token_s and progress.job is not None:
                     self._core.times.record_prefill(progress.job.model, prompt_token_s)
                 progress.untimed_reuse = None if prompt_token_s else reuse

@@ -12,7 +12,7 @@ from roost.worker.plans.model_plans import ModelPlans
 
 
 def cannot_run(plans: ModelPlans, store: ModelStore, budget: MemoryBudget, spec: ModelSpec) -> bool:
-    """Return whether a model is too large, or lacks its engine, its file or its package. No file is read."""
+    """Return whether a model is too large or unsupported, or lacks its engine, its file or its package. No file is read."""
     if spec.base or spec.name not in plans:
         return False
     if budget.too_large(spec.name, Holding(spec.memory_bytes, spec.footprint)):
@@ -22,7 +22,8 @@ def cannot_run(plans: ModelPlans, store: ModelStore, budget: MemoryBudget, spec:
     if not is_installed(spec.engine):
         return True
     if (file := plans[spec.name].facts.file) is not None:
-        return bool(why_unsupported(spec, str(file.header.metadata.get("general.architecture", "")), 0))
+        architecture = str(file.header.metadata.get("general.architecture", ""))
+        return bool(why_unsupported(plans[spec.name].spec, architecture, file.header.get_int("context_length")))
     base = (spec.quantized_from or ("",))[0]
     origin = plans[base].entry if base in plans else spec
     return origin.source.startswith("path:") or store.lacks_package(origin)

@@ -21,6 +21,7 @@ class RequestProgress:
         self.cached_tokens = 0
         self.is_estimate = False  # the model server gave no counts
         self.tokens = 0
+        self.reported_decode_s = 0.0  # by the model server
         self.approximate_because = ""
         self.used_kv_cache = False
         self.untimed_reuse: PromptReuse | None = None  # set if the engine may cache prefixes but did not time its prefill
@@ -104,10 +105,12 @@ class RequestProgress:
         return 0.0 if self._first_at is None else self._first_at - self._accepted_at
 
     def times(self, now: float) -> PhaseTimes:
-        """Return the request's load, queue, prefill and decode times until `now`. All running time before a first token is prefill."""
+        """Return the request's load, queue, prefill and decode times until `now`."""
         granted_at = now if self._granted_at is None else self._granted_at
         first_at = now if self._first_at is None else self._first_at
         last_at = now if self._last_at is None else self._last_at
+        if first_at == last_at:  # the response came in one piece, so only its server knows when decoding began
+            first_at = max(granted_at, last_at - self.reported_decode_s)
         return PhaseTimes(
             queued_s=granted_at - self._ready_at,
             load_s=self._ready_at - self._accepted_at,

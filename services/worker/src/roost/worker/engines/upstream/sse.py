@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import codecs
 import json
+import math
 from typing import Any, Final
 
 import msgspec
@@ -259,6 +260,14 @@ def prompt_token_s(timings: object) -> float:
     if isinstance(milliseconds, bool) or not isinstance(milliseconds, int | float) or not 0 < milliseconds < MAX_PREFILL_MS:
         return 0.0
     return milliseconds / 1000 / token_count(timings["prompt_n"])
+
+
+def decode_s(timings: object) -> float:
+    """Return the decode time that llama-server reports in a response's `timings` field, or 0.0."""
+    milliseconds = table(timings).get("predicted_ms")
+    if isinstance(milliseconds, bool) or not isinstance(milliseconds, int | float) or not 0 < milliseconds < math.inf:
+        return 0.0
+    return milliseconds / 1000
 
 
 def prompt_reuse(usage: object, timings: object) -> PromptReuse:
