@@ -21,7 +21,7 @@ from setuptools import setup
 
 GROUP = "roost"  # name of the single shared library; calls within it are direct
 # Warnings in generated code are useless and take two thirds of the build time. The other flags make calls direct.
-FLAGS = ("-w", "-Wno-all", "-fvisibility=hidden", "-fno-plt")
+FLAGS = ("-w", "-Wno-all", "-Wno-error", "-fvisibility=hidden", "-fno-plt")
 SKIPPED = shutil.ignore_patterns("__pycache__", "v1")  # compiled modules do not use the protobuf code, whose type stubs are not installed
 
 
