@@ -41,17 +41,6 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 gc.disable()  # collection creates almost no garbage
 
 
-def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    """With --marked, start the tests that have the longest time limits first, so that none of them runs alone at the end."""
-
-    def limit_s(item: pytest.Item) -> float:
-        marker = item.get_closest_marker("timeout")
-        return 0.0 if marker is None else float(marker.args[0])
-
-    if config.getoption("marked"):
-        items.sort(key=limit_s, reverse=True)
-
-
 def pytest_collection_finish() -> None:
     """Exclude the collected modules and tests from garbage collection, because they live for the whole run."""
     gc.collect()

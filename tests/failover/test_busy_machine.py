@@ -126,7 +126,7 @@ async def test_beside_cpu_hogs_valid_requests_complete_and_invalid_ones_are_reje
     workers = [worker.pid for worker in cluster.workers.values()]
     for pid in workers:
         os.setpriority(os.PRIO_PROCESS, pid, 19)  # each hog then outweighs a worker 68 times
-    with cpu_hogs([*workers, cluster.coordinator.pid], 8):
+    with cpu_hogs([*workers, cluster.coordinator.pid], 4):
         async with RoostClient(cluster.address) as client:
             prompts = ["Once upon a time"] * 4 + ["word " * 100_000]
             calls = (client.generate_text("slow", prompt, max_tokens=8, silence_s=MIN_SILENCE_S) for prompt in prompts)

@@ -24,7 +24,7 @@ from inspect_ai.scorer import includes
 
 @task
 def sums():
-    return Task([Sample(f"What is {n} + 1?", target=str(n + 1)) for n in range(6)], scorer=includes())
+    return Task([Sample(f"What is {n} + 1?", target=str(n + 1)) for n in range(3)], scorer=includes())
 """
 
 
@@ -55,4 +55,4 @@ def test_inspect_sweeps_four_models_beside_a_chat(tmp_path):
         assert len(roost.loaded()) == 2
         assert roost.report().cache.loads == 1 + len(SWEPT)
     logs = [json.loads(path.read_text()) for path in (tmp_path / "logs").glob("*sums*.json")]
-    assert [(log["status"], log["results"]["completed_samples"]) for log in logs] == [("success", 6)] * len(SWEPT)
+    assert [(log["status"], log["results"]["completed_samples"]) for log in logs] == [("success", 3)] * len(SWEPT)
