@@ -101,6 +101,7 @@ def test_a_context_that_exceeds_a_workers_memory_is_refused_before_the_download(
         ("unknown", lambda file: file.replace(b"llama", b"zzzzq"), {}, "zzzzq"),
         ("truncated", lambda file: file[:-100], {}, "truncated"),
         ("short", bytes, {"limits": {"context_tokens": 9000}}, "context_tokens"),
+        ("one-token", bytes, {"limits": {"context_tokens": 1}}, "context_tokens"),
         ("spread", bytes, {"gpus": 8}, "gpus"),
     ],
 )

@@ -44,8 +44,8 @@ async def send(tmp_path):
             await running.runtime.load("m")
             running.runtime.core.times.set_load_s("m", 1000.0)
 
-            async def announced(response, **fields):
-                server.script = lambda call: call.stream(response) if isinstance(response, list) else call.reply(response)
+            async def announced(response, status=200, **fields):
+                server.script = lambda call: call.stream(response) if isinstance(response, list) else call.reply(response, status=status)
                 async for _ in running.runtime.generate(GenerationRequest(model="m", **fields)):
                     pass
                 tasks = running.reporter.state().models["m"].tasks
@@ -62,6 +62,13 @@ def forwarded(path, *, is_stream=False):
 @pytest.mark.parametrize(("path", "response", "expected"), CASES.values(), ids=CASES)
 async def test_a_forwarded_response_announces_a_return_if_it_calls_a_tool(send, path, response, expected):
     assert await send(response, http=forwarded(path, is_stream=isinstance(response, list))) == expected
+
+
+@pytest.mark.parametrize(("path", "expected"), [(MESSAGES, 1), (RESPONSES, 1), (CHAT, 0)])
+async def test_a_request_that_its_gateway_will_translate_is_expected_until_it_is_back(send, monkeypatch, path, expected):
+    monkeypatch.setattr("roost.worker.core.agent_tasks.RESEND_S", 1000.0)
+    assert await send({"error": "no such route"}, 404, http=forwarded(path)) == expected
+    assert await send(chat({"content": "Hi"}), http=forwarded(CHAT)) == 0
 
 
 async def test_so_does_a_generation_over_grpc(send):

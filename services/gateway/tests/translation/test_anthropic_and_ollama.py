@@ -16,6 +16,7 @@ from gateways import gateway_for
 from hang_timeout import HANG_TIMEOUT_S
 from local_cluster import LocalCluster
 
+from roost.console.traffic import TrafficWindow
 from roost.gateway.http.keepalive import QUIET_HEARTBEATS
 from roost.service.auth.roles import Role
 from roost.service.auth.tokens import line_for, new_token
@@ -160,6 +161,16 @@ async def test_a_missing_route_is_remembered_and_no_field_is_added(claude, serve
     assert [path for path, _ in server.requests] == [MESSAGES, CHAT, CHAT]
     assert server.last == {"model": "upstream", "max_tokens": 9, "messages": HI}
     assert (message.usage.input_tokens, message.usage.cache_read_input_tokens, message.usage.output_tokens) == (6, 4, 3)
+
+
+async def test_a_missing_route_is_not_counted_as_a_failed_request(stack, monkeypatch):
+    results = []
+    monkeypatch.setattr(TrafficWindow, "record_result", lambda _self, result, _now: results.append(result))
+    stack[1].reset()
+    async with gateway_for(stack[0].address) as running, httpx.AsyncClient(timeout=HANG_TIMEOUT_S) as http:
+        await http.post(f"http://127.0.0.1:{running.http_port}{MESSAGES}", json={"model": "remote", "max_tokens": 9, "messages": HI})
+    assert [path for path, _ in stack[1].requests] == [MESSAGES, CHAT]
+    assert results == ["ok"]
 
 
 async def test_a_stream_is_translated_after_keepalive_comments_have_started_it(stack, server):

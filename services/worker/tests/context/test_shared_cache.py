@@ -83,10 +83,11 @@ def events_named(logs, name):
     return [line for line in logs if line["event"] == name]
 
 
-async def test_an_unstreamed_response_reports_its_servers_decode_time(tmp_path):
+async def test_an_unstreamed_response_reports_its_servers_prefill_time(tmp_path):
     async with serving(tmp_path) as running:
         [result], completed = await post(running, COMPLETIONS, prompt="ba", max_tokens=30, ignore_eos=True)
-    assert completed.times.decode_s == pytest.approx(result["timings"]["predicted_ms"] / 1000)
+    assert completed.times.prefill_s == pytest.approx(result["timings"]["prompt_ms"] / 1000, abs=1e-6)
+    assert completed.times.decode_s > 0
 
 
 @pytest.fixture

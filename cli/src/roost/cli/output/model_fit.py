@@ -54,8 +54,8 @@ def _rows(fit: ModelFit) -> Iterator[str]:
 
 
 def _lost_slots(fit: ModelFit) -> Iterator[str]:
-    if fit.slots < fit.wanted_slots:
-        yield f"The worker's memory holds only {fit.slots} of its {fit.wanted_slots} slots. Raise --memory, or lower limits.context_tokens."
+    if fit.slots < fit.wanted_slots and not fit.refusal:
+        yield f"The worker's memory holds only {fit.slots} of its {fit.wanted_slots} slots. Raise --memory for more."
 
 
 def _in_ram(fit: ModelFit) -> Iterator[str]:

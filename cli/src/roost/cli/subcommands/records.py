@@ -253,5 +253,7 @@ def _why(event: ModelEvent) -> str:
         return event.detail
     if event.reason == "operator" and event.detail in _NO_NAMES:
         return _REASONS["operator"]
+    if event.reason == "restarted" and event.detail and not event.detail.startswith("to "):
+        return f"restarted because {event.detail}"
     joint = " " if event.reason in (*_REASONS, "idle", "restarted") else ": "
     return _REASONS.get(event.reason, event.reason.replace("_", " ")) + (joint + event.detail if event.detail else "")

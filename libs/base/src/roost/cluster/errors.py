@@ -128,7 +128,8 @@ class ModelTooLarge(RoostError):
     def __init__(self, name: str, size_bytes: int, budget_bytes: int, detail: str = "") -> None:
         need = detail or f"{size_bytes} bytes, but the memory budget is {budget_bytes} bytes"
         super().__init__(
-            f"{name} needs {need}. Raise --memory if the machine has more, or use a smaller quantization. "
+            f"{name} needs {need}. Raise --memory if the machine has more, lower limits.context_tokens if it is set, "
+            "or use a smaller quantization. "
             "If several workers share the machine, `roost serve` or `roost up --workers 1` gives one worker all of it"
         )
         self.detail = detail  # if a GPU or the host pool is too small; the sizes are then those of that pool

@@ -154,3 +154,11 @@ def route_for(spec: ModelSpec, method: str, path: str) -> Route:
 def paths_of(*tasks: Task) -> frozenset[str]:
     """Return the URL paths of the forwarded HTTP routes that perform one of `tasks`, such as text generation or embedding."""
     return frozenset(route.path for route in ROUTES if route.task in tasks)
+
+
+MISSING_ROUTE_STATUSES: Final = (404, 405, 501)
+
+
+def is_translated(path: str) -> bool:
+    """Return whether the gateway sends a request again as a chat completion if the model's server lacks its route."""
+    return path.partition("?")[0] in (MESSAGES.path, COUNT_TOKENS.path, RESPONSES.path)

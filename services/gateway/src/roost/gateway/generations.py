@@ -48,6 +48,7 @@ from roost.gateway.records.meter import Meter, after
 from roost.gateway.records.recorder import EndedRun, RequestRecorder, runs_of_call
 from roost.placement.decision import Action
 from roost.relay.messages import HttpChunk
+from roost.relay.routes import MISSING_ROUTE_STATUSES, is_translated
 from roost.service.auth.api_keys import KeyRing
 from roost.service.auth.callers import caller, caller_label
 from roost.service.auth.tenants import Tenants, tenant_of_caller
@@ -78,7 +79,7 @@ class GatewayRequest:
     request_id: str
     options: GenerateOptions = field(default_factory=GenerateOptions)
     user: str = ""
-    has_fallback: bool = False  # if the worker cannot forward HTTP, the caller sends the request again over gRPC
+    has_fallback: bool = False  # if the worker cannot forward HTTP, the caller sends the request again in another form
     prompt_index: int | None = None  # of an HTTP request's prompts, if the gateway generates each choice on its own
 
     def within(self, time_left_s: float | None) -> GatewayRequest:
@@ -131,6 +132,7 @@ class ServedRequest:
         self.tokens = 0
         self.resumes = 0
         self.is_rejected = False  # by the model server
+        self.lacks_route = False  # that is why it was rejected
         self.attempts = 0
         self.model = request.model  # for a group, the model that it chose
         self.worker_id = ""
@@ -172,6 +174,7 @@ class ServedRequest:
         self.meter.add(event, now)
         if isinstance(event, HttpChunk):
             self.is_rejected = event.status >= 400
+            self.lacks_route = event.status in MISSING_ROUTE_STATUSES
             if event.is_stream and self.tokens > 0:
                 self.resumes += 1
             self.tokens = event.tokens + (self.tokens if event.is_continuation else 0)
@@ -261,6 +264,8 @@ class Generations:
             raise
         finally:
             del self.running[served]
+            if served.lacks_route and isinstance(request.prompt, Forward):
+                falls_back = is_translated(request.prompt.http.path)
             self._record_end(served, result, falls_back=falls_back)
 
     def _key_checks(self, served: ServedRequest) -> KeyChecks | None:

@@ -27,7 +27,7 @@ from roost.gateway.http.keepalive import keepalive_comment, stream_headers, work
 from roost.relay.json_fields import split_object, value_of
 from roost.relay.messages import PRIVATE_REQUEST_HEADERS, HttpChunk, HttpRequest
 from roost.relay.priority import scheduled_priority
-from roost.relay.routes import ModelIn, Route, model_in_path
+from roost.relay.routes import MISSING_ROUTE_STATUSES, ModelIn, Route, is_translated, model_in_path
 from roost.relay.sse import DONE
 from roost.relay.stream_rules import continues_at_stop_strings
 from roost.service.errors import status_of
@@ -48,7 +48,7 @@ def is_route_missing(error: ApiError | InvalidField) -> bool:
     """Return whether `Backend.send` failed because the model's server lacks the route, or the worker does not forward it for the model."""
     if isinstance(error, InvalidField):
         return error.field == "model"
-    return isinstance(error, RouteUnsupported) or error.status in (404, 405, 501)
+    return isinstance(error, RouteUnsupported) or error.status in MISSING_ROUTE_STATUSES
 
 
 def may_accept_translation(error: ApiError | InvalidField) -> bool:
@@ -151,7 +151,13 @@ class Backend:
             options["timeout_s"] = time_left_s(call, is_stream=summary.is_stream)
         forward = Forward(http, summary.prompt_start, failover.sent_text, summary.session or call.header(b"x-session-id") or "")
         return GatewayRequest(
-            call.protocol, summary.model, forward, call.request_id, options, summary.user, has_fallback=route in BUILTIN_ROUTES
+            call.protocol,
+            summary.model,
+            forward,
+            call.request_id,
+            options,
+            summary.user,
+            has_fallback=route in BUILTIN_ROUTES or is_translated(route.path),
         )
 
 

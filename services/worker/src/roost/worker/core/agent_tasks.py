@@ -26,6 +26,7 @@ MAX_UNUSED_OFFERS: Final = 3  # after that many, the model's callers are taken f
 GAPS: Final = 4.0  # after a plain answer, or if not trusted, a conversation is expected for this many of its usual gaps
 MIN_GAP_S: Final = 0.1  # a usual gap is at least this, since a busy machine delays any caller
 SHARE_REQUESTS: Final = 16  # over which the share of expected requests is averaged
+RESEND_S: Final = 2.0  # for a gateway to send a request again in another API
 _MARK_BYTES: Final = 256
 _CLOSING: Final = b' \t\r\n"]}'  # of JSON text, which the next prompt has further on
 
@@ -67,6 +68,7 @@ class TrackedConversation:
     ended_at: float = math.inf  # infinite while it has a request
     calls_tool: bool = False  # its last response did, or its running one may
     has_called_tool: bool = False
+    is_resent: bool = False  # it stands only for a request that is about to arrive again
     expected_until: float = -math.inf
 
     @property
@@ -93,6 +95,8 @@ class TaskTracker:
     def begin(self, model: str, owner: tuple[str, str], step: TaskStep, priority: int, sent_at: float) -> TrackedConversation:
         """Record a request that its caller sent at `sent_at`, and return its conversation. Follow it with `end`."""
         callers = self._models.get(model) or self._models.setdefault(model, _ModelCallers())
+        if callers.expected:
+            _forget_resent(callers, owner)
         conversation = _continued_by(callers, owner, step) or _script_of(callers, owner, sent_at)
         was_expected = False
         if conversation is None:
@@ -133,6 +137,15 @@ class TaskTracker:
                 expected_s = min(expected_s, GAPS * max(MIN_GAP_S, conversation.gap_s))
             until = now + expected_s
         _expect(callers, conversation, until)
+
+    def expect_resend(self, model: str, conversation: TrackedConversation, now: float) -> None:
+        """End a request whose API the model's server lacks. Its gateway sends it again as a chat, which has another text."""
+        callers = self._models[model]
+        callers.conversations.pop(conversation, None)
+        conversation.is_resent = True
+        conversation.calls_tool = True
+        conversation.expected_until = now + RESEND_S
+        callers.expected[conversation] = None
 
     def tasks(self, model: str, now: float) -> tuple[AgentTasks | None, float]:
         """Return what to report of the model's callers, and when that changes unless one of them returns."""
@@ -226,6 +239,13 @@ def _expect(callers: _ModelCallers, conversation: TrackedConversation, until: fl
     else:
         conversation.expected_until = -math.inf
         callers.expected.pop(conversation, None)
+
+
+def _forget_resent(callers: _ModelCallers, owner: tuple[str, str]) -> None:
+    for each in callers.expected:
+        if each.is_resent and each.owner == owner:
+            del callers.expected[each]
+            return
 
 
 def _keep(callers: _ModelCallers, conversation: TrackedConversation) -> None:

@@ -139,7 +139,11 @@ class JobDispatcher:
 
     def end_step(self, job: Job, now: float, *, is_ok: bool) -> None:
         """Record the end of a request in its conversation. Call this before its model may be evicted."""
-        if job.conversation is not None:
+        if job.conversation is None:
+            return
+        if job.will_be_resent:
+            self._tasks.expect_resend(job.model, job.conversation, now)
+        else:
             run_s = now - job.granted_at if is_ok and job.granted_at is not None else None
             self._tasks.end(job.model, job.conversation, now, run_s=run_s, calls_tool=job.calls_tool, tokens=job.tokens)
 

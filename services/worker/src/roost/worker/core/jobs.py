@@ -87,6 +87,7 @@ class Job:
     cache_wait_began_at: float | None = None  # while it waits for other requests' KV cache
     conversation: TrackedConversation | None = None  # None for background work
     calls_tool: bool = False  # its response does; set by the caller before it releases the job
+    will_be_resent: bool = False  # the model's server lacks its API; set in the same way
     tokens: int = 0  # of its prompt and response; likewise
 
     def record_output(self) -> None:

@@ -199,7 +199,7 @@ class Finished:
     - `prompt_token_s`: prefill seconds per token if the engine has a prefix cache and reports timings, else 0.0.
     - `reuse`: what a model server said about its prefix cache. None for an engine that has no such cache.
     - `is_estimate`: a model server gave no counts.
-    - `decode_s`: the decode time that the server reports, else 0.0.
+    - `prefill_s`: the prefill time that the server reports, else 0.0.
     """
 
     reason: FinishReason
@@ -208,7 +208,7 @@ class Finished:
     prompt_token_s: float = 0.0
     reuse: PromptReuse | None = field(default=None, compare=False)  # a cache does not change the result
     is_estimate: bool = field(default=False, compare=False)
-    decode_s: float = field(default=0.0, compare=False)
+    prefill_s: float = field(default=0.0, compare=False)
 
 
 @dataclass(frozen=True, slots=True)

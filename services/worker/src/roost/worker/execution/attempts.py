@@ -12,7 +12,7 @@ from dataclasses import dataclass, field, replace
 
 from roost.cluster.catalogue import ModelSpec
 from roost.cluster.embedding import Input
-from roost.cluster.errors import EngineFailed, HandedOver, InvalidField, RoostError
+from roost.cluster.errors import EngineFailed, HandedOver, InvalidField, NotServedHere, RoostError
 from roost.cluster.fingerprints import ADAPTER, WEIGHTS, difference
 from roost.cluster.model_spec import LLAMACPP
 from roost.relay.messages import HttpChunk
@@ -162,7 +162,7 @@ class RequestAttempts:
         run.resume = replace(run.resume or Resume(0), paused=paused)
         run.progress.request_export = None
         if shortage is None:
-            log.info("response_paused", model=job.model, request_id=run.request.request_id, tokens=paused.tokens)
+            log.info("response_paused", model=job.model, request_id=run.request.request_id, reserved_tokens=paused.tokens)
             run.is_queued = self._resizer.give_way(job, paused.tokens, now)
         elif shortage.all_tokens:
             self._resizer.wait_for_cache(job, shortage.own_tokens, shortage.all_tokens, now)
@@ -216,6 +216,7 @@ class RequestAttempts:
             raise boundary.failure(run.job.model, error) from error
         if run.progress.tokens_here:
             raise error
+        run.job.will_be_resent = isinstance(error, NotServedHere)
         if isinstance(error, InvalidField):
             if not self._puts_right(run, loaded, error.problem):
                 raise error_for_client(loaded, error) from error.__cause__

@@ -13,6 +13,7 @@ from roost.cluster.errors import (
 from roost.cluster.prefix import TOKEN_BYTES
 from roost.relay.messages import HttpChunk
 from roost.relay.prompt_reuse import PromptReuse
+from roost.relay.routes import MISSING_ROUTE_STATUSES, is_translated
 from roost.service.telemetry.logs import get_logger
 from roost.worker.core.jobs import Job
 from roost.worker.driver import EffectDriver
@@ -71,7 +72,7 @@ class StreamRecorder:
             case Finished(reason, prompt_tokens, completion_tokens, prompt_token_s, reuse):
                 progress.finished(reason, prompt_tokens, completion_tokens)
                 progress.cached_tokens, progress.is_estimate = 0 if reuse is None else max(0, reuse.reused), event.is_estimate
-                progress.reported_decode_s = event.decode_s
+                progress.reported_prefill_s = event.prefill_s
                 if prompt_token_s and progress.job is not None:
                     self._core.times.record_prefill(progress.job.model, prompt_token_s)
                 progress.untimed_reuse = None if prompt_token_s else reuse
@@ -104,6 +105,8 @@ class StreamRecorder:
         """Record the tokens in a chunk of a forwarded response, and return the chunk."""
         progress.is_plain_text = chunk.is_plain_text
         progress.is_rejected |= chunk.status >= 400
+        if chunk.status in MISSING_ROUTE_STATUSES and request.http is not None:
+            job.will_be_resent = is_translated(request.http.path)
         if progress.tool_calls is not None:
             progress.tool_calls.feed(chunk.body)
         if chunk.tokens:

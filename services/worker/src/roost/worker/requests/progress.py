@@ -21,7 +21,7 @@ class RequestProgress:
         self.cached_tokens = 0
         self.is_estimate = False  # the model server gave no counts
         self.tokens = 0
-        self.reported_decode_s = 0.0  # by the model server
+        self.reported_prefill_s = 0.0  # by the model server
         self.approximate_because = ""
         self.used_kv_cache = False
         self.untimed_reuse: PromptReuse | None = None  # set if the engine may cache prefixes but did not time its prefill
@@ -109,8 +109,8 @@ class RequestProgress:
         granted_at = now if self._granted_at is None else self._granted_at
         first_at = now if self._first_at is None else self._first_at
         last_at = now if self._last_at is None else self._last_at
-        if first_at == last_at:  # the response came in one piece, so only its server knows when decoding began
-            first_at = max(granted_at, last_at - self.reported_decode_s)
+        if self.reported_prefill_s and first_at == last_at:  # it came in one piece, so only its server knows when decoding began
+            first_at = min(last_at, granted_at + self.reported_prefill_s)
         return PhaseTimes(
             queued_s=granted_at - self._ready_at,
             load_s=self._ready_at - self._accepted_at,

@@ -28,7 +28,7 @@ from roost.worker.engines.upstream.client import Call, UpstreamClient
 from roost.worker.engines.upstream.errors import relayed_error
 from roost.worker.engines.upstream.option_support import OptionTrial, RejectedOptions
 from roost.worker.engines.upstream.request_body import PLAIN_PROMPT_ROUTES, UpstreamBody
-from roost.worker.engines.upstream.sse import StreamBroken, StreamParser, decode_s, prompt_reuse, prompt_token_s, token_count
+from roost.worker.engines.upstream.sse import StreamBroken, StreamParser, prefill_s, prompt_reuse, prompt_token_s, token_count
 
 CHUNK_BYTES: Final = 1024 * 1024  # of a message to the gateway
 _JSON: Final = (("content-type", "application/json; charset=utf-8"),)
@@ -215,5 +215,5 @@ def _finished(request: UpstreamBody, relay: ResponseRelay, resume: Resume | None
         reuse,
         relay.is_estimate
         or (request.route.task in _COUNTED and (prompt_tokens < 0 or (output_tokens < 0 and request.route.task is Task.GENERATE))),
-        decode_s(relay.timings),
+        prefill_s(relay.timings),
     )

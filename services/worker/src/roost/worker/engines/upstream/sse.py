@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import codecs
 import json
-import math
 from typing import Any, Final
 
 import msgspec
@@ -256,16 +255,13 @@ def prompt_token_s(timings: object) -> float:
     """
     if not isinstance(timings, dict) or token_count(timings.get("cache_n")) < 0 or token_count(timings.get("prompt_n")) < MIN_TIMED_TOKENS:
         return 0.0
-    milliseconds = timings.get("prompt_ms")
+    return prefill_s(timings) / token_count(timings["prompt_n"])
+
+
+def prefill_s(timings: object) -> float:
+    """Return the prefill time that llama-server reports in a response's `timings` field, or 0.0."""
+    milliseconds = table(timings).get("prompt_ms")
     if isinstance(milliseconds, bool) or not isinstance(milliseconds, int | float) or not 0 < milliseconds < MAX_PREFILL_MS:
-        return 0.0
-    return milliseconds / 1000 / token_count(timings["prompt_n"])
-
-
-def decode_s(timings: object) -> float:
-    """Return the decode time that llama-server reports in a response's `timings` field, or 0.0."""
-    milliseconds = table(timings).get("predicted_ms")
-    if isinstance(milliseconds, bool) or not isinstance(milliseconds, int | float) or not 0 < milliseconds < math.inf:
         return 0.0
     return milliseconds / 1000
 

@@ -83,6 +83,8 @@ def why_unsupported(spec: ModelSpec, architecture: str, trained_tokens: int) -> 
     if architecture and spec.engine in PACKAGES and not is_known(PACKAGES[spec.engine], architecture):
         why = f"has the architecture {architecture[:64]!r}, which the llama.cpp of {PACKAGES[spec.engine]} does not support"
         return f"{why}; try a newer version or another engine, or {ADOPT_ADVICE}"
+    if spec.has_file and spec.context_tokens == 1:  # llama.cpp would abort
+        return "needs a limits.context_tokens of at least 2"
     if spec.has_file and 0 < trained_tokens < spec.context_tokens:
         return f"was trained for {trained_tokens} tokens, but limits.context_tokens is {spec.context_tokens}"
     return ""
