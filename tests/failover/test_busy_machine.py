@@ -15,6 +15,7 @@ from roost.cluster.errors import InvalidField
 from roost.flow.config import MIN_SILENCE_S, REACH_TIMEOUT_S
 
 pytestmark = pytest.mark.slow
+HOG_S = 8
 
 MODELS = """
 [models.slow]
@@ -99,22 +100,35 @@ async def test_a_stream_on_a_frozen_worker_fails_over_to_a_worker_that_joins_lat
     assert [(event.from_worker, event.to_worker) for event in events if isinstance(event, Resumed)] == [("worker-1", "worker-2")]
 
 
-@contextmanager
-def cpu_hogs(pids, count):
-    """Pin these processes and `count` busy loops to one CPU. The loops end after 60 s at the latest."""
-    cpu = {max(os.sched_getaffinity(0))}
+def pin(pids, cpus):
     for pid in pids:
         for thread in os.listdir(f"/proc/{pid}/task"):  # noqa: PTH208
             with suppress(ProcessLookupError):  # the thread has ended
-                os.sched_setaffinity(int(thread), cpu)
-    code = f"import os, signal\nos.sched_setaffinity(0, {cpu})\nsignal.alarm(60)\nwhile True: pass"
+                os.sched_setaffinity(int(thread), cpus)
+
+
+@contextmanager
+def cpu_hogs(pids, count):
+    """Pin these processes and `count` busy loops to one CPU, for at most HOG_S. Any longer, other tests' load would decide the verdict."""
+    cpus = os.sched_getaffinity(0)
+    pin(pids, {max(cpus)})
+    code = f"import os, signal\nos.sched_setaffinity(0, {{{max(cpus)}}})\nsignal.alarm({HOG_S})\nwhile True: pass"
     hogs = [subprocess.Popen([sys.executable, "-S", "-c", code]) for _ in range(count)]
+
+    def relieve():
+        pin(pids, cpus)
+        for pid in pids:
+            with suppress(PermissionError):  # only root may raise a priority
+                os.setpriority(os.PRIO_PROCESS, pid, 0)
+
+    relief = asyncio.get_running_loop().call_later(HOG_S, relieve)
     try:
         yield
     finally:
+        relief.cancel()
+        relieve()
         for hog in hogs:
             hog.kill()
-        for hog in hogs:
             hog.wait()
 
 
@@ -126,7 +140,7 @@ async def test_beside_cpu_hogs_valid_requests_complete_and_invalid_ones_are_reje
     workers = [worker.pid for worker in cluster.workers.values()]
     for pid in workers:
         os.setpriority(os.PRIO_PROCESS, pid, 19)  # each hog then outweighs a worker 68 times
-    with cpu_hogs([*workers, cluster.coordinator.pid], 4):
+    with cpu_hogs([*workers, cluster.coordinator.pid], 8):
         async with RoostClient(cluster.address) as client:
             prompts = ["Once upon a time"] * 4 + ["word " * 100_000]
             calls = (client.generate_text("slow", prompt, max_tokens=8, silence_s=MIN_SILENCE_S) for prompt in prompts)
