@@ -18,6 +18,8 @@ from hypothesis import HealthCheck, settings
 # A shell starts background jobs with SIGINT ignored. Processes that the tests start and interrupt would inherit that.
 if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
     signal.signal(signal.SIGINT, signal.default_int_handler)
+if signal.getsignal(signal.SIGHUP) is signal.SIG_IGN:  # under nohup; unlike that setting, a handler is not inherited
+    signal.signal(signal.SIGHUP, lambda *_: None)
 
 settings.register_profile("seeded", deadline=None, derandomize=True, suppress_health_check=[HealthCheck.too_slow])
 settings.load_profile("seeded")

@@ -6,6 +6,7 @@ import io
 import json
 import sys
 import threading
+import time
 from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -135,6 +136,8 @@ def test_totals_equal_llama_cpps_counts_in_every_api_across_a_worker_kill_and_a_
 
 
 def test_a_quota_holds_on_every_gateway_and_across_restarts_and_outages(tmp_path):
+    if (until_reset_s := -time.time() % 86_400) < 180:  # quotas start again at midnight
+        time.sleep(until_reset_s + 1)
     with managed_cluster(tmp_path) as cluster:
         cluster.start_worker("w")
         first = cluster.start_gateway()

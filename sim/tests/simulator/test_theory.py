@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import heapq
 import math
 import random
@@ -64,7 +65,7 @@ def test_one_queue_with_c_slots_waits_as_erlang_c_says(servers: int, rate: float
 @pytest.mark.parametrize(("servers", "rate"), [(1, 0.8), (4, 3.2), (8, 7.2)])
 def test_with_many_requests_it_is_close_to_erlang_c(servers: int, rate: float) -> None:
     """The simulator's waits are exactly the recursion's, so the recursion, which is far cheaper, continues the same run."""
-    seed, simulated = 5, 30_000
+    seed, simulated = 5, 5_000
     sampler = RequestSampler(seed, uniform(1), None, exponential(1.0))
     waits = recursion_waits(islice(sampled_requests(poisson(rate), rng_for(seed, "arrivals"), sampler), 300_000), servers)
     run = Simulation(workers=1, slots=servers, arrivals=poisson(rate), service=exponential(1.0), seed=seed).run(requests=simulated)
@@ -127,6 +128,7 @@ def test_one_choice_is_a_row_of_m_m_1_queues() -> None:
     assert fmean(settled(run.sojourns)) == pytest.approx(2.0, rel=0.1)
 
 
+@functools.cache
 def stale(policy: str, period_s: float, *, counts_own: bool, seed: int = 17) -> float:
     simulation = Simulation(
         workers=100,

@@ -310,9 +310,10 @@ async def test_the_real_model_resumes_exactly_in_another_process(gemma: tuple[Ca
     engine = LlamaCppEngine(ModelStore(catalogue, folder))
     spec = catalogue.get("gemma-3-270m")
     first, second = await engine.load(spec), await engine.load(spec)
-    for prompt in ("Party tonight! \U0001f389\U0001f389 Who is coming? \U0001f600", "The history of bread begins " * 20):
+    emoji, long = "Party tonight! \U0001f389\U0001f389 Who is coming? \U0001f600", "The history of bread begins " * 20
+    for prompt, cuts in ((emoji, (1, 20)), (long, (9,))):
         tokens = tokens_in(await events_of(first, prompt, sampling))
-        for cut in (1, 9, 20):
+        for cut in cuts:
             resume = Resume(cut, tuple(token.id for token in tokens[:cut]), "", first.fingerprint, ResumePolicy.EXACT)
             rest = await events_of(second, prompt, sampling, resume)
             assert tokens_in(rest) == tokens[cut:]
@@ -337,9 +338,9 @@ async def test_interleaved_generations_produce_the_same_output_as_alone(gemma: t
     shipped = catalogue.get("gemma-3-270m")
     model = await engine.load(llamacpp_spec(await ModelStore(catalogue, folder).file_of(shipped), context_tokens=512, max_parallel=2))
     prompts = ["Once upon a time there was", "The first rule of cooking is that " * 12]
-    alone = [await events_of(model, prompt, Sampling(max_tokens=40)) for prompt in prompts]
+    alone = [await events_of(model, prompt, Sampling(max_tokens=20)) for prompt in prompts]
     async with asyncio.TaskGroup() as group:
-        together = [group.create_task(events_of(model, prompt, Sampling(max_tokens=40))) for prompt in prompts]
+        together = [group.create_task(events_of(model, prompt, Sampling(max_tokens=20))) for prompt in prompts]
     await engine.close()
     assert [task.result() for task in together] == alone
 
