@@ -96,6 +96,10 @@ def test_the_listed_context_is_what_the_memory_holds(file, tmp_path):
     spec = planned_spec(parse_catalogue(entry(file, keys=keys), "").get("m"), file)
     with example_cluster(tmp_path, entry(file, keys=""), "--memory", str(estimate_file_memory(file, spec).total(1))) as roost:
         assert eventually(lambda: listed(roost)) == spec.context_tokens
+        assert ok(roost.http.get("/v1/models"))["data"][0]["meta"]["n_ctx"] == spec.context_tokens
+        for query in ("", "?model=m"):
+            assert ok(roost.http.get(f"/props{query}"))["default_generation_settings"]["n_ctx"] == spec.context_tokens
+        assert roost.http.get("/props?model=n").status_code == 404
         ok(complete(roost, listed(roost) - 10))
         assert complete(roost, listed(roost) + 10).json()["error"]["code"] == "context_length_exceeded"
 

@@ -59,6 +59,7 @@ class HttpApplication:
             **{("GET", path): self._health for path in HEALTH_PATHS},
             ("GET", "/v1/models"): self._models,
             ("GET", _MODEL_PATH): self._models,
+            ("GET", "/props"): self._props,
             **anthropic_handlers(backend),
             **ollama_handlers(backend, puller),
             **responses_handlers(backend),
@@ -70,7 +71,7 @@ class HttpApplication:
     def __call__(self, scope: Scope, receive: Receive, send: Send) -> Awaitable[None]:  # not a coroutine, which every token would pass
         handler = self._handlers.get((scope["method"], scope["path"]))
         if handler is None and self._admin is not None and scope["path"].startswith(ADMIN_PATH):
-            handler = partial(_manage, self._admin, scope["query_string"])
+            handler = partial(_manage, self._admin)
         elif handler is None:
             scope["path"] = self._canonical(scope["path"])
             handler = self._find(scope["method"], scope["path"]) or self._unlisted
@@ -132,6 +133,20 @@ class HttpApplication:
         else:
             raise UnknownModel(name, nearest_names(name, models))
 
+    async def _props(self, call: HttpCall) -> Reply:
+        """Serve the part of llama.cpp's /props from which agents read a model's context length."""
+        visible = await self._backend.visible_models()
+        name = dict(parse_qsl(call.query.decode("latin-1"))).get("model", "")
+        if not name and len(shown := list(listed(visible))) == 1:
+            name = shown[0].model.name
+        if not name:
+            raise InvalidField("model", "is required, as in /props?model=NAME")
+        models = {each: snapshot for snapshot in visible for each in snapshot.names}
+        if name not in models:
+            raise UnknownModel(name, nearest_names(name, models))
+        tokens = models[name].model.context_tokens
+        yield _json({"model_alias": name, "default_generation_settings": {"n_ctx": tokens} if tokens else {}})
+
 
 def _model_entry(name: str, snapshot: ModelSnapshot) -> dict[str, object]:
     """Describe a model under one of its names. `root` is an alias's target, and `parent` a LoRA adapter's base."""
@@ -143,18 +158,19 @@ def _model_entry(name: str, snapshot: ModelSnapshot) -> dict[str, object]:
         "root": snapshot.model.name,
         "parent": snapshot.model.base or None,
         "max_model_len": snapshot.model.context_tokens or None,
+        **({"meta": {"n_ctx": snapshot.model.context_tokens}} if snapshot.model.context_tokens else {}),  # as llama.cpp gives it
         "loaded": bool(snapshot.ready_on),
         **({} if snapshot.model.group is None else {"models": snapshot.model.group.models}),
     }
 
 
-async def _manage(respond: Respond, query: bytes, call: HttpCall) -> Reply:
+async def _manage(respond: Respond, call: HttpCall) -> Reply:
     """Serve a management route. An address proves nothing here, since this port is often behind a proxy, so a credential is needed."""
     if (identity := caller.get()) is None:
         raise NotIdentified
     if call.header(b"origin"):  # a browser would add a client certificate by itself
         raise NotAllowed("a web page", "manage the cluster through this port; use the console")
-    parameters = dict(parse_qsl(query.decode("latin-1")))
+    parameters = dict(parse_qsl(call.query.decode("latin-1")))
     status, body, content_type = await respond(AdminCall(identity, call.method, call.path.removeprefix(ADMIN_PATH), parameters, call.body))
     yield FullResponse(status, [(b"content-type", content_type.encode()), (b"cache-control", b"no-store")], [body])
 

@@ -30,6 +30,7 @@ class HttpCall:
     request_id: str
     protocol: str
     received_at: float = field(default_factory=time.monotonic)
+    query: bytes = b""
 
     def header(self, name: bytes) -> str:
         """Return the value of the first header called `name` (given in lower case), or "" if there is none."""

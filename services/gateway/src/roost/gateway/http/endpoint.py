@@ -51,7 +51,8 @@ class HttpEndpoint:
         try:
             with ExitStack() as reservations:
                 body = await self._read_body(scope, receive, reservations)
-                call = HttpCall(scope["method"], scope["path"], scope["headers"], body, writer.request_id, style.protocol)
+                query = scope["query_string"]
+                call = HttpCall(scope["method"], scope["path"], scope["headers"], body, writer.request_id, style.protocol, query=query)
                 callbacks.add(cancel)
                 async with aclosing(handler(call)) as reply:
                     await writer.write(reply)
