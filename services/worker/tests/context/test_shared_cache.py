@@ -22,6 +22,7 @@ from roost.placement.queueing.fairness import Tenant
 from roost.relay.messages import HttpChunk, HttpRequest
 from roost.relay.sse import DONE, split_events
 from roost.worker.conversations.matching import Owner
+from roost.worker.conversations.store import disabled_store
 from roost.worker.engines.slots import admission, calls, pool, server_slots
 from roost.worker.engines.slots.leases import UnpinnedSlots
 from roost.worker.engines.upstream import segments
@@ -219,16 +220,16 @@ async def test_a_request_takes_no_slot_that_the_server_has_given_to_several_choi
 async def test_a_slot_that_the_server_chose_is_erased_if_its_request_ends_while_the_server_lists_it_as_busy():
     erased = []
 
-    async def busy_slots():
+    async def list_slots():
         choices.release(None)
-        return frozenset({2})
+        return {2: calls.SlotStatus(True, 1500)}
 
     async def erase(number):
         erased.append(number)
         return True
 
     layout = server_slots.SlotLayout(4, 2048, 2048, 2048, state_bytes=lambda tokens: tokens)
-    slots = server_slots.ServerSlots("m", SimpleNamespace(servers=set()), SimpleNamespace(busy_slots=busy_slots, erase=erase), layout)
+    slots = server_slots.ServerSlots("m", disabled_store(), SimpleNamespace(list_slots=list_slots, erase=erase), layout)
     choices = UnpinnedSlots(slots, Owner("m", "", ""), Allowance(1500), slot_cells=1500)
     await slots.find_busy()
     await slots.make_space(1000)

@@ -16,7 +16,7 @@ GB = 10**9
 @pytest.fixture
 def saving(tmp_path, monkeypatch):
     monkeypatch.setattr(store, "FREE_BYTES", -(10**15))  # only the budget counts
-    monkeypatch.setattr(store, "_copy", lambda source, _target: os.close(source) or 0)
+    monkeypatch.setattr(store, "checksum_of", lambda source: os.close(source) or 0)
     made = store.ConversationStore(tmp_path, 10 * GB, Mock(), AsyncMock(), Mock())
     yield made
     made.close()
@@ -43,12 +43,11 @@ async def test_saves_under_way_count_in_the_budget_until_they_end(saving):
     assert (saving.size_bytes, saving.reserved_bytes) == (4 * GB, 0)
 
 
-async def test_the_copy_for_a_restore_evicts_others_and_must_fit_beside_its_original(saving):
-    assert not saving.has_space(6 * GB)
-    older, newer = (finish(saving, begin(saving, name)) for name in "ab")
-    with saving.space_for_copy(older) as has_space, saving.space_for_copy(older) as has_more:
-        assert (has_space, has_more, list(saving)) == (True, False, [older])
-    assert (newer.file, saving.reserved_bytes) == (-1, 0)
+async def test_a_conversation_may_take_the_whole_budget_and_replaces_its_earlier_turn(saving):
+    for _ in range(2):
+        assert saving.has_space(9 * GB)
+        saved = finish(saving, begin(saving, "a", 9 * GB))
+        assert list(saving) == [saved]
 
 
 async def test_the_last_descriptor_of_a_file_is_closed_in_another_thread(saving, monkeypatch):

@@ -13,7 +13,7 @@ import shutil
 import signal
 import struct
 import threading
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, nullcontext
 from types import SimpleNamespace
 
 import pytest
@@ -190,14 +190,14 @@ async def test_restores_of_mere_prefixes_do_not_end_the_saving_of_a_sliding_wind
 
 @pytest.fixture
 def slow_disk(monkeypatch):
-    """Holds up the worker's copy for a restore until the event is set."""
-    may_copy, copy = threading.Event(), store._copy
+    """Holds up the worker's reading of a saved conversation until the event is set."""
+    may_copy, checksum_of = threading.Event(), store.checksum_of
 
-    def held_up(source, target):
-        assert target < 0 or may_copy.wait(HANG_TIMEOUT_S)
-        return copy(source, target)
+    def held_up(source):
+        assert may_copy.wait(HANG_TIMEOUT_S)
+        return checksum_of(source)
 
-    monkeypatch.setattr(store, "_copy", held_up)
+    monkeypatch.setattr(store, "checksum_of", held_up)
     yield may_copy
     may_copy.set()
 
@@ -241,6 +241,8 @@ async def test_a_server_that_waits_for_its_disk_is_not_hung(tmp_path, monkeypatc
     restore, pipes = slot_calls.SlotCalls.restore, []
 
     async def from_pipe(self, number, path):
+        if pipes:
+            return False
         os.mkfifo(pipe := path.with_name("pipe"))
         pipes.append(pipe)
         return await restore(self, number, pipe)
@@ -275,8 +277,8 @@ async def test_saves_that_exceed_the_disk_together_keep_the_newest_conversations
         monkeypatch.setattr(shutil, "disk_usage", lambda _: SimpleNamespace(free=free - stores[-1].size_bytes))
         await running.runtime.unload("m")
         assert len(list(stores[-1])) == 2
-        assert await talks[3].turn(running) > 0.9  # its copy takes the space of the other one
-        assert len(list(stores[-1])) == 1
+        assert await talks[3].turn(running) > 0.9
+        assert await talks[2].turn(running) > 0.9
 
 
 async def test_a_large_picture_does_not_hide_the_text_that_two_turns_share(tmp_path):
@@ -336,7 +338,7 @@ async def test_the_least_recently_used_go_first_and_all_expire(tmp_path, stores,
         for talk in talks:
             await talk.turn(running)
             if stores[-1].size_bytes and stores[-1].budget_bytes > 10**9:
-                stores[-1].budget_bytes = round(3.5 * stores[-1].size_bytes)
+                stores[-1].budget_bytes = round(2.5 * stores[-1].size_bytes)
         await running.runtime.unload("m")
         assert stores[-1].size_bytes <= stores[-1].budget_bytes
         assert await talks[3].turn(running) > 0.9
@@ -361,6 +363,76 @@ async def test_a_damaged_file_costs_a_prefill(tmp_path, stores, damage):
             damage(file.fileno(), saved.size_bytes)
         assert await talk.turn(running) == 0
         assert talk.messages == await undisturbed(running)
+
+
+@pytest.mark.parametrize("keys", ENGINES)
+async def test_a_restore_makes_no_copy(tmp_path, monkeypatch, keys):
+    monkeypatch.setattr(slot_calls, "copy_file", lambda *_: False)
+    async with serving(tmp_path, keys) as running:
+        talk = Talk()
+        await talk.turn(running)
+        await running.runtime.unload("m")
+        assert await talk.turn(running) > 0.9
+
+
+@pytest.mark.skipif(not PROGRAM, reason="needs llama-server")
+async def test_a_server_that_cannot_open_the_workers_file_gets_a_copy(tmp_path, monkeypatch):
+    def unreachable(_):
+        return nullcontext(tmp_path / "missing")
+
+    for module in ("command.engine", "slots.calls"):
+        monkeypatch.setattr(f"roost.worker.engines.{module}.lend_through_proc", unreachable)
+    async with serving(tmp_path, PRESET) as running:
+        talk = Talk()
+        await talk.turn(running)
+        await running.runtime.unload("m")
+        assert await talk.turn(running) > 0.9
+
+
+def kept_files(folder):
+    return sorted(path for path in (folder / "files").glob(".conversations-*/*/*") if path.suffix)
+
+
+@pytest.mark.parametrize("keys", ENGINES)
+async def test_a_kept_conversation_outlives_its_worker_in_private_files(tmp_path, keys):
+    talk = Talk(tenant="a")
+    async with serving(tmp_path, keys, keep_conversations=True) as running:
+        await talk.turn(running)
+    assert [path.stat().st_mode & 0o077 for path in kept_files(tmp_path)] == [0, 0]
+    async with serving(tmp_path, keys, keep_conversations=True) as running:
+        assert await Talk(tenant="b").turn(running) == 0
+        assert await talk.turn(running) > 0.9
+    assert len(kept_files(tmp_path)) == 4  # a turn replaces the one before it
+
+
+async def test_by_default_no_conversation_outlives_its_worker(tmp_path):
+    async with serving(tmp_path) as running:
+        await Talk().turn(running)
+        await running.runtime.unload("m")
+    assert not [path for path in (tmp_path / "files").rglob("*") if path.is_file() and path.stat().st_size > 100_000]
+
+
+@pytest.mark.parametrize("change", ["no index", "half an index", "half the data", "corrupt data", "expired", "other settings"])
+async def test_a_kept_conversation_that_cannot_be_trusted_costs_a_prefill(tmp_path, change):
+    talk = Talk()
+    async with serving(tmp_path, keep_conversations=True) as running:
+        await talk.turn(running)
+    index, data = kept_files(tmp_path)
+    match change:
+        case "no index":
+            index.unlink()
+        case "half an index":
+            os.truncate(index, index.stat().st_size // 2)
+        case "half the data":
+            os.truncate(data, data.stat().st_size // 2)
+        case "corrupt data":
+            with data.open("r+b") as file:
+                flip_bytes(file.fileno(), data.stat().st_size)
+        case "expired":
+            os.utime(data, (0, 0))
+    async with serving(tmp_path, UNROUNDED if change == "other settings" else "", keep_conversations=True) as running:
+        assert await talk.turn(running) == 0
+        assert data.exists() == (change == "other settings")
 
 
 async def test_changed_weights_cost_a_prefill(tmp_path):

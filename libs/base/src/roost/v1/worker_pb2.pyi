@@ -1400,6 +1400,7 @@ class Conversation(_message.Message):
     TEXT_FIELD_NUMBER: _builtins.int
     PROMPT_TOKENS_FIELD_NUMBER: _builtins.int
     TOKENS_FIELD_NUMBER: _builtins.int
+    IS_PREFIX_FIELD_NUMBER: _builtins.int
     model: _builtins.str
     """Catalogue name of the model."""
     fingerprint: _builtins.str
@@ -1412,6 +1413,8 @@ class Conversation(_message.Message):
     """Tokens of that prompt."""
     tokens: _builtins.int
     """Tokens of the prompt and the response."""
+    is_prefix: _builtins.bool
+    """True: `text` is a start that several prompts share, so a later turn does not replace it."""
     def __init__(
         self,
         *,
@@ -1421,10 +1424,11 @@ class Conversation(_message.Message):
         text: _builtins.bytes = ...,
         prompt_tokens: _builtins.int = ...,
         tokens: _builtins.int = ...,
+        is_prefix: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["fingerprint", b"fingerprint", "model", b"model", "prompt_tokens", b"prompt_tokens", "tenant", b"tenant", "text", b"text", "tokens", b"tokens"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["fingerprint", b"fingerprint", "is_prefix", b"is_prefix", "model", b"model", "prompt_tokens", b"prompt_tokens", "tenant", b"tenant", "text", b"text", "tokens", b"tokens"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

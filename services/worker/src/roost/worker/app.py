@@ -311,6 +311,7 @@ async def _saving(store: ConversationStore) -> AsyncIterator[None]:
     """Close the store before the models, which would otherwise save conversations that are about to be deleted."""
     with closing(store):
         yield
+        await store.keep_all()
 
 
 @asynccontextmanager

@@ -137,6 +137,10 @@ class WorkerSettings(ServiceSettings):
         description="disk space beside --models-dir for the KV caches of conversations that lose their slot or model, in bytes or like "
         '"20GB"; least recently used ones are dropped; 0 saves none',
     )
+    keep_conversations: bool = Field(
+        default=False,
+        description="keep the saved conversations across a restart, in files beside the models that reveal their text to this user",
+    )
     vllm_spare: bool = Field(
         default=True,
         description="start vLLM models from a process that has already imported vLLM, and keep one ready while they swap and RAM is free",

@@ -10,6 +10,7 @@ from dataclasses import dataclass
 from functools import partial
 
 from roost.cluster.catalogue import LiveCatalogue, ModelSpec
+from roost.cluster.errors import InvalidField
 from roost.cluster.model_spec import COMMAND, OPENAI, engine_kind
 from roost.service.process.cpu_limit import model_threads
 from roost.service.telemetry.logs import get_logger
@@ -128,6 +129,8 @@ class WorkerModels:
         self.conversations = ConversationStore(
             models_dir, settings.conversation_disk, driver.core.times.record_saving, self._fetch_conversation, metrics.conversation_event
         )
+        if settings.keep_conversations:
+            _open_archive(self.conversations)
         metrics.watch_conversations(lambda: self.conversations.size_bytes)
         self.engines = engines or build_engines(self._engine_context(settings, store, logs))
         openai = self.engines.get(OPENAI)
@@ -256,3 +259,10 @@ class WorkerModels:
         for name in self._sizes.too_large():
             self._plans.read_files(name)
         self.runtime.core.failures.clear()
+
+
+def _open_archive(store: ConversationStore) -> None:
+    try:
+        store.open_archive()
+    except OSError as error:
+        raise InvalidField("keep_conversations", f"needs a --models-dir that it can write to: {error}") from error

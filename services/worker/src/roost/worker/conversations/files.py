@@ -6,14 +6,18 @@ import asyncio
 import fcntl
 import os
 import secrets
+import shutil
 import tempfile
 import time
 import weakref
+import zlib
 from collections.abc import Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Final
+
+from roost.worker.byte_chunks import CHUNK_BYTES
 
 STALE_S: Final = 60.0  # a younger folder without a lock may be one that another worker has just made
 _PREFIX: Final = ".slots-"
@@ -43,6 +47,33 @@ def remove_file(path: Path) -> None:
             close_later(descriptor)
 
 
+def checksum_of(descriptor: int) -> int | None:
+    """Return a file's CRC-32, or None on an IO error, and close it. Blocking."""
+    checksum = at = 0
+    try:
+        while block := os.pread(descriptor, CHUNK_BYTES, at):
+            checksum = zlib.crc32(block, checksum)
+            at += len(block)
+    except OSError:
+        return None
+    finally:
+        os.close(descriptor)
+    return checksum
+
+
+def copy_file(descriptor: int, path: Path, free_bytes: int) -> bool:
+    """Copy an open file to a new one if that leaves `free_bytes` of the disk. Return whether all of it was written. Blocking."""
+    try:
+        if shutil.disk_usage(path.parent).free - os.fstat(descriptor).st_size < free_bytes:
+            return False
+        with path.open("xb") as target:
+            while block := os.pread(descriptor, CHUNK_BYTES, target.tell()):
+                target.write(block)
+    except OSError:
+        return False
+    return True
+
+
 class SlotFolder:
     """A private folder through which one server's KV caches pass. It stays locked, so that a crashed worker's can be told apart."""
 
@@ -65,6 +96,15 @@ class SlotFolder:
         finally:
             remove_file(path)
 
+    @contextmanager
+    def new_link(self) -> Iterator[Path]:
+        """Yield a path for a symbolic link, and remove the link afterwards."""
+        path = self.path / secrets.token_hex(8)
+        try:
+            yield path
+        finally:
+            path.unlink(missing_ok=True)
+
 
 def _locked(folder: Path) -> int:
     descriptor = os.open(folder, os.O_RDONLY | os.O_DIRECTORY)
@@ -83,6 +123,9 @@ def _locked(folder: Path) -> int:
 def _remove_folder(folder: Path, lock: int) -> None:
     with suppress(OSError):
         for path in folder.iterdir():
-            remove_file(path)
+            if path.is_symlink():
+                path.unlink()
+            else:
+                remove_file(path)
         folder.rmdir()
     os.close(lock)

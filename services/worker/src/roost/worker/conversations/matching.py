@@ -5,7 +5,7 @@ A match is judged by the request's text. It is only an estimate: the server comp
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Final, NamedTuple
 
@@ -13,6 +13,7 @@ from roost.cluster.prefix import MIN_SAVED_TOKENS, TOKEN_BYTES
 
 MIN_PREFIX_SHARE: Final = 0.1  # of a prompt; a shorter match does not justify overwriting another conversation
 LONG_PREFILL_TOKENS: Final = 1024  # llama.cpp prefills the lowest slot first, so a prefill of this length delays the higher ones
+LONG_PREFILL_BYTES: Final = LONG_PREFILL_TOKENS * TOKEN_BYTES
 MAX_TEXT_BYTES: Final = 2 * 1024 * 1024  # of each prompt, kept for matching
 
 
@@ -26,12 +27,16 @@ class Owner(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Conversation:
-    """What a KV cache holds: the prompt `text` of `prompt_tokens` tokens, and the response, with which it has `tokens`."""
+    """What a KV cache holds: the prompt `text` of `prompt_tokens` tokens, and the response, with which it has `tokens`.
+
+    After a cancelled prefill, `tokens` is less than `prompt_tokens`. With `is_prefix`, `text` is a start that several prompts share.
+    """
 
     owner: Owner
     text: bytes = b""
     prompt_tokens: int = 0
     tokens: int = 0
+    is_prefix: bool = False
 
     def shared_tokens(self, owner: Owner, text: bytes) -> int:
         """Estimate how many of the tokens a request reuses. One that continues the prompt is taken to repeat the response too."""
@@ -39,13 +44,38 @@ class Conversation:
             return 0
         common = common_prefix_length(text, self.text)
         is_continued = common >= len(self.text) - 1  # the last byte of a JSON list or string changes when it grows
-        return self.tokens if is_continued else self.prompt_tokens * common // len(self.text)
+        return self.tokens if is_continued else min(self.tokens, self.prompt_tokens * common // len(self.text))
+
+    def shared_bytes(self, owner: Owner, text: bytes) -> int:
+        """Return how much of a request's text the KV cache has."""
+        if owner != self.owner:
+            return 0
+        common = common_prefix_length(text, self.text)
+        if self.tokens < self.prompt_tokens:
+            return min(common, len(self.text) * self.tokens // self.prompt_tokens)
+        return common
+
+    def is_prefix_of(self, owner: Owner, text: bytes) -> bool:
+        """Return whether this is a shared prefix that a request starts with."""
+        return self.is_prefix and owner == self.owner and text.startswith(self.text)
+
+    def rank_for(self, owner: Owner, text: bytes) -> tuple[int, int]:
+        """Return how good a start this is for a request. A shared prefix wins a near tie: it is small, and needs no rewind."""
+        bonus = MIN_SAVED_TOKENS * TOKEN_BYTES if self.is_prefix_of(owner, text) else 0
+        return self.shared_bytes(owner, text) + bonus, self.shared_tokens(owner, text)
+
+    def replaces(self, old: Conversation) -> bool:
+        """Return whether this is a later turn of `old`, which is then of no further use."""
+        if old.owner != self.owner or old.is_prefix or (self.tokens < self.prompt_tokens and self.tokens < old.tokens):
+            return False
+        return old.tokens - old.shared_tokens(self.owner, self.text) < MIN_SAVED_TOKENS
 
 
 class SlotContent(NamedTuple):
     """What an idle slot holds. `conversation` is None if that is unknown. `is_doubtful`: another request of its owner may have used it.
 
     `cells` is at least the part of the KV cache that it takes. With `is_counted`, the server has given the conversation's tokens.
+    With `is_cut`, its request was cancelled, and the server has yet to say how far it came.
     """
 
     conversation: Conversation | None
@@ -53,6 +83,7 @@ class SlotContent(NamedTuple):
     is_saved: bool = False
     cells: int = 0
     is_counted: bool = False
+    is_cut: bool = False
 
     @property
     def unsaved_tokens(self) -> int:
@@ -72,12 +103,20 @@ class SlotChoice(NamedTuple):
     restores: bool
 
 
-def choose_slot(
-    free: Mapping[int, SlotContent], owner: Owner, text: bytes, saved_tokens: int, *, can_save: bool, prefilling: int | None = None
+def choose_slot(  # noqa: PLR0913
+    free: Mapping[int, SlotContent],
+    owner: Owner,
+    text: bytes,
+    saved_tokens: int,
+    *,
+    can_save: bool,
+    prefilling: int | None = None,
+    prefix: Conversation | None = None,
 ) -> SlotChoice:
     """Choose among the `free` slots, which are in LRU order. `saved_tokens` is what the best saved conversation shares with the request.
 
     A long prompt takes a high slot, and a short one a slot below `prefilling`, the lowest in which a long prefill runs.
+    `prefix` is the saved conversation if that is a shared prefix. Restoring it spares another conversation with the same start.
     """
     shared = {number: 0 if each.conversation is None else each.conversation.shared_tokens(owner, text) for number, each in free.items()}
     best = max(free, key=lambda number: (shared[number], not free[number].is_doubtful))
@@ -90,12 +129,19 @@ def choose_slot(
     content = free[best].conversation
     if content is None or not shared[best]:
         best = spare
+    elif prefix is not None and _is_better_left(content, prefix, text):
+        return SlotChoice(spare, saved_tokens, restores=True)
     elif shared[best] < content.tokens:  # the request would overwrite the rest
         lost = free[best].unsaved_tokens - shared[best]
         is_costly = lost > shared[best] + free[spare].unsaved_tokens and not (can_save and shared[best] >= MIN_SAVED_TOKENS)
         if is_costly or common_prefix_length(text, content.text) < MIN_PREFIX_SHARE * len(text):
             best = spare
     return SlotChoice(best, shared[best], restores=False)
+
+
+def _is_better_left(held: Conversation, prefix: Conversation, text: bytes) -> bool:
+    lost_tokens = held.tokens - held.shared_tokens(prefix.owner, text)
+    return lost_tokens >= MIN_SAVED_TOKENS and prefix.rank_for(prefix.owner, text) >= held.rank_for(prefix.owner, text)
 
 
 def _spare_slot(free: Mapping[int, SlotContent], text: bytes, *, can_save: bool, prefilling: int | None) -> int:
@@ -121,8 +167,8 @@ def is_long_prefill(text: bytes, shared_tokens: int = 0) -> bool:
     return len(text) // TOKEN_BYTES - shared_tokens >= LONG_PREFILL_TOKENS
 
 
-def common_prefix_length(one: bytes, other: bytes) -> int:
-    """Return the length of the common prefix of two byte strings."""
+def common_prefix_length(one: Sequence[int], other: Sequence[int]) -> int:
+    """Return the length of the common prefix of two byte strings, or of two tuples of tokens."""
     low, high = 0, min(len(one), len(other))
     while low < high:
         middle = (low + high + 1) // 2

@@ -1,7 +1,8 @@
 """The saved conversations of a worker, under a byte budget with LRU and an expiry.
 
 A saved KV cache reveals its conversation. Each is therefore a file without a name, which no other user can open and which goes when the
-worker's process does. It has a name only while a server writes or reads it, in a folder that only this user can enter.
+worker's process does. It has a name only while a server writes it, in a folder that only this user can enter. With an archive,
+it keeps a name there too.
 """
 
 from __future__ import annotations
@@ -11,22 +12,21 @@ import os
 import shutil
 import tempfile
 import time
-import zlib
 from collections import Counter
 from collections.abc import Awaitable, Callable, Iterator
 from concurrent.futures import Future
-from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Final, Protocol
 
-from roost.cluster.prefix import MIN_SAVED_TOKENS, SAVED_FOR_S
+from roost.cluster.prefix import SAVED_FOR_S
 from roost.service.telemetry.logs import get_logger
-from roost.worker.byte_chunks import CHUNK_BYTES
-from roost.worker.conversations.files import SlotFolder, close_later, wait_closed
+from roost.worker.conversations.archive import VERSION, ConversationArchive, Index, archive_root, remove_expired
+from roost.worker.conversations.files import SlotFolder, checksum_of, close_later
 from roost.worker.conversations.matching import Conversation, Owner
 
 UNLOAD_SAVE_S: Final = 20.0  # the longest that saving may delay an unload; the worker allows a close 30 s
+SWEEP_S: Final = 600.0  # between looks for the expired files of other runs
 MAX_SAVED: Final = 256  # each holds a file descriptor
 FREE_BYTES: Final = 2_000_000_000  # left free on the disk, for downloads and logs
 TEMPORARY_BYTES: Final = 512_000_000  # the budget if the models folder is read-only, because the temporary folder may be in RAM
@@ -42,7 +42,7 @@ log = get_logger()
 class SavedConversation:
     """One saved KV cache. `checksum` resolves once it has been written, to None if that failed. `token_s` is its model's prefill time.
 
-    Until it has a `file`, `size_bytes` is the space that is reserved for it.
+    Until it has a `file`, `size_bytes` is the space that is reserved for it. `path` is the name that its writer gives it in the archive.
     """
 
     conversation: Conversation
@@ -51,6 +51,7 @@ class SavedConversation:
     checksum: asyncio.Future[int | None] = field(default_factory=lambda: asyncio.get_running_loop().create_future())
     file: int = -1
     size_bytes: int = 0
+    path: Path | None = None
 
 
 class LiveSlots(Protocol):
@@ -68,7 +69,7 @@ def copy_limit_s(tokens: int, token_s: float) -> float:
 class ConversationStore:
     """Holds up to `budget_bytes` of KV caches on the disk of `folder`. With 0 it saves nothing, and only provides slot folders.
 
-    The budget also covers the files that are being written: saves, and the copy that a server reads in a restore.
+    The budget also covers the files that are being written.
 
     - `on_saving` receives a model's KV bytes per token while its conversations are saved, and 0 once they no longer are.
     - `fetch` copies a conversation from another worker into this store, if it has one that shares over `Conversation.tokens` tokens.
@@ -87,6 +88,9 @@ class ConversationStore:
         self.folder, self.budget_bytes = folder, budget_bytes
         self.on_saving, self.fetch, self.on_event = on_saving, fetch, on_event
         self.servers: set[LiveSlots] = set()
+        self._archive_root = archive_root(folder)
+        self._sweep_at = 0.0
+        self._archive: ConversationArchive | None = None
         self.size_bytes = 0  # of the complete files
         self.reserved_bytes = 0  # for those that are being written
         self.bytes_per_s = 1e9  # of a save; measured
@@ -98,6 +102,18 @@ class ConversationStore:
     def __iter__(self) -> Iterator[SavedConversation]:
         """Yield the conversations, most recently used first."""
         return iter(list(reversed(self._saved)))
+
+    def open_archive(self) -> None:
+        """Take the conversations that an earlier run has kept, and keep all further ones. Raises OSError."""
+        remove_expired(self._archive_root)
+        archive = self._archive = ConversationArchive(self._archive_root)
+        for index, path, file, unused_s in sorted(archive.read(), key=lambda each: -each.unused_s):
+            used_at = time.monotonic() - unused_s
+            saved = SavedConversation(index.conversation, index.token_s, used_at, file=file, size_bytes=index.size_bytes, path=path)
+            saved.checksum.set_result(index.checksum)
+            self._saved[saved] = None
+            self.size_bytes += saved.size_bytes
+        self._evict(self.budget_bytes)
 
     def new_folder(self) -> SlotFolder:
         """Create the folder for one server's slot files. Raises OSError."""
@@ -112,8 +128,8 @@ class ConversationStore:
         return self.budget_bytes > 0 and self._useless[owner[:2]] < MAX_USELESS_RESTORES
 
     def has_space(self, size_bytes: int) -> bool:
-        """Return whether a KV cache of this size can be saved and later restored, if older ones are evicted."""
-        return size_bytes + max(size_bytes, self.reserved_bytes) <= self._capacity()
+        """Return whether a KV cache of this size can be saved, if older ones are evicted."""
+        return size_bytes + self.reserved_bytes <= self._capacity()
 
     def _capacity(self) -> int:
         """Return the most bytes that the files may take: the budget, or less on a full disk."""
@@ -125,17 +141,16 @@ class ConversationStore:
             return 0
         return min(self.budget_bytes, free_bytes - FREE_BYTES + self.size_bytes)
 
-    def _reserve(self, size_bytes: int, kept: SavedConversation | None = None) -> None:
-        self.reserved_bytes += size_bytes
-        self._evict(self._capacity() - self.reserved_bytes, kept)
-
     def best(self, owner: Owner, text: bytes) -> tuple[SavedConversation | None, int]:
-        """Return the conversation that shares the most tokens with a request, and their number. It may still be being written."""
-        best, most = None, 0
-        for saved in self._saved:
-            if saved.conversation.tokens >= most and (tokens := saved.conversation.shared_tokens(owner, text)) >= max(1, most):
-                best, most = saved, tokens
-        return best, most
+        """Return the best conversation for a request to start from, and the tokens that they share. It may still be being written."""
+        best = max(self, key=lambda saved: saved.conversation.rank_for(owner, text), default=None)
+        tokens = 0 if best is None else best.conversation.shared_tokens(owner, text)
+        return (best, tokens) if tokens else (None, 0)
+
+    def prefix_tokens(self, conversation: Conversation) -> int:
+        """Return the length of the longest shared prefix that a conversation starts with, or 0."""
+        held = [saved.conversation for saved in self._saved]
+        return max((each.tokens for each in held if each.is_prefix_of(conversation.owner, conversation.text)), default=0)
 
     def open_latest(self, model: str, count: int) -> list[int]:
         """Return new descriptors for the files of a model's last `count` conversations. The caller closes them."""
@@ -144,21 +159,22 @@ class ConversationStore:
 
     def begin(self, conversation: Conversation, token_s: float, size_bytes: int) -> SavedConversation:
         """Announce a conversation, and reserve `size_bytes` for it. Write it after `wait_closed`, and follow with `finish` or `drop`."""
-        self._reserve(size_bytes)
+        self.reserved_bytes += size_bytes
+        self._evict(self._capacity() - self.reserved_bytes)
         saved = SavedConversation(conversation, token_s, time.monotonic(), size_bytes=size_bytes)
+        saved.path = None if self._archive is None else self._archive.new_path()
         self._saved[saved] = None
         return saved
 
     def finish(self, saved: SavedConversation, file: int) -> None:
         """Take over the descriptor of a complete file without a name. Earlier turns of the same conversation are dropped."""
         size_bytes, new = os.fstat(file).st_size, saved.conversation
-        if saved not in self._saved or 2 * size_bytes > self.budget_bytes:
+        if saved not in self._saved or size_bytes > self.budget_bytes:
             close_later(file)
             self.drop(saved)
             return
         for other in self:
-            old = other.conversation
-            if other.file >= 0 and old.owner == new.owner and old.tokens - old.shared_tokens(new.owner, new.text) < MIN_SAVED_TOKENS:
+            if other.file >= 0 and new.replaces(other.conversation):
                 self.drop(other)
         self.reserved_bytes -= saved.size_bytes
         self._evict(self.budget_bytes - self.reserved_bytes - size_bytes)
@@ -166,49 +182,34 @@ class ConversationStore:
         self.size_bytes += size_bytes
 
         def set_checksum(done: asyncio.Future[int | None]) -> None:
-            if not saved.checksum.done():
-                saved.checksum.set_result(None if done.cancelled() else done.result())
+            if saved.checksum.done():
+                return
+            checksum = None if done.cancelled() else done.result()
+            saved.checksum.set_result(checksum)
+            if self._archive is not None and saved.path is not None and checksum is not None:
+                self._archive.write_index(saved.path, Index(VERSION, new, saved.token_s, size_bytes, checksum))
 
-        asyncio.get_running_loop().run_in_executor(None, _copy, os.dup(file), -1).add_done_callback(set_checksum)
+        asyncio.get_running_loop().run_in_executor(None, checksum_of, os.dup(file)).add_done_callback(set_checksum)
 
-    @contextmanager
-    def space_for_copy(self, saved: SavedConversation) -> Iterator[bool]:
-        """Reserve the space for a copy of a complete conversation during the block. Yield whether there is any."""
-        size_bytes = saved.size_bytes
-        if saved.file < 0 or 2 * size_bytes + self.reserved_bytes > self._capacity():
-            yield False
-            return
-        self._reserve(size_bytes, kept=saved)
-        try:
-            yield True
-        finally:
-            self.reserved_bytes -= size_bytes
-
-    async def write_to(self, saved: SavedConversation, path: Path) -> bool:
-        """Copy a conversation to a new file for a server to read. Return False, and drop it if it is damaged, unless the copy is right.
-
-        After a cancellation, the copying ends once the file has been removed.
-        """
-        checksum = await asyncio.shield(saved.checksum)
-        await wait_closed()
-        if checksum is None or saved.file < 0:
+    async def is_intact(self, saved: SavedConversation) -> bool:
+        """Wait until a conversation has been written, and check its file. A damaged one is dropped: it could crash a server."""
+        expected = await asyncio.shield(saved.checksum)
+        if expected is None or saved.file < 0:
             return False
         self.touch(saved)
-        try:
-            target = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600)
-        except OSError:
-            return False
-        copied = await asyncio.shield(asyncio.get_running_loop().run_in_executor(None, _copy, os.dup(saved.file), target))
-        if copied is not None and copied != checksum:
+        found = await asyncio.shield(asyncio.get_running_loop().run_in_executor(None, checksum_of, os.dup(saved.file)))
+        if found != expected:
             log.warning("conversation_damaged", model=saved.conversation.owner.model, size_bytes=saved.size_bytes)
             self.drop(saved)
-        return copied == checksum
+        return saved.file >= 0
 
     def touch(self, saved: SavedConversation) -> None:
         """Mark a conversation as just used."""
         if saved in self._saved:
             saved.used_at = time.monotonic()
             self._saved[saved] = self._saved.pop(saved)
+            if self._archive is not None and saved.path is not None:
+                self._archive.touch(saved.path)
 
     def record_reuse(self, owner: Owner, *, is_reused: bool) -> None:
         """Record whether the server reused a restored conversation. If it never has and keeps failing to, stop saving.
@@ -237,6 +238,8 @@ class ConversationStore:
 
     def drop(self, saved: SavedConversation) -> None:
         """Delete a conversation. Idempotent."""
+        if self._archive is not None and saved.path is not None:
+            self._archive.remove(saved.path)
         if saved.file >= 0:
             self._closing[close_later(saved.file)] = saved.size_bytes
             saved.file, self.size_bytes = -1, self.size_bytes - saved.size_bytes
@@ -250,16 +253,33 @@ class ConversationStore:
         """Delete the conversations that have been unused for SAVED_FOR_S. Call this periodically."""
         while self._saved and time.monotonic() - (oldest := next(iter(self._saved))).used_at > SAVED_FOR_S:
             self.drop(oldest)
+        if time.monotonic() >= self._sweep_at:
+            self._sweep_at = time.monotonic() + SWEEP_S
+            remove_expired(self._archive_root)
 
-    def _evict(self, to_bytes: int, kept: SavedConversation | None = None) -> None:
+    def _evict(self, to_bytes: int) -> None:
         for saved in list(self._saved):
-            if saved.file >= 0 and saved is not kept and (self.size_bytes > to_bytes or len(self._saved) > MAX_SAVED):
+            if saved.file >= 0 and (self.size_bytes > to_bytes or len(self._saved) > MAX_SAVED):
                 self.on_event("evicted")
                 self.drop(saved)
 
+    async def keep_all(self) -> None:
+        """If there is an archive, save the conversations in idle slots, and wait until all are in it."""
+        if self._archive is None:
+            return
+        await asyncio.gather(*(server.save_idle() for server in list(self.servers)))
+        if written := [saved.checksum for saved in self if saved.file >= 0]:
+            await asyncio.wait(written, timeout=UNLOAD_SAVE_S)
+
     def close(self) -> None:
-        """Delete all conversations, and save no more."""
+        """Delete all conversations except those in the archive, and save no more."""
         self.budget_bytes = 0
+        if self._archive is not None:
+            for saved in self:
+                if not saved.checksum.done():
+                    self.drop(saved)
+            self._archive.close()
+            self._archive = None
         for saved in self:
             self.drop(saved)
 
@@ -267,20 +287,3 @@ class ConversationStore:
 def disabled_store() -> ConversationStore:
     """Return a store that saves nothing, for an engine that runs outside a worker."""
     return ConversationStore(Path(tempfile.gettempdir()), 0, lambda *_: None, lambda *_: asyncio.sleep(0), lambda _: None)
-
-
-def _copy(source: int, target: int) -> int | None:
-    """Return a file's CRC-32, or None on an IO error. Copy it to `target` unless that is -1. Closes both. Blocking."""
-    checksum = at = 0
-    try:
-        while block := os.pread(source, CHUNK_BYTES, at):
-            if target >= 0 and (os.write(target, block) != len(block) or not os.fstat(target).st_nlink):
-                return None
-            checksum, at = zlib.crc32(block, checksum), at + len(block)
-    except OSError:
-        return None
-    finally:
-        for descriptor in (source, target) if target >= 0 else (source,):
-            with suppress(OSError):
-                os.close(descriptor)
-    return checksum

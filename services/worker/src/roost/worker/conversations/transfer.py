@@ -58,7 +58,8 @@ class ConversationTransfer:
 
         for server in list(self._store.servers):
             await server.save_idle(is_continued)
-        saved = next((each for each in self._store if is_continued(each.conversation)), None)
+        continued = [each for each in self._store if is_continued(each.conversation)]
+        saved = max(continued, key=lambda each: each.conversation.tokens, default=None)
         if saved is None:
             raise StateGone(self._name)
         async with aclosing(self._parts(saved)) as parts:
@@ -92,8 +93,8 @@ class ConversationTransfer:
             raise NoCapacity(f"{self._name} has no space for this conversation (--conversation-disk)", 60.0)
         saved, checksum, left, file = store.begin(conversation, head.token_s, head.size_bytes), 0, head.size_bytes, -1
         try:
-            with tempfile.TemporaryFile(dir=store.folder) as unnamed:
-                file = os.dup(unnamed.fileno())
+            with tempfile.TemporaryFile(dir=store.folder) if saved.path is None else saved.path.open("x+b") as target:
+                file = os.dup(target.fileno())
             await wait_closed()
             while left > 0:
                 async with scaled_timeout(MESSAGE_TIMEOUT_S):
@@ -181,7 +182,11 @@ def _describe(error: Exception) -> str:
 
 def _to_wire(conversation: Conversation) -> worker_pb2.Conversation:
     return worker_pb2.Conversation(
-        **conversation.owner._asdict(), text=conversation.text, prompt_tokens=conversation.prompt_tokens, tokens=conversation.tokens
+        **conversation.owner._asdict(),
+        text=conversation.text,
+        prompt_tokens=conversation.prompt_tokens,
+        tokens=conversation.tokens,
+        is_prefix=conversation.is_prefix,
     )
 
 
@@ -189,4 +194,4 @@ def _from_wire(wire: worker_pb2.Conversation) -> Conversation:
     owner = Owner(wire.model, wire.fingerprint, wire.tenant)
     if not 0 < len(wire.text) <= MAX_TEXT_BYTES or sum(map(len, owner)) > MAX_NAME:
         raise InvalidField("conversation", f"must have a text of 1-{MAX_TEXT_BYTES} bytes, and names of at most {MAX_NAME} characters")
-    return Conversation(owner, wire.text, wire.prompt_tokens, wire.tokens)
+    return Conversation(owner, wire.text, wire.prompt_tokens, wire.tokens, wire.is_prefix)

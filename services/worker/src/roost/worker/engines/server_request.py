@@ -64,7 +64,7 @@ class ServerRequest:
             return
         if isinstance(error, EngineFailed) and self._slot.is_restored:  # the file may have crashed the server
             self._slot.distrust()
-        self._slot.release(self._timings())
+        self._slot.release(self._timings(), is_cut=self._call is not None and not self._call.is_ended)
 
     def _timings(self) -> object:
         """Return the call's timings, {} if it has output but no timings, or None if it has neither."""

@@ -10,7 +10,8 @@ from typing import Final
 from roost.cluster.model_spec import COMMAND, GpuSetup, ModelSpec
 from roost.cluster.models.sources import hub_file, is_hub_repository
 from roost.worker.engines.command.presets import NO_PRESET, PRESETS, Preset
-from roost.worker.engines.gguf.settings import host_override
+from roost.worker.engines.gguf.cache_layout import checkpoint_spacing
+from roost.worker.engines.gguf.settings import checkpoints_of, host_override
 
 DEFAULT_HOST: Final = "127.0.0.1"
 PLACEHOLDERS: Final = (
@@ -158,6 +159,14 @@ def uses_store(spec: ModelSpec) -> bool:
     return spec.engine == COMMAND and bool(spec.source) and (preset_of(spec).needs_gguf or not is_hub_repository(spec.source))
 
 
+def _checkpoint_environment(spec: ModelSpec) -> Mapping[str, str]:
+    if not preset_of(spec).slot_args:  # it is not llama.cpp
+        return {}
+    count = checkpoints_of(spec)
+    spacing = checkpoint_spacing(spec.context_tokens, count)
+    return {"LLAMA_ARG_CTX_CHECKPOINTS": str(count), "LLAMA_ARG_CHECKPOINT_MIN_SPACING_NT": str(spacing)}
+
+
 def template_of(spec: ModelSpec) -> CommandLine:
     """Build a server's command line from the model's configuration and its preset (built-in defaults), leaving placeholders unfilled."""
     preset, options = preset_of(spec), spec.options
@@ -186,7 +195,16 @@ def template_of(spec: ModelSpec) -> CommandLine:
     return CommandLine(
         tuple(command),
         spec.stop_command,
-        {**_gpu_environment(spec, env), **preset.env, **cache_env, **sleep_env, **dict(lora_env), **args_env, **env},
+        {
+            **_gpu_environment(spec, env),
+            **preset.env,
+            **_checkpoint_environment(spec),
+            **cache_env,
+            **sleep_env,
+            **dict(lora_env),
+            **args_env,
+            **env,
+        },
         str(ready_path),
         str(served_name),
     )

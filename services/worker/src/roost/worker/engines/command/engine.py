@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import secrets
 import shutil
+import sys
 import time
 from collections.abc import Sequence
 from contextlib import ExitStack, suppress
@@ -45,7 +46,7 @@ from roost.worker.engines.command.sleep_calls import SleepCalls
 from roost.worker.engines.command.starter import ReadyServer, ServerStarter, ServerStartRequest, VllmSpeedup
 from roost.worker.engines.context import EngineContext
 from roost.worker.engines.gguf.header import BadGguf, Header, read_shape, shards_of
-from roost.worker.engines.gguf.memory import CONTEXT_STEP, saved_state_bytes
+from roost.worker.engines.gguf.memory import CONTEXT_STEP, checkpoint_bytes, saved_state_bytes
 from roost.worker.engines.gguf.settings import FULL_WINDOWS, cache_types_of, checkpoints_of, keeps_windows_only, server_needs
 from roost.worker.engines.interface import UnloadFailed
 from roost.worker.engines.managed.control_api import ControlApi
@@ -55,7 +56,7 @@ from roost.worker.engines.openai.listing import listed_model
 from roost.worker.engines.openai.model import OpenAIModel
 from roost.worker.engines.openai.wire import ListedModel
 from roost.worker.engines.process.model_process import expected_load_s
-from roost.worker.engines.slots.calls import SlotCalls
+from roost.worker.engines.slots.calls import SlotCalls, lend_through_proc
 from roost.worker.engines.slots.pool import AdapterSlots
 from roost.worker.engines.slots.server_slots import ServerSlots, SlotLayout
 from roost.worker.engines.text import MAX_CHARACTERS_PER_TOKEN
@@ -91,6 +92,7 @@ def _slot_layout(spec: ModelSpec, header: Header, listed_context: int) -> SlotLa
         state_bytes,
         server_context=server_context if server_context > context else 0,
         parts=parts,
+        has_checkpoints=checkpoint_bytes(header, context, cache_types_of(spec), keeps_windows_only=keeps_windows_only(spec)) > 0,
         is_on_gpu=bool(spec.gpu_setup and spec.gpu_setup.devices),
     )
 
@@ -168,9 +170,10 @@ class CommandEngine:
                 raise
             slots = None
             if folder is not None and header is not None:
-                calls = SlotCalls(spec.name, folder, client, server.root_url, watch)
+                calls = SlotCalls(spec.name, folder, client, server.root_url, watch, lend_through_proc if sys.platform == "linux" else None)
                 slots = ServerSlots(spec.name, self._context.conversations, calls, _slot_layout(spec, header, listed.context_tokens))
                 port_lock.callback(slots.close)
+                slots_fingerprint = await self._with_build(spec, slots_fingerprint, calls, ready)
             endpoints = SERVER_ENDPOINTS[preset_of(spec).sleep_endpoints] if sleeps(spec) else None
             sleep_calls = None if endpoints is None else SleepCalls(spec.name, endpoints, ControlApi(server, endpoints.needs, client))
             freeze_check = FreezeCheck(server, client, watch)
@@ -226,11 +229,23 @@ class CommandEngine:
         if not store.budget_bytes:
             return header, f"engine={spec.preset}"
         streams = "shared" if spec.cache_tokens else spec.max_parallel
-        settings = sha256(repr((spec.args, sorted(spec.options.items()), streams)).encode(errors="replace")).hexdigest()[:16]
-        fingerprint = f"engine={spec.preset};settings={settings};{WEIGHTS}={await self._context.files.sha256_of(spec, file)}"
+        inherited = sorted(each for each in self._context.environment.items() if each[0].startswith("LLAMA_ARG_"))
+        settings = sha256(repr((spec.args, sorted(spec.options.items()), streams, inherited)).encode(errors="replace")).hexdigest()[:16]
+        return header, f"engine={spec.preset};settings={settings};{WEIGHTS}={await self._context.files.sha256_of(spec, file)}"
+
+    async def _with_build(self, spec: ModelSpec, fingerprint: str, calls: SlotCalls, ready: ReadyServer) -> str:
+        """Add the server's build to the fingerprint of its KV caches. Stop saving them if it could not restore them."""
+        store = self._context.conversations
+        if not store.budget_bytes:
+            return fingerprint
+        try:
+            fingerprint = f"{fingerprint};build={await calls.read_build()}"
+        except BaseException:
+            await ready.process.stop()
+            raise
         if not keeps_windows_only(spec) or FULL_WINDOWS in self._context.environment:
             store.stop_saving(Owner(spec.name, fingerprint, ""), "with --swa-full, llama.cpp restores sliding windows with gaps")
-        return header, fingerprint
+        return fingerprint
 
     async def _start(self, request: ServerStartRequest, server: Server) -> tuple[ReadyServer, ListedModel]:
         try:

@@ -7,7 +7,6 @@ from dataclasses import dataclass, field
 from typing import Final
 
 from roost.cluster.model_spec import DEFAULT_CONTEXT_TOKENS
-from roost.worker.engines.gguf.cache_layout import CHECKPOINT_SPACING, CONTEXT_CHECKPOINTS
 
 BATCHING_PARALLEL: Final = 64  # concurrent requests for a server with continuous batching
 # Weights that are not in the page cache: 21.8 GiB took 18 s in vllm-project/vllm#44881, and 12.7 GiB 25 s in vllm-project/vllm#38820.
@@ -102,8 +101,7 @@ PRESETS: Final[Mapping[str, Preset]] = {
         shared_cache_env={"LLAMA_ARG_KV_UNIFIED": "1"},
         gpu_args="--n-gpu-layers {gpu_layers} --tensor-split {gpu_split}",
         # The prompt cache in host memory would grow by up to 8 GiB. Versions that lack a variable ignore it, unlike a flag.
-        env={"LLAMA_API_KEY": "{key}", "LLAMA_ARG_CACHE_RAM": "0", "LLAMA_ARG_FIT": "off"}
-        | {"LLAMA_ARG_CTX_CHECKPOINTS": str(CONTEXT_CHECKPOINTS), "LLAMA_ARG_CHECKPOINT_MIN_SPACING_NT": str(CHECKPOINT_SPACING)},
+        env={"LLAMA_API_KEY": "{key}", "LLAMA_ARG_CACHE_RAM": "0", "LLAMA_ARG_FIT": "off"},
         context_tokens=DEFAULT_CONTEXT_TOKENS,
         parallel=4,
         needs_gguf=True,

@@ -20,8 +20,11 @@ from typing import Final
 from roost.worker.engines.gguf.header import Header
 
 # Per slot. llama.cpp takes 2 near the end of each prompt, 1 before its last user message, and 1 after its system prompt.
-CONTEXT_CHECKPOINTS: Final = 4
-CHECKPOINT_SPACING: Final = 2**30  # tokens between any further ones, which would push out that of the system prompt
+MIN_CHECKPOINTS: Final = 4
+MAX_CHECKPOINTS: Final = 8
+MAX_SMALL_CHECKPOINTS: Final = 16
+SMALL_CHECKPOINT_BYTES: Final = 16_000_000
+CHECKPOINT_TOKENS: Final = 2048  # of context, for each checkpoint beyond the least
 MAX_LAYERS: Final = 8192  # bounds the work for a corrupt header
 _RECURRENT: Final = frozenset({"mamba", "mamba2", "rwkv6", "rwkv6qwen2", "rwkv7", "arwkv7"})
 _BOTH_IN_EACH_LAYER: Final = frozenset({"falcon-h1"})
@@ -79,6 +82,20 @@ class LayerCache:
     values: int
     window: int
     state: int
+
+
+def checkpoint_count(context_tokens: int, *, is_small: bool = False) -> int:
+    """Return how many context checkpoints a slot with this context keeps."""
+    further = max(0, context_tokens // CHECKPOINT_TOKENS - 2)
+    return min(MIN_CHECKPOINTS + further, MAX_SMALL_CHECKPOINTS if is_small else MAX_CHECKPOINTS)
+
+
+def checkpoint_spacing(context_tokens: int, count: int) -> int:
+    """Return the least tokens between the older checkpoints, so that they cover half of the context. Most conversations are shorter.
+
+    A longer one pushes out its oldest. That of a long system prompt is not missed, because it is saved as a shared prefix.
+    """
+    return context_tokens // (1 + 2 * max(0, count - MIN_CHECKPOINTS))
 
 
 def layer_caches(header: Header) -> list[LayerCache]:

@@ -11,7 +11,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Final
 
-from roost.worker.engines.gguf.cache_layout import CONTEXT_CHECKPOINTS, layer_caches
+from roost.worker.engines.gguf.cache_layout import MIN_CHECKPOINTS, layer_caches
 from roost.worker.engines.gguf.header import Header
 
 ALL_LAYERS: Final = 999  # to offload; more than any model has
@@ -66,7 +66,7 @@ def estimate_server_memory(  # noqa: PLR0913
     cache_types: tuple[str, str],
     is_flash: bool = True,
     keeps_windows_only: bool = False,
-    checkpoints: int = CONTEXT_CHECKPOINTS,
+    checkpoints: int = MIN_CHECKPOINTS,
     is_encoder: bool = False,
     slots: int = 1,
     cache_tokens: int = 0,

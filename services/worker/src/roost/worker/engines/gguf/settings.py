@@ -7,11 +7,11 @@ from collections.abc import Iterable, Mapping
 from functools import lru_cache
 from typing import Final
 
-from roost.cluster.model_spec import COMMAND, LLAMA_SERVER, LLAMACPP, ModelSpec
+from roost.cluster.model_spec import COMMAND, LLAMA_SERVER, LLAMACPP, MAX_CONTEXT_TOKENS, ModelSpec
 from roost.cluster.models.options import Option
-from roost.worker.engines.gguf.cache_layout import CONTEXT_CHECKPOINTS
+from roost.worker.engines.gguf.cache_layout import SMALL_CHECKPOINT_BYTES, checkpoint_count
 from roost.worker.engines.gguf.header import Header
-from roost.worker.engines.gguf.memory import ALL_LAYERS, CELL_BYTES_BY_TYPE, MemoryNeeds, estimate_server_memory
+from roost.worker.engines.gguf.memory import ALL_LAYERS, CELL_BYTES_BY_TYPE, MemoryNeeds, checkpoint_bytes, estimate_server_memory
 from roost.worker.engines.gguf.pooling import takes_whole_inputs
 
 DEFAULT_BATCH_TOKENS: Final = {
@@ -93,9 +93,12 @@ def keeps_windows_only(spec: ModelSpec) -> bool:
     return spec.engine != LLAMACPP and "--swa-full" not in (*spec.command, *spec.args) and f"env.{FULL_WINDOWS}" not in spec.options
 
 
-def checkpoints_of(spec: ModelSpec) -> int:
-    """Return the most context checkpoints that a slot keeps."""
-    return int(llama_options(spec).get("checkpoints", CONTEXT_CHECKPOINTS))
+def checkpoints_of(spec: ModelSpec, header: Header | None = None) -> int:
+    """Return the most context checkpoints that a slot keeps. Only the llama-server engine needs the `header`."""
+    is_small = False
+    if spec.engine == LLAMA_SERVER and header is not None:
+        is_small = checkpoint_bytes(header, MAX_CONTEXT_TOKENS, cache_types_of(spec), keeps_windows_only=True) <= SMALL_CHECKPOINT_BYTES
+    return int(llama_options(spec).get("checkpoints", checkpoint_count(spec.context_tokens, is_small=is_small)))
 
 
 def stated_layers(spec: ModelSpec) -> int | None:
@@ -134,7 +137,7 @@ def server_needs(spec: ModelSpec, header: Header, weights_bytes: int, *, is_draf
         cache_types=("f16", "f16") if is_draft else cache_types_of(spec),
         is_flash=llama_options(spec).get("flash_attn") != "off",
         keeps_windows_only=keeps_windows_only(spec),
-        checkpoints=checkpoints_of(spec),
+        checkpoints=checkpoints_of(spec, header),
         is_encoder=takes_whole_inputs(spec, header),
         slots=spec.max_parallel,
         cache_tokens=spec.cache_tokens,

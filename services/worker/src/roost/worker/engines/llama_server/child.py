@@ -12,10 +12,11 @@ import sys
 from typing import Final
 
 from roost.cluster.fingerprints import CPU_TYPE
-from roost.worker.engines.gguf.cache_layout import CHECKPOINT_SPACING, CONTEXT_CHECKPOINTS
+from roost.worker.engines.gguf.cache_layout import checkpoint_spacing
 from roost.worker.engines.gguf.cpu_features import cpu_fingerprint
 from roost.worker.engines.gguf.cuda_runtime import load_cuda_runtime
 from roost.worker.engines.process.child_pipe import Pipe
+from roost.worker.engines.process.file_lending import borrow_files
 from roost.worker.engines.process.frames import Message, get_int, get_str
 
 load_cuda_runtime()
@@ -64,8 +65,8 @@ def parameters_of(command: Message) -> xllamacpp.CommonParams:
     parameters.cache_type_k = cache_type(get_str(command, "cache_type_k"))
     parameters.cache_type_v = cache_type(get_str(command, "cache_type_v"))
     parameters.cache_ram_mib = 0  # it would use memory outside the budget
-    parameters.n_ctx_checkpoints = CONTEXT_CHECKPOINTS  # only sliding-window and recurrent models make any
-    parameters.checkpoint_min_step = CHECKPOINT_SPACING
+    parameters.n_ctx_checkpoints = get_int(command, "checkpoints")  # only sliding-window and recurrent models make any
+    parameters.checkpoint_min_step = checkpoint_spacing(get_int(command, "context_tokens"), parameters.n_ctx_checkpoints)
     pooling = get_str(command, "pooling")
     if command["embeds"]:  # the server then computes embeddings only for the batches that need them
         parameters.embedding, parameters.n_batch = True, parameters.n_ubatch
@@ -158,7 +159,8 @@ def main() -> int:
         except (ValueError, RuntimeError, OSError, MemoryError) as error:
             pipe.send({"is": "load_failed", "why": str(error)})
             return 1
-        pipe.send({"is": "ready", "address": server.listening_address, "fingerprint": fingerprint_of(command)})
+        ready = {"is": "ready", "address": server.listening_address, "fingerprint": fingerprint_of(command)}
+        pipe.send({**ready, "borrowed_path": borrow_files()})
         while True:
             for _ in pipe.receive(wait=True):
                 pass  # the worker sends no further frames

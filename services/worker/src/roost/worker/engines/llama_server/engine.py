@@ -30,13 +30,12 @@ from roost.worker.conversations.files import SlotFolder
 from roost.worker.conversations.store import ConversationStore, disabled_store
 from roost.worker.engines.adapter_model import NO_ADAPTERS, AdapterModel, ServesAdapters
 from roost.worker.engines.context import DEFAULT_STALL_TIMEOUT_S, EngineContext, FileSource
-from roost.worker.engines.gguf.cache_layout import CONTEXT_CHECKPOINTS
 from roost.worker.engines.gguf.engine import GgufEngine, GgufModel, draft_of, projector_of
 from roost.worker.engines.gguf.header import CHAT_TEMPLATE, Header, read_header
 from roost.worker.engines.gguf.installed import ADOPT_ADVICE, PACKAGES, SERVER_MISSING
 from roost.worker.engines.gguf.memory import checkpoint_bytes, saved_state_bytes
 from roost.worker.engines.gguf.pooling import RANK, has_classifier, is_reranker, pooling_of, with_tasks
-from roost.worker.engines.gguf.settings import batch_tokens_of, cache_types_of, host_override
+from roost.worker.engines.gguf.settings import batch_tokens_of, cache_types_of, checkpoints_of, host_override
 from roost.worker.engines.interface import Events, Resume, Sampling
 from roost.worker.engines.logs import ModelLogs
 from roost.worker.engines.openai.dialects import LlamaServer
@@ -153,7 +152,8 @@ class LlamaServerModel(GgufModel, ServesAdapters, ServerOwner):
             server = replace(server, fields=adapter_fields(None))
         watch = ServerWatch(server, self._client)
         if "pooling" not in self._spec.options:
-            calls = SlotCalls(self._spec.name, folder, self._client, address, watch)
+            lend = partial(self._process.lend_file, Path(get_str(ready, "borrowed_path")))
+            calls = SlotCalls(self._spec.name, folder, self._client, address, watch, lend)
             self._slots = ServerSlots(self._spec.name, self._store, calls, _slot_layout(self._spec, header))
         slots = None if self._slots is None else AdapterSlots(self._slots, dialect.fingerprint, server.fields)
         self._upstream = OpenAIModel(self._spec, server, self._client, dialect, slots=slots, pool=pool, watch=watch)
@@ -278,7 +278,8 @@ def _slot_layout(spec: ModelSpec, header: Header) -> SlotLayout:
         spec.total_context_tokens,
         spec.context_tokens,
         spec.context_limit,
-        partial(saved_state_bytes, header, types, CONTEXT_CHECKPOINTS),
+        partial(saved_state_bytes, header, types, checkpoints_of(spec, header)),
+        has_checkpoints=has_checkpoints,
         is_on_gpu=_is_on_gpu(spec),
         draft_tokens=DRAFT_CONTEXT_TOKENS if "draft" in spec.options and not has_checkpoints else 0,
     )
@@ -300,6 +301,7 @@ def load_command(spec: ModelSpec, path: Path, header: Header, threads: int) -> M
         "parallel": spec.max_parallel,
         "context_tokens": spec.context_tokens,
         "cache_tokens": spec.cache_tokens,
+        "checkpoints": checkpoints_of(spec, header),
         "grows_context": spec.grows_context,
         "batch_tokens": batch_tokens,
         "may_shrink_batch": not (needs_whole_batch or "batch_tokens" in spec.options),

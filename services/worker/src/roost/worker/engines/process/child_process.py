@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import re
 import signal
+import socket
 import subprocess
 from collections import deque
 from collections.abc import Callable, Mapping, Sequence
@@ -14,6 +15,7 @@ from typing import Final
 
 import psutil
 
+from roost.worker.engines.process.file_lending import SOCKET_VARIABLE
 from roost.worker.engines.process.frames import BadFrame, FrameReader, Message, encode
 
 PROC: Final = Path("/proc")
@@ -51,7 +53,10 @@ class ChildProcess:
     handlers of gRPC and other threaded libraries in the child, where they can crash.
     """
 
-    def __init__(self, process: subprocess.Popen[bytes], receive: Callable[[Message], None], died: Callable[[str], None]) -> None:
+    def __init__(
+        self, process: subprocess.Popen[bytes], files: socket.socket, receive: Callable[[Message], None], died: Callable[[str], None]
+    ) -> None:
+        self._files = files
         self._process, self._receive, self._died = process, receive, died
         self._log: Callable[[bytes], None] | None = None  # until the process has a model
         self._reader = FrameReader()
@@ -69,19 +74,23 @@ class ChildProcess:
         The child inherits only `environment`.
         """
         pipe = subprocess.PIPE
-        with ExitStack() as on_failure:
+        ours, theirs = socket.socketpair()
+        with theirs, ExitStack() as on_failure:
+            on_failure.enter_context(ours)
+            ours.setblocking(False)
             process = subprocess.Popen(  # noqa: ASYNC220 - returns after exec; no shell
                 command,
                 stdin=pipe,
                 stdout=pipe,
                 stderr=pipe,
                 bufsize=0,
-                env=environment,
+                env={**environment, SOCKET_VARIABLE: str(theirs.fileno())},
+                pass_fds=(theirs.fileno(),),
                 start_new_session=True,
             )
             on_failure.enter_context(process)  # closes the pipes and reaps the process
             on_failure.callback(process.kill)
-            child = cls(process, receive, died)
+            child = cls(process, ours, receive, died)
             await child._connect()
             on_failure.pop_all()
         return child
@@ -101,6 +110,7 @@ class ChildProcess:
             await loop.connect_read_pipe(lambda: stdout, self._process.stdout)
             on_failure.pop_all()
         self._watcher = loop.create_task(self._report_exit(stdout, stderr))
+        self._watcher.add_done_callback(lambda _: self._files.close())
 
     @property
     def pid(self) -> int:
@@ -115,6 +125,13 @@ class ChildProcess:
         if self._stdin is not None and not self._stdin.is_closing():
             for piece in encode(message):
                 self._stdin.write(piece)
+
+    async def lend_file(self, descriptor: int) -> None:
+        """Replace the file that the child has borrowed, and wait until it has the new one. Raises OSError."""
+        with self._files.dup() as link:  # the child's exit must not close it during the wait
+            socket.send_fds(link, [b"."], [descriptor])
+            if not await asyncio.get_running_loop().sock_recv(link, 1):
+                raise ConnectionResetError("the model's process has exited")
 
     async def kill(self) -> None:
         """Kill the process and wait for it to exit. Idempotent."""

@@ -7,7 +7,10 @@ once.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable
+import os
+from collections.abc import AsyncIterator, Awaitable
+from contextlib import asynccontextmanager, suppress
+from pathlib import Path
 from typing import Final, Protocol, TypeVar
 
 from roost.cluster.catalogue import ModelSpec
@@ -82,6 +85,18 @@ class ModelProcess:
         """Queue a message for the child. Drop it if the child has exited."""
         if self._child is not None:
             self._child.send(message)
+
+    @asynccontextmanager
+    async def lend_file(self, borrowed_path: Path, descriptor: int) -> AsyncIterator[Path]:
+        """Yield `borrowed_path`, under which the child can open the file during the block. Lend one file at a time. Raises OSError."""
+        if self._child is None:
+            raise ConnectionResetError("the model's process has not started")
+        await self._child.lend_file(descriptor)
+        try:
+            yield borrowed_path
+        finally:
+            with suppress(OSError), Path(os.devnull).open("rb") as nothing:  # noqa: ASYNC230 - no disk is involved
+                await self._child.lend_file(nothing.fileno())
 
     async def open(self, command: Message, sha256: Awaitable[str]) -> Message:
         """Start the child process, have it load the model, and return its "ready" message.

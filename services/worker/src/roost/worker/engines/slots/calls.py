@@ -4,43 +4,110 @@ from __future__ import annotations
 
 import asyncio
 import os
-from collections.abc import Mapping, Sequence
-from contextlib import suppress
+import secrets
+from collections.abc import AsyncIterator, Callable, Coroutine, Mapping, Sequence
+from contextlib import AbstractAsyncContextManager, asynccontextmanager, suppress
 from pathlib import Path
-from typing import Any
+from typing import Any, Final, NamedTuple, TypeVar
 
 import httpx
 import msgspec
 
+from roost.cluster.prefix import TOKEN_BYTES
+from roost.cluster.values import table
 from roost.service.telemetry.logs import get_logger
-from roost.worker.conversations.files import SlotFolder
+from roost.worker.conversations.files import SlotFolder, close_later, copy_file
+from roost.worker.conversations.store import FREE_BYTES
+from roost.worker.engines.upstream.sse import token_count
 from roost.worker.engines.upstream.watch import ServerWatch
 
+_UNKNOWN_BUILD: Final = secrets.token_hex(8)
+T = TypeVar("T")
+LendFile = Callable[[int], AbstractAsyncContextManager[Path]]
+"""Gives the path under which a server can open one of the worker's file descriptors. Raises OSError."""
+
 log = get_logger()
+
+
+@asynccontextmanager
+async def lend_through_proc(descriptor: int) -> AsyncIterator[Path]:
+    """Lend a file to a server that has the worker's user and privileges, on Linux."""
+    yield Path(f"/proc/{os.getpid()}/fd/{descriptor}")
+
+
+class SlotFile(NamedTuple):
+    """The descriptor of a saved slot's file, and the tokens in it; -1 if the server does not say."""
+
+    descriptor: int
+    tokens: int
+
+
+class SlotStatus(NamedTuple):
+    """Whether a slot is running a request, and the tokens that it holds; -1 if its server does not say."""
+
+    is_busy: bool
+    tokens: int
 
 
 class SlotCalls:
     """The management calls of the server at `root_url`, which has its slot files in `folder`. No call raises; each reports its failure."""
 
-    def __init__(self, model: str, folder: SlotFolder, client: httpx.AsyncClient, root_url: str, watch: ServerWatch) -> None:
+    def __init__(
+        self, model: str, folder: SlotFolder, client: httpx.AsyncClient, root_url: str, watch: ServerWatch, lend: LendFile | None
+    ) -> None:
+        self._lend = lend
+        self._may_copy = lend is None or lend is lend_through_proc  # a server in a container, say, cannot open the worker's files
+        self._one_loan = asyncio.Lock()
         self.folder = folder
         self._model = model
         self._client = client
         self._url = root_url
         self._watch = watch
-        self._running: set[asyncio.Task[Mapping[str, Any]]] = set()  # each ends with its server at the latest
+        self._running: set[asyncio.Task[Any]] = set()  # each ends with its server at the latest
 
-    async def save(self, number: int) -> int | None:
-        """Save a slot once it is idle. Return the descriptor of the file, which has no name, or None on failure."""
+    async def save(self, number: int, kept_as: Path | None = None) -> SlotFile | None:
+        """Save a slot once it is idle. Return its file, which has no name but `kept_as`, or None on failure."""
         with self.folder.new_file() as path, suppress(OSError):
             reply = await self._post(f"/slots/{number}?action=save", {"filename": path.name}, is_copy=True)
             if reply.get("n_written") == path.stat().st_size > 0:  # a full disk truncates it
-                return os.open(path, os.O_RDONLY)
+                descriptor = os.open(path, os.O_RDONLY)
+                if kept_as is not None:
+                    with suppress(OSError):  # the user has removed the archive
+                        path.rename(kept_as)
+                return SlotFile(descriptor, token_count(reply.get("n_saved")))
         return None
 
     async def restore(self, number: int, path: Path) -> bool:
         """Restore a slot from a file in the folder. Return whether that succeeded."""
         return bool(await self._post(f"/slots/{number}?action=restore", {"filename": path.name}, is_copy=True))
+
+    async def restore_open_file(self, number: int, descriptor: int) -> bool:
+        """Restore a slot from a file without a name. The server reads it in place, or else from a copy. Return whether that succeeded."""
+        abandoned = asyncio.Event()  # the slot may be another request's from then on
+        try:
+            return await self._to_its_end(self._restore_open_file(number, os.dup(descriptor), abandoned))
+        finally:
+            abandoned.set()
+
+    async def _restore_open_file(self, number: int, descriptor: int, abandoned: asyncio.Event) -> bool:
+        try:
+            if self._lend is not None and await self._restore_in_place(number, descriptor, self._lend, abandoned):
+                self._may_copy = False
+                return True
+            if abandoned.is_set() or not self._may_copy:
+                return False
+            with self.folder.new_file() as path:
+                is_copied = await asyncio.to_thread(copy_file, descriptor, path, FREE_BYTES)
+                return is_copied and not abandoned.is_set() and await self.restore(number, path)
+        finally:
+            close_later(descriptor)
+
+    async def _restore_in_place(self, number: int, descriptor: int, lend: LendFile, abandoned: asyncio.Event) -> bool:
+        with self.folder.new_link() as link, suppress(OSError), self._watch.side_call(is_copy=True):
+            async with self._one_loan, lend(descriptor) as target:
+                link.symlink_to(target)
+                return not abandoned.is_set() and await self.restore(number, link)
+        return False
 
     async def reset(self, number: int, adapter_fields: Mapping[str, object]) -> bool:
         """Prepare a used slot for a restore. Return whether that succeeded.
@@ -54,18 +121,36 @@ class SlotCalls:
         """Make a slot hold these tokens. Return whether that succeeded."""
         return bool(await self._post("/completion", {"prompt": ids, "n_predict": 0, "id_slot": number, **fields}, is_copy=False))
 
+    async def compute_prefix(self, number: int, ids: Sequence[int], fields: Mapping[str, object]) -> Mapping[str, Any]:
+        """Do a long `prefill`, which a cancellation stops. Return llama.cpp's timings, or {} on failure."""
+        pending = self._watch.begin_request(len(ids) * TOKEN_BYTES)
+        try:
+            reply = await self._call("/completion", {"prompt": ids, "n_predict": 0, "id_slot": number, **fields}, is_copy=False)
+        finally:
+            self._watch.end_request(pending)
+        if reply:
+            self._watch.record_output()
+        return table(reply.get("timings"))
+
     async def erase(self, number: int) -> bool:
         """Free a slot's part of the KV cache once it is idle. Return whether that succeeded."""
         return bool(await self._post(f"/slots/{number}?action=erase", {}, is_copy=False))
 
-    async def busy_slots(self) -> frozenset[int]:
-        """Return the slots that are running a request, or none on failure."""
+    async def list_slots(self) -> dict[int, SlotStatus]:
+        """Return the status of each slot, or {} on failure."""
         try:
             with self._watch.side_call(is_copy=False):
                 slots = (await self._client.get(f"{self._url}/slots")).raise_for_status().json()
-            return frozenset(slot["id"] for slot in slots if slot["is_processing"])
+            return {slot["id"]: SlotStatus(bool(slot["is_processing"]), token_count(slot.get("n_prompt_tokens"))) for slot in slots}
         except (httpx.HTTPError, ValueError, RuntimeError, LookupError, TypeError):
-            return frozenset()
+            return {}
+
+    async def read_build(self) -> str:
+        """Return the version of the server's llama.cpp, or on failure a text that no other run of a worker has."""
+        try:
+            return str((await self._client.get(f"{self._url}/props")).raise_for_status().json()["build_info"]).replace(";", " ")
+        except (httpx.HTTPError, ValueError, RuntimeError, LookupError, TypeError):
+            return _UNKNOWN_BUILD
 
     async def query(self, path: str, body: bytes) -> Mapping[str, Any]:
         """Return the JSON response of a call that changes nothing, or {} on failure."""
@@ -79,7 +164,10 @@ class SlotCalls:
 
     async def _post(self, path: str, body: Mapping[str, object], *, is_copy: bool) -> Mapping[str, Any]:
         """Return a call's JSON response, or {} on failure. The server cannot stop a call, so it stays watched after a cancellation."""
-        task = asyncio.create_task(self._call(path, body, is_copy=is_copy), name="call a slot")
+        return await self._to_its_end(self._call(path, body, is_copy=is_copy))
+
+    async def _to_its_end(self, call: Coroutine[None, None, T]) -> T:
+        task = asyncio.create_task(call, name="call a slot")
         self._running.add(task)
         task.add_done_callback(self._running.discard)
         return await asyncio.shield(task)

@@ -9,6 +9,7 @@ from msgspec import Raw
 from roost.cluster.values import table
 from roost.relay.json_fields import Fields, join_object, raw
 from roost.relay.routes import APPLY_TEMPLATE, CHAT, INFILL, TOKENIZE
+from roost.worker.conversations.matching import common_prefix_length
 from roost.worker.engines.slots.calls import SlotCalls
 from roost.worker.engines.upstream.generation_body import prompts_of
 from roost.worker.engines.upstream.sse import token_count
@@ -53,6 +54,15 @@ async def count_prompt(calls: SlotCalls, path: str, fields: Fields) -> CountedPr
             return None
         longest = max(longest, counted)
     return CountedPrompt(longest.tokens + media * MEDIA_TOKENS) if media else longest
+
+
+async def common_ids(calls: SlotCalls, path: str, fields: Fields, other_fields: Fields) -> tuple[int, ...]:
+    """Return the tokens that the prompts of two requests start with, but never the whole of the first. Return () on failure."""
+    own = await count_prompt(calls, path, fields)
+    other = await count_prompt(calls, path, other_fields)
+    if own is None or other is None:
+        return ()
+    return own.ids[: common_prefix_length(own.ids[:-1], other.ids)]
 
 
 async def _count_chat(calls: SlotCalls, fields: Fields, media: int) -> CountedPrompt | None:

@@ -4,9 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import os
-from collections.abc import Mapping, Sequence
-from contextlib import ExitStack
-from pathlib import Path
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from dataclasses import replace
 from typing import BinaryIO, Final
 
 from roost.cluster.prefix import MIN_SAVED_TOKENS, TOKEN_BYTES
@@ -39,6 +38,7 @@ class UnpinnedSlots:
         self._owner = owner
         self._slot_cells = slot_cells
         is_shared = any(is_foreign(each, owner) for each in slots.free.values()) or not slots.free
+        is_shared |= any(each != owner for each in slots.taken.values())  # such a slot is idle between its request's calls
         self.request_fields: Mapping[str, object] = {"cache_prompt": False} if is_shared else {}
         slots.reserved += allowance.cells
         slots.unpinned.append(owner)
@@ -56,7 +56,7 @@ class UnpinnedSlots:
     async def erase(self) -> None:
         pass
 
-    def release(self, timings: object) -> None:  # noqa: ARG002
+    def release(self, timings: object, *, is_cut: bool = False) -> None:  # noqa: ARG002
         self._slots.reserved -= self.allowance.cells
         self._slots.unpinned.remove(self._owner)
         self._slots.doubt(self._owner, self._slot_cells)
@@ -85,7 +85,10 @@ class Slot:
         self._source: SavedConversation | None = None
         self._restored_tokens = 0  # that the request is expected to reuse
         self._is_erased = False
+        self._is_cut = False  # during the prefill of a shared prefix
+        self.on_release: Callable[[], None] = lambda: None
         slots.reserved += cells
+        slots.taken[number] = request.owner
 
     @property
     def request_fields(self) -> Mapping[str, object]:
@@ -93,34 +96,59 @@ class Slot:
         fields: dict[str, object] = {"id_slot": self._number}
         return {**fields, "cache_prompt": False} if is_foreign(self._content, self._request.owner) else fields
 
+    @property
+    def held_bytes(self) -> int:
+        """How much of the request's text the slot holds."""
+        held, request = self._content.conversation, self._request
+        if held is None:
+            return 0
+        return held.shared_bytes(request.owner, request.text)
+
     async def restore_saved(self, saved: SavedConversation, shared_tokens: int) -> None:
         """Restore a saved conversation. If that fails, or would take longer than its prefill, the request repeats the prefill."""
         slots, store = self._slots, self._slots.store
         slots.token_s = slots.token_s or saved.token_s  # a server that only restores never measures a prefill
-        with ExitStack() as held:
-            path, is_copied = held.enter_context(slots.calls.folder.new_file()), False
-            try:
-                async with scaled_timeout(copy_limit_s(shared_tokens, slots.token_s)):
-                    await asyncio.shield(saved.checksum)
-                    is_copied = held.enter_context(store.space_for_copy(saved)) and await store.write_to(saved, path)
-            except TimeoutError:
-                log.info("conversation_not_restored", model=slots.model, why="copying it is slower than its prefill")
-            if is_copied and await self._restore(path):
-                self._content = SlotContent(saved.conversation, is_saved=True)
-                self._source = saved
-                # Of a mere prefix, a model with context checkpoints may reuse nothing, which says nothing about its other restores.
-                self._restored_tokens = shared_tokens if shared_tokens == saved.conversation.tokens else 0
-            elif is_copied:
-                store.drop(saved)
+        is_intact = False
+        try:
+            async with scaled_timeout(copy_limit_s(shared_tokens, slots.token_s)):
+                is_intact = await store.is_intact(saved)
+        except TimeoutError:
+            log.info("conversation_not_restored", model=slots.model, why="reading it is slower than its prefill")
+        if is_intact and await self._restore(lambda: self._restore_file(saved)):
+            self._content = SlotContent(saved.conversation, is_saved=True)
+            self._source = saved
+            # Of a mere prefix, a model with context checkpoints may reuse nothing, which says nothing about its other restores.
+            self._restored_tokens = shared_tokens if shared_tokens == saved.conversation.tokens else 0
+        elif is_intact:
+            store.drop(saved)
         store.on_event("restored" if self.is_restored else "restore_failed")
 
-    async def _restore(self, path: Path) -> bool:
-        calls = self._slots.calls
+    async def _restore_file(self, saved: SavedConversation) -> bool:
+        return saved.file >= 0 and await self._slots.calls.restore_open_file(self._number, saved.file)
+
+    async def _restore(self, read_file: Callable[[], Awaitable[bool]]) -> bool:
         is_clean = self._content is EMPTY and self._adapter_fields is None
         self._content = UNKNOWN
-        is_ready = is_clean or await calls.reset(self._number, self._adapter_fields or {})
-        self.is_restored = is_ready and await calls.restore(self._number, path)
+        is_ready = is_clean or await self._slots.calls.reset(self._number, self._adapter_fields or {})
+        self.is_restored = is_ready and await read_file()
         return self.is_restored
+
+    async def share_prefix(self, text: bytes, ids: Sequence[int]) -> Mapping[str, object]:
+        """Compute the first tokens of the prompt, which are those of `text`, and save them. Return llama.cpp's timings, or {}."""
+        slots, owner = self._slots, self._request.owner
+        if slots.unpinned or (held := self._content.conversation) is None or is_foreign(self._content, owner):
+            return {}
+        if len(ids) < held.tokens == held.shared_tokens(owner, self._request.text):  # a retry has come further already
+            return {}
+        self._is_cut = True
+        timings = await slots.calls.compute_prefix(self._number, ids, self._adapter_fields or {})
+        if not timings:
+            return {}
+        slots.token_s = prompt_token_s(timings) or slots.token_s
+        self._record_reuse(token_count(timings.get("cache_n")))
+        if not slots.unpinned:  # or the server may have given the slot to one of them
+            await slots.save_prefix(self._number, Conversation(owner, text, len(ids), len(ids), is_prefix=True))
+        return timings
 
     async def rewind(self, ids: Sequence[int]) -> None:
         """Cut the slot back to these first tokens of the prompt, if there are any, so that the server computes the rest again."""
@@ -136,7 +164,7 @@ class Slot:
             except OSError as error:  # the disk is full: fall back to a prefill
                 log.warning("state_not_put_in", slot=self._number, error=str(error))
                 return False
-            if await self._restore(path):
+            if await self._restore(lambda: self._slots.calls.restore(self._number, path)):
                 self._content = SlotContent(self._request)
                 self._source = None
                 self._restored_tokens = 0
@@ -156,15 +184,18 @@ class Slot:
 
     async def export_kv_cache(self, tokens: int, max_bytes: int) -> ByteChunks:
         """Export the slot's KV cache. Return () if that fails or it exceeds `max_bytes`."""
-        if self._slots.layout.state_bytes(tokens) > max_bytes or (descriptor := await self._slots.calls.save(self._number)) is None:
+        if self._slots.layout.state_bytes(tokens) > max_bytes or (file := await self._slots.calls.save(self._number)) is None:
             return ()
-        return await asyncio.to_thread(_read_pieces, os.fdopen(descriptor, "rb"), max_bytes)
+        return await asyncio.to_thread(_read_pieces, os.fdopen(file.descriptor, "rb"), max_bytes)
 
-    def release(self, timings: object) -> None:
+    def release(self, timings: object, *, is_cut: bool = False) -> None:
         """Free the slot. After a response without timings, it counts with all that it had reserved."""
         slots, request, content = self._slots, self._request, self._content
+        is_cut = not timings and (is_cut or self._is_cut)
         if self._is_erased:
             content = EMPTY
+        elif is_cut and (timings is not None or not is_foreign(content, request.owner)):
+            content = SlotContent(self._whole_prompt(), cells=self._cells, is_cut=True)
         elif timings is not None:
             content = self._served(timings if isinstance(timings, dict) else {})
         elif is_foreign(content, request.owner):  # the request may have overwritten a part of it
@@ -177,15 +208,30 @@ class Slot:
             content = doubted(content, owner)
         slots.reserved -= self._cells
         slots.prefilling.discard(self._number)
+        slots.taken.pop(self._number, None)
         slots.free[self._number] = content
+        self.on_release()
+
+    def _whole_prompt(self) -> Conversation:
+        """Return the request as if its prefill had ended. If it was not counted, the slot's last prompt shows how long a token is."""
+        request, before = self._request, self._content.conversation
+        tokens = request.prompt_tokens or len(request.text) // TOKEN_BYTES
+        if not request.prompt_tokens and before is not None and before.text:
+            tokens = len(request.text) * before.prompt_tokens // len(before.text)
+        return replace(request, prompt_tokens=tokens, tokens=tokens)
+
+    def _record_reuse(self, cached_tokens: int) -> None:
+        if self._restored_tokens and cached_tokens >= 0:
+            is_reused = cached_tokens >= min(MIN_SAVED_TOKENS, REUSED_SHARE * self._restored_tokens)
+            self._slots.store.record_reuse(self._request.owner, is_reused=is_reused)
+            self._restored_tokens = 0
 
     def _served(self, timings: Mapping[str, object]) -> SlotContent:
         """Return what the slot holds after the response, and learn from llama.cpp's `timings`, which a cut response lacks."""
         slots, request = self._slots, self._request
         cached, computed, predicted = (token_count(timings.get(name)) for name in ("cache_n", "prompt_n", "predicted_n"))
         slots.token_s = prompt_token_s(timings) or slots.token_s
-        if self._restored_tokens and cached >= 0:
-            slots.store.record_reuse(request.owner, is_reused=cached >= min(MIN_SAVED_TOKENS, REUSED_SHARE * self._restored_tokens))
+        self._record_reuse(cached)
         if min(cached, computed, predicted) < 0:
             prompt_tokens = len(request.text) // TOKEN_BYTES if computed < 0 else max(0, cached) + computed
             conversation = Conversation(request.owner, request.text, prompt_tokens, prompt_tokens + max(0, predicted))

@@ -9,12 +9,24 @@ from roost.cluster.errors import InvalidField, NotServedHere
 from roost.cluster.model_spec import MAX_CONTEXT_TOKENS
 from roost.cluster.prefix import MIN_SAVED_TOKENS, TOKEN_BYTES
 from roost.relay.json_fields import is_set
-from roost.worker.conversations.matching import EMPTY, MAX_TEXT_BYTES, Conversation, Owner, SlotChoice, choose_slot, is_long_prefill
-from roost.worker.conversations.store import SavedConversation
+from roost.relay.routes import CHAT
+from roost.worker.conversations.matching import (
+    EMPTY,
+    LONG_PREFILL_BYTES,
+    MAX_TEXT_BYTES,
+    Conversation,
+    Owner,
+    SlotChoice,
+    SlotContent,
+    choose_slot,
+    is_long_prefill,
+)
+from roost.worker.conversations.prefixes import differing_at, shared_prefix_length
+from roost.worker.conversations.store import UNMEASURED_TOKEN_S, SavedConversation
 from roost.worker.engines.slots.admission import CacheClaim, CacheState, admit, admit_inputs
-from roost.worker.engines.slots.counting import SPECIAL_TOKENS, count_media, count_prompt
+from roost.worker.engines.slots.counting import SPECIAL_TOKENS, common_ids, count_media, count_prompt
 from roost.worker.engines.slots.leases import Slot, UnpinnedSlots
-from roost.worker.engines.slots.server_slots import ServerSlots
+from roost.worker.engines.slots.server_slots import ServerSlots, is_foreign
 from roost.worker.engines.upstream.segments import SegmentedResponse
 from roost.worker.engines.upstream.slots import Allowance, RequestOrigin, Shortage
 
@@ -26,6 +38,7 @@ MIN_SLOWING_TOKENS: Final = 2048  # fewer idle cells make no difference
 LIKELY_LIMIT_TOKENS: Final = 512  # a response is expected to reach a limit up to this
 TEMPLATE_TOKENS: Final = 512  # at most, that a chat template adds beyond a token for each byte of the request
 BOUND_SHARE: Final = 1 / 3  # of the free cache, which an upper bound on a prompt may waste to save counting it
+NEAR_BYTES: Final = MIN_SAVED_TOKENS * TOKEN_BYTES  # of text, whose prefill is not worth a file
 _TAIL_CHARACTERS: Final = 64  # of the output, which the prompt of a continuation must end with
 _NOT_OF_CACHES: Final = ("batch_tokens=", "context_tokens=", "n_gpu_layers=", "threads=")  # a KV cache fits a server that differs in these
 
@@ -63,14 +76,34 @@ class AdapterSlots:
             live = [each.conversation.shared_tokens(owner, text) for each in slots.free.values() if each.conversation is not None]
             wanted = Conversation(owner, text, tokens=max(slots.store.best(owner, text)[1], *live, 0))
             await slots.store.fetch(origin.cache_peer, wanted, slots.token_s)
+        prompt = Conversation(owner, text or b"")
+        if len(prompt.text) < LONG_PREFILL_BYTES or not self.saves:
+            return await self._take(owner, text, request)
+        sibling = await slots.siblings.enter(prompt, lambda: self._cached_bytes(prompt), lambda: slots.token_s or UNMEASURED_TOKEN_S)
+        taken = None
+        try:
+            taken = await self._take(owner, text, request)
+        finally:
+            if isinstance(taken, Slot):
+                taken.on_release = lambda: slots.siblings.leave(sibling)
+                slots.siblings.prepared(sibling)
+            else:
+                slots.siblings.leave(sibling)
+        return taken
+
+    async def _take(self, owner: Owner, text: bytes | None, request: SegmentedResponse | int) -> Slot | UnpinnedSlots | Shortage:
+        slots = self._slots
         claim = await self._claim(request, owner, text) if isinstance(request, SegmentedResponse) else request
         if isinstance(claim, CacheClaim) and isinstance(request, SegmentedResponse) and self._must_take_turns(claim, request):
             claim, text = claim._replace(prompts=1, sequences=1), b""  # llama.cpp runs a batch that names a slot one prompt at a time
         async with slots.lock:
+            await slots.count_cut()
             await slots.find_busy()
             if text is None or not slots.free:
                 return await self._take_any(owner, claim)
-            taken = await self._take_one(Conversation(owner, text), claim, request)
+            prompt = Conversation(owner, text, claim.prompt_tokens if isinstance(claim, CacheClaim) and claim.is_counted else 0)
+            earlier = self._conversations()
+            taken = await self._take_one(prompt, claim, request)
         if isinstance(taken, Shortage):
             return taken
         slot, saved, shared_tokens = taken
@@ -80,10 +113,47 @@ class AdapterSlots:
             if slot.is_restored and slots.layout.draft_tokens and isinstance(request, SegmentedResponse):
                 counted = await count_prompt(slots.calls, request.request.path, request.prompt_fields())
                 await slot.rewind(() if counted is None else counted.ids[: shared_tokens - slots.layout.draft_tokens])
+            if len(text) >= LONG_PREFILL_BYTES and self.saves and isinstance(request, SegmentedResponse):
+                await self._share_prefix(slot, prompt, request, earlier)
         except BaseException:
             slot.release(None)
             raise
         return slot
+
+    # --- shared prefixes ---
+
+    def _conversations(self) -> list[Conversation]:
+        """Return what the idle slots and the store hold."""
+        slots = self._slots
+        idle = [each.conversation for each in slots.free.values() if each.conversation is not None and not each.is_doubtful]
+        return [*idle, *(saved.conversation for saved in slots.store)]
+
+    def _cached_bytes(self, prompt: Conversation) -> int:
+        return max((each.shared_bytes(prompt.owner, prompt.text) for each in self._conversations()), default=0)
+
+    async def _share_prefix(self, slot: Slot, prompt: Conversation, response: SegmentedResponse, earlier: list[Conversation]) -> None:
+        """Compute and save the start of the prompt that other requests will need, unless a file has it already."""
+        slots, fields = self._slots, response.prompt_fields()
+        names = CHAT.prompt_fields if response.request.is_chat else ("prompt",)
+        if response.generated_tokens or b"".join([bytes(fields[name]) for name in names if name in fields]) != prompt.text:
+            return  # the text's offsets are not those of the request
+        length = shared_prefix_length(prompt, fields, slots.siblings.waiting, earlier)
+        if not length or self._is_saved_up_to(prompt, length) or length + NEAR_BYTES < slot.held_bytes:
+            return
+        estimate = Conversation(prompt.owner, tokens=length // TOKEN_BYTES)
+        if not slots.would_save(SlotContent(estimate), estimate.tokens) or (variant := differing_at(fields, names, length)) is None:
+            return
+        ids = await common_ids(slots.calls, response.request.path, fields, variant[0])
+        if len(ids) >= MIN_SAVED_TOKENS and slot.allowance.cells >= (0 if slots.layout.is_divided else len(ids)):
+            response.record_prefix(await slot.share_prefix(prompt.text[: variant[1]], ids))
+
+    def _is_saved_up_to(self, prompt: Conversation, length: int) -> bool:
+        """Return whether a file gives a request nearly the first `length` bytes of the prompt."""
+        owner, text = prompt.owner, prompt.text
+        saved = [each.conversation for each in self._slots.store]
+        if self._slots.layout.has_checkpoints:
+            saved = [each for each in saved if each.is_prefix_of(owner, text[:length])]
+        return any(each.shared_bytes(owner, text) + NEAR_BYTES >= length for each in saved)
 
     # --- the prompt's length ---
 
@@ -219,6 +289,8 @@ class AdapterSlots:
         surplus_cells = slots.idle().get(number, EMPTY).cells - allowance.cells
         if not slots.layout.is_divided and reuses_little and allowance.cells and surplus_cells >= MIN_SAVED_TOKENS:
             await slots.save_and_erase(number)
+        elif not choice.restores and is_long_prefill(prompt.text) and is_foreign(slots.idle().get(number, EMPTY), prompt.owner):
+            await slots.save_and_erase(number)  # or a retry could not tell its own tokens from another owner's
         # The server frees a slot's old tokens only when it gets to the new prompt.
         cells = max(allowance.cells, slots.free.get(number, EMPTY).cells, 0 if saved is None else saved.conversation.tokens)
         await slots.make_space(cells, number)
@@ -231,9 +303,9 @@ class AdapterSlots:
         slots = self._slots
         saved, saved_tokens = slots.store.best(prompt.owner, prompt.text)
         prefilling = min(slots.prefilling, default=None)
-        choice = choose_slot(
-            slots.idle() or slots.free, prompt.owner, prompt.text, saved_tokens, can_save=self.saves, prefilling=prefilling
-        )
+        prefix = saved.conversation if saved is not None and saved.conversation.is_prefix_of(prompt.owner, prompt.text) else None
+        free = slots.idle() or slots.free
+        choice = choose_slot(free, prompt.owner, prompt.text, saved_tokens, can_save=self.saves, prefilling=prefilling, prefix=prefix)
         return choice, saved if choice.restores else None
 
     def _can_restore(self, saved: SavedConversation, shared_tokens: int, allowance: Allowance) -> bool:

@@ -9,7 +9,8 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import Callable
-from dataclasses import dataclass
+from contextlib import suppress
+from dataclasses import dataclass, replace
 from typing import Final
 
 from roost.cluster.prefix import MIN_SAVED_TOKENS
@@ -18,9 +19,11 @@ from roost.worker.conversations.matching import EMPTY, UNKNOWN, Conversation, Ow
 from roost.worker.conversations.store import UNLOAD_SAVE_S, ConversationStore, SavedConversation
 from roost.worker.engines.slots.admission import CacheState
 from roost.worker.engines.slots.calls import SlotCalls
+from roost.worker.engines.slots.siblings import Siblings
 
 SAVE_MULTIPLE: Final = 3.0  # recomputing must take this many times as long as saving; the restore takes about as long again
 SAVE_OVERHEAD_S: Final = 0.005
+COUNT_S: Final = 2.0  # that an unload waits for the lengths of cancelled prefills
 _TIMED_BYTES: Final = 8_000_000  # a smaller save says little about the disk's speed
 
 
@@ -33,6 +36,7 @@ class SlotLayout:
     - `parts`: by how much more than a slot's context the cache must grow, for an old build that divides it among its slots.
     - `state_bytes`: returns the size of a slot's file with a given number of tokens.
     - `draft_tokens`: how much of a restored conversation is computed again, because its file lacks the draft model's cache.
+    - `has_checkpoints`: the model can go back only to a context checkpoint, not to any token.
     """
 
     count: int
@@ -44,6 +48,7 @@ class SlotLayout:
     parts: int = 1
     is_on_gpu: bool = False
     draft_tokens: int = 0
+    has_checkpoints: bool = False
 
     @property
     def is_divided(self) -> bool:
@@ -57,11 +62,13 @@ class ServerSlots:
     def __init__(self, model: str, store: ConversationStore, calls: SlotCalls, layout: SlotLayout) -> None:
         self.model, self.store, self.calls, self.layout = model, store, calls, layout
         self.free = dict.fromkeys(range(layout.count), EMPTY)  # least recently used first
+        self.taken: dict[int, Owner] = {}  # the other slots
         self.reserved = 0  # cells of the running requests
         self.prefilling: set[int] = set()  # the slots whose requests have long prompts
         self.token_s = 0.0  # of a prefill; 0.0 until measured
         self.usual_output_tokens = 0.0
         self.unpinned: list[Owner] = []  # of the running requests whose slots the server chose
+        self.siblings = Siblings()
         self.lock = asyncio.Lock()
         self._busy: frozenset[int] = frozenset()  # the slots in `free` that those requests were last seen in
         self._saving: dict[int, asyncio.Task[None]] = {}
@@ -71,10 +78,33 @@ class ServerSlots:
     async def find_busy(self) -> None:
         """Ask the server which slots it has given to the unpinned requests. A call for one of those would wait until that has ended."""
         while running := len(self.unpinned):
-            self._busy = await self.calls.busy_slots()
+            self._busy = frozenset(number for number, status in (await self.calls.list_slots()).items() if status.is_busy)
             if len(self.unpinned) == running:  # or a slot that counts as busy holds cells that nobody reserves
                 return
         self._busy = frozenset()
+
+    async def count_cut(self) -> None:
+        """Ask the server how far the cancelled requests have come. Their slots keep all that they had reserved until the server is idle.
+
+        A busy server may not even have begun such a request, and notices late that its caller has gone.
+        """
+        cut = {number: content for number, content in self.free.items() if content.is_cut}
+        if not cut:
+            return
+        statuses = await self.calls.list_slots()
+        is_busy = any(each.is_busy for each in statuses.values())
+        for number, content in cut.items():
+            if self.free.get(number) is not content or content.conversation is None:
+                continue
+            status = statuses.get(number)
+            if status is None or status.tokens < 0:
+                self.free[number] = content._replace(is_cut=False)
+                continue
+            conversation = replace(content.conversation, tokens=status.tokens)
+            cells = max(content.cells, status.tokens) if is_busy or content.is_doubtful else status.tokens
+            if conversation != content.conversation:
+                content = content._replace(conversation=conversation, is_saved=False)  # noqa: PLW2901
+            self.free[number] = content._replace(cells=cells, is_cut=is_busy)
 
     def idle(self) -> dict[int, SlotContent]:
         """Return the free slots that no unpinned request was using at the last `find_busy`."""
@@ -113,6 +143,11 @@ class ServerSlots:
         if number in self._saving:
             await asyncio.wait({self._saving[number]})
 
+    async def save_prefix(self, number: int, prefix: Conversation) -> None:
+        """Save the shared prefix in a slot that its request has taken."""
+        if self._start_save(number, SlotContent(prefix), prefix.tokens) is not None:
+            await asyncio.wait({self._saving[number]})
+
     def would_save(self, content: SlotContent, lost_tokens: int) -> bool:
         """Return whether recomputing `lost_tokens` of a slot would take several times as long as saving it, and the store has space."""
         conversation, store = content.conversation, self.store
@@ -124,7 +159,9 @@ class ServerSlots:
 
     def _start_save(self, number: int, content: SlotContent, lost_tokens: int) -> SavedConversation | None:
         conversation = content.conversation
-        if conversation is None or number in self._saving or not self.would_save(content, lost_tokens):
+        if conversation is None or number in self._saving:
+            return None
+        if not self.would_save(content, min(lost_tokens, conversation.tokens - self.store.prefix_tokens(conversation))):
             return None
         saved = self.store.begin(conversation, self.token_s, self.layout.state_bytes(conversation.tokens))
         task = self._saving[number] = asyncio.create_task(self._save(number, saved), name="save a conversation")
@@ -140,14 +177,18 @@ class ServerSlots:
         async with self._one_save:
             await wait_closed()
             began_at = time.monotonic()
-            file = await self.calls.save(number)
+            file = await self.calls.save(number, saved.path)
         self.store.on_event("save_failed" if file is None else "saved")
         if file is None:
             return
-        self.store.finish(saved, file)
+        content = self.free.get(number)
+        is_current = content is not None and content.conversation is saved.conversation
+        if file.tokens > saved.conversation.tokens:  # a cancelled request has gone on meanwhile
+            saved.conversation = replace(saved.conversation, tokens=file.tokens)
+        self.store.finish(saved, file.descriptor)
         if saved.size_bytes >= _TIMED_BYTES:  # a save also waits for the server's current batch, so one slow save counts little
             self.store.bytes_per_s += 0.2 * (saved.size_bytes / (time.monotonic() - began_at) - self.store.bytes_per_s)
-        if (content := self.free.get(number)) is not None and content.conversation is saved.conversation:
+        if content is not None and is_current:
             self.free[number] = content._replace(is_saved=True)
 
     async def save_idle(self, wanted: Callable[[Conversation], bool] = lambda _: True) -> None:
@@ -155,6 +196,8 @@ class ServerSlots:
 
         Gives up waiting after UNLOAD_SAVE_S.
         """
+        with suppress(TimeoutError):
+            await asyncio.wait_for(self.count_cut(), COUNT_S)
         started = [
             self._start_save(number, content, content.conversation.tokens)
             for number, content in reversed(self.free.items())

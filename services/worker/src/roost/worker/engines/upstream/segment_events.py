@@ -10,7 +10,7 @@ from roost.relay.json_fields import Fields
 from roost.relay.splice import SentChoices
 from roost.relay.sse import split_events
 from roost.worker.engines.upstream.continuation import begun_message
-from roost.worker.engines.upstream.sse import token_count
+from roost.worker.engines.upstream.sse import prefill_s, token_count
 
 _IDENTITY: Final = ("id", "created")
 _PROMPT_TIMINGS: Final = ("cache_n", "prompt_n", "prompt_ms", "prompt_per_token_ms", "prompt_per_second")
@@ -36,6 +36,7 @@ class Totals:
         self._identity: _Object = {}
         self._prompt: _Object = {}  # the first segment's timings
         self._sums: dict[str, float] = {}
+        self.prefix: Mapping[str, Any] = {}  # the timings of a call that computed the start of the prompt before the first segment
 
     @property
     def prompt_tokens(self) -> int:
@@ -51,7 +52,7 @@ class Totals:
 
     def add(self, timings: Mapping[str, Any], kept_tokens: int) -> None:
         """Count a segment that has ended. Its prompt had `kept_tokens` of earlier output."""
-        self._prompt = self._prompt or _own_prompt(timings, kept_tokens)
+        self._prompt = self._prompt or self._prompt_of(timings, kept_tokens)
         if not kept_tokens:
             self._sums.clear()
         for name in _SUMMED_TIMINGS:
@@ -68,7 +69,7 @@ class Totals:
         timings = data.get("timings")
         if not isinstance(timings, dict) or not timings:
             return data
-        timings |= self._prompt or _own_prompt(timings, kept_tokens)
+        timings |= self._prompt or self._prompt_of(timings, kept_tokens)
         self._add_output(timings, kept_tokens)
         if isinstance(usage := data.get("usage"), dict):
             cached = token_count(timings.get("cache_n"), 0)
@@ -78,6 +79,17 @@ class Totals:
             if "prompt_tokens_details" in usage:
                 usage["prompt_tokens_details"] = {"cached_tokens": cached}
         return data
+
+    def _prompt_of(self, timings: Mapping[str, Any], kept_tokens: int) -> _Object:
+        own = _own_prompt(timings, kept_tokens)
+        if not (own and self.prefix):
+            return own
+        cached = token_count(own.get("cache_n"), 0)
+        own["cache_n"] = min(cached, token_count(self.prefix.get("cache_n"), 0))
+        computed = own["prompt_n"] = max(1, token_count(own.get("prompt_n"), 0) + cached - own["cache_n"])
+        if seconds := prefill_s(own) + prefill_s(self.prefix):
+            own |= {"prompt_ms": 1000 * seconds, "prompt_per_token_ms": 1000 * seconds / computed, "prompt_per_second": computed / seconds}
+        return own
 
     def _add_output(self, timings: _Object, kept_tokens: int) -> None:
         if not kept_tokens:

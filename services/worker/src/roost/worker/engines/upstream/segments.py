@@ -11,6 +11,7 @@ One that reaches the limit is *paused*, and goes on as after a failover:
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from contextlib import suppress
 from typing import Any, Final
 
@@ -123,6 +124,10 @@ class SegmentedResponse:
         elif self.request.has_tools or self.request.stop_strings:
             self.kept_tokens = max(0, min(self.kept_tokens, output_tokens))
 
+    def record_prefix(self, timings: Mapping[str, Any]) -> None:
+        """Take the timings of a call that has computed the start of the prompt, so that the response does not count it as cached."""
+        self._totals.prefix = self._totals.prefix or timings
+
     def start_over(self) -> None:
         """Make this and all later segments reruns, because the server cannot continue the output."""
         self._can_continue = False
@@ -170,7 +175,7 @@ class SegmentedResponse:
             events += parser.feed(b"")
         self.timings = parser.timings
         try:
-            passed = self._pass_or_hold(events if self._is_first else self._rewritten(events))
+            passed = self._pass_or_hold(events if self._is_unchanged else self._rewritten(events))
             if parser.broken:
                 self._stream_failed(parser.broken)
             elif is_end or parser.is_over:
@@ -182,13 +187,17 @@ class SegmentedResponse:
             return self._ending
         return passed
 
+    @property
+    def _is_unchanged(self) -> bool:
+        return self._is_first and not self._totals.prefix
+
     def _rewritten(self, events: bytes) -> bytes:
         """Make a later segment's events those of the whole response."""
         kept = []
         for event, data in split_events(events):
             if data is None:
                 kept.append(event)
-            elif not (self._sent and is_opening(data)):
+            elif self._is_first or not (self._sent and is_opening(data)):
                 kept.append(write_event(self._totals.applied(data, self.kept_tokens) if self.request.is_single else data))
         return b"".join(kept)
 
@@ -265,7 +274,7 @@ class SegmentedResponse:
         is_single = self.request.is_single and isinstance(response, dict)
         self.timings = dict(table(response.get("timings"))) if is_single else None
         is_reached = not self._is_last and has_reached(results, self._max_tokens, 0)
-        if is_single and not self._is_first:
+        if is_single and not self._is_unchanged:
             response = self._totals.applied(response, self.kept_tokens)
             if self.continued_text:
                 response = joined_whole(self._whole, response, self._content, self._reasoning)

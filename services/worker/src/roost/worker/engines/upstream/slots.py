@@ -67,8 +67,11 @@ class SlotLease(Protocol):
     async def export_kv_cache(self, tokens: int, max_bytes: int) -> ByteChunks:
         """Export this slot's KV cache of about `tokens` tokens, for another server. Return () if that fails or it exceeds `max_bytes`."""
 
-    def release(self, timings: object) -> None:
-        """Free the slot. `timings` are the response's, {} if it had none, or None if the server sent no output."""
+    def release(self, timings: object, *, is_cut: bool = False) -> None:
+        """Free the slot. `timings` are the response's, {} if it had none, or None if the server sent no output.
+
+        With `is_cut`, the request was sent and then cancelled.
+        """
 
 
 class SlotPool(Protocol):

@@ -1,0 +1,60 @@
+"""Restores and cancels keep the worker's view of a slot true."""
+
+import asyncio
+import os
+from contextlib import asynccontextmanager, nullcontext
+from types import SimpleNamespace
+from unittest.mock import AsyncMock
+
+from roost.worker.conversations.files import SlotFolder
+from roost.worker.conversations.matching import Conversation, Owner, SlotContent
+from roost.worker.engines.slots.calls import SlotCalls, SlotStatus
+from roost.worker.engines.slots.leases import Slot, UnpinnedSlots
+from roost.worker.engines.slots.server_slots import ServerSlots, SlotLayout
+from roost.worker.engines.upstream.slots import Allowance
+
+OWNER = Owner("m", "f", "a")
+
+
+def slots_with(**calls):
+    return ServerSlots(
+        "m", SimpleNamespace(servers=set()), SimpleNamespace(**calls), SlotLayout(4, 4096, 4096, 4096, lambda tokens: tokens)
+    )
+
+
+async def test_a_restore_that_is_cancelled_while_it_waits_never_reaches_the_server(tmp_path):
+    is_lending, may_lend = asyncio.Event(), asyncio.Event()
+
+    @asynccontextmanager
+    async def lend(_):
+        is_lending.set()
+        await may_lend.wait()
+        yield tmp_path
+
+    calls = SlotCalls("m", SlotFolder(tmp_path), None, "", SimpleNamespace(side_call=lambda **_: nullcontext()), lend)
+    calls.restore = AsyncMock(return_value=True)
+    descriptor = os.open(os.devnull, os.O_RDONLY)
+    cancelled = asyncio.create_task(calls.restore_open_file(1, descriptor))
+    await is_lending.wait()
+    cancelled.cancel()
+    await asyncio.wait({cancelled})
+    may_lend.set()
+    assert await calls.restore_open_file(2, descriptor)
+    os.close(descriptor)
+    assert [call.args[0] for call in calls.restore.await_args_list] == [2]
+
+
+async def test_a_cancelled_request_keeps_its_cells_until_the_server_is_idle():
+    slots = slots_with(
+        list_slots=AsyncMock(side_effect=[{0: SlotStatus(False, 10), 1: SlotStatus(is_busy, 5)} for is_busy in (True, False)])
+    )
+    slots.free[0] = SlotContent(Conversation(OWNER, b"text", 900, 900), cells=1000, is_cut=True)
+    for cells in (1000, 10):
+        await slots.count_cut()
+        assert slots.free[0].cells == cells
+
+
+def test_a_request_whose_slot_the_server_chooses_reuses_nothing_while_another_tenant_holds_one():
+    slots = slots_with()
+    Slot(slots, 3, Conversation(OWNER, b"text"), Allowance(10), 10, None)
+    assert UnpinnedSlots(slots, OWNER._replace(tenant="b"), Allowance(10), 10).request_fields == {"cache_prompt": False}
