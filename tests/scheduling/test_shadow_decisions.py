@@ -13,6 +13,8 @@ from coordinator_peers import Cluster, catalogue, report, running_cluster
 from hang_timeout import HANG_TIMEOUT_S
 from unique_ports import free_port
 
+from roost.client import RoostClient
+from roost.cluster.errors import UnknownRequest
 from roost.gossip.app import sidecar
 from roost.gossip.settings import GossipSettings
 from roost.service.rpc.channels import open_channel
@@ -39,6 +41,10 @@ async def metric(cluster: Cluster, name: str) -> float:
 async def until_compared(cluster: Cluster, result: str) -> None:
     """Send one request and wait until its comparison has the given result."""
     await cluster.schedule()
+    await until_counted(cluster, result)
+
+
+async def until_counted(cluster: Cluster, result: str) -> None:
     async with asyncio.timeout(HANG_TIMEOUT_S):
         while not await metric(cluster, f'roost_decisions_compared_total{{result="{result}"}}'):  # noqa: ASYNC110  # there is no event to wait on
             await asyncio.sleep(0.05)
@@ -106,3 +112,18 @@ async def test_a_sidecar_that_knows_no_worker_is_counted_and_affects_no_request(
         await holder.report(address, ready=["sim-a"])
         await until_compared(cluster, "unanswered")
         assert (await cluster.schedule()).worker_id == "worker-1"
+
+
+async def test_a_comparison_is_not_explained_as_one_of_the_requests_decisions() -> None:
+    async with (
+        running_cluster() as cluster,
+        sidecar_that_knows("worker-2") as address,
+        cluster.worker("worker-1", ready=["sim-a"]) as holder,
+        cluster.worker("worker-2"),
+        RoostClient(address) as client,
+    ):
+        await holder.report(address, ready=["sim-a"])
+        request_id = (await cluster.schedule(request_id="mine")).request_id
+        await until_counted(cluster, "priced")
+        with pytest.raises(UnknownRequest):
+            await client.explain(request_id)

@@ -67,7 +67,8 @@ class ShadowDecisions:
     async def compare(self, request: PlacementRequest) -> None:
         """Dry-run a request on the coordinator and on a random gossip sidecar, and record how much worse the sidecar's choice is."""
         address = random.choice(self._sidecars.peer_addresses())  # noqa: S311  # leaves the scheduler's own RNG untouched
-        request = replace(request, may_queue=False, deadline_s=0.0, tenant=None, requested_priority=0)
+        # Under the request's own id, `roost explain` would show the sidecar's dry run as one of its decisions.
+        request = replace(request, request_id="", may_queue=False, deadline_s=0.0, tenant=None, requested_priority=0)
         wire = request_to_wire(request)
         wire.dry_run = True
         try:
