@@ -209,7 +209,7 @@ async def test_a_model_in_constant_demand_does_not_starve_another() -> None:
 
 async def test_an_oversized_model_is_rejected_with_both_sizes() -> None:
     async with world(catalogue_of(big=101)) as here:
-        with pytest.raises(ModelTooLarge, match=r"101000000 bytes.* 100000000 bytes"):
+        with pytest.raises(ModelTooLarge, match=r"101 MB.* 100 MB"):
             await generate(here.runtime, "big").completed()
 
 

@@ -34,7 +34,8 @@ def fit_lines(fits: Sequence[ModelFit]) -> Iterator[str]:
 def _shape(fit: ModelFit) -> str:
     state = "loaded with" if fit.is_loaded else "needs this for"
     slots = f"{fit.slots} {'slot' if fit.slots == 1 else 'slots'}"
-    context = f" and {fit.context_tokens:,} tokens of context" if fit.context_tokens else ""
+    tokens = f"{fit.context_tokens:,} {'token' if fit.context_tokens == 1 else 'tokens'}"
+    context = f" and {tokens} of context" if fit.context_tokens else ""
     if fit.cache_tokens > fit.context_tokens:
         context += f" each, in a shared KV cache of {fit.cache_tokens:,} tokens"
     elif fit.cache_tokens and fit.slots > 1:

@@ -9,6 +9,7 @@ from collections.abc import Sequence
 from typing import ClassVar
 
 from roost.cluster.redaction import without_secrets
+from roost.cluster.size_text import format_sizes
 
 
 class RoostError(Exception):
@@ -126,7 +127,8 @@ class ModelTooLarge(RoostError):
     detail = ""  # older servers do not send it
 
     def __init__(self, name: str, size_bytes: int, budget_bytes: int, detail: str = "") -> None:
-        need = detail or f"{size_bytes} bytes, but the memory budget is {budget_bytes} bytes"
+        size, budget = format_sizes(size_bytes, budget_bytes)
+        need = detail or f"{size}, but the memory budget is {budget}"
         super().__init__(
             f"{name} needs {need}. Raise --memory if the machine has more, lower limits.context_tokens if it is set, "
             "or use a smaller quantization. "

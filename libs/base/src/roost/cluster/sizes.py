@@ -7,6 +7,9 @@ from typing import Final
 
 from roost.cluster.errors import InvalidField
 from roost.cluster.quantities import DIGITS, decimal_of
+from roost.cluster.size_text import format_size
+
+__all__ = ["MAX_SIZE_BYTES", "format_size", "parse_size"]
 
 MAX_SIZE_BYTES: Final = 2**63 - 1  # fits a signed 64-bit integer in every client language
 
@@ -43,14 +46,3 @@ def _checked(size_bytes: int, field: str, written: str) -> int:
     if not 0 <= size_bytes <= MAX_SIZE_BYTES:
         raise InvalidField(field, f"must be 0 to {MAX_SIZE_BYTES} bytes (got {written[:80]})")
     return size_bytes
-
-
-def format_size(size_bytes: int) -> str:
-    """Format a size in powers of 1000 with 3 significant digits: "253 MB", "13.5 GB", "512 B"."""
-    amount, unit = float(size_bytes), "B"
-    for larger in ("kB", "MB", "GB", "TB", "PB"):
-        if abs(amount) < 999.5:
-            break
-        amount, unit = amount / 1000, larger
-    decimals = 0 if unit == "B" or abs(amount) >= 99.95 else 1 if abs(amount) >= 9.995 else 2
-    return f"{amount:.{decimals}f} {unit}"
