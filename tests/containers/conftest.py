@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import shutil
 from collections.abc import Iterator
+from pathlib import Path
 
 import httpx
 import pytest
@@ -12,7 +13,7 @@ from hang_timeout import HANG_TIMEOUT_S
 
 from roost.cluster.catalogue import default_catalogue_text, parse_catalogue
 from roost.cluster.models.sources import hub_file
-from tests.containers.stack import GOSSIP, HYBRID, REPLICATED, SECURE, Stack, run
+from tests.containers.stack import GOSSIP, HYBRID, REPLICATED, SECURE, Stack, StackSpec, run
 from tests.containers.stack_client import MODEL
 
 
@@ -28,36 +29,45 @@ def engine() -> str:
     return response
 
 
+@pytest.fixture(scope="session")
+def models_archive(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
+    """Where the first of several stacks leaves its prepared models for the others."""
+    archive = tmp_path_factory.mktemp("stacks") / "models.tar"
+    yield archive
+    archive.unlink(missing_ok=True)
+
+
 @pytest.fixture(scope="module")
 def stack(engine: str) -> Iterator[Stack]:
     """The compose stack without Grafana: built, started, healthy. Removed with its volumes and images when the module ends."""
-    yield from started(Stack(HYBRID))
+    yield from started(HYBRID)
 
 
 @pytest.fixture(scope="module")
-def gossip_stack(engine: str) -> Iterator[Stack]:
+def gossip_stack(engine: str, models_archive: Path) -> Iterator[Stack]:
     """The same without a coordinator. Removed with its volumes and images when the module ends."""
-    yield from started(Stack(GOSSIP))
+    yield from started(GOSSIP, models_archive)
 
 
 @pytest.fixture(scope="module")
-def replicated_stack(engine: str) -> Iterator[Stack]:
+def replicated_stack(engine: str, models_archive: Path) -> Iterator[Stack]:
     """With three coordinators and three etcd. Removed with its volumes and images when the module ends."""
-    yield from started(Stack(REPLICATED))
+    yield from started(REPLICATED, models_archive)
 
 
 @pytest.fixture(scope="module")
-def secure_stack(engine: str) -> Iterator[Stack]:
+def secure_stack(engine: str, models_archive: Path) -> Iterator[Stack]:
     """With certificates, keys and tokens. Removed with its volumes and images when the module ends."""
-    yield from started(Stack(SECURE))
+    yield from started(SECURE, models_archive)
 
 
-def started(stack: Stack) -> Iterator[Stack]:
+def started(spec: StackSpec, models: Path | None = None) -> Iterator[Stack]:
     if not hub_serves(MODEL):
         pytest.skip(f"the hub does not serve {MODEL}, which the compose files serve")
+    stack = Stack(spec, overrides=("tests/containers/busy_machine.yml",))
     try:
         try:
-            stack.up()
+            stack.up(models)
         except AssertionError as failure:
             failure.add_note(stack.logs())
             raise

@@ -120,6 +120,7 @@ class Stack:
     spec: StackSpec = HYBRID
     project: str = field(default_factory=lambda: f"roost-test-{secrets.token_hex(3)}")
     ports: list[int] = field(default_factory=lambda: [free_port() for _ in range(13)])  # enough for any StackSpec
+    overrides: tuple[str, ...] = ()  # further Compose files
 
     @property
     def targets(self) -> list[str]:
@@ -134,7 +135,8 @@ class Stack:
     def environment(self) -> dict[str, str]:
         inherited = {name: value for name, value in os.environ.items() if not name.startswith(("ROOST_", "COMPOSE_"))}
         ports = {name: str(self.port(name)) for name in self.spec.ports}
-        compose = {"COMPOSE_FILE": self.spec.file, "COMPOSE_PROJECT_NAME": self.project, "COMPOSE_ANSI": "never"}
+        files = os.pathsep.join((self.spec.file, *self.overrides))
+        compose = {"COMPOSE_FILE": files, "COMPOSE_PROJECT_NAME": self.project, "COMPOSE_ANSI": "never"}
         sizing = {"ROOST_WORKER_MEMORY": "250MB"}  # small workers evict models
         return {**inherited, **ports, **compose, **sizing, "ROOST_TAG": self.project}
 
@@ -142,13 +144,28 @@ class Stack:
         """Stdout of `docker compose ...`, which must succeed; `settings` are further variables of the compose file."""
         return succeed("docker", "compose", *arguments, deadline_s=deadline_s, environment={**self.environment, **(settings or {})})
 
-    def up(self) -> None:
+    def up(self, models: Path | None = None) -> None:
+        """Build and start the stack. Stacks that name the same archive in `models` prepare their models only once."""
         self.build()
+        if models is not None:
+            self.share_models(models)
         start = ("docker", "compose", "up", "--detach", "--wait", "--no-build", *self.spec.services)
         for _ in range(STARTS - 1):  # on a busy machine a service answers later than its health check waits, and Compose gives up
             if run(*start, deadline_s=START_DEADLINE_S, environment=self.environment).returncode == 0:
                 return
         succeed(*start, deadline_s=START_DEADLINE_S, environment=self.environment)
+
+    def share_models(self, archive: Path) -> None:
+        """Fill the models volume from the archive, or prepare the models and write the archive."""
+        folder = f"{self.container('prepare-models')}:/var/lib/roost/models"
+        if archive.exists():
+            self.compose("create", "--no-build", "prepare-models")
+            with archive.open("rb") as content:
+                subprocess.run(["docker", "cp", "--archive", "-", folder], stdin=content, timeout=COMMAND_DEADLINE_S, check=True)
+            return
+        self.compose("up", "--no-build", "--exit-code-from", "prepare-models", "prepare-models", deadline_s=START_DEADLINE_S)
+        with archive.open("wb") as content:
+            subprocess.run(["docker", "cp", f"{folder}/.", "-"], stdout=content, timeout=COMMAND_DEADLINE_S, check=True)
 
     def build(self) -> None:
         """Build the images after any concurrent build has finished, so that its layers are reused instead of built twice."""

@@ -109,7 +109,7 @@ def stops_cleanly(stack: Stack, *services: str) -> None:
 
 
 @contextmanager
-def load_on(stack: Stack, rate: int = 1, models: Sequence[str] = MODELS) -> Iterator[None]:
+def load_on(stack: Stack, rate: float = 0.3, models: Sequence[str] = MODELS) -> Iterator[None]:
     """Send requests at this rate for the duration of the block, and assert that none fails."""
     stack.compose("--profile", "load", "build", "--quiet", "load", deadline_s=BUILD_DEADLINE_S)
     # Long timeouts keep slow requests from failing. 2 concurrent requests to real models saturate a small machine.

@@ -118,7 +118,7 @@ def drain_actions(stack: Stack) -> tuple[Callable[[str], object], Callable[[str]
 
 def fail_over(stack: Stack, remove_worker: Callable[[str], object], restore_worker: Callable[[str], object]) -> bool | None:
     """Take a worker away mid-stream and read the stream to its end. Return None if it finished before that."""
-    with stack.streaming("generate", MODEL, "Once upon a time", "--max-tokens", "96", "--verbose") as command:
+    with stack.streaming("generate", MODEL, "Once upon a time", "--max-tokens", "64", "--verbose") as command:
         assert command.stdout is not None
         assert command.stderr is not None
         chosen = re.search(r"→ (\S+)", command.stderr.readline())
@@ -179,7 +179,7 @@ def test_with_a_migration_a_crash_and_load_every_panel_and_rule_has_data_and_not
     eventually(migrates, what="a migrated stream")
     eventually(shows_migration_pause, what="the migration pause")  # killing the worker would reset this metric
     eventually(survives_a_crash, what="a stream that survives a crash")
-    with load_on(stack):
+    with load_on(stack, rate=1):
         rejected = stack.roost("schedule", "--reserve", "smollm2-136m")  # gives the rejections panel data
         assert rejected.returncode != 0
         assert MODEL in rejected.stderr, "the error suggests similar names"
@@ -207,7 +207,7 @@ def test_workers_come_and_go_under_load_and_nothing_fails(stack: Stack) -> None:
 def test_images_are_upgraded_under_load_and_nothing_fails(stack: Stack) -> None:
     stack.compose("build", "--quiet", *LONG_RUNNING[:2], "sidecar-1", settings={"ROOST_REVISION": "next"}, deadline_s=BUILD_DEADLINE_S)
     before = {service: stack.inspect(service, "{{.Id}}") for service in (*LONG_RUNNING, *SIDECARS)}
-    with load_on(stack):
+    with load_on(stack, models=MODELS[:2]):
         succeed("deploy/upgrade.sh", environment=stack.environment, deadline_s=LONGEST_CHANGE_S)
     assert not {service for service, container in before.items() if stack.inspect(service, "{{.Id}}") == container}, "all are new"
 

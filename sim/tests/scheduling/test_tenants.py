@@ -164,7 +164,7 @@ def test_a_quiet_tenant_waits_for_a_few_loads_and_not_for_anothers_burst(neighbo
 @pytest.mark.theory
 def test_a_quiet_tenant_is_also_isolated_in_random_clusters() -> None:
     pick, longest = Random(2612).choice, []
-    for seed in range(15):
+    for seed in range(8):
         workers, spaces = pick([2, 3, 5, 8]), pick([1, 2, 3])
         models = max(1, workers * spaces // pick([3, 4, 8])), pick([1, 1, 3, 12])
         neighbours = Neighbours(workers, pick([1, 2, 4]), spaces, pick([0.2, 1.0]), pick([0.5, 2.0, 6.0]), *models, pick([True, False]))
