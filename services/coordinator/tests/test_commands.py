@@ -188,7 +188,7 @@ async def test_the_callers_deadline_takes_precedence_over_the_configured_timeout
         ({"worker_id": "worker-2"}, Code.NOT_FOUND, "UNKNOWN_WORKER", "worker-1"),
         ({"worker_id": "simple"}, Code.UNAVAILABLE, "WORKER_UNREACHABLE", "no stream"),
         ({"replicas": 3}, Code.UNAVAILABLE, "NO_WORKERS", "1 more can load it"),
-        ({"model": "huge"}, Code.FAILED_PRECONDITION, "MODEL_TOO_LARGE", "1000 bytes"),
+        ({"model": "huge"}, Code.FAILED_PRECONDITION, "MODEL_TOO_LARGE", "1.00 kB"),
     ],
 )
 async def test_an_unsatisfiable_command_is_rejected_before_anything_is_sent(

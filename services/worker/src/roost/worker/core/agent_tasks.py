@@ -3,7 +3,8 @@
 1. A request continues the idle conversation whose prompt it extends, which is recognised by checksums. A script sends unrelated prompts,
    so a request that follows its caller's last response at once also continues that one.
 2. Each conversation learns how often it returns within a reload's time, separately after a tool call and after a plain answer. It starts
-   as likely to after a tool call, and as unlikely otherwise. One or two returns, or two misses, change that.
+   as likely to after a tool call, and as unlikely otherwise. One or two returns, or two misses, change that. One whose
+   tool has called another model is expected only briefly from then on, because such a call waits while the model is held.
 3. A conversation counts as expected while it is likely to return, until that time has passed. Reports carry the counts to the schedulers.
 """
 
@@ -27,6 +28,7 @@ GAPS: Final = 4.0  # after a plain answer, or if not trusted, a conversation is 
 MIN_GAP_S: Final = 0.1  # a usual gap is at least this, since a busy machine delays any caller
 SHARE_REQUESTS: Final = 16  # over which the share of expected requests is averaged
 RESEND_S: Final = 2.0  # for a gateway to send a request again in another API
+NESTED_RETURN_S: Final = 1.0  # from the end of a call that a tool has made to the agent's next request
 _MARK_BYTES: Final = 256
 _CLOSING: Final = b' \t\r\n"]}'  # of JSON text, which the next prompt has further on
 
@@ -61,6 +63,8 @@ class TrackedConversation:
     end_checksum: int = 0
     middle_checksum: int = 0
     steps: int = 0
+    first_at: float = 0.0  # when its first request was sent
+    has_nested_calls: bool = False  # one of its tools has called another model
     is_matched: bool = False  # a later prompt has extended an earlier one, so it is no script
     priority: int = 0
     tokens: int = 0
@@ -101,6 +105,7 @@ class TaskTracker:
         was_expected = False
         if conversation is None:
             conversation = TrackedConversation(owner, _first_tool_odds(callers, owner, sent_at) if step.offers_tools else 1.0)
+            conversation.first_at = sent_at
         else:
             was_expected = sent_at <= conversation.expected_until
             self._learn(model, conversation, max(0.0, sent_at - conversation.ended_at))
@@ -132,7 +137,7 @@ class TaskTracker:
         until = -math.inf
         if run_s is not None and conversation.is_likely_back:
             expected_s = self._quick_s(model, conversation)
-            is_in_doubt = conversation.tool_odds < TRUSTED and conversation.gap_s > 0  # the tool may be waiting for another model
+            is_in_doubt = conversation.has_nested_calls or (conversation.tool_odds < TRUSTED and conversation.gap_s > 0)
             if is_in_doubt or not calls_tool:
                 expected_s = min(expected_s, GAPS * max(MIN_GAP_S, conversation.gap_s))
             until = now + expected_s
@@ -173,10 +178,18 @@ class TaskTracker:
         cost = self._swap_cost(model, conversation.tokens)
         return cost.reload_s + cost.prefill_s
 
+    def _has_waited_for_other_model(self, model: str, conversation: TrackedConversation, sent_at: float) -> bool:
+        """Return whether the caller began a task on another model during its tool call, and returned as soon as that had ended."""
+        others = [each for name, callers in self._models.items() if name != model for each in callers.conversations]
+        within = [each for each in others if each.owner == conversation.owner and each.first_at >= conversation.ended_at]
+        return any(not each.calls_tool and 0 <= sent_at - each.ended_at <= NESTED_RETURN_S for each in within)
+
     def _learn(self, model: str, conversation: TrackedConversation, gap_s: float) -> None:
         is_quick = gap_s <= self._quick_s(model, conversation)
         if conversation.calls_tool:
             conversation.tool_odds += WEIGHT * (is_quick - conversation.tool_odds)
+            if not is_quick and self._has_waited_for_other_model(model, conversation, conversation.ended_at + gap_s):
+                conversation.has_nested_calls = True
         elif is_quick or conversation.is_likely_back:  # otherwise it may have been evicted, and gone on at another worker
             conversation.answer_odds += WEIGHT * (is_quick - conversation.answer_odds)
         if is_quick:
