@@ -5,7 +5,7 @@ import pytest
 from engine_subjects import needs_xllamacpp
 from example_cluster import WORKER, example_cluster, ok
 from hang_timeout import HANG_TIMEOUT_S
-from tiny_gguf import TINY_KINDS, write_tiny_gguf
+from tiny_gguf import TINY_KINDS, write_tiny_gguf, write_tiny_mtp_gguf
 
 from roost.v1 import admin_pb2, admin_pb2_grpc, worker_pb2
 
@@ -17,6 +17,7 @@ OPTIONS = {
     "ngram": 'options.speculative = "ngram-simple"',
     "missing": 'options.draft = "missing.gguf"',
     "truncated": 'options.draft = "half.gguf"',
+    "headless": 'options.speculative = "draft-mtp"',
 }
 
 
@@ -30,7 +31,11 @@ def roost(tmp_path_factory):
     for kind in ("sliding-window", "hybrid"):
         path = TINY_KINDS[kind](folder / f"{kind}.gguf", trained=4096)
         catalogue += f'[models.{kind}]\nsource = "path:{path}"\noptions.draft = "{path.name}"\nlimits.parallel = 1\n'
-    with example_cluster(folder, catalogue, "--memory", "2GB") as cluster:
+    for kind in ("attention", "recurrent", "stripped"):
+        path = write_tiny_mtp_gguf(folder / f"{kind}.gguf", is_hybrid=kind == "recurrent", has_weights=kind != "stripped")
+        entry = f'source = "path:{path}"\nlimits.context_tokens = 16384\n'
+        catalogue += f'[models.{kind}]\n{entry}[models.{kind}-mtp]\n{entry}options = {{ speculative = "draft-mtp", draft_tokens = 2 }}\n'
+    with example_cluster(folder, catalogue, "--memory", "4GB") as cluster:
         yield cluster
 
 
@@ -76,11 +81,36 @@ def test_a_model_that_cannot_rewind_keeps_its_text_with_a_draft_model_across_an_
     assert ok(complete(roost, model, turn))["choices"][0]["text"] == undisturbed["choices"][0]["text"]
 
 
-def test_a_bad_draft_model_shows_before_a_load(roost):
+@pytest.mark.parametrize("model", ["attention", "recurrent"])
+def test_multi_token_prediction_drafts_changes_no_text_and_counts_in_the_budget(roost, model):
+    prompt, fast = "ba ca da fa " * 800, f"{model}-mtp"
+    plain, drafted = (ok(complete(roost, name, prompt, max_tokens=12)) for name in (model, fast))
+    assert drafted["choices"][0]["text"] == plain["choices"][0]["text"]
+    assert 0 == plain["timings"].get("draft_n", 0) < drafted["timings"]["draft_n"] <= 2 * 12
+    with roost.cluster.worker(WORKER) as stub:
+        stub.UnloadModel(worker_pb2.WorkerUnloadModelRequest(model=fast))
+    turn = prompt + plain["choices"][0]["text"] + " go"
+    plain, restored = (ok(complete(roost, name, turn, max_tokens=12)) for name in (model, fast))
+    assert restored["choices"][0]["text"] == plain["choices"][0]["text"]
+    assert restored["timings"]["draft_n"] > 0
+    assert roost.sizes()[fast] > roost.sizes()[model]
+    assert (fit_of(roost, model).has_mtp_head, fit_of(roost, "plain").has_mtp_head) == (True, False)
+
+
+@pytest.mark.parametrize("model", ["headless", "stripped-mtp"])
+def test_a_file_without_a_head_is_refused_before_a_load(roost, model):
+    assert "options.speculative" in fit_of(roost, model).refusal
+    assert "options.speculative" in complete(roost, model, "hello").json()["error"]["message"]
+
+
+def fit_of(roost, model):
     with grpc.insecure_channel(roost.cluster.address) as channel:
-        request = admin_pb2.GetModelFitRequest(model="truncated")
-        [fit] = admin_pb2_grpc.AdminStub(channel).GetModelFit(request, timeout=HANG_TIMEOUT_S).fits
-    assert "half.gguf" in fit.refusal
+        [fit] = admin_pb2_grpc.AdminStub(channel).GetModelFit(admin_pb2.GetModelFitRequest(model=model), timeout=HANG_TIMEOUT_S).fits
+    return fit
+
+
+def test_a_bad_draft_model_shows_before_a_load(roost):
+    assert "half.gguf" in fit_of(roost, "truncated").refusal
 
 
 def test_a_draft_model_counts_in_the_budget_and_a_missing_one_is_named(roost):

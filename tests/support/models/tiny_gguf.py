@@ -140,6 +140,64 @@ def write_tiny_hybrid_gguf(path: Path, *, seed: int = 1, trained: int = 4096, is
     return path
 
 
+def write_tiny_mtp_gguf(path: Path, *, is_hybrid: bool, has_weights: bool = True) -> Path:
+    """Write a model whose last block is a multi-token prediction head: Qwen 3.5 with a recurrent block, or GLM 4.5 with attention only.
+
+    Without `has_weights`, the header counts the head's block, but its own tensors are missing.
+    """
+    architecture, blocks, width, head_size = "qwen35" if is_hybrid else "glm4moe", 3, _EMBEDDING, _EMBEDDING // _HEADS
+    rng, writer = np.random.default_rng(1), gguf.GGUFWriter(str(path), architecture)
+    settings = {"context_length": 16_384, "embedding_length": width, "block_count": blocks, "nextn_predict_layers": 1}
+    settings |= {"feed_forward_length": width, "attention.head_count": _HEADS, "attention.head_count_kv": _HEADS}
+    settings |= {"attention.key_length": head_size, "attention.value_length": head_size, "rope.dimension_count": head_size}
+    if is_hybrid:
+        settings |= {"full_attention_interval": 2, "ssm.conv_kernel": 4, "ssm.inner_size": width, "ssm.state_size": width}
+        settings |= {"ssm.time_step_rank": 1, "ssm.group_count": 1}
+        writer.add_rope_dimension_sections([3, 3, 2, 0])
+    else:
+        settings |= {"expert_count": 2, "expert_used_count": 1, "expert_shared_count": 1, "expert_feed_forward_length": width}
+        settings |= {"leading_dense_block_count": 1}
+    for key, value in settings.items():
+        writer.add_uint32(f"{architecture}.{key}", value)
+    writer.add_layer_norm_rms_eps(1e-5)
+    writer.add_chat_template(CHAT_TEMPLATE)
+    tokens, square = _vocabulary(writer, end_token=2, only_words=True), (width, width)
+
+    attention: dict[str, tuple[int, ...]] = dict.fromkeys(("attn_k", "attn_v", "attn_output"), square)
+    attention["attn_q"] = (2 * width if is_hybrid else width, width)
+    attention |= {"attn_q_norm": (head_size,), "attn_k_norm": (head_size,)}
+    recurrent: dict[str, tuple[int, ...]] = {"attn_qkv": (3 * width, width), "attn_gate": square, "ssm_conv1d": (3 * width, 4)}
+    recurrent |= {"ssm_out": square, "ssm_beta": (1, width), "ssm_alpha": (1, width), "ssm_norm": (width,)}
+    dense = dict.fromkeys(("ffn_gate", "ffn_up", "ffn_down"), square)
+    experts = {
+        "ffn_gate_inp": (2, width),
+        **{f"{name}_exps": (2, *square) for name in dense},
+        **{f"{name}_shexp": square for name in dense},
+    }
+    head = {"nextn.eh_proj": (width, 2 * width), "nextn.enorm": (width,), "nextn.hnorm": (width,)} if has_weights else {}
+    shapes = {"token_embd": (tokens, width), "output": (tokens, width), "output_norm": (width,)}
+    for block in range(blocks):
+        parts = {"attn_norm": (width,), "post_attention_norm": (width,), **(head if block == blocks - 1 else {})}
+        parts |= recurrent if is_hybrid and block == 0 else attention
+        parts |= dense if is_hybrid or block == 0 else experts
+        shapes |= {f"blk.{block}.{name}": shape for name, shape in parts.items()}
+    for name, shape in shapes.items():
+        weights = np.ones(shape) if len(shape) == 1 else rng.normal(0.0, 0.3, shape)
+        if name == "output":
+            weights[: len(_SPECIAL) + 256] = weights[_FIRST_LETTER:] = 0.0
+        writer.add_tensor(f"{name}.weight", weights.astype(np.float32))
+    constants = (
+        {"blk.0.ssm_dt.bias": [0.0], "blk.0.ssm_a": [-0.1]} if is_hybrid else {f"blk.{at}.exp_probs_b.bias": [0.0] * 2 for at in (1, 2)}
+    )
+    for name, values in constants.items():
+        writer.add_tensor(name, np.array(values, dtype=np.float32))
+    writer.write_header_to_file()
+    writer.write_kv_data_to_file()
+    writer.write_tensors_to_file()
+    writer.close()
+    return path
+
+
 # One writer for each way in which llama.cpp keeps or computes a sequence.
 TINY_KINDS: Mapping[str, Callable[..., Path]] = {
     "dense": partial(write_tiny_gguf, trained=4096),

@@ -11,11 +11,13 @@ from hang_timeout import HANG_TIMEOUT_S
 from server_worker import worker_with
 from tiny_gguf import TINY_KINDS
 
+from roost.cluster.chat import Chat, ChatMessage
 from roost.placement.queueing.fairness import Tenant
 from roost.relay.messages import HttpChunk, HttpRequest
 from roost.relay.sse import split_events
 from roost.worker.conversations import store
 from roost.worker.engines.slots import server_slots
+from roost.worker.plans import options
 from roost.worker.requests.generation import GenerationRequest
 
 pytestmark = [needs_xllamacpp, pytest.mark.slow]
@@ -102,6 +104,33 @@ async def test_a_retry_goes_on_from_a_cancelled_prefill_in_a_slot_that_was_anoth
         assert (await ask(running, messages))[1].cached_tokens >= 1000
         for parent in parents:
             assert computed((await ask(running, parent, "other"))[1]) < 10
+
+
+async def test_grpc_chats_share_their_system_prompt_too(tmp_path):
+    async def ask_over_grpc(seed):
+        chat = Chat(tuple(ChatMessage(each["role"], each["content"]) for each in (SYSTEM, said("user", 20, seed))))
+        return [each async for each in running.runtime.generate(GenerationRequest(model="m", chat=chat, max_tokens=4))][-1]
+
+    async with serving(tmp_path, "hybrid") as running:
+        first, *others = sorted(map(computed, await asyncio.gather(*map(ask_over_grpc, range(3)))), reverse=True)
+        assert first > 1400
+        assert max(others) < 100
+
+
+@pytest.mark.parametrize(("restart_s", "loads"), [(0.0, 2), (1e6, 1)])
+async def test_agents_that_push_each_other_out_get_a_larger_cache_unless_a_restart_is_slow(tmp_path, monkeypatch, restart_s, loads):
+    monkeypatch.setattr(options, "MAX_START_TOKENS", 6144)
+    path = TINY_KINDS["dense"](tmp_path / "m.gguf", only_words=True, trained=16_384)
+    async with worker_with(tmp_path, f'[models.m]\nsource = "path:{path}"\n', memory="2GB", threads=1) as running:
+        monkeypatch.setattr(running.runtime.core.resizer, "_restart_s", lambda _: restart_s)
+        chats = [[said("user", 10, seed), said("assistant", 3300, seed + 2)] for seed in range(2)]
+        for turn in range(3):
+            for chat in chats:
+                chat.append(said("user", 10, turn))
+                text, usage = await ask(running, chat)
+                chat.append({"role": "assistant", "content": text})
+                assert turn == 0 or computed(usage) < 100
+        assert running.runtime.core.loads == loads
 
 
 @pytest.mark.parametrize("kind", KINDS[1:])

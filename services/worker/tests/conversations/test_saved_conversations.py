@@ -380,8 +380,7 @@ async def test_a_server_that_cannot_open_the_workers_file_gets_a_copy(tmp_path, 
     def unreachable(_):
         return nullcontext(tmp_path / "missing")
 
-    for module in ("command.engine", "slots.calls"):
-        monkeypatch.setattr(f"roost.worker.engines.{module}.lend_through_proc", unreachable)
+    monkeypatch.setattr("roost.worker.engines.command.engine.lend_through_proc", unreachable)
     async with serving(tmp_path, PRESET) as running:
         talk = Talk()
         await talk.turn(running)

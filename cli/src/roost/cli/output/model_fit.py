@@ -24,7 +24,7 @@ def fit_lines(fits: Sequence[ModelFit]) -> Iterator[str]:
     workers: dict[tuple[str, ...], list[str]] = {}
     for fit in fits:
         if fit.devices:
-            workers.setdefault((_shape(fit), *_rows(fit), *_in_ram(fit), *_lost_slots(fit)), []).append(fit.worker)
+            workers.setdefault((_shape(fit), *_rows(fit), *_in_ram(fit), *_lost_slots(fit), *_mtp_head(fit)), []).append(fit.worker)
         elif fit.problem and not fit.refusal:
             workers.setdefault((f"its memory is unknown ({fit.problem})",), []).append(fit.worker)
     for (title, *lines), names in workers.items():
@@ -57,6 +57,11 @@ def _rows(fit: ModelFit) -> Iterator[str]:
 def _lost_slots(fit: ModelFit) -> Iterator[str]:
     if fit.slots < fit.wanted_slots and not fit.refusal:
         yield f"The worker's memory holds only {fit.slots} of its {fit.wanted_slots} slots. Raise --memory for more."
+
+
+def _mtp_head(fit: ModelFit) -> Iterator[str]:
+    if fit.has_mtp_head:
+        yield "The file has a multi-token prediction head, which options.speculative=draft-mtp uses."
 
 
 def _in_ram(fit: ModelFit) -> Iterator[str]:

@@ -92,7 +92,7 @@ def explain(
 async def _fetch_decisions(connection: Connection, request_id: str, timeout_s: float) -> Sequence[ExplainedDecision]:
     async with connection.client(timeout_s=timeout_s) as client:
         decisions = await client.explain(request_id)
-    # A coordinator samples its sidecars with dry runs under real request ids. Those explain nothing about the request.
+    # An older coordinator samples its sidecars with dry runs under real request ids. Those explain nothing about the request.
     return [each for each in decisions if each.decision is None or not each.decision.is_dry_run] or decisions
 
 
@@ -137,7 +137,10 @@ def describe_decision(explained: ExplainedDecision, number: int, count: int) -> 
         return f"{head}\nRejected: {explained.refusal} [{explained.refusal_reason}]"
     chosen = f"{decision.worker_id} ({decision.action.name}), expected to start in {decision.estimated_wait_time:.3f} s: {decision.reason}."
     by = f"Decided by policy {decision.policy} in the {decision.plane.value} plane, from worker state {decision.view_age_s:.1f} s old."
-    return f"{head}\n{chosen}\n{by} {_describe_outcome(explained)}"
+    text = f"{head}\n{chosen}\n{by} {_describe_outcome(explained)}"
+    if (miss := explained.prompt_cache_miss) is not None:
+        text += f"\nThe prompt cache missed about {miss.tokens:,} tokens, which cost {miss.lost_s:.2f} s: {miss.why}."
+    return text
 
 
 def _describe_outcome(explained: ExplainedDecision) -> str:
@@ -188,6 +191,7 @@ def _cost_cells(worker: ConsideredWorker) -> list[str]:
 
 def explained_json(explained: ExplainedDecision) -> dict[str, Json]:
     """Convert a logged routing decision to JSON. The `decision` field has the format of `roost schedule --json`."""
+    miss = explained.prompt_cache_miss
     return {
         **attributes(explained, "request_id", "decided_at", "model", "priority", "asked_priority", "is_background", "tenant"),
         "deadline_s": explained.deadline_s,
@@ -198,6 +202,7 @@ def explained_json(explained: ExplainedDecision) -> dict[str, Json]:
         "outcome": None if explained.outcome is None else explained.outcome.value,
         "settled_after_s": explained.settled_after_s,
         "waited_s": explained.waited_s,
+        "prompt_cache_miss": None if miss is None else attributes(miss, "reason", "why", "tokens", "lost_s"),
         "passed_over": [asdict(each) for each in explained.passed_over],
     }
 

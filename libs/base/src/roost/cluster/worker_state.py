@@ -148,6 +148,7 @@ class ModelTiming:
     unload_time_s: float = 0.0  # from its eviction until its memory is free, which includes going to sleep
     kv_token_bytes: int = 0  # a saved conversation's size per token; 0 if the worker does not save this model's conversations
     keeps_kv_in_ram: bool = False  # the model's conversations outlive an unload in the worker's RAM, from where no peer can copy them
+    checkpoint_tokens: int = 0  # between the places at which a sliding-window or hybrid model can resume; 0 if it can at any token
 
     def __post_init__(self) -> None:
         if (
@@ -232,11 +233,25 @@ class CacheCounters:
 
 
 @value
+class PromptCacheMiss:
+    """Why a request computed `tokens` that its worker had computed before, which took `lost_s`. `reason` is the code for `why`."""
+
+    reason: str
+    why: str
+    tokens: int
+    lost_s: float
+
+
+@value
 class DecisionOutcome:
-    """A worker's feedback on a request routed to it: a model cache hit, a cold start, a wait for a running load, or a rejection."""
+    """A worker's feedback on a request routed to it: a model cache hit, a cold start, a wait for a running load, or a rejection.
+
+    After a `prompt_cache_miss`, the worker sends the outcome a second time.
+    """
 
     decision_id: str
     cache_result: CacheResult
+    prompt_cache_miss: PromptCacheMiss | None = None
 
 
 @value

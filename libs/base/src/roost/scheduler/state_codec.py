@@ -16,7 +16,15 @@ from roost.placement.placer import Placer
 from roost.placement.state.failures import SkippedWorker
 from roost.placement.statistics import PlacementStatistics
 from roost.service.codec.decisions import decision_to_wire, request_to_wire
-from roost.service.codec.workers import CACHE_RESULTS, GPU_SOURCES, LIVENESSES, PHASES, catalogue_model_to_wire, state_to_wire
+from roost.service.codec.workers import (
+    CACHE_RESULTS,
+    GPU_SOURCES,
+    LIVENESSES,
+    PHASES,
+    cache_miss_to_wire,
+    catalogue_model_to_wire,
+    state_to_wire,
+)
 from roost.service.errors import to_refusal
 from roost.v1 import scheduler_pb2, state_pb2
 
@@ -141,6 +149,7 @@ def record_to_wire(record: DecisionRecord, plane: scheduler_pb2.Plane.ValueType,
         settled_after_s=0.0 if record.outcome is None else record.settled_at - record.decided_at,
         passed_over=[skipped_worker_to_wire(each, record.decided_at) for each in record.skipped],
         waited_s=record.waited_s,
+        prompt_cache_miss=None if record.prompt_cache_miss is None else cache_miss_to_wire(record.prompt_cache_miss),
     )
 
 

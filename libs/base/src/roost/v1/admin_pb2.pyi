@@ -1136,6 +1136,7 @@ class ModelFit(_message.Message):
     PROBLEM_FIELD_NUMBER: _builtins.int
     CACHE_TOKENS_FIELD_NUMBER: _builtins.int
     WANTED_SLOTS_FIELD_NUMBER: _builtins.int
+    HAS_MTP_HEAD_FIELD_NUMBER: _builtins.int
     worker: _builtins.str
     """The worker's node_id. Empty in a WorkerAnswer."""
     context_tokens: _builtins.int
@@ -1162,6 +1163,8 @@ class ModelFit(_message.Message):
     """The size of the KV cache that the slots share. 0: each slot has a context of its own."""
     wanted_slots: _builtins.int
     """The slots that it would have with enough memory. 0: unknown."""
+    has_mtp_head: _builtins.bool
+    """True: the file has a multi-token prediction head that its engine can use."""
     @_builtins.property
     def devices(self) -> _containers.RepeatedCompositeFieldContainer[Global___DeviceMemory]:
         """The GPUs first, and RAM last. Empty: see `problem`, or the model runs in a remote server."""
@@ -1183,10 +1186,11 @@ class ModelFit(_message.Message):
         problem: _builtins.str = ...,
         cache_tokens: _builtins.int = ...,
         wanted_slots: _builtins.int = ...,
+        has_mtp_head: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cache_tokens", b"cache_tokens", "context_tokens", b"context_tokens", "devices", b"devices", "gpu_layers", b"gpu_layers", "host_expert_bytes", b"host_expert_bytes", "is_loaded", b"is_loaded", "layers", b"layers", "max_context_tokens", b"max_context_tokens", "max_slots", b"max_slots", "problem", b"problem", "refusal", b"refusal", "slots", b"slots", "wanted_slots", b"wanted_slots", "worker", b"worker"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cache_tokens", b"cache_tokens", "context_tokens", b"context_tokens", "devices", b"devices", "gpu_layers", b"gpu_layers", "has_mtp_head", b"has_mtp_head", "host_expert_bytes", b"host_expert_bytes", "is_loaded", b"is_loaded", "layers", b"layers", "max_context_tokens", b"max_context_tokens", "max_slots", b"max_slots", "problem", b"problem", "refusal", b"refusal", "slots", b"slots", "wanted_slots", b"wanted_slots", "worker", b"worker"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

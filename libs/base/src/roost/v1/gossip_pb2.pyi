@@ -866,6 +866,7 @@ class TimingRecord(_message.Message):
     UNLOAD_TIME_S_FIELD_NUMBER: _builtins.int
     KV_TOKEN_BYTES_FIELD_NUMBER: _builtins.int
     KEEPS_KV_IN_RAM_FIELD_NUMBER: _builtins.int
+    CHECKPOINT_TOKENS_FIELD_NUMBER: _builtins.int
     service_time_s: _builtins.float
     """Smoothed seconds a request holds a slot. 0: never measured."""
     load_time_s: _builtins.float
@@ -882,6 +883,8 @@ class TimingRecord(_message.Message):
     """As in ModelTiming."""
     keeps_kv_in_ram: _builtins.bool
     """As in ModelTiming."""
+    checkpoint_tokens: _builtins.int
+    """As in ModelTiming."""
     def __init__(
         self,
         *,
@@ -893,10 +896,11 @@ class TimingRecord(_message.Message):
         unload_time_s: _builtins.float = ...,
         kv_token_bytes: _builtins.int = ...,
         keeps_kv_in_ram: _builtins.bool = ...,
+        checkpoint_tokens: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["keeps_kv_in_ram", b"keeps_kv_in_ram", "kv_token_bytes", b"kv_token_bytes", "load_time_s", b"load_time_s", "prompt_token_s", b"prompt_token_s", "service_samples", b"service_samples", "service_time_s", b"service_time_s", "unload_time_s", b"unload_time_s", "wake_time_s", b"wake_time_s"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["checkpoint_tokens", b"checkpoint_tokens", "keeps_kv_in_ram", b"keeps_kv_in_ram", "kv_token_bytes", b"kv_token_bytes", "load_time_s", b"load_time_s", "prompt_token_s", b"prompt_token_s", "service_samples", b"service_samples", "service_time_s", b"service_time_s", "unload_time_s", b"unload_time_s", "wake_time_s", b"wake_time_s"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

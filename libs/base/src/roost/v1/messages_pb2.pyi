@@ -892,6 +892,7 @@ class ModelTiming(_message.Message):
     UNLOAD_TIME_S_FIELD_NUMBER: _builtins.int
     KV_TOKEN_BYTES_FIELD_NUMBER: _builtins.int
     KEEPS_KV_IN_RAM_FIELD_NUMBER: _builtins.int
+    CHECKPOINT_TOKENS_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     """Catalogue name, 1-128 characters."""
     service_time_s: _builtins.float
@@ -912,6 +913,8 @@ class ModelTiming(_message.Message):
     """Bytes per token of a saved conversation (KV cache), at most 2^32 - 1. 0: the worker does not save this model's conversations."""
     keeps_kv_in_ram: _builtins.bool
     """The model's conversations outlive an unload in this worker's RAM, as with LMCache. Other workers cannot copy them."""
+    checkpoint_tokens: _builtins.int
+    """The tokens between the context checkpoints at which a sliding-window or hybrid model can resume. 0: it can at any token, or unknown."""
     def __init__(
         self,
         *,
@@ -924,10 +927,11 @@ class ModelTiming(_message.Message):
         unload_time_s: _builtins.float = ...,
         kv_token_bytes: _builtins.int = ...,
         keeps_kv_in_ram: _builtins.bool = ...,
+        checkpoint_tokens: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["keeps_kv_in_ram", b"keeps_kv_in_ram", "kv_token_bytes", b"kv_token_bytes", "load_time_s", b"load_time_s", "name", b"name", "prompt_token_s", b"prompt_token_s", "service_samples", b"service_samples", "service_time_s", b"service_time_s", "unload_time_s", b"unload_time_s", "wake_time_s", b"wake_time_s"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["checkpoint_tokens", b"checkpoint_tokens", "keeps_kv_in_ram", b"keeps_kv_in_ram", "kv_token_bytes", b"kv_token_bytes", "load_time_s", b"load_time_s", "name", b"name", "prompt_token_s", b"prompt_token_s", "service_samples", b"service_samples", "service_time_s", b"service_time_s", "unload_time_s", b"unload_time_s", "wake_time_s", b"wake_time_s"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1137,23 +1141,63 @@ class DecisionOutcome(_message.Message):
 
     DECISION_ID_FIELD_NUMBER: _builtins.int
     CACHE_RESULT_FIELD_NUMBER: _builtins.int
+    PROMPT_CACHE_MISS_FIELD_NUMBER: _builtins.int
     decision_id: _builtins.str
     """ScheduleResponse.decision_id as the client passed it on."""
     cache_result: Global___CacheResult.ValueType
     """The result of the request's cache lookup."""
+    @_builtins.property
+    def prompt_cache_miss(self) -> Global___PromptCacheMiss:
+        """Present only in a second outcome, which the worker sends when such a request has ended."""
+
     def __init__(
         self,
         *,
         decision_id: _builtins.str = ...,
         cache_result: Global___CacheResult.ValueType = ...,
+        prompt_cache_miss: Global___PromptCacheMiss | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["prompt_cache_miss", b"prompt_cache_miss"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cache_result", b"cache_result", "decision_id", b"decision_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cache_result", b"cache_result", "decision_id", b"decision_id", "prompt_cache_miss", b"prompt_cache_miss"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___DecisionOutcome: _TypeAlias = DecisionOutcome  # noqa: Y015
+
+@_typing.final
+class PromptCacheMiss(_message.Message):
+    """Why a request computed prompt tokens that its worker had computed before."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    REASON_FIELD_NUMBER: _builtins.int
+    WHY_FIELD_NUMBER: _builtins.int
+    TOKENS_FIELD_NUMBER: _builtins.int
+    LOST_S_FIELD_NUMBER: _builtins.int
+    reason: _builtins.str
+    """"changed", "expired", "evicted", "not_saved", "not_restored", "other_settings", "cannot_resume" or "template". More may be added."""
+    why: _builtins.str
+    """The reason as a sentence, at most 200 characters. It has no text of the prompt."""
+    tokens: _builtins.int
+    """The tokens that were computed again; an estimate unless the request continued a conversation."""
+    lost_s: _builtins.float
+    """The seconds that they took."""
+    def __init__(
+        self,
+        *,
+        reason: _builtins.str = ...,
+        why: _builtins.str = ...,
+        tokens: _builtins.int = ...,
+        lost_s: _builtins.float = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["lost_s", b"lost_s", "reason", b"reason", "tokens", b"tokens", "why", b"why"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___PromptCacheMiss: _TypeAlias = PromptCacheMiss  # noqa: Y015
 
 @_typing.final
 class CacheCounters(_message.Message):

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import random
+import re
 from dataclasses import replace
 from typing import Any
 
@@ -82,6 +83,26 @@ def test_a_request_waits_for_its_cached_prefix_no_longer_than_a_prefill_takes(se
     first = cluster.schedule()
     cluster.busy(first.worker_id, waiting=0)  # a slot is free in half a service time
     assert (cluster.schedule(now=3.0).worker_id == first.worker_id) is goes_back
+
+
+@pytest.mark.parametrize(("checkpoint_tokens", "rewound_tokens", "changed_tokens"), [(0, 4096, 1024), (1000, 3096, 0)])
+def test_a_model_with_checkpoints_is_expected_to_resume_only_before_a_changed_turn(
+    checkpoint_tokens: int, rewound_tokens: int, changed_tokens: int
+) -> None:
+    cluster, rng = Cluster(workers=1), random.Random(1)
+    cluster.change("w0", 0.5, timings={MODEL: ModelTiming(1.0, 3.0, TOKEN_S, checkpoint_tokens=checkpoint_tokens)})
+    turns = [rng.randbytes(8192) for _ in range(5)]
+
+    def expected_tokens(text: bytes) -> int:
+        hashes = hash_prompt(text)
+        found = re.search(r"(\d+) prompt tokens", cluster.schedule(hashes.blocks, prefix_bytes=hashes.length).reason)
+        return int(found[1]) if found else 0
+
+    assert [expected_tokens(b"".join(turns[:count])) for count in range(1, 5)] == [0, 2048, 4096, 6144]
+    assert expected_tokens(b"".join(turns[:2]) + turns[2][:1024] + turns[4]) == pytest.approx(rewound_tokens, abs=256)
+    assert expected_tokens(turns[0][:4096] + turns[4]) == changed_tokens
+    assert expected_tokens(turns[0][:4096] + turns[3]) == 1024, "the first change has saved that prefix"
+    assert state_from_json(state_to_json(cluster.states["w0"], None), None, None).timings == cluster.states["w0"].timings
 
 
 def test_without_a_prompt_cache_any_worker_is_chosen() -> None:

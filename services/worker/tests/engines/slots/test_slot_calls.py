@@ -4,14 +4,18 @@ import asyncio
 import os
 from contextlib import asynccontextmanager, nullcontext
 from types import SimpleNamespace
-from unittest.mock import AsyncMock
+from unittest.mock import AsyncMock, Mock
+
+import pytest
 
 from roost.worker.conversations.files import SlotFolder
 from roost.worker.conversations.matching import Conversation, Owner, SlotContent
-from roost.worker.engines.slots.calls import SlotCalls, SlotStatus
+from roost.worker.conversations.store import ConversationStore, save_limit_s
+from roost.worker.engines.slots.calls import SlotCalls, SlotFile, SlotStatus
 from roost.worker.engines.slots.leases import Slot, UnpinnedSlots
 from roost.worker.engines.slots.server_slots import ServerSlots, SlotLayout
 from roost.worker.engines.upstream.slots import Allowance
+from roost.worker.hosting.model_host import CLOSE_TIMEOUT_S
 
 OWNER = Owner("m", "f", "a")
 
@@ -58,3 +62,23 @@ def test_a_request_whose_slot_the_server_chooses_reuses_nothing_while_another_te
     slots = slots_with()
     Slot(slots, 3, Conversation(OWNER, b"text"), Allowance(10), 10, None)
     assert UnpinnedSlots(slots, OWNER._replace(tenant="b"), Allowance(10), 10).request_fields == {"cache_prompt": False}
+
+
+@pytest.mark.parametrize("is_disturbed", [False, True])
+async def test_a_save_is_dropped_if_a_request_of_the_servers_choice_may_have_taken_its_slot(tmp_path, is_disturbed):
+    async def save(*_):
+        if is_disturbed:
+            UnpinnedSlots(slots, OWNER._replace(tenant="b"), Allowance(100), 100)
+        (tmp_path / "kv").write_bytes(b"kv")
+        return SlotFile(os.open(tmp_path / "kv", os.O_RDONLY), 1000)
+
+    store = ConversationStore(tmp_path, 10**6, Mock(), AsyncMock(), Mock())
+    slots = ServerSlots("m", store, SimpleNamespace(save=save), SlotLayout(4, 4096, 4096, 4096, lambda tokens: tokens))
+    await slots.save_prefix(1, Conversation(OWNER, b"text", 1000, 1000, is_prefix=True))
+    assert len(list(store)) == (not is_disturbed)
+    store.close()
+
+
+def test_an_unload_waits_long_enough_for_an_agents_conversation_on_a_hard_disk():
+    size_bytes = 120_000 * 131_000
+    assert size_bytes / 150e6 < save_limit_s(size_bytes) < CLOSE_TIMEOUT_S

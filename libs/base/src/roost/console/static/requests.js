@@ -50,13 +50,14 @@ export async function explain(id, details = []) {
 
 const OUTCOMES = { HIT: "the model was ready", COLD_START: "the worker had to load the model", JOIN: "the request joined a load in progress", REFUSED: "the worker rejected the request" };
 
-function describeDecision({ decided_at: at, request, response, refusal, considered, outcome, waited_s: waited, passed_over: passed }) {
+function describeDecision({ decided_at: at, request, response, refusal, considered, outcome, waited_s: waited, passed_over: passed, prompt_cache_miss: miss }) {
   const found = OUTCOMES[outcome.replace("CACHE_RESULT_", "")];
   const lines = [
     `${clock(at)}: ${request.model_required}, priority ${request.priority}.${waited ? ` Queued for ${seconds(waited)}.` : ""}`,
     response ? `${response.worker_id}, estimated start in ${seconds(response.estimated_wait_time)}: ${response.reason}.` : `Rejected: ${refusal.message}`,
     ...passed.map((each) => `Skipped ${each.worker_id}: ${each.why}.`),
     response && (found ? `Outcome: ${found}.` : "The worker has not reported the outcome yet."),
+    miss && `The prompt cache missed about ${miss.tokens.toLocaleString("en")} tokens, which cost ${seconds(miss.lost_s)}: ${miss.why}.`,
   ];
   return [...lines.filter(Boolean).map((line) => make("p", {}, line)), ...(considered.length ? [consideredTable(considered)] : [])];
 }

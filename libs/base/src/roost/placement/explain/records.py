@@ -15,7 +15,7 @@ from roost.cluster.errors import RoostError
 from roost.cluster.models.tiers import StorageTier
 from roost.cluster.values import value
 from roost.cluster.view import WorkerEntry
-from roost.cluster.worker_state import CacheResult, DecisionOutcome
+from roost.cluster.worker_state import CacheResult, DecisionOutcome, PromptCacheMiss
 from roost.placement.cost.costs import Priced
 from roost.placement.decision import Cost, Decision
 from roost.placement.request import PlacementRequest
@@ -58,6 +58,7 @@ class DecisionRecord:
     settled_at: float = 0.0
     skipped: tuple[SkippedWorker, ...] = ()
     waited_s: float = 0.0
+    prompt_cache_miss: PromptCacheMiss | None = None
 
 
 @value
@@ -166,10 +167,12 @@ def build_record(raw: RawRecord, outcomes: Iterable[tuple[DecisionOutcome, float
     if isinstance(result, RoostError):
         return DecisionRecord(now, request, result, skipped=skipped)
     considered = sorted(raw.seen, key=lambda each: _rank(each, result.worker_id))
-    for outcome, settled_at in outcomes:
-        if outcome.decision_id == result.decision_id:
-            return DecisionRecord(now, request, result, tuple(considered), outcome.cache_result, settled_at, skipped)
-    return DecisionRecord(now, request, result, tuple(considered), skipped=skipped)
+    own = [each for each in outcomes if each[0].decision_id == result.decision_id]
+    if not own:
+        return DecisionRecord(now, request, result, tuple(considered), skipped=skipped)
+    first, settled_at = own[0]
+    miss = own[-1][0].prompt_cache_miss
+    return DecisionRecord(now, request, result, tuple(considered), first.cache_result, settled_at, skipped, prompt_cache_miss=miss)
 
 
 def _rank(considered: Considered, chosen: str) -> tuple[bool, float]:

@@ -29,6 +29,7 @@ from roost.cluster.worker_state import (
     ModelPhase,
     ModelStatus,
     ModelTiming,
+    PromptCacheMiss,
     WorkerState,
 )
 from roost.placement.decision import Action
@@ -278,8 +279,8 @@ def failing_from_json(row: object) -> ModelFailure:
 def _timings(rows: Json) -> Mapping[str, ModelTiming]:
     timings = {}
     for row in cast("Rows", rows):
-        name, service_s, load_s, prompt_token_s, samples, wake_s, unload_s, kv_bytes, is_in_ram = columns(
-            row, "", 0.0, 0.0, 0.0, 0, 0.0, 0.0, 0, False
+        name, service_s, load_s, prompt_token_s, samples, wake_s, unload_s, kv_bytes, is_in_ram, checkpoint_tokens = columns(
+            row, "", 0.0, 0.0, 0.0, 0, 0.0, 0.0, 0, False, 0
         )
         timings[name] = ModelTiming(
             service_time_s=service_s,
@@ -290,6 +291,7 @@ def _timings(rows: Json) -> Mapping[str, ModelTiming]:
             unload_time_s=unload_s,
             kv_token_bytes=kv_bytes,
             keeps_kv_in_ram=is_in_ram,
+            checkpoint_tokens=checkpoint_tokens,
         )
     return timings
 
@@ -297,6 +299,9 @@ def _timings(rows: Json) -> Mapping[str, ModelTiming]:
 def _timing_to_json(timing: ModelTiming) -> tuple[float, ...]:
     """Encode one model's measured load and request times as a JSON array, dropping trailing zeros but keeping at least 2 columns."""
     measured = (timing.service_time_s, timing.load_time_s, timing.prompt_token_s, timing.service_samples)
+    if timing.checkpoint_tokens:
+        kv_cache = (timing.kv_token_bytes, timing.keeps_kv_in_ram, timing.checkpoint_tokens)
+        return (*measured, timing.wake_time_s, timing.unload_time_s, *kv_cache)
     if timing.keeps_kv_in_ram:
         return (*measured, timing.wake_time_s, timing.unload_time_s, timing.kv_token_bytes, True)
     if timing.kv_token_bytes:
@@ -312,11 +317,20 @@ def _is_same(one: Mapping[str, V], other: Mapping[str, V]) -> bool:
 
 
 def outcomes_to_json(outcomes: Sequence[DecisionOutcome]) -> Json:
-    return [(each.decision_id, CACHE_RESULT.write(each.cache_result)) for each in outcomes]
+    return [_outcome_to_json(each) for each in outcomes]
+
+
+def _outcome_to_json(outcome: DecisionOutcome) -> Json:
+    row = (outcome.decision_id, CACHE_RESULT.write(outcome.cache_result))
+    miss = outcome.prompt_cache_miss
+    return row if miss is None else (*row, miss.reason, miss.why, miss.tokens, miss.lost_s)
 
 
 def outcomes_from_json(rows: Json) -> tuple[DecisionOutcome, ...]:
-    return tuple(DecisionOutcome(decision_id=name, cache_result=CACHE_RESULT.read(result)) for name, result in cast("Rows", rows))
+    return tuple(
+        DecisionOutcome(name, CACHE_RESULT.read(result), PromptCacheMiss(*miss) if miss else None)
+        for name, result, *miss in cast("Rows", rows)
+    )
 
 
 def counters_to_json(counters: CacheCounters) -> Json:

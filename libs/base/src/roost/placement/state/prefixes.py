@@ -26,14 +26,17 @@ class Visit:
     epoch: int = 0
     token_s: float = 0.0
     kv_token_bytes: int = 0
+    prompt_bytes: int = 0
 
 
 class _Block:
-    __slots__ = ("branches", "visits")
+    __slots__ = ("branches", "is_fork", "turn_start", "visits")
 
     def __init__(self) -> None:
         self.visits: dict[str, Visit] = {}
         self.branches = 0
+        self.is_fork = False  # two prompts have parted here, so workers have saved the prefix
+        self.turn_start = 0  # in tokens: the latest place up to here at which a prompt went on from what was known
 
 
 @value
@@ -42,9 +45,13 @@ class PrefixMatch:
 
     `holders` gives each worker's longest matching prefix in tokens, longest first. `tokens` is the longest of all. `branches` counts the
     earlier requests that went their own way from there: 0 for a conversation's own last turn, many for a shared system prompt.
+
+    `rewound` has the holders whose last prompt went on differently, at a place where no two prompts have parted before. It gives the tokens
+    before the turn in which the two prompts part.
     """
 
     holders: dict[str, tuple[int, Visit]]
+    rewound: dict[str, int]
     tokens: int = 0
     branches: int = 0
 
@@ -61,16 +68,18 @@ class PrefixIndex:
         """Record that the request was sent to the worker. If it `is_crowded`, even an unchanged prompt counts as a branch."""
         scope, table = _scope(request), self._blocks
         is_branch, has_matched = is_crowded, False
-        for block_hash in reversed(request.prefix):  # reversed so that the most shared (first) blocks are evicted last
-            key = (scope, block_hash)
+        new_blocks: list[_Block] = []
+        for at in range(len(request.prefix) - 1, -1, -1):  # reversed so that the most shared (first) blocks are evicted last
+            key = (scope, request.prefix[at])
             block = table.get(key)
             if block is None:
                 block = table[key] = _Block()
+                new_blocks.append(block)
                 is_branch = True
             else:
                 table.move_to_end(key)
                 if is_branch and not has_matched:
-                    block.branches += 1
+                    _record_branch(request, at, block, new_blocks)
                 has_matched = True
             visits = block.visits
             visits.pop(node_id, None)
@@ -89,22 +98,25 @@ class PrefixIndex:
 
     def lookup(self, request: PlacementRequest) -> PrefixMatch:
         """Return how much of the request's prompt each worker was sent before."""
-        scope, prefix, ends = _scope(request), request.prefix, block_ends(request.prefix_bytes)
+        scope, prefix = _scope(request), request.prefix
         holders: dict[str, tuple[int, Visit]] = {}
+        rewound: dict[str, int] = {}
         longest, branches = 0, 0
         for at in range(len(prefix) - 1, -1, -1):
             block = self._blocks.get((scope, prefix[at]))
             if block is None:
                 continue  # prompts of different lengths have only some block ends in common
-            tokens = (ends[at] if ends else (at + 1) * BLOCK_BYTES) // TOKEN_BYTES
+            tokens = _end_of(request, at) // TOKEN_BYTES
             if not longest:
                 longest, branches = tokens, block.branches
             for node_id, visit in block.visits.items():
                 if node_id not in holders:
                     holders[node_id] = (tokens, visit)
+                    if not block.is_fork and _parts_from(visit, request, at):
+                        rewound[node_id] = block.turn_start
             if len(holders) >= MAX_HOLDERS:
                 break
-        return PrefixMatch(holders, longest, branches)
+        return PrefixMatch(holders, rewound, longest, branches)
 
     def worker_of_session(self, request: PlacementRequest) -> str:
         """Return the worker that was sent the last request of this request's session, or ""."""
@@ -112,6 +124,25 @@ class PrefixIndex:
 
     def __len__(self) -> int:
         return len(self._blocks)
+
+
+def _record_branch(request: PlacementRequest, at: int, block: _Block, new_blocks: list[_Block]) -> None:
+    """Record that a request goes on with `new_blocks` after its block number `at`, which was known."""
+    block.branches += 1
+    block.is_fork = block.is_fork or any(_parts_from(visit, request, at) for visit in block.visits.values())
+    for each in (block, *new_blocks):
+        each.turn_start = _end_of(request, at) // TOKEN_BYTES
+
+
+def _parts_from(visit: Visit, request: PlacementRequest, at: int) -> bool:
+    """Return whether an earlier prompt went on differently after the request's block number `at`, the last that the two share."""
+    return visit.prompt_bytes >= _end_of(request, at + 1) + BLOCK_BYTES
+
+
+def _end_of(request: PlacementRequest, at: int) -> int:
+    """Return the offset at which a block of the request's prompt ends, or that of its last block for a later one."""
+    ends = block_ends(request.prefix_bytes)
+    return ends[min(at, len(ends) - 1)] if ends else (at + 1) * BLOCK_BYTES
 
 
 def _scope(request: PlacementRequest) -> str:

@@ -5,6 +5,7 @@
 
 from __future__ import annotations
 
+import math
 import re
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import asdict
@@ -35,6 +36,7 @@ from roost.cluster.worker_state import (
     ModelPhase,
     ModelStatus,
     ModelTiming,
+    PromptCacheMiss,
     ReportDelta,
     WorkerState,
 )
@@ -45,6 +47,7 @@ from roost.v1 import gossip_pb2, scheduler_pb2, state_pb2
 
 MAX_CATALOGUE: Final = 10_000  # same as the limit on resident models
 MAX_TIMINGS: Final = 256
+MAX_MISS_TEXT: Final = 200
 MAX_ADDRESS: Final = 300  # a host name has at most 253 characters, a port 5
 MAX_ENGINE_NAME: Final = 64
 # an IPv6 address has at least 2 colons
@@ -380,6 +383,7 @@ def _timing_from_wire(wire: state_pb2.ModelTiming) -> ModelTiming:
         wire.unload_time_s,
         wire.kv_token_bytes,
         wire.keeps_kv_in_ram,
+        wire.checkpoint_tokens,
     )
 
 
@@ -397,6 +401,8 @@ def timing_to_wire(name: str, timing: ModelTiming) -> state_pb2.ModelTiming:
         wire.kv_token_bytes = timing.kv_token_bytes
     if timing.keeps_kv_in_ram:
         wire.keeps_kv_in_ram = True
+    if timing.checkpoint_tokens:
+        wire.checkpoint_tokens = timing.checkpoint_tokens
     return wire
 
 
@@ -418,7 +424,20 @@ def _failing_from_wire(wire: state_pb2.WorkerLoadReport) -> Mapping[str, ModelFa
 
 
 def _outcome_to_wire(outcome: DecisionOutcome) -> state_pb2.DecisionOutcome:
-    return state_pb2.DecisionOutcome(decision_id=outcome.decision_id, cache_result=CACHE_RESULTS[outcome.cache_result])
+    wire = state_pb2.DecisionOutcome(decision_id=outcome.decision_id, cache_result=CACHE_RESULTS[outcome.cache_result])
+    if outcome.prompt_cache_miss is not None:
+        wire.prompt_cache_miss.CopyFrom(cache_miss_to_wire(outcome.prompt_cache_miss))
+    return wire
+
+
+def cache_miss_to_wire(miss: PromptCacheMiss) -> state_pb2.PromptCacheMiss:
+    return state_pb2.PromptCacheMiss(reason=miss.reason, why=miss.why, tokens=miss.tokens, lost_s=miss.lost_s)
+
+
+def cache_miss_from_wire(wire: state_pb2.PromptCacheMiss) -> PromptCacheMiss:
+    """Read a prompt cache miss. It is only shown, so values out of range are cut and reject no report."""
+    lost_s = wire.lost_s if 0 <= wire.lost_s < math.inf else 0.0
+    return PromptCacheMiss(wire.reason[:MAX_MISS_TEXT], wire.why[:MAX_MISS_TEXT], wire.tokens, lost_s)
 
 
 def _outcome_from_wire(wire: state_pb2.DecisionOutcome) -> DecisionOutcome:
@@ -427,7 +446,8 @@ def _outcome_from_wire(wire: state_pb2.DecisionOutcome) -> DecisionOutcome:
     result = CACHE_RESULT_OF.get(wire.cache_result)
     if result is None:
         raise InvalidField("outcomes.cache_result", f"must be HIT, COLD_START, JOIN or REFUSED (got {wire.cache_result})")
-    return DecisionOutcome(wire.decision_id, result)
+    miss = cache_miss_from_wire(wire.prompt_cache_miss) if wire.HasField("prompt_cache_miss") else None
+    return DecisionOutcome(wire.decision_id, result, miss)
 
 
 def counters_to_wire(cache: CacheCounters) -> state_pb2.CacheCounters:

@@ -221,6 +221,7 @@ def is_significant_change(before: Record, after: Record) -> bool:  # noqa: PLR09
             or _has_moved(before.wake_time_s, after.wake_time_s)
             or _has_moved(before.unload_time_s, after.unload_time_s)
             or _has_moved(before.kv_token_bytes, after.kv_token_bytes)
+            or _has_moved(before.checkpoint_tokens, after.checkpoint_tokens)
             or before.keeps_kv_in_ram != after.keeps_kv_in_ram
             or before.service_samples < after.service_samples >= ENOUGH_SAMPLES
         )

@@ -77,6 +77,7 @@ def _to_wire(record: Record) -> Message:  # noqa: C901, PLR0911  # one for each 
                 unload_time_s=record.unload_time_s,
                 kv_token_bytes=record.kv_token_bytes,
                 keeps_kv_in_ram=record.keeps_kv_in_ram,
+                checkpoint_tokens=record.checkpoint_tokens,
             )
         case DemandRecord(rate_per_s):
             return gossip_pb2.AskedRecord(rate_per_s=rate_per_s)
@@ -171,6 +172,7 @@ def _timing(data: bytes, _name: str) -> ModelTiming:
         timing.unload_time_s,
         timing.kv_token_bytes,
         timing.keeps_kv_in_ram,
+        timing.checkpoint_tokens,
     )
 
 

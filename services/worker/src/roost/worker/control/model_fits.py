@@ -11,15 +11,17 @@ from typing import Any, Final
 
 from roost.cluster.errors import ModelLoadFailed, RoostError, message_of
 from roost.cluster.memory.pools import Holding
-from roost.cluster.model_spec import COMMAND, DEFAULT_CONTEXT_TOKENS, ModelSpec
+from roost.cluster.model_spec import COMMAND, DEFAULT_CONTEXT_TOKENS, LLAMA_SERVER, ModelSpec
 from roost.cluster.models.sources import is_fetched, is_hub_repository
 from roost.v1 import admin_pb2
 from roost.worker.control.source_headers import SourceHeaders
 from roost.worker.core.cache.budget import MemoryBudget
 from roost.worker.engines.command.command_line import preset_of
+from roost.worker.engines.gguf.cache_layout import has_mtp_head
 from roost.worker.engines.gguf.header import BadGguf
+from roost.worker.engines.gguf.settings import MTP
 from roost.worker.model_files.download.hub_access import Uninspected
-from roost.worker.model_files.store.validation import why_unsupported
+from roost.worker.model_files.store.validation import NO_MTP_HEAD, why_unsupported
 from roost.worker.plans.facts import GgufFile
 from roost.worker.plans.fit import fit_of
 from roost.worker.plans.memory import estimate_file_memory
@@ -81,6 +83,8 @@ class ModelFits:
         if (file := plan.facts.file) is not None:
             if file.header.metadata and not file.header.vocabulary:
                 return "the file has no vocabulary: it is a projector, or an adapter that needs a `base`"
+            if entry.options.get("speculative") == MTP and file.header.metadata and not has_mtp_head(file.header):
+                return f"the file {NO_MTP_HEAD}"
             architecture, trained = str(file.header.metadata.get("general.architecture", "")), file.header.get_int("context_length")
         elif isinstance(error := self._headers.known(entry), BadGguf):
             return f"source: {error}"
@@ -165,4 +169,5 @@ def _fill_in(message: admin_pb2.ModelFit, plan: ModelPlan) -> None:
     message.slots, message.max_slots = spec.max_parallel, spec.max_parallel
     message.wanted_slots = plan.entry.max_parallel
     message.cache_tokens = spec.cache_tokens
+    message.has_mtp_head = spec.engine == LLAMA_SERVER and plan.facts.file is not None and has_mtp_head(plan.facts.file.header)
     message.layers, message.gpu_layers, message.host_expert_bytes = fit.layers, fit.gpu_layers, fit.host_expert_bytes

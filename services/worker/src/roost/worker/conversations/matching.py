@@ -14,6 +14,7 @@ from roost.cluster.prefix import MIN_SAVED_TOKENS, TOKEN_BYTES
 MIN_PREFIX_SHARE: Final = 0.1  # of a prompt; a shorter match does not justify overwriting another conversation
 LONG_PREFILL_TOKENS: Final = 1024  # llama.cpp prefills the lowest slot first, so a prefill of this length delays the higher ones
 LONG_PREFILL_BYTES: Final = LONG_PREFILL_TOKENS * TOKEN_BYTES
+NEAR_BYTES: Final = MIN_SAVED_TOKENS * TOKEN_BYTES  # of text, whose prefill is not worth a file
 MAX_TEXT_BYTES: Final = 2 * 1024 * 1024  # of each prompt, kept for matching
 
 
@@ -61,7 +62,7 @@ class Conversation:
 
     def rank_for(self, owner: Owner, text: bytes) -> tuple[int, int]:
         """Return how good a start this is for a request. A shared prefix wins a near tie: it is small, and needs no rewind."""
-        bonus = MIN_SAVED_TOKENS * TOKEN_BYTES if self.is_prefix_of(owner, text) else 0
+        bonus = NEAR_BYTES if self.is_prefix_of(owner, text) else 0
         return self.shared_bytes(owner, text) + bonus, self.shared_tokens(owner, text)
 
     def replaces(self, old: Conversation) -> bool:

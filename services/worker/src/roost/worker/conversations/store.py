@@ -24,8 +24,11 @@ from roost.service.telemetry.logs import get_logger
 from roost.worker.conversations.archive import VERSION, ConversationArchive, Index, archive_root, remove_expired
 from roost.worker.conversations.files import SlotFolder, checksum_of, close_later
 from roost.worker.conversations.matching import Conversation, Owner
+from roost.worker.conversations.misses import EVICTED, EXPIRED, NOT_RESTORED, PromptHistory
 
-UNLOAD_SAVE_S: Final = 20.0  # the longest that saving may delay an unload; the worker allows a close 30 s
+UNLOAD_SAVE_S: Final = 20.0  # that saving may delay an unload, beyond the time that a slow disk needs
+MAX_UNLOAD_SAVE_S: Final = 150.0
+SLOW_BYTES_PER_S: Final = 150e6
 SWEEP_S: Final = 600.0  # between looks for the expired files of other runs
 MAX_SAVED: Final = 256  # each holds a file descriptor
 FREE_BYTES: Final = 2_000_000_000  # left free on the disk, for downloads and logs
@@ -61,6 +64,11 @@ class LiveSlots(Protocol):
         """Save the `wanted` conversations in idle slots, where that pays."""
 
 
+def save_limit_s(size_bytes: int) -> float:
+    """Return how long an unload waits for saves of this size."""
+    return min(MAX_UNLOAD_SAVE_S, UNLOAD_SAVE_S + size_bytes / SLOW_BYTES_PER_S)
+
+
 def copy_limit_s(tokens: int, token_s: float) -> float:
     """Return how long a request may wait for a copy that saves the prefill of `tokens`. `token_s` is 0.0 if it has not been measured."""
     return max(MIN_COPY_S, COPY_SHARE * tokens * (token_s or UNMEASURED_TOKEN_S))
@@ -72,6 +80,7 @@ class ConversationStore:
     The budget also covers the files that are being written.
 
     - `on_saving` receives a model's KV bytes per token while its conversations are saved, and 0 once they no longer are.
+      It also receives the distance between the model's context checkpoints, or 0.
     - `fetch` copies a conversation from another worker into this store, if it has one that shares over `Conversation.tokens` tokens.
       It is given the prefill time per token, or 0.0.
     - `on_event` is told what happens to a conversation, for metrics.
@@ -81,12 +90,13 @@ class ConversationStore:
         self,
         folder: Path,
         budget_bytes: int,
-        on_saving: Callable[[str, int], None],
+        on_saving: Callable[[str, int, int], None],
         fetch: Callable[[str, Conversation, float], Awaitable[None]],
         on_event: Callable[[str], None],
     ) -> None:
         self.folder, self.budget_bytes = folder, budget_bytes
         self.on_saving, self.fetch, self.on_event = on_saving, fetch, on_event
+        self.history = PromptHistory()
         self.servers: set[LiveSlots] = set()
         self._archive_root = archive_root(folder)
         self._sweep_at = 0.0
@@ -200,7 +210,7 @@ class ConversationStore:
         found = await asyncio.shield(asyncio.get_running_loop().run_in_executor(None, checksum_of, os.dup(saved.file)))
         if found != expected:
             log.warning("conversation_damaged", model=saved.conversation.owner.model, size_bytes=saved.size_bytes)
-            self.drop(saved)
+            self.drop(saved, NOT_RESTORED)
         return saved.file >= 0
 
     def touch(self, saved: SavedConversation) -> None:
@@ -231,13 +241,15 @@ class ConversationStore:
         """Delete the conversations of this model and fingerprint, and save no more of them."""
         self._useless[owner[:2]] = MAX_USELESS_RESTORES
         log.warning("conversations_not_saved", model=owner.model, why=why)
-        self.on_saving(owner.model, 0)
+        self.on_saving(owner.model, 0, 0)
         for saved in self:
             if saved.conversation.owner[:2] == owner[:2]:
                 self.drop(saved)
 
-    def drop(self, saved: SavedConversation) -> None:
-        """Delete a conversation. Idempotent."""
+    def drop(self, saved: SavedConversation, reason: str = "") -> None:
+        """Delete a conversation. Idempotent. A request that misses it is told the `reason`."""
+        if reason:
+            self.history.record_loss(saved.conversation, reason)
         if self._archive is not None and saved.path is not None:
             self._archive.remove(saved.path)
         if saved.file >= 0:
@@ -252,7 +264,7 @@ class ConversationStore:
     def expire(self) -> None:
         """Delete the conversations that have been unused for SAVED_FOR_S. Call this periodically."""
         while self._saved and time.monotonic() - (oldest := next(iter(self._saved))).used_at > SAVED_FOR_S:
-            self.drop(oldest)
+            self.drop(oldest, EXPIRED)
         if time.monotonic() >= self._sweep_at:
             self._sweep_at = time.monotonic() + SWEEP_S
             remove_expired(self._archive_root)
@@ -261,7 +273,7 @@ class ConversationStore:
         for saved in list(self._saved):
             if saved.file >= 0 and (self.size_bytes > to_bytes or len(self._saved) > MAX_SAVED):
                 self.on_event("evicted")
-                self.drop(saved)
+                self.drop(saved, EVICTED)
 
     async def keep_all(self) -> None:
         """If there is an archive, save the conversations in idle slots, and wait until all are in it."""
@@ -269,7 +281,7 @@ class ConversationStore:
             return
         await asyncio.gather(*(server.save_idle() for server in list(self.servers)))
         if written := [saved.checksum for saved in self if saved.file >= 0]:
-            await asyncio.wait(written, timeout=UNLOAD_SAVE_S)
+            await asyncio.wait(written, timeout=save_limit_s(self.size_bytes))
 
     def close(self) -> None:
         """Delete all conversations except those in the archive, and save no more."""

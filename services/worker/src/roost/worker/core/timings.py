@@ -77,6 +77,7 @@ class MeasuredTimes:
                 known.unload_time_s,
                 known.kv_token_bytes,
                 known.keeps_kv_in_ram,
+                known.checkpoint_tokens,
             ),
         )
 
@@ -142,11 +143,11 @@ class MeasuredTimes:
             token_s = CACHE_HIT_DECAY * known.prompt_token_s
         self._store(name, replace(known, prompt_token_s=_smooth(known.prompt_token_s, token_s)))
 
-    def record_saving(self, name: str, token_bytes: int) -> None:
+    def record_saving(self, name: str, token_bytes: int, checkpoint_tokens: int = 0) -> None:
         """Record that the worker saves the model's conversations, at this size per token. 0 means that it has stopped."""
         known, token_bytes = self._timings.get(name, UNMEASURED), min(token_bytes, MAX_KV_TOKEN_BYTES)
-        if token_bytes != known.kv_token_bytes:
-            self._store(name, replace(known, kv_token_bytes=token_bytes))
+        if (token_bytes, checkpoint_tokens) != (known.kv_token_bytes, known.checkpoint_tokens):
+            self._store(name, replace(known, kv_token_bytes=token_bytes, checkpoint_tokens=checkpoint_tokens))
 
     def record_kv_in_ram(self, name: str, *, is_kept: bool) -> None:
         """Record whether the KV caches of the model's conversations stay in this worker's RAM after an unload."""

@@ -23,7 +23,7 @@ from roost.cluster.errors import HandedOver, Preempted, RoostError, WorkerDraini
 from roost.cluster.memory.pools import MemoryPool
 from roost.cluster.models.tiers import StoredModel
 from roost.cluster.names import BACKGROUND
-from roost.cluster.worker_state import CacheResult, CatalogueModel
+from roost.cluster.worker_state import CacheResult, CatalogueModel, PromptCacheMiss
 from roost.placement.queueing.fairness import NO_TENANT, Tenant
 from roost.worker.core.admission.deadlines import DeadlineAdmission
 from roost.worker.core.agent_tasks import PLAIN_STEP, SwapCost, TaskStep, TaskTracker
@@ -261,6 +261,11 @@ class WorkerCore:
         The scheduler then frees the capacity that it reserved for the request on this worker.
         """
         self._outbox.record_outcome(decision_id, _REFUSED)
+        self._outbox.has_changes = True
+
+    def report_cache_miss(self, job: Job, decision_id: str, miss: PromptCacheMiss) -> None:
+        """Queue a notice to the scheduler of why a request computed tokens again."""
+        self._outbox.record_outcome(decision_id, job.cache_result, miss)
         self._outbox.has_changes = True
 
     def release(self, holder: Holder, now: float, *, is_ok: bool = False) -> None:

@@ -14,6 +14,7 @@ from typing import Final, Protocol, runtime_checkable
 from roost.cluster.catalogue import ModelSpec
 from roost.cluster.chat import Prompt
 from roost.cluster.embedding import Embedding, Input
+from roost.cluster.worker_state import PromptCacheMiss
 from roost.relay.messages import HttpChunk
 from roost.relay.prompt_reuse import PromptReuse
 from roost.worker.byte_chunks import ByteChunks
@@ -209,6 +210,7 @@ class Finished:
     reuse: PromptReuse | None = field(default=None, compare=False)  # a cache does not change the result
     is_estimate: bool = field(default=False, compare=False)
     prefill_s: float = field(default=0.0, compare=False)
+    cache_miss: PromptCacheMiss | None = field(default=None, compare=False)
 
 
 @dataclass(frozen=True, slots=True)

@@ -12,7 +12,7 @@ from roost.relay.json_fields import join_object, raw, split_object
 from roost.relay.messages import HttpRequest
 from roost.relay.stream_rules import Continues
 from roost.service.telemetry.logs import get_logger
-from roost.worker.engines.interface import Exported, KvCache, Paused, Resume, Stalled
+from roost.worker.engines.interface import Exported, Finished, KvCache, Paused, Resume, Stalled
 from roost.worker.engines.upstream.client import Call, UpstreamClient
 from roost.worker.engines.upstream.generation_body import GENERATING_PATHS, GenerationBody
 from roost.worker.engines.upstream.segments import SegmentedResponse
@@ -75,6 +75,11 @@ class ServerRequest:
         if call.response is not None and not call.response.request.is_single:  # they are those of any one prompt
             return {}
         return timings or ({} if call.parser.events > self._earlier_events else None)
+
+    def finished(self, event: Finished) -> Finished:
+        """Add to a response's last event why it missed the cache. Call this after the `with` block."""
+        miss = None if self._response is None else self._response.cache_miss
+        return event if miss is None else replace(event, cache_miss=miss)
 
     @property
     def has_sent(self) -> bool:

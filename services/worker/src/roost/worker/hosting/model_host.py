@@ -14,6 +14,7 @@ from roost.cluster.memory.pools import MemoryPool
 from roost.cluster.model_spec import COMMAND, LLAMA_SERVER, engine_kind
 from roost.cluster.worker_state import CacheResult
 from roost.service.telemetry.logs import get_logger
+from roost.worker.conversations.store import MAX_UNLOAD_SAVE_S
 from roost.worker.core.cache.residency import Cause, Residency, Stage
 from roost.worker.core.effects import Close, Effect, StartLoad
 from roost.worker.core.jobs import Job
@@ -34,7 +35,7 @@ from roost.worker.plans.model_plans import ModelPlans
 from roost.worker.plans.plan import ModelPlan
 from roost.worker.tasks import task_scope, until
 
-CLOSE_TIMEOUT_S = 30.0  # killing a child process takes milliseconds. An external engine has its own limits
+CLOSE_TIMEOUT_S = MAX_UNLOAD_SAVE_S + 10.0  # killing a child process takes milliseconds. An external engine has its own limits
 UNLOAD_RETRY_S = 10.0
 FILE_CHECK_S = 0.5
 

@@ -6,12 +6,12 @@ import re
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from functools import partial
-from itertools import chain, repeat
+from itertools import chain, repeat, zip_longest
 from typing import Final
 
 from roost.cluster.catalogue import ModelSpec
 from roost.worker.engines.gguf.header import Header
-from roost.worker.engines.gguf.memory import FLOAT_BYTES, layer_cache_bytes
+from roost.worker.engines.gguf.memory import FLOAT_BYTES, layer_cache_bytes, mtp_layer_bytes
 from roost.worker.engines.gguf.pooling import takes_whole_inputs
 from roost.worker.engines.gguf.settings import (
     EXPERT_TENSORS,
@@ -20,7 +20,9 @@ from roost.worker.engines.gguf.settings import (
     host_patterns_of,
     keeps_windows_only,
     llama_options,
+    mtp_tokens_of,
     server_needs,
+    with_draft_in_checkpoints,
 )
 from roost.worker.plans.facts import GgufFile
 from roost.worker.plans.llama_layout import DeviceUse, Layer, LlamaNeeds
@@ -42,14 +44,18 @@ def llama_needs(file: GgufFile, spec: ModelSpec) -> LlamaNeeds:
         needs = server_needs(spec, draft.header, draft.weights_bytes, is_draft=True)
         buffers = needs.compute + _gpu_buffers(spec, draft.header, slots)
         attached = attached.plus(needs.weights, needs.caches(slots) - needs.checkpoints * slots, buffers)
-        host = host.plus(input_bytes(draft), needs.checkpoints * slots, needs.process)
+        copies = needs.checkpoints or with_draft_in_checkpoints(own, spec, header, needs.caches(slots)).checkpoints - own.checkpoints
+        host = host.plus(input_bytes(draft), copies * slots, needs.process)
     if is_cache_in_ram := bool(llama_options(spec).get("keeps_cache_in_ram")):
         kv_cache, host = 0, host.plus(kv_cache=kv_cache)
     read_layers = partial(_layers, file, spec, patterns, is_cache_in_ram=is_cache_in_ram)
     outputs = slots * (1 + (DRAFTED_TOKENS if {"draft", "speculative"} & spec.options.keys() else 0))
     if spec.embeds is not False:  # older versions of a server that is not built in always reserve them too
         outputs = batch_tokens_of(spec, header)
-    return LlamaNeeds(own.weights, kv_cache, own.compute + _gpu_buffers(spec, header, outputs), attached, host, read_layers, bool(patterns))
+    buffers = own.compute + _gpu_buffers(spec, header, outputs)
+    if mtp_tokens_of(spec):
+        buffers += _gpu_buffers(spec, header, slots)
+    return LlamaNeeds(own.weights, kv_cache, buffers, attached, host, read_layers, bool(patterns))
 
 
 def input_bytes(file: GgufFile) -> int:
@@ -86,8 +92,13 @@ def _layer_caches(header: Header, spec: ModelSpec) -> list[int]:
     window_batch = batch_tokens_of(spec, header) if keeps_windows_only(spec) else 0
     types = cache_types_of(spec)
     if spec.cache_tokens:
-        return layer_cache_bytes(header, spec.cache_tokens, types, window_batch=window_batch, slots=spec.max_parallel)
-    return [size * spec.max_parallel for size in layer_cache_bytes(header, spec.context_tokens, types, window_batch=window_batch)]
+        sizes = layer_cache_bytes(header, spec.cache_tokens, types, window_batch=window_batch, slots=spec.max_parallel)
+    else:
+        sizes = [size * spec.max_parallel for size in layer_cache_bytes(header, spec.context_tokens, types, window_batch=window_batch)]
+    if not (drafted_tokens := mtp_tokens_of(spec)):
+        return sizes
+    added = mtp_layer_bytes(header, spec.total_context_tokens, spec.max_parallel, drafted_tokens)
+    return [own + more for own, more in zip_longest(sizes, added, fillvalue=0)]
 
 
 def _layer(tensors: Mapping[str, int], kv_cache: int, host_patterns: Sequence[re.Pattern[str]], *, moves_experts: bool) -> Layer:

@@ -15,7 +15,7 @@ from roost.cluster.model_spec import DEFAULT_CONTEXT_TOKENS, LLAMA_SERVER, LLAMA
 from roost.worker.engines.command.command_line import can_share_cache
 from roost.worker.engines.gguf.memory import CONTEXT_STEP, MemoryNeeds, estimate_memory
 from roost.worker.engines.gguf.pooling import pooling_of, takes_whole_inputs, with_tasks
-from roost.worker.engines.gguf.settings import batch_tokens_of, server_needs
+from roost.worker.engines.gguf.settings import batch_tokens_of, server_needs, with_draft_in_checkpoints
 from roost.worker.plans.facts import GgufFile
 
 SLACK: Final = 0.08  # share by which a sole model may exceed the budget; about 10% with estimation error
@@ -158,6 +158,8 @@ def estimate_file_memory(file: GgufFile, spec: ModelSpec) -> MemoryNeeds:
         return estimate_memory(header, weights_bytes=weights_bytes, context_tokens=spec.context_tokens, batch_tokens=batch_tokens)
     needs = server_needs(spec, header, weights_bytes + file.projector_bytes)
     draft = MemoryNeeds(0) if file.draft is None else server_needs(spec, file.draft.header, file.draft.weights_bytes, is_draft=True)
+    if not draft.checkpoints:
+        needs = with_draft_in_checkpoints(needs, spec, header, draft.caches(spec.max_parallel))
     return replace(
         needs,
         weights=needs.weights + draft.weights,

@@ -19,6 +19,7 @@ from dataclasses import replace
 from typing import Final
 
 from roost.cluster.prefix import MIN_SAVED_TOKENS, SAVED_FOR_S
+from roost.cluster.worker_state import ModelTiming
 from roost.placement.cost.costs import CostModel
 from roost.placement.decision import CachedPrompt, Cost
 from roost.placement.plans.background import owner_of
@@ -86,18 +87,20 @@ class Conversations:
         """Record that the request was sent to the worker. `least_outstanding` is the load of the least busy worker that was compared."""
         model, now = request.model, self._costs.now
         loaded_by = now if model in candidate.ready else now + LOAD_SLACK * self._costs.estimates.full_load_s(candidate, model)
-        visit = Visit(
-            now, loaded_by, candidate.state.epoch, self._costs.prompt_token_s(candidate, model), _kv_token_bytes(candidate, model)
-        )
+        token_s = self._costs.prompt_token_s(candidate, model)
+        visit = Visit(now, loaded_by, candidate.state.epoch, token_s, _kv_token_bytes(candidate, model), request.prefix_bytes)
         self._prefixes.record(request, candidate.node_id, visit, is_crowded=_is_crowded(candidate, least_outstanding))
 
     def locate(self, request: PlacementRequest, best: Candidate) -> CacheLocations:
         """Return where the request's prompt is probably cached. `best` is the worker that would be chosen without any cache."""
         model, found = request.model, CacheLocations(self._prefixes.lookup(request))
-        for node_id, (tokens, visit) in found.match.holders.items():
+        for node_id, (matched_tokens, visit) in found.match.holders.items():
             holder = self._fleet.get(node_id)
             entry = self._fleet.draining().get(node_id) if holder is None else holder.entry
             timing = None if entry is None else entry.state.timings.get(model)
+            tokens = _resumable_tokens(matched_tokens, found.match.rewound.get(node_id), timing)
+            if not tokens:
+                continue
             is_same_run = entry is not None and entry.state.epoch == visit.epoch
             if is_same_run and holder is not None and _is_in_slot(holder, model, visit):
                 found.in_slot[node_id] = tokens
@@ -171,6 +174,13 @@ def with_saving(cost: Cost, cached: CachedPrompt) -> Cost:
 
 def _weighted_s(cost: Cost, weight: float) -> float:
     return cost.total_s + (weight - 1.0) * cost.own_s
+
+
+def _resumable_tokens(matched_tokens: int, turn_start: int | None, timing: ModelTiming | None) -> int:
+    """Return how much of a matching prefix a model can use. After a rewind, one with checkpoints needs one before the changed turn."""
+    if turn_start is None or timing is None or not timing.checkpoint_tokens:
+        return matched_tokens
+    return max(0, turn_start - timing.checkpoint_tokens)
 
 
 def _is_in_slot(holder: Candidate, model: str, visit: Visit) -> bool:

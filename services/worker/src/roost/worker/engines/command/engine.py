@@ -46,8 +46,16 @@ from roost.worker.engines.command.sleep_calls import SleepCalls
 from roost.worker.engines.command.starter import ReadyServer, ServerStarter, ServerStartRequest, VllmSpeedup
 from roost.worker.engines.context import EngineContext
 from roost.worker.engines.gguf.header import BadGguf, Header, read_shape, shards_of
-from roost.worker.engines.gguf.memory import CONTEXT_STEP, checkpoint_bytes, saved_state_bytes
-from roost.worker.engines.gguf.settings import FULL_WINDOWS, cache_types_of, checkpoints_of, keeps_windows_only, server_needs
+from roost.worker.engines.gguf.memory import CONTEXT_STEP, saved_state_bytes
+from roost.worker.engines.gguf.settings import (
+    FULL_WINDOWS,
+    cache_types_of,
+    checkpoint_tokens_of,
+    checkpoints_of,
+    keeps_windows_only,
+    mtp_tokens_of,
+    server_needs,
+)
 from roost.worker.engines.interface import UnloadFailed
 from roost.worker.engines.managed.control_api import ControlApi
 from roost.worker.engines.managed.endpoints import SERVER_ENDPOINTS
@@ -83,7 +91,7 @@ def _slot_layout(spec: ModelSpec, header: Header, listed_context: int) -> SlotLa
     elif server_context * spec.max_parallel <= capacity + spec.max_parallel * CONTEXT_STEP and context < spec.context_tokens:
         capacity = context * spec.max_parallel  # a build that cannot share its cache divides it
         parts = spec.max_parallel
-    state_bytes = partial(saved_state_bytes, header, cache_types_of(spec), checkpoints_of(spec))
+    state_bytes = partial(saved_state_bytes, header, cache_types_of(spec), checkpoints_of(spec), has_mtp=mtp_tokens_of(spec) > 0)
     return SlotLayout(
         spec.max_parallel,
         capacity,
@@ -92,7 +100,7 @@ def _slot_layout(spec: ModelSpec, header: Header, listed_context: int) -> SlotLa
         state_bytes,
         server_context=server_context if server_context > context else 0,
         parts=parts,
-        has_checkpoints=checkpoint_bytes(header, context, cache_types_of(spec), keeps_windows_only=keeps_windows_only(spec)) > 0,
+        checkpoint_tokens=checkpoint_tokens_of(spec, header),
         is_on_gpu=bool(spec.gpu_setup and spec.gpu_setup.devices),
     )
 

@@ -98,7 +98,7 @@ class Forwarder:
                 return
             for chunk in rest:
                 yield chunk
-        yield _finished(request, relay, resume)
+        yield running.finished(_finished(request, relay, resume))
 
     async def _start(
         self,

@@ -30,6 +30,11 @@ _RECURRENT: Final = frozenset({"mamba", "mamba2", "rwkv6", "rwkv6qwen2", "rwkv7"
 _BOTH_IN_EACH_LAYER: Final = frozenset({"falcon-h1"})
 # Every Nth layer has attention, unless the header says otherwise. The others are recurrent.
 _ATTENTION_INTERVALS: Final = {"minimax-01": 8, "qwen3next": 4, "qwen35": 4, "qwen35moe": 4, "qwen4exp": 4}
+# The architectures for which llama.cpp can run a multi-token prediction head.
+_MTP_ARCHITECTURES: Final = frozenset({
+    "bailingmoe3", "cohere2moe", "deepseek2", "deepseek32", "deepseek4", "glm-dsa", "glm4moe", "glm5-next", "hy_v3", "mimo2",
+    "nemotron_h_moe", "qwen35", "qwen35moe", "qwen3next", "qwen4exp", "step35",
+})  # fmt: skip
 _INDEXER_KEYS: Final = {"glm5-next": 3, "qwen4exp": 2}  # per token, for indexers that also keep pooled keys
 _GLM_SHARED_INDEXER_CONTEXT: Final = 2**20  # GLM 5.2 shares indexers between layers. Its early files differ only by this context length.
 _EXAONE4_WINDOW_LAYERS: Final = 64  # only the 32B model has windows
@@ -126,6 +131,17 @@ def layer_caches(header: Header) -> list[LayerCache]:
             keys, values = keys + indexer_keys, values + indexer_values
         layers.append(LayerCache(loops * keys, loops * values, windows[at], state if architecture in _BOTH_IN_EACH_LAYER else 0))
     return layers
+
+
+def has_mtp_head(header: Header) -> bool:
+    """Return whether the model has layers for multi-token prediction (MTP) that llama.cpp can run."""
+    return header.get_int("nextn_predict_layers") > 0 and header.metadata.get("general.architecture") in _MTP_ARCHITECTURES
+
+
+def mtp_numbers(header: Header) -> list[int]:
+    """Return how many numbers each layer of the MTP head keeps for a token. It counts as the model's widest attention layer."""
+    widest = max((layer.keys + layer.values for layer in layer_caches(header)), default=0)
+    return [widest] * min(header.get_int("nextn_predict_layers"), MAX_LAYERS)
 
 
 def _compressed_layer(header: Header, key: int, ratio: int) -> LayerCache:

@@ -4,20 +4,31 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterable, Mapping
+from dataclasses import replace
 from functools import lru_cache
 from typing import Final
 
 from roost.cluster.model_spec import COMMAND, LLAMA_SERVER, LLAMACPP, MAX_CONTEXT_TOKENS, ModelSpec
 from roost.cluster.models.options import Option
-from roost.worker.engines.gguf.cache_layout import SMALL_CHECKPOINT_BYTES, checkpoint_count
+from roost.worker.engines.gguf.cache_layout import SMALL_CHECKPOINT_BYTES, checkpoint_count, checkpoint_spacing
 from roost.worker.engines.gguf.header import Header
-from roost.worker.engines.gguf.memory import ALL_LAYERS, CELL_BYTES_BY_TYPE, MemoryNeeds, checkpoint_bytes, estimate_server_memory
+from roost.worker.engines.gguf.memory import (
+    ALL_LAYERS,
+    CELL_BYTES_BY_TYPE,
+    MemoryNeeds,
+    checkpoint_bytes,
+    estimate_server_memory,
+    mtp_layer_bytes,
+    mtp_token_bytes,
+)
 from roost.worker.engines.gguf.pooling import takes_whole_inputs
 
 DEFAULT_BATCH_TOKENS: Final = {
     LLAMACPP: 64,  # as fast as larger batches on one core; bounds the wait for a cancel or a time slice
     LLAMA_SERVER: 512,  # llama.cpp's default, and the most that the server uses unless configured
 }
+MTP: Final = "draft-mtp"  # llama.cpp's --spec-type for multi-token prediction
+DEFAULT_DRAFT_TOKENS: Final = 3
 FULL_WINDOWS: Final = "LLAMA_ARG_SWA_FULL"  # the variable for --swa-full
 EXPERT_TENSORS: Final = r"\.ffn_(?:up|down|gate|gate_up)_(?:ch)?exps"
 _DENSE_TENSORS: Final = r"\.ffn_(?:up|down|gate)\."
@@ -34,6 +45,8 @@ _FLAGS: Final = {
     "n_gpu_layers": ("-ngl --gpu-layers --n-gpu-layers", "LLAMA_ARG_N_GPU_LAYERS", f"{_NUMBER}|all"),
     "n_cpu_moe": ("-ncmoe --n-cpu-moe", "LLAMA_ARG_N_CPU_MOE", _NUMBER),
     "n_cpu_ffn": ("-ncffn --n-cpu-ffn", "LLAMA_ARG_N_CPU_FFN", _NUMBER),
+    "speculative": ("--spec-type", "LLAMA_ARG_SPEC_TYPE", "[a-z0-9,-]+"),
+    "draft_tokens": ("--spec-draft-n-max", "LLAMA_ARG_SPEC_DRAFT_N_MAX", "[0-9]{1,3}"),
     "override_tensor": ("-ot --override-tensor", "LLAMA_ARG_OVERRIDE_TENSOR", ".+"),
 }
 # Flags without a value, and the values of their variables that mean the same.
@@ -101,6 +114,21 @@ def checkpoints_of(spec: ModelSpec, header: Header | None = None) -> int:
     return int(llama_options(spec).get("checkpoints", checkpoint_count(spec.context_tokens, is_small=is_small)))
 
 
+def checkpoint_tokens_of(spec: ModelSpec, header: Header) -> int:
+    """Return the distance between the model's context checkpoints, or 0 if it needs none."""
+    if not checkpoint_bytes(header, spec.context_tokens, cache_types_of(spec), keeps_windows_only=keeps_windows_only(spec)):
+        return 0
+    return max(1, checkpoint_spacing(spec.context_tokens, checkpoints_of(spec, header)))
+
+
+def mtp_tokens_of(spec: ModelSpec) -> int:
+    """Return how many tokens multi-token prediction drafts at a time, or 0 if it is off."""
+    options = llama_options(spec)
+    if MTP not in str(options.get("speculative", "")).split(","):
+        return 0
+    return int(options.get("draft_tokens") or DEFAULT_DRAFT_TOKENS)
+
+
 def stated_layers(spec: ModelSpec) -> int | None:
     """Return how many layers the entry puts on GPUs, or None if it leaves that to the worker."""
     layers = llama_options(spec).get("n_gpu_layers")
@@ -129,7 +157,7 @@ def host_override(tensors: Iterable[str]) -> str:
 
 def server_needs(spec: ModelSpec, header: Header, weights_bytes: int, *, is_draft: bool = False) -> MemoryNeeds:
     """Estimate the memory of a model under llama.cpp's server, or that of its draft model, with the settings in `spec`."""
-    return estimate_server_memory(
+    needs = estimate_server_memory(
         header,
         weights_bytes=weights_bytes,
         context_tokens=spec.context_tokens,
@@ -142,3 +170,19 @@ def server_needs(spec: ModelSpec, header: Header, weights_bytes: int, *, is_draf
         slots=spec.max_parallel,
         cache_tokens=spec.cache_tokens,
     )
+    drafted_tokens = mtp_tokens_of(spec)
+    if is_draft or not drafted_tokens:
+        return needs
+    cells = spec.total_context_tokens
+    cache_bytes = sum(mtp_layer_bytes(header, cells, spec.max_parallel, drafted_tokens))
+    # The head has a context of its own, with its own compute buffer.
+    needs = replace(needs, shared=needs.shared + cache_bytes, process=needs.process + needs.compute, compute=2 * needs.compute)
+    return with_draft_in_checkpoints(needs, spec, header, cells * mtp_token_bytes(header))
+
+
+def with_draft_in_checkpoints(needs: MemoryNeeds, spec: ModelSpec, header: Header, draft_cache_bytes: int) -> MemoryNeeds:
+    """Add to a model's needs that each of its checkpoints has a copy of its slot's part of a drafter's KV cache."""
+    if not needs.checkpoints:
+        return needs
+    copies = checkpoints_of(spec, header) * draft_cache_bytes // spec.max_parallel
+    return replace(needs, context=needs.context + copies, checkpoints=needs.checkpoints + copies)

@@ -85,10 +85,11 @@ def _set_speculation(parameters: xllamacpp.CommonParams, command: Message) -> No
     if names := [name for name in (mode, path and "draft-simple") if name]:
         kinds = xllamacpp.common_speculative_type
         parameters.speculative.types = [getattr(kinds, f"COMMON_SPECULATIVE_TYPE_{name.upper().replace('-', '_')}") for name in names]
+    draft = parameters.speculative.draft
+    draft.n_max = int(str(command.get("draft_tokens", 0))) or draft.n_max
     if not path:
         return
-    draft = parameters.speculative.draft
-    draft.mparams.path, draft.n_max = path, get_int(command, "draft_tokens") or draft.n_max
+    draft.mparams.path = path
     draft.n_gpu_layers = -1 if parameters.n_gpu_layers else 0
     if parameters.tensor_split[0] and any(parameters.tensor_split[1:]):  # it is counted on the first GPU
         draft.devices = str(list_gpus()[0]["name"])

@@ -10,6 +10,7 @@ from roost.cluster.models.options import OptionRule
 from roost.cluster.models.sources import check_file_source, is_fetched, is_hub_repository
 from roost.relay.routes import Task, paths_of
 from roost.worker.engines.gguf.pooling import RANK
+from roost.worker.engines.gguf.settings import MTP
 
 POOLINGS: Final = ("cls", "last", "mean", RANK)  # how token vectors are combined: into an embedding, or into a reranker's score
 CACHE_TYPES: Final = ("f32", "f16", "bf16", "q8_0", "q5_1", "q5_0", "q4_1", "q4_0", "iq4_nl")  # llama.cpp's KV cache types
@@ -35,8 +36,11 @@ def _check_speculation(spec: ModelSpec) -> None:
     draft = str(spec.options.get("draft", ""))
     if "draft" in spec.options and (not draft.isprintable() or is_fetched(draft) or not draft.endswith(".gguf")):
         raise InvalidField("options.draft", f"must be the path of a .gguf file, absolute or relative to the model (got {draft[:120]!r})")
-    if "draft_tokens" in spec.options and not draft:
-        raise InvalidField("options.draft_tokens", "needs a draft model in options.draft")
+    has_mtp = spec.options.get("speculative") == MTP
+    if has_mtp and draft:
+        raise InvalidField("options.speculative", f'"{MTP}" uses the head in the model\'s own file; remove it or options.draft')
+    if "draft_tokens" in spec.options and not (draft or has_mtp):
+        raise InvalidField("options.draft_tokens", f'needs a draft model in options.draft, or options.speculative = "{MTP}"')
 
 
 def _routes(spec: ModelSpec) -> frozenset[str]:
@@ -74,6 +78,7 @@ KIND: Final = EngineKind(
             "mmproj",
             "max_adapters",
             "speculative",
+            "draft_tokens",
         }
     ),
     check=_check,
@@ -101,12 +106,16 @@ KIND: Final = EngineKind(
             meaning="The projector for image input, relative to the model's folder. For a downloaded model it may lie anywhere in the "
             "repository, is also looked for in the folders above, and has no checksum."
         ),
-        "speculative": OptionRule(choices=NGRAM_MODES, meaning="Speculative decoding from the n-grams of earlier text. Default: off."),
+        "speculative": OptionRule(
+            choices=(*NGRAM_MODES, MTP),
+            meaning="Speculative decoding from the n-grams of earlier text, or with the multi-token prediction head in the model's file. "
+            "Default: off.",
+        ),
         "draft": OptionRule(
             meaning="A draft model for speculative decoding: a small GGUF file with the same vocabulary, absolute or relative to the "
             "model's folder."
         ),
-        "draft_tokens": OptionRule(1, 64, meaning="The most tokens that the draft model proposes at a time. Default: 3."),
+        "draft_tokens": OptionRule(1, 64, meaning="The most tokens that the draft model or the head proposes at a time. Default: 3."),
         "max_adapters": OptionRule(1, 1024, meaning="The most LoRA adapters in memory."),
         "routes": OptionRule(meaning='Further POST paths to forward, such as "/classify, /pooling". The JSON body must name the `model`.'),
     },

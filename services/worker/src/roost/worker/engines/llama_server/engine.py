@@ -33,9 +33,17 @@ from roost.worker.engines.context import DEFAULT_STALL_TIMEOUT_S, EngineContext,
 from roost.worker.engines.gguf.engine import GgufEngine, GgufModel, draft_of, projector_of
 from roost.worker.engines.gguf.header import CHAT_TEMPLATE, Header, read_header
 from roost.worker.engines.gguf.installed import ADOPT_ADVICE, PACKAGES, SERVER_MISSING
-from roost.worker.engines.gguf.memory import checkpoint_bytes, saved_state_bytes
+from roost.worker.engines.gguf.memory import saved_state_bytes
 from roost.worker.engines.gguf.pooling import RANK, has_classifier, is_reranker, pooling_of, with_tasks
-from roost.worker.engines.gguf.settings import batch_tokens_of, cache_types_of, checkpoints_of, host_override
+from roost.worker.engines.gguf.settings import (
+    MTP,
+    batch_tokens_of,
+    cache_types_of,
+    checkpoint_tokens_of,
+    checkpoints_of,
+    host_override,
+    mtp_tokens_of,
+)
 from roost.worker.engines.interface import Events, Resume, Sampling
 from roost.worker.engines.logs import ModelLogs
 from roost.worker.engines.openai.dialects import LlamaServer
@@ -155,12 +163,13 @@ class LlamaServerModel(GgufModel, ServesAdapters, ServerOwner):
             lend = partial(self._process.lend_file, Path(get_str(ready, "borrowed_path")))
             calls = SlotCalls(self._spec.name, folder, self._client, address, watch, lend)
             self._slots = ServerSlots(self._spec.name, self._store, calls, _slot_layout(self._spec, header))
-        slots = None if self._slots is None else AdapterSlots(self._slots, dialect.fingerprint, server.fields)
+        of_caches = f"{dialect.fingerprint};speculative={MTP}" if mtp_tokens_of(self._spec) else dialect.fingerprint
+        slots = None if self._slots is None else AdapterSlots(self._slots, of_caches, server.fields)
         self._upstream = OpenAIModel(self._spec, server, self._client, dialect, slots=slots, pool=pool, watch=watch)
         self._upstream.set_owner(self)
         for index, file in enumerate(files):
             fields = adapter_fields(index)
-            slots = None if self._slots is None else AdapterSlots(self._slots, f"{dialect.fingerprint};{ADAPTER}={file.digest}", fields)
+            slots = None if self._slots is None else AdapterSlots(self._slots, f"{of_caches};{ADAPTER}={file.digest}", fields)
             self._adapter_models[file] = self._upstream.with_adapter(file.digest, fields, slots)
         self._loaded_adapters = {file.name: file for file in files} or NO_ADAPTERS
 
@@ -270,18 +279,19 @@ def _is_on_gpu(spec: ModelSpec) -> bool:
 
 
 def _slot_layout(spec: ModelSpec, header: Header) -> SlotLayout:
-    types = cache_types_of(spec)
-    # A model with checkpoints could not be cut back by a few tokens, and its checkpoints hold the draft model's cache.
-    has_checkpoints = checkpoint_bytes(header, spec.context_tokens, types, keeps_windows_only=True) > 0
+    checkpoint_tokens = checkpoint_tokens_of(spec, header)
+    has_mtp = mtp_tokens_of(spec) > 0
+    # A model with checkpoints could not be cut back by a few tokens, and its checkpoints hold the drafter's cache.
+    lacks_draft_cache = ("draft" in spec.options or has_mtp) and not checkpoint_tokens
     return SlotLayout(
         spec.max_parallel,
         spec.total_context_tokens,
         spec.context_tokens,
         spec.context_limit,
-        partial(saved_state_bytes, header, types, checkpoints_of(spec, header)),
-        has_checkpoints=has_checkpoints,
+        partial(saved_state_bytes, header, cache_types_of(spec), checkpoints_of(spec, header), has_mtp=has_mtp),
+        checkpoint_tokens=checkpoint_tokens,
         is_on_gpu=_is_on_gpu(spec),
-        draft_tokens=DRAFT_CONTEXT_TOKENS if "draft" in spec.options and not has_checkpoints else 0,
+        draft_tokens=DRAFT_CONTEXT_TOKENS if lacks_draft_cache else 0,
     )
 
 

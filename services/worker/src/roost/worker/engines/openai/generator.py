@@ -52,10 +52,12 @@ def _http_request(route: Route, trial: OptionTrial, running: ServerRequest) -> H
     return HttpRequest(route.path, body, is_stream=route is not EMBEDDINGS)
 
 
-def _slot_text(prompt: Prompt) -> bytes:
-    """Return the text by which to find a KV cache of a similar prompt."""
-    parts = [f"{one.role}\0{one.content}{one.more}\0" for one in prompt.messages] if isinstance(prompt, Chat) else [prompt]
-    return with_short_media("".join(parts).encode(errors="replace"))
+def _slot_text(request: UpstreamRequest) -> bytes:
+    """Return the text by which to find a KV cache of a similar prompt. Empty if the request wants none."""
+    if request.body.get("cache_prompt") is False:
+        return b""
+    values = [request.body[name] for name in request.route.prompt_fields if name in request.body]
+    return with_short_media("".join([json.dumps(value, ensure_ascii=False) for value in values]).encode(errors="replace"))
 
 
 class _Generation(ChunkParser):
@@ -131,7 +133,8 @@ class Generator:
                 if not isinstance(run, _Generation):
                     run = _Generation(client.name, request, sampling, resume)
                 http = _http_request(request.route, trial, running)
-                text = _slot_text(prompt) if request.body.get("cache_prompt") is not False else b""
+                original = request if resume is None else self._dialect.build_request(prompt, sampling, None)
+                text = b"" if self._traits.slots is None else _slot_text(original)
                 if (shortage := await running.take_slot(http, text, sampling.origin, resume)) is not None:
                     yield running.lacking(shortage, run)
                     return
@@ -161,7 +164,7 @@ class Generator:
             for event in run.take_events(client.now(), running, is_last=True):
                 yield event
         client.owner.record_success()
-        yield run.finished()
+        yield running.finished(run.finished())
 
     def _start(self, prompt: Prompt, sampling: Sampling, run: _Generation, running: ServerRequest, http: HttpRequest) -> Call[_Generation]:
         """Send the request, or find the call that its earlier attempt left."""

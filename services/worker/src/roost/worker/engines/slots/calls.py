@@ -56,7 +56,7 @@ class SlotCalls:
         self, model: str, folder: SlotFolder, client: httpx.AsyncClient, root_url: str, watch: ServerWatch, lend: LendFile | None
     ) -> None:
         self._lend = lend
-        self._may_copy = lend is None or lend is lend_through_proc  # a server in a container, say, cannot open the worker's files
+        self._may_copy = True  # until the server has shown that it can open the worker's files, which one in a container cannot
         self._one_loan = asyncio.Lock()
         self.folder = folder
         self._model = model

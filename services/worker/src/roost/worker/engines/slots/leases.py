@@ -12,8 +12,10 @@ from roost.cluster.prefix import MIN_SAVED_TOKENS, TOKEN_BYTES
 from roost.service.telemetry.logs import get_logger
 from roost.worker.byte_chunks import CHUNK_BYTES, ByteChunks
 from roost.worker.conversations.matching import EMPTY, UNKNOWN, Conversation, Owner, SlotContent
+from roost.worker.conversations.misses import NOT_RESTORED, Prefill, outline_of
 from roost.worker.conversations.store import SavedConversation, copy_limit_s
 from roost.worker.engines.slots.server_slots import ServerSlots, doubted, is_foreign
+from roost.worker.engines.upstream.segments import SegmentedResponse
 from roost.worker.engines.upstream.slots import Allowance
 from roost.worker.engines.upstream.sse import prompt_token_s, token_count
 from roost.worker.timeouts import scaled_timeout
@@ -42,6 +44,7 @@ class UnpinnedSlots:
         self.request_fields: Mapping[str, object] = {"cache_prompt": False} if is_shared else {}
         slots.reserved += allowance.cells
         slots.unpinned.append(owner)
+        slots.unpinned_count += 1
         slots.doubt(owner)
 
     async def restore(self, kv_cache: ByteChunks) -> bool:  # noqa: ARG002
@@ -86,6 +89,8 @@ class Slot:
         self._restored_tokens = 0  # that the request is expected to reuse
         self._is_erased = False
         self._is_cut = False  # during the prefill of a shared prefix
+        self._explained: tuple[SegmentedResponse, int, int] | None = None  # and the bytes that the slot and a saved copy had
+        self._cached_tokens = -1  # that the request found in the slot
         self.on_release: Callable[[], None] = lambda: None
         slots.reserved += cells
         slots.taken[number] = request.owner
@@ -104,6 +109,14 @@ class Slot:
             return 0
         return held.shared_bytes(request.owner, request.text)
 
+    def explain_to(self, response: SegmentedResponse) -> None:
+        """Have the response told why it misses the cache, if it does. Call this before anything of its prompt is computed."""
+        owner, text = self._request.owner, self._request.text
+        saved, _ = self._slots.store.best(owner, text)
+        saved_bytes = 0 if saved is None else saved.conversation.shared_bytes(owner, text)
+        held_bytes = 0 if self._content.is_doubtful else self.held_bytes
+        self._explained = response, held_bytes, saved_bytes
+
     async def restore_saved(self, saved: SavedConversation, shared_tokens: int) -> None:
         """Restore a saved conversation. If that fails, or would take longer than its prefill, the request repeats the prefill."""
         slots, store = self._slots, self._slots.store
@@ -120,7 +133,7 @@ class Slot:
             # Of a mere prefix, a model with context checkpoints may reuse nothing, which says nothing about its other restores.
             self._restored_tokens = shared_tokens if shared_tokens == saved.conversation.tokens else 0
         elif is_intact:
-            store.drop(saved)
+            store.drop(saved, NOT_RESTORED)
         store.on_event("restored" if self.is_restored else "restore_failed")
 
     async def _restore_file(self, saved: SavedConversation) -> bool:
@@ -173,7 +186,7 @@ class Slot:
     def distrust(self) -> None:
         """Delete the file that the slot was restored from."""
         if self._source is not None:
-            self._slots.store.drop(self._source)
+            self._slots.store.drop(self._source, NOT_RESTORED)
             self._slots.store.on_event("restore_failed")
             self._source = None
 
@@ -221,10 +234,20 @@ class Slot:
         return replace(request, prompt_tokens=tokens, tokens=tokens)
 
     def _record_reuse(self, cached_tokens: int) -> None:
+        if self._cached_tokens < 0:
+            self._cached_tokens = cached_tokens
         if self._restored_tokens and cached_tokens >= 0:
             is_reused = cached_tokens >= min(MIN_SAVED_TOKENS, REUSED_SHARE * self._restored_tokens)
             self._slots.store.record_reuse(self._request.owner, is_reused=is_reused)
             self._restored_tokens = 0
+
+    def _explain(self, prompt_tokens: int) -> None:
+        if self._explained is None:
+            return
+        slots, (response, held_bytes, saved_bytes) = self._slots, self._explained
+        outline = outline_of(response.request.fields, response.request.prompt_names)
+        prefill = Prefill(prompt_tokens, self._cached_tokens, slots.token_s, held_bytes, saved_bytes, slots.layout.has_checkpoints)
+        response.cache_miss = slots.store.history.record(self._request, outline, prefill)
 
     def _served(self, timings: Mapping[str, object]) -> SlotContent:
         """Return what the slot holds after the response, and learn from llama.cpp's `timings`, which a cut response lacks."""
@@ -232,6 +255,8 @@ class Slot:
         cached, computed, predicted = (token_count(timings.get(name)) for name in ("cache_n", "prompt_n", "predicted_n"))
         slots.token_s = prompt_token_s(timings) or slots.token_s
         self._record_reuse(cached)
+        if min(cached, computed) >= 0:
+            self._explain(cached + computed)
         if min(cached, computed, predicted) < 0:
             prompt_tokens = len(request.text) // TOKEN_BYTES if computed < 0 else max(0, cached) + computed
             conversation = Conversation(request.owner, request.text, prompt_tokens, prompt_tokens + max(0, predicted))

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import Mapping
 from typing import Final
 
@@ -9,7 +10,6 @@ from roost.cluster.errors import InvalidField, NotServedHere
 from roost.cluster.model_spec import MAX_CONTEXT_TOKENS
 from roost.cluster.prefix import MIN_SAVED_TOKENS, TOKEN_BYTES
 from roost.relay.json_fields import is_set
-from roost.relay.routes import CHAT
 from roost.worker.conversations.matching import (
     EMPTY,
     LONG_PREFILL_BYTES,
@@ -17,15 +17,14 @@ from roost.worker.conversations.matching import (
     Conversation,
     Owner,
     SlotChoice,
-    SlotContent,
     choose_slot,
     is_long_prefill,
 )
-from roost.worker.conversations.prefixes import differing_at, shared_prefix_length
 from roost.worker.conversations.store import UNMEASURED_TOKEN_S, SavedConversation
 from roost.worker.engines.slots.admission import CacheClaim, CacheState, admit, admit_inputs
-from roost.worker.engines.slots.counting import SPECIAL_TOKENS, common_ids, count_media, count_prompt
+from roost.worker.engines.slots.counting import SPECIAL_TOKENS, count_media, count_prompt
 from roost.worker.engines.slots.leases import Slot, UnpinnedSlots
+from roost.worker.engines.slots.prefix_sharing import share_prefix
 from roost.worker.engines.slots.server_slots import ServerSlots, is_foreign
 from roost.worker.engines.upstream.segments import SegmentedResponse
 from roost.worker.engines.upstream.slots import Allowance, RequestOrigin, Shortage
@@ -38,7 +37,6 @@ MIN_SLOWING_TOKENS: Final = 2048  # fewer idle cells make no difference
 LIKELY_LIMIT_TOKENS: Final = 512  # a response is expected to reach a limit up to this
 TEMPLATE_TOKENS: Final = 512  # at most, that a chat template adds beyond a token for each byte of the request
 BOUND_SHARE: Final = 1 / 3  # of the free cache, which an upper bound on a prompt may waste to save counting it
-NEAR_BYTES: Final = MIN_SAVED_TOKENS * TOKEN_BYTES  # of text, whose prefill is not worth a file
 _TAIL_CHARACTERS: Final = 64  # of the output, which the prompt of a continuation must end with
 _NOT_OF_CACHES: Final = ("batch_tokens=", "context_tokens=", "n_gpu_layers=", "threads=")  # a KV cache fits a server that differs in these
 
@@ -55,7 +53,7 @@ class AdapterSlots:
         self._adapter_fields = adapter_fields
         state_bytes = slots.layout.state_bytes
         token_bytes = max(1, state_bytes(MAX_CONTEXT_TOKENS + 1) - state_bytes(MAX_CONTEXT_TOKENS))  # beyond any window
-        slots.store.on_saving(slots.model, token_bytes if self.saves else 0)
+        slots.store.on_saving(slots.model, token_bytes if self.saves else 0, slots.layout.checkpoint_tokens)
 
     @property
     def saves(self) -> bool:
@@ -79,7 +77,7 @@ class AdapterSlots:
         prompt = Conversation(owner, text or b"")
         if len(prompt.text) < LONG_PREFILL_BYTES or not self.saves:
             return await self._take(owner, text, request)
-        sibling = await slots.siblings.enter(prompt, lambda: self._cached_bytes(prompt), lambda: slots.token_s or UNMEASURED_TOKEN_S)
+        sibling = await slots.siblings.enter(prompt, lambda: slots.cached_bytes(prompt), lambda: slots.token_s or UNMEASURED_TOKEN_S)
         taken = None
         try:
             taken = await self._take(owner, text, request)
@@ -102,7 +100,7 @@ class AdapterSlots:
             if text is None or not slots.free:
                 return await self._take_any(owner, claim)
             prompt = Conversation(owner, text, claim.prompt_tokens if isinstance(claim, CacheClaim) and claim.is_counted else 0)
-            earlier = self._conversations()
+            earlier = slots.conversations()
             taken = await self._take_one(prompt, claim, request)
         if isinstance(taken, Shortage):
             return taken
@@ -110,50 +108,17 @@ class AdapterSlots:
         try:
             if saved is not None:
                 await slot.restore_saved(saved, shared_tokens)
+            if isinstance(request, SegmentedResponse) and not request.generated_tokens and len(text) >= LONG_PREFILL_BYTES:
+                slot.explain_to(request)
             if slot.is_restored and slots.layout.draft_tokens and isinstance(request, SegmentedResponse):
                 counted = await count_prompt(slots.calls, request.request.path, request.prompt_fields())
                 await slot.rewind(() if counted is None else counted.ids[: shared_tokens - slots.layout.draft_tokens])
             if len(text) >= LONG_PREFILL_BYTES and self.saves and isinstance(request, SegmentedResponse):
-                await self._share_prefix(slot, prompt, request, earlier)
+                await share_prefix(slots, slot, prompt, request, earlier)
         except BaseException:
             slot.release(None)
             raise
         return slot
-
-    # --- shared prefixes ---
-
-    def _conversations(self) -> list[Conversation]:
-        """Return what the idle slots and the store hold."""
-        slots = self._slots
-        idle = [each.conversation for each in slots.free.values() if each.conversation is not None and not each.is_doubtful]
-        return [*idle, *(saved.conversation for saved in slots.store)]
-
-    def _cached_bytes(self, prompt: Conversation) -> int:
-        return max((each.shared_bytes(prompt.owner, prompt.text) for each in self._conversations()), default=0)
-
-    async def _share_prefix(self, slot: Slot, prompt: Conversation, response: SegmentedResponse, earlier: list[Conversation]) -> None:
-        """Compute and save the start of the prompt that other requests will need, unless a file has it already."""
-        slots, fields = self._slots, response.prompt_fields()
-        names = CHAT.prompt_fields if response.request.is_chat else ("prompt",)
-        if response.generated_tokens or b"".join([bytes(fields[name]) for name in names if name in fields]) != prompt.text:
-            return  # the text's offsets are not those of the request
-        length = shared_prefix_length(prompt, fields, slots.siblings.waiting, earlier)
-        if not length or self._is_saved_up_to(prompt, length) or length + NEAR_BYTES < slot.held_bytes:
-            return
-        estimate = Conversation(prompt.owner, tokens=length // TOKEN_BYTES)
-        if not slots.would_save(SlotContent(estimate), estimate.tokens) or (variant := differing_at(fields, names, length)) is None:
-            return
-        ids = await common_ids(slots.calls, response.request.path, fields, variant[0])
-        if len(ids) >= MIN_SAVED_TOKENS and slot.allowance.cells >= (0 if slots.layout.is_divided else len(ids)):
-            response.record_prefix(await slot.share_prefix(prompt.text[: variant[1]], ids))
-
-    def _is_saved_up_to(self, prompt: Conversation, length: int) -> bool:
-        """Return whether a file gives a request nearly the first `length` bytes of the prompt."""
-        owner, text = prompt.owner, prompt.text
-        saved = [each.conversation for each in self._slots.store]
-        if self._slots.layout.has_checkpoints:
-            saved = [each for each in saved if each.is_prefix_of(owner, text[:length])]
-        return any(each.shared_bytes(owner, text) + NEAR_BYTES >= length for each in saved)
 
     # --- the prompt's length ---
 
@@ -274,12 +239,16 @@ class AdapterSlots:
         allowance = self._admit(claim, slots.state(choice.number))
         if isinstance(allowance, Shortage):
             return allowance
+        crowded_tokens = self._crowded_tokens(choice.number, saved, allowance)
+        if crowded_tokens and slots.switch_s and isinstance(request, SegmentedResponse) and not request.may_switch:
+            worth_s = max(choice.shared_tokens * slots.token_s, slots.switch_s)
+            return Shortage(crowded_tokens, worth_s=worth_s)
+        began_at = time.monotonic()
         if self._should_leave_first_slot(prompt, choice):
             await slots.save_and_erase(choice.number)
             choice, saved = self._choose(prompt)
         if self._should_erase_idle(prompt, choice, request):
-            for number in [number for number, content in slots.free.items() if content.cells]:
-                await slots.save_and_erase(number)
+            await slots.erase_idle()
         if saved is not None and not self._can_restore(saved, choice.shared_tokens, allowance):
             saved = None
 
@@ -294,10 +263,20 @@ class AdapterSlots:
         # The server frees a slot's old tokens only when it gets to the new prompt.
         cells = max(allowance.cells, slots.free.get(number, EMPTY).cells, 0 if saved is None else saved.conversation.tokens)
         await slots.make_space(cells, number)
+        if crowded_tokens:
+            slots.switch_s += time.monotonic() - began_at
         slot = Slot(slots, number, prompt, allowance, cells, self._adapter_fields)
         if is_long_prefill(prompt.text, choice.shared_tokens):
             slots.prefilling.add(number)
         return slot, saved, choice.shared_tokens
+
+    def _crowded_tokens(self, number: int, saved: SavedConversation | None, allowance: Allowance) -> int:
+        """Return the cache that would hold all conversations, if one that returns from its file would push others out. Otherwise 0."""
+        if saved is None or saved.conversation.is_prefix or not self.shares_cache:
+            return 0
+        state = self._slots.state(number)
+        tokens = state.reserved + state.idle + allowance.cells
+        return tokens if tokens > state.capacity and state.idle >= MIN_SLOWING_TOKENS else 0
 
     def _choose(self, prompt: Conversation) -> tuple[SlotChoice, SavedConversation | None]:
         slots = self._slots

@@ -14,9 +14,9 @@ from dataclasses import dataclass, replace
 from typing import Final
 
 from roost.cluster.prefix import MIN_SAVED_TOKENS
-from roost.worker.conversations.files import wait_closed
+from roost.worker.conversations.files import close_later, wait_closed
 from roost.worker.conversations.matching import EMPTY, UNKNOWN, Conversation, Owner, SlotContent
-from roost.worker.conversations.store import UNLOAD_SAVE_S, ConversationStore, SavedConversation
+from roost.worker.conversations.store import ConversationStore, SavedConversation, save_limit_s
 from roost.worker.engines.slots.admission import CacheState
 from roost.worker.engines.slots.calls import SlotCalls
 from roost.worker.engines.slots.siblings import Siblings
@@ -36,7 +36,7 @@ class SlotLayout:
     - `parts`: by how much more than a slot's context the cache must grow, for an old build that divides it among its slots.
     - `state_bytes`: returns the size of a slot's file with a given number of tokens.
     - `draft_tokens`: how much of a restored conversation is computed again, because its file lacks the draft model's cache.
-    - `has_checkpoints`: the model can go back only to a context checkpoint, not to any token.
+    - `checkpoint_tokens`: the distance between context checkpoints, for a model that can go back only to one of them. Otherwise 0.
     """
 
     count: int
@@ -48,7 +48,11 @@ class SlotLayout:
     parts: int = 1
     is_on_gpu: bool = False
     draft_tokens: int = 0
-    has_checkpoints: bool = False
+    checkpoint_tokens: int = 0
+
+    @property
+    def has_checkpoints(self) -> bool:
+        return self.checkpoint_tokens > 0
 
     @property
     def is_divided(self) -> bool:
@@ -67,6 +71,8 @@ class ServerSlots:
         self.prefilling: set[int] = set()  # the slots whose requests have long prompts
         self.token_s = 0.0  # of a prefill; 0.0 until measured
         self.usual_output_tokens = 0.0
+        self.switch_s = 0.0  # spent on saving conversations to make space for others that returned
+        self.unpinned_count = 0  # of all requests so far whose slots the server chose
         self.unpinned: list[Owner] = []  # of the running requests whose slots the server chose
         self.siblings = Siblings()
         self.lock = asyncio.Lock()
@@ -110,6 +116,15 @@ class ServerSlots:
         """Return the free slots that no unpinned request was using at the last `find_busy`."""
         return {number: content for number, content in self.free.items() if number not in self._busy}
 
+    def conversations(self) -> list[Conversation]:
+        """Return what the idle slots and the store hold."""
+        idle = [each.conversation for each in self.free.values() if each.conversation is not None and not each.is_doubtful]
+        return [*idle, *(saved.conversation for saved in self.store)]
+
+    def cached_bytes(self, prompt: Conversation) -> int:
+        """Return the most of a prompt's text that an idle slot or a saved conversation has."""
+        return max((each.shared_bytes(prompt.owner, prompt.text) for each in self.conversations()), default=0)
+
     def state(self, without: int | None = None) -> CacheState:
         """Return the state of the cache for a request that takes the idle slot `without`."""
         layout = self.layout
@@ -125,6 +140,11 @@ class ServerSlots:
             state = self.state(without)
             if state.reserved + state.idle + cells <= state.capacity:
                 return
+            await self.save_and_erase(number)
+
+    async def erase_idle(self) -> None:
+        """Save and erase all idle slots."""
+        for number in [number for number, content in self.free.items() if content.cells]:
             await self.save_and_erase(number)
 
     async def save_and_erase(self, number: int) -> None:
@@ -164,7 +184,7 @@ class ServerSlots:
         if not self.would_save(content, min(lost_tokens, conversation.tokens - self.store.prefix_tokens(conversation))):
             return None
         saved = self.store.begin(conversation, self.token_s, self.layout.state_bytes(conversation.tokens))
-        task = self._saving[number] = asyncio.create_task(self._save(number, saved), name="save a conversation")
+        task = self._saving[number] = asyncio.create_task(self._save(number, saved, self.unpinned_count), name="save a conversation")
         task.add_done_callback(lambda _: self._end_save(number, saved))
         return saved
 
@@ -173,11 +193,14 @@ class ServerSlots:
         if saved.file < 0:
             self.store.drop(saved)
 
-    async def _save(self, number: int, saved: SavedConversation) -> None:
+    async def _save(self, number: int, saved: SavedConversation, unpinned_count: int) -> None:
         async with self._one_save:
             await wait_closed()
             began_at = time.monotonic()
             file = await self.calls.save(number, saved.path)
+        if file is not None and self.unpinned_count != unpinned_count:  # the server may have given the slot to that request first
+            close_later(file.descriptor)
+            file = None
         self.store.on_event("save_failed" if file is None else "saved")
         if file is None:
             return
@@ -194,7 +217,7 @@ class ServerSlots:
     async def save_idle(self, wanted: Callable[[Conversation], bool] = lambda _: True) -> None:
         """Save the `wanted` conversations in idle slots, where that pays. The most recently used get the time and the space first.
 
-        Gives up waiting after UNLOAD_SAVE_S.
+        Gives up waiting after `save_limit_s`.
         """
         with suppress(TimeoutError):
             await asyncio.wait_for(self.count_cut(), COUNT_S)
@@ -206,7 +229,7 @@ class ServerSlots:
         for saved in filter(None, reversed(started)):
             self.store.touch(saved)
         if self._saving:
-            await asyncio.wait(self._saving.values(), timeout=UNLOAD_SAVE_S)
+            await asyncio.wait(self._saving.values(), timeout=save_limit_s(self.store.reserved_bytes))
 
     def doubt(self, owner: Owner, cells: int = 0) -> None:
         """Record that the server may have run a request of `owner` in any idle slot, and left `cells` there."""

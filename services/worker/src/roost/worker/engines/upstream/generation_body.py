@@ -8,7 +8,8 @@ from roost.relay.json_fields import Fields, is_set, split_object, value_of
 from roost.relay.routes import CHAT, COMPLETIONS, INFILL, LLAMA_COMPLETION
 from roost.worker.engines.upstream.continuation import begun_message
 
-GENERATING_PATHS: Final = frozenset({CHAT.path, COMPLETIONS.path, LLAMA_COMPLETION.path, INFILL.path})
+_ROUTES: Final = {route.path: route for route in (CHAT, COMPLETIONS, LLAMA_COMPLETION, INFILL)}
+GENERATING_PATHS: Final = frozenset(_ROUTES)
 LIMIT_FIELDS: Final = ("n_predict", "max_completion_tokens", "max_tokens")  # llama.cpp takes the first that is set
 # With any of these, the server keeps a state that the text so far does not restore. It ignores the fields that it does not know.
 _STATEFUL_FIELDS: Final = (
@@ -36,6 +37,11 @@ class GenerationBody:
     def is_single(self) -> bool:
         """Whether the request has one prompt and one choice."""
         return self.prompts == 1 and self.choices == 1
+
+    @property
+    def prompt_names(self) -> tuple[str, ...]:
+        """The fields that form the prompt, in order."""
+        return _ROUTES[self.path].prompt_fields
 
     @property
     def has_tools(self) -> bool:

@@ -18,6 +18,7 @@ from typing import Any, Final
 import msgspec
 
 from roost.cluster.values import table
+from roost.cluster.worker_state import PromptCacheMiss
 from roost.relay.json_fields import Fields, raw
 from roost.relay.routes import StreamFormat
 from roost.relay.sent_log import SentLog
@@ -61,6 +62,8 @@ class SegmentedResponse:
         self.generated_tokens = 0  # how far the response had come; the rest is generated again
         self.prompt_tokens: int | None = None  # of the next segment, once they have been counted
         self.may_grow = True  # false once a larger cache has been refused for the next segment
+        self.may_switch = False  # true once it need not ask for a larger cache before it pushes another conversation out
+        self.cache_miss: PromptCacheMiss | None = None
         self.is_paused = False
         self.is_over = False  # it has ended although its segment has not
         self.has_failed = False  # the pause is for an error

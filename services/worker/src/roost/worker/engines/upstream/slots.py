@@ -34,10 +34,14 @@ class Shortage(NamedTuple):
     """The KV cache has too little space for a request, which needs `own_tokens`.
 
     With the running requests it would need `all_tokens`. That is 0 if the cache is too small even for this request alone.
+
+    With `worth_s`, it could run now, but conversations keep pushing each other out to disk. A cache of `own_tokens` would hold them all,
+    and is worth a restart of that many seconds: the prefill of its conversation, or the time that their saves have taken.
     """
 
     own_tokens: int
     all_tokens: int = 0
+    worth_s: float = 0.0
 
 
 class SlotLease(Protocol):

@@ -10,14 +10,17 @@ from roost.cluster.catalogue import ModelSpec
 from roost.cluster.errors import ModelLoadFailed
 from roost.worker.checksums import FileVersion, version_of
 from roost.worker.engines.gguf.architectures import is_known
+from roost.worker.engines.gguf.cache_layout import has_mtp_head
 from roost.worker.engines.gguf.engine import projector_of
 from roost.worker.engines.gguf.header import BadGguf, Header, later_shard_number, read_header, shards_of
 from roost.worker.engines.gguf.installed import ADOPT_ADVICE, PACKAGES
+from roost.worker.engines.gguf.settings import MTP
 
 MAX_HEADERS: Final = 1024  # cached headers; each has a few dozen values
 MIN_HOLE_BYTES: Final = 1024 * 1024  # smaller holes are legitimate zeros in a sparse copy, such as unused token rows
 PROJECTOR_ARCHITECTURE: Final = "clip"  # of every multimodal projector in llama.cpp
 MAX_VOCABULARY_DIFFERENCE: Final = 128  # tokens between a model and its draft model; llama.cpp's limit
+NO_MTP_HEAD: Final = "has no multi-token prediction head that llama.cpp can run; remove options.speculative, or use a file with MTP layers"
 _TOKENIZER: Final = "tokenizer.ggml.model"
 
 
@@ -41,6 +44,13 @@ class FileValidator:
                 raise ModelLoadFailed(spec.name, f"{path} has no vocabulary: it is a projector, or an adapter that needs a `base`")
             if why := why_unsupported(spec, str(header.metadata.get("general.architecture", "")), header.get_int("context_length")):
                 raise ModelLoadFailed(spec.name, f"{part} {why}")
+        if spec.options.get("speculative") == MTP and not spec.base and not self._has_mtp_weights(spec, path):
+            raise ModelLoadFailed(spec.name, f"{path} {NO_MTP_HEAD}")
+
+    def _has_mtp_weights(self, spec: ModelSpec, path: Path) -> bool:
+        """Return whether the file has its head's tensors. Some converters leave them out, although the header counts their layers."""
+        headers = [self._header_of(spec, part) for part in shards_of(path)]
+        return has_mtp_head(headers[0]) and any(".nextn." in name for header in headers for name in header.tensor_bytes)
 
     def check_draft(self, spec: ModelSpec, draft: Path, model_path: Path) -> None:
         """Raise ModelLoadFailed unless the draft model can serve the model. llama.cpp would load another and then ignore it."""

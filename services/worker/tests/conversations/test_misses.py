@@ -1,0 +1,92 @@
+"""A request that computes tokens again is told why, and one that could not have done better is told nothing."""
+
+import json
+import random
+
+import pytest
+
+from roost.relay.json_fields import split_object
+from roost.worker.conversations.matching import Conversation, Owner
+from roost.worker.conversations.misses import EXPIRED, MAX_PROMPTS, Prefill, PromptHistory, outline_of
+
+OWNER = Owner("m", "f", "a")
+TOKEN_S = 0.01
+
+
+def said(seed, tokens=1000):
+    return {"role": "user", "content": random.Random(seed).randbytes(2 * tokens).hex()}
+
+
+CHAT = [said(seed) for seed in range(5)]
+
+
+def send(history, messages=None, *, cached=0, held=None, saved=0, owner=OWNER, has_checkpoints=False, **fields):
+    """Record a prompt of 4 bytes for each token. The slot `held` the `cached` tokens unless told otherwise."""
+    fields = split_object(json.dumps(fields if messages is None else {"messages": messages, **fields}).encode())
+    names = [name for name in ("tools", "messages", "prompt") if name in fields]
+    prompt = Conversation(owner, b"".join(bytes(fields[name]) for name in names))
+    prefill = Prefill(len(prompt.text) // 4, cached, TOKEN_S, 4 * (cached if held is None else held), 4 * saved, has_checkpoints)
+    return history.record(prompt, outline_of(fields, names), prefill), prompt
+
+
+@pytest.fixture
+def history():
+    history = PromptHistory()
+    assert send(history, CHAT)[0] is None
+    return history
+
+
+@pytest.mark.parametrize(
+    ("messages", "cached"),
+    [([*CHAT, said(9)], 5040), (CHAT, 5030), ([*CHAT[:2], said(9)], 2000), ([said(8), said(9)], 0), ([CHAT[0], said(9)], 1000)],
+    ids=["next turn", "retry", "rewind", "other chat", "same start"],
+)
+def test_new_text_is_no_miss(history, messages, cached):
+    assert send(history, messages, cached=cached)[0] is None
+
+
+@pytest.mark.parametrize("at", [0, 2])
+def test_a_changed_message_is_named_with_the_time_that_it_cost(history, at):
+    changed = [*CHAT[:at], {"role": "user", "content": "today " + CHAT[at]["content"]}, *CHAT[at + 1 :], said(9)]
+    miss, _ = send(history, changed, cached=1008 * at)
+    assert miss.reason == "changed"
+    assert str(at + 1) in miss.why
+    assert miss.tokens == pytest.approx(1008 * (5 - at), rel=0.02)
+    assert miss.lost_s == miss.tokens * TOKEN_S
+
+
+def test_changed_tools_are_named(history):
+    miss, _ = send(history, CHAT, tools=[{"type": "function"}])
+    assert (miss.reason, "tools" in miss.why) == ("changed", True)
+
+
+@pytest.mark.parametrize(
+    ("facts", "reason"),
+    [
+        ({}, "not_saved"),
+        ({"saved": 5040}, "not_restored"),
+        ({"owner": OWNER._replace(fingerprint="other")}, "other_settings"),
+        ({"held": 5040, "has_checkpoints": True}, "cannot_resume"),
+        ({"held": 5040}, "template"),
+    ],
+)
+def test_a_next_turn_that_is_computed_again_gets_the_cause(history, facts, reason):
+    miss, _ = send(history, [*CHAT, said(9)], **facts)
+    assert (miss.reason, miss.tokens) == (reason, pytest.approx(5040, abs=10))
+
+
+def test_a_completion_whose_copy_has_expired_says_so():
+    history, text = PromptHistory(), said(1)["content"]
+    history.record_loss(send(history, prompt=text)[1], EXPIRED)
+    assert send(history, prompt=text + " and more")[0].reason == EXPIRED
+
+
+def test_another_tenants_prompts_reveal_nothing(history):
+    assert send(history, CHAT, owner=OWNER._replace(tenant="b"))[0] is None
+
+
+def test_no_text_is_kept_and_old_prompts_are_forgotten(history):
+    assert CHAT[0]["content"][:20] not in repr(vars(history))
+    for seed in range(MAX_PROMPTS):
+        send(history, [said(100 + seed, 10)])
+    assert send(history, CHAT)[0] is None

@@ -1,0 +1,62 @@
+"""`roost explain` says why a request on real llama.cpp missed the prompt cache, and what that cost."""
+
+import json
+import random
+
+import pytest
+from engine_subjects import needs_xllamacpp
+from foreground import eventually
+from serve_process import serving
+from tiny_gguf import TINY_KINDS
+
+pytestmark = [pytest.mark.slow, needs_xllamacpp, pytest.mark.xdist_group("cache misses")]
+
+
+def said(seed, words=1400):
+    rng = random.Random(seed)
+    return {"role": "user", "content": " ".join(rng.choice("bcdfg") + rng.choice("aeiou") for _ in range(words))}
+
+
+@pytest.fixture(scope="module")
+def served(tmp_path_factory):
+    folder = tmp_path_factory.mktemp("misses")
+    (models := folder / "models").mkdir()
+    for kind in ("dense", "hybrid"):
+        TINY_KINDS[kind](models / f"{kind}.gguf", trained=16_384, only_words=True)
+    with serving(folder, models, ROOST_WORKER_CONVERSATION_DISK="0") as served:
+        yield served
+
+
+def chat(served, model, messages, request_id):
+    body = {"model": model, "messages": messages, "max_tokens": 2}
+    return served.http.post("/chat/completions", json=body, headers={"x-request-id": request_id}).raise_for_status().json()["usage"]
+
+
+def miss_of(served, request_id):
+    return json.loads(served.roost("explain", request_id, "--json"))["decisions"][-1]["prompt_cache_miss"]
+
+
+def with_date(message):
+    return {"role": "user", "content": "da de " + message["content"]}
+
+
+def test_a_changed_message_and_a_lost_conversation_are_explained(served):
+    chat(served, "dense", [said(1), said(2)], "first")
+    chat(served, "dense", [said(1), said(2), said(3, 10)], "hit")
+    changed = [said(1), with_date(said(2)), said(3, 10)]
+    usage = chat(served, "dense", changed, "changed")
+    miss = eventually(lambda: miss_of(served, "changed"))
+    assert (miss["reason"], "2" in miss["why"], miss["lost_s"] > 0) == ("changed", True, True)
+    assert miss["tokens"] == pytest.approx(usage["prompt_tokens"] - usage["prompt_tokens_details"]["cached_tokens"], rel=0.1)
+    assert miss["why"] in served.roost("explain", "changed")
+    assert miss_of(served, "hit") is None
+
+    served.roost("unload", "dense")
+    chat(served, "dense", [*changed, said(4, 10)], "lost")
+    assert eventually(lambda: miss_of(served, "lost"))["reason"] == "not_saved"
+
+
+def test_a_hybrid_model_that_cannot_resume_is_explained(served):
+    chat(served, "hybrid", [said(1), said(2, 200), said(3, 200)], "whole")
+    assert chat(served, "hybrid", [said(1), said(5)], "rewound")["prompt_tokens_details"]["cached_tokens"] < 500
+    assert eventually(lambda: miss_of(served, "rewound"))["reason"] == "cannot_resume"
