@@ -57,6 +57,7 @@ def test_a_changed_message_and_a_lost_conversation_are_explained(served):
 
 
 def test_a_hybrid_model_that_cannot_resume_is_explained(served):
-    chat(served, "hybrid", [said(1), said(2, 200), said(3, 200)], "whole")
-    assert chat(served, "hybrid", [said(1), said(5)], "rewound")["prompt_tokens_details"]["cached_tokens"] < 500
+    chat(served, "hybrid", [said(1, 2800)], "whole")
+    edited = {"role": "user", "content": said(1, 2800)["content"][:-900] + " go"}
+    assert chat(served, "hybrid", [edited], "rewound")["prompt_tokens_details"]["cached_tokens"] < 500
     assert eventually(lambda: miss_of(served, "rewound"))["reason"] == "cannot_resume"

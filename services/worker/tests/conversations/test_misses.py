@@ -55,6 +55,13 @@ def test_a_changed_message_is_named_with_the_time_that_it_cost(history, at):
     assert miss.lost_s == miss.tokens * TOKEN_S
 
 
+def test_a_message_that_changed_near_its_end_is_a_miss_only_if_its_start_was_computed_again():
+    history, content = PromptHistory(), said(1, 4000)["content"]
+    send(history, [{"role": "system", "content": content + "a"}])
+    assert send(history, [{"role": "system", "content": content + "b"}], cached=4000)[0] is None
+    assert send(history, [{"role": "system", "content": content + "c"}], held=4000, has_checkpoints=True)[0].reason == "cannot_resume"
+
+
 def test_changed_tools_are_named(history):
     miss, _ = send(history, CHAT, tools=[{"type": "function"}])
     assert (miss.reason, "tools" in miss.why) == ("changed", True)

@@ -43,12 +43,16 @@ _WHY: Final = {
 
 
 class PromptPart(NamedTuple):
-    """A message, with its `number` from 1, or a whole field. `head` covers all but its last byte, and `tail` only its end."""
+    """A message, with its `number` from 1, or a whole field.
+
+    Its checksums cover all but its last byte (`head`), all but its last NEAR_BYTES (`start`), and those alone (`tail`).
+    """
 
     field: str
     number: int
     size: int
     head: int
+    start: int
     tail: int
 
 
@@ -102,7 +106,7 @@ def outline_of(fields: Fields, names: Iterable[str]) -> PromptOutline:
         value = with_short_media(bytes(fields[name]))
         numbered = enumerate(_messages_in(value), 1) if name == "messages" else [(0, value)]
         for number, text in numbered:
-            parts.append(PromptPart(name, number, len(text), hash(text[:-1]), hash(text[-NEAR_BYTES:])))
+            parts.append(PromptPart(name, number, len(text), hash(text[:-1]), hash(text[:-NEAR_BYTES]), hash(text[-NEAR_BYTES:])))
             texts.append(text)
     return PromptOutline(tuple(parts), tuple(texts))
 
@@ -150,9 +154,15 @@ def _overlap(past: _PastPrompt, outline: PromptOutline) -> _Overlap:
         if last.head == hash(outline.texts[common][: last.size - 1]):  # the text of a completion grows in its only part
             common += 1
     common_bytes = sum(part.size for part in past.parts[:common])
+    later_from = common
+    if common < min(len(past.parts), len(parts)):
+        start_bytes = past.parts[common].size - NEAR_BYTES
+        if start_bytes > 0 and past.parts[common].start == hash(outline.texts[common][:start_bytes]):  # only its end has changed
+            common_bytes += start_bytes
+            later_from += 1
     # A part with the same end counts as the same, since a date or a folder changes little of a system prompt.
-    earlier_sizes = {part.tail: part.size for part in past.parts[common:]}
-    later_bytes = sum(min(part.size, earlier_sizes.pop(part.tail, 0)) for part in parts[common:])
+    earlier_sizes = {part.tail: part.size for part in past.parts[later_from:]}
+    later_bytes = sum(min(part.size, earlier_sizes.pop(part.tail, 0)) for part in parts[later_from:])
     return _Overlap(past, common, common_bytes, later_bytes)
 
 
