@@ -8,6 +8,7 @@ from unittest.mock import AsyncMock, Mock
 import pytest
 
 from roost.worker.conversations import files, store
+from roost.worker.conversations.archive import archive_root
 from roost.worker.conversations.matching import Conversation, Owner
 
 GB = 10**9
@@ -70,3 +71,13 @@ async def test_the_last_descriptor_of_a_file_is_closed_in_another_thread(saving,
     await files.wait_closed()
     assert len(closed_by) == 3
     assert threading.current_thread() not in closed_by
+
+
+async def test_a_running_worker_deletes_the_expired_files_of_one_that_has_stopped(saving, tmp_path):
+    archive_root(tmp_path).mkdir(mode=0o700)
+    (folder := archive_root(tmp_path) / "2").mkdir()
+    for name in ("old.kv", "new.kv"):
+        (folder / name).write_bytes(b"kv")
+    os.utime(folder / "old.kv", (0, 0))
+    saving.expire()
+    assert [path.name for path in folder.iterdir()] == ["new.kv"]

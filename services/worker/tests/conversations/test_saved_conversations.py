@@ -434,6 +434,16 @@ async def test_a_kept_conversation_that_cannot_be_trusted_costs_a_prefill(tmp_pa
         assert data.exists() == (change == "other settings")
 
 
+@pytest.mark.skipif(not PROGRAM, reason="needs llama-server")
+async def test_another_build_of_a_presets_server_uses_no_kept_conversation(tmp_path, monkeypatch):
+    talk = Talk()
+    async with serving(tmp_path, PRESET, keep_conversations=True) as running:
+        await talk.turn(running)
+    monkeypatch.setattr(slot_calls.SlotCalls, "read_build", lambda _: asyncio.sleep(0, "another"))
+    async with serving(tmp_path, PRESET, keep_conversations=True) as running:
+        assert await talk.turn(running) == 0
+
+
 async def test_changed_weights_cost_a_prefill(tmp_path):
     async with serving(tmp_path) as running:
         talk = Talk()

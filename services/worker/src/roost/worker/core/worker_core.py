@@ -28,7 +28,7 @@ from roost.placement.queueing.fairness import NO_TENANT, Tenant
 from roost.worker.core.admission.deadlines import DeadlineAdmission
 from roost.worker.core.agent_tasks import PLAIN_STEP, SwapCost, TaskStep, TaskTracker
 from roost.worker.core.cache.eviction import EVICTIONS
-from roost.worker.core.cache.model_cache import PROTECT_S, ModelCache
+from roost.worker.core.cache.model_cache import PROTECT_S, Acquired, ModelCache
 from roost.worker.core.cache.residency import Cause, Stage
 from roost.worker.core.cache.statuses import Statuses
 from roost.worker.core.concurrency import CPU_SLOTS
@@ -138,7 +138,7 @@ class WorkerCore:
 
     # --- requests ---------------------------------------------------------------------------------
 
-    def arrive(  # noqa: C901, PLR0912, PLR0913, PLR0915
+    def arrive(  # noqa: C901, PLR0913
         self,
         request: IncomingRequest,
         now: float,
@@ -166,33 +166,12 @@ class WorkerCore:
             spec, adapter = self.catalogue.get(request.model), ""
             if spec.base:
                 spec, adapter = self.catalogue.get(spec.base), spec.name
-            if self._dispatcher.is_draining:
-                raise WorkerDraining(self.node_id)
-            if is_background:
-                if len(slots.background_queue) >= slots.queue_capacity or self.fetches.would_add_fetch(adapter or spec.name):
-                    raise Preempted
-            elif slots.is_full and slots.queue.over_share(tenant) is None and not self._starts_at_once(spec.name, adapter):
-                raise slots.queue_full_error(self._queue_space_in_s(now))
+            self._check_queue(spec.name, adapter, tenant, now, is_background=is_background)
             deadline = self._deadlines.deadline_for(spec.name, max_tokens, time_left_s, waited_s, now) if time_left_s else None
             if deadline is not None:
                 ahead = self.position(request, now, waited_s=waited_s)
                 self._deadlines.check_arrival(spec.name, deadline, ahead, reversed(self._dispatcher.holders.values()), now)
-            spare = request.spare_copies  # untrusted: only reorders idle models that are not kept
-            if adapter and self.fetches.must_fetch(adapter):
-                acquired = self.tiers.join(adapter, now)
-            elif self.fetches.must_fetch(spec.name):
-                acquired = self.fetches.join_fetch(spec, now)
-            else:
-                acquired = cache.acquire(
-                    spec.name,
-                    spec.memory_bytes,
-                    now,
-                    spare and cache.evictable_of(spare),
-                    spec.footprint,
-                    tenant=tenant,
-                    priority=priority,
-                    need=need,
-                )
+            acquired = self._acquire(spec, adapter, request.spare_copies, tenant, priority, need, now)
         except RoostError:
             self.reject_decision(request.decision_id)
             raise
@@ -230,23 +209,50 @@ class WorkerCore:
             job.tenant, lease.tenant, job.requested_priority = tenant, tenant, request.requested_priority
             if not slots.has_slot_for(lease.residency):
                 self._displace_for(job, now)
-        if found is not _HIT and lease not in self._dispatcher.holders:  # its load was rejected at once, so it must not stay queued
-            self._outbox.has_changes = True
-            return job
-        if found is _HIT and slots.try_start(job, now):
-            cache.start(lease)
-            self._outbox.count_lookup(job)
-            self._outbox.effects.append(Grant(job))
-        else:
-            if not (job.can_reroute or is_background):
-                self._outbox.count_lookup(job)
-            slots.admit(job, now, waited_s)
-            self._dispatcher.grant(now)  # a job whose model is ready may bypass jobs that wait for a load
-        if found is _HIT:
-            self._outbox.has_load_changes = True
-        else:
-            self._outbox.has_changes = True
+        self._start_or_queue(job, found, waited_s, now)
         return job
+
+    def _check_queue(self, name: str, adapter: str, tenant: Tenant | None, now: float, *, is_background: bool) -> None:
+        """Raise WorkerDraining, Preempted or NoCapacity unless the worker can take one more request."""
+        slots = self.slots
+        if self._dispatcher.is_draining:
+            raise WorkerDraining(self.node_id)
+        if is_background:
+            if len(slots.background_queue) >= slots.queue_capacity or self.fetches.would_add_fetch(adapter or name):
+                raise Preempted
+        elif slots.is_full and slots.queue.over_share(tenant) is None and not self._starts_at_once(name, adapter):
+            raise slots.queue_full_error(self._queue_space_in_s(now))
+
+    def _acquire(  # noqa: PLR0913, PLR0917
+        self, spec: ModelSpec, adapter: str, spare: tuple[str, ...], tenant: Tenant | None, priority: int, need: CacheNeed, now: float
+    ) -> Acquired:
+        """Take a lease on a model, or on the download that a request must wait for. Raises ModelTooLarge."""
+        if adapter and self.fetches.must_fetch(adapter):
+            return self.tiers.join(adapter, now)
+        if self.fetches.must_fetch(spec.name):
+            return self.fetches.join_fetch(spec, now)
+        first_victims = spare and self.cache.evictable_of(spare)  # untrusted: only reorders idle models that are not kept
+        return self.cache.acquire(
+            spec.name, spec.memory_bytes, now, first_victims, spec.footprint, tenant=tenant, priority=priority, need=need
+        )
+
+    def _start_or_queue(self, job: Job, found: CacheResult, waited_s: float, now: float) -> None:
+        outbox = self._outbox
+        if found is _HIT:
+            outbox.has_load_changes = True
+        else:
+            outbox.has_changes = True
+            if job.lease not in self._dispatcher.holders:  # its load was rejected at once, so it must not stay queued
+                return
+        if found is _HIT and self.slots.try_start(job, now):
+            self.cache.start(job.lease)
+            outbox.count_lookup(job)
+            outbox.effects.append(Grant(job))
+            return
+        if not (job.can_reroute or job.is_background):
+            outbox.count_lookup(job)
+        self.slots.admit(job, now, waited_s)
+        self._dispatcher.grant(now)  # a job whose model is ready may bypass jobs that wait for a load
 
     def _starts_at_once(self, name: str, adapter: str) -> bool:
         """Return whether a new request needs no place in the queue, so that other models' backlogs cannot shut it out."""
