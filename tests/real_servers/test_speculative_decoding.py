@@ -100,6 +100,7 @@ def test_multi_token_prediction_drafts_changes_no_text_and_counts_in_the_budget(
 @pytest.mark.parametrize("model", ["headless", "stripped-mtp"])
 def test_a_file_without_a_head_is_refused_before_a_load(roost, model):
     assert "options.speculative" in fit_of(roost, model).refusal
+    assert not fit_of(roost, model).has_mtp_head
     assert "options.speculative" in complete(roost, model, "hello").json()["error"]["message"]
 
 

@@ -118,7 +118,7 @@ async def test_grpc_chats_share_their_system_prompt_too(tmp_path):
 
 
 @pytest.mark.parametrize(("restart_s", "loads"), [(0.0, 2), (1e6, 1)])
-async def test_agents_that_push_each_other_out_get_a_larger_cache_unless_a_restart_is_slow(tmp_path, monkeypatch, restart_s, loads):
+async def test_agents_that_evict_each_other_get_a_larger_cache_unless_a_restart_is_slow(tmp_path, monkeypatch, restart_s, loads):
     monkeypatch.setattr(options, "MAX_START_TOKENS", 6144)
     path = TINY_KINDS["dense"](tmp_path / "m.gguf", only_words=True, trained=16_384)
     async with worker_with(tmp_path, f'[models.m]\nsource = "path:{path}"\n', memory="2GB", threads=1) as running:

@@ -7,7 +7,7 @@ import pytest
 
 from roost.relay.json_fields import split_object
 from roost.worker.conversations.matching import Conversation, Owner
-from roost.worker.conversations.misses import EXPIRED, MAX_PROMPTS, Prefill, PromptHistory, outline_of
+from roost.worker.conversations.misses import EXPIRED, MAX_PROMPTS, Prefill, PromptHistory, parts_of
 
 OWNER = Owner("m", "f", "a")
 TOKEN_S = 0.01
@@ -20,13 +20,14 @@ def said(seed, tokens=1000):
 CHAT = [said(seed) for seed in range(5)]
 
 
-def send(history, messages=None, *, cached=0, held=None, saved=0, owner=OWNER, has_checkpoints=False, **fields):
+def send(history, messages=None, *, cached=0, held=None, saved=0, owner=OWNER, has_checkpoints=False, draft=0, began=None, **fields):
     """Record a prompt of 4 bytes for each token. The slot `held` the `cached` tokens unless told otherwise."""
     fields = split_object(json.dumps(fields if messages is None else {"messages": messages, **fields}).encode())
     names = [name for name in ("tools", "messages", "prompt") if name in fields]
     prompt = Conversation(owner, b"".join(bytes(fields[name]) for name in names))
-    prefill = Prefill(len(prompt.text) // 4, cached, TOKEN_S, 4 * (cached if held is None else held), 4 * saved, has_checkpoints)
-    return history.record(prompt, outline_of(fields, names), prefill), prompt
+    before = (history.count if began is None else began, 4 * (cached if held is None else held), 4 * saved)
+    prefill = Prefill(*before, has_checkpoints, draft, len(prompt.text) // 4, cached, TOKEN_S)
+    return history.record(prompt, parts_of(fields, names), prefill), prompt
 
 
 @pytest.fixture
@@ -51,7 +52,7 @@ def test_a_changed_message_is_named_with_the_time_that_it_cost(history, at):
     miss, _ = send(history, changed, cached=1008 * at)
     assert miss.reason == "changed"
     assert str(at + 1) in miss.why
-    assert miss.tokens == pytest.approx(1008 * (5 - at), rel=0.02)
+    assert miss.tokens == pytest.approx(1008 * (5 - at), abs=256)
     assert miss.lost_s == miss.tokens * TOKEN_S
 
 
@@ -60,6 +61,25 @@ def test_a_message_that_changed_near_its_end_is_a_miss_only_if_its_start_was_com
     send(history, [{"role": "system", "content": content + "a"}])
     assert send(history, [{"role": "system", "content": content + "b"}], cached=4000)[0] is None
     assert send(history, [{"role": "system", "content": content + "c"}], held=4000, has_checkpoints=True)[0].reason == "cannot_resume"
+
+
+def test_a_date_at_the_end_of_a_system_prompt_costs_the_messages_after_it(history):
+    miss, _ = send(history, [{"role": "user", "content": CHAT[0]["content"] + " today"}, CHAT[1]], cached=1000)
+    assert (miss.reason, miss.tokens) == ("changed", pytest.approx(1008, abs=256))
+
+
+def test_documents_with_the_same_closing_instruction_lose_only_that():
+    history, instruction = PromptHistory(), said(0, 600)["content"]
+    *_, (miss, _) = [send(history, [{"role": "user", "content": said(seed, 8000)["content"] + instruction}]) for seed in (1, 2)]
+    assert miss.tokens <= 600
+
+
+def test_a_request_that_began_before_another_ended_has_missed_nothing_of_it(history):
+    assert send(history, [*CHAT, said(9)], began=0)[0] is None
+
+
+def test_what_is_computed_again_for_a_drafter_is_not_blamed_on_the_template(history):
+    assert send(history, [*CHAT, said(9)], cached=4016, held=5040, draft=1024)[0].reason == "draft"
 
 
 def test_changed_tools_are_named(history):

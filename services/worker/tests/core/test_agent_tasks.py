@@ -67,15 +67,18 @@ def test_soon_after_a_slow_tool_only_a_usual_gap_is_waited_for():
     assert callers.step().step().expected(in_s=9.0) == (1, 0)
 
 
-@pytest.mark.parametrize(("owner", "is_held"), [("", False), ("another key", True)])
-def test_an_agent_whose_tool_has_called_another_model_is_not_waited_for_long_again(owner, is_held):
+@pytest.mark.parametrize(("owner", "after_s", "is_held"), [("", 0.1, False), ("another key", 0.1, True), ("", 20.0, True)])
+def test_an_agent_whose_tool_has_called_another_model_is_not_waited_for_long_again(owner, after_s, is_held):
     callers = Callers().step().step()
-    nested = callers.tracker.begin("other", ("", owner), TaskStep(b"a summary"), 0, callers.now + 0.1)
+    nested = callers.tracker.begin("other", ("", owner), TaskStep(b"a summary"), 0, callers.now + after_s)
     callers.tracker.end("other", nested, callers.now + 21.0, run_s=1.0, calls_tool=False, tokens=0)
     callers.step(after_s=21.1)
     for _ in range(6):
         callers.step()
     assert [callers.expected(in_s) for in_s in (0.5, 9.0)] == [(1, 0), (int(is_held), 0)]
+    for _ in range(10):
+        callers.step()
+    assert callers.expected(in_s=9.0) == (1, 0)
 
 
 def test_chats_that_are_offered_tools_and_call_none_soon_stop_counting():

@@ -139,7 +139,7 @@ def describe_decision(explained: ExplainedDecision, number: int, count: int) -> 
     by = f"Decided by policy {decision.policy} in the {decision.plane.value} plane, from worker state {decision.view_age_s:.1f} s old."
     text = f"{head}\n{chosen}\n{by} {_describe_outcome(explained)}"
     if (miss := explained.prompt_cache_miss) is not None:
-        text += f"\nThe prompt cache missed about {miss.tokens:,} tokens, which cost {miss.lost_s:.2f} s: {miss.why}."
+        text += f"\nPrompt cache miss: about {miss.tokens:,} tokens were recomputed in {miss.lost_s:.2f} s, because {miss.why}."
     return text
 
 

@@ -1176,7 +1176,7 @@ class PromptCacheMiss(_message.Message):
     TOKENS_FIELD_NUMBER: _builtins.int
     LOST_S_FIELD_NUMBER: _builtins.int
     reason: _builtins.str
-    """"changed", "expired", "evicted", "not_saved", "not_restored", "other_settings", "cannot_resume" or "template". More may be added."""
+    """"changed", "expired", "evicted", "not_saved", "not_restored", "other_settings", "cannot_resume", "draft", "template" or a later one."""
     why: _builtins.str
     """The reason as a sentence, at most 200 characters. It has no text of the prompt."""
     tokens: _builtins.int

@@ -90,7 +90,7 @@ def test_a_model_with_checkpoints_is_expected_to_resume_only_before_a_changed_tu
     checkpoint_tokens: int, rewound_tokens: int, changed_tokens: int
 ) -> None:
     cluster, rng = Cluster(workers=1), random.Random(1)
-    cluster.change("w0", 0.5, timings={MODEL: ModelTiming(1.0, 3.0, TOKEN_S, checkpoint_tokens=checkpoint_tokens)})
+    cluster.change("w0", 0.5, timings={MODEL: ModelTiming(1.0, 3.0, TOKEN_S, kv_token_bytes=SMALL_KV, checkpoint_tokens=checkpoint_tokens)})
     turns = [rng.randbytes(8192) for _ in range(5)]
 
     def expected_tokens(text: bytes) -> int:
@@ -102,6 +102,11 @@ def test_a_model_with_checkpoints_is_expected_to_resume_only_before_a_changed_tu
     assert expected_tokens(b"".join(turns[:2]) + turns[2][:1024] + turns[4]) == pytest.approx(rewound_tokens, abs=256)
     assert expected_tokens(turns[0][:4096] + turns[4]) == changed_tokens
     assert expected_tokens(turns[0][:4096] + turns[3]) == 1024, "the first change has saved that prefix"
+    system, *steps = (rng.randbytes(size) for size in (40_960, 1536, 30_000, 30_000, 4096))
+    for count in range(1, 4):
+        expected_tokens(system + b"".join(steps[:count]))
+    assert expected_tokens(system + steps[0] + steps[3]) == pytest.approx(10_624 - checkpoint_tokens, abs=256), "a deep rewind"
+    assert expected_tokens(system + steps[3]) >= 10_240 - checkpoint_tokens, "a second chat"
     assert state_from_json(state_to_json(cluster.states["w0"], None), None, None).timings == cluster.states["w0"].timings
 
 

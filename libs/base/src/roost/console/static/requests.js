@@ -57,7 +57,7 @@ function describeDecision({ decided_at: at, request, response, refusal, consider
     response ? `${response.worker_id}, estimated start in ${seconds(response.estimated_wait_time)}: ${response.reason}.` : `Rejected: ${refusal.message}`,
     ...passed.map((each) => `Skipped ${each.worker_id}: ${each.why}.`),
     response && (found ? `Outcome: ${found}.` : "The worker has not reported the outcome yet."),
-    miss && `The prompt cache missed about ${miss.tokens.toLocaleString("en")} tokens, which cost ${seconds(miss.lost_s)}: ${miss.why}.`,
+    miss && `Prompt cache miss: about ${miss.tokens.toLocaleString("en")} tokens were recomputed in ${seconds(miss.lost_s)}, because ${miss.why}.`,
   ];
   return [...lines.filter(Boolean).map((line) => make("p", {}, line)), ...(considered.length ? [consideredTable(considered)] : [])];
 }

@@ -171,7 +171,8 @@ def build_record(raw: RawRecord, outcomes: Iterable[tuple[DecisionOutcome, float
     if not own:
         return DecisionRecord(now, request, result, tuple(considered), skipped=skipped)
     first, settled_at = own[0]
-    miss = own[-1][0].prompt_cache_miss
+    last, _ = own[-1]
+    miss = last.prompt_cache_miss
     return DecisionRecord(now, request, result, tuple(considered), first.cache_result, settled_at, skipped, prompt_cache_miss=miss)
 
 

@@ -13,6 +13,7 @@ BLOCKS_PER_WORKER: Final = 16_384  # about 1,000 conversations of 5,000 tokens, 
 MAX_BLOCKS_TRACKED: Final = 65_536  # about 400 bytes each: 26 MB
 MAX_SESSIONS_TRACKED: Final = 16_384
 MAX_HOLDERS: Final = 8  # a prefix cached on more workers needs no special routing
+LAST_BATCH_BYTES: Final = 2048  # llama.cpp takes a context checkpoint about this far before the end of each prompt
 
 Key = tuple[str, int]
 
@@ -30,13 +31,21 @@ class Visit:
 
 
 class _Block:
-    __slots__ = ("branches", "is_fork", "turn_start", "visits")
+    __slots__ = ("branches", "is_fork", "turn_tokens", "visits")
 
     def __init__(self) -> None:
         self.visits: dict[str, Visit] = {}
         self.branches = 0
-        self.is_fork = False  # two prompts have parted here, so workers have saved the prefix
-        self.turn_start = 0  # in tokens: the latest place up to here at which a prompt went on from what was known
+        self.is_fork = False  # two prompts have diverged here
+        self.turn_tokens = 0  # the latest place up to here at which a prompt has ended
+
+
+@value
+class Rewind:
+    """Where a prompt diverges from an earlier one: after a turn that ended at `turn_tokens`. With `is_fork`, others have done so too."""
+
+    turn_tokens: int
+    is_fork: bool
 
 
 @value
@@ -46,12 +55,11 @@ class PrefixMatch:
     `holders` gives each worker's longest matching prefix in tokens, longest first. `tokens` is the longest of all. `branches` counts the
     earlier requests that went their own way from there: 0 for a conversation's own last turn, many for a shared system prompt.
 
-    `rewound` has the holders whose last prompt went on differently, at a place where no two prompts have parted before. It gives the tokens
-    before the turn in which the two prompts part.
+    `rewound` has the holders whose last prompt went on differently.
     """
 
     holders: dict[str, tuple[int, Visit]]
-    rewound: dict[str, int]
+    rewound: dict[str, Rewind]
     tokens: int = 0
     branches: int = 0
 
@@ -74,6 +82,8 @@ class PrefixIndex:
             block = table.get(key)
             if block is None:
                 block = table[key] = _Block()
+                if request.prefix_bytes - (end := _end_of(request, at)) <= LAST_BATCH_BYTES:
+                    block.turn_tokens = end // TOKEN_BYTES
                 new_blocks.append(block)
                 is_branch = True
             else:
@@ -100,7 +110,8 @@ class PrefixIndex:
         """Return how much of the request's prompt each worker was sent before."""
         scope, prefix = _scope(request), request.prefix
         holders: dict[str, tuple[int, Visit]] = {}
-        rewound: dict[str, int] = {}
+        rewound: dict[str, Rewind] = {}
+        last_matched: dict[str, int] = {}  # the block number, while no fork has been passed
         longest, branches = 0, 0
         for at in range(len(prefix) - 1, -1, -1):
             block = self._blocks.get((scope, prefix[at]))
@@ -109,11 +120,16 @@ class PrefixIndex:
             tokens = _end_of(request, at) // TOKEN_BYTES
             if not longest:
                 longest, branches = tokens, block.branches
+            if block.is_fork:  # the visits from here on may be those of other conversations
+                last_matched.clear()
             for node_id, visit in block.visits.items():
                 if node_id not in holders:
                     holders[node_id] = (tokens, visit)
-                    if not block.is_fork and _parts_from(visit, request, at):
-                        rewound[node_id] = block.turn_start
+                    last_matched[node_id] = at
+                # A later turn has left its visit only in the larger blocks, so each of those is checked.
+                if node_id in last_matched and _diverges(visit, request, last_matched[node_id]):
+                    matched = self._blocks[scope, prefix[last_matched.pop(node_id)]]
+                    rewound[node_id] = Rewind(matched.turn_tokens, matched.is_fork)
             if len(holders) >= MAX_HOLDERS:
                 break
         return PrefixMatch(holders, rewound, longest, branches)
@@ -129,12 +145,12 @@ class PrefixIndex:
 def _record_branch(request: PlacementRequest, at: int, block: _Block, new_blocks: list[_Block]) -> None:
     """Record that a request goes on with `new_blocks` after its block number `at`, which was known."""
     block.branches += 1
-    block.is_fork = block.is_fork or any(_parts_from(visit, request, at) for visit in block.visits.values())
+    block.is_fork = block.is_fork or any(_diverges(visit, request, at) for visit in block.visits.values())
     for each in (block, *new_blocks):
-        each.turn_start = _end_of(request, at) // TOKEN_BYTES
+        each.turn_tokens = max(each.turn_tokens, _end_of(request, at) // TOKEN_BYTES)
 
 
-def _parts_from(visit: Visit, request: PlacementRequest, at: int) -> bool:
+def _diverges(visit: Visit, request: PlacementRequest, at: int) -> bool:
     """Return whether an earlier prompt went on differently after the request's block number `at`, the last that the two share."""
     return visit.prompt_bytes >= _end_of(request, at + 1) + BLOCK_BYTES
 

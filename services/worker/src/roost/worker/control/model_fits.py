@@ -17,7 +17,7 @@ from roost.v1 import admin_pb2
 from roost.worker.control.source_headers import SourceHeaders
 from roost.worker.core.cache.budget import MemoryBudget
 from roost.worker.engines.command.command_line import preset_of
-from roost.worker.engines.gguf.cache_layout import has_mtp_head
+from roost.worker.engines.gguf.cache_layout import MTP_TENSOR, has_mtp_head
 from roost.worker.engines.gguf.header import BadGguf
 from roost.worker.engines.gguf.settings import MTP
 from roost.worker.model_files.download.hub_access import Uninspected
@@ -169,5 +169,7 @@ def _fill_in(message: admin_pb2.ModelFit, plan: ModelPlan) -> None:
     message.slots, message.max_slots = spec.max_parallel, spec.max_parallel
     message.wanted_slots = plan.entry.max_parallel
     message.cache_tokens = spec.cache_tokens
-    message.has_mtp_head = spec.engine == LLAMA_SERVER and plan.facts.file is not None and has_mtp_head(plan.facts.file.header)
+    file = plan.facts.file
+    if spec.engine == LLAMA_SERVER and file is not None and has_mtp_head(file.header):
+        message.has_mtp_head = any(MTP_TENSOR in name for layer in file.layers() for name in layer)
     message.layers, message.gpu_layers, message.host_expert_bytes = fit.layers, fit.gpu_layers, fit.host_expert_bytes

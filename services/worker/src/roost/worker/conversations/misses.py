@@ -1,6 +1,6 @@
 """Say why a request had to compute tokens that the worker had computed before. No IO, and no text is kept.
 
-A prompt is remembered as a checksum for each of its parts, which are its messages and fields such as `tools`. The earlier prompt that has
+A prompt is remembered as checksums of each of its parts, which are its messages and fields such as `tools`. The earlier prompt that has
 the most of a new one shows what a perfect cache would have had, and where the two differ.
 """
 
@@ -8,7 +8,6 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from dataclasses import dataclass
-from itertools import takewhile
 from typing import Final, NamedTuple
 
 import msgspec
@@ -17,10 +16,12 @@ from roost.cluster.prefix import MIN_SAVED_TOKENS
 from roost.cluster.worker_state import PromptCacheMiss
 from roost.relay.json_fields import Fields
 from roost.relay.media import with_short_media
-from roost.worker.conversations.matching import NEAR_BYTES, Conversation, Owner
+from roost.worker.conversations.matching import NEAR_BYTES, Conversation, Owner, common_prefix_length
 
 MAX_PROMPTS: Final = 128
 MAX_PARTS: Final = 2048  # of a prompt; its further messages count as one part
+BLOCK_BYTES: Final = 1024
+CHANGE_SHARE: Final = 0.25  # of the lost tokens lie after a change that is named as the cause; it often causes the rest too
 ESTIMATE_ERROR: Final = 0.1  # of a number of tokens that was estimated from bytes
 
 CHANGED: Final = "changed"
@@ -30,52 +31,50 @@ NOT_SAVED: Final = "not_saved"
 NOT_RESTORED: Final = "not_restored"
 OTHER_SETTINGS: Final = "other_settings"
 CANNOT_RESUME: Final = "cannot_resume"
+DRAFT: Final = "draft"
 TEMPLATE: Final = "template"
 _WHY: Final = {
     EXPIRED: "the conversation's saved copy had expired",
-    EVICTED: "the conversation's saved copy had been dropped for others; raise --conversation-disk",
-    NOT_SAVED: "the conversation had no saved copy, and its slot was gone, busy or kept for another branch",
+    EVICTED: "the conversation's saved copy had been evicted for newer ones",
+    NOT_SAVED: "the conversation had no saved copy, and no slot could be reused",
     NOT_RESTORED: "the conversation's saved copy was damaged, too slow to read, or did not fit beside the running requests",
     OTHER_SETTINGS: "the conversation was computed with other weights, settings or another adapter",
     CANNOT_RESUME: "a sliding-window or hybrid model resumes only at a checkpoint, and had none there",
-    TEMPLATE: "the chat template gave the earlier messages other tokens than before",
+    DRAFT: "the end of a restored conversation is computed again for speculative decoding",
+    TEMPLATE: "the chat template rendered the earlier messages differently",
 }
 
 
 class PromptPart(NamedTuple):
-    """A message, with its `number` from 1, or a whole field.
-
-    Its checksums cover all but its last byte (`head`), all but its last NEAR_BYTES (`start`), and those alone (`tail`).
-    """
+    """A message, with its `number` from 1, or a whole field. It has a checksum for each whole block, counted from either end."""
 
     field: str
     number: int
     size: int
-    head: int
-    start: int
-    tail: int
+    checksum: int
+    first_blocks: tuple[int, ...]
+    last_blocks: tuple[int, ...]
 
 
 class Prefill(NamedTuple):
-    """How a request's prefill went. `held_bytes` of its text were in its slot, and a saved copy has `saved_bytes`."""
+    """How a request's prefill went. `held_bytes` of its text were in its slot, and a saved copy had `saved_bytes`.
 
-    prompt_tokens: int
-    cached_tokens: int
-    token_s: float
+    `history_count` is that of the history when it began. `draft_tokens` were computed again on purpose.
+    """
+
+    history_count: int
     held_bytes: int
     saved_bytes: int
     has_checkpoints: bool
-
-
-class PromptOutline(NamedTuple):
-    """The parts of a prompt, and their JSON texts."""
-
-    parts: tuple[PromptPart, ...]
-    texts: tuple[bytes, ...]
+    draft_tokens: int = 0
+    prompt_tokens: int = 0
+    cached_tokens: int = 0
+    token_s: float = 0.0
 
 
 @dataclass(eq=False, slots=True)
 class _PastPrompt:
+    number: int
     owner: Owner
     checksum: int  # of its whole text
     parts: tuple[PromptPart, ...]
@@ -84,31 +83,31 @@ class _PastPrompt:
 
 
 class _Overlap(NamedTuple):
-    """What a prompt has of an earlier one: its first `common_parts` in `common_bytes`, and `later_bytes` after a change."""
+    """What a prompt has of an earlier one: its first `common_bytes`, up to a change in its part `changed`, and `later_bytes` after that."""
 
     past: _PastPrompt
-    common_parts: int
+    changed: PromptPart | None
     common_bytes: int
-    later_bytes: int
-
-    @property
-    def is_continued(self) -> bool:
-        return self.common_parts == len(self.past.parts)
+    later_bytes: int = 0
+    is_continued: bool = False
 
 
-def outline_of(fields: Fields, names: Iterable[str]) -> PromptOutline:
+def parts_of(fields: Fields, names: Iterable[str]) -> tuple[PromptPart, ...]:
     """Divide the prompt in a request's fields `names` into its parts."""
     parts: list[PromptPart] = []
-    texts: list[bytes] = []
     for name in names:
         if name not in fields:
             continue
         value = with_short_media(bytes(fields[name]))
         numbered = enumerate(_messages_in(value), 1) if name == "messages" else [(0, value)]
-        for number, text in numbered:
-            parts.append(PromptPart(name, number, len(text), hash(text[:-1]), hash(text[:-NEAR_BYTES]), hash(text[-NEAR_BYTES:])))
-            texts.append(text)
-    return PromptOutline(tuple(parts), tuple(texts))
+        parts += [_part_of(name, number, text) for number, text in numbered]
+    return tuple(parts)
+
+
+def _part_of(field: str, number: int, text: bytes) -> PromptPart:
+    first_blocks = [hash(text[end - BLOCK_BYTES : end]) for end in range(BLOCK_BYTES, len(text), BLOCK_BYTES)]
+    last_blocks = [hash(text[end - BLOCK_BYTES : end]) for end in range(len(text), BLOCK_BYTES, -BLOCK_BYTES)]
+    return PromptPart(field, number, len(text), hash(text), tuple(first_blocks), tuple(last_blocks))
 
 
 def _messages_in(value: bytes) -> list[bytes]:
@@ -125,18 +124,21 @@ class PromptHistory:
     """The last prompts of a worker's conversations. Each is compared only with those of its own model and tenant."""
 
     def __init__(self) -> None:
+        self.count = 0  # of all prompts so far
         self._prompts: list[_PastPrompt] = []  # oldest first
 
-    def record(self, prompt: Conversation, outline: PromptOutline, prefill: Prefill) -> PromptCacheMiss | None:
+    def record(self, prompt: Conversation, parts: tuple[PromptPart, ...], prefill: Prefill) -> PromptCacheMiss | None:
         """Remember a prompt that has been computed. Return why it was not as cached as it could have been, or None if it was."""
         owner = prompt.owner
         own = [past for past in self._prompts if (past.owner.model, past.owner.tenant) == (owner.model, owner.tenant)]
-        overlaps = [_overlap(past, outline) for past in reversed(own)]
+        overlaps = [_overlap(past, parts) for past in reversed(own) if past.number < prefill.history_count]
         best = max(overlaps, key=lambda each: (each.common_bytes + each.later_bytes, each.common_bytes), default=None)
         continued = {each.past for each in overlaps if each.is_continued and each.past.owner == owner}
         kept = [past for past in self._prompts if past not in continued]
-        self._prompts = [*kept[1 - MAX_PROMPTS :], _PastPrompt(owner, hash(prompt.text), outline.parts, prefill.prompt_tokens)]
-        return None if best is None else _miss(best, owner, outline, prefill)
+        latest = _PastPrompt(self.count, owner, hash(prompt.text), parts, prefill.prompt_tokens)
+        self._prompts = [*kept[1 - MAX_PROMPTS :], latest]
+        self.count += 1
+        return None if best is None else _miss(best, owner, prefill)
 
     def record_loss(self, conversation: Conversation, reason: str) -> None:
         """Record why a conversation's saved copy has gone."""
@@ -146,27 +148,28 @@ class PromptHistory:
                 past.loss = reason
 
 
-def _overlap(past: _PastPrompt, outline: PromptOutline) -> _Overlap:
-    parts = outline.parts
-    common = sum(1 for _ in takewhile(lambda pair: pair[0] == pair[1], zip(past.parts, parts, strict=False)))
-    if common == len(past.parts) - 1 and common < len(parts):
-        last = past.parts[common]
-        if last.head == hash(outline.texts[common][: last.size - 1]):  # the text of a completion grows in its only part
-            common += 1
-    common_bytes = sum(part.size for part in past.parts[:common])
-    later_from = common
-    if common < min(len(past.parts), len(parts)):
-        start_bytes = past.parts[common].size - NEAR_BYTES
-        if start_bytes > 0 and past.parts[common].start == hash(outline.texts[common][:start_bytes]):  # only its end has changed
-            common_bytes += start_bytes
-            later_from += 1
-    # A part with the same end counts as the same, since a date or a folder changes little of a system prompt.
-    earlier_sizes = {part.tail: part.size for part in past.parts[later_from:]}
-    later_bytes = sum(min(part.size, earlier_sizes.pop(part.tail, 0)) for part in parts[later_from:])
-    return _Overlap(past, common, common_bytes, later_bytes)
+def _overlap(past: _PastPrompt, parts: tuple[PromptPart, ...]) -> _Overlap:
+    common = common_prefix_length([part.checksum for part in past.parts], [part.checksum for part in parts])
+    common_bytes = sum(part.size for part in parts[:common])
+    if common in (len(past.parts), len(parts)):
+        return _Overlap(past, None, common_bytes, is_continued=common == len(past.parts))
+    before, changed = past.parts[common], parts[common]
+    first_blocks = common_prefix_length(before.first_blocks, changed.first_blocks)
+    is_completion = before is past.parts[-1] and not before.number
+    if is_completion and 0 < first_blocks == len(before.first_blocks):  # its text grows in its only part
+        return _Overlap(past, None, common_bytes + before.size, is_continued=True)
+
+    last_blocks = common_prefix_length(before.last_blocks, changed.last_blocks)
+    start_bytes = first_blocks * BLOCK_BYTES
+    end_bytes = min(last_blocks * BLOCK_BYTES, min(before.size, changed.size) - start_bytes)
+    unchanged = {part.checksum: part.size for part in past.parts[common:]}
+    if changed.checksum in unchanged:  # it has only moved, because an earlier part was removed
+        end_bytes = unchanged.pop(changed.checksum) - start_bytes
+    later_bytes = sum(unchanged.pop(part.checksum, 0) for part in parts[common + 1 :])
+    return _Overlap(past, changed, common_bytes + start_bytes, end_bytes + later_bytes)
 
 
-def _miss(overlap: _Overlap, owner: Owner, outline: PromptOutline, prefill: Prefill) -> PromptCacheMiss | None:
+def _miss(overlap: _Overlap, owner: Owner, prefill: Prefill) -> PromptCacheMiss | None:
     past = overlap.past
     past_bytes = max(1, sum(part.size for part in past.parts))
     common_tokens = past.tokens * overlap.common_bytes // past_bytes
@@ -177,14 +180,16 @@ def _miss(overlap: _Overlap, owner: Owner, outline: PromptOutline, prefill: Pref
     if is_held and not (overlap.is_continued or prefill.has_checkpoints):  # the server has reused all up to the change
         lost_tokens = min(lost_tokens, known_tokens - common_tokens)
         lost_before_change = 0
-    is_after_change = 2 * lost_before_change < lost_tokens
+    is_after_change = lost_tokens - lost_before_change > CHANGE_SHARE * lost_tokens
     error_tokens = 0 if overlap.is_continued or is_after_change else ESTIMATE_ERROR * common_tokens
     if lost_tokens < MIN_SAVED_TOKENS + error_tokens:
         return None
 
-    if is_after_change and overlap.common_parts < len(outline.parts):
-        part = outline.parts[overlap.common_parts]
-        reason, why = CHANGED, f"the prompt changed {f'at message {part.number}' if part.number else f'in its field {part.field}'}"
+    if is_after_change and (part := overlap.changed) is not None:
+        place = f"at message {part.number}" if part.number else f"in its field {part.field}"
+        reason, why = CHANGED, f"the prompt changed {place}"
+    elif lost_tokens <= prefill.draft_tokens + MIN_SAVED_TOKENS and prefill.draft_tokens:
+        reason, why = DRAFT, _WHY[DRAFT]
     else:
         reason = _reason_before_change(overlap, owner, prefill, is_held=is_held)
         why = _WHY[reason]

@@ -247,7 +247,7 @@ class ConversationStore:
                 self.drop(saved)
 
     def drop(self, saved: SavedConversation, reason: str = "") -> None:
-        """Delete a conversation. Idempotent. A request that misses it is told the `reason`."""
+        """Delete a conversation. Idempotent. The `reason` is reported for a request that misses it."""
         if reason:
             self.history.record_loss(saved.conversation, reason)
         if self._archive is not None and saved.path is not None:

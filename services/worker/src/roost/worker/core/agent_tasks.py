@@ -4,7 +4,7 @@
    so a request that follows its caller's last response at once also continues that one.
 2. Each conversation learns how often it returns within a reload's time, separately after a tool call and after a plain answer. It starts
    as likely to after a tool call, and as unlikely otherwise. One or two returns, or two misses, change that. One whose
-   tool has called another model is expected only briefly from then on, because such a call waits while the model is held.
+   tool has called another model is expected only briefly for a while, because such a call waits while the model is held.
 3. A conversation counts as expected while it is likely to return, until that time has passed. Reports carry the counts to the schedulers.
 """
 
@@ -28,6 +28,7 @@ GAPS: Final = 4.0  # after a plain answer, or if not trusted, a conversation is 
 MIN_GAP_S: Final = 0.1  # a usual gap is at least this, since a busy machine delays any caller
 SHARE_REQUESTS: Final = 16  # over which the share of expected requests is averaged
 RESEND_S: Final = 2.0  # for a gateway to send a request again in another API
+NESTED_STEPS: Final = 16  # for which a call to another model is remembered
 NESTED_RETURN_S: Final = 1.0  # from the end of a call that a tool has made to the agent's next request
 _MARK_BYTES: Final = 256
 _CLOSING: Final = b' \t\r\n"]}'  # of JSON text, which the next prompt has further on
@@ -64,7 +65,7 @@ class TrackedConversation:
     middle_checksum: int = 0
     steps: int = 0
     first_at: float = 0.0  # when its first request was sent
-    has_nested_calls: bool = False  # one of its tools has called another model
+    brief_until_step: int = 0  # it is expected only briefly before this step, because one of its tools has called another model
     is_matched: bool = False  # a later prompt has extended an earlier one, so it is no script
     priority: int = 0
     tokens: int = 0
@@ -74,6 +75,10 @@ class TrackedConversation:
     has_called_tool: bool = False
     is_resent: bool = False  # it stands only for a request that is about to arrive again
     expected_until: float = -math.inf
+
+    @property
+    def has_nested_calls(self) -> bool:
+        return self.steps < self.brief_until_step
 
     @property
     def is_likely_back(self) -> bool:
@@ -179,9 +184,10 @@ class TaskTracker:
         return cost.reload_s + cost.prefill_s
 
     def _has_waited_for_other_model(self, model: str, conversation: TrackedConversation, sent_at: float) -> bool:
-        """Return whether the caller began a task on another model during its tool call, and returned as soon as that had ended."""
+        """Return whether the caller began a task on another model while its own was held, and returned as soon as that had ended."""
+        held_until = conversation.ended_at + self._quick_s(model, conversation)
         others = [each for name, callers in self._models.items() if name != model for each in callers.conversations]
-        within = [each for each in others if each.owner == conversation.owner and each.first_at >= conversation.ended_at]
+        within = [each for each in others if each.owner == conversation.owner and conversation.ended_at <= each.first_at <= held_until]
         return any(not each.calls_tool and 0 <= sent_at - each.ended_at <= NESTED_RETURN_S for each in within)
 
     def _learn(self, model: str, conversation: TrackedConversation, gap_s: float) -> None:
@@ -189,7 +195,7 @@ class TaskTracker:
         if conversation.calls_tool:
             conversation.tool_odds += WEIGHT * (is_quick - conversation.tool_odds)
             if not is_quick and self._has_waited_for_other_model(model, conversation, conversation.ended_at + gap_s):
-                conversation.has_nested_calls = True
+                conversation.brief_until_step = conversation.steps + NESTED_STEPS
         elif is_quick or conversation.is_likely_back:  # otherwise it may have been evicted, and gone on at another worker
             conversation.answer_odds += WEIGHT * (is_quick - conversation.answer_odds)
         if is_quick:

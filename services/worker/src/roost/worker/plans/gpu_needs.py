@@ -44,7 +44,9 @@ def llama_needs(file: GgufFile, spec: ModelSpec) -> LlamaNeeds:
         needs = server_needs(spec, draft.header, draft.weights_bytes, is_draft=True)
         buffers = needs.compute + _gpu_buffers(spec, draft.header, slots)
         attached = attached.plus(needs.weights, needs.caches(slots) - needs.checkpoints * slots, buffers)
-        copies = needs.checkpoints or with_draft_in_checkpoints(own, spec, header, needs.caches(slots)).checkpoints - own.checkpoints
+        copies = needs.checkpoints
+        if not copies:
+            copies = with_draft_in_checkpoints(own, spec, header, needs.caches(slots)).checkpoints - own.checkpoints
         host = host.plus(input_bytes(draft), copies * slots, needs.process)
     if is_cache_in_ram := bool(llama_options(spec).get("keeps_cache_in_ram")):
         kv_cache, host = 0, host.plus(kv_cache=kv_cache)

@@ -27,7 +27,7 @@ from roost.placement.policies.choice import Best, Considered
 from roost.placement.request import PlacementRequest
 from roost.placement.state.candidate import Candidate
 from roost.placement.state.fleet import Fleet
-from roost.placement.state.prefixes import MAX_HOLDERS, PrefixIndex, PrefixMatch, Visit
+from roost.placement.state.prefixes import MAX_HOLDERS, PrefixIndex, PrefixMatch, Rewind, Visit
 
 RESTORE_BYTES_PER_S: Final = 1e9
 COPY_SETUP_S: Final = 0.02  # a call to the peer, whatever the size
@@ -176,11 +176,13 @@ def _weighted_s(cost: Cost, weight: float) -> float:
     return cost.total_s + (weight - 1.0) * cost.own_s
 
 
-def _resumable_tokens(matched_tokens: int, turn_start: int | None, timing: ModelTiming | None) -> int:
+def _resumable_tokens(matched_tokens: int, rewind: Rewind | None, timing: ModelTiming | None) -> int:
     """Return how much of a matching prefix a model can use. After a rewind, one with checkpoints needs one before the changed turn."""
-    if turn_start is None or timing is None or not timing.checkpoint_tokens:
+    if rewind is None or timing is None or not timing.checkpoint_tokens:
         return matched_tokens
-    return max(0, turn_start - timing.checkpoint_tokens)
+    if rewind.is_fork and timing.kv_token_bytes:  # the first request that diverged there has left a saved prefix or a checkpoint
+        return matched_tokens
+    return max(0, rewind.turn_tokens - timing.checkpoint_tokens)
 
 
 def _is_in_slot(holder: Candidate, model: str, visit: Visit) -> bool:

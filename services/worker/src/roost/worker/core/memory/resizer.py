@@ -90,17 +90,19 @@ class ModelResizer:
             )
         return True
 
-    def grow_for_conversations(self, job: Job, tokens: int, worth_s: float, now: float) -> bool:
-        """Get a cache that holds the `tokens` of conversations which push each other out, if a restart takes at most `worth_s`.
+    def grow_for_conversations(self, job: Job, tokens: int, max_restart_s: float, now: float) -> bool:
+        """Get a cache that holds the `tokens` of conversations which evict each other, if a restart takes at most `max_restart_s`.
 
-        Return whether the job is back in the queue. No other request has to wait for this, and no model is evicted.
+        Return whether the job is back in the queue. No other request has to wait for this, and it takes only free memory.
         """
         if job.is_background:
             return False
         self._sizer.demand[job.model].record(tokens, now)
-        if job.lease.residency.running > 1 or self._restart_s(job.model) > worth_s:
+        options = self._sizer.options_of(job.model)
+        if options is None or job.lease.residency.running > 1 or self._restart_s(job.model) > max_restart_s:
             return False
-        return self.grow(job, CacheNeed(likely=tokens), now)
+        need = CacheNeed(likely=tokens)
+        return not self._sizer.for_restart(job.model, options, need, now).shrunk and self.grow(job, need, now)
 
     def wait_for_cache(self, job: Job, own_tokens: int, all_tokens: int, now: float) -> None:
         """Put a job back in the queue until other requests free `own_tokens`. Together they would need `all_tokens`."""

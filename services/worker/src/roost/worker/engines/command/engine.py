@@ -46,7 +46,7 @@ from roost.worker.engines.command.sleep_calls import SleepCalls
 from roost.worker.engines.command.starter import ReadyServer, ServerStarter, ServerStartRequest, VllmSpeedup
 from roost.worker.engines.context import EngineContext
 from roost.worker.engines.gguf.header import BadGguf, Header, read_shape, shards_of
-from roost.worker.engines.gguf.memory import CONTEXT_STEP, saved_state_bytes
+from roost.worker.engines.gguf.memory import CONTEXT_STEP, mtp_token_bytes, saved_state_bytes
 from roost.worker.engines.gguf.settings import (
     FULL_WINDOWS,
     cache_types_of,
@@ -91,7 +91,8 @@ def _slot_layout(spec: ModelSpec, header: Header, listed_context: int) -> SlotLa
     elif server_context * spec.max_parallel <= capacity + spec.max_parallel * CONTEXT_STEP and context < spec.context_tokens:
         capacity = context * spec.max_parallel  # a build that cannot share its cache divides it
         parts = spec.max_parallel
-    state_bytes = partial(saved_state_bytes, header, cache_types_of(spec), checkpoints_of(spec), has_mtp=mtp_tokens_of(spec) > 0)
+    head_bytes = mtp_token_bytes(header) if mtp_tokens_of(spec) else 0
+    state_bytes = partial(saved_state_bytes, header, cache_types_of(spec), checkpoints_of(spec), draft_token_bytes=head_bytes)
     return SlotLayout(
         spec.max_parallel,
         capacity,

@@ -26,6 +26,7 @@ MAX_SMALL_CHECKPOINTS: Final = 16
 SMALL_CHECKPOINT_BYTES: Final = 16_000_000
 CHECKPOINT_TOKENS: Final = 2048  # of context, for each checkpoint beyond the least
 MAX_LAYERS: Final = 8192  # bounds the work for a corrupt header
+MTP_TENSOR: Final = ".nextn."  # in the names of a multi-token prediction head's own tensors
 _RECURRENT: Final = frozenset({"mamba", "mamba2", "rwkv6", "rwkv6qwen2", "rwkv7", "arwkv7"})
 _BOTH_IN_EACH_LAYER: Final = frozenset({"falcon-h1"})
 # Every Nth layer has attention, unless the header says otherwise. The others are recurrent.
@@ -138,7 +139,7 @@ def has_mtp_head(header: Header) -> bool:
     return header.get_int("nextn_predict_layers") > 0 and header.metadata.get("general.architecture") in _MTP_ARCHITECTURES
 
 
-def mtp_numbers(header: Header) -> list[int]:
+def mtp_cache_widths(header: Header) -> list[int]:
     """Return how many numbers each layer of the MTP head keeps for a token. It counts as the model's widest attention layer."""
     widest = max((layer.keys + layer.values for layer in layer_caches(header)), default=0)
     return [widest] * min(header.get_int("nextn_predict_layers"), MAX_LAYERS)

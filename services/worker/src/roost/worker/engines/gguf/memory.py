@@ -11,7 +11,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Final
 
-from roost.worker.engines.gguf.cache_layout import MIN_CHECKPOINTS, layer_caches, mtp_numbers
+from roost.worker.engines.gguf.cache_layout import MIN_CHECKPOINTS, layer_caches, mtp_cache_widths
 from roost.worker.engines.gguf.header import Header
 
 ALL_LAYERS: Final = 999  # to offload; more than any model has
@@ -93,15 +93,21 @@ def estimate_server_memory(  # noqa: PLR0913
     return MemoryNeeds(weights_bytes, context + copies, process, compute, copies)
 
 
+def full_attention_token_bytes(header: Header, cache_types: tuple[str, str] = ("f16", "f16")) -> float:
+    """Return the bytes that the layers without a sliding window keep for each token."""
+    key_bytes, value_bytes = (CELL_BYTES_BY_TYPE[name] for name in cache_types)
+    return sum(layer.keys * key_bytes + layer.values * value_bytes for layer in layer_caches(header) if not layer.window)
+
+
 def mtp_token_bytes(header: Header) -> int:
     """Return the bytes that the MTP head's own KV cache takes for each token."""
-    return round(sum(mtp_numbers(header)) * CELL_BYTES_BY_TYPE["f16"])
+    return round(sum(mtp_cache_widths(header)) * CELL_BYTES_BY_TYPE["f16"])
 
 
 def mtp_layer_bytes(header: Header, cache_tokens: int, slots: int, drafted_tokens: int) -> list[int]:
     """Return what multi-token prediction adds to each layer. A recurrent one keeps a state for each drafted token, to go back to."""
     states = [slots * drafted_tokens * layer.state * FLOAT_BYTES for layer in layer_caches(header)]
-    return [*states, *(round(cache_tokens * numbers * CELL_BYTES_BY_TYPE["f16"]) for numbers in mtp_numbers(header))]
+    return [*states, *(round(cache_tokens * numbers * CELL_BYTES_BY_TYPE["f16"]) for numbers in mtp_cache_widths(header))]
 
 
 def projector_compute_bytes(header: Header) -> int:
@@ -139,13 +145,12 @@ def checkpoint_bytes(header: Header, context_tokens: int, cache_types: tuple[str
     return round(states + windows) if states or keeps_windows_only else 0
 
 
-def saved_state_bytes(header: Header, cache_types: tuple[str, str], checkpoints: int, tokens: int, *, has_mtp: bool = False) -> int:
+def saved_state_bytes(header: Header, cache_types: tuple[str, str], checkpoints: int, tokens: int, *, draft_token_bytes: int = 0) -> int:
     """Return the size of a slot's file with `tokens` tokens. It has only the last window of a sliding-window layer, and the checkpoints."""
-    key_bytes, value_bytes = (CELL_BYTES_BY_TYPE[name] for name in cache_types)
-    token_bytes = sum(layer.keys * key_bytes + layer.values * value_bytes for layer in layer_caches(header) if not layer.window)
+    token_bytes = full_attention_token_bytes(header, cache_types)
     one_checkpoint = checkpoint_bytes(header, tokens, cache_types, keeps_windows_only=True)
-    if has_mtp and one_checkpoint:  # each checkpoint has the head's cache up to its place, which is half of the tokens on average
-        token_bytes += (checkpoints + 2) * mtp_token_bytes(header) / 2
+    if one_checkpoint:  # each has the drafter's cache up to its place: 2 are at the end, and the others halfway on average
+        token_bytes += (checkpoints + 2) * draft_token_bytes / 2
     return round(tokens * token_bytes) + (1 + checkpoints) * one_checkpoint
 
 

@@ -86,7 +86,8 @@ def _set_speculation(parameters: xllamacpp.CommonParams, command: Message) -> No
         kinds = xllamacpp.common_speculative_type
         parameters.speculative.types = [getattr(kinds, f"COMMON_SPECULATIVE_TYPE_{name.upper().replace('-', '_')}") for name in names]
     draft = parameters.speculative.draft
-    draft.n_max = int(str(command.get("draft_tokens", 0))) or draft.n_max
+    if command.get("draft_tokens"):
+        draft.n_max = get_int(command, "draft_tokens")
     if not path:
         return
     draft.mparams.path = path

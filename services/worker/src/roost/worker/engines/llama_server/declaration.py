@@ -10,7 +10,7 @@ from roost.cluster.models.options import OptionRule
 from roost.cluster.models.sources import check_file_source, is_fetched, is_hub_repository
 from roost.relay.routes import Task, paths_of
 from roost.worker.engines.gguf.pooling import RANK
-from roost.worker.engines.gguf.settings import MTP
+from roost.worker.engines.gguf.settings import MTP, batch_tokens_of, mtp_tokens_of
 
 POOLINGS: Final = ("cls", "last", "mean", RANK)  # how token vectors are combined: into an embedding, or into a reranker's score
 CACHE_TYPES: Final = ("f32", "f16", "bf16", "q8_0", "q5_1", "q5_0", "q4_1", "q4_0", "iq4_nl")  # llama.cpp's KV cache types
@@ -39,6 +39,8 @@ def _check_speculation(spec: ModelSpec) -> None:
     has_mtp = spec.options.get("speculative") == MTP
     if has_mtp and draft:
         raise InvalidField("options.speculative", f'"{MTP}" uses the head in the model\'s own file; remove it or options.draft')
+    if has_mtp and batch_tokens_of(spec) <= (least := mtp_tokens_of(spec) + 1):  # llama.cpp would abort
+        raise InvalidField("options.batch_tokens", f"must be more than {least}, which is options.draft_tokens + 1")
     if "draft_tokens" in spec.options and not (draft or has_mtp):
         raise InvalidField("options.draft_tokens", f'needs a draft model in options.draft, or options.speculative = "{MTP}"')
 

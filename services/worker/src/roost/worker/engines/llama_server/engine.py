@@ -31,9 +31,9 @@ from roost.worker.conversations.store import ConversationStore, disabled_store
 from roost.worker.engines.adapter_model import NO_ADAPTERS, AdapterModel, ServesAdapters
 from roost.worker.engines.context import DEFAULT_STALL_TIMEOUT_S, EngineContext, FileSource
 from roost.worker.engines.gguf.engine import GgufEngine, GgufModel, draft_of, projector_of
-from roost.worker.engines.gguf.header import CHAT_TEMPLATE, Header, read_header
+from roost.worker.engines.gguf.header import CHAT_TEMPLATE, Header, read_header, read_shape
 from roost.worker.engines.gguf.installed import ADOPT_ADVICE, PACKAGES, SERVER_MISSING
-from roost.worker.engines.gguf.memory import saved_state_bytes
+from roost.worker.engines.gguf.memory import full_attention_token_bytes, mtp_token_bytes, saved_state_bytes
 from roost.worker.engines.gguf.pooling import RANK, has_classifier, is_reranker, pooling_of, with_tasks
 from roost.worker.engines.gguf.settings import (
     MTP,
@@ -124,6 +124,7 @@ class LlamaServerModel(GgufModel, ServesAdapters, ServerOwner):
             header = await asyncio.to_thread(read_header, path)
             self._spec = with_tasks(self._spec, header, is_reranker=await asyncio.to_thread(is_reranker, path, header))
             lacks_head = self._spec.options.get("pooling") == RANK and not await asyncio.to_thread(has_classifier, path)
+            draft_token_bytes = await asyncio.to_thread(_draft_token_bytes, self._spec, path, header)
         except (ValueError, OSError) as error:
             raise ModelLoadFailed(self._spec.name, f"{path}: {error}") from error
         if lacks_head:
@@ -162,14 +163,14 @@ class LlamaServerModel(GgufModel, ServesAdapters, ServerOwner):
         if "pooling" not in self._spec.options:
             lend = partial(self._process.lend_file, Path(get_str(ready, "borrowed_path")))
             calls = SlotCalls(self._spec.name, folder, self._client, address, watch, lend)
-            self._slots = ServerSlots(self._spec.name, self._store, calls, _slot_layout(self._spec, header))
-        of_caches = f"{dialect.fingerprint};speculative={MTP}" if mtp_tokens_of(self._spec) else dialect.fingerprint
-        slots = None if self._slots is None else AdapterSlots(self._slots, of_caches, server.fields)
+            self._slots = ServerSlots(self._spec.name, self._store, calls, _slot_layout(self._spec, header, draft_token_bytes))
+        cache_fingerprint = f"{dialect.fingerprint};speculative={MTP}" if mtp_tokens_of(self._spec) else dialect.fingerprint
+        slots = None if self._slots is None else AdapterSlots(self._slots, cache_fingerprint, server.fields)
         self._upstream = OpenAIModel(self._spec, server, self._client, dialect, slots=slots, pool=pool, watch=watch)
         self._upstream.set_owner(self)
         for index, file in enumerate(files):
             fields = adapter_fields(index)
-            slots = None if self._slots is None else AdapterSlots(self._slots, f"{of_caches};{ADAPTER}={file.digest}", fields)
+            slots = None if self._slots is None else AdapterSlots(self._slots, f"{cache_fingerprint};{ADAPTER}={file.digest}", fields)
             self._adapter_models[file] = self._upstream.with_adapter(file.digest, fields, slots)
         self._loaded_adapters = {file.name: file for file in files} or NO_ADAPTERS
 
@@ -278,17 +279,23 @@ def _is_on_gpu(spec: ModelSpec) -> bool:
     return bool(spec.gpu_setup and spec.gpu_setup.devices)
 
 
-def _slot_layout(spec: ModelSpec, header: Header) -> SlotLayout:
+def _draft_token_bytes(spec: ModelSpec, path: Path, header: Header) -> int:
+    """Return the bytes per token of the KV cache of a draft model or MTP head, or 0. Blocking. Raises BadGguf, OSError."""
+    if (draft := draft_of(spec, path)) is not None:
+        return round(full_attention_token_bytes(read_shape(draft)))
+    return mtp_token_bytes(header) if mtp_tokens_of(spec) else 0
+
+
+def _slot_layout(spec: ModelSpec, header: Header, draft_token_bytes: int) -> SlotLayout:
     checkpoint_tokens = checkpoint_tokens_of(spec, header)
-    has_mtp = mtp_tokens_of(spec) > 0
     # A model with checkpoints could not be cut back by a few tokens, and its checkpoints hold the drafter's cache.
-    lacks_draft_cache = ("draft" in spec.options or has_mtp) and not checkpoint_tokens
+    lacks_draft_cache = ("draft" in spec.options or mtp_tokens_of(spec) > 0) and not checkpoint_tokens
     return SlotLayout(
         spec.max_parallel,
         spec.total_context_tokens,
         spec.context_tokens,
         spec.context_limit,
-        partial(saved_state_bytes, header, cache_types_of(spec), checkpoints_of(spec, header), has_mtp=has_mtp),
+        partial(saved_state_bytes, header, cache_types_of(spec), checkpoints_of(spec, header), draft_token_bytes=draft_token_bytes),
         checkpoint_tokens=checkpoint_tokens,
         is_on_gpu=_is_on_gpu(spec),
         draft_tokens=DRAFT_CONTEXT_TOKENS if lacks_draft_cache else 0,

@@ -12,7 +12,7 @@ from roost.cluster.prefix import MIN_SAVED_TOKENS, TOKEN_BYTES
 from roost.service.telemetry.logs import get_logger
 from roost.worker.byte_chunks import CHUNK_BYTES, ByteChunks
 from roost.worker.conversations.matching import EMPTY, UNKNOWN, Conversation, Owner, SlotContent
-from roost.worker.conversations.misses import NOT_RESTORED, Prefill, outline_of
+from roost.worker.conversations.misses import NOT_RESTORED, Prefill, parts_of
 from roost.worker.conversations.store import SavedConversation, copy_limit_s
 from roost.worker.engines.slots.server_slots import ServerSlots, doubted, is_foreign
 from roost.worker.engines.upstream.segments import SegmentedResponse
@@ -89,7 +89,7 @@ class Slot:
         self._restored_tokens = 0  # that the request is expected to reuse
         self._is_erased = False
         self._is_cut = False  # during the prefill of a shared prefix
-        self._explained: tuple[SegmentedResponse, int, int] | None = None  # and the bytes that the slot and a saved copy had
+        self._watched: tuple[SegmentedResponse, Prefill] | None = None
         self._cached_tokens = -1  # that the request found in the slot
         self.on_release: Callable[[], None] = lambda: None
         slots.reserved += cells
@@ -109,13 +109,14 @@ class Slot:
             return 0
         return held.shared_bytes(request.owner, request.text)
 
-    def explain_to(self, response: SegmentedResponse) -> None:
-        """Have the response told why it misses the cache, if it does. Call this before anything of its prompt is computed."""
-        owner, text = self._request.owner, self._request.text
-        saved, _ = self._slots.store.best(owner, text)
+    def watch_for_miss(self, response: SegmentedResponse) -> None:
+        """Note what the caches have, so that `release` can record a miss in the response. Call this before any prefill."""
+        slots, owner, text = self._slots, self._request.owner, self._request.text
+        saved, _ = slots.store.best(owner, text)
         saved_bytes = 0 if saved is None else saved.conversation.shared_bytes(owner, text)
         held_bytes = 0 if self._content.is_doubtful else self.held_bytes
-        self._explained = response, held_bytes, saved_bytes
+        draft_tokens = slots.layout.draft_tokens if self.is_restored else 0
+        self._watched = response, Prefill(slots.store.history.count, held_bytes, saved_bytes, slots.layout.has_checkpoints, draft_tokens)
 
     async def restore_saved(self, saved: SavedConversation, shared_tokens: int) -> None:
         """Restore a saved conversation. If that fails, or would take longer than its prefill, the request repeats the prefill."""
@@ -241,13 +242,13 @@ class Slot:
             self._slots.store.record_reuse(self._request.owner, is_reused=is_reused)
             self._restored_tokens = 0
 
-    def _explain(self, prompt_tokens: int) -> None:
-        if self._explained is None:
+    def _record_miss(self, prompt_tokens: int) -> None:
+        if self._watched is None:
             return
-        slots, (response, held_bytes, saved_bytes) = self._slots, self._explained
-        outline = outline_of(response.request.fields, response.request.prompt_names)
-        prefill = Prefill(prompt_tokens, self._cached_tokens, slots.token_s, held_bytes, saved_bytes, slots.layout.has_checkpoints)
-        response.cache_miss = slots.store.history.record(self._request, outline, prefill)
+        response, prefill = self._watched
+        parts = parts_of(response.request.fields, response.request.prompt_names)
+        prefill = prefill._replace(prompt_tokens=prompt_tokens, cached_tokens=self._cached_tokens, token_s=self._slots.token_s)
+        response.cache_miss = self._slots.store.history.record(self._request, parts, prefill)
 
     def _served(self, timings: Mapping[str, object]) -> SlotContent:
         """Return what the slot holds after the response, and learn from llama.cpp's `timings`, which a cut response lacks."""
@@ -256,7 +257,7 @@ class Slot:
         slots.token_s = prompt_token_s(timings) or slots.token_s
         self._record_reuse(cached)
         if min(cached, computed) >= 0:
-            self._explain(cached + computed)
+            self._record_miss(cached + computed)
         if min(cached, computed, predicted) < 0:
             prompt_tokens = len(request.text) // TOKEN_BYTES if computed < 0 else max(0, cached) + computed
             conversation = Conversation(request.owner, request.text, prompt_tokens, prompt_tokens + max(0, predicted))

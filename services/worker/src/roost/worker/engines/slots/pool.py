@@ -20,7 +20,7 @@ from roost.worker.conversations.matching import (
     choose_slot,
     is_long_prefill,
 )
-from roost.worker.conversations.store import UNMEASURED_TOKEN_S, SavedConversation
+from roost.worker.conversations.store import UNMEASURED_TOKEN_S, SavedConversation, copy_limit_s
 from roost.worker.engines.slots.admission import CacheClaim, CacheState, admit, admit_inputs
 from roost.worker.engines.slots.counting import SPECIAL_TOKENS, count_media, count_prompt
 from roost.worker.engines.slots.leases import Slot, UnpinnedSlots
@@ -109,7 +109,7 @@ class AdapterSlots:
             if saved is not None:
                 await slot.restore_saved(saved, shared_tokens)
             if isinstance(request, SegmentedResponse) and not request.generated_tokens and len(text) >= LONG_PREFILL_BYTES:
-                slot.explain_to(request)
+                slot.watch_for_miss(request)
             if slot.is_restored and slots.layout.draft_tokens and isinstance(request, SegmentedResponse):
                 counted = await count_prompt(slots.calls, request.request.path, request.prompt_fields())
                 await slot.rewind(() if counted is None else counted.ids[: shared_tokens - slots.layout.draft_tokens])
@@ -240,9 +240,9 @@ class AdapterSlots:
         if isinstance(allowance, Shortage):
             return allowance
         crowded_tokens = self._crowded_tokens(choice.number, saved, allowance)
-        if crowded_tokens and slots.switch_s and isinstance(request, SegmentedResponse) and not request.may_switch:
-            worth_s = max(choice.shared_tokens * slots.token_s, slots.switch_s)
-            return Shortage(crowded_tokens, worth_s=worth_s)
+        if crowded_tokens and slots.eviction_save_s and isinstance(request, SegmentedResponse) and not request.may_evict:
+            max_restart_s = max(copy_limit_s(choice.shared_tokens, slots.token_s), slots.eviction_save_s)
+            return Shortage(crowded_tokens, max_restart_s=max_restart_s)
         began_at = time.monotonic()
         if self._should_leave_first_slot(prompt, choice):
             await slots.save_and_erase(choice.number)
@@ -264,14 +264,14 @@ class AdapterSlots:
         cells = max(allowance.cells, slots.free.get(number, EMPTY).cells, 0 if saved is None else saved.conversation.tokens)
         await slots.make_space(cells, number)
         if crowded_tokens:
-            slots.switch_s += time.monotonic() - began_at
+            slots.eviction_save_s += time.monotonic() - began_at
         slot = Slot(slots, number, prompt, allowance, cells, self._adapter_fields)
         if is_long_prefill(prompt.text, choice.shared_tokens):
             slots.prefilling.add(number)
         return slot, saved, choice.shared_tokens
 
     def _crowded_tokens(self, number: int, saved: SavedConversation | None, allowance: Allowance) -> int:
-        """Return the cache that would hold all conversations, if one that returns from its file would push others out. Otherwise 0."""
+        """Return the cache that would hold all conversations, if one that returns from its file would evict others. Otherwise 0."""
         if saved is None or saved.conversation.is_prefix or not self.shares_cache:
             return 0
         state = self._slots.state(number)

@@ -62,7 +62,7 @@ class SegmentedResponse:
         self.generated_tokens = 0  # how far the response had come; the rest is generated again
         self.prompt_tokens: int | None = None  # of the next segment, once they have been counted
         self.may_grow = True  # false once a larger cache has been refused for the next segment
-        self.may_switch = False  # true once it need not ask for a larger cache before it pushes another conversation out
+        self.may_evict = False  # true once it need not ask for a larger cache before it evicts another conversation
         self.cache_miss: PromptCacheMiss | None = None
         self.is_paused = False
         self.is_over = False  # it has ended although its segment has not

@@ -35,13 +35,13 @@ class Shortage(NamedTuple):
 
     With the running requests it would need `all_tokens`. That is 0 if the cache is too small even for this request alone.
 
-    With `worth_s`, it could run now, but conversations keep pushing each other out to disk. A cache of `own_tokens` would hold them all,
-    and is worth a restart of that many seconds: the prefill of its conversation, or the time that their saves have taken.
+    With `max_restart_s`, it could run now, but conversations keep evicting each other, and each eviction writes a whole one to disk.
+    A cache of `own_tokens` would hold them all, and is worth a restart of that many seconds.
     """
 
     own_tokens: int
     all_tokens: int = 0
-    worth_s: float = 0.0
+    max_restart_s: float = 0.0
 
 
 class SlotLease(Protocol):

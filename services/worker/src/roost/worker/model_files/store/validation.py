@@ -10,7 +10,7 @@ from roost.cluster.catalogue import ModelSpec
 from roost.cluster.errors import ModelLoadFailed
 from roost.worker.checksums import FileVersion, version_of
 from roost.worker.engines.gguf.architectures import is_known
-from roost.worker.engines.gguf.cache_layout import has_mtp_head
+from roost.worker.engines.gguf.cache_layout import MTP_TENSOR, has_mtp_head
 from roost.worker.engines.gguf.engine import projector_of
 from roost.worker.engines.gguf.header import BadGguf, Header, later_shard_number, read_header, shards_of
 from roost.worker.engines.gguf.installed import ADOPT_ADVICE, PACKAGES
@@ -50,7 +50,7 @@ class FileValidator:
     def _has_mtp_weights(self, spec: ModelSpec, path: Path) -> bool:
         """Return whether the file has its head's tensors. Some converters leave them out, although the header counts their layers."""
         headers = [self._header_of(spec, part) for part in shards_of(path)]
-        return has_mtp_head(headers[0]) and any(".nextn." in name for header in headers for name in header.tensor_bytes)
+        return has_mtp_head(headers[0]) and any(MTP_TENSOR in name for header in headers for name in header.tensor_bytes)
 
     def check_draft(self, spec: ModelSpec, draft: Path, model_path: Path) -> None:
         """Raise ModelLoadFailed unless the draft model can serve the model. llama.cpp would load another and then ignore it."""
