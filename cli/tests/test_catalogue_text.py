@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 from client_peers import Roost
+from tiny_gguf import write_tiny_gguf
 
 from roost.cli.catalogue_text import build_entry, with_models, without_model
 from roost.cluster.catalogue import default_catalogue_text, parse_catalogue
@@ -68,6 +69,14 @@ def test_removing_an_unknown_model_is_rejected() -> None:
     with pytest.raises(UnknownModel) as rejection:
         without_model(with_models("", "m", {"mine": MINE}), "m", "min")
     assert rejection.value.nearest == ("mine",)
+
+
+@pytest.mark.parametrize("setting", ["limits.parallel=2", "limits.context_tokens=8192", "options.speculative=draft-mtp"])
+async def test_an_entry_that_cannot_load_its_file_is_added_with_a_warning(tmp_path: Path, roost: Roost, setting: str) -> None:
+    source = f"path:{write_tiny_gguf(tmp_path / 'm.gguf')}"
+    added = await roost("models", "add", "mine", "--source", source, "--set", setting, "--models", str(tmp_path / "models.toml"))
+    assert added.code == 0
+    assert (setting.partition("=")[0] in added.err) if "parallel" not in setting else not added.err
 
 
 async def test_models_are_added_and_removed_through_a_symlink(tmp_path: Path, roost: Roost) -> None:

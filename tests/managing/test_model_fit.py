@@ -1,5 +1,6 @@
 """A model's fit is known before its load and its download, and "Can serve it" is true. The hub and the GPUs are stand-ins."""
 
+import asyncio
 import json
 import sys
 import threading
@@ -11,6 +12,8 @@ from foreground import eventually
 from managed_cluster import managed_cluster
 from stand_in_gpus import MB, StandInGpus
 from tiny_gguf import write_tiny_gguf
+
+from roost.client import RoostClient
 
 pytestmark = [pytest.mark.slow, needs_xllamacpp, pytest.mark.xdist_group("model fit")]
 GB = 1000 * MB
@@ -109,6 +112,16 @@ def test_no_worker_claims_a_file_that_it_cannot_load(cluster, name, change, sett
     cluster.files[f"{name}/m.gguf"] = change((cluster.folder / "own.gguf").read_bytes())
     entry = add(cluster, name, source=f"hf:org/{name}/m.gguf", **settings)
     assert (entry.workers, [named in why for why in entry.refusals.values()]) == ((), [True, True])
+
+
+def test_a_model_with_too_long_a_context_is_not_listed_before_its_download(cluster):
+    async def cannot_run():
+        async with RoostClient(cluster.address) as client:
+            return [each.model.cannot_run for each in await client.models() if each.model.name == "unlisted"]
+
+    cluster.files["unlisted/m.gguf"] = write_tiny_gguf(cluster.folder / "unlisted.gguf").read_bytes()
+    add(cluster, "unlisted", source="hf:org/unlisted/m.gguf", limits={"context_tokens": 9000})
+    assert eventually(lambda: asyncio.run(cannot_run())) == [True]
 
 
 @pytest.mark.parametrize(("key", "value"), [("context_length", float("inf")), ("context_length", -1.0), ("embedding_length", -1.0)])

@@ -22,6 +22,7 @@ from hang_timeout import HANG_TIMEOUT_S
 from installed_servers import SEARCH_PATH
 from local_cluster import LocalCluster
 from server_worker import eventually, worker_with
+from structlog.testing import capture_logs
 from tiny_encoders import write_tiny_projector
 from tiny_gguf import TINY_KINDS, write_tiny_gguf
 
@@ -402,6 +403,14 @@ async def test_a_kept_conversation_outlives_its_worker_in_private_files(tmp_path
         assert await Talk(tenant="b").turn(running) == 0
         assert await talk.turn(running) > 0.9
     assert len(kept_files(tmp_path)) == 4  # a turn replaces the one before it
+
+
+async def test_a_worker_without_the_setting_names_the_folder_of_conversations_that_were_kept(tmp_path):
+    async with serving(tmp_path, keep_conversations=True) as running:
+        await Talk().turn(running)
+    with capture_logs() as logged:
+        async with serving(tmp_path):
+            assert str(kept_files(tmp_path)[0].parents[1]) in [each.get("folder") for each in logged]
 
 
 async def test_by_default_no_conversation_outlives_its_worker(tmp_path):

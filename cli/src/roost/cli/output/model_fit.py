@@ -61,7 +61,7 @@ def _lost_slots(fit: ModelFit) -> Iterator[str]:
 
 def _mtp_head(fit: ModelFit) -> Iterator[str]:
     if fit.has_mtp_head:
-        yield "The file has a multi-token prediction head, which options.speculative=draft-mtp uses."
+        yield "The file has a multi-token prediction head. It is used if options.speculative is draft-mtp."
 
 
 def _in_ram(fit: ModelFit) -> Iterator[str]:

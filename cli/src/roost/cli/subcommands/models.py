@@ -6,6 +6,8 @@ import os
 import sys
 import tempfile
 from collections.abc import Iterator
+from contextlib import suppress
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import Annotated
@@ -21,16 +23,20 @@ from roost.cli.output.json_views import model_json
 from roost.cli.output.tables import console_for_stdout, models_table
 from roost.cli.runner import print_json, print_stderr, run
 from roost.cli.storage.model_files import files, prune
+from roost.cli.subcommands.cluster_entries import show_warnings
 from roost.cli.subcommands.cluster_models import add_to_cluster, remove_from_cluster, set_, show
 from roost.cli.subcommands.records import history
 from roost.cluster.config_entries import GROUP, MODEL
 from roost.cluster.encodings import decoded
 from roost.cluster.errors import InvalidField
+from roost.cluster.model_spec import DEFAULT_CONTEXT_TOKENS, ModelSpec
 from roost.cluster.models.listing import listed
 from roost.cluster.names import printable
 from roost.service.catalogue_file import MAX_CATALOGUE_BYTES
 from roost.service.files import SHARED, make_folder
 from roost.worker.engines.command.presets import PRESETS
+from roost.worker.engines.gguf.header import BadGguf, read_shape
+from roost.worker.model_files.store.validation import why_file_unsupported
 
 Source = Annotated[
     str,
@@ -153,11 +159,27 @@ def add(
         if (path := _relative_file(source)) is not None:  # a worker would look for it in its models folder
             entry["source"] = f"path:{path}"
         text = _read(file) if _resolve(file).exists() else ""
-        _write(file, with_models(text, str(file), {name: entry}, "groups" if member else "models"))
+        changed = with_models(text, str(file), {name: entry}, "groups" if member else "models")
+        _write(file, changed)
+        if str(entry.get("source", "")).startswith("path:"):
+            show_warnings(_file_warnings(catalogue_of(changed, str(file)).get(name)))
         print(f"{file} lists {name}." if text else f"{file} is new and lists {name}. Serve it with: roost serve {file}")
         print("Only processes that read this file serve it. To add a model to all workers of a running cluster, use --cluster.")
 
     run(main, as_json=as_json)
+
+
+def _file_warnings(spec: ModelSpec) -> Iterator[str]:
+    """Yield why an entry could not load its GGUF file, if that is on this machine."""
+    path = Path(os.path.expanduser(spec.source.removeprefix("path:")))  # noqa: PTH111  # Path's raises for an unknown user
+    if not spec.has_file or spec.base or not path.is_absolute():
+        return
+    with suppress(BadGguf, OSError):
+        header = read_shape(path)
+        if spec.context_tokens == DEFAULT_CONTEXT_TOKENS:  # a worker caps the default
+            spec = replace(spec, context_tokens=min(spec.context_tokens, header.get_int("context_length") or spec.context_tokens))
+        if why := why_file_unsupported(spec, header):
+            yield f"{spec.name} cannot load: {path} {why}"
 
 
 def _relative_file(source: str) -> Path | None:

@@ -2,8 +2,7 @@
 
 import pytest
 
-from roost.cluster.catalogue import parse_catalogue
-from roost.cluster.errors import RoostError
+from roost.cluster.catalogue import CatalogueError, parse_catalogue
 
 
 def parse(options):
@@ -12,7 +11,7 @@ def parse(options):
 
 @pytest.mark.parametrize("options", ["batch_tokens = 4", "batch_tokens = 32, draft_tokens = 31", 'draft = "small.gguf"'])
 def test_options_that_conflict_with_the_head_are_rejected(options):
-    with pytest.raises(RoostError, match=options.split()[0]):
+    with pytest.raises(CatalogueError, match=options.split()[0]):
         parse(options)
 
 

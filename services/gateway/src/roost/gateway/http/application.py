@@ -150,6 +150,7 @@ class HttpApplication:
 
 def _model_entry(name: str, snapshot: ModelSnapshot) -> dict[str, object]:
     """Describe a model under one of its names. `root` is an alias's target, and `parent` a LoRA adapter's base."""
+    context_tokens = 0 if snapshot.model.cannot_run and not snapshot.ready_on else snapshot.model.context_tokens
     return {
         "id": name,
         "object": "model",
@@ -157,8 +158,8 @@ def _model_entry(name: str, snapshot: ModelSnapshot) -> dict[str, object]:
         "owned_by": f"roost:{snapshot.model.engine}",
         "root": snapshot.model.name,
         "parent": snapshot.model.base or None,
-        "max_model_len": snapshot.model.context_tokens or None,
-        **({"meta": {"n_ctx": snapshot.model.context_tokens}} if snapshot.model.context_tokens else {}),  # as llama.cpp gives it
+        "max_model_len": context_tokens or None,
+        **({"meta": {"n_ctx": context_tokens}} if context_tokens else {}),  # as llama.cpp gives it
         "loaded": bool(snapshot.ready_on),
         **({} if snapshot.model.group is None else {"models": snapshot.model.group.models}),
     }

@@ -27,6 +27,7 @@ from roost.worker.control.reconciler import Reconciler
 from roost.worker.control.server_ownership import ServerOwnership
 from roost.worker.control.server_sync import ServerSync
 from roost.worker.control.spare_keeper import SpareKeeper
+from roost.worker.conversations.archive import archive_root, has_conversations
 from roost.worker.conversations.matching import Conversation
 from roost.worker.conversations.store import ConversationStore
 from roost.worker.conversations.transfer import ConversationTransfer
@@ -125,12 +126,14 @@ class WorkerModels:
         )
         core = WorkerCore(settings.name, catalogue, capacity, unmeasured_load_s=self._unmeasured_load_s, options_of=plans.options_of)
         driver = self._driver = EffectDriver(core)
-        catalogue.cannot_run = partial(cannot_run, plans, store, driver.core.cache.budget)
+        catalogue.cannot_run = partial(cannot_run, plans, store, driver.core.cache.budget, cluster.details_of)
         self.conversations = ConversationStore(
             models_dir, settings.conversation_disk, driver.core.times.record_saving, self._fetch_conversation, metrics.conversation_event
         )
         if settings.keep_conversations:
             _open_archive(self.conversations)
+        elif has_conversations(root := archive_root(models_dir)):
+            log.warning("conversations_left_on_disk", folder=str(root), why="they were kept with --keep-conversations; remove the folder")
         metrics.watch_conversations(lambda: self.conversations.size_bytes)
         self.engines = engines or build_engines(self._engine_context(settings, store, logs))
         openai = self.engines.get(OPENAI)

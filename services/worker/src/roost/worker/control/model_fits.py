@@ -11,7 +11,7 @@ from typing import Any, Final
 
 from roost.cluster.errors import ModelLoadFailed, RoostError, message_of
 from roost.cluster.memory.pools import Holding
-from roost.cluster.model_spec import COMMAND, DEFAULT_CONTEXT_TOKENS, LLAMA_SERVER, ModelSpec
+from roost.cluster.model_spec import COMMAND, LLAMA_SERVER, ModelSpec
 from roost.cluster.models.sources import is_fetched, is_hub_repository
 from roost.v1 import admin_pb2
 from roost.worker.control.source_headers import SourceHeaders
@@ -19,9 +19,8 @@ from roost.worker.core.cache.budget import MemoryBudget
 from roost.worker.engines.command.command_line import preset_of
 from roost.worker.engines.gguf.cache_layout import MTP_TENSOR, has_mtp_head
 from roost.worker.engines.gguf.header import BadGguf
-from roost.worker.engines.gguf.settings import MTP
 from roost.worker.model_files.download.hub_access import Uninspected
-from roost.worker.model_files.store.validation import NO_MTP_HEAD, why_unsupported
+from roost.worker.model_files.store.validation import why_file_unsupported, why_source_unsupported
 from roost.worker.plans.facts import GgufFile
 from roost.worker.plans.fit import fit_of
 from roost.worker.plans.memory import estimate_file_memory
@@ -83,9 +82,7 @@ class ModelFits:
         if (file := plan.facts.file) is not None:
             if file.header.metadata and not file.header.vocabulary:
                 return "the file has no vocabulary: it is a projector, or an adapter that needs a `base`"
-            if entry.options.get("speculative") == MTP and file.header.metadata and not has_mtp_head(file.header):
-                return f"the file {NO_MTP_HEAD}"
-            architecture, trained = str(file.header.metadata.get("general.architecture", "")), file.header.get_int("context_length")
+            why = why_file_unsupported(plan.spec, file.header)
         elif isinstance(error := self._headers.known(entry), BadGguf):
             return f"source: {error}"
         elif entry.source.startswith("path:"):
@@ -93,9 +90,8 @@ class ModelFits:
         elif why := details.get("unconvertible"):
             return f"Roost cannot convert the repository, which {why}. Set preset=vllm, or use a GGUF file: hf:ORG/REPO/FILE.gguf"
         else:
-            architecture = details.get("architecture", "")
-            trained = 0 if entry.context_tokens == DEFAULT_CONTEXT_TOKENS else details.get("context_tokens", 0)  # a plan caps the default
-        return (why := why_unsupported(plan.spec, architecture, trained)) and f"the model {why}"
+            why = why_source_unsupported(plan.spec, details)
+        return why and f"the model {why}"
 
     def _plan_of(self, name: str) -> ModelPlan:
         plan = self._plans[name]

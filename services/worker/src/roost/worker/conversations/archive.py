@@ -52,6 +52,11 @@ def archive_root(models_folder: Path) -> Path:
     return models_folder / f".conversations-{os.geteuid()}"
 
 
+def has_conversations(root: Path) -> bool:
+    """Return whether any worker of this user has kept a conversation."""
+    return any(root.glob(f"*/*{_DATA}"))
+
+
 def remove_expired(root: Path) -> None:
     """Delete the expired files of all workers, including those that no longer run."""
     with suppress(OSError):

@@ -186,8 +186,8 @@ def _miss(overlap: _Overlap, owner: Owner, prefill: Prefill) -> PromptCacheMiss 
         return None
 
     if is_after_change and (part := overlap.changed) is not None:
-        place = f"at message {part.number}" if part.number else f"in its field {part.field}"
-        reason, why = CHANGED, f"the prompt changed {place}"
+        reason = CHANGED
+        why = f"the prompt changed at message {part.number}" if part.number else f"the {part.field} changed"
     elif lost_tokens <= prefill.draft_tokens + MIN_SAVED_TOKENS and prefill.draft_tokens:
         reason, why = DRAFT, _WHY[DRAFT]
     else:

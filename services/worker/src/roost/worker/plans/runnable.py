@@ -2,16 +2,21 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable, Mapping
+from typing import Any
+
 from roost.cluster.memory.pools import Holding
 from roost.cluster.model_spec import ModelSpec
 from roost.worker.core.cache.budget import MemoryBudget
 from roost.worker.engines.gguf.installed import is_installed
 from roost.worker.model_files.store.model_store import ModelStore
-from roost.worker.model_files.store.validation import why_unsupported
+from roost.worker.model_files.store.validation import why_file_unsupported, why_source_unsupported
 from roost.worker.plans.model_plans import ModelPlans
 
 
-def cannot_run(plans: ModelPlans, store: ModelStore, budget: MemoryBudget, spec: ModelSpec) -> bool:
+def cannot_run(
+    plans: ModelPlans, store: ModelStore, budget: MemoryBudget, details_of: Callable[[str], Mapping[str, Any]], spec: ModelSpec
+) -> bool:
     """Return whether a model is too large or unsupported, or lacks its engine, its file or its package. No file is read."""
     if spec.base or spec.name not in plans:
         return False
@@ -22,8 +27,8 @@ def cannot_run(plans: ModelPlans, store: ModelStore, budget: MemoryBudget, spec:
     if not is_installed(spec.engine):
         return True
     if (file := plans[spec.name].facts.file) is not None:
-        architecture = str(file.header.metadata.get("general.architecture", ""))
-        return bool(why_unsupported(plans[spec.name].spec, architecture, file.header.get_int("context_length")))
+        return bool(why_file_unsupported(plans[spec.name].spec, file.header))
+    is_unsupported = bool(why_source_unsupported(plans[spec.name].spec, details_of(spec.source)))
     base = (spec.quantized_from or ("",))[0]
     origin = plans[base].entry if base in plans else spec
-    return origin.source.startswith("path:") or store.lacks_package(origin)
+    return is_unsupported or origin.source.startswith("path:") or store.lacks_package(origin)

@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import os
+from collections.abc import Mapping
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
 
 from roost.cluster.catalogue import ModelSpec
 from roost.cluster.errors import ModelLoadFailed
+from roost.cluster.model_spec import DEFAULT_CONTEXT_TOKENS
 from roost.worker.checksums import FileVersion, version_of
 from roost.worker.engines.gguf.architectures import is_known
 from roost.worker.engines.gguf.cache_layout import MTP_TENSOR, has_mtp_head
@@ -42,7 +44,7 @@ class FileValidator:
             header = self._header_of(spec, part)
             if part == path and header.metadata and not header.vocabulary and not spec.base:
                 raise ModelLoadFailed(spec.name, f"{path} has no vocabulary: it is a projector, or an adapter that needs a `base`")
-            if why := why_unsupported(spec, str(header.metadata.get("general.architecture", "")), header.get_int("context_length")):
+            if why := why_file_unsupported(spec, header):
                 raise ModelLoadFailed(spec.name, f"{part} {why}")
         if spec.options.get("speculative") == MTP and not spec.base and not self._has_mtp_weights(spec, path):
             raise ModelLoadFailed(spec.name, f"{path} {NO_MTP_HEAD}")
@@ -96,8 +98,22 @@ def why_unsupported(spec: ModelSpec, architecture: str, trained_tokens: int) -> 
     if spec.has_file and spec.context_tokens == 1:  # llama.cpp would abort
         return "needs a limits.context_tokens of at least 2"
     if spec.has_file and 0 < trained_tokens < spec.context_tokens:
-        return f"was trained for {trained_tokens} tokens, but limits.context_tokens is {spec.context_tokens}"
+        return f"was trained for {trained_tokens:,} tokens, but limits.context_tokens is {spec.context_tokens:,}; lower or remove it"
     return ""
+
+
+def why_file_unsupported(spec: ModelSpec, header: Header) -> str:
+    """Return why an entry cannot run the GGUF file with this header, as a verb phrase, or ""."""
+    why = why_unsupported(spec, str(header.metadata.get("general.architecture", "")), header.get_int("context_length"))
+    if not why and spec.options.get("speculative") == MTP and not spec.base and header.get_int("block_count") and not has_mtp_head(header):
+        return NO_MTP_HEAD
+    return why
+
+
+def why_source_unsupported(spec: ModelSpec, details: Mapping[str, Any]) -> str:
+    """Return the same for a file that the worker does not have yet, from what the coordinator has read of its source."""
+    trained_tokens = 0 if spec.context_tokens == DEFAULT_CONTEXT_TOKENS else details.get("context_tokens", 0)  # a plan caps the default
+    return why_unsupported(spec, details.get("architecture", ""), trained_tokens)
 
 
 def must_be_gguf(spec: ModelSpec, path: Path) -> bool:
