@@ -22,7 +22,7 @@ FAST := -m "not slow and not containers" --numprocesses 5
 QUICK := (not slow and not containers and not theory) or (e2e and not theory)
 # More workers than cores, because half of the tests mostly wait. Tests that share a cluster share a pytest.mark.xdist_group.
 PARALLEL := --numprocesses 5 --dist loadgroup
-LONG := -m theory --marked --numprocesses 4 --dist loadgroup
+LONG := -m "theory or sweep" --marked --numprocesses 4 --dist loadgroup
 UP_ARGS ?=
 SERVICES ?=
 SEED ?= 1
@@ -64,8 +64,8 @@ test: $(STAMP) ## run the fast tests and one end-to-end test of each feature (AR
 	$(BIN)/pytest -m "$(if $(strip $(ARGS)),not theory,$(QUICK))" $(PARALLEL) $(PYTEST_ARGS) $(ARGS)
 
 .PHONY: test-long
-test-long: $(STAMP) ## run all tests that `make test` leaves out: real processes, servers and containers, and those of `make theory`
-	$(BIN)/pytest -m "not ($(QUICK))" --marked $(PARALLEL) $(PYTEST_ARGS) $(ARGS) || [ $$? -eq $(NO_TESTS) ]
+test-long: $(STAMP) ## run the tests that `make test` leaves out: real processes, servers and containers, and a sample of each sweep
+	$(BIN)/pytest -m "not ($(QUICK))" --marked $(if $(strip $(ARGS)),,--short-sweeps) $(PARALLEL) $(PYTEST_ARGS) $(ARGS) || [ $$? -eq $(NO_TESTS) ]
 
 .PHONY: coverage
 coverage: $(STAMP) ## run the fast tests with line and branch coverage; fails below 90%

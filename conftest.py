@@ -38,6 +38,23 @@ MARKS = re.compile(r"\bmark\.(slow|theory|containers)\b")
 
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--marked", action="store_true", help="read only files that have slow, theory or containers tests")
+    parser.addoption("--short-sweeps", action="store_true", help="run only a sample of the cases of each test that is marked as a sweep")
+
+
+@pytest.hookimpl(trylast=True)
+def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
+    """With --short-sweeps, keep as many evenly spaced cases of each sweep as its mark says."""
+    if not config.getoption("short_sweeps"):
+        return
+    sweeps: dict[tuple[str, int], list[pytest.Item]] = {}
+    for item in items:
+        if (mark := item.get_closest_marker("sweep")) is not None:
+            sweeps.setdefault((item.nodeid.partition("[")[0], mark.args[0]), []).append(item)
+    left_out: set[pytest.Item] = set()
+    for (_, count), cases in sweeps.items():
+        left_out |= set(cases) - {cases[at * len(cases) // count] for at in range(count)}
+    config.hook.pytest_deselected(items=list(left_out))
+    items[:] = [item for item in items if item not in left_out]
 
 
 gc.disable()  # collection creates almost no garbage

@@ -161,7 +161,7 @@ class Stack:
         if archive.exists():
             self.compose("create", "--no-build", "prepare-models")
             with archive.open("rb") as content:
-                subprocess.run(["docker", "cp", "--archive", "-", folder], stdin=content, timeout=COMMAND_DEADLINE_S, check=True)
+                subprocess.run(["docker", "cp", "-", folder], stdin=content, timeout=COMMAND_DEADLINE_S, check=True)
             return
         self.compose("up", "--no-build", "--exit-code-from", "prepare-models", "prepare-models", deadline_s=START_DEADLINE_S)
         with archive.open("wb") as content:

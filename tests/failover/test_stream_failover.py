@@ -190,11 +190,13 @@ def cluster(shared: LocalCluster) -> LocalCluster:
     return shared
 
 
+@pytest.mark.sweep(1)
 async def test_workers_that_are_killed_under_load_cost_no_caller_a_token(cluster: LocalCluster) -> None:
     streams = await killed_under_load(cluster, KILLS)
     assert sum(len(stream.resumed) for stream in streams) > 0
 
 
+@pytest.mark.sweep(1)
 async def test_a_terminated_worker_migrates_its_streams_and_exits_cleanly(cluster: LocalCluster) -> None:
     async with RoostClient(cluster.address) as client, asyncio.timeout(HANG_TIMEOUT_S):
         callers = Callers(client)
@@ -231,6 +233,7 @@ async def test_a_drained_worker_migrates_its_streams_after_its_grace_period(clus
         await callers.disturbed(drain, undisturbed)
 
 
+@pytest.mark.sweep(1)
 async def test_workers_that_are_killed_while_streams_move_between_them_cost_no_caller_a_token(cluster: LocalCluster) -> None:
     """First the migration's source is killed, then a worker that has just resumed a stream."""
     async with RoostClient(cluster.address) as client, asyncio.timeout(HANG_TIMEOUT_S):
@@ -255,6 +258,7 @@ async def test_workers_that_are_killed_while_streams_move_between_them_cost_no_c
     assert any(stream.resumed for stream in streams)
 
 
+@pytest.mark.sweep(1)
 async def test_a_rolling_restart_takes_one_worker_after_another_and_no_stream_notices(cluster: LocalCluster) -> None:
     numbers = {name: process.pid for name, process in cluster.workers.items()}
     epochs = {worker.report.node_id: worker.report.epoch for worker in cluster.state().workers}
@@ -278,6 +282,7 @@ async def test_a_rolling_restart_takes_one_worker_after_another_and_no_stream_no
     assert all(worker.report.epoch > epochs[worker.report.node_id] for worker in cluster.state().workers)
 
 
+@pytest.mark.sweep(1)
 async def test_the_streams_of_a_frozen_worker_resume_elsewhere(cluster: LocalCluster) -> None:
     async with RoostClient(cluster.address) as client, asyncio.timeout(HANG_TIMEOUT_S):
         callers = Callers(client)

@@ -66,6 +66,7 @@ def storage_commands(notes):
 
 
 @pytest.mark.parametrize("values", [*sorted((CHART.parent / "values").glob("*.yaml")), EVERY_VALUE], ids=lambda path: path.stem)
+@pytest.mark.sweep(2)
 def test_a_preset_installs_and_upgrades_to_the_defaults_without_warnings(namespace, values):
     namespace.run("helm", "install", "roost", CHART, "--values", values, *WITHOUT_CRDS)
     await_admitted_pods(namespace)
@@ -74,6 +75,7 @@ def test_a_preset_installs_and_upgrades_to_the_defaults_without_warnings(namespa
 
 
 @pytest.mark.parametrize("helm", HELMS)
+@pytest.mark.sweep(1)
 def test_the_defaults_upgrade_to_every_value_without_warnings(namespace, helm):
     namespace.run(helm, "install", "roost", CHART)
     await_admitted_pods(namespace)
@@ -89,6 +91,7 @@ def test_the_kubectl_manifests_apply_without_warnings(cluster):
 
 @pytest.mark.parametrize("helm", HELMS)
 @pytest.mark.parametrize("preset", [pytest.param("one-machine", marks=pytest.mark.theory), "production"])
+@pytest.mark.sweep(1)
 def test_the_previous_release_upgrades_with_its_values(namespace, helm, preset):
     values = ("--values", RELEASED / f"values/{preset}.yaml", *WITHOUT_CRDS)
     installed = namespace.attempt(helm, "install", "roost", RELEASED / "chart", *values)
@@ -105,6 +108,7 @@ def test_the_previous_release_upgrades_with_its_values(namespace, helm, preset):
 
 
 @pytest.mark.parametrize("helm", HELMS)
+@pytest.mark.sweep(1)
 def test_a_storage_change_upgrades_and_the_printed_commands_apply_it(namespace, helm):
     name = {"name": namespace.name}
     volume = {"capacity": {"storage": "5Gi"}, "accessModes": ["ReadWriteOnce"], "csi": {"driver": "example.com", "volumeHandle": "1"}}

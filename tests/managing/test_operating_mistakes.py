@@ -185,6 +185,7 @@ STEPS = (
 
 
 @pytest.mark.parametrize("seed", [1, 2])
+@pytest.mark.sweep(1)
 def test_no_mistake_revives_a_key_or_loses_an_entry_an_upload_or_a_token(tmp_path, seed):
     rng = random.Random(seed)
     with scripted_server() as server, managed_cluster(tmp_path) as cluster:

@@ -101,6 +101,7 @@ def test_a_python_example_prints_a_completion(name: str, workspace: Workspace) -
 
 
 @with_each_grpc_server
+@pytest.mark.sweep(1)
 def test_the_node_example_prints_a_completion(workspace: Workspace) -> None:
     need("node", "npm")
     workspace.run("npm", "install", "--no-audit", "--no-fund", "--silent", "@grpc/grpc-js", "@grpc/proto-loader")

@@ -131,6 +131,8 @@ class Workspace:
         command = command.replace("OLD_KEY_ID", "$(tail -1 ids)").replace("KEY_ID", "$(head -1 ids)").replace("REQUEST_ID", "mine")
         # A documented peer must not be whatever listens on this machine's default ports.
         command = re.sub(r"(--seeds|--sidecar) \S+", lambda found: f"{found[1]} 127.0.0.1:{free_port()}", command)
+        if "simulate" in command:  # a shorter run shows as well that the command works
+            command = re.sub(r" --duration \d+", "", command) + (" --duration 45" if "--restart" in command else " --duration 10")
         command = command.replace("127.0.0.1:11434", f"127.0.0.1:{free_port()}")
         return command.replace("10.0.0.1", "127.0.0.1").replace("10.0.0.2", "127.0.0.1")
 

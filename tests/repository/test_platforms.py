@@ -32,6 +32,7 @@ def resolved(platform, python, *options, extra="all"):
     ("platform", "python"),  # the images have Python 3.13, and 3.11 has its own release line of cyllama
     [("x86_64-manylinux_2_28", "3.13"), (LINUX_ARM, "3.13"), (LINUX_ARM, "3.11"), (INTEL_MAC, "3.11"), ("aarch64-apple-darwin", "3.14")],
 )
+@pytest.mark.sweep(2)
 def test_the_pinned_dependencies_have_wheels_and_only_linux_arm64_lacks_the_exact_engine(platform, python):
     found = resolved(platform, python, "--only-binary", ":all:", "--constraint", "constraints.txt")
     assert {"xllamacpp", "gguf", "ngh2", "uvloop"} <= found.keys()

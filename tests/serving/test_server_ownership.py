@@ -107,6 +107,7 @@ def offered_by(cluster, name):
 
 
 @pytest.mark.parametrize("ollama", ["loopback", "remote"], indirect=True)
+@pytest.mark.sweep(1)
 def test_a_second_worker_leaves_the_server_alone_until_the_first_is_killed(cluster, ollama, start):
     ollama.loaded.add("large:latest")
     start("owner", "2GB")

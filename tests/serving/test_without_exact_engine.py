@@ -150,6 +150,7 @@ def test_quantized_tensors_equal_those_of_llama_cpps_quantizer(python, tmp_path)
 
 @needs_cyllama
 @pytest.mark.theory
+@pytest.mark.sweep(0)
 def test_a_real_models_k_quants_equal_those_of_llama_cpps_quantizer(python, tmp_path):
     builtin = builtin_catalogue()
     file = ModelStore(builtin, Path("~/.cache/roost/models").expanduser()).prepare(builtin.get("smollm2-135m"), print)

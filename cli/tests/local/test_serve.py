@@ -111,6 +111,7 @@ def test_keys_and_usage_survive_a_stop_in_a_database_that_was_named_once(models,
 
 @pytest.mark.slow
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGKILL], ids=lambda number: number.name)
+@pytest.mark.sweep(2)
 def test_no_model_outlives_it_and_no_stream_delays_its_end(number, models, tmp_path):
     server = [sys.executable, "-m", "http.server", "--bind", "127.0.0.1", "{port}"]
     tables = f'[models.tiny]\nsource = "path:{models / "tiny.gguf"}"\n[models.own]\ncommand = {json.dumps(server)}\nsize = "50MB"\n'
@@ -169,6 +170,7 @@ def large_models(models):
 
 @pytest.mark.slow
 @pytest.mark.theory  # llama.cpp reads the whole file
+@pytest.mark.sweep(0)
 def test_it_answers_from_a_file_of_40_percent_of_the_ram(large_models, tmp_path):
     with serving(tmp_path, large_models) as served:
         assert served.complete("tiny").is_success

@@ -103,6 +103,7 @@ async def scene() -> AsyncIterator[Scene]:
         ("console-phone", {"viewport": {"width": 390, "height": 800}, "device_scale_factor": 2}),
     ],
 )
+@pytest.mark.sweep(1)
 async def test_the_page_is_accessible_and_no_text_is_interpreted_as_markup(name: str, options: dict[str, object], tmp_path: Path) -> None:
     async with scene() as played, open_page(console_of(played.cluster), options) as page:
         async with played.cluster.worker("worker-5", ready=[MODELS[0]], models=MODELS):

@@ -22,6 +22,7 @@ SETUP = Setup(workers=2, models=3, rate=5.0, duration_s=6.0, slots=2)
 
 
 @pytest.mark.parametrize("plane", [pytest.param(CENTRAL, marks=pytest.mark.theory), GOSSIP])
+@pytest.mark.sweep(1)
 async def test_every_request_of_the_plan_is_sent_and_served(plane: str) -> None:
     plan = RunPlan(plane, SETUP, 1)
     record, delays = await run_measured(plan)
@@ -55,6 +56,7 @@ def test_the_command_rejects_a_policy_that_does_not_exist() -> None:
 
 
 @pytest.mark.theory
+@pytest.mark.sweep(0)
 def test_the_command_writes_a_report_and_prints_its_findings(tmp_path: Path) -> None:
     done = subprocess.run(
         [sys.executable, "-m", "roost.lab.experiments", "3", "--quick", "--out", str(tmp_path), "--json"],

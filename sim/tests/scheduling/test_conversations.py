@@ -36,5 +36,6 @@ def mean_ttft_s(plane: str, cache_models: int, disabled: frozenset[str]) -> floa
 @pytest.mark.parametrize("plane", ["central", "gossip"])
 @pytest.mark.parametrize("cache_models", [1, 6], ids=["swapping", "replicated"])
 @pytest.mark.slow
+@pytest.mark.sweep(2)
 def test_pricing_conversations_lowers_ttft(plane: str, cache_models: int) -> None:
     assert mean_ttft_s(plane, cache_models, frozenset()) < 0.95 * mean_ttft_s(plane, cache_models, frozenset({"prefix-affinity"}))

@@ -49,6 +49,7 @@ def alone_s(plane):
 @pytest.mark.parametrize("flood", FLOODS)
 @pytest.mark.parametrize("plane", ["central", "gossip", pytest.param("hybrid", marks=[pytest.mark.slow, pytest.mark.theory])])
 @pytest.mark.slow
+@pytest.mark.sweep(3)
 def test_a_quiet_tenants_p95_beside_a_flood_is_within_two_cold_starts_of_its_p95_alone(plane, flood):
     assert quiet_p95_s(plane, FLOODS[flood]) <= alone_s(plane) + 2 * LOAD_S
 

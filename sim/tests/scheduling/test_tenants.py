@@ -49,6 +49,7 @@ def test_two_overloading_tenants_get_shares_by_weight() -> None:
 @pytest.mark.slow
 @pytest.mark.theory
 @pytest.mark.parametrize(("quiet", "noisy"), [(HEAVY, LIGHT), (LIGHT, HEAVY)], ids=["of more weight", "of less weight"])
+@pytest.mark.sweep(1)
 def test_a_tenant_within_its_share_is_barely_affected_by_a_flooding_one(quiet: Tenant, noisy: Tenant) -> None:
     alone: list[float] = []
     beside: list[float] = []
@@ -156,6 +157,7 @@ class Neighbours(NamedTuple):
     ],
 )
 @pytest.mark.slow
+@pytest.mark.sweep(1)
 def test_a_quiet_tenant_waits_for_a_few_loads_and_not_for_anothers_burst(neighbours: Neighbours) -> None:
     assert neighbours.longest_wait(seed=1) < 5.0
 

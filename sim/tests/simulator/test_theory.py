@@ -53,6 +53,7 @@ def settled(values: Sequence[float]) -> Sequence[float]:
 @pytest.mark.slow
 @pytest.mark.theory
 @pytest.mark.parametrize(("servers", "rate"), [(1, 0.5), (1, 0.8), (4, 3.2)])
+@pytest.mark.sweep(1)
 def test_one_queue_with_c_slots_waits_as_erlang_c_says(servers: int, rate: float) -> None:
     run = Simulation(workers=1, slots=servers, arrivals=poisson(rate), service=exponential(1.0), seed=3).run(requests=20_000)
     expected = erlang_c(servers, rate) / (servers - rate)
@@ -63,6 +64,7 @@ def test_one_queue_with_c_slots_waits_as_erlang_c_says(servers: int, rate: float
 @pytest.mark.slow
 @pytest.mark.theory
 @pytest.mark.parametrize(("servers", "rate"), [(1, 0.8), (4, 3.2), (8, 7.2)])
+@pytest.mark.sweep(0)
 def test_with_many_requests_it_is_close_to_erlang_c(servers: int, rate: float) -> None:
     """The simulator's waits are exactly the recursion's, so the recursion, which is far cheaper, continues the same run."""
     seed, simulated = 5, 5_000
@@ -75,6 +77,7 @@ def test_with_many_requests_it_is_close_to_erlang_c(servers: int, rate: float) -
 
 @pytest.mark.parametrize("servers", [pytest.param(1, marks=long), 2, pytest.param(5, marks=long)])
 @pytest.mark.parametrize("cv", [pytest.param(0.5, marks=long), 1.0, pytest.param(3.0, marks=long)])
+@pytest.mark.sweep(2)
 def test_each_wait_is_that_of_the_recursion_over_the_same_requests(servers: int, cv: float) -> None:
     rng, now = random.Random(f"{servers} {cv}"), 0.0
     shape = cv**-2
@@ -99,6 +102,7 @@ def gi_m_1_root(rate: float, cv: float) -> float:
 @pytest.mark.slow
 @pytest.mark.theory
 @pytest.mark.parametrize("cv", [0.5, 2.0])
+@pytest.mark.sweep(1)
 def test_gamma_arrivals_at_one_server_wait_as_gi_m_1_says(cv: float) -> None:
     run = Simulation(arrivals=gamma(0.7, cv=cv), service=exponential(1.0), seed=7).run(requests=25_000)
     root = gi_m_1_root(0.7, cv)
@@ -114,6 +118,7 @@ def power_of_d(rate: float, choices: int) -> float:
 @pytest.mark.slow
 @pytest.mark.theory
 @pytest.mark.parametrize("choices", [2, 3])
+@pytest.mark.sweep(1)
 def test_power_of_d_choices_meets_its_fixed_point(choices: int) -> None:
     rate = 0.8
     simulation = Simulation(workers=100, arrivals=poisson(100 * rate), service=exponential(1.0), policy=f"power-of-{choices}", seed=11)
@@ -165,6 +170,7 @@ def reference_sojourn_s(choices: int, period_s: float, seed: int) -> float:
 @pytest.mark.slow
 @pytest.mark.theory
 @pytest.mark.parametrize(("policy", "choices"), [("least-loaded", 100), ("power-of-two", 2)])
+@pytest.mark.sweep(1)
 def test_stale_load_data_behaves_as_in_the_reference_model(policy: str, choices: int) -> None:
     seeds = (1, 2, 3)
     reference = fmean(reference_sojourn_s(choices, 5.0, seed) for seed in seeds)
@@ -197,6 +203,7 @@ def che(shares: tuple[float, ...], places: int) -> float:
 
 @pytest.mark.parametrize(("alpha", "places"), [pytest.param(0.0, 10, marks=long), (0.8, 5), pytest.param(1.2, 10, marks=long)])
 @pytest.mark.slow
+@pytest.mark.sweep(1)
 def test_a_cache_of_k_equal_models_hits_as_che_says(alpha: float, places: int) -> None:
     popularity = zipf(50, alpha)
     simulation = Simulation(

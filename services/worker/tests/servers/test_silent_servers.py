@@ -109,6 +109,7 @@ async def test_the_headers_that_a_frozen_server_sends_to_new_requests_do_not_hid
 
 @pytest.mark.parametrize("kind", ["started", "url"])
 @pytest.mark.parametrize(("ask", "is_stream"), [(forward, True), (forward, False), (generate, True)])
+@pytest.mark.sweep(3)
 async def test_a_long_prefill_stalls_neither_itself_nor_the_streams_that_it_holds_up(ask, tmp_path, kind, is_stream):
     async with serving(tmp_path, kind) as running:
         long_prompt = "word " * 30_000

@@ -44,6 +44,7 @@ def recorded(policy: str = "expected-wait", seed: int = 1, steps: int = 200, **o
 @settings(max_examples=10)  # of each policy
 @given(seed=st.integers(0, 2**32), file_events=st.sampled_from((7, 60, 10**9)), booleans=st.tuples(st.booleans(), st.booleans()))
 @pytest.mark.slow
+@pytest.mark.sweep(3)
 def test_a_replay_of_any_history_decides_the_same(policy: str, seed: int, file_events: int, booleans: tuple[bool, bool]) -> None:
     is_view_shared, can_send_commands = booleans
     history = History(policy, seed, file_events=file_events, is_view_shared=is_view_shared, can_send_commands=can_send_commands)

@@ -305,6 +305,7 @@ async def test_text_with_a_lone_surrogate_cannot_be_resumed(engine: LlamaCppEngi
     ],
     ids=["greedy", "sampled", "with penalties"],
 )
+@pytest.mark.sweep(1)
 async def test_the_real_model_resumes_exactly_in_another_process(gemma: tuple[Catalogue, Path], sampling: Sampling) -> None:
     catalogue, folder = gemma
     engine = LlamaCppEngine(ModelStore(catalogue, folder))
