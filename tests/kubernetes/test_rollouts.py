@@ -151,6 +151,7 @@ MODES = {"plain": (False, 3 if IS_FULL else 1), "tls": (True, 3 if IS_FULL else 
 
 
 @pytest.mark.parametrize(("has_tls", "coordinators"), MODES.values(), ids=MODES)
+@pytest.mark.sweep(1)
 def test_rollouts_and_scaling_fail_no_request(release, has_tls, coordinators):
     release.install(has_tls=has_tls, coordinators=coordinators)
     release.start_load(has_tls=has_tls)

@@ -40,7 +40,7 @@ def test_a_system_prompt_that_has_changed_is_shared_up_to_the_change():
 
 def test_forks_share_their_history_with_those_of_their_tenant_that_wait():
     fork, stranger = chat(SYSTEM, "task", "answer", "go left"), chat(SYSTEM, "task", "answer", "go up", owner=Owner("m", "f", "other"))
-    assert prefix_of(fork, waiting=[chat(SYSTEM, "task", "answer", "go right")]).endswith('"go ')
+    assert prefix_of(fork, waiting=[chat(SYSTEM, "task", "answer", "go right")]).endswith('"answer"}, {"role": "user", "content": "')
     assert prefix_of(fork, waiting=[stranger]) == ""
 
 

@@ -16,6 +16,7 @@ from roost.worker.conversations.matching import LONG_PREFILL_BYTES, Conversation
 
 _MARK: Final = b"~~"
 _MAX_STEPS: Final = 16  # back from a place inside an escape or a character, where a mark would break the JSON text
+_CHANCE_BYTES: Final = 128  # with which two messages may begin alike by chance
 _ANSWER: Final = re.compile(rb'"role"\s*:\s*"assistant"')  # a quote inside a JSON string is escaped, so no text can match this
 _REST_OF_STRING: Final = re.compile(rb'(?:[^"\\]++|\\.)*+')
 _TEXT_START: Final = re.compile(rb'"(?:content|text)"\s*:\s*"')
@@ -38,10 +39,16 @@ def shared_prefix_length(prompt: Conversation, fields: Fields, waiting: Iterable
 
 
 def _within_text(text: bytes, length: int) -> int:
-    """Go back to the end of the last message text. A mark in a field after it, such as the role, would change its whole message."""
-    starts = list(_TEXT_START.finditer(text, 0, length))
-    string = _REST_OF_STRING.match(text, starts[-1].end()) if starts else None
-    return length if string is None else min(length, string.end())
+    """Go back to the end of the last message text. A mark in a field after it, such as the role, would change its whole message.
+
+    A few bytes of that text are left out, since the next request may not share them, and would then need a prefix of its own.
+    """
+    starts = [found.end() for found in _TEXT_START.finditer(text, 0, length)]
+    string = _REST_OF_STRING.match(text, starts[-1]) if starts else None
+    if string is None:
+        return length
+    end = min(length, string.end())
+    return starts[-1] if end == length and end - starts[-1] < _CHANCE_BYTES else end
 
 
 def _last_message_start(text: bytes, fields: Fields) -> int:

@@ -17,6 +17,7 @@ from roost.worker.core.memory.waits import CacheWaits
 
 QUIET_RESTARTS: Final = 3  # a model restarts unasked once it has been idle, and the gain possible, for this many of its restart times
 CROWDED_RESTARTS: Final = 3  # a model that is never idle grows once requests have waited for each other this many times as long
+MIN_WAITED_S: Final = 5.0  # before an idle model grows, since even a quick restart writes all its conversations to disk
 MIN_GAIN: Final = 0.1  # of a model's weights in RAM must move to GPUs
 
 
@@ -240,7 +241,7 @@ class ModelResizer:
 
     def _is_crowded(self, name: str) -> bool:
         demand = self._sizer.demand.get(name)
-        return demand is not None and demand.waited_s > 0 and demand.waited_s >= self._restart_s(name)
+        return demand is not None and demand.waited_s >= max(MIN_WAITED_S, self._restart_s(name))
 
     def _improve(self, residency: Residency, now: float) -> bool:
         name = residency.name

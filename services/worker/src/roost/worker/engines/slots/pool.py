@@ -240,10 +240,11 @@ class AdapterSlots:
         if isinstance(allowance, Shortage):
             return allowance
         crowded_tokens = self._crowded_tokens(choice.number, saved, allowance)
-        if crowded_tokens and slots.eviction_save_s and isinstance(request, SegmentedResponse) and not request.may_evict:
+        if crowded_tokens and saved in slots.crowded_out and isinstance(request, SegmentedResponse) and not request.may_evict:
             max_restart_s = max(copy_limit_s(choice.shared_tokens, slots.token_s), slots.eviction_save_s)
             return Shortage(crowded_tokens, max_restart_s=max_restart_s)
         began_at = time.monotonic()
+        saved_before = set(slots.store) if crowded_tokens else set()
         if self._should_leave_first_slot(prompt, choice):
             await slots.save_and_erase(choice.number)
             choice, saved = self._choose(prompt)
@@ -265,6 +266,7 @@ class AdapterSlots:
         await slots.make_space(cells, number)
         if crowded_tokens:
             slots.eviction_save_s += time.monotonic() - began_at
+            slots.crowded_out = {each for each in slots.store if each in slots.crowded_out or each not in saved_before}
         slot = Slot(slots, number, prompt, allowance, cells, self._adapter_fields)
         if is_long_prefill(prompt.text, choice.shared_tokens):
             slots.prefilling.add(number)

@@ -71,7 +71,8 @@ class ServerSlots:
         self.prefilling: set[int] = set()  # the slots whose requests have long prompts
         self.token_s = 0.0  # of a prefill; 0.0 until measured
         self.usual_output_tokens = 0.0
-        self.eviction_save_s = 0.0  # spent on saving conversations that were evicted for others which returned
+        self.crowded_out: set[SavedConversation] = set()  # evicted for others that returned from their files
+        self.eviction_save_s = 0.0  # spent on saving those
         self.unpinned_count = 0  # of all requests so far whose slots the server chose
         self.unpinned: list[Owner] = []  # of the running requests whose slots the server chose
         self.siblings = Siblings()
