@@ -16,6 +16,7 @@ from roost.placement.queueing.fairness import Tenant
 from roost.relay.messages import HttpChunk, HttpRequest
 from roost.relay.sse import split_events
 from roost.worker.conversations import store
+from roost.worker.core.memory import resizer
 from roost.worker.engines.slots import server_slots
 from roost.worker.plans import options
 from roost.worker.requests.generation import GenerationRequest
@@ -131,6 +132,17 @@ async def test_agents_that_evict_each_other_get_a_larger_cache_unless_a_restart_
                 chat.append({"role": "assistant", "content": text})
                 assert turn == 0 or computed(usage) < 100
         assert running.runtime.core.loads == loads
+
+
+async def test_agents_that_start_together_and_cannot_fit_get_a_larger_cache_at_once(tmp_path, monkeypatch):
+    monkeypatch.setattr(options, "MAX_START_TOKENS", 4096)
+    monkeypatch.setattr(resizer, "CROWDED_RESTARTS", 10**9)
+    path = TINY_KINDS["dense"](tmp_path / "m.gguf", only_words=True, trained=16_384)
+    async with worker_with(tmp_path, f'[models.m]\nsource = "path:{path}"\n', memory="2GB", threads=1) as running:
+        await ask(running, [said("user", 1, 0)])
+        answers = await asyncio.gather(*(ask(running, [said("system", 2100, 0), said("user", 20, seed)]) for seed in range(4)))
+        assert sum(computed(usage) for _, usage in answers) < 2500
+        assert running.runtime.core.loads >= 2
 
 
 @pytest.mark.parametrize("kind", KINDS[1:])

@@ -164,12 +164,12 @@ class RequestAttempts:
         if shortage is None:
             log.info("response_paused", model=job.model, request_id=run.request.request_id, reserved_tokens=paused.tokens)
             run.is_queued = self._resizer.give_way(job, paused.tokens, now)
+        elif shortage.all_tokens:
+            self._resizer.wait_for_cache(job, shortage.own_tokens, shortage.all_tokens, now, shortage.max_restart_s)
+            run.is_queued = True
         elif shortage.max_restart_s and response is not None:
             response.may_evict = True
             run.is_queued = self._resizer.grow_for_conversations(job, shortage.own_tokens, shortage.max_restart_s, now)
-        elif shortage.all_tokens:
-            self._resizer.wait_for_cache(job, shortage.own_tokens, shortage.all_tokens, now)
-            run.is_queued = True
         elif response is not None:
             response.may_grow = self._grow(run, run.fit.need_to_go_on(shortage.own_tokens, response.generated_tokens))
 

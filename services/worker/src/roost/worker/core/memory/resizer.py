@@ -105,14 +105,18 @@ class ModelResizer:
         need = CacheNeed(likely=tokens)
         return not self._sizer.for_restart(job.model, options, need, now).shrunk and self.grow(job, need, now)
 
-    def wait_for_cache(self, job: Job, own_tokens: int, all_tokens: int, now: float) -> None:
-        """Put a job back in the queue until other requests free `own_tokens`. Together they would need `all_tokens`."""
+    def wait_for_cache(self, job: Job, own_tokens: int, all_tokens: int, now: float, max_restart_s: float = 0.0) -> None:
+        """Put a job back in the queue until other requests free `own_tokens`. Together they would need `all_tokens`.
+
+        The cache grows for them once they have waited long, or at once if a restart takes less than `max_restart_s`.
+        """
         residency = job.lease.residency
         job.lease.need = job.lease.need.merged(CacheNeed(required=own_tokens))
         if not job.is_background:
             demand = self._sizer.demand[job.model]
             demand.record(all_tokens, now)
-            is_worth_it = demand.waited_s >= CROWDED_RESTARTS * self._restart_s(job.model)
+            restart_s = self._restart_s(job.model)
+            is_worth_it = demand.waited_s >= CROWDED_RESTARTS * restart_s or restart_s < max_restart_s
             if is_worth_it and self.grow(job, CacheNeed(own_tokens, all_tokens), now):
                 return
             job.cache_wait_began_at = now

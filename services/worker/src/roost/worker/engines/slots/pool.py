@@ -238,7 +238,7 @@ class AdapterSlots:
         choice, saved = self._choose(prompt)
         allowance = self._admit(claim, slots.state(choice.number))
         if isinstance(allowance, Shortage):
-            return allowance
+            return allowance if saved is None else self._with_siblings(allowance, prompt, choice.shared_tokens)
         crowded_tokens = self._crowded_tokens(choice.number, saved, allowance)
         if crowded_tokens and saved in slots.crowded_out and isinstance(request, SegmentedResponse) and not request.may_evict:
             max_restart_s = max(copy_limit_s(choice.shared_tokens, slots.token_s), slots.eviction_save_s)
@@ -271,6 +271,14 @@ class AdapterSlots:
         if is_long_prefill(prompt.text, choice.shared_tokens):
             slots.prefilling.add(number)
         return slot, saved, choice.shared_tokens
+
+    def _with_siblings(self, shortage: Shortage, prompt: Conversation, shared_tokens: int) -> Shortage:
+        """Ask for a quick restart at once if the long prompts that have arrived together cannot fit. They would evict each other."""
+        slots = self._slots
+        tokens = shortage.own_tokens * slots.siblings.text_bytes // len(prompt.text)
+        if not shortage.all_tokens or tokens <= slots.layout.capacity:
+            return shortage
+        return Shortage(shortage.own_tokens, max(tokens, shortage.all_tokens), copy_limit_s(shared_tokens, slots.token_s))
 
     def _crowded_tokens(self, number: int, saved: SavedConversation | None, allowance: Allowance) -> int:
         """Return the cache that would hold all conversations, if one that returns from its file would evict others. Otherwise 0."""

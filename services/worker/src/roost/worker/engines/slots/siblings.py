@@ -58,6 +58,11 @@ class Siblings:
         cached = cached_bytes()
         return {each: length - cached for each, length in shared.items() if length - cached >= LONG_PREFILL_BYTES}
 
+    @property
+    def text_bytes(self) -> int:
+        """The length of all their prompts together."""
+        return sum(len(each.text) for each in (*self.waiting, *(sibling.prompt for sibling in self._ahead)))
+
     def prepared(self, sibling: Sibling) -> None:
         """Record that a request has saved all that it will."""
         sibling.is_preparing = False

@@ -35,8 +35,8 @@ class Shortage(NamedTuple):
 
     With the running requests it would need `all_tokens`. That is 0 if the cache is too small even for this request alone.
 
-    With `max_restart_s`, it could run now, but conversations keep evicting each other, and each eviction writes a whole one to disk.
-    A cache of `own_tokens` would hold them all, and is worth a restart of that many seconds.
+    With `max_restart_s`, conversations evict each other, and each eviction writes a whole one to disk. A larger cache is then worth a
+    restart of that many seconds. If `all_tokens` is 0, the request could run now, and `own_tokens` would hold all conversations.
     """
 
     own_tokens: int
