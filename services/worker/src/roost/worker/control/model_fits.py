@@ -87,8 +87,8 @@ class ModelFits:
             return f"source: {error}"
         elif entry.source.startswith("path:"):
             return "source: the file is missing or not valid GGUF"
-        elif why := details.get("unconvertible"):
-            return f"Roost cannot convert the repository, which {why}. Set preset=vllm, or use a GGUF file: hf:ORG/REPO/FILE.gguf"
+        elif lack := details.get("unconvertible"):
+            return f"Roost cannot convert the repository, which {lack}. Set preset=vllm, or use a GGUF file: hf:ORG/REPO/FILE.gguf"
         else:
             why = why_source_unsupported(plan.spec, details)
         return why and f"the model {why}"
