@@ -38,6 +38,10 @@ def test_a_system_prompt_that_has_changed_is_shared_up_to_the_change():
     assert prefix_of(chat(SYSTEM + "on Monday" + SYSTEM, "a"), earlier=[chat(SYSTEM + "on Friday" + SYSTEM, "b")]).endswith("word on ")
 
 
+def test_a_message_that_has_only_grown_is_not_shared():
+    assert prefix_of(chat(SYSTEM + "more"), earlier=[chat(SYSTEM)]) == ""
+
+
 def test_forks_share_their_history_with_those_of_their_tenant_that_wait():
     fork, stranger = chat(SYSTEM, "task", "answer", "go left"), chat(SYSTEM, "task", "answer", "go up", owner=Owner("m", "f", "other"))
     assert prefix_of(fork, waiting=[chat(SYSTEM, "task", "answer", "go right")]).endswith('"answer"}, {"role": "user", "content": "')

@@ -12,7 +12,7 @@ from typing import Final
 import msgspec
 
 from roost.relay.json_fields import Fields
-from roost.worker.conversations.matching import LONG_PREFILL_BYTES, Conversation, common_prefix_length
+from roost.worker.conversations.matching import LONG_PREFILL_BYTES, NEAR_BYTES, Conversation, common_prefix_length
 
 _MARK: Final = b"~~"
 _MAX_STEPS: Final = 16  # back from a place inside an escape or a character, where a mark would break the JSON text
@@ -26,13 +26,13 @@ def shared_prefix_length(prompt: Conversation, fields: Fields, waiting: Iterable
     """Return the bytes of the prompt's text to save as a shared prefix, or 0.
 
     That is what it shares with the `waiting` requests. For a chat's first request, it is at least the part before an `earlier`
-    conversation differs from it, or else all but its last message.
+    conversation differs from it, or else all but its last message. One that differs only at its end counts as continued.
     """
     text = prompt.text
     length = max((common_prefix_length(text, each.text) for each in waiting if each.owner == prompt.owner), default=0)
     if "messages" in fields and _ANSWER.search(text) is None:
         shared = [(common_prefix_length(text, each.text), each) for each in earlier if each.owner == prompt.owner]
-        parting = max((common for common, each in shared if each.is_prefix or common < len(each.text) - 1), default=0)
+        parting = max((common for common, each in shared if each.is_prefix or common < len(each.text) - NEAR_BYTES), default=0)
         length = max(length, parting if parting >= LONG_PREFILL_BYTES else _last_message_start(text, fields))
     length = _within_text(text, length)
     return length if length >= LONG_PREFILL_BYTES else 0
