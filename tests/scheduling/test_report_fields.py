@@ -24,6 +24,7 @@ from roost.cluster.worker_state import (
     ModelPhase,
     ModelStatus,
     ModelTiming,
+    PromptCacheMiss,
     ReportDelta,
     WorkerState,
 )
@@ -64,7 +65,7 @@ FULL = WorkerState(
     slots=2,
     busy_slots=2,
     queue_by_priority=(1, *[0] * (PRIORITIES - 1)),
-    timings={"ready": ModelTiming(1.0, 2.0, 0.25, 5, 3.0, 4.0, 64, keeps_kv_in_ram=True)},
+    timings={"ready": ModelTiming(1.0, 2.0, 0.25, 5, 3.0, 4.0, 64, keeps_kv_in_ram=True, checkpoint_tokens=512)},
     is_draining=True,
     preempts_background=True,
     gpu_source=GpuSource.NVML,
@@ -92,7 +93,7 @@ FULL = WorkerState(
         ),
         CatalogueModel("some", "group", 0, group=ModelGroup(("a", "b"), 2.0, (3.0, 1.0))),
     ),
-    outcomes=(DecisionOutcome("decision", CacheResult.JOIN),),
+    outcomes=(DecisionOutcome("decision", CacheResult.JOIN, PromptCacheMiss("expired", "it had expired", 300, 0.5)),),
     cache=CacheCounters(1, 2, 3, 4, 5),
     failing={"broken": ModelFailure(1, 2, "why", True)},
     http_address="host:2",
@@ -113,6 +114,7 @@ PER_REQUEST = {  # these change too fast to gossip
     "models.queued",
     "outcomes.decision_id",
     "outcomes.cache_result",
+    *(f"outcomes.prompt_cache_miss.{name}" for name in ("reason", "why", "tokens", "lost_s")),
 }
 
 

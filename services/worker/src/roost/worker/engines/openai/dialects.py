@@ -18,7 +18,7 @@ from roost.worker.engines.seeds import token_seed
 from roost.worker.engines.upstream.server import Server
 
 BATCHED: Final = "llama-server batches requests, which may change the output"
-LLAMA_COMPLETION: Final = Route("/completion", Task.GENERATE, StreamFormat.OPENAI)  # as `ChunkParser` reads it
+LLAMA_COMPLETION: Final = Route("/completion", Task.GENERATE, StreamFormat.OPENAI, ("prompt",))  # as `ChunkParser` reads it
 _SAMPLERS: Final = ("penalties", "dry", "top_n_sigma", "top_k", "typ_p", "top_p", "min_p", "xtc", "temperature")  # llama.cpp's order
 
 
