@@ -36,6 +36,10 @@ THINKING = (
     "{% for m in messages %}{{ m.role }} {% if m.reasoning_content and (preserve_thinking or loop.last) %}"
     "<think>{{ m.reasoning_content }}</think>{% endif %}{{ m.content }} {% endfor %}{% if add_generation_prompt %}assistant{% endif %}"
 )
+# Requests that share a batch round differently. With the default float16, that now and then changes a token of a random model.
+EXACT = {"flash_attn": "off", "cache_type_k": "f32", "cache_type_v": "f32"}
+EXACT_OPTIONS = "".join(f'options.{name} = "{value}"\n' for name, value in EXACT.items())
+EXACT_VARIABLES = {f"LLAMA_ARG_{name.upper()}": value for name, value in EXACT.items()}
 OWN_SAMPLING = {"general.sampling.top_k": 3, "general.sampling.temp": 1.7, "general.sampling.penalty_repeat": 1.3}
 INFILL_TOKENS = {f"tokenizer.ggml.fim_{name}_token_id": 4 + at for at, name in enumerate(("pre", "suf", "mid"))}
 GENERATORS = {
@@ -150,10 +154,8 @@ def test_a_tiny_model_generates_the_same(roost, models, plain, name):
 
 @pytest.mark.parametrize("kind", ["dense", "sliding-window", "hybrid"])
 def test_long_and_overlapping_answers_are_those_that_llama_cpp_gives_one_at_a_time(tmp_path, plain, kind):
-    """The answers do not fit the cache together, so each is paused. Both servers keep float32, as a random model has many near ties."""
+    """The answers do not fit the cache together, so each is paused."""
     file = TINY_KINDS[kind](tmp_path / "m.gguf", trained=2048, only_words=True)
-    exact = {"flash_attn": "off", "cache_type_k": "f32", "cache_type_v": "f32"}
-    options = "".join(f'options.{name} = "{value}"\n' for name, value in exact.items())
     greedy = {"model": "m", "temperature": 0}
     requests = [
         (CHAT, greedy | {"messages": user(words(300, 1)), "max_tokens": 1200}),
@@ -161,9 +163,12 @@ def test_long_and_overlapping_answers_are_those_that_llama_cpp_gives_one_at_a_ti
         (COMPLETIONS, greedy | {"prompt": words(300, 3), "max_tokens": 1200, "stream": True}),
         (CHAT, greedy | {"messages": user(words(5, 4)), "max_tokens": 12}),
     ]
-    with example_cluster(tmp_path, f'[models.m]\nsource = "path:{file}"\n{options}') as roost, ThreadPoolExecutor(len(requests)) as pool:
+    with (
+        example_cluster(tmp_path, f'[models.m]\nsource = "path:{file}"\n{EXACT_OPTIONS}') as roost,
+        ThreadPoolExecutor(len(requests)) as pool,
+    ):
         ours = list(pool.map(lambda request: answer(roost.http, *request), requests))
-    with plain(file, **{f"LLAMA_ARG_{name.upper()}": value for name, value in exact.items()}) as server:
+    with plain(file, **EXACT_VARIABLES) as server:
         theirs = [answer(server.http, *request) for request in requests]
     assert gist(ours) == gist(theirs)
 
@@ -185,16 +190,15 @@ def test_a_sliding_window_model_reuses_its_system_prompt_after_a_long_chat_as_ll
 
 
 @pytest.mark.parametrize("name", ["dense", "own-sampling"])
-def test_more_choices_than_slots_sample_as_single_requests_do(roost, models, plain, name):
-    differing = []
-    with plain(models / f"{name}.gguf") as server:
+def test_more_choices_than_slots_sample_as_single_requests_do(tmp_path, models, plain, name):
+    file = models / f"{name}.gguf"
+    entry = f'[models.m]\nsource = "path:{file}"\n{EXACT_OPTIONS}'
+    with example_cluster(tmp_path, entry) as roost, plain(file, **EXACT_VARIABLES) as server:
         for path, body in ((CHAT, {"messages": user("hi")}), (COMPLETIONS, {"prompt": "hi"}), (COMPLETIONS, {"prompt": "hi", "top_k": 2})):
-            fields = {"model": name, "max_tokens": 8, **body}
+            fields = {"model": "m", "max_tokens": 8, **body}
             ours = answer(roost.http, path, fields | {"n": 5, "seed": 10})["choices"]
             theirs = [answer(server.http, path, fields | {"seed": 10 + at})["choices"][0] | {"index": at} for at in range(5)]
-            differing += [pair for pair in zip(gist(ours), gist(theirs), strict=True) if pair[0] != pair[1]]
-    # Choices that share a batch round differently, which now and then moves a sample. A wrong seed or setting would show in each request.
-    assert len(differing) <= 1, differing
+            assert gist(ours) == gist(theirs)
 
 
 def test_an_embedder_embeds_the_same_up_to_its_trained_length(roost, models, plain):
