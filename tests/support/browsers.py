@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import os
 import shutil
+import sys
 from collections.abc import AsyncIterator, Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -19,8 +20,6 @@ if TYPE_CHECKING:
 BROWSER = next(filter(None, map(shutil.which, ("chromium-headless-shell", "chromium", "google-chrome"))), None)
 PICTURES = Path(__file__).parents[2] / "docs/pictures"
 IN_DOCUMENTS = {"console", "console-thousand", "console-playground", "console-models"}
-NETWORK_CHANGED = "net::ERR_NETWORK_CHANGED"
-LOAD_ATTEMPTS = 20
 MARKUP = "<img src=x onerror=alert(1)>"
 
 IN_BROWSER = [pytest.mark.xdist_group("browser"), pytest.mark.skipif(BROWSER is None, reason="needs Chromium")]
@@ -28,29 +27,25 @@ axe = pytest.importorskip("axe_playwright_python.async_playwright", reason="need
 playwright = pytest.importorskip("playwright.async_api", reason="needs Playwright: pip install --group browser")
 
 
+def launch_options() -> dict[str, object]:
+    if sys.platform != "linux":
+        return {"executable_path": BROWSER, "args": ["--no-sandbox"]}
+    wrapper = Path(__file__).with_name("without_netlink.py")
+    environment = {**os.environ, "PROGRAM": BROWSER, "PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}"}
+    return {"executable_path": wrapper, "args": ["--no-sandbox"], "env": environment}
+
+
 @contextlib.asynccontextmanager
 async def open_page(url: str, options: Mapping[str, object] | None = None, *, is_refused: bool = False) -> AsyncIterator[Page]:
     """Open the page, and assert at the end that it logged no error except expected rejections."""
     errors: list[str] = []
     async with playwright.async_playwright() as started:
-        browser = await started.chromium.launch(executable_path=BROWSER, args=["--no-sandbox"])
-        # Chromium aborts its requests when a network interface changes, as when other tests start containers. Each attempt gets a new
-        # page, because the error page of an aborted attempt may load late and interrupt the next one.
-        for attempts_left in reversed(range(LOAD_ATTEMPTS)):
-            page = await browser.new_page(**{"viewport": {"width": 1280, "height": 900}, **(options or {})})
-            page.on("pageerror", lambda error: errors.append(str(error)))
-            page.on("console", lambda message: errors.append(message.text) if message.type == "error" else None)
-            page.set_default_timeout(HANG_TIMEOUT_S * 1000)
-            try:
-                await page.goto(url)
-            except playwright.Error as error:
-                errors.append(error.message)
-                if NETWORK_CHANGED not in error.message or not attempts_left:
-                    raise
-            if not any(NETWORK_CHANGED in error for error in errors):
-                break
-            await page.close()
-            errors.clear()
+        browser = await started.chromium.launch(**launch_options())
+        page = await browser.new_page(**{"viewport": {"width": 1280, "height": 900}, **(options or {})})
+        page.on("pageerror", lambda error: errors.append(str(error)))
+        page.on("console", lambda message: errors.append(message.text) if message.type == "error" else None)
+        page.set_default_timeout(HANG_TIMEOUT_S * 1000)
+        await page.goto(url)
         if not is_refused:  # the page lists events only from its first update on
             try:
                 await page.get_by_role("status").get_by_text("live").wait_for()
@@ -58,7 +53,7 @@ async def open_page(url: str, options: Mapping[str, object] | None = None, *, is
                 pytest.fail(f"the page's status stayed {await page.get_by_role('status').all_inner_texts()}, with the errors {errors}")
         yield page
         await browser.close()
-    assert [error for error in errors if NETWORK_CHANGED not in error and not (is_refused and "Failed to load resource" in error)] == []
+    assert [error for error in errors if not (is_refused and "Failed to load resource" in error)] == []
 
 
 async def keep(page: Page, name: str, folder: Path) -> None:
