@@ -128,6 +128,7 @@ async def test_an_operator_adds_chats_cancels_edits_uses_up_a_quota_and_drains(s
         await look(page, "running", tmp_path)
         await by_keyboard(page, "button", f"Cancel {MARKUP}")
         assert json.loads((await long).text.strip().rpartition("data: ")[2])["error"]["code"] == "cancelled"
+        await page.locator("#running-result").get_by_text("Cancelled").wait_for()
 
         assert (await http.post("/completions", json=body, headers=headers | {"X-Request-Id": "late"})).status_code == 429
         await by_keyboard(page, "link", "Keys")
@@ -148,9 +149,11 @@ async def test_an_operator_adds_chats_cancels_edits_uses_up_a_quota_and_drains(s
 
         await by_keyboard(page, "link", "Workers")
         await by_keyboard(page, "button", "Drain worker-1")
+        await page.locator("#worker-result").get_by_text("takes no new requests").wait_for()
         await page.locator("#worker-list").get_by_text("draining").wait_for()
         await look(page, "workers", tmp_path)
         await by_keyboard(page, "button", "Resume worker-1")
+        await page.locator("#worker-result").get_by_text("takes requests again").wait_for()
 
         await by_keyboard(page, "button", "Use a key")
         await page.locator("#token").fill(key)

@@ -130,6 +130,20 @@ async def test_a_script_error_is_not_blamed_on_the_server(cluster):
         await page.locator("#keys-problem").get_by_text("not responding").wait_for()
 
 
+async def test_a_late_result_takes_the_focus_only_if_the_user_has_not_moved_on(cluster):
+    async with open_page(f"{cluster.gateway.console}#workers", cluster.signed_in) as page:
+        calls = asyncio.Queue()
+        await page.route("**/admin/drain", calls.put)
+        for label, result, focused in (("Drain", "takes no new", "worker-filter"), ("Resume", "takes requests", "worker-result")):
+            await press(page, label, "w")
+            call = await calls.get()
+            if focused == "worker-filter":
+                await page.locator("#worker-filter").focus()
+            await call.continue_()
+            await page.locator("#worker-result").get_by_text(result).wait_for()
+            assert await page.evaluate("document.activeElement.id") == focused
+
+
 async def test_usage_and_history_show_who_used_what(cluster, tmp_path):
     def use():
         for name in ("coder", "writer"):

@@ -37,6 +37,13 @@ export async function report(id, doing, work) {
   }
 }
 
+/** Like `report`, for a row's button. The result then takes the focus, as the button may go, unless the user has moved on. */
+export async function reportAction(id, doing, work) {
+  const pressed = document.activeElement;
+  await report(id, doing, work);
+  if ([pressed, document.body].includes(document.activeElement)) $(id).focus();
+}
+
 /** Build a button for one row. Its accessible name includes the row's subject. */
 export const action = (label, subject, onclick) => make("button", { type: "button", "aria-label": `${label} ${subject}`, onclick }, label);
 

@@ -62,7 +62,7 @@ function drawSettings(entry) {
     if (saved.name !== shown.name) return []; // the operator has moved on meanwhile
     $("settings-form").isEdited = false;
     drawSettings(saved);
-    $("settings-form-result").focus();
+    if (document.activeElement === document.body) $("settings-form-result").focus(); // the field that had it was replaced
     return describeSaved("Changed", saved);
   });
 }

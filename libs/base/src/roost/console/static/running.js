@@ -2,7 +2,7 @@
 
 import { $, make, patch } from "./dom.js";
 import { count, duration } from "./format.js";
-import { MAX_ROWS, action, admin, drawTable, latest, onFilter, report, withoutEmpty } from "./manage.js";
+import { MAX_ROWS, action, admin, drawTable, latest, onFilter, report, reportAction, withoutEmpty } from "./manage.js";
 
 const PHASES = { waiting: "waiting for a worker", queued: "queued", loading: "loading the model" };
 
@@ -19,11 +19,10 @@ export const drawRunning = latest(
 function cells(request) {
   const { request_id: id, key, model, worker, gateway, phase } = request;
   const cancel = async () => {
-    await report("running-result", `Cancelling ${id}`, async () => {
+    await reportAction("running-result", `Cancelling ${id}`, async () => {
       await admin("POST", "cancel", { body: { request_id: id, key, gateway } });
       return [`Cancelled ${id}.`];
     });
-    $("running-result").focus(); // its button is about to go
     await report("running-problem", "", drawRunning);
   };
   return [

@@ -2,7 +2,7 @@
 
 import { $, bar, legendOf, make, patch, syncChildren } from "./dom.js";
 import { size } from "./format.js";
-import { action, admin, filtered, latest, onFilter, report } from "./manage.js";
+import { action, admin, filtered, latest, onFilter, report, reportAction } from "./manage.js";
 
 const COLOURS = 7; // the smaller models share one
 
@@ -40,12 +40,11 @@ function poolBar({ name, device, capacity_bytes: capacity, used_bytes: used, oth
 }
 
 async function command(worker, { resume = false, restart = false }) {
-  await report("worker-result", `Asking ${worker}`, async () => {
+  await reportAction("worker-result", `Asking ${worker}`, async () => {
     const { unfinished } = await admin("POST", "drain", { body: { worker, resume, restart } });
     if (resume) return [`${worker} takes requests again.`];
     return [`${worker} takes no new requests, and has ${unfinished} to finish.${restart ? " It then restarts." : ""}`];
   });
-  $("worker-result").focus();
   await report("workers-problem", "", drawWorkers);
 }
 
