@@ -43,11 +43,11 @@ class JobDispatcher:
         self.preloads: list[Preload] = []
         self._outdated: dict[Residency, Cause] = {}  # models that restart once their running requests have ended
         self._catalogue = catalogue
-        self._cache = cache
-        self._slots = slots
-        self._deadlines = deadlines
-        self._outbox = outbox
-        self._tasks = tasks
+        self.cache = cache
+        self.slots = slots
+        self.deadlines = deadlines
+        self.outbox = outbox
+        self.tasks = tasks
         self._has_fixed_slots = has_fixed_slots
 
     def advance(self, now: float) -> None:
@@ -57,25 +57,25 @@ class JobDispatcher:
         if self.preloads:
             self._complete_preloads(now)
         self.grant(now)
-        self._outbox.has_changes = True
+        self.outbox.has_changes = True
 
     def grant(self, now: float) -> None:
         """Start the queued requests that can run, and reject those among them that would miss their deadlines."""
-        slots = self._slots
+        slots = self.slots
         while slots.may_run and (job := slots.next(now)) is not None:
-            if job.deadline is not None and (error := self._deadlines.rejection_at_start(job, job.deadline, now)) is not None:
+            if job.deadline is not None and (error := self.deadlines.rejection_at_start(job, job.deadline, now)) is not None:
                 self.abort(job, error, now)
-                self._outbox.has_changes = True
+                self.outbox.has_changes = True
                 continue
-            self._cache.start(job.lease)
-            self._outbox.count_lookup(job)
-            self._outbox.effects.append(Grant(job))
+            self.cache.start(job.lease)
+            self.outbox.count_lookup(job)
+            self.outbox.effects.append(Grant(job))
         if slots.background:
             self._preempt_background(now)
 
     def _preempt_background(self, now: float) -> None:
         """Stop the background requests whose memory or slot another request waits for, and return those queued behind it."""
-        slots = self._slots
+        slots = self.slots
         queued = [each for each in self.holders.values() if isinstance(each, Job) and each.ticket is not None] if slots.queue_depth else ()
         wanted = {job.lease.residency for job in queued if job.lease.residency.stage is Stage.READY}
         for job in slots.background_running:
@@ -98,7 +98,7 @@ class JobDispatcher:
     def _preempt(self, job: Job) -> None:
         if not job.is_preempted:
             job.is_preempted = True
-            self._outbox.effects.append(Preempt(job))
+            self.outbox.effects.append(Preempt(job))
 
     def apply_cache_effects(self, effects: tuple[CacheEffect, ...]) -> None:
         """Pass the model cache's actions on to the caller, and turn its rejected leases into rejected requests and load commands."""
@@ -111,41 +111,41 @@ class JobDispatcher:
                 self.holders[effect.lease] = preload
                 self.preloads.append(preload)
             else:
-                self._outbox.effects.append(effect)
+                self.outbox.effects.append(effect)
         if effects:
             self.count_slots()
 
     def count_slots(self) -> None:
         """Set the number of slots from the loaded models, unless it is fixed."""
         if not self._has_fixed_slots:
-            self._slots.resize(concurrency_of(self._cache.resident, self._catalogue))
+            self.slots.resize(concurrency_of(self.cache.resident, self._catalogue))
 
     def abort(self, holder: Holder, error: RoostError, now: float) -> None:
         """Fail an accepted request or model load command with `error`, and drop its reference to the model."""
         del self.holders[holder.lease]
         self.reject(holder, error)
-        self.apply_cache_effects(self._cache.release(holder.lease, now))
+        self.apply_cache_effects(self.cache.release(holder.lease, now))
 
     def reject(self, holder: Holder, error: RoostError) -> None:
         """Fail a request or load command that is no longer in `holders`."""
         if isinstance(holder, Job):
             if not isinstance(error, HandedOver | Preempted):
-                self._outbox.count_lookup(holder)
+                self.outbox.count_lookup(holder)
             self.end_step(holder, holder.accepted_at, is_ok=False)
-            self._slots.release(holder)
+            self.slots.release(holder)
         else:
             self.preloads.remove(holder)
-        self._outbox.effects.append(Reject(holder, error))
+        self.outbox.effects.append(Reject(holder, error))
 
     def end_step(self, job: Job, now: float, *, is_ok: bool) -> None:
         """Record the end of a request in its conversation. Call this before its model may be evicted."""
         if job.conversation is None:
             return
         if job.will_be_resent:
-            self._tasks.expect_resend(job.model, job.conversation, now)
+            self.tasks.expect_resend(job.model, job.conversation, now)
         else:
             run_s = now - job.granted_at if is_ok and job.granted_at is not None else None
-            self._tasks.end(job.model, job.conversation, now, run_s=run_s, calls_tool=job.calls_tool, tokens=job.tokens)
+            self.tasks.end(job.model, job.conversation, now, run_s=run_s, calls_tool=job.calls_tool, tokens=job.tokens)
 
     def requeue(self, job: Job, now: float, *, lacks_cache: bool = False, is_parked: bool = False) -> None:
         """Put a running job back in the queue, at its old place. Raises EngineFailed if its model has crashed, or Preempted.
@@ -153,10 +153,10 @@ class JobDispatcher:
         With `lacks_cache`, it waits until another job has freed some KV cache. With `is_parked`, it waits until its model may restart.
         """
         _check_running(job)
-        slots = self._slots
+        slots = self.slots
         if job.charged_s and job.granted_at is not None:
             slots.queue.settle(job, now - job.granted_at)
-        self._cache.pause(job.lease)
+        self.cache.pause(job.lease)
         slots.requeue(job, now)
         if lacks_cache:
             slots.waits.wait(job)
@@ -175,13 +175,13 @@ class JobDispatcher:
 
     def drop_parked(self, name: str, now: float) -> None:
         """Return the background jobs that wait for a model's restart to their schedulers, so that they do not keep it in use."""
-        for job in [each for each in self._slots.waits.parked if each.model == name]:
+        for job in [each for each in self.slots.waits.parked if each.model == name]:
             self.abort(job, Preempted(), now)
-            self._outbox.has_changes = True
+            self.outbox.has_changes = True
 
     def restart_idle(self, residency: Residency, now: float, cause: Cause, need: CacheNeed, *, is_frugal: bool = False) -> None:
         """Restart a model that nobody is using."""
-        self.apply_cache_effects(self._cache.restart_idle(residency, now, cause, need, is_frugal=is_frugal))
+        self.apply_cache_effects(self.cache.restart_idle(residency, now, cause, need, is_frugal=is_frugal))
         self.advance(now)
 
     def mark_outdated(self, residency: Residency, cause: Cause) -> None:
@@ -197,8 +197,8 @@ class JobDispatcher:
             residency.is_outdated = residency.is_growing = False
             if residency.stage is Stage.READY and residency.leases:
                 spec = self._catalogue.get(residency.name)
-                self.apply_cache_effects(self._cache.restart(residency, now, cause))
-                self.apply_cache_effects(self._cache.resize(spec.name, Holding(spec.memory_bytes, spec.footprint), now, is_for_next=True))
+                self.apply_cache_effects(self.cache.restart(residency, now, cause))
+                self.apply_cache_effects(self.cache.resize(spec.name, Holding(spec.memory_bytes, spec.footprint), now, is_for_next=True))
 
     def _complete_preloads(self, now: float) -> None:
         ready = [each for each in self.preloads if each.lease.residency.stage is Stage.READY and not each.lease.residency.is_outdated]
@@ -206,9 +206,9 @@ class JobDispatcher:
             self.preloads.remove(preload)
             del self.holders[preload.lease]
             if preload.is_pinned:
-                self.apply_cache_effects(self._cache.pin(preload.lease, now))
-            self._outbox.effects.append(Ready(preload))
-            self.apply_cache_effects(self._cache.release(preload.lease, now))
+                self.apply_cache_effects(self.cache.pin(preload.lease, now))
+            self.outbox.effects.append(Ready(preload))
+            self.apply_cache_effects(self.cache.release(preload.lease, now))
 
 
 def _check_running(job: Job) -> None:

@@ -24,6 +24,11 @@ class CoreOutbox:
             job.is_counted = True
             self._outcomes.record_lookup(job.cache_result)
 
+    def record_rejection(self, decision_id: str) -> None:
+        """Queue a notice to each scheduler that a request was rejected on arrival."""
+        self.record_outcome(decision_id, CacheResult.REFUSED)
+        self.has_changes = True
+
     def record_outcome(self, decision_id: str, found: CacheResult, miss: PromptCacheMiss | None = None) -> None:
         """Queue a request's model cache hit, miss or rejection for the next report to each scheduler."""
         if 0 < len(decision_id) <= MAX_DECISION_ID:

@@ -19,22 +19,20 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 
 from roost.cluster.catalogue import Catalogue, ModelSpec
-from roost.cluster.errors import HandedOver, Preempted, RoostError, WorkerDraining
+from roost.cluster.errors import HandedOver
 from roost.cluster.memory.pools import MemoryPool
 from roost.cluster.models.tiers import StoredModel
-from roost.cluster.names import BACKGROUND
-from roost.cluster.worker_state import CacheResult, CatalogueModel, PromptCacheMiss
-from roost.placement.queueing.fairness import NO_TENANT, Tenant
+from roost.cluster.worker_state import CatalogueModel, PromptCacheMiss
+from roost.worker.core.admission.arrivals import JobArrivals
 from roost.worker.core.admission.deadlines import DeadlineAdmission
 from roost.worker.core.agent_tasks import PLAIN_STEP, SwapCost, TaskStep, TaskTracker
 from roost.worker.core.cache.eviction import EVICTIONS
-from roost.worker.core.cache.model_cache import PROTECT_S, Acquired, ModelCache
-from roost.worker.core.cache.residency import Cause, Stage
+from roost.worker.core.cache.model_cache import PROTECT_S, ModelCache
+from roost.worker.core.cache.residency import Cause
 from roost.worker.core.cache.statuses import Statuses
 from roost.worker.core.concurrency import CPU_SLOTS
 from roost.worker.core.dispatcher import JobDispatcher, arrival_order
-from roost.worker.core.effects import LOAD_CHANGED, STATE_CHANGED, Effect, ExpectLoad, Grant
-from roost.worker.core.fair.loads import FairLoads
+from roost.worker.core.effects import LOAD_CHANGED, STATE_CHANGED, Effect, ExpectLoad
 from roost.worker.core.jobs import Holder, IncomingRequest, Job
 from roost.worker.core.loading.commands import LoadCommands
 from roost.worker.core.loading.fetches import ModelFetches
@@ -49,9 +47,6 @@ from roost.worker.core.reporting.outcomes import Outcomes
 from roost.worker.core.slots import Slots
 from roost.worker.core.time_estimates import TimeEstimates
 from roost.worker.core.timings import MeasuredTimes
-
-# Cached because enum member lookup is slow and every request uses these.
-_HIT, _JOIN, _REFUSED = CacheResult.HIT, CacheResult.JOIN, CacheResult.REFUSED
 
 
 class MigrationReason(enum.Enum):
@@ -135,10 +130,13 @@ class WorkerCore:
         self._expiry = self.commands.expiry
         self.tiers = self.fetches.tiers
         self.statuses = Statuses(catalogue, self.cache, self.slots, self.expected, self.tiers, self.tasks)
+        self._arrivals = JobArrivals(
+            node_id, catalogue, self._dispatcher, self.fetches, self._expiry, self.statuses, self.expected, self.times
+        )
 
     # --- requests ---------------------------------------------------------------------------------
 
-    def arrive(  # noqa: C901, PLR0913
+    def arrive(  # noqa: PLR0913
         self,
         request: IncomingRequest,
         now: float,
@@ -149,125 +147,15 @@ class WorkerCore:
         need: CacheNeed = NO_NEED,
         step: TaskStep = PLAIN_STEP,
     ) -> Job:
-        """Accept a request: queue it, and start loading its model if needed.
-
-        `waited_s` is the time already spent queued elsewhere, and `time_left_s` the time until its deadline (0.0: none). `need` sizes the
-        load. Raises UnknownModel, WorkerDraining, NoCapacity, DeadlineImpossible, ModelTooLarge or Preempted, and reports that to the
-        scheduler.
-        """
-        slots, cache, tenant = self.slots, self.cache, request.tenant
-        priority, is_background = request.priority, request.is_background
-        if is_background:  # it takes nothing from other tenants, and is never too late
-            tenant, priority, time_left_s = None, BACKGROUND, 0.0
-            self.statuses.report_protection()
-        elif tenant is not None or cache.fair is not None:
-            tenant = self._enable_fair_sharing(tenant)
-        try:
-            spec, adapter = self.catalogue.get(request.model), ""
-            if spec.base:
-                spec, adapter = self.catalogue.get(spec.base), spec.name
-            self._check_queue(spec.name, adapter, tenant, now, is_background=is_background)
-            deadline = self._deadlines.deadline_for(spec.name, max_tokens, time_left_s, waited_s, now) if time_left_s else None
-            if deadline is not None:
-                ahead = self.position(request, now, waited_s=waited_s)
-                self._deadlines.check_arrival(spec.name, deadline, ahead, reversed(self._dispatcher.holders.values()), now)
-            acquired = self._acquire(spec, adapter, request.spare_copies, tenant, priority, need, now)
-        except RoostError:
-            self.reject_decision(request.decision_id)
-            raise
-        found, lease = acquired.result, acquired.lease
-        lease.need = need
-        if priority:  # a lease on a download has none yet
-            lease.priority, lease.is_use = priority, not is_background
-        # A request that waited in the scheduler for this load counts as a join, not as a hit.
-        result = _JOIN if found is _HIT and request.waited_for_load else found
-        job = Job(
-            spec.name,
-            request.priority,
-            now,
-            result,
-            lease,
-            next(self._dispatcher.numbers),
-            can_reroute=request.can_reroute and not is_background,
-            adapter=adapter,
-            caller=request.caller,
-            is_background=is_background,
-        )
-        self._expiry.claim(job.model, job.caller, now)
-        job.deadline = deadline
-        if time_left_s and found is not _HIT:
-            needed_s = self.expected.load_s(spec.name) + self.expected.service_s(spec.name)
-            lease.residency.must_start_at = min(lease.residency.must_start_at, now + time_left_s - needed_s)
-        if not is_background:
-            owner = "" if request.tenant is None else request.tenant.name, job.caller
-            job.conversation = self.tasks.begin(job.model, owner, step, job.priority, now - waited_s)
-        self._dispatcher.holders[lease] = job
-        self._outbox.record_outcome(request.decision_id, result)
-        if acquired.effects:
-            self._dispatcher.apply_cache_effects(acquired.effects)
-        if tenant is not None:
-            job.tenant, lease.tenant, job.requested_priority = tenant, tenant, request.requested_priority
-            if not slots.has_slot_for(lease.residency):
-                self._displace_for(job, now)
-        self._start_or_queue(job, found, waited_s, now)
-        return job
-
-    def _check_queue(self, name: str, adapter: str, tenant: Tenant | None, now: float, *, is_background: bool) -> None:
-        """Raise WorkerDraining, Preempted or NoCapacity unless the worker can take one more request."""
-        slots = self.slots
-        if self._dispatcher.is_draining:
-            raise WorkerDraining(self.node_id)
-        if is_background:
-            if len(slots.background_queue) >= slots.queue_capacity or self.fetches.would_add_fetch(adapter or name):
-                raise Preempted
-        elif slots.is_full and slots.queue.over_share(tenant) is None and not self._starts_at_once(name, adapter):
-            raise slots.queue_full_error(self._queue_space_in_s(now))
-
-    def _acquire(  # noqa: PLR0913, PLR0917
-        self, spec: ModelSpec, adapter: str, spare: tuple[str, ...], tenant: Tenant | None, priority: int, need: CacheNeed, now: float
-    ) -> Acquired:
-        """Take a lease on a model, or on the download that a request must wait for. Raises ModelTooLarge."""
-        if adapter and self.fetches.must_fetch(adapter):
-            return self.tiers.join(adapter, now)
-        if self.fetches.must_fetch(spec.name):
-            return self.fetches.join_fetch(spec, now)
-        first_victims = spare and self.cache.evictable_of(spare)  # untrusted: only reorders idle models that are not kept
-        return self.cache.acquire(
-            spec.name, spec.memory_bytes, now, first_victims, spec.footprint, tenant=tenant, priority=priority, need=need
-        )
-
-    def _start_or_queue(self, job: Job, found: CacheResult, waited_s: float, now: float) -> None:
-        outbox = self._outbox
-        if found is _HIT:
-            outbox.has_load_changes = True
-        else:
-            outbox.has_changes = True
-            if job.lease not in self._dispatcher.holders:  # its load was rejected at once, so it must not stay queued
-                return
-        if found is _HIT and self.slots.try_start(job, now):
-            self.cache.start(job.lease)
-            outbox.count_lookup(job)
-            outbox.effects.append(Grant(job))
-            return
-        if not (job.can_reroute or job.is_background):
-            outbox.count_lookup(job)
-        self.slots.admit(job, now, waited_s)
-        self._dispatcher.grant(now)  # a job whose model is ready may bypass jobs that wait for a load
-
-    def _starts_at_once(self, name: str, adapter: str) -> bool:
-        """Return whether a new request needs no place in the queue, so that other models' backlogs cannot shut it out."""
-        residency = self.cache.get(name)
-        if residency is None or not residency.takes_new_requests or self.fetches.must_fetch(adapter or name):
-            return False
-        return self.slots.has_slot_for(residency) and not self.slots.waits.is_awaited(name)
+        """Accept a request, or raise why not. See `JobArrivals.arrive`."""
+        return self._arrivals.arrive(request, now, waited_s, time_left_s, max_tokens, need, step)
 
     def reject_decision(self, decision_id: str) -> None:
         """Queue a notice to the scheduler that a request was rejected on arrival.
 
         The scheduler then frees the capacity that it reserved for the request on this worker.
         """
-        self._outbox.record_outcome(decision_id, _REFUSED)
-        self._outbox.has_changes = True
+        self._outbox.record_rejection(decision_id)
 
     def report_cache_miss(self, job: Job, decision_id: str, miss: PromptCacheMiss) -> None:
         """Queue a notice to the scheduler of why a request computed tokens again."""
@@ -419,7 +307,7 @@ class WorkerCore:
 
     def position(self, request: IncomingRequest, now: float, *, waited_s: float = 0.0) -> int:
         """Count the queued jobs that would run before this request if it arrived now."""
-        return self.slots.position(request.requested_priority or request.priority, now, waited_s, request.tenant)
+        return self._arrivals.position(request, now, waited_s=waited_s)
 
     def catalogue_models(self) -> tuple[CatalogueModel, ...]:
         """Return the worker's configured models for reporting to schedulers: sorted by name, with expected load times."""
@@ -429,46 +317,10 @@ class WorkerCore:
         """Yield `catalogue_models` one at a time, without the groups."""
         return self.tiers.with_download_sizes(self.catalogue.as_reported(self.expected.load_s))
 
-    # --- tenants ---
-
-    def _enable_fair_sharing(self, tenant: Tenant | None) -> Tenant:
-        """Turn on fair sharing of model memory between tenants, if it is not on yet.
-
-        Return `tenant`, or the default tenant if it is None.
-        """
-        if self.cache.fair is None:
-            self.cache.share_fairly(FairLoads(self.cache.budget, self.expected.start_s))
-        return tenant or NO_TENANT
-
-    def _displace_for(self, job: Job, now: float) -> None:
-        """If the queue is full, make space for the new request `job` by rejecting a request of the tenant furthest over its fair share."""
-        name = self.slots.queue.over_share(job.tenant) if self.slots.is_full and job.lease in self._dispatcher.holders else None
-        if name is None:
-            return
-        queued = [each for each in self._dispatcher.holders.values() if isinstance(each, Job) and each.ticket is not None]
-        last = max([each for each in queued if (each.tenant or NO_TENANT).name == name], key=_displacement_rank)
-        self._dispatcher.abort(last, self.slots.queue_full_error(self._queue_space_in_s(now)), now)
-        self._outbox.has_changes = True
-
     # --- internals ---
 
     def _swap_cost(self, name: str, tokens: int) -> SwapCost:
         return SwapCost(self.expected.reload_s(name, self.cache.get(name)), self.expected.lost_prefill_s(name, tokens))
 
-    def _queue_space_in_s(self, now: float) -> float:
-        """Estimate the seconds until the queue has space: until a slot frees up or, if none is busy, the first load finishes."""
-        if self.slots.busy:
-            return self.times.mean_service_s() / self.slots.busy
-        loads = [
-            residency.load_started_at + self.expected.load_s(residency.name) - now
-            for residency in self.cache.resident
-            if residency.stage is Stage.LOADING
-        ]
-        return min(loads, default=self.times.mean_service_s())
-
     def __repr__(self) -> str:
         return f"<WorkerCore {self.node_id}{' draining' if self._dispatcher.is_draining else ''} {self.slots!r} {self.cache!r}>"
-
-
-def _displacement_rank(job: Job) -> tuple[bool, int, int]:
-    return not job.has_output, -(job.requested_priority or job.priority), job.number
