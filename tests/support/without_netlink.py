@@ -15,4 +15,4 @@ if __name__ == "__main__":
     rules = pyseccomp.SyscallFilter(pyseccomp.ALLOW)
     rules.add_rule(pyseccomp.ERRNO(errno.EAFNOSUPPORT), "socket", pyseccomp.Arg(0, pyseccomp.EQ, socket.AF_NETLINK))
     rules.load()
-    os.execv(os.environ["PROGRAM"], [os.environ["PROGRAM"], *sys.argv[1:]])
+    os.execv(os.environ["PROGRAM"], [os.environ["PROGRAM"], *sys.argv[1:]])  # noqa: S606
