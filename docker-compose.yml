@@ -34,7 +34,7 @@ x-worker: &worker
   volumes: ["models:/var/lib/roost/models"]
   init: true # reaps the children of killed engine processes
   restart: unless-stopped
-  stop_grace_period: 40s # 30 s to drain, plus time to shut down
+  stop_grace_period: 340s # 30 s to drain, up to 300 s with --keep-conversations, and time to exit
   mem_limit: 1g # the model memory budget, and Python processes for the worker and its models
   cpus: 1.0 # also each model's number of threads
   pids_limit: 256

@@ -9,7 +9,9 @@ from typing import TypedDict, cast
 
 import pytest
 
+from roost.cluster.prefix import MAX_KEEP_S
 from roost.gateway.settings import DEFAULT_DRAIN_TIMEOUT_S
+from roost.worker.settings import WorkerSettings
 from tests.containers.stack import COORDINATORS, GOSSIP, HYBRID, REPLICATED, SECURE, WORKSPACE, Stack, StackSpec, succeed
 
 pytestmark = [pytest.mark.containers, pytest.mark.xdist_group("compose")]
@@ -259,6 +261,10 @@ def test_services_start_in_the_order_of_their_health(hybrid: dict[str, Service],
 def test_a_gateway_is_not_killed_before_its_drain_timeout(services: dict[str, Service]) -> None:
     parts = re.findall(r"(\d+)([hms])", services["gateway"]["stop_grace_period"])
     assert sum(int(number) * {"h": 3600, "m": 60, "s": 1}[unit] for number, unit in parts) > DEFAULT_DRAIN_TIMEOUT_S
+
+
+def test_a_worker_is_not_killed_before_it_has_kept_its_conversations(services: dict[str, Service]) -> None:
+    assert int(services["worker-1"]["stop_grace_period"].removesuffix("s")) > WorkerSettings().drain_timeout_s + MAX_KEEP_S
 
 
 def test_third_party_images_are_pinned(services: dict[str, Service]) -> None:

@@ -8,9 +8,11 @@ from itertools import pairwise
 
 import pytest
 
-from roost.cli.local.plan import ClusterOptions, Mode, plan_cluster
+from roost.cli.local.plan import WORKER_MODULE, ClusterOptions, Mode, ProcessPlan, plan_cluster
+from roost.cli.local.processes import keeping_s
 from roost.cluster.errors import InvalidField
 from roost.service.process.addresses import reachable_host
+from roost.worker.conversations.store import save_limit_s
 
 OPTIONS = ClusterOptions(workers=2, host="127.0.0.1", coordinator_port=9000, base_worker_port=8000, metrics_port=9100)
 
@@ -129,3 +131,10 @@ def test_workers_advertise_their_listen_address(host: str) -> None:
 def test_workers_on_a_wildcard_address_advertise_an_address_of_this_machine(host: str, version: int) -> None:
     address = ipaddress.ip_address(reachable_host(host))
     assert (address.version, address.is_unspecified) == (version, False)
+
+
+def test_a_worker_that_keeps_conversations_is_given_the_time_to_save_them(monkeypatch):
+    plan = ProcessPlan("worker-1", WORKER_MODULE, (), ())
+    assert keeping_s(plan) == 0
+    monkeypatch.setenv("ROOST_WORKER_KEEP_CONVERSATIONS", "True")
+    assert keeping_s(plan) >= 2 * save_limit_s(10**12)

@@ -360,7 +360,7 @@ spec:
         runAsGroup: 10001
         fsGroup: 10001
         seccompProfile: {type: RuntimeDefault}
-      terminationGracePeriodSeconds: 45
+      terminationGracePeriodSeconds: 345 # the drain, up to 300 s with --keep-conversations, and time to exit
       initContainers:
         - name: sidecar
           restartPolicy: Always # native sidecar: starts before the worker and stops after it

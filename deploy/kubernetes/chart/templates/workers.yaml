@@ -31,7 +31,7 @@ spec:
       annotations: {roost/models: {{ .Values.models | sha256sum | trunc 16 | quote }}}
     spec:
       {{- include "roost.pod" . | nindent 6 }}
-      terminationGracePeriodSeconds: {{ add .Values.workers.drainSeconds 15 }}
+      terminationGracePeriodSeconds: {{ add .Values.workers.drainSeconds 315 }} # the drain, up to 300 s with --keep-conversations, and time to exit
       {{- with .Values.workers.runtimeClassName }}
       runtimeClassName: {{ quote . }}
       {{- end }}

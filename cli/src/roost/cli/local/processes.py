@@ -15,6 +15,7 @@ from pathlib import Path
 from roost.cli.local import orphan_guard
 from roost.cli.local.orphan_guard import signal_group
 from roost.cli.local.plan import LOG_DIR_PLACEHOLDER, PlannedPort, ProcessPlan
+from roost.cluster.prefix import MAX_KEEP_S
 from roost.service.files import PRIVATE, open_file
 from roost.service.process.addresses import join
 from roost.service.process.startup import python_module
@@ -121,7 +122,7 @@ class Processes:
     async def stop(self, workers_s: float = WORKERS_STOP_S, others_s: float = SCHEDULERS_STOP_S) -> None:
         """Stop the workers first, so that they can deregister, then the other services. Kill any that outlast the timeouts."""
         workers = [child for child in self.children if child.plan.is_worker]
-        await _terminate_all(workers, workers_s)
+        await _terminate_all(workers, workers_s + max((keeping_s(child.plan) for child in workers), default=0.0))
         await _terminate_all([child for child in self.children if not child.plan.is_worker], others_s)
         self.kill()
         await _wait_for_exit(self.children, KILL_S)
@@ -135,6 +136,13 @@ class Processes:
     def _notify_guard(self, line: str) -> None:
         if self._guard.stdin is not None and self._guard.returncode is None:
             self._guard.stdin.write(line.encode())
+
+
+def keeping_s(plan: ProcessPlan) -> float:
+    """Return the time that a process may need at its stop to keep its conversations."""
+    setting = (os.environ | dict(plan.environment)).get("ROOST_WORKER_KEEP_CONVERSATIONS", "")
+    keeps = "--keep-conversations" in plan.arguments or setting.lower() in ("1", "on", "t", "true", "y", "yes")
+    return MAX_KEEP_S if plan.is_worker and keeps else 0.0
 
 
 async def _terminate_all(children: Sequence[Child], timeout_s: float) -> None:

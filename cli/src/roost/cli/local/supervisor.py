@@ -17,7 +17,7 @@ from roost.cli.exits import ExitCode
 from roost.cli.local.cluster import StartFailed
 from roost.cli.local.lifecycle import StopSignalHandler, ensure_folder
 from roost.cli.local.plan import ProcessPlan
-from roost.cli.local.processes import Child, Processes, local_processes
+from roost.cli.local.processes import Child, Processes, keeping_s, local_processes
 from roost.cli.runner import handle_signals, print_stderr
 from roost.service.files import PRIVATE, PRIVATE_FOLDER, open_file
 from roost.service.process.startup import EXIT_CANNOT_START
@@ -69,7 +69,7 @@ async def _drain(processes: Processes, plan: ProcessPlan) -> None:
     if child is not None and plan.drain_s is not None:
         child.terminate()
         with suppress(TimeoutError):
-            await asyncio.wait_for(child.wait(), plan.drain_s + EXIT_S)
+            await asyncio.wait_for(child.wait(), plan.drain_s + keeping_s(plan) + EXIT_S)
         child.kill()
 
 

@@ -22,6 +22,7 @@ TOKEN_BYTES: Final = 4  # of text that no tokenizer has counted; the rule of thu
 # Which conversations workers save, and for how long. Schedulers predict it by the same rule.
 MIN_SAVED_TOKENS: Final = 256  # a shorter prefill is too quick to be worth a file
 SAVED_FOR_S: Final = 6 * 3600.0  # since a conversation's last use: it outlasts a long break, but not the night
+MAX_KEEP_S: Final = 300.0  # that a worker with --keep-conversations may need to stop, beyond its drain
 
 
 class PromptHashes(NamedTuple):
