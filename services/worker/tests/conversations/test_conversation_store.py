@@ -3,11 +3,12 @@
 import os
 import tempfile
 import threading
+from contextlib import nullcontext
 from unittest.mock import AsyncMock, Mock
 
 import pytest
 
-from roost.worker.conversations import files, store
+from roost.worker.conversations import files, store, transfer
 from roost.worker.conversations.archive import archive_root
 from roost.worker.conversations.matching import Conversation, Owner
 
@@ -81,3 +82,16 @@ async def test_a_running_worker_deletes_the_expired_files_of_one_that_has_stoppe
     os.utime(folder / "old.kv", (0, 0))
     saving.expire()
     assert [path.name for path in folder.iterdir()] == ["new.kv"]
+
+
+async def test_a_peer_gets_the_time_to_save_a_large_conversation(monkeypatch):
+    limits = []
+
+    def record(seconds):
+        limits.append(seconds)
+        return nullcontext()
+
+    monkeypatch.setattr(transfer, "scaled_timeout", record)
+    copier = transfer.ConversationTransfer("w", Mock(), AsyncMock(return_value={}), None)
+    await copier.fetch("peer", Conversation(Owner("m", "f", ""), b"word" * 120_000), 0.01, 131_000)
+    assert limits[0] > 120_000 * 131_000 / store.SLOW_BYTES_PER_S

@@ -13,8 +13,9 @@ from roost.worker.conversations.matching import Conversation, Owner, SlotContent
 from roost.worker.conversations.store import ConversationStore, save_limit_s
 from roost.worker.engines.slots.calls import SlotCalls, SlotFile, SlotStatus
 from roost.worker.engines.slots.leases import Slot, UnpinnedSlots
+from roost.worker.engines.slots.pool import AdapterSlots
 from roost.worker.engines.slots.server_slots import ServerSlots, SlotLayout
-from roost.worker.engines.upstream.slots import Allowance
+from roost.worker.engines.upstream.slots import Allowance, RequestOrigin
 from roost.worker.hosting.model_host import CLOSE_TIMEOUT_S
 
 OWNER = Owner("m", "f", "a")
@@ -82,3 +83,31 @@ async def test_a_save_is_dropped_if_a_request_of_the_servers_choice_may_have_tak
 def test_an_unload_waits_long_enough_for_an_agents_conversation_on_a_hard_disk():
     size_bytes = 120_000 * 131_000
     assert size_bytes / 150e6 < save_limit_s(size_bytes) < CLOSE_TIMEOUT_S
+
+
+async def test_a_request_for_one_slot_does_not_wait_for_the_saves_that_an_embedding_needs(tmp_path):
+    is_saving, may_save = asyncio.Event(), asyncio.Event()
+
+    async def save(*_):
+        is_saving.set()
+        await may_save.wait()
+
+    store = ConversationStore(tmp_path, 10**6, Mock(), AsyncMock(), Mock())
+    slots = ServerSlots("m", store, SimpleNamespace(save=save), SlotLayout(4, 4096, 4096, 4096, lambda tokens: tokens))
+    slots.free[3] = SlotContent(Conversation(OWNER, b"text" * 1000, 1000, 1000), cells=1000)
+    pool, origin = AdapterSlots(slots, "f"), RequestOrigin(tenant="a")
+    embedding = asyncio.create_task(pool.take(None, origin, 10))
+    await is_saving.wait()
+    assert isinstance(await pool.take(b"other", origin, 10), Slot)
+    assert not embedding.done()
+    may_save.set()
+    assert isinstance(await embedding, UnpinnedSlots)
+    store.close()
+
+
+@pytest.mark.parametrize(("token_bytes", "pays"), [(131_000, True), (4_000, False)])
+def test_a_long_restart_ends_evictions_only_if_their_saves_are_slow(tmp_path, token_bytes, pays):
+    store = ConversationStore(tmp_path, 10**6, Mock(), AsyncMock(), Mock())
+    slots = ServerSlots("m", store, None, SlotLayout(4, 4096, 4096, 4096, lambda tokens: tokens * token_bytes))
+    slots.token_s = 0.01
+    assert (slots.restart_limit_s(30_000) > 60) == pays

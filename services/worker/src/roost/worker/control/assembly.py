@@ -225,8 +225,8 @@ class WorkerModels:
             settings.name, lambda: self.ownership.list_peers(self._links()), self.file_server, settings.worker_tls, cluster.uploads
         )
 
-    async def _fetch_conversation(self, peer: str, wanted: Conversation, token_s: float) -> None:
-        await self.conversation_transfer.fetch(peer, wanted, token_s)
+    async def _fetch_conversation(self, peer: str, wanted: Conversation, token_s: float, token_bytes: int) -> None:
+        await self.conversation_transfer.fetch(peer, wanted, token_s, token_bytes)
 
     def _unmeasured_load_s(self, spec: ModelSpec) -> float:
         engine = self.engines.get(spec.engine)

@@ -19,7 +19,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Final, Protocol
 
-from roost.cluster.prefix import SAVED_FOR_S
+from roost.cluster.prefix import MAX_KEEP_S, SAVED_FOR_S
 from roost.service.telemetry.logs import get_logger
 from roost.worker.conversations.archive import VERSION, ConversationArchive, Index, archive_root, remove_expired
 from roost.worker.conversations.files import SlotFolder, checksum_of, close_later
@@ -27,7 +27,7 @@ from roost.worker.conversations.matching import Conversation, Owner
 from roost.worker.conversations.misses import EVICTED, EXPIRED, NOT_RESTORED, PromptHistory
 
 UNLOAD_SAVE_S: Final = 20.0  # that saving may delay an unload, beyond the time that a slow disk needs
-MAX_UNLOAD_SAVE_S: Final = 150.0
+MAX_UNLOAD_SAVE_S: Final = MAX_KEEP_S / 2  # a stop waits for the saves, and then for their checksums
 SLOW_BYTES_PER_S: Final = 150e6
 SWEEP_S: Final = 600.0  # between looks for the expired files of other runs
 MAX_SAVED: Final = 256  # each holds a file descriptor
@@ -82,7 +82,7 @@ class ConversationStore:
     - `on_saving` receives a model's KV bytes per token while its conversations are saved, and 0 once they no longer are.
       It also receives the distance between the model's context checkpoints, or 0.
     - `fetch` copies a conversation from another worker into this store, if it has one that shares over `Conversation.tokens` tokens.
-      It is given the prefill time per token, or 0.0.
+      It is given the prefill time per token, or 0.0, and the bytes per token.
     - `on_event` is told what happens to a conversation, for metrics.
     """
 
@@ -91,7 +91,7 @@ class ConversationStore:
         folder: Path,
         budget_bytes: int,
         on_saving: Callable[[str, int, int], None],
-        fetch: Callable[[str, Conversation, float], Awaitable[None]],
+        fetch: Callable[[str, Conversation, float, int], Awaitable[None]],
         on_event: Callable[[str], None],
     ) -> None:
         self.folder, self.budget_bytes = folder, budget_bytes
@@ -279,6 +279,7 @@ class ConversationStore:
         """If there is an archive, save the conversations in idle slots, and wait until all are in it."""
         if self._archive is None:
             return
+        log.info("keeping_conversations", at_most_s=MAX_KEEP_S)
         await asyncio.gather(*(server.save_idle() for server in list(self.servers)))
         if written := [saved.checksum for saved in self if saved.file >= 0]:
             await asyncio.wait(written, timeout=save_limit_s(self.size_bytes))

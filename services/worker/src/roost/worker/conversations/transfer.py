@@ -25,7 +25,7 @@ from roost.v1 import state_pb2, worker_pb2, worker_pb2_grpc
 from roost.worker.byte_chunks import CHUNK_BYTES
 from roost.worker.conversations.files import close_later, wait_closed
 from roost.worker.conversations.matching import MAX_TEXT_BYTES, Conversation, Owner
-from roost.worker.conversations.store import UNLOAD_SAVE_S, ConversationStore, SavedConversation, copy_limit_s
+from roost.worker.conversations.store import UNLOAD_SAVE_S, ConversationStore, SavedConversation, copy_limit_s, save_limit_s
 from roost.worker.timeouts import scaled_timeout
 
 MESSAGE_TIMEOUT_S: Final = 5.0  # for each part; a request then does its prefill instead
@@ -117,15 +117,16 @@ class ConversationTransfer:
                 store.drop(saved)
         store.on_event("copied")
 
-    async def fetch(self, peer: str, wanted: Conversation, token_s: float) -> None:
+    async def fetch(self, peer: str, wanted: Conversation, token_s: float, token_bytes: int = 0) -> None:
         """Copy the conversation that a request continues from another worker, unless that takes longer than the prefill would.
 
         `token_s` is the prefill time here, or 0.0 to go by the other worker's. A failure is only logged: the request does its prefill.
         """
         began_at, guessed_tokens = time.monotonic(), len(wanted.text) // TOKEN_BYTES - wanted.tokens
+        save_s = save_limit_s(len(wanted.text) // TOKEN_BYTES * token_bytes)  # the peer may have to save it first
         try:
             async with AsyncExitStack() as held:
-                async with scaled_timeout(min(UNLOAD_SAVE_S, copy_limit_s(guessed_tokens, token_s))):  # the peer may have to save it first
+                async with scaled_timeout(min(save_s, copy_limit_s(guessed_tokens, token_s))):
                     if (report := (await self._list_peers()).get(peer)) is None:  # only a scheduler's word makes this worker dial
                         return
                     stub = worker_pb2_grpc.WorkerStub(await held.enter_async_context(self._dial(report)))

@@ -20,7 +20,7 @@ from roost.worker.conversations.matching import (
     choose_slot,
     is_long_prefill,
 )
-from roost.worker.conversations.store import UNMEASURED_TOKEN_S, SavedConversation, copy_limit_s
+from roost.worker.conversations.store import UNMEASURED_TOKEN_S, SavedConversation
 from roost.worker.engines.slots.admission import CacheClaim, CacheState, admit, admit_inputs
 from roost.worker.engines.slots.counting import SPECIAL_TOKENS, count_media, count_prompt
 from roost.worker.engines.slots.leases import Slot, UnpinnedSlots
@@ -52,8 +52,8 @@ class AdapterSlots:
         self._fingerprint = ";".join(part for part in fingerprint.split(";") if not part.startswith(_NOT_OF_CACHES))
         self._adapter_fields = adapter_fields
         state_bytes = slots.layout.state_bytes
-        token_bytes = max(1, state_bytes(MAX_CONTEXT_TOKENS + 1) - state_bytes(MAX_CONTEXT_TOKENS))  # beyond any window
-        slots.store.on_saving(slots.model, token_bytes if self.saves else 0, slots.layout.checkpoint_tokens)
+        self._token_bytes = max(1, state_bytes(MAX_CONTEXT_TOKENS + 1) - state_bytes(MAX_CONTEXT_TOKENS))  # beyond any window
+        slots.store.on_saving(slots.model, self._token_bytes if self.saves else 0, slots.layout.checkpoint_tokens)
 
     @property
     def saves(self) -> bool:
@@ -73,7 +73,7 @@ class AdapterSlots:
         if text and origin.cache_peer and self.saves:
             live = [each.conversation.shared_tokens(owner, text) for each in slots.free.values() if each.conversation is not None]
             wanted = Conversation(owner, text, tokens=max(slots.store.best(owner, text)[1], *live, 0))
-            await slots.store.fetch(origin.cache_peer, wanted, slots.token_s)
+            await slots.store.fetch(origin.cache_peer, wanted, slots.token_s, self._token_bytes)
         prompt = Conversation(owner, text or b"")
         if len(prompt.text) < LONG_PREFILL_BYTES or not self.saves:
             return await self._take(owner, text, request)
@@ -94,6 +94,8 @@ class AdapterSlots:
         claim = await self._claim(request, owner, text) if isinstance(request, SegmentedResponse) else request
         if isinstance(claim, CacheClaim) and isinstance(request, SegmentedResponse) and self._must_take_turns(claim, request):
             claim, text = claim._replace(prompts=1, sequences=1), b""  # llama.cpp runs a batch that names a slot one prompt at a time
+        if text is None and not isinstance(self._admit(claim, slots.state()), Shortage):
+            await slots.save_idle()  # before the lock, so that requests for other slots need not wait for all the saves
         async with slots.lock:
             await slots.count_cut()
             await slots.find_busy()
@@ -241,7 +243,7 @@ class AdapterSlots:
             return allowance if saved is None else self._with_siblings(allowance, prompt, choice.shared_tokens)
         crowded_tokens = self._crowded_tokens(choice.number, saved, allowance)
         if crowded_tokens and saved in slots.crowded_out and isinstance(request, SegmentedResponse) and not request.may_evict:
-            max_restart_s = max(copy_limit_s(choice.shared_tokens, slots.token_s), slots.eviction_save_s)
+            max_restart_s = max(slots.restart_limit_s(choice.shared_tokens), slots.eviction_save_s)
             return Shortage(crowded_tokens, max_restart_s=max_restart_s)
         began_at = time.monotonic()
         saved_before = set(slots.store) if crowded_tokens else set()
@@ -278,7 +280,7 @@ class AdapterSlots:
         tokens = shortage.own_tokens * slots.siblings.text_bytes // len(prompt.text)
         if not shortage.all_tokens or tokens <= slots.layout.capacity:
             return shortage
-        return Shortage(shortage.own_tokens, max(tokens, shortage.all_tokens), copy_limit_s(shared_tokens, slots.token_s))
+        return Shortage(shortage.own_tokens, max(tokens, shortage.all_tokens), slots.restart_limit_s(shared_tokens))
 
     def _crowded_tokens(self, number: int, saved: SavedConversation | None, allowance: Allowance) -> int:
         """Return the cache that would hold all conversations, if one that returns from its file would evict others. Otherwise 0."""

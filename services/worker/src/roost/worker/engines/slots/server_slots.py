@@ -16,13 +16,14 @@ from typing import Final
 from roost.cluster.prefix import MIN_SAVED_TOKENS
 from roost.worker.conversations.files import close_later, wait_closed
 from roost.worker.conversations.matching import EMPTY, UNKNOWN, Conversation, Owner, SlotContent
-from roost.worker.conversations.store import ConversationStore, SavedConversation, save_limit_s
+from roost.worker.conversations.store import MIN_COPY_S, ConversationStore, SavedConversation, copy_limit_s, save_limit_s
 from roost.worker.engines.slots.admission import CacheState
 from roost.worker.engines.slots.calls import SlotCalls
 from roost.worker.engines.slots.siblings import Siblings
 
 SAVE_MULTIPLE: Final = 3.0  # recomputing must take this many times as long as saving; the restore takes about as long again
 SAVE_OVERHEAD_S: Final = 0.005
+EXPECTED_EVICTIONS: Final = 20  # still to come, once conversations evict each other; about the turns of one agent task
 COUNT_S: Final = 2.0  # that an unload waits for the lengths of cancelled prefills
 _TIMED_BYTES: Final = 8_000_000  # a smaller save says little about the disk's speed
 
@@ -175,8 +176,16 @@ class ServerSlots:
         if conversation is None or min(lost_tokens, content.unsaved_tokens) < MIN_SAVED_TOKENS:
             return False
         size_bytes = self.layout.state_bytes(conversation.tokens)
-        is_worth = not self.token_s or lost_tokens * self.token_s >= SAVE_MULTIPLE * (SAVE_OVERHEAD_S + size_bytes / store.bytes_per_s)
+        is_worth = not self.token_s or lost_tokens * self.token_s >= SAVE_MULTIPLE * self._save_s(conversation.tokens)
         return is_worth and store.saves(conversation.owner) and store.has_space(size_bytes)
+
+    def restart_limit_s(self, tokens: int) -> float:
+        """Return how long a restart may take that ends the evictions of conversations with this many tokens."""
+        saved_s = EXPECTED_EVICTIONS * 2 * self._save_s(tokens)  # a restore takes about as long as a save
+        return min(max(MIN_COPY_S, saved_s), copy_limit_s(tokens, self.token_s))
+
+    def _save_s(self, tokens: int) -> float:
+        return SAVE_OVERHEAD_S + self.layout.state_bytes(tokens) / self.store.bytes_per_s
 
     def _start_save(self, number: int, content: SlotContent, lost_tokens: int) -> SavedConversation | None:
         conversation = content.conversation
