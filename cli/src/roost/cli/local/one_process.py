@@ -18,6 +18,7 @@ from pathlib import Path
 from typing import Final
 
 import uvloop
+from prometheus_client import CollectorRegistry
 
 from roost.cli.local.cluster import state_or_none
 from roost.cli.local.lifecycle import example_model
@@ -104,12 +105,13 @@ async def _serve(settings: ServeSettings, log_file: Path, signals: Signals, *, s
         if stops_on_hangup:
             background.append(tasks.create_task(_stop_on_hangup(signals)))
         usable: list[str] = []
-        working = tasks.create_task(_run_worker(settings.worker, stop_worker, usable))
+        registries = [scheduler.registry]
+        working = tasks.create_task(_run_worker(settings.worker, stop_worker, usable, registries))
         state = await until(signals.stop, _wait_for_worker(settings.worker))
         if state is None:
             working.cancel()
         else:
-            async with gateway(settings.gateway, grpc_host=LOOPBACK) as running:
+            async with gateway(settings.gateway, grpc_host=LOOPBACK, other_metrics=registries) as running:
                 freeze_after_start()
                 get_logger().info("serve_started", http_port=running.http_port, grpc_port=running.port, coordinator_port=scheduler.port)
                 with suppress(OSError):  # serving does not depend on a reader of stdout
@@ -121,14 +123,15 @@ async def _serve(settings: ServeSettings, log_file: Path, signals: Signals, *, s
     get_logger().info("serve_stopped")
 
 
-async def _run_worker(settings: WorkerSettings, stop: asyncio.Event, usable: list[str]) -> None:
-    """Run the worker until `stop`, and list in `usable` its models that can generate text.
+async def _run_worker(settings: WorkerSettings, stop: asyncio.Event, usable: list[str], registries: list[CollectorRegistry]) -> None:
+    """Run the worker until `stop`. List in `usable` its models that can generate text, and make its metrics the second of `registries`.
 
     After `roost restart`, replace it with a new one, while the gateway holds the arriving requests.
     """
     while not stop.is_set():
         async with worker(settings) as running, reloading(asyncio.Event(), running.reload, running.reload.is_due):
             runtime = running.runtime
+            registries[1:] = [running.registry]
             get_logger().info("worker_started", node_id=running.node_id, memory_bytes=runtime.core.cache.budget_bytes)
             usable[:] = _usable_models(runtime.core.catalogue, runtime.core.cache.budget_bytes)
             await until(stop, runtime.restart.wait_until_due(runtime.wait_idle))

@@ -9,7 +9,7 @@ import random
 import socket
 import time
 from collections.abc import AsyncIterator, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Final
 
 from prometheus_client import CollectorRegistry
@@ -75,6 +75,7 @@ class RunningCoordinator:
     port: int
     metrics_port: int
     reload: SchedulerCatalogue
+    registry: CollectorRegistry = field(default_factory=CollectorRegistry)
 
 
 @contextlib.asynccontextmanager
@@ -127,7 +128,7 @@ async def coordinator(settings: CoordinatorSettings, *, warmup_s: float | None =
                 await server.set_serving(False, SCHEDULER)
                 running = [tasks.create_task(loop) for loop in loops]
                 try:
-                    yield RunningCoordinator(server.port, exposition.port, parts.catalogue)
+                    yield RunningCoordinator(server.port, exposition.port, parts.catalogue, registry)
                 finally:
                     await server.set_serving(False)
                     parts.leadership.follow("")

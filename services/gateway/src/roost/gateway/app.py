@@ -67,12 +67,12 @@ class RunningGateway:
 
 @contextlib.asynccontextmanager
 async def gateway(  # noqa: PLR0915 - it only connects the parts
-    settings: GatewaySettings, *, stop_grace_s: float | None = None, grpc_host: str = ""
+    settings: GatewaySettings, *, stop_grace_s: float | None = None, grpc_host: str = "", other_metrics: Sequence[CollectorRegistry] = ()
 ) -> AsyncIterator[RunningGateway]:
     """Run a gateway for the duration of the block, then drain its requests and close the ports.
 
     HTTP and gRPC requests share one grace period: `stop_grace_s`, or else `settings.drain_timeout_s`. Those still open after it end with
-    ServerStopping. With `grpc_host`, gRPC listens there and only HTTP on `settings.host`.
+    ServerStopping. With `grpc_host`, gRPC listens there and only HTTP on `settings.host`. Its /metrics also has `other_metrics`.
 
     Raises CannotStart if a port is taken or a TLS file cannot be read. The cluster need not be reachable at startup.
     """
@@ -146,7 +146,8 @@ async def gateway(  # noqa: PLR0915 - it only connects the parts
         console_source = GatewayConsoleSource(client, generations, clock=time.monotonic)
         playground = GatewayPlayground(client, generations, requests, max_body_bytes=settings.max_body_bytes, clock=time.monotonic)
         pages = stack.enter_context(console(console_source, access, playground=playground, admin=admin.respond))
-        exposition = stack.enter_context(serve_metrics(registry, settings.metrics_endpoint._replace(access=access), console=pages))
+        endpoint = settings.metrics_endpoint._replace(access=access)
+        exposition = stack.enter_context(serve_metrics(registry, endpoint, console=pages, others=other_metrics))
         async with asyncio.TaskGroup() as tasks:
             measuring = tasks.create_task(service_metrics.measure_event_loop_lag())
             watching = tasks.create_task(gate.watch_tokens())

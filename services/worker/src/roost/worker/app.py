@@ -8,7 +8,7 @@ import random
 import time
 from collections.abc import AsyncIterator, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, closing
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Final
 
@@ -85,6 +85,7 @@ class RunningWorker:
     links: Links
     reload: CatalogueReload
     spare_keeper: SpareKeeper | None = None
+    registry: CollectorRegistry = field(default_factory=CollectorRegistry)
 
 
 @asynccontextmanager
@@ -191,6 +192,7 @@ async def _worker(
                 links,
                 reload,
                 models.spare_keeper,
+                service_metrics.registry,
             )
             await _shut_down(server, runtime, kv_transfer, conversations, link_tasks, settings.drain_timeout_s)
             for task in background:

@@ -14,7 +14,7 @@ import socket
 import ssl
 import sys
 import threading
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from functools import partial
 from pathlib import Path
@@ -91,8 +91,13 @@ class MetricsServer:
 
 
 @contextmanager
-def serve_metrics(registry: CollectorRegistry, at: MetricsEndpoint, *, console: WSGIApplication | None = None) -> Iterator[MetricsServer]:
-    """Serve `registry` and `console` for the duration of the block. Raises PortTaken, or CannotStart for unreadable files."""
+def serve_metrics(
+    registry: CollectorRegistry, at: MetricsEndpoint, *, console: WSGIApplication | None = None, others: Sequence[CollectorRegistry] = ()
+) -> Iterator[MetricsServer]:
+    """Serve `registry` and `console` for the duration of the block. Raises PortTaken, or CannotStart for unreadable files.
+
+    `others` are the registries of this process's other services, which the caller may change meanwhile.
+    """
     guard = HttpGuard(at.access) if at.access.authenticates or at.access.is_owner_only else None
     token = None if at.token_file is None else ScrapeToken(at.token_file)
     context = None if at.tls is None else server_context(at.tls, alpn_protocol="http/1.1", requires_certificate=False)
@@ -102,15 +107,16 @@ def serve_metrics(registry: CollectorRegistry, at: MetricsEndpoint, *, console: 
         if console is not None and (path == "/" or path.startswith("/console")):
             return console(environ, start_response)
         try:
-            if guard is None or (token is not None and token.is_in(environ.get("HTTP_AUTHORIZATION", ""))):
-                visible = registry
-            else:
+            reader, is_unrestricted = None, guard is None or (token is not None and token.is_in(environ.get("HTTP_AUTHORIZATION", "")))
+            if guard is not None and not is_unrestricted:
                 reader = _identify_reader(guard, environ, is_required=at.tls is not None or at.access.requires_keys)
-                visible = visible_metrics(registry, reader, at.access.models_of(reader))
         except (NotIdentified, NotAllowed, DatabaseUnavailable) as error:
             status = "401 Unauthorized" if isinstance(error, NotIdentified) else "403 Forbidden"
             start_response(status, [("WWW-Authenticate", "Bearer"), ("Content-Length", "0")])
             return []
+        visible = _combined(registry, *others) if others else registry
+        if not is_unrestricted:
+            visible = visible_metrics(visible, reader, at.access.models_of(reader))
         metrics: WSGIApplication = make_wsgi_app(visible)
         return _head(metrics, environ, start_response) if environ["REQUEST_METHOD"] == "HEAD" else metrics(environ, start_response)
 
@@ -202,6 +208,27 @@ class _QuietHandler(WSGIRequestHandler):
 
     def address_string(self) -> str:
         return str(self.client_address[0])  # the base class may do a DNS lookup
+
+
+def _combined(*registries: CollectorRegistry) -> CollectorRegistry:
+    combined = CollectorRegistry(auto_describe=True)
+    combined.register(_CombinedView(registries))
+    return combined
+
+
+class _CombinedView(Collector):
+    """The metrics of several registries in one scrape. Of a series that more than one has, such as the process's CPU time, the first's."""
+
+    def __init__(self, registries: Iterable[CollectorRegistry]) -> None:
+        self._families: dict[str, Metric] = {}
+        for family in (family for registry in registries for family in registry.collect()):
+            first = self._families.setdefault(family.name, copy.copy(family))
+            known = {(each.name, frozenset(each.labels.items())) for each in first.samples}
+            added = [each for each in family.samples if (each.name, frozenset(each.labels.items())) not in known]
+            first.samples = [*first.samples, *added]
+
+    def collect(self) -> Iterable[Metric]:
+        return self._families.values()
 
 
 def visible_metrics(registry: CollectorRegistry, reader: Caller | None, models: frozenset[str] | None = None) -> CollectorRegistry:
