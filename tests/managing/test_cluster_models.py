@@ -58,6 +58,16 @@ def test_a_local_file_is_uploaded_once_and_then_copied_between_workers(cluster):
     cluster.roost("unload", "opt-1.3b")
 
 
+@needs_xllamacpp
+def test_a_file_that_only_a_worker_has_is_added_with_its_context_and_a_missing_one_with_the_fix(cluster):
+    (cluster.folder / "large").mkdir(exist_ok=True)
+    write_tiny_gguf(cluster.folder / "large/own.gguf", trained=6144)
+    assert "6,144" in cluster.roost("models", "add", "own", "--cluster", "--source", "path:own.gguf")
+    assert "roost models set" in cluster.roost("models", "add", "typo", "--cluster", "--source", "path:onw.gguf")
+    for name in ("own", "typo"):
+        cluster.roost("models", "remove", name, "--cluster")
+
+
 def test_each_worker_says_why_it_cannot_serve_a_model(cluster):
     def refusals(name, settings):
         entry = cluster.admin("put", "model", name, settings).entry

@@ -108,7 +108,7 @@ def test_a_context_above_the_training_length_is_not_advertised(file, tmp_path):
     catalogue = entry(file) + entry(file, "too-long", f"limits.context_tokens = {2 * TRAINED}")
     with example_cluster(tmp_path, catalogue, "--memory", "2GB") as roost:
         eventually(lambda: [each["id"] for each in ok(roost.http.get("/v1/models"))["data"]] == ["m"])
-        assert str(TRAINED) in complete(roost, 5, "too-long").json()["error"]["message"]
+        assert f"{TRAINED:,}" in complete(roost, 5, "too-long").json()["error"]["message"]
 
 
 def test_an_answer_may_be_longer_than_the_default_context(file, tmp_path):

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 import time
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
@@ -48,7 +48,8 @@ async def add_to_cluster(connection: Connection, kind: str, name: str, settings:
             pass
         await _upload_source(client.admin, settings)
         result = await client.admin.put(kind, name, settings)
-    show_written(result, _report("Added", result.entry), as_json=as_json)
+        fits = await _fits(client.admin, name) if kind == MODEL and result.entry.workers and not result.entry.details else ()
+    show_written(result, _report("Added", result.entry, fits), as_json=as_json)
 
 
 async def remove_from_cluster(connection: Connection, name: str) -> None:
@@ -189,13 +190,26 @@ def _local_files(source: str, settings: dict[str, Any]) -> list[Path]:
     return paths
 
 
-def _report(verb: str, entry: ConfigEntry) -> Iterator[str]:
-    size_bytes, tokens = entry.details.get("size_bytes", 0), entry.details.get("context_tokens", 0)
-    facts = ", ".join([size_text(size_bytes)] * bool(size_bytes) + [f"trained for {tokens:,} tokens of context"] * bool(tokens))
+def _report(verb: str, entry: ConfigEntry, fits: Sequence[ModelFit] = ()) -> Iterator[str]:
+    facts = ", ".join(_facts(entry, fits))
     yield f"{verb} {entry.name}{f': {facts}' if facts else ''}."
     yield from _verdicts(entry)
-    if entry.kind == MODEL and not entry.workers:
+    if entry.kind == MODEL and not entry.workers and entry.refusals:
+        yield "No connected worker can serve it. Correct it with `roost models set`, or remove it with `roost models remove --cluster`."
+    elif entry.kind == MODEL and not entry.workers:
         yield "No connected worker can serve it. Workers that join later get it too."
+
+
+def _facts(entry: ConfigEntry, fits: Sequence[ModelFit]) -> Iterator[str]:
+    """Yield a model's size and context length. For a file that only the workers have, those come from their `fits`."""
+    sized = [fit for fit in fits if fit.layers and not fit.refusal]
+    weights_bytes = max((sum(device.weights_bytes for device in fit.devices) for fit in sized), default=0)
+    if size_bytes := entry.details.get("size_bytes", weights_bytes):
+        yield size_text(size_bytes)
+    if trained_tokens := entry.details.get("context_tokens", 0):
+        yield f"trained for {trained_tokens:,} tokens of context"
+    elif sized:
+        yield f"up to {max(max(fit.context_tokens, fit.max_context_tokens) for fit in sized):,} tokens of context"
 
 
 def _verdicts(entry: ConfigEntry) -> Iterator[str]:

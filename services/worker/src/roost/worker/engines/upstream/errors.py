@@ -44,6 +44,11 @@ def context_setting(spec: ModelSpec) -> str:
     return "the model's training, or the worker's --memory" if spec.grows_context else "limits.context_tokens in models.toml"
 
 
+def _with_advice(spec: ModelSpec, message: str) -> str:
+    """Replace llama.cpp's advice to raise the context where Roost has done so as far as it can."""
+    return message.replace(", try increasing it", "; shorten it") if spec.grows_context else message
+
+
 def is_client_error(message: str) -> bool:
     """Return whether llama-server's message for status 500 is about a mistake in the request."""
     return _TOO_LARGE in message or any(phrase in message for phrase in _CLIENT_ERRORS)
@@ -51,6 +56,7 @@ def is_client_error(message: str) -> bool:
 
 def error_for_status(spec: ModelSpec, status: int, message: str, retry_after_s: float = RETRY_AFTER_S) -> RoostError:
     """Map a server's error status and message to a Roost error."""
+    message = _with_advice(spec, message)
     what = f"the server returned {status}: {message}" if message else f"the server returned {status}"
     is_too_large = status == 413 or _TOO_LARGE in message
     if is_too_large or status in (400, 422, 501) or is_client_error(message):
@@ -133,7 +139,7 @@ def relayed_error(spec: ModelSpec, status: int, headers: Headers, body: bytes) -
         details["code"] = "context_length_exceeded"
         if spec.engine == LLAMA_SERVER:
             is_batch = _TOO_LARGE in message and "batch_tokens" in spec.options
-            message = _BATCH_ADVICE.sub(r" in the context size (\1 tokens); split it", message)
+            message = _BATCH_ADVICE.sub(r" in the context size (\1 tokens); split it", _with_advice(spec, message))
             details["message"] = f"{message} (the limit comes from {'options.batch_tokens' if is_batch else context_setting(spec)})"
         body = json.dumps(parsed).encode()
     return 400 if status == 500 else status, body

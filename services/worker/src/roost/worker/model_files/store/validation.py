@@ -98,7 +98,7 @@ def why_unsupported(spec: ModelSpec, architecture: str, trained_tokens: int) -> 
     if spec.has_file and spec.context_tokens == 1:  # llama.cpp would abort
         return "needs a limits.context_tokens of at least 2"
     if spec.has_file and 0 < trained_tokens < spec.context_tokens:
-        return f"was trained for {trained_tokens} tokens, but limits.context_tokens is {spec.context_tokens}; lower or remove it"
+        return f"was trained for {trained_tokens:,} tokens, but limits.context_tokens is {spec.context_tokens:,}; lower or remove it"
     return ""
 
 
