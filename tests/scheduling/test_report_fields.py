@@ -25,6 +25,7 @@ from roost.cluster.worker_state import (
     ModelStatus,
     ModelTiming,
     PromptCacheMiss,
+    PromptCacheUse,
     ReportDelta,
     WorkerState,
 )
@@ -93,7 +94,9 @@ FULL = WorkerState(
         ),
         CatalogueModel("some", "group", 0, group=ModelGroup(("a", "b"), 2.0, (3.0, 1.0))),
     ),
-    outcomes=(DecisionOutcome("decision", CacheResult.JOIN, PromptCacheMiss("expired", "it had expired", 300, 0.5)),),
+    outcomes=(
+        DecisionOutcome("decision", CacheResult.JOIN, PromptCacheUse(400, 20, PromptCacheMiss("expired", "it had expired", 300, 0.5))),
+    ),
     cache=CacheCounters(1, 2, 3, 4, 5),
     failing={"broken": ModelFailure(1, 2, "why", True)},
     http_address="host:2",
@@ -114,7 +117,8 @@ PER_REQUEST = {  # these change too fast to gossip
     "models.queued",
     "outcomes.decision_id",
     "outcomes.cache_result",
-    *(f"outcomes.prompt_cache_miss.{name}" for name in ("reason", "why", "tokens", "lost_s")),
+    *(f"outcomes.prompt_cache.{name}" for name in ("prompt_tokens", "cached_tokens")),
+    *(f"outcomes.prompt_cache.miss.{name}" for name in ("reason", "why", "tokens", "lost_s")),
 }
 
 

@@ -14,6 +14,7 @@ from hang_timeout import HANG_TIMEOUT_S
 from unique_ports import free_port
 
 from roost.cluster.errors import RoostError, WorkerUnreachable
+from roost.gossip import remote_outcomes
 from roost.gossip.command_routing import OtherSidecars, SidecarCommandRouter
 from roost.gossip.wire.record_format import sidecar_of
 from roost.scheduler.admin.commands import Drain
@@ -21,7 +22,7 @@ from roost.scheduler.admin.streams import CommandIds
 from roost.service.errors import from_rpc_error
 from roost.service.process.startup import CannotStart
 from roost.service.tls import TlsFiles
-from roost.v1 import coordinator_pb2, gossip_pb2, scheduler_pb2
+from roost.v1 import coordinator_pb2, gossip_pb2, scheduler_pb2, state_pb2
 
 from .sidecars import Member, cluster, liveness, ready_on, running
 
@@ -190,6 +191,19 @@ async def test_a_command_for_another_worker_is_not_passed_on() -> None:
         code, rejection = await rejected(one.gossip.CommandWorker(request, timeout=HANG_TIMEOUT_S))
         assert (code, rejection.reason) == (Code.INVALID_ARGUMENT, "INVALID_FIELD")
         assert "must be worker-1, the worker of this sidecar (got worker-2)" in str(rejection)
+
+
+async def test_a_decision_is_explained_with_what_the_worker_has_reported_to_another_sidecar(monkeypatch) -> None:
+    monkeypatch.setattr(remote_outcomes, "TIMEOUT_S", HANG_TIMEOUT_S)
+    async with cluster(2) as (one, other), other.worker() as worker:
+        await one.await_live("worker-2")
+        decision = await one.schedule(request_id="r")
+        use = state_pb2.PromptCacheUse(prompt_tokens=900, cached_tokens=20, miss=state_pb2.PromptCacheMiss(reason="changed", tokens=800))
+        outcome = {"decision_id": decision.decision_id, "cache_result": state_pb2.CACHE_RESULT_COLD_START}
+        await worker.report(ready=["sim-a"], outcomes=[outcome, outcome | {"prompt_cache": use}])
+        await other.await_state(lambda state: bool(ready_on(state, "sim-a")))
+        explained = await one.scheduler.ExplainDecision(scheduler_pb2.ExplainDecisionRequest(request_id="r"), timeout=HANG_TIMEOUT_S)
+        assert [(each.outcome, each.prompt_cache) for each in explained.records] == [(outcome["cache_result"], use)]
 
 
 async def test_an_empty_command_is_rejected() -> None:

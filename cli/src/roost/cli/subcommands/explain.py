@@ -21,7 +21,7 @@ from roost.cli.runner import Json, print_json, print_stderr, run
 from roost.cli.subcommands.replay import warnings_of
 from roost.client.explain import ConsideredWorker, ExplainedDecision
 from roost.cluster.values import attributes
-from roost.cluster.worker_state import CacheResult
+from roost.cluster.worker_state import CacheResult, PromptCacheUse
 
 OUTCOMES = {
     CacheResult.HIT: "the model was already loaded",
@@ -138,8 +138,11 @@ def describe_decision(explained: ExplainedDecision, number: int, count: int) -> 
     chosen = f"{decision.worker_id} ({decision.action.name}), expected to start in {decision.estimated_wait_time:.3f} s: {decision.reason}."
     by = f"Decided by policy {decision.policy} in the {decision.plane.value} plane, from worker state {decision.view_age_s:.1f} s old."
     text = f"{head}\n{chosen}\n{by} {_describe_outcome(explained)}"
-    if (miss := explained.prompt_cache_miss) is not None:
-        text += f"\nPrompt cache miss: about {miss.tokens:,} tokens were recomputed in {miss.lost_s:.2f} s, because {miss.why}."
+    if (use := explained.prompt_cache) is None:
+        return text
+    text += f"\nPrompt cache: {use.cached_tokens:,} of {use.prompt_tokens:,} tokens were cached."
+    if (miss := use.miss) is not None:
+        text += f" About {miss.tokens:,} were recomputed in {miss.lost_s:.2f} s, because {miss.why}."
     return text
 
 
@@ -191,7 +194,6 @@ def _cost_cells(worker: ConsideredWorker) -> list[str]:
 
 def explained_json(explained: ExplainedDecision) -> dict[str, Json]:
     """Convert a logged routing decision to JSON. The `decision` field has the format of `roost schedule --json`."""
-    miss = explained.prompt_cache_miss
     return {
         **attributes(explained, "request_id", "decided_at", "model", "priority", "asked_priority", "is_background", "tenant"),
         "deadline_s": explained.deadline_s,
@@ -202,9 +204,14 @@ def explained_json(explained: ExplainedDecision) -> dict[str, Json]:
         "outcome": None if explained.outcome is None else explained.outcome.value,
         "settled_after_s": explained.settled_after_s,
         "waited_s": explained.waited_s,
-        "prompt_cache_miss": None if miss is None else attributes(miss, "reason", "why", "tokens", "lost_s"),
+        "prompt_cache": None if explained.prompt_cache is None else _prompt_cache_json(explained.prompt_cache),
         "passed_over": [asdict(each) for each in explained.passed_over],
     }
+
+
+def _prompt_cache_json(use: PromptCacheUse) -> dict[str, Json]:
+    miss = None if use.miss is None else attributes(use.miss, "reason", "why", "tokens", "lost_s")
+    return {**attributes(use, "prompt_tokens", "cached_tokens"), "miss": miss}
 
 
 def _considered_json(worker: ConsideredWorker) -> dict[str, Json]:

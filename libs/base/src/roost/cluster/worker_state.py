@@ -243,15 +243,24 @@ class PromptCacheMiss:
 
 
 @value
+class PromptCacheUse:
+    """How many of a request's `prompt_tokens` were cached. `miss` says why not more, if more could have been."""
+
+    prompt_tokens: int
+    cached_tokens: int
+    miss: PromptCacheMiss | None = None
+
+
+@value
 class DecisionOutcome:
     """A worker's feedback on a request routed to it: a model cache hit, a cold start, a wait for a running load, or a rejection.
 
-    After a `prompt_cache_miss`, the worker sends the outcome a second time.
+    At the end of a request with a long prompt, the worker sends the outcome a second time, with `prompt_cache`.
     """
 
     decision_id: str
     cache_result: CacheResult
-    prompt_cache_miss: PromptCacheMiss | None = None
+    prompt_cache: PromptCacheUse | None = None
 
 
 @value

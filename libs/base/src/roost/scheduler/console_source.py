@@ -13,7 +13,7 @@ from roost.console.snapshots import LAST_DECISIONS, ConsoleSnapshot, ConsoleWork
 from roost.placement.explain.records import RawRecord, build_record
 from roost.scheduler.metrics import DecisionMetrics
 from roost.scheduler.shell import DeciderShell
-from roost.scheduler.state_codec import find_records, record_to_wire
+from roost.scheduler.state_codec import AddOutcomes, find_records, record_to_wire
 from roost.v1 import scheduler_pb2
 
 _PLANES = {scheduler_pb2.PLANE_CENTRAL: "central", scheduler_pb2.PLANE_GOSSIP: "gossip"}
@@ -23,8 +23,14 @@ class SchedulerConsoleSource:
     """Supplies the web console with the state of the scheduler in this process. `title` names the process in the page header."""
 
     def __init__(
-        self, shell: DeciderShell, title: str, plane: scheduler_pb2.Plane.ValueType, metrics: DecisionMetrics | None = None
+        self,
+        shell: DeciderShell,
+        title: str,
+        plane: scheduler_pb2.Plane.ValueType,
+        metrics: DecisionMetrics | None = None,
+        add_outcomes: AddOutcomes | None = None,
     ) -> None:
+        self._add_outcomes = add_outcomes
         self._metrics = metrics
         self._shell = shell
         self._title = title
@@ -73,7 +79,15 @@ class SchedulerConsoleSource:
     async def explain(self, request_id: str) -> Callable[[], Sequence[scheduler_pb2.DecisionRecord]]:
         """Find a request's routing decisions, and return a function that converts them to protobuf messages. Raises UnknownRequest."""
         records, wall_offset_s = find_records(self._shell.decider, request_id), time.time() - self._shell.now
-        return lambda: [record_to_wire(record, self._plane, wall_offset_s=wall_offset_s) for record in records]
+
+        def to_wire() -> list[scheduler_pb2.DecisionRecord]:
+            return [record_to_wire(record, self._plane, wall_offset_s=wall_offset_s) for record in records]
+
+        if self._add_outcomes is None:
+            return to_wire
+        wires = to_wire()
+        await self._add_outcomes(wires)
+        return lambda: wires
 
 
 def _to_latest_request(raw: RawRecord, wall_offset_s: float) -> RecentRequest:

@@ -13,7 +13,7 @@ from roost.cluster.names import check_request_id
 from roost.scheduler.api import SchedulerApi
 from roost.scheduler.codec import ScheduleStreamCodec, watch_interval
 from roost.scheduler.spans import ScheduleSpans, export_schedule_span
-from roost.scheduler.state_codec import SchedulerState, cluster_state_to_wire, record_to_wire
+from roost.scheduler.state_codec import AddOutcomes, SchedulerState, cluster_state_to_wire, record_to_wire
 from roost.service.codec.decisions import decision_to_wire, request_from_wire
 from roost.service.rpc.eager import eager
 from roost.service.rpc.incoming import Incoming
@@ -31,8 +31,16 @@ WatchContext = aio.ServicerContext[scheduler_pb2.WatchClusterStateRequest, sched
 class SchedulerServicer(scheduler_pb2_grpc.SchedulerServicer):
     """The gRPC handlers of `roost.v1.Scheduler`. `plane` tells clients whether a coordinator or a gossip sidecar responded."""
 
-    def __init__(self, api: SchedulerApi, *, plane: scheduler_pb2.Plane.ValueType, spans: Spans | None = None) -> None:
+    def __init__(
+        self,
+        api: SchedulerApi,
+        *,
+        plane: scheduler_pb2.Plane.ValueType,
+        spans: Spans | None = None,
+        add_outcomes: AddOutcomes | None = None,
+    ) -> None:
         self._api = api
+        self._add_outcomes = add_outcomes
         self._plane = plane
         self._spans = Spans() if spans is None else spans
         self._request_numbers = itertools.count(1)
@@ -85,6 +93,7 @@ class SchedulerServicer(scheduler_pb2_grpc.SchedulerServicer):
     ) -> scheduler_pb2.ExplainDecisionResponse:
         records = self._api.explain(check_request_id(request.request_id))
         wall_offset_s = time.time() - self._api.now
-        return scheduler_pb2.ExplainDecisionResponse(
-            records=[record_to_wire(record, self._plane, wall_offset_s=wall_offset_s) for record in records]
-        )
+        wires = [record_to_wire(record, self._plane, wall_offset_s=wall_offset_s) for record in records]
+        if request.request_id and self._add_outcomes is not None:
+            await self._add_outcomes(wires)
+        return scheduler_pb2.ExplainDecisionResponse(records=wires)

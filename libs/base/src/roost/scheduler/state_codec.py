@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from dataclasses import asdict
 from typing import Final, NamedTuple
 
@@ -21,7 +21,7 @@ from roost.service.codec.workers import (
     GPU_SOURCES,
     LIVENESSES,
     PHASES,
-    cache_miss_to_wire,
+    cache_use_to_wire,
     catalogue_model_to_wire,
     state_to_wire,
 )
@@ -135,6 +135,10 @@ def find_records(decider: Decider, request_id: str) -> tuple[DecisionRecord, ...
     return found
 
 
+AddOutcomes = Callable[[Sequence[scheduler_pb2.DecisionRecord]], Awaitable[None]]
+"""Completes one request's decisions with the outcomes that this scheduler has not been sent."""
+
+
 def record_to_wire(record: DecisionRecord, plane: scheduler_pb2.Plane.ValueType, *, wall_offset_s: float) -> scheduler_pb2.DecisionRecord:
     """Encode a logged routing decision as protobuf. `wall_offset_s` is Unix time minus the scheduler's clock."""
     result = record.result
@@ -149,7 +153,7 @@ def record_to_wire(record: DecisionRecord, plane: scheduler_pb2.Plane.ValueType,
         settled_after_s=0.0 if record.outcome is None else record.settled_at - record.decided_at,
         passed_over=[skipped_worker_to_wire(each, record.decided_at) for each in record.skipped],
         waited_s=record.waited_s,
-        prompt_cache_miss=None if record.prompt_cache_miss is None else cache_miss_to_wire(record.prompt_cache_miss),
+        prompt_cache=None if record.prompt_cache is None else cache_use_to_wire(record.prompt_cache),
     )
 
 

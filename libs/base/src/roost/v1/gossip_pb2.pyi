@@ -212,6 +212,56 @@ class CommandWorkerResponse(_message.Message):
 Global___CommandWorkerResponse: _TypeAlias = CommandWorkerResponse  # noqa: Y015
 
 @_typing.final
+class GetDecisionOutcomeRequest(_message.Message):
+    """A request for the outcome of another sidecar's decision."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    DECISION_ID_FIELD_NUMBER: _builtins.int
+    decision_id: _builtins.str
+    """ScheduleResponse.decision_id."""
+    def __init__(
+        self,
+        *,
+        decision_id: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["decision_id", b"decision_id"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___GetDecisionOutcomeRequest: _TypeAlias = GetDecisionOutcomeRequest  # noqa: Y015
+
+@_typing.final
+class GetDecisionOutcomeResponse(_message.Message):
+    """The outcome of a decision."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    OUTCOME_FIELD_NUMBER: _builtins.int
+    AGE_S_FIELD_NUMBER: _builtins.int
+    age_s: _builtins.float
+    """Seconds since the first one was reported."""
+    @_builtins.property
+    def outcome(self) -> _messages_pb2.DecisionOutcome:
+        """The last one reported. Absent: none has been, or it is no longer retained."""
+
+    def __init__(
+        self,
+        *,
+        outcome: _messages_pb2.DecisionOutcome | None = ...,
+        age_s: _builtins.float = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["outcome", b"outcome"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["age_s", b"age_s", "outcome", b"outcome"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___GetDecisionOutcomeResponse: _TypeAlias = GetDecisionOutcomeResponse  # noqa: Y015
+
+@_typing.final
 class Member(_message.Message):
     """One member of the cluster."""
 

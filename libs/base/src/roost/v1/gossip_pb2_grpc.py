@@ -45,6 +45,11 @@ class GossipStub:
                 request_serializer=roost_dot_v1_dot_gossip__pb2.CommandWorkerRequest.SerializeToString,
                 response_deserializer=roost_dot_v1_dot_gossip__pb2.CommandWorkerResponse.FromString,
                 _registered_method=True)
+        self.GetDecisionOutcome = channel.unary_unary(
+                '/roost.v1.Gossip/GetDecisionOutcome',
+                request_serializer=roost_dot_v1_dot_gossip__pb2.GetDecisionOutcomeRequest.SerializeToString,
+                response_deserializer=roost_dot_v1_dot_gossip__pb2.GetDecisionOutcomeResponse.FromString,
+                _registered_method=True)
         self.GetMembers = channel.unary_unary(
                 '/roost.v1.Gossip/GetMembers',
                 request_serializer=roost_dot_v1_dot_gossip__pb2.GetMembersRequest.SerializeToString,
@@ -100,6 +105,13 @@ class GossipServicer:
 
     def CommandWorker(self, request, context):
         """Runs a command on this sidecar's own worker and returns the result. Called by other sidecars, and never forwarded.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def GetDecisionOutcome(self, request, context):
+        """Returns what this sidecar's own worker has reported of a decision. Called by the sidecar that made it, to explain it.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -173,6 +185,11 @@ def add_GossipServicer_to_server(servicer, server):
                     servicer.CommandWorker,
                     request_deserializer=roost_dot_v1_dot_gossip__pb2.CommandWorkerRequest.FromString,
                     response_serializer=roost_dot_v1_dot_gossip__pb2.CommandWorkerResponse.SerializeToString,
+            ),
+            'GetDecisionOutcome': grpc.unary_unary_rpc_method_handler(
+                    servicer.GetDecisionOutcome,
+                    request_deserializer=roost_dot_v1_dot_gossip__pb2.GetDecisionOutcomeRequest.FromString,
+                    response_serializer=roost_dot_v1_dot_gossip__pb2.GetDecisionOutcomeResponse.SerializeToString,
             ),
             'GetMembers': grpc.unary_unary_rpc_method_handler(
                     servicer.GetMembers,
@@ -270,6 +287,33 @@ class Gossip:
             '/roost.v1.Gossip/CommandWorker',
             roost_dot_v1_dot_gossip__pb2.CommandWorkerRequest.SerializeToString,
             roost_dot_v1_dot_gossip__pb2.CommandWorkerResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def GetDecisionOutcome(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/roost.v1.Gossip/GetDecisionOutcome',
+            roost_dot_v1_dot_gossip__pb2.GetDecisionOutcomeRequest.SerializeToString,
+            roost_dot_v1_dot_gossip__pb2.GetDecisionOutcomeResponse.FromString,
             options,
             channel_credentials,
             insecure,

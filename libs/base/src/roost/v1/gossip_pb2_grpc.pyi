@@ -41,6 +41,8 @@ class GossipStub:
     """The worker's stream: it sends reports and command results, and receives a welcome and commands. The first message is a full report."""
     CommandWorker: _grpc.UnaryUnaryMultiCallable[_gossip_pb2.CommandWorkerRequest, _gossip_pb2.CommandWorkerResponse]
     """Runs a command on this sidecar's own worker and returns the result. Called by other sidecars, and never forwarded."""
+    GetDecisionOutcome: _grpc.UnaryUnaryMultiCallable[_gossip_pb2.GetDecisionOutcomeRequest, _gossip_pb2.GetDecisionOutcomeResponse]
+    """Returns what this sidecar's own worker has reported of a decision. Called by the sidecar that made it, to explain it."""
     GetMembers: _grpc.UnaryUnaryMultiCallable[_gossip_pb2.GetMembersRequest, _gossip_pb2.GetMembersResponse]
     """Lists all members that this sidecar knows, including itself."""
     WatchMembers: _grpc.UnaryStreamMultiCallable[_gossip_pb2.WatchMembersRequest, _gossip_pb2.WatchMembersResponse]
@@ -67,6 +69,8 @@ class GossipAsyncStub(GossipStub):
     """The worker's stream: it sends reports and command results, and receives a welcome and commands. The first message is a full report."""
     CommandWorker: _aio.UnaryUnaryMultiCallable[_gossip_pb2.CommandWorkerRequest, _gossip_pb2.CommandWorkerResponse]  # type: ignore[assignment]
     """Runs a command on this sidecar's own worker and returns the result. Called by other sidecars, and never forwarded."""
+    GetDecisionOutcome: _aio.UnaryUnaryMultiCallable[_gossip_pb2.GetDecisionOutcomeRequest, _gossip_pb2.GetDecisionOutcomeResponse]  # type: ignore[assignment]
+    """Returns what this sidecar's own worker has reported of a decision. Called by the sidecar that made it, to explain it."""
     GetMembers: _aio.UnaryUnaryMultiCallable[_gossip_pb2.GetMembersRequest, _gossip_pb2.GetMembersResponse]  # type: ignore[assignment]
     """Lists all members that this sidecar knows, including itself."""
     WatchMembers: _aio.UnaryStreamMultiCallable[_gossip_pb2.WatchMembersRequest, _gossip_pb2.WatchMembersResponse]  # type: ignore[assignment]
@@ -102,6 +106,14 @@ class GossipServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_gossip_pb2.CommandWorkerResponse, _abc.Awaitable[_gossip_pb2.CommandWorkerResponse]]:
         """Runs a command on this sidecar's own worker and returns the result. Called by other sidecars, and never forwarded."""
+
+    @_abc_1.abstractmethod
+    def GetDecisionOutcome(
+        self,
+        request: _gossip_pb2.GetDecisionOutcomeRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_gossip_pb2.GetDecisionOutcomeResponse, _abc.Awaitable[_gossip_pb2.GetDecisionOutcomeResponse]]:
+        """Returns what this sidecar's own worker has reported of a decision. Called by the sidecar that made it, to explain it."""
 
     @_abc_1.abstractmethod
     def GetMembers(

@@ -1141,29 +1141,61 @@ class DecisionOutcome(_message.Message):
 
     DECISION_ID_FIELD_NUMBER: _builtins.int
     CACHE_RESULT_FIELD_NUMBER: _builtins.int
-    PROMPT_CACHE_MISS_FIELD_NUMBER: _builtins.int
+    PROMPT_CACHE_FIELD_NUMBER: _builtins.int
     decision_id: _builtins.str
     """ScheduleResponse.decision_id as the client passed it on."""
     cache_result: Global___CacheResult.ValueType
     """The result of the request's cache lookup."""
     @_builtins.property
-    def prompt_cache_miss(self) -> Global___PromptCacheMiss:
-        """Present only in a second outcome, which the worker sends when such a request has ended."""
+    def prompt_cache(self) -> Global___PromptCacheUse:
+        """Present only in a second outcome, which the worker sends when a request with a long prompt has ended."""
 
     def __init__(
         self,
         *,
         decision_id: _builtins.str = ...,
         cache_result: Global___CacheResult.ValueType = ...,
-        prompt_cache_miss: Global___PromptCacheMiss | None = ...,
+        prompt_cache: Global___PromptCacheUse | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["prompt_cache_miss", b"prompt_cache_miss"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["prompt_cache", b"prompt_cache"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cache_result", b"cache_result", "decision_id", b"decision_id", "prompt_cache_miss", b"prompt_cache_miss"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cache_result", b"cache_result", "decision_id", b"decision_id", "prompt_cache", b"prompt_cache"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___DecisionOutcome: _TypeAlias = DecisionOutcome  # noqa: Y015
+
+@_typing.final
+class PromptCacheUse(_message.Message):
+    """How much of a request's prompt was cached, as its server counted it."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    PROMPT_TOKENS_FIELD_NUMBER: _builtins.int
+    CACHED_TOKENS_FIELD_NUMBER: _builtins.int
+    MISS_FIELD_NUMBER: _builtins.int
+    prompt_tokens: _builtins.int
+    """The tokens of the prompt."""
+    cached_tokens: _builtins.int
+    """Those that were not computed."""
+    @_builtins.property
+    def miss(self) -> Global___PromptCacheMiss:
+        """Why not more were cached. Absent: no more could have been, or the worker cannot tell."""
+
+    def __init__(
+        self,
+        *,
+        prompt_tokens: _builtins.int = ...,
+        cached_tokens: _builtins.int = ...,
+        miss: Global___PromptCacheMiss | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["miss", b"miss"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cached_tokens", b"cached_tokens", "miss", b"miss", "prompt_tokens", b"prompt_tokens"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___PromptCacheUse: _TypeAlias = PromptCacheUse  # noqa: Y015
 
 @_typing.final
 class PromptCacheMiss(_message.Message):

@@ -46,6 +46,7 @@ from roost.v1.messages_pb2 import PLANE_GOSSIP as PLANE_GOSSIP
 from roost.v1.messages_pb2 import PLANE_UNSPECIFIED as PLANE_UNSPECIFIED
 from roost.v1.messages_pb2 import Plane as Plane
 from roost.v1.messages_pb2 import PromptCacheMiss as PromptCacheMiss
+from roost.v1.messages_pb2 import PromptCacheUse as PromptCacheUse
 from roost.v1.messages_pb2 import STORED_TIER_ASLEEP as STORED_TIER_ASLEEP
 from roost.v1.messages_pb2 import STORED_TIER_DISK as STORED_TIER_DISK
 from roost.v1.messages_pb2 import STORED_TIER_FETCHING as STORED_TIER_FETCHING
@@ -723,7 +724,7 @@ class DecisionRecord(_message.Message):
     SETTLED_AFTER_S_FIELD_NUMBER: _builtins.int
     PASSED_OVER_FIELD_NUMBER: _builtins.int
     WAITED_S_FIELD_NUMBER: _builtins.int
-    PROMPT_CACHE_MISS_FIELD_NUMBER: _builtins.int
+    PROMPT_CACHE_FIELD_NUMBER: _builtins.int
     decided_at: _builtins.float
     """The decision time in Unix seconds, by the scheduler's clock."""
     outcome: _messages_pb2.CacheResult.ValueType
@@ -753,8 +754,8 @@ class DecisionRecord(_message.Message):
         """Workers that were skipped only because they were in backoff, ordered by name, with retry times as of the decision. At most 64."""
 
     @_builtins.property
-    def prompt_cache_miss(self) -> _messages_pb2.PromptCacheMiss:
-        """Why the request computed prompt tokens again. Absent: it did not, it has not ended, or the worker cannot tell."""
+    def prompt_cache(self) -> _messages_pb2.PromptCacheUse:
+        """How much of the prompt was cached. Absent: it is short, the request has not ended, or its server does not say."""
 
     def __init__(
         self,
@@ -768,11 +769,11 @@ class DecisionRecord(_message.Message):
         settled_after_s: _builtins.float = ...,
         passed_over: _abc.Iterable[Global___PassedOverWorker] | None = ...,
         waited_s: _builtins.float = ...,
-        prompt_cache_miss: _messages_pb2.PromptCacheMiss | None = ...,
+        prompt_cache: _messages_pb2.PromptCacheUse | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["prompt_cache_miss", b"prompt_cache_miss", "refusal", b"refusal", "request", b"request", "response", b"response"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["prompt_cache", b"prompt_cache", "refusal", b"refusal", "request", b"request", "response", b"response"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["considered", b"considered", "decided_at", b"decided_at", "outcome", b"outcome", "passed_over", b"passed_over", "prompt_cache_miss", b"prompt_cache_miss", "refusal", b"refusal", "request", b"request", "response", b"response", "settled_after_s", b"settled_after_s", "waited_s", b"waited_s"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["considered", b"considered", "decided_at", b"decided_at", "outcome", b"outcome", "passed_over", b"passed_over", "prompt_cache", b"prompt_cache", "refusal", b"refusal", "request", b"request", "response", b"response", "settled_after_s", b"settled_after_s", "waited_s", b"waited_s"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

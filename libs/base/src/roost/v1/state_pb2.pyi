@@ -41,6 +41,7 @@ from roost.v1.messages_pb2 import PLANE_GOSSIP as PLANE_GOSSIP
 from roost.v1.messages_pb2 import PLANE_UNSPECIFIED as PLANE_UNSPECIFIED
 from roost.v1.messages_pb2 import Plane as Plane
 from roost.v1.messages_pb2 import PromptCacheMiss as PromptCacheMiss
+from roost.v1.messages_pb2 import PromptCacheUse as PromptCacheUse
 from roost.v1.messages_pb2 import STORED_TIER_ASLEEP as STORED_TIER_ASLEEP
 from roost.v1.messages_pb2 import STORED_TIER_DISK as STORED_TIER_DISK
 from roost.v1.messages_pb2 import STORED_TIER_FETCHING as STORED_TIER_FETCHING

@@ -8,9 +8,9 @@ from roost.client.codec import decision_from_wire, skipped_worker_from_wire
 from roost.client.results import Decision, PassedOverWorker
 from roost.cluster.memory.pool_use import measured_utilization
 from roost.cluster.values import copy_as
-from roost.cluster.worker_state import CacheResult, GpuSource, ModelPhase, PromptCacheMiss
+from roost.cluster.worker_state import CacheResult, GpuSource, ModelPhase, PromptCacheUse
 from roost.placement.decision import Cost
-from roost.service.codec.workers import CACHE_RESULT_OF, GPU_SOURCE_OF, PHASE_OF, cache_miss_from_wire
+from roost.service.codec.workers import CACHE_RESULT_OF, GPU_SOURCE_OF, PHASE_OF, cache_use_from_wire
 from roost.v1 import scheduler_pb2
 
 
@@ -55,7 +55,7 @@ class ExplainedDecision:
     - `passed_over`: workers that were skipped because the model had failed there.
     - `waited_s`: the time that the request had spent in the scheduler's queue.
     - `asked_priority`: the requested priority, if the limit of `tenant` lowered it to `priority`.
-    - `prompt_cache_miss`: why the request computed prompt tokens again, once it has ended. None if it did not, or if that is unknown.
+    - `prompt_cache`: how much of a long prompt was cached, once the request has ended. None if that is unknown.
     """
 
     decided_at: float
@@ -75,7 +75,7 @@ class ExplainedDecision:
     tenant: str = ""
     asked_priority: int = 0
     is_background: bool = False
-    prompt_cache_miss: PromptCacheMiss | None = None
+    prompt_cache: PromptCacheUse | None = None
 
 
 def explained_from_wire(wire: scheduler_pb2.DecisionRecord) -> ExplainedDecision:
@@ -97,7 +97,7 @@ def explained_from_wire(wire: scheduler_pb2.DecisionRecord) -> ExplainedDecision
         tenant=wire.request.tenant,
         asked_priority=wire.request.asked_priority,
         is_background=wire.request.background,
-        prompt_cache_miss=cache_miss_from_wire(wire.prompt_cache_miss) if wire.HasField("prompt_cache_miss") else None,
+        prompt_cache=cache_use_from_wire(wire.prompt_cache) if wire.HasField("prompt_cache") else None,
     )
 
 

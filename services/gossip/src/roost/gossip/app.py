@@ -10,6 +10,7 @@ import time
 from collections import Counter
 from collections.abc import AsyncIterator
 from dataclasses import dataclass
+from functools import partial
 from typing import Final
 
 from prometheus_client import CollectorRegistry
@@ -31,6 +32,7 @@ from roost.gossip.protocol.config import Address, Config
 from roost.gossip.protocol.counters import Counters
 from roost.gossip.protocol.messages import Status
 from roost.gossip.protocol.node import Node
+from roost.gossip.remote_outcomes import add_remote_outcomes
 from roost.gossip.servicer import GossipServicer, SidecarAdminServicer
 from roost.gossip.settings import GossipSettings
 from roost.gossip.sockets import Sockets, advertised_address, bind_sockets, parse_address
@@ -109,7 +111,7 @@ async def sidecar(settings: GossipSettings) -> AsyncIterator[RunningSidecar]:
             )
             async with asyncio.TaskGroup() as tasks, listening as server:
                 console_source = SchedulerConsoleSource(
-                    core.events.shell, f"sidecar of {settings.name}", scheduler_pb2.PLANE_GOSSIP, metrics
+                    core.events.shell, f"sidecar of {settings.name}", scheduler_pb2.PLANE_GOSSIP, metrics, runtime.add_outcomes
                 )
                 with (
                     console(console_source, settings.access, gateway_console=settings.gateway_console) as pages,
@@ -203,7 +205,9 @@ class _SidecarRuntime:
         self._worker = LocalWorker(
             settings.name, core.events, self._publisher, driver.publish_load, dead_after_s=settings.dead_after_s, ids=ids, log=log
         )
-        self.router = SidecarCommandRouter(self._worker, OtherSidecars(core.node, settings.peer_tls), core.events, ids=ids)
+        others = OtherSidecars(core.node, settings.peer_tls)
+        self.router = SidecarCommandRouter(self._worker, others, core.events, ids=ids)
+        self.add_outcomes = partial(add_remote_outcomes, settings.name, others)
         self._operations = Operations(core.events.shell, self.router, metrics=core.metrics.commands, log=log)
         self._admin = SidecarAdmin(driver, settings.cluster, Keys(core.keyring, settings.key_file, log), self._left)
         self._bypass = TenantBypass(core.events.shell.decider, lambda: core.events.shell.view)  # reading the view refreshes it
@@ -216,7 +220,10 @@ class _SidecarRuntime:
         timeout_s = self._settings.command_timeout_s
         gossip = GossipServicer(self._core.events, self._worker, self._admin, command_timeout_s=timeout_s, stop=self._stop)
         scheduler = SchedulerServicer(
-            SchedulerApi(self._core.events.shell, stop=self._stop, admit=self._admit), plane=scheduler_pb2.PLANE_GOSSIP, spans=self._spans
+            SchedulerApi(self._core.events.shell, stop=self._stop, admit=self._admit),
+            plane=scheduler_pb2.PLANE_GOSSIP,
+            spans=self._spans,
+            add_outcomes=self.add_outcomes,
         )
         admin_servicer = SidecarAdminServicer(self._operations, command_timeout_s=timeout_s)
         return (

@@ -19,6 +19,7 @@ from roost.scheduler.admin.servicer import AdminServicer
 from roost.scheduler.admin.streams import WorkerMessage, first_report, serve_stream
 from roost.scheduler.codec import watch_interval
 from roost.service.codec.report_deltas import ReportReader
+from roost.service.codec.workers import outcome_to_wire
 from roost.service.rpc.incoming import Incoming
 from roost.service.rpc.streams import StopSignal, Write, open_writer, stream_tasks
 from roost.v1 import coordinator_pb2, gossip_pb2, gossip_pb2_grpc
@@ -79,6 +80,17 @@ class GossipServicer(gossip_pb2_grpc.GossipServicer):
         command, remaining_s = command_from_wire(request.command), context.time_remaining()
         result = await self._worker.command(command.action, self._command_timeout_s if remaining_s is None else remaining_s)
         return gossip_pb2.CommandWorkerResponse(result=result_to_wire(replace(result, command_id=command.command_id)))
+
+    async def GetDecisionOutcome(
+        self, request: gossip_pb2.GetDecisionOutcomeRequest, context: Context
+    ) -> gossip_pb2.GetDecisionOutcomeResponse:
+        shell = self._events.shell
+        outcomes = [] if shell.decider.records is None else shell.decider.records.outcomes_of(request.decision_id)
+        if not outcomes:
+            return gossip_pb2.GetDecisionOutcomeResponse()
+        _, first_at = outcomes[0]
+        last, _ = outcomes[-1]
+        return gossip_pb2.GetDecisionOutcomeResponse(outcome=outcome_to_wire(last), age_s=shell.now - first_at)
 
     async def GetMembers(self, request: gossip_pb2.GetMembersRequest, context: Context) -> gossip_pb2.GetMembersResponse:
         return self._admin.members_to_wire(self._events.shell.now)

@@ -50,14 +50,15 @@ export async function explain(id, details = []) {
 
 const OUTCOMES = { HIT: "the model was ready", COLD_START: "the worker had to load the model", JOIN: "the request joined a load in progress", REFUSED: "the worker rejected the request" };
 
-function describeDecision({ decided_at: at, request, response, refusal, considered, outcome, waited_s: waited, passed_over: passed, prompt_cache_miss: miss }) {
+function describeDecision({ decided_at: at, request, response, refusal, considered, outcome, waited_s: waited, passed_over: passed, prompt_cache: use }) {
   const found = OUTCOMES[outcome.replace("CACHE_RESULT_", "")];
   const lines = [
     `${clock(at)}: ${request.model_required}, priority ${request.priority}.${waited ? ` Queued for ${seconds(waited)}.` : ""}`,
     response ? `${response.worker_id}, estimated start in ${seconds(response.estimated_wait_time)}: ${response.reason}.` : `Rejected: ${refusal.message}`,
     ...passed.map((each) => `Skipped ${each.worker_id}: ${each.why}.`),
     response && (found ? `Outcome: ${found}.` : "The worker has not reported the outcome yet."),
-    miss && `Prompt cache miss: about ${miss.tokens.toLocaleString("en")} tokens were recomputed in ${seconds(miss.lost_s)}, because ${miss.why}.`,
+    use && `Prompt cache: ${use.cached_tokens.toLocaleString("en")} of ${use.prompt_tokens.toLocaleString("en")} tokens were cached.`,
+    use?.miss && `About ${use.miss.tokens.toLocaleString("en")} were recomputed in ${seconds(use.miss.lost_s)}, because ${use.miss.why}.`,
   ];
   return [...lines.filter(Boolean).map((line) => make("p", {}, line)), ...(considered.length ? [consideredTable(considered)] : [])];
 }

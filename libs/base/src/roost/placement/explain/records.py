@@ -15,7 +15,7 @@ from roost.cluster.errors import RoostError
 from roost.cluster.models.tiers import StorageTier
 from roost.cluster.values import value
 from roost.cluster.view import WorkerEntry
-from roost.cluster.worker_state import CacheResult, DecisionOutcome, PromptCacheMiss
+from roost.cluster.worker_state import CacheResult, DecisionOutcome, PromptCacheUse
 from roost.placement.cost.costs import Priced
 from roost.placement.decision import Cost, Decision
 from roost.placement.request import PlacementRequest
@@ -58,7 +58,7 @@ class DecisionRecord:
     settled_at: float = 0.0
     skipped: tuple[SkippedWorker, ...] = ()
     waited_s: float = 0.0
-    prompt_cache_miss: PromptCacheMiss | None = None
+    prompt_cache: PromptCacheUse | None = None
 
 
 @value
@@ -81,8 +81,8 @@ class DecisionRecords:
         self.capacity = capacity
         self._ring: deque[RawRecord] = deque(maxlen=capacity)
         self._dry_runs: deque[RawRecord] = deque(maxlen=capacity)  # separate, so that they never displace real decisions
-        # Twice the capacity, because outcomes of dropped records are interleaved with those of kept ones.
-        self._outcomes: deque[tuple[DecisionOutcome, float]] = deque(maxlen=2 * capacity)
+        # A decision has up to 2 outcomes, and those of dropped records are interleaved with those of kept ones.
+        self._outcomes: deque[tuple[DecisionOutcome, float]] = deque(maxlen=4 * capacity)
         self._waits: deque[tuple[str, float, float]] = deque(maxlen=capacity)  # (request id, time of the result, seconds queued)
 
     def record_decision(
@@ -104,6 +104,10 @@ class DecisionRecords:
     def record_outcomes(self, outcomes: Iterable[DecisionOutcome], now: float) -> None:
         """Record what a worker reported for each decision (cache hit, cold start, rejection). Duplicates have no effect."""
         self._outcomes.extend(zip(outcomes, repeat(now)))
+
+    def outcomes_of(self, decision_id: str) -> list[tuple[DecisionOutcome, float]]:
+        """Return the outcomes reported for a decision of any scheduler, each with its time, oldest first."""
+        return [each for each in self._outcomes if each[0].decision_id == decision_id]
 
     def of(self, request_id: str) -> tuple[DecisionRecord, ...]:
         """Return the routing decisions recorded for a request, oldest first; empty if the request is unknown or too old.
@@ -172,8 +176,7 @@ def build_record(raw: RawRecord, outcomes: Iterable[tuple[DecisionOutcome, float
         return DecisionRecord(now, request, result, tuple(considered), skipped=skipped)
     first, settled_at = own[0]
     last, _ = own[-1]
-    miss = last.prompt_cache_miss
-    return DecisionRecord(now, request, result, tuple(considered), first.cache_result, settled_at, skipped, prompt_cache_miss=miss)
+    return DecisionRecord(now, request, result, tuple(considered), first.cache_result, settled_at, skipped, prompt_cache=last.prompt_cache)
 
 
 def _rank(considered: Considered, chosen: str) -> tuple[bool, float]:

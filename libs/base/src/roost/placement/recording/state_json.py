@@ -30,6 +30,7 @@ from roost.cluster.worker_state import (
     ModelStatus,
     ModelTiming,
     PromptCacheMiss,
+    PromptCacheUse,
     WorkerState,
 )
 from roost.placement.decision import Action
@@ -322,15 +323,22 @@ def outcomes_to_json(outcomes: Sequence[DecisionOutcome]) -> Json:
 
 def _outcome_to_json(outcome: DecisionOutcome) -> Json:
     row = (outcome.decision_id, CACHE_RESULT.write(outcome.cache_result))
-    miss = outcome.prompt_cache_miss
-    return row if miss is None else (*row, miss.reason, miss.why, miss.tokens, miss.lost_s)
+    use = outcome.prompt_cache
+    if use is None:
+        return row
+    miss = () if use.miss is None else (use.miss.reason, use.miss.why, use.miss.tokens, use.miss.lost_s)
+    return (*row, use.prompt_tokens, use.cached_tokens, *miss)
 
 
 def outcomes_from_json(rows: Json) -> tuple[DecisionOutcome, ...]:
     return tuple(
-        DecisionOutcome(name, CACHE_RESULT.read(result), PromptCacheMiss(*miss) if miss else None)
-        for name, result, *miss in cast("Rows", rows)
+        DecisionOutcome(name, CACHE_RESULT.read(result), _cache_use_from_json(*use) if use else None)
+        for name, result, *use in cast("Rows", rows)
     )
+
+
+def _cache_use_from_json(prompt_tokens: int, cached_tokens: int, *miss: Any) -> PromptCacheUse:
+    return PromptCacheUse(prompt_tokens, cached_tokens, PromptCacheMiss(*miss) if miss else None)
 
 
 def counters_to_json(counters: CacheCounters) -> Json:

@@ -92,6 +92,7 @@ _BY_SERVICE: Final[Mapping[str, Mapping[str, frozenset[Role]]]] = {
     "roost.v1.Gossip": {
         "Publish": _REPORTING,
         "CommandWorker": _COMMANDING,
+        "GetDecisionOutcome": _COMMANDING,
         "GetMembers": _ALL,
         "WatchMembers": _ALL,
         "Join": _OPERATING,

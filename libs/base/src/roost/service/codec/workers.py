@@ -37,6 +37,7 @@ from roost.cluster.worker_state import (
     ModelStatus,
     ModelTiming,
     PromptCacheMiss,
+    PromptCacheUse,
     ReportDelta,
     WorkerState,
 )
@@ -48,6 +49,7 @@ from roost.v1 import gossip_pb2, scheduler_pb2, state_pb2
 MAX_CATALOGUE: Final = 10_000  # same as the limit on resident models
 MAX_TIMINGS: Final = 256
 MAX_MISS_TEXT: Final = 200
+MAX_COUNT: Final = 2**32 - 1  # of a uint32; a server may report any number of tokens
 MAX_ADDRESS: Final = 300  # a host name has at most 253 characters, a port 5
 MAX_ENGINE_NAME: Final = 64
 # an IPv6 address has at least 2 colons
@@ -245,7 +247,7 @@ def common_fields_to_wire(state: WorkerState) -> state_pb2.WorkerLoadReport:
     values = {name: value for name, value in zip(WIRE_NAMES.values(), scalar_values(state)) if value}  # noqa: B905  # `strict` is slow
     wire = state_pb2.WorkerLoadReport(node_id=state.node_id, gpu_source=GPU_SOURCES[state.gpu_source], **values)
     if state.outcomes:
-        wire.outcomes.extend([_outcome_to_wire(each) for each in state.outcomes])
+        wire.outcomes.extend([outcome_to_wire(each) for each in state.outcomes])
     if state.pools:
         wire.pools.extend([pool_to_wire(pool) for pool in state.pools])
     if state.failing:
@@ -423,21 +425,27 @@ def _failing_from_wire(wire: state_pb2.WorkerLoadReport) -> Mapping[str, ModelFa
     return MappingProxyType(failing)
 
 
-def _outcome_to_wire(outcome: DecisionOutcome) -> state_pb2.DecisionOutcome:
+def outcome_to_wire(outcome: DecisionOutcome) -> state_pb2.DecisionOutcome:
     wire = state_pb2.DecisionOutcome(decision_id=outcome.decision_id, cache_result=CACHE_RESULTS[outcome.cache_result])
-    if outcome.prompt_cache_miss is not None:
-        wire.prompt_cache_miss.CopyFrom(cache_miss_to_wire(outcome.prompt_cache_miss))
+    if outcome.prompt_cache is not None:
+        wire.prompt_cache.CopyFrom(cache_use_to_wire(outcome.prompt_cache))
     return wire
 
 
-def cache_miss_to_wire(miss: PromptCacheMiss) -> state_pb2.PromptCacheMiss:
-    return state_pb2.PromptCacheMiss(reason=miss.reason, why=miss.why, tokens=miss.tokens, lost_s=miss.lost_s)
+def cache_use_to_wire(use: PromptCacheUse) -> state_pb2.PromptCacheUse:
+    wire = state_pb2.PromptCacheUse(prompt_tokens=min(use.prompt_tokens, MAX_COUNT), cached_tokens=min(use.cached_tokens, MAX_COUNT))
+    if (miss := use.miss) is not None:
+        wire.miss.CopyFrom(state_pb2.PromptCacheMiss(reason=miss.reason, why=miss.why, tokens=miss.tokens, lost_s=miss.lost_s))
+    return wire
 
 
-def cache_miss_from_wire(wire: state_pb2.PromptCacheMiss) -> PromptCacheMiss:
-    """Read a prompt cache miss. It is only shown, so values out of range are cut and reject no report."""
-    lost_s = wire.lost_s if 0 <= wire.lost_s < math.inf else 0.0
-    return PromptCacheMiss(wire.reason[:MAX_MISS_TEXT], wire.why[:MAX_MISS_TEXT], wire.tokens, lost_s)
+def cache_use_from_wire(wire: state_pb2.PromptCacheUse) -> PromptCacheUse:
+    """Read a use of the prompt cache. It is only shown, so values out of range are cut and reject no report."""
+    if not wire.HasField("miss"):
+        return PromptCacheUse(wire.prompt_tokens, wire.cached_tokens)
+    lost_s = wire.miss.lost_s if 0 <= wire.miss.lost_s < math.inf else 0.0
+    miss = PromptCacheMiss(wire.miss.reason[:MAX_MISS_TEXT], wire.miss.why[:MAX_MISS_TEXT], wire.miss.tokens, lost_s)
+    return PromptCacheUse(wire.prompt_tokens, wire.cached_tokens, miss)
 
 
 def _outcome_from_wire(wire: state_pb2.DecisionOutcome) -> DecisionOutcome:
@@ -446,8 +454,8 @@ def _outcome_from_wire(wire: state_pb2.DecisionOutcome) -> DecisionOutcome:
     result = CACHE_RESULT_OF.get(wire.cache_result)
     if result is None:
         raise InvalidField("outcomes.cache_result", f"must be HIT, COLD_START, JOIN or REFUSED (got {wire.cache_result})")
-    miss = cache_miss_from_wire(wire.prompt_cache_miss) if wire.HasField("prompt_cache_miss") else None
-    return DecisionOutcome(wire.decision_id, result, miss)
+    use = cache_use_from_wire(wire.prompt_cache) if wire.HasField("prompt_cache") else None
+    return DecisionOutcome(wire.decision_id, result, use)
 
 
 def counters_to_wire(cache: CacheCounters) -> state_pb2.CacheCounters:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from roost.cluster.worker_state import CacheResult, DecisionOutcome, PromptCacheMiss
+from roost.cluster.worker_state import CacheResult, DecisionOutcome, PromptCacheUse
 from roost.worker.core.effects import Effect
 from roost.worker.core.jobs import Job
 from roost.worker.core.reporting.outcomes import MAX_DECISION_ID, Outcomes
@@ -29,9 +29,9 @@ class CoreOutbox:
         self.record_outcome(decision_id, CacheResult.REFUSED)
         self.has_changes = True
 
-    def record_outcome(self, decision_id: str, found: CacheResult, miss: PromptCacheMiss | None = None) -> None:
+    def record_outcome(self, decision_id: str, found: CacheResult, use: PromptCacheUse | None = None) -> None:
         """Queue a request's model cache hit, miss or rejection for the next report to each scheduler."""
         if 0 < len(decision_id) <= MAX_DECISION_ID:
-            outcome = DecisionOutcome(decision_id, found, miss)
+            outcome = DecisionOutcome(decision_id, found, use)
             for outcomes in self.outcome_buffers:
                 outcomes.add(outcome)

@@ -22,7 +22,7 @@ from roost.cluster.catalogue import Catalogue, ModelSpec
 from roost.cluster.errors import HandedOver
 from roost.cluster.memory.pools import MemoryPool
 from roost.cluster.models.tiers import StoredModel
-from roost.cluster.worker_state import CatalogueModel, PromptCacheMiss
+from roost.cluster.worker_state import CatalogueModel, PromptCacheUse
 from roost.worker.core.admission.arrivals import JobArrivals
 from roost.worker.core.admission.deadlines import DeadlineAdmission
 from roost.worker.core.agent_tasks import PLAIN_STEP, SwapCost, TaskStep, TaskTracker
@@ -157,10 +157,10 @@ class WorkerCore:
         """
         self._outbox.record_rejection(decision_id)
 
-    def report_cache_miss(self, job: Job, decision_id: str, miss: PromptCacheMiss) -> None:
-        """Queue a notice to the scheduler of why a request computed tokens again."""
-        self._outbox.record_outcome(decision_id, job.cache_result, miss)
-        self._outbox.has_changes = True
+    def report_prompt_cache(self, job: Job, decision_id: str, use: PromptCacheUse) -> None:
+        """Queue a notice to the scheduler of how much of a request's prompt was cached."""
+        self._outbox.record_outcome(decision_id, job.cache_result, use)
+        self._outbox.has_load_changes = True
 
     def release(self, holder: Holder, now: float, *, is_ok: bool = False) -> None:
         """Clean up after a request or a model load command ends, so that its slot is free and its model can be evicted. Idempotent.

@@ -10,7 +10,8 @@ from roost.cluster.errors import (
     EngineFailed,
     HandedOver,
 )
-from roost.cluster.prefix import TOKEN_BYTES
+from roost.cluster.prefix import MIN_SAVED_TOKENS, TOKEN_BYTES
+from roost.cluster.worker_state import PromptCacheUse
 from roost.relay.messages import HttpChunk
 from roost.relay.prompt_reuse import PromptReuse
 from roost.relay.routes import MISSING_ROUTE_STATUSES, is_translated
@@ -73,7 +74,8 @@ class StreamRecorder:
                 progress.finished(reason, prompt_tokens, completion_tokens)
                 progress.cached_tokens, progress.is_estimate = 0 if reuse is None else max(0, reuse.reused), event.is_estimate
                 progress.reported_prefill_s = event.prefill_s
-                progress.cache_miss = event.cache_miss
+                if reuse is not None and min(reuse.reused, reuse.recomputed) >= 0 and reuse.reused + reuse.recomputed >= MIN_SAVED_TOKENS:
+                    progress.prompt_cache = PromptCacheUse(reuse.reused + reuse.recomputed, reuse.reused, event.cache_miss)
                 if prompt_token_s and progress.job is not None:
                     self._core.times.record_prefill(progress.job.model, prompt_token_s)
                 progress.untimed_reuse = None if prompt_token_s else reuse
@@ -147,8 +149,8 @@ class StreamRecorder:
         times = progress.times(self._clock())
         if progress.untimed_reuse is not None and progress.tokens_here > 0 and not progress.is_rejected:
             self._learn_prefill(request, job.model, progress, progress.untimed_reuse, times)
-        if progress.cache_miss is not None:
-            self._core.report_cache_miss(job, request.decision_id, progress.cache_miss)
+        if progress.prompt_cache is not None:
+            self._core.report_prompt_cache(job, request.decision_id, progress.prompt_cache)
         job.tokens = progress.prompt_tokens + progress.completion_tokens
         job.calls_tool = progress.tool_calls is not None and progress.tool_calls.is_found
         if job.deadline is not None:

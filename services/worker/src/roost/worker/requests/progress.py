@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from roost.cluster.worker_state import PromptCacheMiss
+from roost.cluster.worker_state import PromptCacheUse
 from roost.relay.prompt_reuse import PromptReuse
 from roost.worker.core.jobs import Job
 from roost.worker.core.request_status import GenerationPhase, RequestStatus, prefill_status
@@ -25,7 +25,7 @@ class RequestProgress:
         self.reported_prefill_s = 0.0  # by the model server
         self.approximate_because = ""
         self.used_kv_cache = False
-        self.cache_miss: PromptCacheMiss | None = None
+        self.prompt_cache: PromptCacheUse | None = None
         self.untimed_reuse: PromptReuse | None = None  # set if the engine may cache prefixes but did not time its prefill
         self.request_export: Callable[[int], None] | None = None  # see PrefillDone
         self.is_plain_text = True  # false once a tool call or reasoning was sent: then no other worker can resume it
