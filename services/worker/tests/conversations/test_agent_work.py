@@ -32,6 +32,7 @@ EXACT = 'options = { flash_attn = "off", cache_type_k = "f32", cache_type_v = "f
 def saves_although_the_prefill_is_quick(monkeypatch):
     monkeypatch.setattr(server_slots, "SAVE_MULTIPLE", 0.0)
     monkeypatch.setattr(store, "MIN_COPY_S", HANG_TIMEOUT_S)
+    monkeypatch.setattr(server_slots, "MIN_COPY_S", HANG_TIMEOUT_S)
 
 
 def serving(folder, kind):

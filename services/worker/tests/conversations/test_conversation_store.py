@@ -9,7 +9,7 @@ from unittest.mock import AsyncMock, Mock
 import pytest
 
 from roost.worker.conversations import files, store, transfer
-from roost.worker.conversations.archive import archive_root
+from roost.worker.conversations.archive import ConversationArchive, archive_root, has_conversations
 from roost.worker.conversations.matching import Conversation, Owner
 
 GB = 10**9
@@ -95,3 +95,14 @@ async def test_a_peer_gets_the_time_to_save_a_large_conversation(monkeypatch):
     copier = transfer.ConversationTransfer("w", Mock(), AsyncMock(return_value={}), None)
     await copier.fetch("peer", Conversation(Owner("m", "f", ""), b"word" * 120_000), 0.01, 131_000)
     assert limits[0] > 120_000 * 131_000 / store.SLOW_BYTES_PER_S
+
+
+def test_only_the_conversations_of_a_worker_that_has_ended_count_as_left(tmp_path, monkeypatch):
+    root = archive_root(tmp_path)
+    archive = ConversationArchive(root)
+    archive.new_path().touch()
+    assert not has_conversations(root)
+    archive.close()
+    assert has_conversations(root)
+    monkeypatch.setattr(type(root), "glob", Mock(side_effect=PermissionError))
+    assert not has_conversations(root)

@@ -46,6 +46,15 @@ def test_new_text_is_no_miss(history, messages, cached):
     assert send(history, messages, cached=cached)[0] is None
 
 
+def test_another_picture_after_a_cached_system_prompt_is_no_miss():
+    history = PromptHistory()
+    for picture, cached in (("A", 0), ("B", 2000)):
+        content = [{"type": "image_url", "image_url": {"url": f"data:image/png;base64,{picture * 100_000}"}}]
+        text = json.dumps([said(0, 2000), {"role": "user", "content": content}]).encode()
+        prefill = Prefill(history.count, 8100 if cached else 0, 0, True, prompt_tokens=4000, cached_tokens=cached)
+        assert history.record(Conversation(OWNER, text), parts_of({"messages": text}, ["messages"]), prefill) is None
+
+
 @pytest.mark.parametrize("at", [0, 2])
 def test_a_changed_message_is_named_with_the_time_that_it_cost(history, at):
     changed = [*CHAT[:at], {"role": "user", "content": "today " + CHAT[at]["content"]}, *CHAT[at + 1 :], said(9)]

@@ -53,7 +53,7 @@ async def supervise(plans: Sequence[ProcessPlan], log_dir: Path, *background_job
         with handle_signals(handler, signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
             await asyncio.wait([running])
             if handler.count == 1:
-                limit_s = sum(plan.drain_s or 0 for plan in plans)
+                limit_s = sum((plan.drain_s or 0) + keeping_s(plan) for plan in plans)
                 print_stderr(f"Stopping when the running requests have finished, or in {limit_s:g} s. A second Ctrl-C stops at once.")
             for plan in plans:
                 await _drain(processes, plan)

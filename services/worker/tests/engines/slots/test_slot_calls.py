@@ -111,3 +111,23 @@ def test_a_long_restart_ends_evictions_only_if_their_saves_are_slow(tmp_path, to
     slots = ServerSlots("m", store, None, SlotLayout(4, 4096, 4096, 4096, lambda tokens: tokens * token_bytes))
     slots.token_s = 0.01
     assert (slots.restart_limit_s(30_000) > 60) == pays
+
+
+async def test_a_slot_that_a_request_is_about_to_take_is_not_saved(tmp_path):
+    is_erasing, may_erase = asyncio.Event(), asyncio.Event()
+
+    async def erase(_):
+        is_erasing.set()
+        return await may_erase.wait()
+
+    store, save = ConversationStore(tmp_path, 10**6, Mock(), AsyncMock(), Mock()), AsyncMock(return_value=None)
+    slots = ServerSlots("m", store, SimpleNamespace(save=save, erase=erase), SlotLayout(4, 4096, 4096, 4096, lambda tokens: tokens))
+    for number, text, tokens in ((1, b"text" * 1000, 1000), (2, b"else" * 1000, 1000), (3, b"tiny", 100)):
+        slots.free[number] = SlotContent(Conversation(OWNER, text, tokens, tokens), cells=tokens)
+    chat = asyncio.create_task(AdapterSlots(slots, "f").take(b"text" * 1000 + b"more", RequestOrigin(tenant="a"), 3050))
+    await is_erasing.wait()
+    await slots.save_idle()
+    may_erase.set()
+    assert (await chat).request_fields == {"id_slot": 1}
+    assert {call.args[0] for call in save.await_args_list} == {2}
+    store.close()

@@ -96,7 +96,7 @@ def serve_metrics(
 ) -> Iterator[MetricsServer]:
     """Serve `registry` and `console` for the duration of the block. Raises PortTaken, or CannotStart for unreadable files.
 
-    `others` are the registries of this process's other services, which the caller may change meanwhile.
+    `others` are the registries of this process's other services, which the caller may change meanwhile. A tenant sees none of them.
     """
     guard = HttpGuard(at.access) if at.access.authenticates or at.access.is_owner_only else None
     token = None if at.token_file is None else ScrapeToken(at.token_file)
@@ -114,9 +114,10 @@ def serve_metrics(
             status = "401 Unauthorized" if isinstance(error, NotIdentified) else "403 Forbidden"
             start_response(status, [("WWW-Authenticate", "Bearer"), ("Content-Length", "0")])
             return []
-        visible = _combined(registry, *others) if others else registry
-        if not is_unrestricted:
-            visible = visible_metrics(visible, reader, at.access.models_of(reader))
+        if is_unrestricted or (reader is not None and reader.role in READS_ALL_TENANTS):
+            visible = _combined(registry, *others) if others else registry
+        else:
+            visible = visible_metrics(registry, reader, at.access.models_of(reader))
         metrics: WSGIApplication = make_wsgi_app(visible)
         return _head(metrics, environ, start_response) if environ["REQUEST_METHOD"] == "HEAD" else metrics(environ, start_response)
 

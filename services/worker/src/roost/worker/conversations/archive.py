@@ -53,8 +53,19 @@ def archive_root(models_folder: Path) -> Path:
 
 
 def has_conversations(root: Path) -> bool:
-    """Return whether any worker of this user has kept a conversation."""
-    return any(root.glob(f"*/*{_DATA}"))
+    """Return whether a worker of this user that no longer runs has kept a conversation."""
+    with suppress(OSError):
+        return any(not _is_locked(folder) for folder in {path.parent for path in root.glob(f"*/*{_DATA}")})
+    return False
+
+
+def _is_locked(folder: Path) -> bool:
+    with (folder / "lock").open("ab") as lock:
+        try:
+            fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        except BlockingIOError:
+            return True
+    return False
 
 
 def remove_expired(root: Path) -> None:

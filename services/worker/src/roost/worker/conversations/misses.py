@@ -54,6 +54,7 @@ class PromptPart(NamedTuple):
     checksum: int
     first_blocks: tuple[int, ...]
     last_blocks: tuple[int, ...]
+    has_media: bool = False  # its field does, so sizes say little about tokens
 
 
 class Prefill(NamedTuple):
@@ -98,9 +99,10 @@ def parts_of(fields: Fields, names: Iterable[str]) -> tuple[PromptPart, ...]:
     for name in names:
         if name not in fields:
             continue
-        value = with_short_media(bytes(fields[name]))
+        whole = bytes(fields[name])
+        value = with_short_media(whole)
         numbered = enumerate(_messages_in(value), 1) if name == "messages" else [(0, value)]
-        parts += [_part_of(name, number, text) for number, text in numbered]
+        parts += [_part_of(name, number, text)._replace(has_media=len(value) < len(whole)) for number, text in numbered]
     return tuple(parts)
 
 
@@ -177,7 +179,8 @@ def _miss(overlap: _Overlap, owner: Owner, prefill: Prefill) -> PromptCacheMiss 
     lost_tokens = known_tokens - prefill.cached_tokens
     lost_before_change = common_tokens - prefill.cached_tokens
     is_held = prefill.held_bytes + NEAR_BYTES >= overlap.common_bytes
-    if is_held and not (overlap.is_continued or prefill.has_checkpoints):  # the server has reused all up to the change
+    may_have_gone_back = prefill.has_checkpoints and not any(part.has_media for part in past.parts)  # with media, that cannot be told
+    if is_held and not (overlap.is_continued or may_have_gone_back):  # the server has reused all up to the change
         lost_tokens = min(lost_tokens, known_tokens - common_tokens)
         lost_before_change = 0
     is_after_change = lost_tokens - lost_before_change > CHANGE_SHARE * lost_tokens

@@ -99,11 +99,14 @@ class ModelResizer:
         if job.is_background:
             return False
         self._sizer.demand[job.model].record(tokens, now)
-        options = self._sizer.options_of(job.model)
-        if options is None or job.lease.residency.running > 1 or self._restart_s(job.model) > max_restart_s:
+        if job.lease.residency.running > 1 or self._restart_s(job.model) > max_restart_s:
             return False
         need = CacheNeed(likely=tokens)
-        return not self._sizer.for_restart(job.model, options, need, now).shrunk and self.grow(job, need, now)
+        return self._fits_free_memory(job.model, need, now) and self.grow(job, need, now)
+
+    def _fits_free_memory(self, name: str, need: CacheNeed, now: float) -> bool:
+        options = self._sizer.options_of(name)
+        return options is not None and not self._sizer.for_restart(name, options, need, now).shrunk
 
     def wait_for_cache(self, job: Job, own_tokens: int, all_tokens: int, now: float, max_restart_s: float = 0.0) -> None:
         """Put a job back in the queue until other requests free `own_tokens`. Together they would need `all_tokens`.
@@ -116,8 +119,9 @@ class ModelResizer:
             demand = self._sizer.demand[job.model]
             demand.record(all_tokens, now)
             restart_s = self._restart_s(job.model)
-            is_worth_it = demand.waited_s >= CROWDED_RESTARTS * restart_s or restart_s < max_restart_s
-            if is_worth_it and self.grow(job, CacheNeed(own_tokens, all_tokens), now):
+            need = CacheNeed(own_tokens, all_tokens)
+            is_quick = restart_s < max_restart_s and self._fits_free_memory(job.model, need, now)
+            if (is_quick or demand.waited_s >= CROWDED_RESTARTS * restart_s) and self.grow(job, need, now):
                 return
             job.cache_wait_began_at = now
         self._dispatcher.requeue(job, now, lacks_cache=residency.stage is Stage.READY)

@@ -103,7 +103,10 @@ class AdapterSlots:
                 return await self._take_any(owner, claim)
             prompt = Conversation(owner, text, claim.prompt_tokens if isinstance(claim, CacheClaim) and claim.is_counted else 0)
             earlier = slots.conversations()
-            taken = await self._take_one(prompt, claim, request)
+            try:
+                taken = await self._take_one(prompt, claim, request)
+            finally:
+                slots.chosen = None
         if isinstance(taken, Shortage):
             return taken
         slot, saved, shared_tokens = taken
@@ -255,7 +258,7 @@ class AdapterSlots:
         if saved is not None and not self._can_restore(saved, choice.shared_tokens, allowance):
             saved = None
 
-        number = choice.number
+        number = slots.chosen = choice.number
         await slots.save(number, 0 if choice.restores else choice.shared_tokens)
         reuses_little = choice.restores or choice.shared_tokens < MIN_SAVED_TOKENS
         surplus_cells = slots.idle().get(number, EMPTY).cells - allowance.cells

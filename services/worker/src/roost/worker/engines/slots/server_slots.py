@@ -78,6 +78,7 @@ class ServerSlots:
         self.unpinned: list[Owner] = []  # of the running requests whose slots the server chose
         self.siblings = Siblings()
         self.lock = asyncio.Lock()
+        self.chosen: int | None = None  # the idle slot that the holder of `lock` is about to take
         self._busy: frozenset[int] = frozenset()  # the slots in `free` that those requests were last seen in
         self._saving: dict[int, asyncio.Task[None]] = {}
         self._one_save = asyncio.Lock()  # the server saves one slot at a time anyway; this keeps their order, and times each alone
@@ -234,7 +235,7 @@ class ServerSlots:
         started = [
             self._start_save(number, content, content.conversation.tokens)
             for number, content in reversed(self.free.items())
-            if content.conversation is not None and wanted(content.conversation)
+            if number != self.chosen and content.conversation is not None and wanted(content.conversation)
         ]
         for saved in filter(None, reversed(started)):
             self.store.touch(saved)
