@@ -39,7 +39,8 @@ REQUIRED_RATIO = 0.9
 REQUIRED_IDLE_RATIO = 0.85
 SENTENCE = "The cat sat on the mat and looked at the door. "
 SENTENCE_TOKENS = 12
-HTTP = httpx.Client(timeout=TIMEOUT_S, trust_env=False, limits=httpx.Limits(max_connections=None))
+# llama.cpp closes its connection after a stream, without saying so.
+HTTP = httpx.Client(timeout=TIMEOUT_S, trust_env=False, limits=httpx.Limits(max_connections=None, max_keepalive_connections=0))
 
 
 def stream(url: str, text: str, tokens: int) -> Generator[str, None, None]:
