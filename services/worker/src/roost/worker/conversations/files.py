@@ -10,12 +10,13 @@ import shutil
 import tempfile
 import time
 import weakref
-import zlib
 from collections.abc import Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Final
+
+from zlib_ng import zlib_ng
 
 from roost.worker.byte_chunks import CHUNK_BYTES
 
@@ -52,7 +53,7 @@ def checksum_of(descriptor: int) -> int | None:
     checksum = at = 0
     try:
         while block := os.pread(descriptor, CHUNK_BYTES, at):
-            checksum = zlib.crc32(block, checksum)
+            checksum = zlib_ng.crc32(block, checksum)
             at += len(block)
     except OSError:
         return None

@@ -6,12 +6,12 @@ import asyncio
 import os
 import tempfile
 import time
-import zlib
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Mapping
 from contextlib import AsyncExitStack, aclosing
 from typing import BinaryIO, Final
 
 import grpc
+from zlib_ng import zlib_ng
 
 from roost.cluster.errors import InvalidField, NoCapacity, RoostError, StateGone
 from roost.cluster.models.tiers import PEER_BYTES_PER_S
@@ -174,7 +174,7 @@ def _append(file: BinaryIO, piece: bytes, checksum: int) -> int:
     """Write a piece, close the file, and return the new CRC-32. Blocking."""
     with file:
         file.write(piece)
-    return zlib.crc32(piece, checksum)
+    return zlib_ng.crc32(piece, checksum)
 
 
 def _describe(error: Exception) -> str:
