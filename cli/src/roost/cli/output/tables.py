@@ -21,6 +21,7 @@ from roost.cluster.models.tier_use import fetched_share
 from roost.cluster.models.tiers import StorageTier, StoredModel
 from roost.cluster.names import printable
 from roost.cluster.worker_state import CacheCounters, Liveness, ModelPhase
+from roost.service.catalogue_file import truncate_names
 
 PIPED_WIDTH = 200  # wide enough that piped tables do not wrap
 
@@ -215,7 +216,9 @@ def state_view(state: ClusterState) -> Group:
     with_gpus = [worker for worker in running if worker.state.pools]
     tiers = (tiers_table(running),) if any(worker.state.stored for worker in running) else ()
     pools = (pools_table(with_gpus),) if with_gpus else ()
-    return Group(Text(totals_line(state)), workers_table(state.workers), *pools, *tiers)
+    waiting = [f"{each.background_queued:,} for {each.model.name}" for each in state.models if each.background_queued]
+    background = (Text(f"Background requests that wait: {', '.join(truncate_names(waiting))}"),) if waiting else ()
+    return Group(Text(totals_line(state)), workers_table(state.workers), *pools, *tiers, *background)
 
 
 def models_table(models: Sequence[ModelSnapshot]) -> ResponsiveTable:

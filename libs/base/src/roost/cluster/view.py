@@ -49,6 +49,7 @@ ViewListener = Callable[[WorkerEntry | None, WorkerEntry | None, ReportDelta | N
 
 
 NEVER_S: Final = 1e12  # a `dead_after_s` that disables timeouts, for views with an external failure detector
+RESTART_S: Final = 300.0  # for which the models of a worker that has left are unavailable, and not yet unknown
 SETTLE_S: Final = 0.75  # workers reconnect to a restarted scheduler within 0.5 s (`roost.worker.core.reporting.report_schedule`)
 MAX_CACHED_ADAPTERS: Final = 256  # adapters that only some workers offer; each caches a set of worker names
 MAX_WORKERS: Final = 20_000  # default limit: about 40 MB, and 1 s of report processing
@@ -85,6 +86,7 @@ class ClusterView:
         self.aliases: Mapping[str, str] = MappingProxyType(self._models.aliases)
         self.indirect_names: Mapping[str, None] = MappingProxyType(self._models.indirect)  # names that need `Placer.resolve_alias`
         self.storage = StorageIndex()  # read-only
+        self._left: dict[str, tuple[frozenset[str], float]] = {}  # by worker: the names that left with it, and until when it is awaited
         self._lacking: dict[str, frozenset[str] | None] = {}  # cached results of `workers_lacking`
 
     # --- updates ---
@@ -264,11 +266,14 @@ class ClusterView:
     def check_known(self, model: str) -> None:
         """Check that a requested model exists, or raise UnknownModel.
 
-        If no worker is live or the scheduler has just started, raise NoWorkers instead, because a worker may yet report the model.
+        Raise NoWorkers instead if a worker may yet report it: none is live, the scheduler has just started, or its worker has just left.
         """
         if model not in self._models:
             if not self._counts[Liveness.LIVE] or self._now < self.settled_at:
                 raise NoWorkers(f"no live worker has reported {model!r} in its catalogue yet")
+            for node_id, (names, until) in self._left.items():
+                if model in names and self._now < until and node_id not in self._entries:
+                    raise NoWorkers(f"{node_id} has stopped, and no other worker has {model!r} in its catalogue")
             self._models.check(model)
 
     def can_load(self, node_id: str, model: str) -> bool:
@@ -421,9 +426,17 @@ class ClusterView:
         self._unstreamed -= not entry.is_streamed
         self._models.residents_changed(entry.state.models, {})
         self._models.release(entry.catalogue)
+        self._await_return(entry)
         self.version += 1
         for listener in self._listeners:
             listener(entry, None, None)
+
+    def _await_return(self, entry: WorkerEntry) -> None:
+        """Remember the names that only this worker had, since it may merely be restarting."""
+        self._left = {node_id: left for node_id, left in self._left.items() if self._now < left[1]}
+        models = () if entry.catalogue is None else entry.catalogue.source
+        if names := frozenset([name for each in models if each.name not in self._models for name in (each.name, *each.aliases)]):
+            self._left[entry.node_id] = names, entry.received_at + RESTART_S
 
     def _catalogue_after(self, before: WorkerEntry | None, state: WorkerState, *, is_new_epoch: bool) -> SharedCatalogue | None:
         held = None if before is None else before.catalogue

@@ -20,6 +20,7 @@ SILENCE_S: Final = 3.0  # a worker responds at once and then sends a heartbeat e
 MIN_SILENCE_S: Final = 1.5  # a lower limit would mistake healthy workers for lost ones
 SCHEDULER_FAILOVER_S: Final = 0.25  # a scheduler responds in milliseconds; after this, try the next one
 WAITING_SILENCE_S: Final = 2.5  # a scheduler sends a heartbeat every second for a queued request
+BACKGROUND_SILENCE_S: Final = 50.0  # and every 20 s for a background request
 RESUME_WAIT_S: Final = 10.0  # how long a stream waits for a worker that can resume it, if the available ones cannot
 MAX_TIMEOUT_S: Final = 1e9  # 31 years; gRPC treats a timeout of 300 years as already expired
 MAX_RESUMES: Final = 16  # extra attempts allowed after the first token

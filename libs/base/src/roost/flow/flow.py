@@ -6,7 +6,7 @@
 4. After the first token, send the tokens so far to the next worker, which resumes from there.
 
 A request for a group tries the next model if one fails before the first token. After that token it keeps its model.
-A background request that is preempted returns to step 1, without using up an attempt.
+A background request that is preempted returns to step 1, without using up an attempt, and resumes as in step 4.
 While it has a next model, a relayed stream's first events are held back until one has a token.
 
 Invariants: tokens are emitted once each and in order, across workers; an event with no transition raises InvalidTransition; DONE and FAILED

@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from typing import Final, Generic
 
 from roost.cluster.limits import MAX_SIDECARS
-from roost.flow.config import WAITING_SILENCE_S, FlowConfig
+from roost.flow.config import BACKGROUND_SILENCE_S, WAITING_SILENCE_S, FlowConfig
 from roost.flow.effects import TargetT
 from roost.flow.errors import ClusterUnreachable, Failure
 
@@ -138,7 +138,9 @@ class SchedulerRound(Generic[TargetT]):
     @property
     def response_timeout_s(self) -> float:
         """The seconds that the client waits for the next message from the scheduler that it is calling, before it fails over."""
-        return max(WAITING_SILENCE_S, self._timeout_s) if self.is_waiting else self._timeout_s
+        if not self.is_waiting:
+            return self._timeout_s
+        return max(BACKGROUND_SILENCE_S if self._config.background_wait_s else WAITING_SILENCE_S, self._timeout_s)
 
     @property
     def timeout_failure(self) -> Failure:

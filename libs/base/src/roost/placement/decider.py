@@ -138,8 +138,8 @@ class Decider:
     def schedule(self, request: PlacementRequest, now: float) -> Decision | Ticket:
         """Choose a worker and return the decision. If none is available or waiting is cheaper, queue the request and return its handle.
 
-        Raises UnknownModel, ModelTooLarge, DeadlineImpossible, NoWorkers (if the request may not queue), NoCapacity (queue full) or
-        ServerStopping.
+        Raises UnknownModel, ModelTooLarge, ModelLoadFailed, DeadlineImpossible, NoWorkers (if the request may not queue), NoCapacity
+        (queue full) or ServerStopping.
         """
         if request.model in self._indirect_names:
             if request.group is None and (group := self.view.group_of(request.model)) is not None:
@@ -176,12 +176,15 @@ class Decider:
 
     def _schedule_group(self, request: PlacementRequest, group: ModelGroup, now: float) -> Decision | Ticket:
         try:
-            request, preferred = self.groups.resolve(request, group, now)
+            if request.is_background:  # its model is chosen when it leaves the queue
+                request, preferred = self.groups.in_order(request, group, now), None
+            else:
+                request, preferred = self.groups.resolve(request, group, now)
         except RoostError as error:
             self._record_rejection(request, error, now)
             raise
         result = self.schedule(request, now)
-        if preferred is not None and not request.is_background:
+        if preferred is not None:
             self.groups.count_diversion(preferred, group.max_wait_s, now)
         return result
 
@@ -339,7 +342,12 @@ class Decider:
 
         Raises NoCapacity if a report from a new worker would exceed the worker limit.
         """
-        return self._on_report(event, now) if isinstance(event, inputs.Reported) else self._handlers[type(event)](event, now)
+        if isinstance(event, inputs.Reported):
+            return self._on_report(event, now)
+        is_new = self._handlers[type(event)](event, now)
+        if is_new and self.background.count and not isinstance(event, inputs.Gossiped | inputs.RemoteDemand | inputs.TimePassed):
+            self.background.wake_all(now)
+        return is_new
 
     def newer_epoch(self, state: WorkerState) -> int:
         """Detect a stale report, sent before its worker last restarted. Return the time of that restart, or 0 for any other report."""
@@ -352,7 +360,7 @@ class Decider:
         if not applied.is_accepted:
             return False
         self.placer.settle(state.node_id, state.outcomes, now)
-        self.background.confirm(state.node_id, state.outcomes, now - self.config.reservation_bound_s)
+        self.background.spare.confirm(state.node_id, state.outcomes, now - self.config.reservation_bound_s)
         if self.config.is_view_shared:
             self.placer.statistics.set_counters(applied.entry.counters)
         self._on_entry_changed(applied.before, applied.entry, now)
@@ -367,7 +375,7 @@ class Decider:
         applied = view.apply(state, written_at, is_streamed=True)
         if applied.is_accepted and liveness is _LIVE:
             self.placer.confirm_reservations(name, event.arrived_before)
-            self.background.confirm(name, made_before=event.arrived_before)
+            self.background.spare.confirm(name, made_before=event.arrived_before)
         view.set_liveness(name, liveness, now)
         self._on_entry_changed(before, view.entries[name], now)
         return applied.is_accepted
@@ -377,7 +385,10 @@ class Decider:
         if before is None or before.liveness is not after.liveness or before.state.epoch != after.state.epoch:
             self._emit_liveness(before, after)
         if self.dispatcher.count or self.background.count:
-            self._bind(after.state.node_id, now, gained_capability=_gained_capability(before, after))
+            gained_capability = _gained_capability(before, after)
+            if gained_capability or (before is not None and before.is_available and not after.is_available):
+                self.background.wake_all(now)
+            self._bind(after.state.node_id, now, gained_capability=gained_capability)
         if self._rerouter is not None and (command := self._rerouter.poll(now)) is not None and self.placer.rules.apply("rerouting"):
             self._effects.append(command)
 

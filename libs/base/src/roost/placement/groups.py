@@ -63,11 +63,7 @@ class GroupRouter:
 
     def resolve(self, request: PlacementRequest, group: ModelGroup, now: float) -> tuple[PlacementRequest, PlacementRequest | None]:
         """Return the request for the chosen model, and for the preferred one if it differs. Raises NoWorkers if all have failed it."""
-        seed = request.request_id or repr(now)
-        members = members_of(request.model, self._view.group_of, lambda name: _draw(f"{name} {seed}"))[:MAX_MEMBERS]
-        names = [name for name in dict.fromkeys(map(self._view.resolve_alias, members)) if name not in request.failed_models]
-        if not names:
-            raise NoWorkers(f"every model of the group {request.model} has failed this request")
+        names = self._names(request, now)
         options = self.options(request, names, min(group.max_wait_s, request.deadline_s or math.inf), now)
         chosen = min(options, key=lambda option: option.wait_s)
         passed = [option for option in options if option is not chosen]
@@ -78,6 +74,25 @@ class GroupRouter:
         fallbacks = tuple([name for name in names if name not in unable or (chosen.wait_s == math.inf and name != chosen.name)])
         choice = GroupChoice(request.model, why, group.max_wait_s, fallbacks)
         return replace(chosen.request, group=choice), None if preferred is chosen else preferred.request
+
+    def _names(self, request: PlacementRequest, now: float) -> list[str]:
+        seed = request.request_id or repr(now)
+        members = members_of(request.model, self._view.group_of, lambda name: _draw(f"{name} {seed}"))[:MAX_MEMBERS]
+        names = [name for name in dict.fromkeys(map(self._view.resolve_alias, members)) if name not in request.failed_models]
+        if not names:
+            raise NoWorkers(f"every model of the group {request.model} has failed this request")
+        return names
+
+    def in_order(self, request: PlacementRequest, group: ModelGroup, now: float) -> PlacementRequest:
+        """Return a background request for the preferred model, with the others as its fallbacks. See `with_member`. Raises NoWorkers."""
+        names = self._names(request, now)
+        first, *others = [name for name in names if not self._is_too_short(name, request)] or names
+        choice = GroupChoice(request.model, f"group {request.model} chose {first}", group.max_wait_s, tuple(others))
+        return replace(self._placer.resolve_alias(_for_model(request, first)), group=choice)
+
+    def _is_too_short(self, name: str, request: PlacementRequest) -> bool:
+        known = self._view.model(self._view.base_of(name))
+        return known is not None and 0 < known.context_tokens <= request.prompt_tokens
 
     def options(self, request: PlacementRequest, names: list[str], bound_s: float, now: float) -> list[Option]:
         """Price the models in order, up to the first whose wait is within the bound."""
@@ -108,7 +123,7 @@ class GroupRouter:
         """Estimate when a request would start. `ahead` is its place in the scheduler's queue, if it is there already."""
         placer, model = self._placer, request.model
         known = self._view.model(model)
-        if known is None or 0 < known.context_tokens <= request.prompt_tokens:
+        if known is None or self._is_too_short(model, request):
             return math.inf
         request = exclude_skipped(request, placer.failures.skipped_workers(request, placer.fleet, now))
         if not isinstance(choice := placer.choose(request), Choice):
@@ -151,6 +166,16 @@ class GroupRouter:
         if isinstance(choice := placer.choose(request, state), Choice):
             del self._diverted[model]
             self._planner.load_for(request, choice.candidate.node_id, "a group prefers it, and its requests go to another model", now)
+
+
+def with_member(placer: Placer, request: PlacementRequest, name: str) -> PlacementRequest:
+    """Return a request from `GroupRouter.in_order` for the model `name` of its group."""
+    group, preferred = request.group, request.adapter or request.model
+    if group is None or name == preferred:
+        return placer.resolve_alias(request)
+    fallbacks = tuple([each for each in (preferred, *group.fallbacks) if each != name])
+    why = f"group {group.name} chose {name} (no worker has memory to spare for {preferred})"
+    return replace(placer.resolve_alias(_for_model(request, name)), group=GroupChoice(group.name, why, group.max_wait_s, fallbacks))
 
 
 def _for_model(request: PlacementRequest, name: str) -> PlacementRequest:

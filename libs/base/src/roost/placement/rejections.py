@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from typing import Final
 
-from roost.cluster.errors import ModelTooLarge, NoCapacity, NoWorkers
+from roost.cluster.errors import ModelLoadFailed, ModelTooLarge, NoCapacity, NoWorkers
 from roost.cluster.tracking.worker_memory import too_large_for
 from roost.cluster.view import ClusterView, WorkerEntry
 from roost.cluster.worker_state import Liveness
@@ -31,11 +31,12 @@ def background_timeout(waited_s: float) -> NoCapacity:
 
 def rejection_for(
     view: ClusterView, fleet: Fleet, request: PlacementRequest, skipped: Sequence[SkippedWorker], now: float
-) -> NoWorkers | ModelTooLarge:
+) -> NoWorkers | ModelTooLarge | ModelLoadFailed:
     """Build the error that explains why no worker can take the request.
 
-    It is ModelTooLarge if the model fits on no known worker. Otherwise it is NoWorkers, which counts the workers that are dead, draining
-    and so on. `skipped` lists the workers in failure backoff; the client is told to retry when the first backoff ends.
+    It is ModelTooLarge if the model fits on no known worker, and ModelLoadFailed if it keeps failing to load wherever it fits. Otherwise it
+    is NoWorkers, which counts the workers that are dead, draining and so on. `skipped` lists the workers in failure backoff; the client is
+    told to retry when the first backoff ends.
     """
     if not view.entries:
         return NoWorkers("no worker is known yet")
@@ -70,6 +71,8 @@ def rejection_for(
     soonest = min(skipped, key=lambda each: each.until)
     wait_s = earliest_retry_s((soonest,), now)
     when = f"will be retried in {wait_s:.1f} s" if wait_s else "is being retried now"
+    if wait_s and all(each.cannot_load for each in skipped) and not pinned and not _could_be_loaded(view, request):
+        return ModelLoadFailed(request.model, f"on {soonest.node_id}, {soonest.why}; the load {when}")
     return NoWorkers(f"{why}; {soonest.node_id} {when}: {soonest.why}", max(MIN_RETRY_S, wait_s), will_try=True)
 
 

@@ -83,7 +83,7 @@ class SchedulerApi:
         """Return the scheduler's current state."""
         shell = self._shell
         is_alone = not (shell.placer.is_view_shared or self._sidecars.version)
-        return SchedulerState(shell.view, shell.placer, shell.now, is_alone)
+        return SchedulerState(shell.view, shell.placer, shell.now, is_alone, shell.decider.background.queued)
 
     async def watch(self, interval_s: float, write: Write[SchedulerState]) -> None:
         """Send the cluster state now and after each change, at most once per `interval_s`. Raises NoCapacity, ServerStopping."""
@@ -108,11 +108,12 @@ class SchedulerApi:
         return self._shell.now
 
 
-StateFingerprint = tuple[int, int, int, int, int, int]
+StateFingerprint = tuple[int, ...]
 
 
 def _fingerprint(state: SchedulerState) -> StateFingerprint:
     """Return a value that `watch` compares to decide when to send an update. It changes exactly when the streamed cluster state does."""
     view, placer, *_ = state
     counts = placer.statistics
-    return (view.version, placer.reservations, counts.total_requests, counts.hits, counts.cold_starts, counts.joins)
+    queued = sum(state.background_queued.values())
+    return (view.version, placer.reservations, queued, counts.total_requests, counts.hits, counts.cold_starts, counts.joins)

@@ -75,7 +75,7 @@ def _decode_request(message: scheduler_pb2.ScheduleStreamRequest, wire: schedule
         request = request_from_wire(wire)
     except RoostError as error:
         return StreamedRequest(wire.request_id[:256], error, number=number)
-    return StreamedRequest(request.request_id, request, wire.dry_run, number)
+    return StreamedRequest(request.request_id, request, wire.dry_run, number, False, message.waits_long)
 
 
 def _encode_other(response: StreamedResponse, result: RoostError | QueuePosition | tuple[str, ...]) -> scheduler_pb2.ScheduleStreamResponse:

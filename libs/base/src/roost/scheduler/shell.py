@@ -26,6 +26,8 @@ from roost.scheduler.watchers import ChangeNotifier
 
 FIRST_POSITION_UPDATE_S: Final = 0.1  # delay before the first queue position update; clients abandon a scheduler that is silent for 0.25 s
 POSITION_UPDATE_INTERVAL_S: Final = 1.0
+QUICK_UPDATES: Final = 3  # of a request that waits long; with the last, a gateway starts its stream
+LONG_WAIT_UPDATE_S: Final = 20.0
 
 Clock = Callable[[], float]
 """Monotonic seconds."""
@@ -147,7 +149,7 @@ class DeciderShell:
         for callback in self._preview_callbacks:
             callback(request, now, result)
 
-    async def wait_for_decision(self, ticket: Ticket, on_position: PositionCallback | None = None) -> Decision:
+    async def wait_for_decision(self, ticket: Ticket, on_position: PositionCallback | None = None, *, waits_long: bool = False) -> Decision:
         """Wait for a queued request's decision, calling `on_position` periodically with its queue position.
 
         Raises NoWorkers on a queue timeout, ServerStopping, and any scheduling error.
@@ -155,10 +157,11 @@ class DeciderShell:
         future = self._futures[ticket]
         try:
             if on_position is not None:
-                pause_s = FIRST_POSITION_UPDATE_S
+                pause_s, updates = FIRST_POSITION_UPDATE_S, 0
                 while not (await asyncio.wait({future}, timeout=pause_s))[0]:
                     await on_position(QueuePosition(*self.decider.queue_position(ticket, self._clock())))
-                    pause_s = POSITION_UPDATE_INTERVAL_S
+                    updates += 1
+                    pause_s = LONG_WAIT_UPDATE_S if waits_long and updates >= QUICK_UPDATES else POSITION_UPDATE_INTERVAL_S
             return await future
         finally:
             self.release_ticket(ticket)

@@ -36,6 +36,7 @@ class StreamedRequest:
     is_dry_run: bool = False
     number: int = 0
     is_withdrawn: bool = False
+    waits_long: bool = False  # it needs few position updates
 
     @property
     def key(self) -> str | int:
@@ -117,7 +118,7 @@ class ScheduleSession:
     async def _respond_when_decided(self, streamed: StreamedRequest, ticket: Ticket) -> None:
         try:
             result: Decision | RoostError = await self._shell.wait_for_decision(
-                ticket, partial(self._respond, streamed) if streamed.number else None
+                ticket, partial(self._respond, streamed) if streamed.number else None, waits_long=streamed.waits_long
             )
         except RoostError as rejection:
             result = rejection

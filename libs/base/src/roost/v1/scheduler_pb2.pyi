@@ -166,12 +166,15 @@ class ScheduleStreamRequest(_message.Message):
     REQUEST_FIELD_NUMBER: _builtins.int
     NUMBER_FIELD_NUMBER: _builtins.int
     WITHDRAWN_FIELD_NUMBER: _builtins.int
+    WAITS_LONG_FIELD_NUMBER: _builtins.int
     number: _builtins.int
     """Identifies the request among those in flight on this stream. Responses echo it, and interim responses may precede the final one. 0: the
     request is identified by request_id and gets exactly one response.
     """
     withdrawn: _builtins.bool
     """True to cancel the request with this number. Such a message has no `request` and gets no response."""
+    waits_long: _builtins.bool
+    """True: after the first 3 interim responses, one in 20 seconds is enough, instead of one a second."""
     @_builtins.property
     def request(self) -> _messages_pb2.ScheduleRequest:
         """The request; its request_id is required. Without a number it must be unique among those in flight on this stream."""
@@ -182,10 +185,11 @@ class ScheduleStreamRequest(_message.Message):
         request: _messages_pb2.ScheduleRequest | None = ...,
         number: _builtins.int = ...,
         withdrawn: _builtins.bool = ...,
+        waits_long: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["request", b"request"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["number", b"number", "request", b"request", "withdrawn", b"withdrawn"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["number", b"number", "request", b"request", "waits_long", b"waits_long", "withdrawn", b"withdrawn"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -343,6 +347,9 @@ class ModelView(_message.Message):
     READY_ON_FIELD_NUMBER: _builtins.int
     LOADING_ON_FIELD_NUMBER: _builtins.int
     PASSED_OVER_FIELD_NUMBER: _builtins.int
+    BACKGROUND_QUEUED_FIELD_NUMBER: _builtins.int
+    background_queued: _builtins.int
+    """Background requests that wait for it in the scheduler that responded."""
     @_builtins.property
     def model(self) -> _messages_pb2.CatalogueModel:
         """The model's catalogue entry."""
@@ -366,10 +373,11 @@ class ModelView(_message.Message):
         ready_on: _abc.Iterable[_builtins.str] | None = ...,
         loading_on: _abc.Iterable[_builtins.str] | None = ...,
         passed_over: _abc.Iterable[Global___PassedOverWorker] | None = ...,
+        background_queued: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["model", b"model"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["loading_on", b"loading_on", "model", b"model", "passed_over", b"passed_over", "ready_on", b"ready_on"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["background_queued", b"background_queued", "loading_on", b"loading_on", "model", b"model", "passed_over", b"passed_over", "ready_on", b"ready_on"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

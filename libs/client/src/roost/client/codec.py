@@ -168,7 +168,8 @@ def _model_from_wire(wire: scheduler_pb2.ModelView) -> ModelSnapshot:
         can_think=entry.can_think,
         group=group_from_wire(entry),
     )
-    return ModelSnapshot(model, tuple(wire.ready_on), tuple(wire.loading_on), tuple(map(skipped_worker_from_wire, wire.passed_over)))
+    passed_over = tuple(map(skipped_worker_from_wire, wire.passed_over))
+    return ModelSnapshot(model, tuple(wire.ready_on), tuple(wire.loading_on), passed_over, wire.background_queued)
 
 
 def skipped_worker_from_wire(wire: scheduler_pb2.PassedOverWorker) -> PassedOverWorker:

@@ -205,6 +205,7 @@ class ModelSnapshot:
     ready_on: tuple[str, ...]
     loading_on: tuple[str, ...]
     passed_over: tuple[PassedOverWorker, ...] = ()
+    background_queued: int = 0  # requests that wait for it in the scheduler
 
     @property
     def names(self) -> tuple[str, ...]:

@@ -29,6 +29,24 @@ class Tenant(NamedTuple):
 NO_TENANT: Final = Tenant()
 
 
+class TenantTurns:
+    """Lets tenants take turns, each as often as its weight says. One that has been away has saved up nothing."""
+
+    def __init__(self) -> None:
+        self._clock = 0.0
+        self._next: dict[str, float] = {}
+
+    def rank(self, tenant: Tenant) -> float:
+        """Return the tenant's place. The lowest goes next."""
+        return max(self._clock, self._next.get(tenant.name, 0.0))
+
+    def charge(self, tenant: Tenant) -> None:
+        """Record that the tenant has had a turn."""
+        self._clock = self.rank(tenant)
+        self._next = {name: at for name, at in self._next.items() if at > self._clock}
+        self._next[tenant.name] = self._clock + 1.0 / tenant.weight
+
+
 class Account(NamedTuple):
     """A tenant's fair-queueing record: the worker seconds that it used, divided by its weight, and when it was last served."""
 

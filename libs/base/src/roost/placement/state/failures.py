@@ -35,12 +35,14 @@ class ModelBackoff(NamedTuple):
 class SkippedWorker(NamedTuple):
     """A worker that is skipped because it recently failed on the model. `until` is when its backoff ends.
 
-    `until` is in the past if the backoff has ended but the worker is still running its one trial request.
+    `until` is in the past if the backoff has ended but the worker is still running its one trial request. `cannot_load`: several
+    loads in a row have failed.
     """
 
     node_id: str
     why: str
     until: float
+    cannot_load: bool = False
 
 
 Backoffs = tuple[tuple[str, str, ModelBackoff], ...]
@@ -137,7 +139,10 @@ class FailureTracker:
 
 
 def _as_skipped(backoffs: dict[str, ModelBackoff]) -> tuple[SkippedWorker, ...]:
-    return tuple(sorted(SkippedWorker(node_id, _describe_failure(backoff.failing), backoff.until) for node_id, backoff in backoffs.items()))
+    skipped = [
+        SkippedWorker(name, _describe_failure(failing), until, failing.failed_loads > 1) for name, (failing, until) in backoffs.items()
+    ]
+    return tuple(sorted(skipped))
 
 
 def _next_backoff(before: ModelBackoff | None, failing: ModelFailure, now: float, rng: Rng) -> ModelBackoff:

@@ -110,7 +110,7 @@ class _Stream:
     def submit(self, request: scheduler_pb2.ScheduleRequest) -> PendingSchedule:
         number = next(self._numbers)
         pending = self._pending[number] = PendingSchedule(self, number, request)
-        self._send(scheduler_pb2.ScheduleStreamRequest(request=request, number=number))
+        self._send(scheduler_pb2.ScheduleStreamRequest(request=request, number=number, waits_long=request.background))
         return pending
 
     def withdraw(self, number: int) -> None:

@@ -1,0 +1,66 @@
+"""The background requests that wait for the same models. Tenants take turns, and each tenant's requests go in order of arrival."""
+
+from __future__ import annotations
+
+import math
+
+from roost.placement.queueing.fairness import NO_TENANT, TenantTurns
+from roost.placement.queueing.model_queue import Ticket
+from roost.placement.request import PlacementRequest
+
+QueueKey = tuple[tuple[str, ...], frozenset[str]]
+"""The model, or a group's models in order, and the excluded workers."""
+
+
+def key_of(request: PlacementRequest) -> QueueKey:
+    """Return the key of the queue that a request belongs in."""
+    if request.group is None or not request.group.fallbacks:
+        return (request.model,), request.excluded
+    return (request.adapter or request.model, *request.group.fallbacks), request.excluded
+
+
+class BackgroundQueue:
+    """`request` stands for all its requests, with the model that they wait for now."""
+
+    def __init__(self, request: PlacementRequest, now: float) -> None:
+        self.request = request
+        self.names = key_of(request)[0]
+        self.tickets: dict[Ticket, int] = {}  # by arrival, with a serial number
+        self.since = now
+        self.placed_at = now  # when a request last left for a worker
+        self.stuck_since = math.inf  # since when no worker has been eligible
+        self.retry_at = math.inf
+        self._arrivals = 0
+        self._by_tenant: dict[str, dict[Ticket, None]] = {}
+        self._turns = TenantTurns()
+
+    @property
+    def model(self) -> str:
+        return self.request.model
+
+    @property
+    def oldest(self) -> Ticket:
+        return next(iter(self.tickets))
+
+    def add(self, ticket: Ticket) -> None:
+        self.tickets[ticket] = self._arrivals
+        self._arrivals += 1
+        self._by_tenant.setdefault((ticket.request.tenant or NO_TENANT).name, {})[ticket] = None
+
+    def remove(self, ticket: Ticket) -> None:
+        name = (ticket.request.tenant or NO_TENANT).name
+        del self.tickets[ticket]
+        del self._by_tenant[name][ticket]
+        if not self._by_tenant[name]:
+            del self._by_tenant[name]
+
+    def take_turn(self) -> Ticket:
+        """Return the request that goes next, and charge its tenant. The caller removes it."""
+        firsts = [next(iter(tickets)) for tickets in self._by_tenant.values()]
+        ticket = min(firsts, key=lambda each: (self._turns.rank(each.request.tenant or NO_TENANT), each.number))
+        self._turns.charge(ticket.request.tenant or NO_TENANT)
+        return ticket
+
+    def position(self, ticket: Ticket) -> int:
+        """Count the requests that arrived before this one. Those that have left out of order may still be counted."""
+        return self.tickets[ticket] - self.tickets[self.oldest]
