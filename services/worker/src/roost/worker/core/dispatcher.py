@@ -78,15 +78,16 @@ class JobDispatcher:
         slots = self.slots
         queued = [each for each in self.holders.values() if isinstance(each, Job) and each.ticket is not None] if slots.queue_depth else ()
         wanted = {job.lease.residency for job in queued if job.lease.residency.stage is Stage.READY}
-        for job in slots.background_running:
+        stoppable = [job for job in slots.background_running if job.is_preempted or not job.must_finish]
+        for job in stoppable:
             residency = job.lease.residency
             if residency.is_draining or (residency.is_outdated and residency in wanted):
                 self._preempt(job)
         # One at a time, since each frees a slot. The newest loses the least work.
-        if wanted and not any(job.is_preempted for job in slots.background_running):
+        if wanted and not any(job.is_preempted for job in stoppable):
             # A job that waits for its model's KV cache gains nothing from a slot of another model.
             lacking_slots = {job.lease.residency for job in queued if slots.waits.may_start(job)} & wanted
-            for job in reversed(slots.background_running):
+            for job in reversed(stoppable):
                 if job.lease.residency in wanted or any(slots.holds_slot_of(job, each) for each in lacking_slots):
                     self._preempt(job)
                     break

@@ -7,7 +7,7 @@ from typing import Protocol
 
 from roost.cluster.tracking.run_times import RunEstimate
 from roost.cluster.worker_state import CacheResult
-from roost.placement.queueing.fairness import Tenant
+from roost.placement.queueing.fairness import NO_TENANT, Tenant
 from roost.placement.queueing.priority_queue import QueueHandle
 from roost.worker.core.agent_tasks import TrackedConversation
 from roost.worker.core.cache.residency import Lease
@@ -80,6 +80,8 @@ class Job:
     charged_s: float = 0.0  # slot time charged to its tenant in advance
     caller: str = ""
     is_background: bool = False
+    must_finish: bool = False  # a background job that is not stopped for other work
+    turn_of: Tenant = NO_TENANT  # the tenant whose turn a background job takes
     is_preempted: bool = False  # it was told to stop, and keeps its slot until it is released
     has_output: bool = False  # a part of its response has been generated, so it is the last to lose its place in the queue
     outgrown_tokens: int = 0  # the KV cache that its model had when it last restarted for this job

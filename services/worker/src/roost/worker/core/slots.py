@@ -12,7 +12,7 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from roost.cluster.errors import NoCapacity
-from roost.placement.queueing.fairness import Tenant
+from roost.placement.queueing.fairness import Tenant, TenantTurns
 from roost.worker.core.cache.residency import Residency
 from roost.worker.core.concurrency import MAX_SLOTS, Concurrency
 from roost.worker.core.fair.job_queue import FairJobQueue
@@ -39,6 +39,7 @@ class Slots:
         self.background_queue: dict[Job, None] = {}  # by arrival
         self.background_running: dict[Job, None] = {}  # by start
         self.background: dict[str, tuple[int, int]] = {}  # the running and queued background jobs of each model that has any
+        self._background_turns = TenantTurns()
         self._cpu_slots = self._cpu_busy = 0
         self._cpu_models: frozenset[str] = frozenset()
         self._queued: dict[str, int] = {}
@@ -156,13 +157,17 @@ class Slots:
             return None
         job = self.queue.pop(now, self._can_run)
         if job is None:
-            if (job := next(filter(self._can_run, self.background_queue), None)) is None:
+            if (job := min(filter(self._can_run, self.background_queue), key=self._turn_of, default=None)) is None:
                 return None
+            self._background_turns.charge(job.turn_of)
             del self.background_queue[job]
             self._count_background(job, 0, -1)
         _decrement(self._queued, job.model)
         self._run(job, now)
         return job
+
+    def _turn_of(self, job: Job) -> float:
+        return self._background_turns.rank(job.turn_of)
 
     def _can_run(self, job: Job) -> bool:
         waits = self.waits

@@ -197,6 +197,11 @@ class WorkerCore:
         """
         self._dispatcher.restart_for(job, now, cause)
 
+    def set_must_finish(self, job: Job, now: float, *, must_finish: bool) -> None:
+        """Keep a background request from being stopped for other work, or allow that again."""
+        job.must_finish = must_finish
+        self._dispatcher.advance(now)
+
     def reroute(self, name: str, requests: int, now: float) -> int:
         """Send up to `requests` of the model's queued requests back to their clients to try other workers, from the head of the queue.
 

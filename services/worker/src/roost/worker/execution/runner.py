@@ -110,6 +110,7 @@ class RequestRunner:
             await self._preparation.preflight(spec, engine_input)
         progress = progress or RequestProgress()
         job, fit, position = self._admit(request, engine_input, progress)
+        job.must_finish = request.must_finish
         granted = self._waiters.wait(job)
         progress.accepted(job, request.generated.first_index)
         progress.approximate_because = request.generated.approximate_because

@@ -12,7 +12,7 @@ from roost.cluster.memory.victims import NO_PREFERRED_VICTIMS, Victims
 from roost.cluster.worker_state import CacheResult
 from roost.worker.core.cache.residency import Cause
 from roost.worker.core.effects import Effect, ReportChange
-from roost.worker.core.jobs import Preload
+from roost.worker.core.jobs import Job, Preload
 from roost.worker.driver import EffectDriver
 from roost.worker.execution.attempts import lacks_adapter_cause
 from roost.worker.execution.pins import SavedPins
@@ -197,6 +197,11 @@ class Runtime:
     def expect_load(self, name: str) -> None:
         """Prepare for the load of a model whose requests wait in a scheduler. Raises UnknownModel."""
         self.core.expect_load(name)
+        self._driver.dispatch()
+
+    def set_must_finish(self, job: Job, *, must_finish: bool) -> None:
+        """Keep a background request from being stopped for other work, or allow that again."""
+        self.core.set_must_finish(job, self._clock(), must_finish=must_finish)
         self._driver.dispatch()
 
     def drain(self, *, resume: bool, grace_s: float | None = None, restarts: bool = False) -> int:

@@ -62,6 +62,7 @@ class GenerationRequest(SamplingParams):
     caller: str = ""  # scoped to the identity of the RPC's caller
     reports_start: bool = False
     is_background: bool = False
+    must_finish: bool = False  # set by the worker for background work that it has stopped too often
     http: HttpRequest | None = None  # set by Forward, in place of a prompt
 
     def __post_init__(self) -> None:

@@ -3,15 +3,14 @@
 A stream also carries progress messages. It is aborted if its client stops reading or it must migrate to another worker. An attempt is
 rejected if a later retry of the same request has arrived. One task checks the timers of all streams 4 times per second, so that a token
 costs only 2 clock reads.
-
-A background request's output is held until it is complete, so that the request can be stopped and rerun without its client noticing.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Awaitable, Callable
-from contextlib import aclosing
+from collections.abc import Awaitable, Callable
+from contextlib import aclosing, nullcontext
+from dataclasses import replace
 from typing import Final
 
 import grpc
@@ -26,16 +25,16 @@ from roost.worker.engines.interface import Exported
 from roost.worker.execution.kv_transfer import KvTransfer
 from roost.worker.execution.runtime import Runtime
 from roost.worker.metrics import WorkerMetrics
-from roost.worker.requests.generation import AcceptedEvent, CompletedEvent, DequeuedEvent, GenerationEvent, GenerationRequest
+from roost.worker.requests.generation import GenerationRequest
 from roost.worker.requests.progress import RequestProgress
 from roost.worker.rpc.codec import generation_event_to_wire, request_status_to_wire
+from roost.worker.rpc.held_output import HeldOutput
 from roost.worker.timeouts import scaled_timeout
 
 CHECK_INTERVAL_S: Final = 0.25  # interval between timer checks
 PROGRESS_INTERVAL_S: Final = 1.0  # idle time on a stream before a progress message is sent
 SUPERSEDE_TIMEOUT_S: Final = 5.0  # time allowed for an older attempt to end; it needs at most one engine time slice
 EXPORT_TIMEOUT_S: Final = 10.0  # time allowed for a KV cache export, which takes one time slice; repeating the prefill takes hundreds
-MAX_HELD_BYTES: Final = 32_000_000  # of a background response, about 100,000 streamed tokens; the rest is sent as it comes
 CONTENDED_SHARE: Final = 0.5  # scales the reader timeout while other requests wait for a slot
 
 Response = worker_pb2.GenerateResponse
@@ -50,7 +49,7 @@ class Delivery:
         self.request = request
         self.progress = RequestProgress()
         self.gone = asyncio.Event()
-        self.is_holding = request.is_background  # no output has been sent, so a rerun may replace it
+        self.is_holding = request.is_background  # see `HeldOutput`
         self.is_migration_counted = False
         self.exporting_since: float | None = None
         self.last_write_at = clock()
@@ -108,27 +107,6 @@ class Delivery:
             self.background_write = None
 
 
-async def _when_complete(
-    events: AsyncIterator[GenerationEvent | Exported], delivery: Delivery
-) -> AsyncIterator[GenerationEvent | Exported]:
-    """Pass on a background request's events, but its output only once it is complete or has reached MAX_HELD_BYTES."""
-    held: list[GenerationEvent | Exported] = []
-    held_bytes = 0
-    async for event in events:
-        if not delivery.is_holding or isinstance(event, AcceptedEvent | DequeuedEvent | Exported):
-            yield event
-            continue
-        held.append(event)
-        held_bytes += generation_event_to_wire(event).ByteSize()
-        if isinstance(event, CompletedEvent) or held_bytes >= MAX_HELD_BYTES:
-            if delivery.ended_by is not None:  # the abort would otherwise cut the output in two
-                raise delivery.ended_by
-            delivery.is_holding = False
-            for each in held:
-                yield each
-            held.clear()
-
-
 class Deliveries:
     """Runs all response streams of a worker.
 
@@ -154,6 +132,7 @@ class Deliveries:
         self._supersede_timeout_s = supersede_timeout_s
         self._fence: Fence[Delivery] = Fence()
         self._active: set[Delivery] = set()
+        self._held = HeldOutput(runtime, lambda event: generation_event_to_wire(event).ByteSize())
         runtime.add_observer(self._preempt)
 
     def _preempt(self, effect: Effect) -> None:
@@ -162,10 +141,13 @@ class Deliveries:
             for delivery in self._active:
                 if delivery.progress.job is effect.job:
                     log.info("request_preempted", model=effect.job.model, request_id=delivery.request.request_id)
+                    self._held.record_stop(delivery.request)
                     delivery.abort(Preempted())
 
     async def deliver(self, request: GenerationRequest, write: Write) -> None:
         """Run a generation and stream it through `write`. Raises StaleAttempt, ReaderStalled and the errors of `Runtime.generate`."""
+        if request.is_background and self._held.must_finish(request):
+            request = replace(request, must_finish=True)
         delivery = Delivery(request, write, self._clock)
         older = self._enter(delivery)
         self._active.add(delivery)
@@ -194,9 +176,10 @@ class Deliveries:
                 await self._supersede(older, request.attempt)
         async with (
             self._kv_transfer.prefetch(request) as state,
-            aclosing(self._runtime.generate(request, delivery.progress, state)) as events,
+            aclosing(self._runtime.generate(request, delivery.progress, state)) as generated,
+            aclosing(self._held.pass_on(generated, delivery)) if request.is_background else nullcontext(generated) as events,
         ):
-            async for event in _when_complete(events, delivery) if request.is_background else events:
+            async for event in events:
                 if isinstance(event, Exported):
                     if event.state is not None:
                         self._kv_transfer.put(request.generation_id, event.state)

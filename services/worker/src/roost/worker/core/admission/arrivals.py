@@ -99,6 +99,7 @@ class JobArrivals:
             adapter=adapter,
             caller=request.caller,
             is_background=is_background,
+            turn_of=request.tenant or NO_TENANT,
         )
         self._expiry.claim(job.model, job.caller, now)
         job.deadline = deadline

@@ -1,0 +1,111 @@
+"""Hold back the output of background requests, as far as it could not be continued after a stop.
+
+Text that the next attempt can continue, as after a failover, is sent as it comes. Other output is held until the response is complete, so
+that a rerun can replace it. A request is no longer stopped once it has lost its work too often, or the worker holds too much.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import AsyncGenerator, AsyncIterator, Callable
+from typing import Final, Protocol
+
+from roost.cluster.errors import RoostError
+from roost.relay.messages import HttpChunk
+from roost.worker.engines.interface import Exported, ResumePolicy
+from roost.worker.execution.runtime import Runtime
+from roost.worker.requests.generation import AcceptedEvent, CompletedEvent, DequeuedEvent, GenerationEvent, GenerationRequest
+from roost.worker.requests.progress import RequestProgress
+
+MAX_HELD_BYTES: Final = 64_000_000  # of all responses together, about 200,000 streamed tokens
+MAX_STOPS: Final = 3  # in a row, without output that was kept
+MAX_COUNTED: Final = 4096  # requests whose stops are remembered
+MIN_SENT_TOKENS: Final = 16  # a gateway cannot tell a continuation of less text from a rerun
+_FINISH_REASON: Final = re.compile(rb'"finish_reason": ?"')
+
+Event = GenerationEvent | Exported
+
+
+class Stoppable(Protocol):
+    """The stream of a background request. While `is_holding`, it has sent nothing that a stop would spoil."""
+
+    request: GenerationRequest
+    progress: RequestProgress
+    is_holding: bool
+    ended_by: RoostError | None
+
+
+class HeldOutput:
+    """The held output of a worker's background requests. `size_of` gives an event's bytes."""
+
+    def __init__(self, runtime: Runtime, size_of: Callable[[GenerationEvent], int]) -> None:
+        self.size_bytes = 0
+        self._runtime = runtime
+        self._size_of = size_of
+        self._stops: dict[bytes, int] = {}  # by generation, least recently stopped first
+
+    def record_stop(self, request: GenerationRequest) -> None:
+        """Count that a running request was stopped."""
+        if request.generation_id:
+            self._stops[request.generation_id] = self._stops.pop(request.generation_id, 0) + 1
+            if len(self._stops) > MAX_COUNTED:
+                del self._stops[next(iter(self._stops))]
+
+    def must_finish(self, request: GenerationRequest) -> bool:
+        """Return whether a request has been stopped too often."""
+        return self._stops.get(request.generation_id, 0) >= MAX_STOPS
+
+    async def pass_on(self, events: AsyncIterator[Event], stream: Stoppable) -> AsyncGenerator[Event, None]:
+        """Yield a background request's events, each as soon as it may be sent."""
+        held: list[GenerationEvent] = []
+        held_bytes = 0
+        may_flow = _may_be_continued(stream.request)
+        try:
+            async for event in events:
+                if not stream.is_holding or isinstance(event, AcceptedEvent | DequeuedEvent | Exported):
+                    yield event
+                    continue
+                held.append(event)
+                may_flow = may_flow and _leaves_plain_text(event, stream.progress)
+                if may_flow and stream.progress.tokens >= MIN_SENT_TOKENS and not isinstance(event, CompletedEvent):
+                    self._record_progress(stream)
+                else:
+                    size_bytes = self._size_of(event)
+                    held_bytes += size_bytes
+                    self.size_bytes += size_bytes
+                    if self.size_bytes < MAX_HELD_BYTES and not isinstance(event, CompletedEvent):
+                        continue
+                    self._end_holding(stream, is_complete=isinstance(event, CompletedEvent))
+                for each in held:
+                    yield each
+                held.clear()
+                self.size_bytes -= held_bytes
+                held_bytes = 0
+        finally:
+            self.size_bytes -= held_bytes
+
+    def _record_progress(self, stream: Stoppable) -> None:
+        job = stream.progress.job
+        if stream.progress.tokens_here and self._stops.pop(stream.request.generation_id, 0) and job is not None and job.must_finish:
+            self._runtime.set_must_finish(job, must_finish=False)
+
+    def _end_holding(self, stream: Stoppable, *, is_complete: bool) -> None:
+        if stream.ended_by is not None:  # the abort would otherwise cut the output in two
+            raise stream.ended_by
+        stream.is_holding = False
+        self._stops.pop(stream.request.generation_id, None)
+        if stream.progress.job is not None and not is_complete:
+            self._runtime.set_must_finish(stream.progress.job, must_finish=True)
+
+
+def _may_be_continued(request: GenerationRequest) -> bool:
+    if not request.generation_id or request.resume_policy is not ResumePolicy.FAST:
+        return False
+    return request.embedding is None if request.http is None else request.http.is_stream and request.http.can_continue
+
+
+def _leaves_plain_text(event: GenerationEvent, progress: RequestProgress) -> bool:
+    """Return whether the response could still be continued after this event."""
+    if isinstance(event, HttpChunk) and (not event.is_stream or _FINISH_REASON.search(event.body)):
+        return False
+    return progress.can_continue and progress.is_plain_text
