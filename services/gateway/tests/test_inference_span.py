@@ -8,7 +8,7 @@ from opentelemetry.sdk.trace.export import SimpleSpanProcessor
 from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
 
 from roost.client.forwarding import Forward
-from roost.gateway.inference_span import begin_inference_span
+from roost.gateway.requests.inference_span import begin_inference_span
 from roost.relay.messages import HttpChunk, HttpRequest
 from roost.service.telemetry.tracing import Spans
 

@@ -5,6 +5,7 @@ import json
 import time
 
 import pytest
+from generation_stages import generations_over
 from prometheus_client import CollectorRegistry
 
 from roost.client import Accepted, ClusterUnreachable, ModelSnapshot, Scheduled, Token
@@ -13,11 +14,8 @@ from roost.cluster.errors import NotAllowed, UnknownModel
 from roost.cluster.lineage import Lineage
 from roost.cluster.models.groups import ModelGroup
 from roost.cluster.worker_state import CatalogueModel
-from roost.gateway.admin.model_limits import ModelLimits
-from roost.gateway.forwarding.model_directory import ModelDirectory
-from roost.gateway.generations import GatewayLimits, GatewayRequest, Generations
-from roost.gateway.metrics import GatewayMetrics
 from roost.gateway.records.recorder import RequestRecorder
+from roost.gateway.requests.request import GatewayLimits, GatewayRequest
 from roost.service.auth.api_keys import KeyRing
 from roost.service.auth.callers import caller
 from roost.v1 import scheduler_pb2
@@ -34,8 +32,7 @@ class Cluster:
         self.stays_empty = False
         self.keys = keys = KeyRing()
         keys.replace([("ada", json.dumps({"models": ["open"], "tokens_per_day": 9}), "{}")])
-        self._generations = Generations(self, GatewayMetrics(CollectorRegistry()), GatewayLimits(9, 9.0, 9.0, 0.0), clock=lambda: self.now)
-        self._generations.model_limits = ModelLimits(keys, ModelDirectory(self, lambda: self.now))
+        self._generations = generations_over(self, GatewayLimits(9, 9.0, 9.0), keys)
 
     async def models(self):
         if self.listed is None:

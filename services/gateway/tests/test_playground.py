@@ -195,7 +195,7 @@ async def test_a_stopping_gateway_ends_a_prompt_with_an_error(cluster):
 
 async def test_a_request_that_falls_back_to_grpc_is_counted_once(cluster, running, monkeypatch):
     """The stand-in worker cannot forward HTTP, like a worker of an older release."""
-    monkeypatch.setattr("roost.gateway.forwarding.model_directory.may_have_http_server", lambda _: True)
+    monkeypatch.setattr("roost.gateway.models.directory.may_have_http_server", lambda _: True)
     await cluster.add_worker("a")
     api = f"http://127.0.0.1:{running.http_port}/v1"
     async with console_client(running) as http:

@@ -17,7 +17,7 @@ from hang_timeout import HANG_TIMEOUT_S
 from roost.client import Token
 from roost.cluster.errors import InvalidField
 from roost.gateway.builtin.request import BuiltinRequest
-from roost.gateway.generations import ServedRequest
+from roost.gateway.requests.request import ServedRequest
 from roost.service.rpc.channels import open_channel
 from roost.v1 import inference_pb2, inference_pb2_grpc
 

@@ -4,15 +4,14 @@ from __future__ import annotations
 
 import grpc
 import pytest
-from prometheus_client import CollectorRegistry
+from generation_stages import generations_over
 
 from roost.client import ClusterUnreachable, NoWorkerTookIt, Pause, Progress
 from roost.cluster.errors import NoWorkers
 from roost.flow.errors import Failure
 from roost.flow.stream_events import Phase
 from roost.gateway.errors import translate_errors
-from roost.gateway.generations import GatewayLimits, GatewayRequest, Generations
-from roost.gateway.metrics import GatewayMetrics
+from roost.gateway.requests.request import GatewayLimits, GatewayRequest
 from roost.service.errors import RemoteError
 
 WAITING, WORKER_LOST = Progress(Phase.QUEUED), Pause(0.1, None)
@@ -35,7 +34,7 @@ class ScriptedClient:
 
 async def play(*script):
     client = ScriptedClient(script)
-    generations = Generations(client, GatewayMetrics(CollectorRegistry()), GatewayLimits(10, 20.0, 3600.0, 0.0), clock=lambda: client.now)
+    generations = generations_over(client, GatewayLimits(10, 20.0, 3600.0))
     return [event async for event in generations.run(GatewayRequest("openai", "m", "Hello", "r"))]
 
 

@@ -42,6 +42,7 @@ class ServeOptions:
     console_port: int | None = None
     coordinator_port: int | None = None
     served: ServedModels | None = None  # in place of `models`
+    allows_pull: bool = False
 
     @property
     def folder(self) -> Path:
@@ -81,7 +82,7 @@ def serve_settings(options: ServeOptions) -> ServeSettings:
     gateway = _parse(
         GatewaySettings,
         {"host": options.host, "http_port": options.port, "metrics_port": options.console_port}
-        | {"require_keys": options.requires_keys or None, "state_dir": folder / "gateway"},
+        | {"require_keys": options.requires_keys or None, "allow_pull": options.allows_pull or None, "state_dir": folder / "gateway"},
         defaults={"drain_timeout_s": 0},
     )
     no_models = Path(os.devnull) if worker.adopt else None  # adopted servers replace the built-in models

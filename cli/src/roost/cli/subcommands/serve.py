@@ -77,6 +77,9 @@ def serve(
             "--require-keys", metavar="", help="Reject callers without a key from `roost api-keys`, and let no other user manage it."
         ),
     ] = False,
+    allow_pull: Annotated[
+        bool, typer.Option("--allow-pull", metavar="", help="Let callers without a key add hub models, as with `ollama pull`.")
+    ] = False,
     state_dir: Annotated[
         Path | None,
         typer.Option(
@@ -136,6 +139,7 @@ def serve(
         memory=memory,
         threads=threads,
         requires_keys=require_keys,
+        allows_pull=allow_pull,
         state_dir=state_dir,
         is_verbose=verbose,
         host=host,

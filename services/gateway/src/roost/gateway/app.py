@@ -15,34 +15,35 @@ from prometheus_client import CollectorRegistry
 from roost.client import RoostClient
 from roost.console.pages import console
 from roost.gateway.admin.cluster_access import ClusterAccess
-from roost.gateway.admin.model_limits import ModelLimits
 from roost.gateway.admin.own_routes import OwnRoutes
-from roost.gateway.admin.pulls import ModelPuller
 from roost.gateway.admin.routes import AdminRoutes
 from roost.gateway.admin.running import RunningRequests
+from roost.gateway.api.application import HttpApplication
+from roost.gateway.api.gate import HttpGate
+from roost.gateway.backend import Backend
 from roost.gateway.console_source import GatewayConsoleSource
-from roost.gateway.forwarding.backend import Backend
-from roost.gateway.forwarding.expiry import ModelExpirer
-from roost.gateway.forwarding.model_directory import ModelDirectory
-from roost.gateway.generations import GatewayLimits, Generations
-from roost.gateway.http.application import HttpApplication
 from roost.gateway.http.authentication import HttpAuthenticator
-from roost.gateway.http.gate import HttpGate
 from roost.gateway.http.origins import AllowedOrigins, with_cors
 from roost.gateway.http.server import http_server
 from roost.gateway.metrics import GatewayMetrics
-from roost.gateway.open_requests import OpenRequests, TrackingInterceptor
+from roost.gateway.models.directory import ModelDirectory
+from roost.gateway.models.expiry import ModelExpirer
+from roost.gateway.models.limits import ModelLimits
+from roost.gateway.models.saved_routes import SavedRoutes
 from roost.gateway.playground import GatewayPlayground
 from roost.gateway.records.recorder import RequestRecorder
-from roost.gateway.saved_routes import SavedRoutes
+from roost.gateway.requests.generations import Generations
+from roost.gateway.requests.open_requests import OpenRequests, TrackingInterceptor
+from roost.gateway.requests.reporting import RequestReporter
+from roost.gateway.requests.request import GatewayLimits
 from roost.gateway.servicers.endpoint_picker import EndpointPicker
 from roost.gateway.servicers.inference import InferenceServicer
 from roost.gateway.servicers.open_inference import OpenInferenceServicer
 from roost.gateway.settings import DEFAULT_DRAIN_TIMEOUT_S, GatewaySettings
 from roost.gateway.shutdown import drain
+from roost.gateway.translation.ollama_pulls import ModelPuller
 from roost.gateway.upstreams import UpstreamPicker
 from roost.service.auth.audit import Audit
-from roost.service.process.addresses import is_loopback_host
 from roost.service.rpc.h2.client.channel import open_native_channel
 from roost.service.rpc.server import ServiceBinding, rpc_server
 from roost.service.telemetry.exposition import serve_metrics
@@ -82,7 +83,6 @@ async def gateway(  # noqa: PLR0915 - it only connects the parts
         settings.max_requests,
         settings.patience_s,
         settings.timeout_s,
-        settings.log_requests,
         settings.request_memory,
         settings.background_wait_s,
     )
@@ -97,10 +97,6 @@ async def gateway(  # noqa: PLR0915 - it only connects the parts
         models = ModelDirectory(client, time.monotonic)
         stack.push_async_callback(models.close)
         await stack.enter_async_context(SavedRoutes(cluster_access.folder, client, models).running())
-        generations = Generations(
-            client, GatewayMetrics(registry), limits, clock=time.monotonic, tenants=cluster_access.tenants, spans=spans
-        )
-        generations.model_limits = ModelLimits(cluster_access.keys, models)
         recorder = RequestRecorder(
             cluster_access.coordinators,
             settings.cluster_tls,
@@ -110,16 +106,17 @@ async def gateway(  # noqa: PLR0915 - it only connects the parts
             lambda: cluster_access.follower.last,
         )
         await stack.enter_async_context(recorder.running())
-        generations.recorder = recorder
-        requests, origins = OpenRequests(), AllowedOrigins(settings.origins)
-        cluster_access.running = RunningRequests(generations)
+        reporter = RequestReporter(GatewayMetrics(registry), recorder, spans, settings.log_requests, time.monotonic)
+        model_limits = ModelLimits(cluster_access.keys, models)
+        generations = Generations(client, limits, model_limits, reporter, tenants=cluster_access.tenants, clock=time.monotonic)
+        requests, origins, running = OpenRequests(), AllowedOrigins(settings.origins), RunningRequests(generations)
         audit = Audit(settings.audit_log, get_logger())
-        own = OwnRoutes(client, cluster_access.running, generations.model_limits, audit)
+        own = OwnRoutes(client, running, model_limits, audit, lambda: {"port": http.port, "has_tls": settings.tls is not None})
         admin = AdminRoutes(client, audit, own)
-        expirer = ModelExpirer(client, generations.model_limits)
+        expirer = ModelExpirer(client, model_limits)
         stack.push_async_callback(expirer.close)
         backend = Backend(generations, models, expirer, settings.forward_headers.lower().replace(",", " ").split())
-        puller = ModelPuller(client, is_open=_is_open_to_this_machine(settings))
+        puller = ModelPuller(client, is_open=settings.allow_pull)
         application = HttpApplication(backend, generations, max_body_bytes=settings.max_body_bytes, admin=admin.respond, puller=puller)
         gate = HttpGate(application, origins, HttpAuthenticator(access), requests)
         http = await stack.enter_async_context(
@@ -141,7 +138,6 @@ async def gateway(  # noqa: PLR0915 - it only connects the parts
                 has_optional_tls=True,
             )
         )
-        own.api = {"port": http.port, "has_tls": settings.tls is not None}
         await rpc.set_serving(True, LIVENESS, READINESS)
         console_source = GatewayConsoleSource(client, generations, clock=time.monotonic)
         playground = GatewayPlayground(client, generations, requests, max_body_bytes=settings.max_body_bytes, clock=time.monotonic)
@@ -151,24 +147,18 @@ async def gateway(  # noqa: PLR0915 - it only connects the parts
         async with asyncio.TaskGroup() as tasks:
             measuring = tasks.create_task(service_metrics.measure_event_loop_lag())
             watching = tasks.create_task(gate.watch_tokens())
-            following = tasks.create_task(cluster_access.run(exposition.port))
+            following = tasks.create_task(cluster_access.run(exposition.port, running))
             try:
                 yield RunningGateway(http.port, rpc.port, exposition.port)
             finally:
-                generations.stop()
+                generations.admission.stop()
                 await rpc.set_serving(False)
                 await rpc.set_serving(False, READINESS)
                 grace_s = settings.drain_timeout_s if stop_grace_s is None else stop_grace_s
-                await drain(http, rpc, requests, grace_s=grace_s, shares_ports=settings.share_ports)
+                await drain(http, rpc, requests, generations.admission, grace_s=grace_s, shares_ports=settings.share_ports)
                 measuring.cancel()
                 watching.cancel()
                 following.cancel()
-
-
-def _is_open_to_this_machine(settings: GatewaySettings) -> bool:
-    """Return whether the gateway gives its callers no right that they would lack at the coordinator."""
-    access = settings.access
-    return is_loopback_host(settings.host) and settings.cluster_tls is None and not (access.authenticates or access.is_owner_only)
 
 
 def _services(client: RoostClient, generations: Generations, settings: GatewaySettings) -> Sequence[ServiceBinding]:

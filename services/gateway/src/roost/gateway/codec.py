@@ -11,7 +11,7 @@ from roost.client.requests import GenerateOptions
 from roost.cluster.chat import Chat, ChatMessage, check_messages
 from roost.cluster.embedding import Embedding, Input
 from roost.cluster.names import check_request_id
-from roost.gateway.generations import GatewayRequest
+from roost.gateway.requests.request import GatewayRequest
 from roost.service.codec.decisions import ACTIONS
 from roost.service.codec.workers import CACHE_RESULTS
 from roost.v1 import inference_pb2, messages_pb2, worker_pb2

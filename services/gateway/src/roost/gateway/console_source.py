@@ -10,7 +10,8 @@ from roost.client.results import ClusterState
 from roost.cluster.worker_state import CacheCounters
 from roost.console.snapshots import ConsoleSnapshot, ConsoleWorker, RecentRequest
 from roost.console.traffic import TrafficSummary
-from roost.gateway.generations import Generations, ServedRequest
+from roost.gateway.requests.generations import Generations
+from roost.gateway.requests.request import ServedRequest
 from roost.service.auth.delegation import authenticated_operator
 from roost.v1 import scheduler_pb2
 
@@ -27,9 +28,9 @@ class GatewayConsoleSource:
         """Fetch the cluster state, and return a function that formats it for the web console. Raises ClusterUnreachable."""
         read = await self._client.unread_state()
         wall_offset_s = time.time() - self._clock()
-        recent_requests = [_to_latest_request(served, wall_offset_s) for served in reversed(self._generations.latest)]
-        waiting = sum(not served.worker_id and not served.result for served in self._generations.latest)
-        traffic = self._generations.traffic.summary(self._clock())
+        recent_requests = [_to_latest_request(served, wall_offset_s) for served in reversed(self._generations.reporter.latest)]
+        waiting = sum(not served.worker_id and not served.result for served in self._generations.reporter.latest)
+        traffic = self._generations.reporter.traffic.summary(self._clock())
         return lambda: _build_snapshot(read(), recent_requests, waiting, traffic)
 
     async def explain(self, request_id: str) -> Callable[[], Sequence[scheduler_pb2.DecisionRecord]]:

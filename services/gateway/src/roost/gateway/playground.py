@@ -15,8 +15,9 @@ from roost.cluster.models.listing import listed
 from roost.console.playground import PlaygroundPrompt
 from roost.console.view_model import Json
 from roost.gateway.errors import REQUEST_MEMORY_FACTOR
-from roost.gateway.generations import GatewayRequest, Generations
-from roost.gateway.open_requests import OpenRequests
+from roost.gateway.requests.generations import Generations
+from roost.gateway.requests.open_requests import OpenRequests
+from roost.gateway.requests.request import GatewayRequest
 
 PROTOCOL: Final = "playground"  # the label in metrics and logs
 
@@ -51,7 +52,7 @@ class GatewayPlayground:
             options["inherited_sampling"] = ("top_k", "top_p", "min_p")
         request = GatewayRequest(PROTOCOL, prompt.model, content, f"playground-{secrets.token_hex(6)}", options)
         began_at = self._clock()
-        with self._generations.request_memory.holding(
+        with self._generations.admission.request_memory.holding(
             REQUEST_MEMORY_FACTOR * len((content if isinstance(content, str) else content.text).encode())
         ):
             async with self._requests.track(), aclosing(self._generations.generate(request)) as events:

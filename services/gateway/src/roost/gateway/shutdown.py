@@ -8,7 +8,8 @@ import time
 from typing import Final
 
 from roost.gateway.http.server import HttpServer
-from roost.gateway.open_requests import OpenRequests
+from roost.gateway.requests.admission import Admission
+from roost.gateway.requests.open_requests import OpenRequests
 from roost.service.rpc.server import RpcServer
 from roost.service.telemetry.logs import get_logger
 
@@ -17,11 +18,14 @@ HANDSHAKE_S: Final = 1.0  # for TLS handshakes that began just before a shared p
 IDLE_S: Final = 6  # before an unused connection is closed; the OpenAI and Anthropic SDKs stop reusing one after 5 s
 
 
-async def drain(http: HttpServer, rpc: RpcServer, requests: OpenRequests, *, grace_s: float, shares_ports: bool) -> None:
+async def drain(
+    http: HttpServer, rpc: RpcServer, requests: OpenRequests, admission: Admission, *, grace_s: float, shares_ports: bool
+) -> None:
     """Serve every request that still arrives, until no client is left. After `grace_s`, end the open requests with ServerStopping.
 
     1. Ask clients to reconnect, with `Connection: close` and GOAWAY.
-    2. Close the ports. Shared ports close at once, because the kernel balances their connections and ignores health.
+    2. Close the ports. Shared ports close at once, because the kernel balances their connections and ignores health. Otherwise nobody
+       can reach the gateway from then on, so background work is ended.
     3. Wait for the connections to close, since each may carry one more request, and for the requests to finish.
     """
     deadline = time.monotonic() + grace_s
@@ -29,6 +33,7 @@ async def drain(http: HttpServer, rpc: RpcServer, requests: OpenRequests, *, gra
         http.drain_connections(IDLE_S)
         rpc.drain_connections()
         await requests.wait_for_current(min(UNHEALTHY_S, grace_s))
+        admission.end_background()
     await http.stop_listening()
     http.drain_connections(IDLE_S)
     await rpc.stop_listening()

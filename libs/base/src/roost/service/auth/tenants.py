@@ -82,7 +82,7 @@ class Tenants:
         self._file = None if path is None else ReloadedFile(path, "tenants", self._read, clock)
         self._distributed: dict[str, TenantLimits] = {}
         self._clock = clock
-        self._paid_until: dict[str, float] = {}
+        self._paid_until: dict[str, tuple[float, float]] = {}  # for its other requests alone, and with its background work
         self._running: Counter[tuple[str, bool]] = Counter()
 
     def _read(self, path: Path) -> Mapping[str, TenantLimits]:
@@ -117,9 +117,9 @@ class Tenants:
             return request if request.tenant is None else replace(request, tenant=None, requested_priority=0)
         claimed = "" if request.tenant is None else request.tenant.name
         name = tenant_of_caller(claimed)
-        if not claimed:  # otherwise the gateway has already counted the request
-            self.check_rate(name)
         limits, priority = self.limits(name), request.priority
+        if not claimed:  # otherwise the gateway has already counted the request
+            self.check_rate(name, is_background=request.is_background or limits.background)
         tenant = Tenant(name, limits.weight, limits.waiting)
         if limits.background:
             request = replace(request, is_background=True)
@@ -127,30 +127,32 @@ class Tenants:
             return replace(request, tenant=tenant)
         return replace(request, tenant=tenant, priority=limits.priority, requested_priority=request.requested_priority or priority)
 
-    def check_rate(self, name: str) -> None:
-        """Count one request against the tenant's rate limit. Raises TenantLimit if the limit is exceeded."""
+    def check_rate(self, name: str, *, is_background: bool = False) -> None:
+        """Count one request against the tenant's rate limit. Raises TenantLimit. Background work gets only what other requests leave."""
         rate = self.limits(name).requests_per_s
         if not rate:
             return
         now = self._clock()
-        paid_until = max(now, self._paid_until.get(name, now))
-        early_s = paid_until - now - max(0.0, BURST_S - 1.0 / rate)
+        alone, together = (max(now, until) for until in self._paid_until.get(name, (now, now)))
+        early_s = (together if is_background else alone) - now - max(0.0, BURST_S - 1.0 / rate)
         if early_s > 1e-9:
             raise TenantLimit(name, f"{rate:g} requests a second", "requests_per_s", early_s)
         if len(self._paid_until) >= MAX_TENANTS:
-            self._paid_until = {each: until for each, until in self._paid_until.items() if until > now}
-        self._paid_until[name] = paid_until + 1.0 / rate
+            self._paid_until = {each: until for each, until in self._paid_until.items() if until[1] > now}
+        self._paid_until[name] = alone if is_background else alone + 1.0 / rate, together + 1.0 / rate
 
     @contextmanager
     def serving(self, name: str, *, is_background: bool = False) -> Iterator[None]:
         """Count one running request for the duration of the block. Raises TenantLimit at the concurrency or rate limit.
 
-        Background requests are counted apart, so that they cannot shut out the tenant's other requests.
+        Background requests are counted apart, so that they cannot shut out the tenant's other requests. They can wait for the rate, so
+        their caller checks it.
         """
         maximum, which = self.limits(name).at_once, (name, is_background)
         if 0 < maximum <= self._running[which]:
             raise TenantLimit(name, f"{maximum} requests at once", "at_once", RETRY_S)
-        self.check_rate(name)
+        if not is_background:
+            self.check_rate(name)
         self._running[which] += 1
         try:
             yield

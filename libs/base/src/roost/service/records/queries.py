@@ -24,6 +24,11 @@ def periods_of(unix_s: float) -> tuple[str, str]:
     return _periods(int(unix_s // DAY_S))
 
 
+def periods_of_start(arrived_at: float, queued_s: float, load_s: float) -> tuple[str, str]:
+    """Return the day and month that a request counts in: those in which it started to run."""
+    return periods_of(arrived_at + min(2 * DAY_S, queued_s + load_s))
+
+
 @lru_cache(maxsize=64)
 def _periods(days: int) -> tuple[str, str]:
     day = dt.datetime.fromtimestamp(days * DAY_S, dt.UTC).date().isoformat()

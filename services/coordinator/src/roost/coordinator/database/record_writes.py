@@ -14,7 +14,7 @@ from sqlalchemy import Connection, Table, Text, func, select
 from sqlalchemy.dialects import postgresql, sqlite
 
 from roost.coordinator.database.schema import COUNTS, KEY_TOKENS, MODEL_EVENTS, REQUESTS, SOURCES, USAGE
-from roost.service.records.queries import GROUPS, NOT_FAILED, periods_of
+from roost.service.records.queries import GROUPS, NOT_FAILED, periods_of, periods_of_start
 from roost.service.times import DAY_S
 from roost.v1.records_pb2 import ModelEvent, RecordBatch
 
@@ -76,7 +76,8 @@ def _rows(table: Table, records: Iterable[Message], now: float) -> list[Row]:
 def _add_totals(connection: Connection, requests: Iterable[Row], now: float) -> None:
     groups: defaultdict[tuple[str, ...], list[Row]] = defaultdict(list)
     for row in requests:
-        groups[periods_of(row["at"])[0], row["key"], row["tenant"], row["model"]].append(row)
+        day, _ = periods_of_start(row["at"], row["queued_s"], row["load_s"])
+        groups[day, row["key"], row["tenant"], row["model"]].append(row)
     totals, tokens = [], Counter[tuple[str, str]]()
     for group, rows in sorted(groups.items()):  # one order of locks for all coordinators
         total: Row = dict(zip(GROUPS, group, strict=True), requests=len(rows), estimated=sum([row["is_estimate"] for row in rows]))

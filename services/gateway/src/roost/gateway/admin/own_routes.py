@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 
 from roost.client import ClusterUnreachable, RoostClient
 from roost.client.records import fields_of
@@ -11,9 +11,9 @@ from roost.cluster.models.listing import listed
 from roost.cluster.models.toml_entries import check_keys
 from roost.console.admin_relay import AdminCall
 from roost.gateway.admin.bodies import Json, body_of, limit_of, text_of
-from roost.gateway.admin.model_limits import ModelLimits
 from roost.gateway.admin.running import RunningRequests
 from roost.gateway.http.errors import ApiError
+from roost.gateway.models.limits import ModelLimits
 from roost.service.auth.audit import Audit
 from roost.service.auth.callers import caller
 from roost.service.auth.roles import Role
@@ -29,12 +29,12 @@ _NO_COORDINATOR = (NotServedHere, ClusterUnreachable, RemoteError)  # the last f
 class OwnRoutes:
     """`api` says where this gateway's HTTP API listens."""
 
-    def __init__(self, client: RoostClient, here: RunningRequests, limits: ModelLimits, audit: Audit) -> None:
+    def __init__(self, client: RoostClient, here: RunningRequests, limits: ModelLimits, audit: Audit, api: Callable[[], Json]) -> None:
         self._audit = audit
         self._client = client
         self._here = here
         self._limits = limits
-        self.api: Json = {}
+        self._api = api
 
     async def running(self, call: AdminCall) -> Json:
         """Return the running requests of all gateways, or of this one if no coordinator can ask the others."""
@@ -87,7 +87,7 @@ class OwnRoutes:
             models = listed(await self._limits.models())
         finally:
             caller.reset(previous)
-        return {"api": self.api, "models": [{"name": each.model.name, "is_loaded": bool(each.ready_on)} for each in models]}
+        return {"api": self._api(), "models": [{"name": each.model.name, "is_loaded": bool(each.ready_on)} for each in models]}
 
 
 def _only_here(error: RoostError) -> str:

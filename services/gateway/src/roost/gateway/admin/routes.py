@@ -77,7 +77,9 @@ class AdminRoutes:
             fields = body_of(call, "settings", "revision")
             if not isinstance(settings := fields.get("settings"), dict):
                 raise InvalidField("settings", "is required, as an object")
-            written = await admin.put(kind, name, settings, revision=_revision(fields.get("revision", 0)))
+            written = await admin.put(
+                kind, name, settings, revision=_revision(fields.get("revision", 0)), force=fields.get("force") is True
+            )
             return {**entry_json(written.entry), "warnings": written.warnings, **({"secret": written.secret} if written.secret else {})}
         if kind and name and call.method == "DELETE":
             revision = call.query.get("revision", "0")

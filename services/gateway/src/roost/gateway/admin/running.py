@@ -8,7 +8,8 @@ from typing import Final
 from roost.client import Phase
 from roost.client.forwarding import Forward
 from roost.cluster.errors import RequestCancelled
-from roost.gateway.generations import WAITING, Generations, ServedRequest
+from roost.gateway.requests.generations import Generations
+from roost.gateway.requests.request import WAITING, ServedRequest
 from roost.service.records.queries import MAX_RUNNING_LISTED, holder_of
 from roost.service.telemetry.logs import get_logger
 from roost.v1 import admin_pb2 as wire
@@ -42,7 +43,7 @@ class RunningRequests:
     def _calls(self, request_id: str, chosen: RecordFilter) -> list[list[ServedRequest]]:
         resolve, offset_s = self._generations.model_limits.directory.resolve_alias, time.time() - time.monotonic()
         calls: dict[object, list[ServedRequest]] = {}
-        for each in self._generations.running:
+        for each in self._generations.admission.running:
             tenant, at = "" if each.caller is None else each.caller.tenant, each.began_at + offset_s
             if (
                 request_id in ("", each.request.request_id)
@@ -61,7 +62,7 @@ def _described(call: list[ServedRequest]) -> wire.RunningRequest:
     if tokens and phase != WAITING:
         phase = Phase.DECODE.value
     elif phase in _AT_WORK and (first.is_background or (isinstance(prompt, Forward) and not prompt.http.is_stream)):
-        phase = "running"  # its output arrives whole
+        phase = "running"  # its output arrives whole, or may be held
     return wire.RunningRequest(
         request_id=first.request.request_id,
         key=holder_of(first.caller),

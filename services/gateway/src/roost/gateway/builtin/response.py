@@ -14,6 +14,7 @@ from roost.cluster.chat import Chat
 from roost.cluster.errors import EngineFailed
 from roost.gateway.builtin.request import BuiltinRequest
 from roost.gateway.http.keepalive import keepalive_comment
+from roost.relay.deltas import joined_message
 from roost.relay.logprobs import TokenLogprob, completion_logprobs
 from roost.relay.sse import DONE
 
@@ -159,7 +160,7 @@ class ResponseChoice:
         extra = [json.loads(token.delta) for token in self.tokens if token.delta]
         logprobs = self._logprobs([entry for one in extra for entry in one.pop("logprobs", [])], text)
         content_fields = (
-            {"message": {"role": "assistant", "content": text, **_merge_deltas(extra)}} if self._response.is_chat else {"text": text}
+            {"message": {"role": "assistant", "content": text, **joined_message(extra)}} if self._response.is_chat else {"text": text}
         )
         return {"index": self._index, **content_fields, "logprobs": logprobs, "finish_reason": self._reason}
 
@@ -167,37 +168,6 @@ class ResponseChoice:
 def decode_embedding(encoded: str) -> list[float]:
     """Decode an embedding from little-endian float32 values in base64."""
     return [number for (number,) in struct.iter_unpack("<f", base64.b64decode(encoded))]
-
-
-def _merge_deltas(deltas: list[dict[str, object]]) -> dict[str, object]:
-    """Merge deltas into one message: concatenate strings, and merge tool calls by index.
-
-    The indexes are then removed, because clients send the message back and strict servers reject unknown fields.
-    """
-    whole: dict[str, object] = {}
-    for delta in deltas:
-        for name, value in delta.items():
-            whole[name] = _merge(whole.get(name), value)
-    calls = whole.get("tool_calls")
-    if isinstance(calls, list):
-        whole["tool_calls"] = [{name: value for name, value in call.items() if name != "index"} for call in calls]
-    return whole
-
-
-def _merge(current: object, value: object) -> object:
-    if isinstance(current, str) and isinstance(value, str):
-        return current + value
-    if isinstance(value, list) and isinstance(current, list | None):
-        calls: dict[object, object] = {one.get("index", at): one for at, one in enumerate(current or []) if isinstance(one, dict)}
-        for at, one in enumerate(value):
-            if isinstance(one, dict):
-                index = one.get("index", at)
-                calls[index] = _merge(calls.get(index, {}), one)
-        return list(calls.values())
-    if isinstance(value, dict) and isinstance(current, dict):
-        fixed = ("index", "id", "type")
-        return current | {name: one if name in fixed else _merge(current.get(name), one) for name, one in value.items()}
-    return value
 
 
 def _reason(completed: Completed) -> str:

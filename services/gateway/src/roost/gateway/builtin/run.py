@@ -16,12 +16,13 @@ from roost.client import Scheduled
 from roost.cluster.errors import RoostError
 from roost.gateway.builtin.request import Body, BuiltinRequest, read_body, read_chat, read_completion, read_embedding
 from roost.gateway.builtin.response import BuiltinResponse
-from roost.gateway.forwarding.model_directory import ModelDirectory
 from roost.gateway.forwarding.summary import RequestSummary
-from roost.gateway.generations import GatewayEvent, GatewayRequest, Generations
 from roost.gateway.http.call import EVENT_STREAM, JSON, FullResponse, HttpCall, RawHeaders, Reply, StreamStart
 from roost.gateway.http.deadlines import time_left_s
 from roost.gateway.http.keepalive import stream_headers, worker_headers
+from roost.gateway.models.directory import ModelDirectory
+from roost.gateway.requests.generations import Generations
+from roost.gateway.requests.request import GatewayEvent, GatewayRequest
 from roost.relay.messages import HttpChunk
 from roost.relay.routes import CHAT, COMPLETIONS, EMBEDDINGS, Route
 
@@ -40,7 +41,7 @@ async def run_builtin(generations: Generations, models: ModelDirectory, call: Ht
     try:
         parsed = BUILTIN_ROUTES[route](read_body(summary.body))
     except RoostError as error:
-        generations.log_rejection(call.protocol, call.request_id, error)
+        generations.reporter.log_rejection(call.protocol, call.request_id, error)
         raise
     if parsed.choices > 1:  # all must come from the same model
         parsed = replace(parsed, model=await models.choose(parsed.model, call.request_id, parsed.prompts[0]))
@@ -51,7 +52,7 @@ async def run_builtin(generations: Generations, models: ModelDirectory, call: Ht
     streams = [generations.run(request) for request in _requests(call, parsed)]
     extra_bytes = len(summary.body) * (parsed.n - 1) * COPIES_PER_CHOICE
     has_started, routing = False, RawHeaders()
-    with generations.request_memory.holding(extra_bytes) if extra_bytes else nullcontext():
+    with generations.admission.request_memory.holding(extra_bytes) if extra_bytes else nullcontext():
         async with aclosing(_single(streams[0]) if len(streams) == 1 else _merged(streams)) as events:
             async for index, event in events:
                 if isinstance(event, Scheduled):

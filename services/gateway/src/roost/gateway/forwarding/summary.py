@@ -52,6 +52,7 @@ class RequestSummary:
     can_continue: bool = False  # whether another model server could resume from partial output
     has_long_stop: bool = field(default=False, kw_only=True)  # a stop string of several characters, for which servers hold text back
     is_deterministic: bool = False
+    is_joined: bool = field(default=False, kw_only=True)  # its client has asked for no stream; see `joining`
     has_choices: bool = field(default=False, kw_only=True)  # `n`, or llama.cpp's `n_cmpl`, is above 1
 
 

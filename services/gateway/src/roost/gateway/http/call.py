@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 import time
-from collections.abc import AsyncGenerator, Iterable, Mapping
+from collections.abc import AsyncGenerator, Callable, Iterable, Mapping
 from dataclasses import dataclass, field
 from typing import Final
 
@@ -63,6 +63,7 @@ class StreamStart:
 
 Reply = AsyncGenerator[FullResponse | StreamStart | bytes, None]
 """A `FullResponse`, or a `StreamStart` and then bytes. May raise RoostError or ApiError at any point. Closing it cancels the request."""
+Handler = Callable[[HttpCall], Reply]
 
 
 async def list_response(fields: Mapping[str, object], key: str, entries: Iterable[object], *, end: str = "") -> FullResponse:

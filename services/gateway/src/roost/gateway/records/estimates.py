@@ -44,9 +44,11 @@ def tokens_in_response(prompt: Input | Forward, body: bytes) -> int:
     return -(-sum(found.end(1) - found.start(1) for found in _OUTPUT_TEXT.finditer(body)) // TOKEN_BYTES)
 
 
-def unseen_tokens(prompt: Input | Forward, ran_s: float, tokens_per_s: float, max_tokens: int) -> int:
-    """Estimate what a server generated in `ran_s` for a response that it never sent. A stream has shown all its output."""
-    if not isinstance(prompt, Forward) or prompt.http.is_stream or _route_of(prompt).task is not Task.GENERATE:
+def unseen_tokens(prompt: Input | Forward, ran_s: float, tokens_per_s: float, max_tokens: int, *, is_held: bool = False) -> int:
+    """Estimate what a server generated in `ran_s` for a response that it never sent. A stream shows all, unless its output `is_held`."""
+    generates = _route_of(prompt).task is Task.GENERATE if isinstance(prompt, Forward) else not isinstance(prompt, Embedding)
+    is_stream = prompt.http.is_stream if isinstance(prompt, Forward) else True
+    if not generates or (is_stream and not is_held):
         return 0
     tokens = max(1, int(ran_s * tokens_per_s))
     return min(tokens, max_tokens or tokens)

@@ -8,7 +8,6 @@ from typing import Final, NamedTuple
 from roost.client import Accepted, Completed, Pause, Phase, Progress, Scheduled
 from roost.client.forwarding import Forward
 from roost.cluster.embedding import Input
-from roost.cluster.errors import Preempted
 from roost.cluster.worker_state import CacheResult
 from roost.flow.config import MIN_SILENCE_S
 from roost.gateway.records import estimates
@@ -34,12 +33,24 @@ class Used(NamedTuple):
 class Meter:
     """Follows one generation. Without the worker's last event, its figures rest on what the gateway has seen."""
 
-    __slots__ = ("_began_at", "_body", "_is_confirmed", "_is_loading", "_is_running", "_load_s", "_lost_s", "_since", "completed")
+    __slots__ = (
+        "_began_at",
+        "_body",
+        "_is_confirmed",
+        "_is_loading",
+        "_is_running",
+        "_load_s",
+        "_lost_s",
+        "_since",
+        "_stopped_s",
+        "completed",
+    )
 
     def __init__(self, now: float) -> None:
         self._began_at = self._since = now  # `_since`: the last time at which it was known to wait
         self._load_s = 0.0  # in the scheduler's queue
         self._lost_s = 0.0  # for which the longest failed attempt ran
+        self._stopped_s = 0.0  # for which attempts ran that gave way, and whose output was lost
         self._is_loading = self._is_running = False
         self._is_confirmed = False  # by the worker, which reports on a forwarded request only after a second
         self._body = b""  # the start of a response that is not streamed
@@ -62,10 +73,14 @@ class Meter:
             self._is_running = self._is_confirmed = event.phase in (Phase.PREFILL, Phase.DECODE)
             if not self._is_running:
                 self._since, self._is_loading = now, self._is_loading or event.phase is Phase.LOADING
-        elif type(event) is Pause and isinstance(event.cause, Preempted):  # the caller does not pay for it
-            self._is_running = False
         elif type(event) is Pause:
             self._lost_s, self._is_running = max(self._lost_s, self._failed_after_s(now)), False
+
+    def preempted(self, now: float, *, is_kept: bool) -> None:
+        """Note that the current attempt has given way. Unless its output `is_kept`, that is counted in addition."""
+        if self._is_running and self._is_confirmed and not is_kept:
+            self._stopped_s += now - self._since
+        self._is_running = False
 
     def reject(self) -> None:
         """Note that the current attempt was rejected, so that its time was no work."""
@@ -86,8 +101,12 @@ class Meter:
         has_failed: bool,
         tokens_per_s: float = estimates.DEFAULT_TOKENS_PER_S,
         max_tokens: int = 0,
+        is_held: bool = False,
     ) -> Used:
-        """Sum up a generation that has sent `tokens`, the first of them after `first_token_s` (-1.0 if none). Call it once."""
+        """Sum up a generation that has sent `tokens`, the first of them after `first_token_s` (-1.0 if none). Call it once.
+
+        `is_held`: the worker may hold back the output of a stream.
+        """
         total_s, body, self._body = now - self._began_at, self._body, b""
         head_s, decode_s = (first_token_s, total_s - first_token_s) if first_token_s >= 0 else (total_s, 0.0)
         if (done := self.completed) is not None:
@@ -106,8 +125,12 @@ class Meter:
             load_s = head_s if self._is_loading else self._load_s
             counts = 0, 0, 0
             if tokens or ran_s or was_cut:
-                counts = estimates.prompt_tokens(prompt), 0, tokens or estimates.unseen_tokens(prompt, ran_s, tokens_per_s, max_tokens)
+                output_tokens = tokens or estimates.unseen_tokens(prompt, ran_s, tokens_per_s, max_tokens, is_held=is_held)
+                counts = estimates.prompt_tokens(prompt), 0, output_tokens
             is_estimate = any(counts)
+        if self._stopped_s:
+            lost_tokens = estimates.unseen_tokens(prompt, self._stopped_s, tokens_per_s, max_tokens, is_held=True)
+            counts, is_estimate = (counts[0] or estimates.prompt_tokens(prompt), counts[1], counts[2] + lost_tokens), True
         load_s = min(load_s, head_s - prefill_s)
         return Used(*counts, is_estimate, head_s - prefill_s - load_s, load_s, prefill_s, decode_s)
 

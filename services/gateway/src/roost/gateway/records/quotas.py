@@ -8,7 +8,7 @@ from collections.abc import Iterable
 
 from roost.cluster.errors import QuotaExceeded
 from roost.service.auth.api_keys import ApiKey
-from roost.service.records.queries import periods_of
+from roost.service.records.queries import periods_of, periods_of_start
 from roost.service.times import DAY_S
 from roost.v1.records_pb2 import RecordedRequest
 
@@ -26,7 +26,7 @@ class TokenTotals:
         """Count records that the database lacks, or with a `sign` of -1 stop counting them."""
         for record in records:
             if record.key:
-                for period in periods_of(record.at):
+                for period in periods_of_start(record.at, record.queued_s, record.load_s):
                     self.unsent[record.key, period] += sign * (record.prompt_tokens + record.output_tokens)
 
     def check(self, key: ApiKey, now: float) -> None:

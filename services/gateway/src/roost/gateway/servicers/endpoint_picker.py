@@ -12,9 +12,9 @@ from grpc import aio
 
 from roost.cluster.errors import InvalidField, NotAllowed, RoostError
 from roost.cluster.names import MAX_REQUEST_ID
-from roost.gateway.admin.model_limits import ModelLimits
 from roost.gateway.forwarding.summary import summarize_json
 from roost.gateway.http.errors import ApiError, api_error_of
+from roost.gateway.models.limits import ModelLimits
 from roost.gateway.upstreams import UpstreamPicker
 from roost.relay.routes import Route
 from roost.v1 import endpoint_picking_pb2 as wire

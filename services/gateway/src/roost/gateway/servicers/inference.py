@@ -15,7 +15,7 @@ from roost.cluster.errors import InvalidField
 from roost.gateway.builtin.response import decode_embedding
 from roost.gateway.codec import InferenceRequestMessage, event_to_wire, gateway_request_from_wire
 from roost.gateway.errors import REQUEST_MEMORY_FACTOR, translate_errors, with_translated_errors
-from roost.gateway.generations import Generations
+from roost.gateway.requests.generations import Generations
 from roost.service.codec.workers import catalogue_model_to_wire
 from roost.service.telemetry.tracing import enter_trace
 from roost.v1 import inference_pb2, inference_pb2_grpc
@@ -56,7 +56,7 @@ class InferenceServicer(inference_pb2_grpc.InferenceServicer):
 
     async def _run(self, request: InferenceRequestMessage, context: Context) -> AsyncGenerator[Event, None]:
         enter_trace(context.invocation_metadata() or ())
-        with self._generations.request_memory.holding(REQUEST_MEMORY_FACTOR * request.ByteSize()):
+        with self._generations.admission.request_memory.holding(REQUEST_MEMORY_FACTOR * request.ByteSize()):
             call = gateway_request_from_wire(request).within(context.time_remaining())
             async with aclosing(with_translated_errors(self._generations.generate(call))) as events:
                 async for event in events:

@@ -14,7 +14,8 @@ from roost.client import ModelSnapshot, RoostClient, Scheduled, Token
 from roost.cluster.errors import RoostError, UnknownModel
 from roost.cluster.names import nearest_names
 from roost.gateway.errors import REQUEST_MEMORY_FACTOR, translate_errors, with_translated_errors
-from roost.gateway.generations import GatewayRequest, Generations
+from roost.gateway.requests.generations import Generations
+from roost.gateway.requests.request import GatewayRequest
 from roost.gateway.servicers.triton_tensors import TextRequest, final_response, metadata, read_request, text_response
 from roost.service.auth.delegation import authenticated_operator
 from roost.service.telemetry.tracing import enter_trace
@@ -144,7 +145,7 @@ class OpenInferenceServicer(GRPCInferenceServiceServicer):
         self, request: wire.ModelInferRequest, parsed: TextRequest, time_left_s: float | None = None
     ) -> AsyncGenerator[str, None]:
         call = GatewayRequest(PROTOCOL, request.model_name, parsed.prompt, request.id[:128] or uuid.uuid4().hex, parsed.options)
-        with self._generations.request_memory.holding(REQUEST_MEMORY_FACTOR * request.ByteSize()):
+        with self._generations.admission.request_memory.holding(REQUEST_MEMORY_FACTOR * request.ByteSize()):
             async with aclosing(with_translated_errors(self._generations.generate(call.within(time_left_s)))) as events:
                 async for event in events:
                     if isinstance(event, Token) and event.text:

@@ -11,11 +11,10 @@ from typing import Final
 
 from roost.cluster.errors import InvalidField
 from roost.cluster.model_spec import LLAMA_SERVER
-from roost.gateway.forwarding.backend import Backend, is_route_missing, may_accept_translation
+from roost.gateway.backend import Backend, is_route_missing, may_accept_translation
 from roost.gateway.forwarding.summary import summarize_json
 from roost.gateway.forwarding.system_text import with_plain_system_prompt
-from roost.gateway.http.call import EVENT_STREAM, JSON, FullResponse, HttpCall, Reply, StreamStart
-from roost.gateway.http.endpoint import Handler
+from roost.gateway.http.call import EVENT_STREAM, JSON, FullResponse, Handler, HttpCall, Reply, StreamStart
 from roost.gateway.http.errors import ApiError
 from roost.gateway.translation.anthropic_request import MessagesAsChat, offers_hosted_tools
 from roost.gateway.translation.anthropic_response import MessageWriter, token_count

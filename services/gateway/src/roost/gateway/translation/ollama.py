@@ -16,14 +16,13 @@ from roost.cluster.errors import InvalidField, NotAllowed, UnknownModel
 from roost.cluster.models.listing import listed
 from roost.cluster.models.sources import hub_file, hub_source
 from roost.cluster.names import check_model_name, nearest_names
-from roost.gateway.admin.pulls import ModelPuller
-from roost.gateway.forwarding.backend import Backend
+from roost.gateway.backend import Backend
 from roost.gateway.forwarding.truncation import embed_truncated
-from roost.gateway.http.call import JSON, FullResponse, HttpCall, RawHeaders, Reply, StreamStart, list_response
-from roost.gateway.http.endpoint import Handler
+from roost.gateway.http.call import JSON, FullResponse, Handler, HttpCall, RawHeaders, Reply, StreamStart, list_response
 from roost.gateway.http.errors import ApiError
 from roost.gateway.translation import ollama_models
 from roost.gateway.translation.from_chat import error_of, read_full_response, routing_headers
+from roost.gateway.translation.ollama_pulls import ModelPuller
 from roost.gateway.translation.ollama_request import (
     OllamaBody,
     OllamaChatBody,

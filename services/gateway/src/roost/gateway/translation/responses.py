@@ -17,9 +17,8 @@ from typing import Final
 
 from roost.cluster.errors import InvalidField, RoostError
 from roost.cluster.model_spec import LLAMA_SERVER, may_have_http_server
-from roost.gateway.forwarding.backend import Backend, is_route_missing, may_accept_translation
-from roost.gateway.http.call import JSON, FullResponse, HttpCall, Reply, StreamStart
-from roost.gateway.http.endpoint import Handler
+from roost.gateway.backend import Backend, is_route_missing, may_accept_translation
+from roost.gateway.http.call import JSON, FullResponse, Handler, HttpCall, Reply, StreamStart
 from roost.gateway.http.errors import ApiError, api_error_of, api_error_of_response
 from roost.gateway.translation.responses_conversation import NOT_STORED, ResponsesTurn, start_turn
 from roost.gateway.translation.responses_from_chat import ResponseBuilder

@@ -7,13 +7,14 @@ the response, the worker takes the whole one and estimates the counts.
 
 from __future__ import annotations
 
-from typing import Any, Final
+from typing import Any
 
 import msgspec
 
 from roost.cluster.errors import InvalidField
 from roost.cluster.prefix import TOKEN_BYTES
 from roost.cluster.values import table
+from roost.relay.deltas import JoinedResponse
 from roost.relay.json_fields import join_object, raw, split_object, value_of
 from roost.relay.messages import MAX_RESPONSE_BYTES
 from roost.relay.routes import CHAT
@@ -21,8 +22,6 @@ from roost.relay.sse import split_events
 from roost.worker.engines.forward.response_relay import ResponseRelay
 from roost.worker.engines.upstream.request_body import UpstreamBody
 from roost.worker.engines.upstream.sse import Event, prompt_reuse, token_count
-
-_CONTINUED: Final = frozenset({"text", "content", "reasoning_content", "arguments"})  # each event has a further piece of these
 
 
 class LlamaChoicesRelay(ResponseRelay):
@@ -35,8 +34,7 @@ class LlamaChoicesRelay(ResponseRelay):
         self._is_chat = request.route is CHAT
         self._totals = (0, 0, 0)  # prompt, cached and output tokens
         self._uncounted: int | None = None  # the choice that has just finished
-        self._joined: dict[str, Any] = {}
-        self._joined_choices: dict[int, dict[str, Any]] = {}
+        self._joined = JoinedResponse(is_chat=self._is_chat)
         self._joined_bytes = 0
         # A chat's stream lacks the logprobs of tokens without visible text, and llama.cpp rejects one with both logprobs and tools.
         # A stream that reaches `max_tokens` lacks its last tokens if they could begin a stop string.
@@ -54,7 +52,7 @@ class LlamaChoicesRelay(ResponseRelay):
         if not self._joins:
             return events
         for _, chunk in split_events(events):
-            self._join(dict(chunk or {}))
+            self._join(chunk or {})
         return b""
 
     def _output(self, event: Event, data: bytes) -> bytes:
@@ -81,28 +79,16 @@ class LlamaChoicesRelay(ResponseRelay):
 
     def _join(self, chunk: dict[str, Any]) -> None:
         """Add an event to the whole response. Raises InvalidField if that becomes too large."""
-        choices = chunk.pop("choices", None) or ()
+        choices = chunk.get("choices") or ()
         self._joined_bytes += sum(
             len(msgspec.json.encode(choice.get(name))) for choice in choices for name in ("text", "delta", "logprobs")
         )
         if self._joined_bytes > MAX_RESPONSE_BYTES:
             raise InvalidField("body", f"has a response of more than {MAX_RESPONSE_BYTES} bytes; send a smaller batch")
-        chunk.pop("prompt_progress", None)
-        self._joined |= chunk
-        for choice in choices:
-            _merge(self._joined_choices.setdefault(token_count(choice.get("index"), 0), {}), choice)
+        self._joined.add(chunk)
 
     def joined_body(self) -> bytes | None:
-        if not self._joins:
-            return None
-        choices = [choice for _, choice in sorted(self._joined_choices.items())]
-        for choice in choices if self._is_chat else ():
-            message = choice["message"] = {"role": "assistant", **choice.pop("delta", {})}
-            message["content"] = message.get("content") or ""
-            if "tool_calls" in message:
-                message["tool_calls"] = _joined_calls(message["tool_calls"])
-        kind = "chat.completion" if self._is_chat else "text_completion"
-        return msgspec.json.encode({**self._joined, "object": kind, "choices": choices, "usage": self.usage})
+        return msgspec.json.encode({**self._joined.whole(), "usage": self.usage}) if self._joins else None
 
     def whole_body(self, body: bytes, model_field: str) -> bytes:
         """Add an estimate for each further choice and prompt to the counts of the first."""
@@ -134,23 +120,3 @@ def _prompt_tokens(prompt: object) -> int:
     """Estimate a prompt of texts and token ids."""
     parts = prompt if isinstance(prompt, list) else [table(prompt).get("prompt_string", prompt)]
     return sum(-(-len(part.encode()) // TOKEN_BYTES) if isinstance(part, str) else 1 for part in parts)
-
-
-def _merge(whole: dict[str, Any], piece: dict[str, Any]) -> None:
-    """Continue the texts and lists of `whole` with those of `piece`. Any other value is replaced, except by null."""
-    for name, value in piece.items():
-        if (before := whole.get(name)) is None:
-            whole[name] = value
-        elif isinstance(before, dict) and isinstance(value, dict):
-            _merge(before, value)
-        elif type(before) is type(value) and (isinstance(value, list) or name in _CONTINUED):
-            whole[name] += value
-        elif value is not None:
-            whole[name] = value
-
-
-def _joined_calls(pieces: list[dict[str, Any]]) -> list[dict[str, Any]]:
-    calls: dict[object, dict[str, Any]] = {}
-    for piece in pieces:
-        _merge(calls.setdefault(piece.pop("index", 0), {}), piece)
-    return list(calls.values())

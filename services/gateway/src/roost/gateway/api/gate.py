@@ -10,12 +10,12 @@ from starlette.responses import Response
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
 from roost.cluster.errors import NotAllowed, NotIdentified, RoostError
-from roost.gateway.http.application import HEALTH_PATHS
+from roost.gateway.api.application import HEALTH_PATHS
 from roost.gateway.http.authentication import HttpAuthenticator, authorization_of
 from roost.gateway.http.errors import api_error_of, style_of
 from roost.gateway.http.origins import AllowedOrigins
 from roost.gateway.http.request_ids import header, request_id_of
-from roost.gateway.open_requests import OpenRequest, OpenRequests
+from roost.gateway.requests.open_requests import OpenRequest, OpenRequests
 from roost.service.auth.callers import caller, parse_bearer_token
 from roost.service.process.addresses import join
 from roost.service.telemetry.logs import get_logger

@@ -12,18 +12,20 @@ from roost.client import Completed, Progress, Scheduled
 from roost.client.forwarding import Forward
 from roost.client.requests import GenerateOptions
 from roost.cluster.errors import InvalidField, RoostError
-from roost.cluster.model_spec import may_have_http_server
+from roost.cluster.model_spec import LLAMA_SERVER, may_have_http_server
 from roost.cluster.names import PRIORITIES, check_model_name
 from roost.gateway.builtin.run import BUILTIN_ROUTES, run_builtin
-from roost.gateway.forwarding.expiry import ModelExpirer
 from roost.gateway.forwarding.failover import RerunNeeded, StreamComplete, StreamFailover
-from roost.gateway.forwarding.model_directory import ModelDirectory
+from roost.gateway.forwarding.joining import as_stream, joined
 from roost.gateway.forwarding.summary import RequestSummary, summarize_form, summarize_json
-from roost.gateway.generations import GatewayEvent, GatewayRequest, Generations
 from roost.gateway.http.call import EVENT_STREAM, FullResponse, HttpCall, RawHeaders, Reply, StreamStart
 from roost.gateway.http.deadlines import time_left_s
 from roost.gateway.http.errors import CONTEXT_EXCEEDED, ApiError, api_error_of_response
 from roost.gateway.http.keepalive import keepalive_comment, stream_headers, worker_headers
+from roost.gateway.models.directory import ModelDirectory
+from roost.gateway.models.expiry import ModelExpirer
+from roost.gateway.requests.generations import Generations
+from roost.gateway.requests.request import GatewayEvent, GatewayRequest
 from roost.relay.json_fields import split_object, value_of
 from roost.relay.messages import PRIVATE_REQUEST_HEADERS, HttpChunk, HttpRequest
 from roost.relay.priority import scheduled_priority
@@ -77,21 +79,27 @@ class Backend:
             return False
         return bool(engine) and may_have_http_server(engine)
 
-    async def send(self, call: HttpCall, route: Route, body: bytes | None = None, path: str = "") -> Reply:  # noqa: C901, PLR0912
+    async def send(self, call: HttpCall, route: Route, body: bytes | None = None, path: str = "", *, is_joined: bool = False) -> Reply:  # noqa: C901, PLR0912
         """Run an HTTP request on a worker and yield the reply.
 
         A streamed reply is yielded as complete server-sent events and comments. An error from the model server is yielded as a single
         response with the server's status.
 
-        `body` overrides the request's body. `path` overrides the URL path, and has `{model}` in place of the model name. Raises RoostError
-        and ApiError, including RouteUnsupported.
+        `body` overrides the request's body. `path` overrides the URL path, and has `{model}` in place of the model name. With
+        `is_joined`, the caller joins the stream. Raises RoostError and ApiError, including RouteUnsupported.
         """
         try:
             summary = _summarize(call, route, call.body if body is None else body, path)
             summary.has_deadline = time_left_s(call, is_stream=summary.is_stream) is not None
+            summary.is_joined = is_joined
         except RoostError as error:
-            self._generations.log_rejection(call.protocol, call.request_id, error)
+            self._generations.reporter.log_rejection(call.protocol, call.request_id, error)
             raise
+        is_background = summary.is_background or self._generations.admission.is_background_caller()
+        streamed = as_stream(route, summary) if is_background else None
+        if streamed is not None and await self.models.engine_of(summary.model) == LLAMA_SERVER:
+            yield await joined(route, lambda: self.send(call, route, streamed, path, is_joined=True))
+            return
         should_forward = await self._should_forward(route, summary)
         reply = _ForwardedReply(route, summary)
         if should_forward:
@@ -158,6 +166,7 @@ class Backend:
             options,
             summary.user,
             has_fallback=route in BUILTIN_ROUTES or is_translated(route.path),
+            is_joined=summary.is_joined,
         )
 
 
@@ -187,7 +196,7 @@ class _ForwardedReply:
                 self._whole.parts.append(event.body)
         elif type(event) is Scheduled:
             self._whole, self._routing, self._chosen = None, worker_headers(event.decision), event.decision.model
-        elif type(event) is Progress and self._summary.is_stream:
+        elif type(event) is Progress and self._summary.is_stream and not self._summary.is_joined:
             self._heartbeats += 1
             return keepalive_comment(event, self._summary.model, self._heartbeats)
         elif type(event) is Completed and self._whole is None:

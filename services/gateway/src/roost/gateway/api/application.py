@@ -18,14 +18,14 @@ from roost.cluster.errors import InvalidField, NotAllowed, NotIdentified, Unknow
 from roost.cluster.models.listing import listed, shown_names
 from roost.cluster.names import nearest_names
 from roost.console.admin_relay import AdminCall, Respond
-from roost.gateway.admin.pulls import ModelPuller
-from roost.gateway.forwarding.backend import Backend
-from roost.gateway.generations import Generations
-from roost.gateway.http.call import JSON, FullResponse, HttpCall, Reply, list_response
-from roost.gateway.http.endpoint import Handler, HttpEndpoint
+from roost.gateway.api.endpoint import HttpEndpoint
+from roost.gateway.backend import Backend
+from roost.gateway.http.call import JSON, FullResponse, Handler, HttpCall, Reply, list_response
 from roost.gateway.http.errors import ApiError, style_of
+from roost.gateway.requests.generations import Generations
 from roost.gateway.translation.anthropic import anthropic_handlers
 from roost.gateway.translation.ollama import ollama_handlers
+from roost.gateway.translation.ollama_pulls import ModelPuller
 from roost.gateway.translation.responses import responses_handlers
 from roost.relay.routes import ROUTES, Route, find_route
 from roost.service.auth.callers import caller
@@ -116,7 +116,7 @@ class HttpApplication:
 
     async def _health(self, _: HttpCall) -> Reply:
         """Report 503 while the gateway stops, so that a load balancer sends no more requests."""
-        yield _json({"status": "stopping"}, 503) if self._generations.is_stopping else _json({"status": "ok"})
+        yield _json({"status": "stopping"}, 503) if self._generations.admission.is_stopping else _json({"status": "ok"})
 
     async def _models(self, call: HttpCall) -> Reply:
         """Serve /v1/models: list all models or describe one."""

@@ -11,7 +11,7 @@ from typing import Final
 
 from roost.client import ModelSnapshot
 from roost.cluster.errors import NotAllowed, NotIdentified
-from roost.gateway.forwarding.model_directory import ModelDirectory
+from roost.gateway.models.directory import ModelDirectory
 from roost.service.auth.api_keys import KeyRing
 from roost.service.auth.callers import caller
 from roost.service.catalogue_file import truncate_names

@@ -6,28 +6,25 @@ If the client disconnects, its request is cancelled. If the client reads slowly,
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
 from contextlib import ExitStack, aclosing
 from typing import Final
 
 from starlette.types import Receive, Scope, Send
 
 from roost.cluster.errors import RoostError
-from roost.gateway.generations import Generations
-from roost.gateway.http.call import JSON, FullResponse, HttpCall, RawHeaders, Reply, StreamStart
+from roost.gateway.http.call import JSON, FullResponse, Handler, HttpCall, RawHeaders, Reply, StreamStart
 from roost.gateway.http.decompression import BodyTooLarge, decompressed
 from roost.gateway.http.errors import ApiError, ErrorStyle, api_error_of
 from roost.gateway.http.request_ids import header, request_id_of
 from roost.gateway.http.server import DISCONNECT_CALLBACKS
 from roost.gateway.records.recorder import EndedRun, runs_of_call
+from roost.gateway.requests.generations import Generations
 from roost.service.process.request_memory import clear_tracebacks
 from roost.service.telemetry.logs import get_logger
 
 BODY_COPIES: Final = 3  # while a request runs: the body, the message to the worker, and that message's bytes
 ACCOUNTING_BYTES: Final = 65_536  # a body's memory is counted in steps of this size
 _NO_BUFFERING: Final = [(b"cache-control", b"no-cache"), (b"x-accel-buffering", b"no")]
-
-Handler = Callable[[HttpCall], Reply]
 
 
 class _Disconnected(Exception):
@@ -72,12 +69,12 @@ class HttpEndpoint:
         finally:
             callbacks.discard(cancel)
             runs_of_call.reset(outside)
-            if runs and self._generations.recorder is not None:
-                self._generations.recorder.record(runs, scope["path"], writer.request_id)
+            if runs and self._generations.reporter.recorder is not None:
+                self._generations.reporter.recorder.record(runs, scope["path"], writer.request_id)
 
     async def _read_body(self, scope: Scope, receive: Receive, reservations: ExitStack) -> bytes:
         """Read and decompress the body, charging it to the gateway's memory limit. Raises BodyTooLarge, InvalidField, NoCapacity."""
-        limit, memory = self._max_body_bytes, self._generations.request_memory
+        limit, memory = self._max_body_bytes, self._generations.admission.request_memory
         if int(header(scope, b"content-length") or 0) > limit:
             raise BodyTooLarge(limit)
         parts, size, counted = [], 0, 0

@@ -7,7 +7,7 @@ from contextlib import aclosing
 
 from roost.client import Accepted, Event, Phase, Progress, Scheduled, Token
 from roost.cluster.errors import UnknownModel
-from roost.gateway.admin.model_limits import ModelLimits
+from roost.gateway.models.limits import ModelLimits
 from roost.gateway.records.recorder import RequestRecorder
 from roost.relay.messages import HttpChunk
 from roost.service.auth.callers import Caller
@@ -32,22 +32,25 @@ class KeyChecks:
         The model is checked as the scheduler and the worker name it. A request that waits ends when its quota is spent, but one that has
         output is never cut. `on_start` gets the report that it has left a queue, which is not passed on.
         """
-        is_waiting = True
+        is_waiting, model = True, self._asked
         async with aclosing(events):
             while (event := await (self._next_while_waiting(events) if is_waiting else anext(events, None))) is not None:
                 was_waiting, is_waiting = is_waiting, False
                 if type(event) is Token or type(event) is HttpChunk:
                     self._quotas = None
                 elif type(event) is Scheduled:
-                    await self._check_served(event.decision.model or self._asked)
+                    model = event.decision.model or self._asked
+                    await self._check_served(model)
                     await self._check_quota()
                 elif type(event) is Accepted:
                     is_waiting = event.is_waiting
                     if event.model:
-                        await self._check_served(event.model)
+                        model = event.model
+                        await self._check_served(model)
                 elif type(event) is Progress:
                     is_waiting = event.phase in (Phase.QUEUED, Phase.LOADING)
                     if was_waiting and event.phase is Phase.PREFILL:
+                        await self._check_served(model)
                         on_start(event)
                         continue
                 yield event
@@ -55,7 +58,9 @@ class KeyChecks:
     async def _next_while_waiting(self, events: Events) -> Event | HttpChunk | None:
         try:
             event = anext(events, None)
-            return await (event if self._quotas is None else self._quotas.unless_spent(self._identity, event))
+            if self._quotas is None or not self._quotas.has_quota(self._identity):
+                return await event
+            return await self._quotas.unless_spent(self._identity, event)
         except UnknownModel:  # which would suggest other models
             if self._is_listed():
                 raise

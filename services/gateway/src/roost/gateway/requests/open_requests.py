@@ -8,7 +8,7 @@ from types import TracebackType
 from typing import Self
 
 from roost.cluster.errors import RoostError, ServerStopping
-from roost.gateway.generations import NAME, interrupt_of_call
+from roost.gateway.requests.request import NAME, interrupt_of_call
 from roost.service.rpc.interceptors import Behaviour, Context, WrappingInterceptor
 
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import AsyncGenerator
-from typing import Final
 
 from roost.client import RoostClient
 from roost.client.pull import pull_model
@@ -12,11 +11,9 @@ from roost.gateway.http.call import HttpCall
 from roost.service.auth.callers import caller
 from roost.service.auth.roles import Role
 
-_PROXY_HEADERS: Final = (b"forwarded", b"x-forwarded-for", b"x-real-ip")
-
 
 class ModelPuller:
-    """Pulls models for operators. With `is_open`, the coordinator obeys any program on this machine, so such a program may pull too."""
+    """Pulls models for operators. With `is_open`, also for callers without a key: behind a proxy, an address proves nothing."""
 
     def __init__(self, client: RoostClient, *, is_open: bool) -> None:
         self._client = client
@@ -25,8 +22,8 @@ class ModelPuller:
     def pull(self, call: HttpCall, source: str) -> AsyncGenerator[tuple[int, int], None]:
         """Start `pull_model` for the request's caller. Raises NotAllowed."""
         identity = caller.get()
-        is_local = identity is None and self._is_open and not any(map(call.header, _PROXY_HEADERS))
-        if call.header(b"origin") or not (is_local or (identity is not None and identity.role is Role.OPERATOR)):
+        may_pull = self._is_open if identity is None else identity.role is Role.OPERATOR
+        if call.header(b"origin") or not may_pull:
             who = "a web page" if call.header(b"origin") else str(identity or "a caller without a key")
-            raise NotAllowed(who, "add a model: that needs an operator's key or token, or `roost pull` on the coordinator's machine")
+            raise NotAllowed(who, "add a model: use `roost pull` or an operator's key, or start Roost with --allow-pull")
         return pull_model(self._client, source, on_behalf_of="" if identity is None else identity.name)

@@ -9,7 +9,7 @@ from typing import Final
 
 from roost.client import RoostClient
 from roost.cluster.errors import NoCapacity, RoostError
-from roost.gateway.admin.model_limits import ModelLimits
+from roost.gateway.models.limits import ModelLimits
 from roost.service.auth.callers import caller_label
 from roost.service.telemetry.logs import get_logger
 

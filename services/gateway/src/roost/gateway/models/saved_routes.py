@@ -13,7 +13,7 @@ import msgspec
 from roost.client import RoostClient
 from roost.cluster.errors import InvalidField
 from roost.flow.known_workers import KnownWorker
-from roost.gateway.forwarding.model_directory import DirectoryEntry, ModelDirectory
+from roost.gateway.models.directory import DirectoryEntry, ModelDirectory
 from roost.service.files import PRIVATE_FOLDER, make_folder, replace_private
 from roost.service.telemetry.logs import get_logger
 

@@ -1,0 +1,1 @@
+"""What the gateway knows of the cluster's models, and who may use them."""

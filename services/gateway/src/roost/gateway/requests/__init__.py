@@ -1,0 +1,1 @@
+"""The stages of a generation, whatever its protocol. Start at `generations`."""

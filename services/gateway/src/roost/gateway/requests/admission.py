@@ -1,0 +1,94 @@
+"""Decide whether the gateway takes a request, when its tenant may send it on, and which requests a stop ends at once."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from contextlib import AbstractContextManager, nullcontext
+from typing import Final
+from weakref import WeakValueDictionary
+
+from roost.cluster.errors import (
+    NoCapacity,
+    ServerStopping,
+    TenantLimit,
+)
+from roost.gateway.requests.request import NAME, GatewayLimits, ServedRequest
+from roost.placement.rejections import background_timeout
+from roost.service.auth.callers import caller
+from roost.service.auth.tenants import Tenants, tenant_of_caller
+from roost.service.process.request_memory import RequestMemory
+
+RETRY_S: Final = 1.0  # retry delay when full; capacity frees up as soon as any request ends
+BACKGROUND_SHARE: Final = 0.5  # of the requests and their memory; above this, background requests are rejected
+
+
+class Admission:
+    """Keeps the open requests within the gateway's and their tenants' limits. `on_full` is called for each that its memory rejects."""
+
+    def __init__(self, limits: GatewayLimits, tenants: Tenants, clock: Callable[[], float], on_full: Callable[[], None]) -> None:
+        self.running: dict[ServedRequest, None] = {}  # oldest first
+        self.request_memory = RequestMemory(limits.request_bytes, on_full)
+        self.is_stopping = False
+        self._limits = limits
+        self._tenants = tenants
+        self._clock = clock
+        self._rate_turns: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()  # by tenant
+
+    def is_background_caller(self) -> bool:
+        """Return whether the present caller's key or tenant makes all its requests background work."""
+        if (identity := caller.get()) is not None and identity.is_background:
+            return True
+        return self._tenants.is_enabled and self._tenants.limits(tenant_of_caller()).background
+
+    def enter(self, served: ServedRequest) -> None:
+        """Take a request, which must `leave` later. Raises NoCapacity, or ServerStopping for background work."""
+        if served.is_background and self.is_stopping:
+            raise ServerStopping(NAME)
+        if len(self.running) >= self._limits.max_requests or (served.is_background and self._is_half_full()):
+            kind = "background" if served.is_background else "concurrent"
+            raise NoCapacity(f"{NAME} is at its limit for {kind} requests, with {len(self.running)} open", RETRY_S)
+        self.running[served] = None
+
+    def leave(self, served: ServedRequest) -> None:
+        del self.running[served]
+
+    def _is_half_full(self) -> bool:
+        limits, held_bytes = self._limits, self.request_memory.bytes
+        is_short_of_memory = len(self.running) > 0 and held_bytes > BACKGROUND_SHARE * limits.request_bytes
+        return is_short_of_memory or len(self.running) >= BACKGROUND_SHARE * limits.max_requests
+
+    def tenant_slot(self, served: ServedRequest) -> AbstractContextManager[None]:
+        """Count a request against its tenant's limits for the duration of a block. Entering that raises TenantLimit."""
+        return self._tenants.serving(served.tenant, is_background=served.is_background) if self._tenants.is_enabled else nullcontext()
+
+    async def wait_for_rate(self, served: ServedRequest) -> None:
+        """Wait until a background request's tenant has some of its rate left. Raises NoCapacity at its wait limit."""
+        if not self._tenants.is_enabled:
+            return
+        async with self._rate_turns.setdefault(served.tenant, asyncio.Lock()):
+            while (waited_s := self._clock() - served.began_at) < self._limits.background_wait_s:
+                try:
+                    self._tenants.check_rate(served.tenant, is_background=True)
+                except TenantLimit as limit:
+                    await asyncio.sleep(min(RETRY_S, limit.retry_after_s))  # the limit may be raised meanwhile
+                else:
+                    return
+        raise background_timeout(waited_s)
+
+    def stop(self) -> None:
+        """Fail the HTTP health check, and end the background requests that wait. Other requests are still taken."""
+        self.is_stopping = True
+        for served in self.running:
+            self.end_if_waiting(served)
+
+    def end_if_waiting(self, served: ServedRequest) -> None:
+        """End a background request that waits although the gateway is stopping, so that its client can send it to another."""
+        if self.is_stopping and served.is_background and served.is_waiting and served.interrupt is not None:
+            served.interrupt(ServerStopping(NAME))
+
+    def end_background(self) -> None:
+        """End the background requests whose clients have no output yet. Call this when the ports close, which they would prolong."""
+        for served in self.running:
+            if served.is_background and (served.request.is_joined or not served.tokens) and served.interrupt is not None:
+                served.interrupt(ServerStopping(NAME))

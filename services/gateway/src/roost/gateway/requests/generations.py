@@ -1,0 +1,131 @@
+"""Take a generation through the gateway's stages. They are the same for every protocol, and for background work.
+
+1. `admission`: the gateway has space for it, and its tenant is within its limits.
+2. `key_checks`: its key may use the model and has tokens left. That is checked again whenever it leaves a queue.
+3. `cluster_call`: a scheduler chooses a worker, which runs it.
+4. `reporting`: its metrics, log line and usage record.
+"""
+
+from __future__ import annotations
+
+from collections.abc import AsyncGenerator, Callable
+from contextlib import aclosing
+from typing import cast
+
+import grpc
+
+from roost.client import (
+    CallTimedOut,
+    Event,
+    GenerationInterrupted,
+    RoostClient,
+    Token,
+)
+from roost.client.forwarding import Forward
+from roost.cluster.chat import Chat
+from roost.cluster.errors import InvalidField, NoCapacity, NotAllowed, NotIdentified, QuotaExceeded, RoostError
+from roost.gateway.forwarding.failover import StreamComplete
+from roost.gateway.models.limits import ModelLimits
+from roost.gateway.requests.admission import Admission
+from roost.gateway.requests.cluster_call import ClusterCalls
+from roost.gateway.requests.key_checks import KeyChecks
+from roost.gateway.requests.reporting import RequestReporter
+from roost.gateway.requests.request import GatewayEvent, GatewayLimits, GatewayRequest, ServedRequest
+from roost.relay.messages import HttpChunk
+from roost.relay.routes import is_translated
+from roost.service.auth.tenants import Tenants, tenant_of_caller
+from roost.service.errors import status_of
+
+
+class Generations:
+    """Runs the gateway's inference requests."""
+
+    def __init__(
+        self,
+        client: RoostClient,
+        limits: GatewayLimits,
+        model_limits: ModelLimits,
+        reporter: RequestReporter,
+        *,
+        tenants: Tenants,
+        clock: Callable[[], float],
+    ) -> None:
+        self.admission = Admission(limits, tenants, clock, lambda: reporter.count_rejection(NoCapacity))
+        self.model_limits = model_limits
+        self.reporter = reporter
+        self._calls = ClusterCalls(client, model_limits.directory, tenants, limits, clock)
+        self._clock = clock
+
+    async def run(self, request: GatewayRequest) -> AsyncGenerator[GatewayEvent, None]:  # noqa: C901, PLR0912 - one generator for every token
+        """Run a generation and yield the events of `RoostClient.generate`. Close the generator to cancel it.
+
+        Raises that method's errors, and the gateway's own NoCapacity, NotAllowed, QuotaExceeded, ServerStopping and TenantLimit.
+        """
+        admission = self.admission
+        served = self._admit(request)
+        result, falls_back = "cancelled", False
+        try:
+            if (checks := self._key_checks(served)) is not None:
+                await checks.admit()
+            if type(request.prompt) is Chat and (request.prompt.options or any(message.more for message in request.prompt.messages)):
+                await self.model_limits.directory.engine_of(request.model)  # lists the models, to know which of a group can take it
+            with admission.tenant_slot(served):
+                if served.is_background:
+                    await admission.wait_for_rate(served)
+                events = self._calls.start(served, reports_start=checks is not None)
+                if checks is not None:
+                    events = checks.watch(events, lambda start: served.add(start, self._clock()))
+                async with aclosing(events):
+                    async for event in events:
+                        if type(event) is Token:
+                            served.tokens += 1
+                        elif type(event) is HttpChunk and not event.status:
+                            served.tokens += event.tokens
+                        else:
+                            served.add(event, self._clock())
+                            admission.end_if_waiting(served)
+                        if served.tokens and served.first_token_s < 0:
+                            self.reporter.record_first_token(served)
+                        if served.inference_span is not None:
+                            served.inference_span.observe(event)
+                        yield event
+            result = "invalid_field" if served.is_rejected else "ok"
+        except RoostError as error:
+            result = (CallTimedOut if isinstance(error, GenerationInterrupted) and error.is_timeout else error).reason.lower()
+            falls_back = request.has_fallback and status_of(error) is grpc.StatusCode.UNIMPLEMENTED
+            if isinstance(error, InvalidField | NotAllowed | NotIdentified | QuotaExceeded):
+                served.meter.reject()
+            raise
+        except StreamComplete:
+            result = "ok"
+            raise
+        finally:
+            admission.leave(served)
+            if served.lacks_route and isinstance(request.prompt, Forward):
+                falls_back = is_translated(request.prompt.http.path)
+            self.reporter.record_end(served, result, falls_back=falls_back)
+
+    def generate(self, request: GatewayRequest) -> AsyncGenerator[Event, None]:
+        """Run a text generation and yield its events. This is `run()` with a narrower return type, which excludes raw HTTP chunks."""
+        return cast("AsyncGenerator[Event, None]", self.run(request))
+
+    def _admit(self, request: GatewayRequest) -> ServedRequest:
+        served = ServedRequest(request, tenant_of_caller(), self._clock())
+        served.is_background = served.is_background or self.admission.is_background_caller()
+        if served.runs_of_call:  # this one replaces an attempt that has failed
+            served.replaces = [run for run in served.runs_of_call if run.outcome != "ok"]
+            served.runs_of_call[:] = [run for run in served.runs_of_call if run.outcome == "ok"]
+        try:
+            self.admission.enter(served)
+        except RoostError as error:
+            self.reporter.record_not_admitted(served, error)
+            raise
+        self.reporter.record_start(served)
+        return served
+
+    def _key_checks(self, served: ServedRequest) -> KeyChecks | None:
+        """Return the checks for a request with a key, which may get limits while it waits. A begun response's rerun needs no quota."""
+        if (identity := served.caller) is None or not identity.is_key:
+            return None
+        has_begun = any(run.used.output_tokens for run in served.replaces)
+        return KeyChecks(identity, served.request.model, self.model_limits, None if has_begun else self.reporter.recorder)

@@ -1,0 +1,167 @@
+"""A generation request, and what the gateway knows of it while it runs."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextvars import ContextVar
+from dataclasses import dataclass, field, replace
+from typing import Final
+
+from roost.client import (
+    Event,
+    Phase,
+    Progress,
+    Resumed,
+    Scheduled,
+)
+from roost.client.forwarding import Forward
+from roost.client.requests import GenerateOptions
+from roost.cluster.embedding import Input
+from roost.cluster.errors import RoostError
+from roost.cluster.values import value
+from roost.flow.config import BACKGROUND_WAIT_S, MAX_ADMISSION_S
+from roost.flow.flow import MIN_TIMEOUT_S
+from roost.gateway.metrics import Exemplar
+from roost.gateway.records.meter import Meter
+from roost.gateway.records.recorder import EndedRun, runs_of_call
+from roost.gateway.requests.inference_span import InferenceSpan, begin_inference_span
+from roost.placement.decision import Action
+from roost.relay.messages import HttpChunk
+from roost.relay.routes import MISSING_ROUTE_STATUSES
+from roost.service.auth.callers import caller
+from roost.service.telemetry.tracing import OpenSpan, Spans, trace_id, traceparent
+
+NAME: Final = "the gateway"
+WAITING: Final = "waiting"  # for a worker
+_WAITS: Final = (WAITING, Phase.QUEUED.value, Phase.LOADING.value)
+
+GatewayEvent = Event | HttpChunk
+Interrupt = Callable[[RoostError], None]
+interrupt_of_call: ContextVar[Interrupt | None] = ContextVar("interrupt_of_call", default=None)  # ends the client's call with an error
+
+
+@value
+class GatewayRequest:
+    """A generation request, independent of its API. `protocol` names that API. `user` is the client-supplied end user, or empty."""
+
+    protocol: str
+    model: str
+    prompt: Input | Forward
+    request_id: str
+    options: GenerateOptions = field(default_factory=GenerateOptions)
+    user: str = ""
+    has_fallback: bool = False  # if the worker cannot forward HTTP, the caller sends the request again in another form
+    prompt_index: int | None = None  # of an HTTP request's prompts, if the gateway generates each choice on its own
+    is_joined: bool = False  # its stream becomes one response, so its client sees nothing before the end
+
+    def within(self, time_left_s: float | None) -> GatewayRequest:
+        """Return a copy of this request that times out in `time_left_s` seconds.
+
+        The timeout is unchanged if `time_left_s` is None, or is MAX_ADMISSION_S or more.
+        """
+        if time_left_s is None or time_left_s >= MAX_ADMISSION_S:
+            return self
+        return replace(self, options=self.options | {"timeout_s": max(MIN_TIMEOUT_S, time_left_s)})
+
+
+@dataclass(frozen=True, slots=True)
+class GatewayLimits:
+    """The gateway's request limits.
+
+    - `max_requests`: concurrent requests.
+    - `patience_s`: how long a request is retried while the cluster rejects it or is unreachable.
+    - `timeout_s`: a request's total time.
+    - `request_bytes`: the memory that all requests may use together.
+    - `background_wait_s`: how long a background request may wait, on top of `timeout_s`.
+    """
+
+    max_requests: int
+    patience_s: float
+    timeout_s: float
+    request_bytes: int = 256_000_000
+    background_wait_s: float = BACKGROUND_WAIT_S
+
+
+class ServedRequest:
+    """Tracks one request's progress for metrics, logs and the console."""
+
+    def __init__(self, request: GatewayRequest, tenant: str, now: float) -> None:
+        self.request = request
+        self.tenant = tenant
+        self.began_at = self.retrying_since = now
+        self.queued_at = now  # the last time that a scheduler or worker reported it as waiting
+        self.caller = caller.get()
+        self.is_background = request.options.get("background", False)
+        self.meter = Meter(now)
+        self.interrupt = interrupt_of_call.get()
+        self.priority = request.options.get("priority", 0)  # at most its tenant's, once it runs
+        self.phase = WAITING  # until the first token
+        self.runs_of_call = runs_of_call.get()
+        self.replaces: list[EndedRun] = []  # failed generations of the same HTTP request
+        self.first_token_s = -1.0
+        self.tokens = 0
+        self.resumes = 0  # after a failure or a migration
+        self.was_preempted = False  # that ended its last attempt
+        self.is_rejected = False  # by the model server
+        self.lacks_route = False  # that is why it was rejected
+        self.attempts = 0
+        self.model = request.model  # for a group, the model that it chose
+        self.worker_id = ""
+        self.action = ""
+        self.reason = ""
+        self.result = ""  # empty while the request runs
+        self.traceparent = traceparent.get()  # parent of the scheduler's and worker's spans
+        self._span: OpenSpan | None = None
+        self.inference_span: InferenceSpan | None = None
+
+    @property
+    def is_waiting(self) -> bool:
+        """Whether it waits for a worker, a load or a slot."""
+        return self.phase in _WAITS
+
+    def begin_span(self, spans: Spans) -> None:
+        """Start the request's tracing span, as a child of the client's span."""
+        self._span = spans.begin("request", self.traceparent, is_server=True)
+        if self._span is not None:
+            self.traceparent, request = self._span.traceparent, self.request
+            self.inference_span = begin_inference_span(spans, self.traceparent, request.model, request.prompt, request.options)
+
+    @property
+    def exemplar(self) -> Exemplar:
+        """The Prometheus exemplar that links a measurement to this request's trace, if it is sampled."""
+        return None if self._span is None else {"trace_id": trace_id(self.traceparent)}
+
+    def end(self, result: str) -> None:
+        """Record the request's result and end its tracing span. Free the prompt, since this object is kept for the web console."""
+        self.result = result
+        self.request, self.interrupt = replace(self.request, prompt=""), None
+        if self.inference_span is not None:
+            self.inference_span.end("" if result == "ok" else result)
+        if self._span is not None:
+            attributes = {
+                "roost.request_id": self.request.request_id,
+                "gen_ai.request.model": self.request.model,
+                "roost.protocol": self.request.protocol,
+            }
+            self._span.end("" if result == "ok" else result, attributes)
+
+    def add(self, event: GatewayEvent, now: float) -> None:
+        """Update the request's statistics, such as its worker and its retry and failover counts, from one event of its response stream."""
+        self.meter.add(event, now)
+        if isinstance(event, HttpChunk):
+            self.is_rejected = event.status >= 400
+            self.lacks_route = event.status in MISSING_ROUTE_STATUSES
+            if event.is_stream and self.tokens > 0 and not self.was_preempted:
+                self.resumes += 1
+            self.tokens = event.tokens + (self.tokens if event.is_continuation else 0)
+        elif isinstance(event, Scheduled):
+            self.attempts, self.model = event.attempt, event.decision.model or self.model
+            self.worker_id, self.action, self.reason = event.decision.worker_id, event.decision.action.value, event.decision.reason
+            self.phase = (Phase.PREFILL if event.decision.action is Action.SERVE else Phase.LOADING).value
+        elif isinstance(event, Progress):
+            self.queued_at = now
+            self.phase = self.phase if self.phase == WAITING or event.phase is Phase.UNKNOWN else event.phase.value
+        elif isinstance(event, Resumed):
+            self.resumes += not self.was_preempted
+            if self._span is not None:
+                self._span.add_event("resumed", {"from": event.from_worker, "to": event.to_worker, "index": event.index})

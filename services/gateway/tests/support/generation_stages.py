@@ -1,0 +1,21 @@
+"""The gateway's request stages over a stand-in for its client, whose `now` is the clock."""
+
+from prometheus_client import CollectorRegistry
+
+from roost.gateway.metrics import GatewayMetrics
+from roost.gateway.models.directory import ModelDirectory
+from roost.gateway.models.limits import ModelLimits
+from roost.gateway.requests.generations import Generations
+from roost.gateway.requests.reporting import RequestReporter
+from roost.service.auth.api_keys import KeyRing
+from roost.service.auth.tenants import Tenants
+from roost.service.telemetry.tracing import Spans
+
+
+def generations_over(client, limits, keys=None, tenants=None):
+    def clock():
+        return client.now
+
+    reporter = RequestReporter(GatewayMetrics(CollectorRegistry()), None, Spans(), 0.0, clock)
+    model_limits = ModelLimits(keys or KeyRing(), ModelDirectory(client, clock))
+    return Generations(client, limits, model_limits, reporter, tenants=tenants or Tenants(None), clock=clock)
