@@ -5,10 +5,13 @@ from __future__ import annotations
 import hashlib
 import json
 from collections.abc import Iterator, Sequence
-from typing import Any, NamedTuple
+from typing import Any, Final, NamedTuple
+from urllib.parse import unquote
 
 from roost.cluster.encodings import decoded
 from roost.cluster.errors import InvalidField
+
+_OLLAMA_ROUTES: Final = (["chat"], ["embed"], ["embeddings"], ["generate"], ["show"])  # below /api
 
 
 class BatchItem(NamedTuple):
@@ -78,12 +81,21 @@ def _check_request(row: dict[str, Any], *, has_model: bool) -> None:
     url, body = row.get("url"), row.get("body")
     if str(method := row.get("method", "POST")).strip().upper() != "POST":
         raise ValueError(f"has the method {method!r:.20} instead of POST")
-    if not (isinstance(url, str) and url.startswith("/") and url.isprintable() and ".." not in url) or url.startswith(("//", "/admin")):
+    if not (isinstance(url, str) and url.startswith("/") and url.isprintable() and _is_inference_path(url)):
         raise ValueError('needs a url such as "/v1/chat/completions"')
     if not isinstance(body, dict):
         raise ValueError("needs a body, as a JSON object")  # noqa: TRY004
     if not (has_model or (isinstance(body.get("model"), str) and body["model"])):
         raise ValueError("names no model in its body; add one, or use --model")
+
+
+def _is_inference_path(url: str) -> bool:
+    """Return whether a URL can only reach a model, however the gateway or a proxy reads it. A model's entry may add routes of its own."""
+    parts = unquote(url.partition("?")[0].partition("#")[0]).split("/")[1:]
+    if url.startswith("//") or "." in parts or any(".." in part or "%" in part or "\\" in part for part in parts):
+        return False
+    first, *rest = [part for part in parts if part not in ("", "v1")] or [""]
+    return rest in _OLLAMA_ROUTES if first == "api" else first not in ("", "admin", "console")
 
 
 def _id_of(*parts: object) -> str:

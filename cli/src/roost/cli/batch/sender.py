@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import random
+import socket
 import time
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any, Final
@@ -18,7 +19,9 @@ MODELS_AT_ONCE: Final = 3  # the next models are queued already when memory is f
 CONNECT_S: Final = 10.0
 OUTAGE_S: Final = 120.0  # for which the gateway may be unreachable, as during a restart
 ATTEMPTS: Final = 5  # of a request that gets a server error
+LOAD_ATTEMPTS: Final = 2  # of one whose model cannot load
 MAX_PAUSE_S: Final = 10.0
+PROBE_S: Final = 15.0  # between checks that the gateway still responds, since a request may wait for hours in silence
 
 OnResult = Callable[[BatchItem, dict[str, Any] | None, dict[str, Any] | None], None]
 
@@ -74,14 +77,32 @@ class BatchSender:
                     callers.create_task(self._send_all(left))
 
         try:
-            async with asyncio.TaskGroup() as models:
-                for own in by_model.values():
-                    models.create_task(run_model(own))
+            async with asyncio.TaskGroup() as tasks:
+                watching = tasks.create_task(self._watch_gateway())
+                for model in [tasks.create_task(run_model(own)) for own in by_model.values()]:
+                    await asyncio.wait({model})
+                watching.cancel()
         except ExceptionGroup as group:
             first: Exception = group
             while isinstance(first, ExceptionGroup):
                 first = first.exceptions[0]
             raise first from None
+
+    async def _watch_gateway(self) -> None:
+        """Raise ClusterUnreachable once the gateway has been frozen for OUTAGE_S. One that is down is left to the requests."""
+        responded_at = time.monotonic()
+        async with self._client() as client:
+            while True:
+                await asyncio.sleep(PROBE_S)
+                try:
+                    await client.get("/health", timeout=CONNECT_S)
+                except httpx.TimeoutException as error:
+                    if time.monotonic() - responded_at > OUTAGE_S:
+                        raise self._unreachable(error) from error
+                    continue
+                except httpx.HTTPError:
+                    pass
+                responded_at = time.monotonic()
 
     async def _send_all(self, items: Iterator[BatchItem]) -> None:
         async with self._client() as client:
@@ -89,12 +110,12 @@ class BatchSender:
                 await self._send(client, item)
 
     async def _send(self, client: httpx.AsyncClient, item: BatchItem) -> None:
-        """Send an item until it has a final response. A full queue is retried without limit."""
+        """Send an item until it has a final response. A full queue or a stopping gateway is retried without limit."""
         failures, pause_s, unreachable_since = 0, 0.25, None
         while True:
             sent_at = time.monotonic()
             try:
-                response = await client.post(item.url, content=item.body())
+                response = await client.post(item.url, content=item.body(), extensions={"trace": _keep_alive})
             except httpx.HTTPError as error:
                 if unreachable_since is None or time.monotonic() - sent_at > 2.0 * CONNECT_S:  # then it had connected
                     unreachable_since = time.monotonic()
@@ -104,8 +125,10 @@ class BatchSender:
                 body, unreachable_since = _body_of(response), None
                 problem = _error_of(response, body)
                 _check_may_go_on(response, problem)
-                failures += response.is_server_error
-                if response.status_code != 429 and (not response.is_server_error or failures >= ATTEMPTS):
+                code = "" if problem is None else problem["code"]
+                failures += response.is_server_error and code != "server_stopping"
+                attempts = LOAD_ATTEMPTS if code == "model_load_failed" else ATTEMPTS
+                if response.status_code != 429 and (not response.is_server_error or failures >= attempts):
                     result = {"status_code": response.status_code, "request_id": response.headers.get("x-request-id", ""), "body": body}
                     self._on_result(item, result, problem)
                     return
@@ -114,6 +137,14 @@ class BatchSender:
 
     def _unreachable(self, error: httpx.HTTPError) -> ClusterUnreachable:
         return ClusterUnreachable([Failure(f"the gateway at {self._url}", str(error) or type(error).__name__)])
+
+
+async def _keep_alive(event: str, details: dict[str, Any]) -> None:
+    """Have the system probe each new connection, so that one to a machine that has restarted does not wait for ever."""
+    if event == "connection.connect_tcp.complete" and (connection := details["return_value"].get_extra_info("socket")) is not None:
+        connection.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+        if (idle := getattr(socket, "TCP_KEEPIDLE", None) or getattr(socket, "TCP_KEEPALIVE", None)) is not None:
+            connection.setsockopt(socket.IPPROTO_TCP, idle, round(OUTAGE_S / 2))
 
 
 def _base_url(text: str) -> str:
