@@ -191,7 +191,7 @@ class ClusterLifecycle:
         if self._cluster.state_dir and self._cluster.mode.has_coordinator:
             folder = Path(self._cluster.state_dir)
             async with RoostClient(self._cluster.coordinator_addresses, timeout_s=STATE_TIMEOUT_S) as client:
-                await remember_once_used(client, folder, choose_database(folder))
+                await remember_once_used(client, folder, choose_database(folder), has_gateway=False)
 
     async def _record_final_state(self, client: RoostClient) -> None:
         self._run_summary.ended_at = time.monotonic()

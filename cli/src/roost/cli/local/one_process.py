@@ -54,6 +54,7 @@ LOG_FILE: Final = "serve.log"
 MAX_LOG_BYTES: Final = 20_000_000  # about 80,000 requests
 LOG_CHECK_S: Final = 60.0
 READY_POLL_S: Final = 0.02
+RESTART_RETRY_S: Final = 2.0
 MODELS_SHOWN: Final = 5
 
 
@@ -126,15 +127,24 @@ async def _serve(settings: ServeSettings, log_file: Path, signals: Signals, *, s
 async def _run_worker(settings: WorkerSettings, stop: asyncio.Event, usable: list[str], registries: list[CollectorRegistry]) -> None:
     """Run the worker until `stop`. List in `usable` its models that can generate text, and make its metrics the second of `registries`.
 
-    After `roost restart`, replace it with a new one, while the gateway holds the arriving requests.
+    After `roost restart`, replace it with a new one, while the gateway holds the arriving requests. If that cannot start, keep trying.
     """
+    has_run, problem = False, ""
     while not stop.is_set():
-        async with worker(settings) as running, reloading(asyncio.Event(), running.reload, running.reload.is_due):
-            runtime = running.runtime
-            registries[1:] = [running.registry]
-            get_logger().info("worker_started", node_id=running.node_id, memory_bytes=runtime.core.cache.budget_bytes)
-            usable[:] = _usable_models(runtime.core.catalogue, runtime.core.cache.budget_bytes)
-            await until(stop, runtime.restart.wait_until_due(runtime.wait_idle))
+        try:
+            async with worker(settings) as running, reloading(asyncio.Event(), running.reload, running.reload.is_due):
+                runtime, has_run, problem = running.runtime, True, ""
+                registries[1:] = [running.registry]
+                get_logger().info("worker_started", node_id=running.node_id, memory_bytes=runtime.core.cache.budget_bytes)
+                usable[:] = _usable_models(runtime.core.catalogue, runtime.core.cache.budget_bytes)
+                await until(stop, runtime.restart.wait_until_due(runtime.wait_idle))
+        except (CannotStart, InvalidField) as error:
+            if not has_run:
+                raise
+            if str(error) != problem:
+                get_logger().error("worker_not_restarted", why=f"{error}; it starts once that is corrected")
+            problem = str(error)
+            await until(stop, asyncio.sleep(RESTART_RETRY_S))
 
 
 def _usable_models(specs: Iterable[ModelSpec], budget_bytes: int) -> Iterator[str]:

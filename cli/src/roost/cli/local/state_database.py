@@ -70,16 +70,23 @@ def remember_database(folder: Path, location: str) -> None:
         raise InvalidField("database", f"cannot be remembered in {file}: {error.strerror}") from error
 
 
-async def remember_once_used(client: RoostClient, folder: Path, location: str, checked: asyncio.Event | None = None) -> None:
+async def remember_once_used(
+    client: RoostClient, folder: Path, location: str, checked: asyncio.Event | None = None, *, has_gateway: bool = True
+) -> None:
     """Remember `location` once the coordinator uses it, so that a mistyped one does not replace the right one. Print any problem.
 
-    `checked` is set once the database works or its problem has been printed.
+    `checked` is set once the database works or its problem has been printed. An empty database must first satisfy the gateway, whose
+    copy may show that there was another.
     """
     printed, checked = "", checked or asyncio.Event()
     while True:
         with suppress(RoostError):  # the coordinator is starting
             status = await client.admin.status()
-            if status.identity and not status.problem:  # it has neither until PostgreSQL answers or times out
+            has_agreed = any(
+                each.subscriber.role == "gateway" and each.is_connected and not each.is_refusing for each in status.subscribers
+            )
+            is_confirmed = status.revision > 0 or has_agreed or not has_gateway
+            if status.identity and is_confirmed and not status.problem:  # it has neither until PostgreSQL answers or times out
                 break
             if status.problem and status.problem != printed:
                 print_stderr(f"roost: {printable(status.problem)}\nA database is remembered for later runs only once it works.")

@@ -62,7 +62,14 @@ async def remove_from_cluster(connection: Connection, name: str) -> None:
 
 
 @calls_cluster
-def set_(name: Name, assignments: Assignments = None, *, connection: Connection, as_json: AsJson = False) -> None:
+def set_(
+    name: Name,
+    assignments: Assignments = None,
+    *,
+    connection: Connection,
+    force: Annotated[bool, typer.Option("--force", help="Change it even if no connected worker could then serve it.")] = False,
+    as_json: AsJson = False,
+) -> None:
     """Change a model or group of the cluster. Running requests finish as they began.
 
     If the model must restart, its replicas do so one at a time. If the first fails to load, all keep their previous settings, and the
@@ -73,7 +80,7 @@ def set_(name: Name, assignments: Assignments = None, *, connection: Connection,
         async with connection.client() as client:
             entry = await _find(client.admin, name)
             await _upload_source(client.admin, settings := assigned(entry, assignments))
-            result = await client.admin.put(entry.kind, name, settings, revision=entry.revision)
+            result = await client.admin.put(entry.kind, name, settings, revision=entry.revision, force=force)
             result = replace(result, entry=await follow(client.admin, result.entry))
         show_written(result, describe(result.entry) if has_failed(result.entry) else _report("Changed", result.entry), as_json=as_json)
         return ExitCode.FAILED if has_failed(result.entry) else ExitCode.OK

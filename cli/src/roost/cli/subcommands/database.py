@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import gzip
+import json
 import os
 import sys
 from collections.abc import AsyncIterator, Sequence
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
@@ -117,6 +119,8 @@ def restore(
         async with _admin(connection, database, state_dir, is_offline=offline) as admin:
             count = await admin.restore(file, warnings.append, _show_upload)
         print(f"Restored {count} entries.")
+        if offline and not _has_identity(file):
+            warnings.append("The backup is from release 0.2.0. If its workers were upgraded, run `roost database accept` after the start.")
         show_warnings(warnings)
 
     run(main)
@@ -139,6 +143,13 @@ def accept(*, connection: Connection, yes: Yes = False) -> None:
         show_warnings(accepted.warnings)
 
     run(main)
+
+
+def _has_identity(backup: Path) -> bool:
+    """Return whether a backup names its database, which is how workers and gateways know that they may follow it."""
+    with suppress(OSError, ValueError, EOFError), gzip.open(backup) as lines:
+        return bool(json.loads(lines.readline()).get("identity"))
+    return True
 
 
 def _confirmed(question: str, *, yes: bool) -> bool:

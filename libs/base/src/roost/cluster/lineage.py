@@ -15,18 +15,22 @@ MAX_REVISION: Final = 2**62  # only a faulty peer claims more
 
 
 class Lineage(NamedTuple):
-    """A database at one revision. `replaces` has the most recent identity first, and `since` is the revision of that step."""
+    """A database at one revision. `replaces` has the most recent identity first, and `since` is the revision of that step.
+
+    A follower's copy `has_diverged` if it has a change that the database has lost, and whose revision that has used again.
+    """
 
     identity: str = UNKNOWN
     revision: int = 0
     replaces: tuple[str, ...] = ()
     since: int = 0
+    has_diverged: bool = False
 
     def continues(self, last: Lineage) -> bool:
         """Return whether a process that has used `last` may use this database."""
         if last.revision == 0 or last.identity in self.replaces:
             return True
-        return self._may_be(last) and self.revision >= last.revision
+        return self._may_be(last) and self.revision >= last.revision and not last.has_diverged
 
     def includes(self, last: Lineage) -> bool:
         """Return whether it continues `last`, and `last` was not written to after this database had taken its place.
@@ -50,4 +54,4 @@ class Lineage(NamedTuple):
         return self.identity == other.identity or UNKNOWN in (self.identity, other.identity)
 
     def __str__(self) -> str:
-        return f"database {self.identity or 'without an identity'} at revision {self.revision}"
+        return f"database {self.identity or 'without an identity'} at revision {self.revision}{' with other changes' * self.has_diverged}"

@@ -162,6 +162,11 @@ class CatalogueFile:
         found = self._merged()
         return found, changes_between(self.catalogue, found)
 
+    def check_readable(self) -> None:
+        """Raise CannotStart if the file has an error. Blocks."""
+        if self._path is not None and not self._is_pipe:
+            _read_written(self._path, self._variable, may_be_empty=True)
+
     def _read_file(self, path: Path) -> Catalogue:
         if self._is_pipe:
             raise CannotStart(f"{self._path} is a pipe, which can be read only once; use a regular file to enable reloading")

@@ -228,6 +228,7 @@ class PutEntryRequest(_message.Message):
     NAME_FIELD_NUMBER: _builtins.int
     SETTINGS_JSON_FIELD_NUMBER: _builtins.int
     REVISION_FIELD_NUMBER: _builtins.int
+    FORCE_FIELD_NUMBER: _builtins.int
     kind: _builtins.str
     """As in ConfigEntry. Required."""
     name: _builtins.str
@@ -236,6 +237,8 @@ class PutEntryRequest(_message.Message):
     """As in ConfigEntry. Empty: no settings."""
     revision: _builtins.int
     """The revision of the entry that is replaced; another one fails with EDIT_CONFLICT. 0: the entry must be new."""
+    force: _builtins.bool
+    """True: store a change of a served model even if no connected worker could then serve it."""
     def __init__(
         self,
         *,
@@ -243,10 +246,11 @@ class PutEntryRequest(_message.Message):
         name: _builtins.str = ...,
         settings_json: _builtins.str = ...,
         revision: _builtins.int = ...,
+        force: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["kind", b"kind", "name", b"name", "revision", b"revision", "settings_json", b"settings_json"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["force", b"force", "kind", b"kind", "name", b"name", "revision", b"revision", "settings_json", b"settings_json"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -554,6 +558,8 @@ class Subscriber(_message.Message):
     IS_OPEN_FIELD_NUMBER: _builtins.int
     DATABASE_FIELD_NUMBER: _builtins.int
     REVISION_FIELD_NUMBER: _builtins.int
+    HAS_DIVERGED_FIELD_NUMBER: _builtins.int
+    VERSION_FIELD_NUMBER: _builtins.int
     role: _builtins.str
     """"worker" or "gateway"."""
     name: _builtins.str
@@ -566,6 +572,10 @@ class Subscriber(_message.Message):
     """The identity of the database that its copy is from. Empty: unknown."""
     revision: _builtins.int
     """The revision of its copy. 0: it has none, and takes any database."""
+    has_diverged: _builtins.bool
+    """True: its copy has a change that the offered database has lost, although that has reached the same revision again."""
+    version: _builtins.str
+    """Its release of Roost. Empty: 0.3.0 or earlier."""
     @_builtins.property
     def presets(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The presets whose server a worker can start."""
@@ -580,10 +590,12 @@ class Subscriber(_message.Message):
         is_open: _builtins.bool = ...,
         database: _builtins.str = ...,
         revision: _builtins.int = ...,
+        has_diverged: _builtins.bool = ...,
+        version: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["database", b"database", "is_open", b"is_open", "is_trusting", b"is_trusting", "name", b"name", "presets", b"presets", "revision", b"revision", "role", b"role"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["database", b"database", "has_diverged", b"has_diverged", "is_open", b"is_open", "is_trusting", b"is_trusting", "name", b"name", "presets", b"presets", "revision", b"revision", "role", b"role", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -806,6 +818,7 @@ class WorkerQuery(_message.Message):
     QUANTIZATIONS_OF_FIELD_NUMBER: _builtins.int
     RUNNING_FIELD_NUMBER: _builtins.int
     CANCEL_FIELD_NUMBER: _builtins.int
+    OBJECTION_TO_FIELD_NUMBER: _builtins.int
     id: _builtins.int
     """Identifies the query in the answer."""
     source: _builtins.str
@@ -824,6 +837,10 @@ class WorkerQuery(_message.Message):
     def cancel(self) -> Global___CancelRequestRequest:
         """For a gateway: end a request."""
 
+    @_builtins.property
+    def objection_to(self) -> Global___ConfigEntry:
+        """Say why the worker would not serve this model entry in place of the present one. The answer's `text` is empty if it would."""
+
     def __init__(
         self,
         *,
@@ -834,12 +851,13 @@ class WorkerQuery(_message.Message):
         quantizations_of: _builtins.str = ...,
         running: Global___ListRunningRequestsRequest | None = ...,
         cancel: Global___CancelRequestRequest | None = ...,
+        objection_to: Global___ConfigEntry | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["cancel", b"cancel", "fit_of", b"fit_of", "log_of", b"log_of", "quantizations_of", b"quantizations_of", "running", b"running", "source", b"source", "subject", b"subject"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["cancel", b"cancel", "fit_of", b"fit_of", "log_of", b"log_of", "objection_to", b"objection_to", "quantizations_of", b"quantizations_of", "running", b"running", "source", b"source", "subject", b"subject"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cancel", b"cancel", "fit_of", b"fit_of", "id", b"id", "log_of", b"log_of", "quantizations_of", b"quantizations_of", "running", b"running", "source", b"source", "subject", b"subject"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cancel", b"cancel", "fit_of", b"fit_of", "id", b"id", "log_of", b"log_of", "objection_to", b"objection_to", "quantizations_of", b"quantizations_of", "running", b"running", "source", b"source", "subject", b"subject"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_subject: _TypeAlias = _typing.Literal["source", "log_of", "fit_of", "quantizations_of", "running", "cancel"]  # noqa: Y015
+    _WhichOneofReturnType_subject: _TypeAlias = _typing.Literal["source", "log_of", "fit_of", "quantizations_of", "running", "cancel", "objection_to"]  # noqa: Y015
     _WhichOneofArgType_subject: _TypeAlias = _typing.Literal["subject", b"subject"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_subject) -> _WhichOneofReturnType_subject | None: ...
 

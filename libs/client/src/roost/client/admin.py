@@ -99,10 +99,13 @@ class AdminClient:
             raise InvalidField("name", "is empty")
         return entry_from_wire((await self.call("ListEntries", wire.ListEntriesRequest(kind=kind, name=name))).entries[0])
 
-    async def put(self, kind: str, name: str, settings: Mapping[str, object], *, revision: int = 0) -> WriteResult:
-        """Create an entry or, given the `revision` that was read, replace it. Raises EditConflict if it exists or has changed since."""
+    async def put(self, kind: str, name: str, settings: Mapping[str, object], *, revision: int = 0, force: bool = False) -> WriteResult:
+        """Create an entry or, given the `revision` that was read, replace it. Raises EditConflict if it exists or has changed since.
+
+        Without `force`, raises InvalidField for a change that would leave a served model with no worker.
+        """
         try:
-            request = wire.PutEntryRequest(kind=kind, name=name, settings_json=json.dumps(dict(settings)), revision=revision)
+            request = wire.PutEntryRequest(kind=kind, name=name, settings_json=json.dumps(dict(settings)), revision=revision, force=force)
         except (TypeError, ValueError) as error:
             raise InvalidField("settings", f"cannot be sent: {error}") from error
         response = await self.call("PutEntry", request, WRITE_TIMEOUT_S)

@@ -10,8 +10,8 @@ from typing import Final
 from roost.client.admin import AdminClient
 from roost.client.client import RoostClient
 from roost.client.errors import CallTimedOut
-from roost.cluster.config_entries import MODEL, ConfigEntry
-from roost.cluster.errors import CommandFailed, EditConflict, InvalidField, ModelLoadFailed, RoostError
+from roost.cluster.config_entries import API, MODEL, ConfigEntry
+from roost.cluster.errors import CommandFailed, EditConflict, InvalidField, ModelLoadFailed, RoostError, UnknownEntry
 from roost.cluster.models.hub_choice import names_of
 from roost.cluster.models.tiers import StorageTier
 
@@ -23,9 +23,13 @@ async def pull_model(client: RoostClient, source: str, *, on_behalf_of: str = ""
 
     A new model that cannot be downloaded or loaded is not kept. Raises RoostError.
     """
-    name = names_of(source)[0]
+    name, *aliases = names_of(source)
     admin = client.admin.on_behalf_of(on_behalf_of)
-    added = None if any(name in each.names for each in await client.models()) else await _add(admin, source)
+    models = await client.models()
+    known = next((each for each in models if name in each.names), None)
+    added = await _add(admin, source) if known is None else None
+    if known is not None and (missing := [alias for alias in aliases if not any(alias in each.names for each in models)]):
+        await _add_aliases(admin, known.model.name, missing)
     done_bytes, total_bytes = 0, added.details.get("size_bytes", 0) if added else 0
     loading = asyncio.ensure_future(_load(client, name, on_behalf_of))
     try:
@@ -63,6 +67,15 @@ async def _add(admin: AdminClient, source: str) -> ConfigEntry | None:
             await admin.put(MODEL, other.name, settings, revision=other.revision)
             return None
     return entry
+
+
+async def _add_aliases(admin: AdminClient, name: str, aliases: list[str]) -> None:
+    """Give a model that was added in another way the names under which a pull's client will ask for it."""
+    with suppress(UnknownEntry, EditConflict):  # it is in a worker's file, or another pull was faster
+        entry = await admin.get(MODEL, name)
+        if entry.origin == API:
+            settings = {**entry.settings, "aliases": [*entry.settings.get("aliases", ()), *aliases]}
+            await admin.put(MODEL, name, settings, revision=entry.revision)
 
 
 async def _load(client: RoostClient, name: str, on_behalf_of: str) -> None:

@@ -134,6 +134,7 @@ async def _worker(
         settings, cluster, engines, Surroundings(gpus, monitor, metrics, partial(_add_record, records, settings), lambda: links)
     )
     runtime, reload = models.runtime, models.reload
+    runtime.restart.check = reload.check_file
     clocks = Clocks(monotonic=time.monotonic, wall=time.time)
     addresses = {"http_address": settings.http_address, "peer_address": settings.peer_address}
     reporter = Reporter(

@@ -17,13 +17,15 @@ from typing import Final, Protocol
 import grpc
 from google.protobuf.message import DecodeError
 
-from roost.cluster.lineage import Lineage
+from roost.cluster.config_entries import KEY
+from roost.cluster.lineage import UNKNOWN, Lineage
 from roost.service.config.codec import lineage_of
 from roost.service.files import PRIVATE_FOLDER, make_folder, replace_private, state_home
 from roost.service.process.startup import CannotStart
 from roost.service.rpc.channels import open_channel
 from roost.service.telemetry.logs import get_logger
 from roost.service.tls import TlsFiles
+from roost.service.version import installed_version
 from roost.v1 import admin_pb2, admin_pb2_grpc
 from roost.v1.admin_pb2 import ConfigEntry, ConfigReceipt, WatchConfigRequest, WorkerAnswer, WorkerQuery
 
@@ -70,6 +72,7 @@ class ConfigFollower:
         self._tls = tls
         self._file = folder / SNAPSHOT_FILE
         self.last = Lineage()
+        self._keys: frozenset[tuple[str, int]] = frozenset()  # of the copy: each key's name and revision
         self._serials: dict[asyncio.Queue[WatchConfigRequest], int] = {}  # of the snapshot in effect, by the outbox of its stream
         self._taking = asyncio.Lock()
         self._unsaved: admin_pb2.ConfigSnapshot | None = None
@@ -87,7 +90,7 @@ class ConfigFollower:
             if not isinstance(error, FileNotFoundError):
                 log.warning("snapshot_ignored", file=str(self._file), why=str(error))
             return None
-        self.last = lineage_of(snapshot)
+        self.last, self._keys = lineage_of(snapshot), _keys_in(snapshot.entries)
         return snapshot.entries
 
     def confirm(self, user: ConfigUser) -> None:
@@ -131,9 +134,10 @@ class ConfigFollower:
             if at % len(addresses) == 0:
                 await asyncio.sleep(RETRY_S * random.uniform(0.5, 1.5))  # noqa: S311 - spreads reconnects
 
-    async def _follow(self, address: str, hello: admin_pb2.Subscriber, user: ConfigUser) -> None:
+    async def _follow(self, address: str, hello: admin_pb2.Subscriber, user: ConfigUser) -> None:  # noqa: C901
         outbox: asyncio.Queue[WatchConfigRequest] = asyncio.Queue()
-        hello.database, hello.revision = self.last.identity, self.last.revision
+        hello.database, hello.revision, hello.version = self.last.identity, self.last.revision, installed_version()
+        hello.has_diverged = has_diverged = self.last.has_diverged
         outbox.put_nowait(WatchConfigRequest(hello=hello))
         async with open_channel(address, tls=self._tls, has_retries=False) as channel, asyncio.TaskGroup() as tasks:
             call = admin_pb2_grpc.AdminStub(channel).WatchConfig()
@@ -164,6 +168,9 @@ class ConfigFollower:
                             entries = message.snapshot.entries
                         async with self._taking:
                             await self._take(message.snapshot, entries, outbox, hello, user)
+                        if self.last.has_diverged and not has_diverged:  # the next hello tells the coordinator
+                            call.cancel()
+                            break
             finally:
                 self._serials.pop(outbox, None)
                 sending.cancel()
@@ -178,6 +185,10 @@ class ConfigFollower:
     ) -> None:
         """Put a snapshot into effect, save it and confirm it, unless it is from another database. `entries` are its stream's latest."""
         offered = lineage_of(snapshot)
+        if offered.identity == self.last.identity != UNKNOWN and offered.revision >= self.last.revision:
+            # A key that the database wrote before the copy was made, but that the copy lacks, has been revoked or changed since.
+            is_revived = any(revision <= self.last.revision for _, revision in _keys_in(entries) - self._keys)
+            self.last = self.last._replace(has_diverged=is_revived)
         if not offered.continues(self.last):
             self._serials.pop(outbox, None)
             fix = f"check its --database. To follow it, run `roost database accept`, or delete {self._file} and restart"
@@ -185,6 +196,7 @@ class ConfigFollower:
             return
         is_same = snapshot.is_unchanged and outbox in self._serials and offered.identity in ("", self.last.identity)
         self.last = Lineage(offered.identity or self.last.identity, offered.revision)
+        self._keys = _keys_in(entries)
         self.gives_turns = snapshot.gives_turns
         if not is_same:
             await user.apply(entries)
@@ -220,3 +232,7 @@ class ConfigFollower:
         if why != self._warned.get(event):
             self._warned[event] = why
             log.warning(event, why=why)
+
+
+def _keys_in(entries: Sequence[ConfigEntry]) -> frozenset[tuple[str, int]]:
+    return frozenset((each.name, each.revision) for each in entries if each.kind == KEY)

@@ -13,12 +13,13 @@ from roost.cluster.config_entries import GROUP, KEY, MODEL, ConfigEntry, parse_s
 from roost.cluster.errors import InvalidField
 from roost.cluster.models.sources import is_fetched
 from roost.coordinator.admin.config import ClusterConfig
+from roost.coordinator.admin.served_edits import check_keeps_a_worker, is_served, refusal_by_all
 from roost.coordinator.admin.stored import EntryId, Stored
 from roost.coordinator.admin.subscribers import GATEWAY, NAME_GATEWAYS_S, REMEMBER_S, WORKER
 from roost.coordinator.admin.uploads import Uploads
 from roost.service.auth.api_keys import new_key
 from roost.service.catalogue_file import truncate_names
-from roost.v1.admin_pb2 import WorkerQuery
+from roost.v1.admin_pb2 import ListRunningRequestsRequest, WorkerQuery
 
 CONFIRM_S: Final = 5.0  # how long a write waits for the subscribers
 INSPECT_S: Final = 15.0  # for one worker to read a source's metadata
@@ -43,8 +44,11 @@ class ConfigEditor:
         self._config = config
         self._uploads = uploads
 
-    async def put(self, entry: ConfigEntry) -> Written:
-        """Create or replace an entry, whose `revision` is that of the one that it replaces."""
+    async def put(self, entry: ConfigEntry, *, force: bool = False) -> Written:
+        """Create or replace an entry, whose `revision` is that of the one that it replaces.
+
+        Without `force`, a model that workers serve keeps its entry if none of them would serve the new one.
+        """
         config, which, secret = self._config, (entry.kind, entry.name), ""
         warnings: list[str] = []
         await config.refresh()
@@ -65,16 +69,43 @@ class ConfigEditor:
         elif spec is not None and is_fetched(spec.source):
             entry = replace(entry, details_json=await self._inspect(spec.source, warnings))
 
+        is_guarded = not force and current is not None and is_served(config.subscribers, current)
+        if is_guarded:
+            await check_keeps_a_worker(config.subscribers, entry)
+
         def decide(stored: Stored) -> ConfigEntry:
             if stored is not checked:
                 rules.check_put(stored, entry)
             return entry
 
         stored = await config.write(which, decide) or entry
+        if is_guarded and current is not None:
+            await self._undo_if_refused(stored, current)
         warnings += await self._distribute(which, current)
         if entry.kind == MODEL:
             stored = await self._with_verdicts(stored)
+        elif entry.kind == KEY and entry.settings.get("background"):
+            warnings += await self._gateways_without_background()
         return Written(stored, secret, warnings)
+
+    async def _undo_if_refused(self, model: ConfigEntry, previous: ConfigEntry) -> None:
+        """Put the previous entry back and raise InvalidField if every worker has refused a change. Older ones cannot tell beforehand."""
+        config, which = self._config, (model.kind, model.name)
+        await config.subscribers.wait_confirmed(WORKER, CONFIRM_S)
+        await self._with_verdicts(model)
+        if (error := refusal_by_all(config.subscribers, model.name)) is not None:
+            await config.write(which, lambda stored: previous if stored.entries.get(which) == model else stored.entries.get(which))
+            await self._distribute(which, model)
+            raise error
+
+    async def _gateways_without_background(self) -> list[str]:
+        """Warn of the gateways that would take a background key for an unknown one. Their release cannot list its requests either."""
+        subscribers = self._config.subscribers
+        gateways = [each for each in subscribers.connected(GATEWAY) if not each.hello.version]
+        query = WorkerQuery(running=ListRunningRequestsRequest(limit=1))
+        answers = await asyncio.gather(*(subscribers.ask(each, query, CONFIRM_S) for each in gateways))
+        older = sorted(each.hello.name for each, answer in zip(gateways, answers, strict=True) if not answer.HasField("running"))
+        return [f"These gateways reject a background key until they are upgraded: {', '.join(truncate_names(older))}."] if older else []
 
     async def _with_verdicts(self, model: ConfigEntry) -> ConfigEntry:
         """Add which workers can serve a model. For a GGUF file that takes its header, which a worker reads only when it is asked."""

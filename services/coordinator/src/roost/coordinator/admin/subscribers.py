@@ -237,7 +237,9 @@ class Subscribers:
             if hello.role == WORKER or (other := self._all.get((hello.role, hello.name))) is None or other.left_at is not None:
                 break
             hello.name = f"{name} ({number})"
-        subscriber = self._all[hello.role, hello.name] = ConfigSubscriber(hello, Lineage(hello.database[:64], hello.revision))
+        subscriber = self._all[hello.role, hello.name] = ConfigSubscriber(
+            hello, Lineage(hello.database[:64], hello.revision, has_diverged=hello.has_diverged)
+        )
         if hello.role == GATEWAY:
             self.has_new_gateway.set()
         return subscriber

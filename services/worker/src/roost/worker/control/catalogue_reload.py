@@ -9,6 +9,7 @@ from itertools import chain
 from typing import Final
 
 from roost.cluster.catalogue import Catalogue
+from roost.cluster.errors import InvalidField
 from roost.service.catalogue_file import CatalogueChanges, CatalogueFile, truncate_names
 from roost.service.process.startup import CannotStart
 from roost.service.telemetry.logs import get_logger
@@ -62,6 +63,13 @@ class CatalogueReload:
         if self._plans.check_missing_files():  # listings leave such a model out, so no request would notice its file
             self._driver.catalogue_changed()
         return self._file.has_changed()
+
+    async def check_file(self) -> None:
+        """Raise InvalidField if a new worker could not start with the file as it is now."""
+        try:
+            await asyncio.to_thread(self._file.check_readable)
+        except CannotStart as error:
+            raise InvalidField("restart", f"would stop the worker for good, so correct its models file first: {error}") from error
 
     async def __call__(self) -> None:
         """Reload the file. If nothing has changed, the changes that have failed are tried again."""

@@ -168,6 +168,19 @@ class ClusterModels:
         self._fits.supply_weights(entry.name)  # its details may be all that has changed
         return self._fits.why_unfit(entry.name)
 
+    def _objection_to(self, wire: admin_pb2.ConfigEntry) -> str:
+        """Return why this worker would not serve an entry, as far as that shows without a plan for it, or "". Blocks."""
+        if self._settings.cluster_models == "off":
+            return "it runs with --cluster-models off"
+        entry = ConfigEntry(wire.kind, wire.name, wire.settings_json, wire.details_json)
+        others = [each for each in self._cluster.entries if (each.kind, each.name) != (entry.kind, entry.name)]
+        catalogue, refusals = self._file.overlay([*others, entry])
+        if entry.name in refusals:
+            return without_secrets(str(refusals[entry.name]))
+        if entry.name in catalogue and not catalogue.get(entry.name).may_run_on(self._settings.name):
+            return "workers: does not list this worker"
+        return ""
+
     async def _fit_of(self, name: str) -> admin_pb2.ModelFit:
         """Return a model's fit. If what it took to find that changes the worker's verdict, send a receipt first."""
         fit = await self._fits.describe(name)
@@ -185,9 +198,11 @@ class ClusterModels:
         )
 
     async def answer(self, query: admin_pb2.WorkerQuery) -> admin_pb2.WorkerAnswer:
-        """Return the end of a model's log, its fit, or the metadata or quantizations of a source."""
+        """Return the end of a model's log, its fit, an objection to an entry, or the metadata or quantizations of a source."""
         if query.HasField("fit_of"):
             return admin_pb2.WorkerAnswer(fit=await self._fit_of(query.fit_of))
+        if query.HasField("objection_to"):
+            return admin_pb2.WorkerAnswer(text=await asyncio.to_thread(self._objection_to, query.objection_to))
         if query.HasField("quantizations_of") and self._settings.cluster_models != "off":
             return await asyncio.to_thread(_quantizations_of, query.quantizations_of)
         if query.HasField("log_of"):
@@ -197,11 +212,14 @@ class ClusterModels:
                 if log is None
                 else admin_pb2.WorkerAnswer(text="\n".join(log.since(0)[-LOG_LINES:]))
             )
-        if self._settings.cluster_models == "off" or not query.source.startswith(("hf:", "https:", "upload:")):
+        return await self._inspect(query.source)
+
+    async def _inspect(self, source: str) -> admin_pb2.WorkerAnswer:
+        if self._settings.cluster_models == "off" or not source.startswith(("hf:", "https:", "upload:")):
             return admin_pb2.WorkerAnswer(problem="it does not read such a source for the coordinator")
-        read = self._reader_of(query.source, is_confined=self._settings.cluster_models != "trusted")
+        read = self._reader_of(source, is_confined=self._settings.cluster_models != "trusted")
         try:
-            return admin_pb2.WorkerAnswer(text=json.dumps(await inspect_source(query.source, read)))
+            return admin_pb2.WorkerAnswer(text=json.dumps(await inspect_source(source, read)))
         except (Uninspected, RoostError) as error:
             return admin_pb2.WorkerAnswer(problem=str(error), is_invalid=isinstance(error, Uninspected) and error.is_invalid)
 

@@ -97,6 +97,8 @@ class CommandHandler:
                 self._runtime.unpin(model)
                 await self._runtime.pins.save()
             case Drain(is_resume, grace_s, restarts):
+                if restarts:
+                    await self._runtime.restart.check()
                 return self._runtime.drain(resume=is_resume, grace_s=grace_s, restarts=restarts)
             case Cancel(command_id):
                 if command_id in self._cancel_events:

@@ -12,9 +12,10 @@ MIGRATION_TIMEOUT_S: Final = 2.0  # time allowed for migrating streams to end
 
 
 class Restart:
-    """A pending restart request and its grace period in seconds (None for no limit)."""
+    """A pending restart request and its grace period in seconds (None for no limit). `check` raises if the worker could not start again."""
 
     def __init__(self) -> None:
+        self.check: Callable[[], Awaitable[None]] = lambda: asyncio.sleep(0)
         self._wanted = asyncio.Event()
         self._grace_s: float | None = None
 

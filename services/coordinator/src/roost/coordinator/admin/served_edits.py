@@ -1,0 +1,55 @@
+"""Refuse an edit that would leave a served model with no worker."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Mapping
+from typing import Final
+
+from roost.cluster.config_entries import MODEL, ConfigEntry
+from roost.cluster.errors import InvalidField
+from roost.cluster.values import attributes
+from roost.coordinator.admin.subscribers import WORKER, ConfigSubscriber, Subscribers
+from roost.service.catalogue_file import truncate_names
+from roost.v1 import admin_pb2
+
+ANSWER_S: Final = 5.0
+ASKED_AT_ONCE: Final = 20  # workers; the first that would serve the entry ends the search
+
+
+def is_served(subscribers: Subscribers, entry: ConfigEntry) -> bool:
+    """Return whether a connected worker serves this model entry."""
+    return entry.kind == MODEL and bool(subscribers.with_verdicts(entry, subscribers.connected(WORKER)).workers)
+
+
+async def check_keeps_a_worker(subscribers: Subscribers, entry: ConfigEntry) -> None:
+    """Raise InvalidField if every connected worker says that it would not serve the entry."""
+    query = admin_pb2.WorkerQuery(objection_to=admin_pb2.ConfigEntry(**attributes(entry, "kind", "name", "settings_json", "details_json")))
+    workers = subscribers.connected(WORKER)
+    objections: dict[ConfigSubscriber, str] = {}
+    for start in range(0, len(workers), ASKED_AT_ONCE):
+        asked = workers[start : start + ASKED_AT_ONCE]
+        answers = await asyncio.gather(*(subscribers.ask(each, query, ANSWER_S) for each in asked))
+        if not all(answer.text for answer in answers):
+            return
+        objections |= {each: answer.text for each, answer in zip(asked, answers, strict=True)}
+    if objections:
+        raise _refusal(entry.name, objections)
+
+
+def refusal_by_all(subscribers: Subscribers, name: str) -> InvalidField | None:
+    """Return the error for a model whose stored entry every connected worker has refused, or else None."""
+    workers = [each for each in subscribers.connected(WORKER) if not subscribers.is_refusing(each)]
+    objections = {each: each.refusals.get(name, "") for each in workers}
+    if not workers or not all(objections.values()) or any(map(subscribers.is_behind, workers)):
+        return None
+    return _refusal(name, objections)
+
+
+def _refusal(name: str, objections: Mapping[ConfigSubscriber, str]) -> InvalidField:
+    by_reason: dict[str, list[str]] = {}
+    for worker, why in objections.items():
+        release = "" if worker.hello.version else " (release 0.3.0 or earlier, so it may need an upgrade)"
+        by_reason.setdefault(why, []).append(f"{worker.hello.name}{release}")
+    reasons = "; ".join(f"{', '.join(truncate_names(sorted(names)))}: {why}" for why, names in list(by_reason.items())[:5])
+    return InvalidField("settings", f"would leave {name} with no worker, so it keeps its settings ({reasons}); --force changes it anyway")
