@@ -1,19 +1,25 @@
 """Seeded sequences of edits, requests, restarts, outages, restores and wrong databases, on real processes and a stand-in server.
 
-After every step, no revoked key works, no acknowledged entry or upload is lost, and usage equals what the server did.
+After every step, no revoked key works, no acknowledged entry or upload is lost, and usage equals what the server did. Background work
+also keeps to its quota over midnight, and every line of a batch ends once.
 """
 
 import asyncio
+import json
 import random
 import shutil
 import sqlite3
+import threading
+import time
 from collections import Counter
-from contextlib import closing
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing, contextmanager
 from copy import deepcopy
 from dataclasses import dataclass, field
 
 import pytest
 from foreground import eventually
+from fork_server import CLOCK_SHIFT
 from hang_timeout import HANG_TIMEOUT_S
 from managed_cluster import managed_cluster
 from scripted_server import scripted_server
@@ -37,16 +43,24 @@ class Operator:
     def __init__(self, cluster, server, rng):
         self.cluster, self.rng, self.state = cluster, rng, cluster.folder / "state"
         self.expected, self.secrets, self.uploads, self.numbers = Expected(), [], {}, iter(range(10**6))
+        self.estimated = set()  # the keys whose usage is not exact
         server.script = self.answer
         cluster.start_worker("w", "--cluster-models=trusted")
         self.gateway = cluster.start_gateway("--require-keys")
         cluster.await_subscribers(2)
-        cluster.admin("put", "model", "chat", {"source": f"http://127.0.0.1:{server.server_port}/v1#upstream"})
+        source = f"http://127.0.0.1:{server.server_port}/v1#upstream"
+        cluster.admin("put", "model", "chat", {"source": source})
+        cluster.admin("put", "model", "one-slot", {"source": source, "limits": {"parallel": 1}})
+        cluster.admin("put", "group", "any", {"models": ["one-slot", "chat"]})
+        self.is_blocked, self.may_answer = threading.Event(), threading.Event()
         for step in (self.create_key, self.add_model, self.back_up, self.create_key, self.chat):
             step()
 
     def answer(self, call):
-        usage = {"prompt_tokens": self.rng.randrange(1, 100), "completion_tokens": self.rng.randrange(1, 100)}
+        if call.request_seen.json.get("user") == "blocks":
+            self.is_blocked.set()
+            self.may_answer.wait(HANG_TIMEOUT_S)
+        usage = {"prompt_tokens": self.rng.randrange(50, 100), "completion_tokens": self.rng.randrange(50, 100)}
         self.expected.tokens[call.request_seen.json["messages"][0]["content"]] += sum(usage.values())
         choice = {"index": 0, "message": {"role": "assistant", "content": "hi"}, "finish_reason": "stop"}
         call.reply({"object": "chat.completion", "choices": [choice], "usage": usage})
@@ -77,6 +91,69 @@ class Operator:
     def chat(self):
         name, secret = self.rng.choice(sorted(self.expected.keys.items()))
         assert self.gateway.chat("chat", secret, messages=[{"role": "user", "content": name}]).status_code == 200
+
+    @contextmanager
+    def slot_taken(self, pool):
+        """Keep the group's preferred model busy, so that background work waits for it."""
+        name, secret = self.rng.choice(sorted(self.expected.keys.items()))
+        self.is_blocked.clear()
+        self.may_answer.clear()
+        chat = pool.submit(self.gateway.chat, "one-slot", secret, messages=[{"role": "user", "content": name}], user="blocks")
+        self.is_blocked.wait(HANG_TIMEOUT_S)
+        try:
+            yield
+        finally:
+            self.may_answer.set()
+        assert chat.result().status_code == 200
+
+    def waiting(self):
+        state = self.cluster.processes.state()
+        on_workers = sum(model.background for worker in state.workers for model in worker.report.models)
+        return on_workers + sum(model.background_queued for model in state.models)
+
+    def sweep_over_midnight(self):
+        name = f"key-{next(self.numbers)}"
+        self.secrets.append(secret := self.cluster.admin("put", "key", name, {"background": True}).secret)
+        with ThreadPoolExecutor(17) as pool:
+            with self.slot_taken(pool):
+                sweep = [pool.submit(self.gateway.chat, "any", secret, messages=[{"role": "user", "content": name}]) for _ in range(16)]
+                eventually(lambda: self.waiting() == 16)
+                entry = self.cluster.admin("get", "key", name)
+                self.cluster.admin("put", "key", name, entry.settings | {"tokens_per_day": 250}, revision=entry.revision)
+                shift = self.cluster.folder / "shift"
+                now = time.time() + float(shift.read_text())
+                (self.cluster.folder / "next").write_text(str((now // 86_400 + 1) * 86_400 - 0.5 - time.time()))
+                (self.cluster.folder / "next").replace(shift)
+                time.sleep(0.5)
+            responses = [each.result() for each in sweep]
+        assert {each.status_code for each in responses} == {200, 429}
+        answered = [each for each in responses if each.status_code == 200]
+        assert {each.headers["x-roost-model"] for each in answered} == {"one-slot"}
+        assert len(answered) <= 3 + 5  # within the quota, and those that the worker had already
+        # A request that is cut just as it starts has only an estimate.
+        eventually(lambda: sum(each.requests for each in self.usage() if each.key == name) == 16)
+        assert self.recorded()[name] >= sum(sum(each.json()["usage"].values()) for each in answered)
+        eventually(lambda: self.waiting() == 0)
+        self.estimated.add(name)
+        self.cluster.admin("delete", "key", name)
+
+    def batch_through_a_stop(self):
+        name, secret = self.rng.choice(sorted(self.expected.keys.items()))
+        body = {"model": "any", "messages": [{"role": "user", "content": name}]}
+        lines = [json.dumps({"custom_id": str(number), "url": "/v1/chat/completions", "body": body}) for number in range(10)]
+        (self.cluster.folder / "in.jsonl").write_text("\n".join(lines))
+        output = self.cluster.folder / f"{next(self.numbers)}.jsonl"
+        with ThreadPoolExecutor() as pool:
+            with self.slot_taken(pool):
+                batch = pool.submit(self.cluster.roost, "batch", "in.jsonl", "-o", output, "--url", self.gateway.url, "--key", secret)
+                eventually(lambda: self.waiting() == 10)
+                self.gateway.process.terminate()
+                eventually(lambda: self.waiting() == 0)
+            self.gateway.process.wait(HANG_TIMEOUT_S)
+            self.gateway.start()
+            batch.result()
+        rows = [json.loads(line) for line in output.read_text().splitlines()]
+        assert sorted((int(row["custom_id"]), row["error"]) for row in rows) == [(number, None) for number in range(10)]
 
     def back_up(self):
         self.check()
@@ -166,28 +243,38 @@ class Operator:
         assert sources == self.expected.sources
         for source, file in self.uploads.items():
             assert (self.state / "uploads" / source.removeprefix("upload:")).read_bytes() == file.read_bytes()
-        eventually(lambda: self.recorded().total() >= self.expected.tokens.total())
-        assert self.recorded() == self.expected.tokens
+        expected = self.exact(self.expected.tokens)
+        eventually(lambda: self.exact(self.recorded()).total() >= expected.total())
+        assert self.exact(self.recorded()) == expected
 
-    def recorded(self):
-        async def usage():
+    def exact(self, tokens):
+        return Counter({name: count for name, count in tokens.items() if name not in self.estimated})
+
+    def usage(self):
+        async def read():
             async with RoostClient(self.cluster.address, timeout_s=HANG_TIMEOUT_S) as client:
                 return await client.records.usage(RecordFilter(), by=["key"])
 
-        return Counter({each.key: each.prompt_tokens + each.output_tokens for each in asyncio.run(usage())})
+        return asyncio.run(read())
+
+    def recorded(self):
+        return Counter({each.key: each.prompt_tokens + each.output_tokens for each in self.usage()})
 
 
 STEPS = (
     *(Operator.create_key, Operator.revoke, Operator.add_model, Operator.remove_model, Operator.chat) * 2,
     *(Operator.back_up, Operator.restore, Operator.restore_lost_file_offline, Operator.restart_gateway, Operator.restart_worker),
     *(Operator.outage, Operator.mistype_file, Operator.mistype_folder, Operator.start_on_old_copy, Operator.start_on_earlier_move),
+    *(Operator.sweep_over_midnight, Operator.batch_through_a_stop),
 )
 
 
 @pytest.mark.parametrize("seed", [1, 2])
 @pytest.mark.sweep(1)
-def test_no_mistake_revives_a_key_or_loses_an_entry_an_upload_or_a_token(tmp_path, seed):
+def test_no_mistake_revives_a_key_or_loses_an_entry_an_upload_or_a_token(tmp_path, monkeypatch, seed):
     rng = random.Random(seed)
+    (tmp_path / "shift").write_text("0")
+    monkeypatch.setenv(CLOCK_SHIFT, str(tmp_path / "shift"))
     with scripted_server() as server, managed_cluster(tmp_path) as cluster:
         operator = Operator(cluster, server, rng)
         operator.check()
@@ -195,3 +282,28 @@ def test_no_mistake_revives_a_key_or_loses_an_entry_an_upload_or_a_token(tmp_pat
             print(step.__name__)
             step(operator)
             operator.check()
+
+
+def test_a_database_that_went_back_and_was_written_again_revives_no_key(tmp_path):
+    with managed_cluster(tmp_path) as cluster:
+        gateway = cluster.start_gateway("--require-keys")
+        revoked = cluster.admin("put", "key", "ada", {}).secret
+        cluster.processes.kill("coordinator")
+        shutil.copytree(tmp_path / "state", tmp_path / "snapshot")
+        cluster.processes.start_coordinator()
+        cluster.admin("put", "key", "kept", {})
+        cluster.admin("delete", "key", "ada")
+        eventually(lambda: gateway.request("GET", "/api/version", revoked).status_code == 401)
+        gateway.process.terminate()
+        gateway.process.wait(HANG_TIMEOUT_S)
+        cluster.processes.kill("coordinator")
+        shutil.rmtree(tmp_path / "state")
+        shutil.copytree(tmp_path / "snapshot", tmp_path / "state")
+        cluster.processes.start_coordinator()
+        for number in range(3):
+            new = cluster.admin("put", "key", f"new-{number}", {}).secret
+        gateway.start()
+        eventually(lambda: any(each.is_refusing for each in cluster.admin("status").subscribers))
+        assert gateway.request("GET", "/api/version", revoked).status_code == 401
+        cluster.roost("database", "accept", "--yes")
+        eventually(lambda: gateway.request("GET", "/api/version", new).status_code == 200)

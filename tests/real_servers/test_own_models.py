@@ -106,13 +106,11 @@ def test_the_ollama_command_pulls_a_hub_model_through_roost_and_runs_it(tmp_path
     (tmp_path / "ollama").mkdir()
     with stub_hub() as hub, ollama(tmp_path / "ollama") as unused:
         hub.publish("org/smol", "smol-Q8_0.gguf", real_model.read_bytes())
-        with serving(tmp_path, **hub.environment(tmp_path)) as served:
+        with serving(tmp_path, "--allow-pull", **hub.environment(tmp_path)) as served:
             address = str(served.http.base_url).removesuffix("/v1/")
             environment = {**unused.environment, "OLLAMA_HOST": address}
-            for headers in ({"X-Forwarded-For": "192.0.2.1"}, {"Origin": "http://localhost:3000"}):
-                assert (
-                    httpx.post(f"{address}/api/pull", json={"model": "hf.co/org/smol"}, headers=headers, trust_env=False).status_code == 403
-                )
+            page = {"Origin": "http://localhost:3000"}
+            assert httpx.post(f"{address}/api/pull", json={"model": "hf.co/org/smol"}, headers=page, trust_env=False).status_code == 403
             wrong = httpx.post(f"{address}/api/pull", json={"model": "hf.co/org/smol:Q2_K"}, trust_env=False)
             assert (wrong.status_code, "Q8_0" in wrong.text) == (400, True)
             run(["ollama", "pull", "hf.co/org/smol:Q8_0"], environment)
@@ -124,12 +122,16 @@ def test_a_hub_name_is_downloaded_once_and_then_needs_no_hub(tmp_path):
     with stub_hub() as hub:
         for seed, tag in enumerate(("Q4_K_M", "Q8_0")):
             hub.publish("org/tiny-GGUF", f"tiny-{tag}.gguf", write_tiny_gguf(tmp_path / "tiny.gguf", seed=seed).read_bytes())
-        with serving(tmp_path, "org/tiny-GGUF", **hub.environment(tmp_path)) as served:
+        with serving(tmp_path, "org/tiny-GGUF", "--allow-pull", **hub.environment(tmp_path)) as served:
             assert [path.name for path in (tmp_path / "store").glob("fetched-*/*.gguf")] == ["tiny-Q4_K_M.gguf"]
             served.roost("pull", "hf.co/org/tiny-GGUF:Q8_0", "org/tiny-GGUF:q8_0")
             assert served.http.get("/models/hf:org/tiny-GGUF:q8_0").json()["root"] == "org/tiny-GGUF:Q8_0"
             hub.publish("org/bad-GGUF", "bad-Q8_0.gguf", unloadable(tmp_path).read_bytes())
             pull = f"{str(served.http.base_url).removesuffix('/v1/')}/api/pull"
+            hub.publish("org/added-GGUF", "added-Q8_0.gguf", (tmp_path / "tiny.gguf").read_bytes())
+            served.roost("models", "add", "org/added-GGUF:Q8_0", "--cluster", "--source", "hf:org/added-GGUF:Q8_0")
+            served.http.post(pull, json={"model": "hf.co/org/added-GGUF:Q8_0", "stream": False}).raise_for_status()
+            assert served.complete("hf.co/org/added-GGUF:Q8_0").status_code == 200
             for _ in range(2):
                 assert "error" in served.http.post(pull, json={"model": "hf.co/org/bad-GGUF"}).text.splitlines()[-1]
             eventually(lambda: "org/bad-GGUF" not in served.models())
@@ -182,11 +184,10 @@ def test_thinking_is_listed_if_the_template_has_it_and_an_upload_needs_no_extens
         assert "thinking" not in served.http.post(url, json={"model": "plain"}).json()["capabilities"]
 
 
-def test_a_file_that_llama_cpp_rejects_points_to_adoption_and_only_the_owner_pulls(tmp_path):
-    with stub_hub() as hub, serving(tmp_path, unloadable(tmp_path), **hub.environment(tmp_path), ROOST_GATEWAY_OWNER_ONLY="1") as served:
+def test_a_file_that_llama_cpp_rejects_points_to_adoption_and_a_pull_needs_its_flag(tmp_path):
+    with stub_hub() as hub, serving(tmp_path, unloadable(tmp_path), **hub.environment(tmp_path)) as served:
         message = served.complete("bad").json()["error"]["message"]
         assert "attn_q" in message
         assert "--adopt" in message
-        assert (
-            served.http.post(f"{str(served.http.base_url).removesuffix('/v1/')}/api/pull", json={"model": "hf.co/o/r"}).status_code == 403
-        )
+        refused = served.http.post(f"{str(served.http.base_url).removesuffix('/v1/')}/api/pull", json={"model": "hf.co/o/r"})
+        assert (refused.status_code, "--allow-pull" in refused.text, "roost pull" in refused.text) == (403, True, True)

@@ -17,6 +17,7 @@ import socket
 import subprocess
 import sys
 import tempfile
+import time
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
@@ -27,6 +28,7 @@ from hang_timeout import HANG_TIMEOUT_S
 MAX_COMMAND_BYTES: Final = 200_000  # bytes: words, an environment and a folder, in one packet
 NUMBER_BYTES: Final = 20  # fixed width, because the pid and the exit code may arrive together
 STARTUP_ENVIRONMENT: Final = dict(os.environ)  # the fork server must not inherit what one test has set
+CLOCK_SHIFT: Final = "TEST_CLOCK_SHIFT"  # names a file with the seconds by which a program's wall clock is ahead
 SERVICES: Final = ("roost.coordinator", "roost.worker", "roost.gossip", "roost.gateway")
 
 
@@ -159,6 +161,8 @@ def _become(command: bytes, files: Sequence[int]) -> str:
         os.close(file)
     os.environ.clear()
     os.environ.update(environment)
+    if shift := os.environ.get(CLOCK_SHIFT):
+        time.time = lambda real=time.time: real() + float(Path(shift).read_text())
     os.chdir(folder)
     sys.argv[1:] = words
     sys.orig_argv[1:] = ["-m", module, *words]

@@ -2,6 +2,7 @@
 
 import asyncio
 import json
+import socket
 
 import httpx
 import pytest
@@ -10,6 +11,7 @@ from roost.cli.batch import sender
 from roost.cli.batch.lines import read_items
 from roost.cli.batch.results import open_results
 from roost.cluster.errors import InvalidField
+from roost.flow.errors import ClusterUnreachable
 
 
 def line(custom_id="one", model="small", **fields):
@@ -37,6 +39,7 @@ def test_encodings_and_line_ends_do_not_change_the_requests(encoding):
         line(7),
         line("b", url="http://example.com/"),
         line("b", url="//a/b"),
+        *(line("b", url=url) for url in ("/./admin/v1/load", "/%61dmin/v1/load", "/%2561dmin/v1/load", "/api/pull", "/v1/api/pull/")),
         line("b", body=1),
         line("b", ""),
         line("b", method="GET"),
@@ -108,7 +111,9 @@ def send(monkeypatch, *responses):
 
 
 def test_a_full_queue_and_a_restart_are_waited_out(monkeypatch):
-    assert send(monkeypatch, *[(429, "no_capacity")] * 20, httpx.ConnectError("refused"), (503, "server_stopping"), (200, "")) == [200]
+    assert send(monkeypatch, *[(429, "no_capacity")] * 20, httpx.ConnectError("refused"), *[(503, "server_stopping")] * 9, (200, "")) == [
+        200
+    ]
 
 
 @pytest.mark.parametrize("status", [400, 500])
@@ -120,3 +125,14 @@ def test_a_lasting_error_gets_its_row(monkeypatch, status):
 def test_a_bad_key_or_a_spent_quota_stops_the_batch(monkeypatch, response):
     with pytest.raises(sender.BatchStopped):
         send(monkeypatch, response)
+
+
+def test_a_model_that_cannot_load_gets_its_row_soon(monkeypatch):
+    assert send(monkeypatch, *[(502, "model_load_failed")] * 2) == [502]
+
+
+async def test_a_frozen_gateway_stops_the_batch(monkeypatch):
+    for name in ("PROBE_S", "CONNECT_S", "OUTAGE_S"):
+        monkeypatch.setattr(sender, name, 0.05)
+    with socket.create_server(("127.0.0.1", 0)) as frozen, pytest.raises(ClusterUnreachable):
+        await sender.BatchSender(f"127.0.0.1:{frozen.getsockname()[1]}", "", print).run(items_of(line()), 1)

@@ -21,6 +21,7 @@ OUTAGE_S: Final = 120.0  # for which the gateway may be unreachable, as during a
 ATTEMPTS: Final = 5  # of a request that gets a server error
 LOAD_ATTEMPTS: Final = 2  # of one whose model cannot load
 MAX_PAUSE_S: Final = 10.0
+KEEPALIVE_S: Final = 60
 PROBE_S: Final = 15.0  # between checks that the gateway still responds, since a request may wait for hours in silence
 
 OnResult = Callable[[BatchItem, dict[str, Any] | None, dict[str, Any] | None], None]
@@ -144,7 +145,7 @@ async def _keep_alive(event: str, details: dict[str, Any]) -> None:
     if event == "connection.connect_tcp.complete" and (connection := details["return_value"].get_extra_info("socket")) is not None:
         connection.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
         if (idle := getattr(socket, "TCP_KEEPIDLE", None) or getattr(socket, "TCP_KEEPALIVE", None)) is not None:
-            connection.setsockopt(socket.IPPROTO_TCP, idle, round(OUTAGE_S / 2))
+            connection.setsockopt(socket.IPPROTO_TCP, idle, KEEPALIVE_S)
 
 
 def _base_url(text: str) -> str:

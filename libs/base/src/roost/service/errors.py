@@ -140,7 +140,7 @@ STATUS: Final[Mapping[type[RoostError], StatusMapping]] = {
     ),
     errors.RequestCancelled: StatusMapping(_CODE.CANCELLED, _CALLER, "The request was ended with `roost cancel` or in the console.", {}),
     errors.Preempted: StatusMapping(
-        _CODE.UNAVAILABLE, _ELSEWHERE, "A background request has to give way to other work. It queues again and is rerun.", {}
+        _CODE.UNAVAILABLE, _ELSEWHERE, "A background request has to give way to other work. It queues again and resumes.", {}
     ),
     errors.StateGone: StatusMapping(
         _CODE.NOT_FOUND,

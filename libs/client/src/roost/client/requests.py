@@ -37,7 +37,7 @@ class GenerateOptions(TypedDict, total=False):
     - `traceparent`: the W3C trace context under which schedulers and workers export their spans.
     - `unfit_models`: if the request names a group, its models that must not get it.
     - `reports_start`: the worker reports whether the request has to wait (`Accepted.is_waiting`), and then its start at once (Progress).
-    - `background`: use only capacity that other requests leave. The output arrives once it is complete.
+    - `background`: use only capacity that other requests leave. Output that could not be continued arrives once it is complete.
     - `background_wait_s`: how long such a request may wait before it gets NoCapacity; default 12 hours, on top of the default timeout.
     """
 

@@ -1,0 +1,97 @@
+"""Background work at a gateway: its tenant's rate, limits that are set while it waits, a stop, and what it is charged."""
+
+import asyncio
+import json
+
+import pytest
+from generation_stages import generations_over
+
+from roost.client import Accepted, Phase, Progress, Scheduled, Token
+from roost.client.codec import decision_from_wire
+from roost.cluster.errors import NotAllowed, ServerStopping, TenantLimit
+from roost.gateway.records.meter import Meter
+from roost.gateway.requests.open_requests import OpenRequests
+from roost.gateway.requests.request import GatewayLimits, GatewayRequest
+from roost.service.auth.api_keys import KeyRing
+from roost.service.auth.callers import caller
+from roost.service.auth.tenants import Tenants
+from roost.v1 import scheduler_pb2
+
+SCHEDULED = Scheduled(decision_from_wire(scheduler_pb2.ScheduleResponse(action=scheduler_pb2.ACTION_SERVE)), 1, "")
+LIMITS = GatewayLimits(100, 9.0, 9.0)
+
+
+class Cluster:
+    """A stand-in for RoostClient, whose requests wait until `has_capacity`."""
+
+    def __init__(self):
+        self.now, self.is_queued, self.has_capacity = 0.0, asyncio.Event(), asyncio.Event()
+
+    async def models(self):
+        return ()
+
+    async def generate(self, *_, **__):
+        yield Progress(Phase.QUEUED)
+        self.is_queued.set()
+        await self.has_capacity.wait()
+        yield SCHEDULED
+        yield Accepted("r", "w", None, 0)
+        yield Token(0, 0, "hi")
+
+
+async def ask(generations, *, is_background=True):
+    async with OpenRequests().track():
+        return [each async for each in generations.run(GatewayRequest("openai", "m", "Hi", "r", {"background": is_background}))]
+
+
+async def test_a_key_that_loses_a_model_while_its_request_waits_does_not_get_it():
+    cluster, keys = Cluster(), KeyRing()
+    keys.replace([("ada", "{}", "{}")])
+    caller.set(keys.get("ada").caller)
+    waiting = asyncio.create_task(ask(generations_over(cluster, LIMITS, keys)))
+    await cluster.is_queued.wait()
+    keys.replace([("ada", json.dumps({"models": ["other"]}), "{}")])
+    cluster.has_capacity.set()
+    with pytest.raises(NotAllowed):
+        await waiting
+
+
+async def test_a_stopping_gateway_answers_only_background_requests_at_once():
+    cluster = Cluster()
+    generations = generations_over(cluster, LIMITS)
+    chat, waiting = (asyncio.create_task(ask(generations, is_background=each)) for each in (False, True))
+    await cluster.is_queued.wait()
+    generations.admission.stop()
+    for request in (waiting, ask(generations)):
+        with pytest.raises(ServerStopping):
+            await request
+    cluster.has_capacity.set()
+    assert (await chat)[-1].text == "hi"
+
+
+@pytest.mark.parametrize(("rate", "chat_every_s"), [(5, 1), (0.5, 4)])
+def test_background_work_gets_the_rate_that_a_tenants_other_requests_leave(rate, chat_every_s):
+    now, background = 0.0, 0
+    tenants = Tenants(None, clock=lambda: now)
+    tenants.distribute({"team": {"requests_per_s": rate}})
+    for step in range(10_000):
+        now = step / 100
+        try:
+            tenants.check_rate("team", is_background=True)
+            background += 1
+        except TenantLimit:
+            pass
+        if step % (100 * chat_every_s) == 0:
+            tenants.check_rate("team")
+    assert background == pytest.approx(100 * (rate - 1 / chat_every_s), abs=rate + 2)
+
+
+@pytest.mark.parametrize("gives_way", [False, True])
+def test_output_that_was_held_and_then_dropped_is_estimated(gives_way):
+    meter = Meter(0.0)
+    meter.add(SCHEDULED, 0.0)
+    meter.add(Progress(Phase.DECODE), 1.0)
+    if gives_way:
+        meter.preempted(6.0, is_kept=False)
+    used = meter.used("a prompt", 0, -1.0, 60.0 if gives_way else 6.0, has_failed=False, tokens_per_s=10.0, is_held=True)
+    assert (used.output_tokens, used.is_estimate) == (60, True)

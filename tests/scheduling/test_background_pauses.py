@@ -1,0 +1,93 @@
+"""What a background request keeps when it gives way. Real processes; the model server is a stand-in that continues text as vLLM does."""
+
+import json
+import queue
+import threading
+from concurrent.futures import ThreadPoolExecutor
+
+import httpx
+import pytest
+from example_cluster import example_cluster, ok
+from hang_timeout import HANG_TIMEOUT_S
+from scripted_server import scripted_server
+
+pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("background pauses")]
+CHAT = "/v1/chat/completions"
+FLEX = {"model": "m", "messages": [{"role": "user", "content": "count"}], "service_tier": "flex"}
+WORDS = [f" w{number}" for number in range(60)]
+
+
+class Counter:
+    """Counts to 60 in the field `name`. Each run stops after 20 words, until its gate opens."""
+
+    def __init__(self, name="content"):
+        self.name, self.gates, self.starts = name, queue.Queue(), []
+
+    def __call__(self, call):
+        body = call.request_seen.json
+        if body["messages"][0]["content"] != "count":
+            return call.reply({"choices": [{"index": 0, "message": {"content": "hi"}, "finish_reason": "stop"}]})
+        self.starts.append(start := len(body["messages"][-1]["content"].split()) if body.get("continue_final_message") else 0)
+        return call.stream(self._events(start))
+
+    def _events(self, start):
+        for number, word in enumerate(WORDS[start:]):
+            if number == 20:
+                self.gates.put(gate := threading.Event())
+                gate.wait(HANG_TIMEOUT_S)
+            yield {"id": "c", "choices": [{"index": 0, "delta": {self.name: word}}]}
+        yield {"id": "c", "choices": [{"index": 0, "delta": {}, "finish_reason": "stop"}]}
+        yield b"data: [DONE]\n\n"
+
+
+@pytest.fixture(scope="module")
+def server():
+    with scripted_server() as server:
+        yield server
+
+
+@pytest.fixture(scope="module")
+def roost(server, tmp_path_factory):
+    entry = f'[models.m]\nsource = "http://127.0.0.1:{server.server_port}/v1#upstream"\nlimits.parallel = 1\n'
+    with example_cluster(tmp_path_factory.mktemp("pauses"), entry) as roost:
+        yield roost
+
+
+def pieces(roost, name):
+    with (
+        httpx.Client(base_url=roost.http.base_url, timeout=HANG_TIMEOUT_S, trust_env=False) as http,
+        http.stream("POST", CHAT, json=FLEX | {"stream": True}) as response,
+    ):
+        for line in response.iter_lines():
+            if line.startswith("data: {"):
+                yield from filter(None, (choice["delta"].get(name) for choice in json.loads(line[6:])["choices"]))
+
+
+def test_text_flows_and_goes_on_from_where_it_gave_way(roost, server):
+    server.script = counter = Counter()
+    stream, received = pieces(roost, "content"), []
+    for _ in range(2):
+        received += [next(stream) for _ in range(20)]
+        gate = counter.gates.get(timeout=HANG_TIMEOUT_S)
+        ok(roost.chat("m"))
+        gate.set()
+    assert [*received, *stream] == WORDS
+    assert counter.starts == [0, 20, 40]
+
+
+def test_output_that_cannot_be_continued_is_rerun_and_may_finish_after_three_stops(roost, server):
+    server.script = counter = Counter("reasoning_content")
+    with ThreadPoolExecutor() as pool:
+        whole = pool.submit(list, pieces(roost, "reasoning_content"))
+        for _ in range(3):
+            gate = counter.gates.get(timeout=HANG_TIMEOUT_S)
+            ok(roost.chat("m"))
+            gate.set()
+        gate = counter.gates.get(timeout=HANG_TIMEOUT_S)
+        chat = pool.submit(roost.chat, "m")
+        with pytest.raises(TimeoutError):
+            chat.result(0.5)
+        gate.set()
+        assert whole.result() == WORDS
+        ok(chat.result())
+    assert counter.starts == [0] * 4
