@@ -18,7 +18,7 @@ WORDS = [f" w{number}" for number in range(60)]
 
 
 class Counter:
-    """Counts to 60 in the field `name`. Each run stops after 20 words, until its gate opens."""
+    """Counts to 60 in the field `name`. Each run stops after 21 words, until its gate opens."""
 
     def __init__(self, name="content"):
         self.name, self.gates, self.starts = name, queue.Queue(), []
@@ -32,7 +32,7 @@ class Counter:
 
     def _events(self, start):
         for number, word in enumerate(WORDS[start:]):
-            if number == 20:
+            if number == 21:
                 self.gates.put(gate := threading.Event())
                 gate.wait(HANG_TIMEOUT_S)
             yield {"id": "c", "choices": [{"index": 0, "delta": {self.name: word}}]}

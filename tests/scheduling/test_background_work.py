@@ -35,8 +35,9 @@ def text_of(response, *, is_stream):
 @needs_xllamacpp
 @pytest.mark.parametrize("is_stream", [False, True])
 def test_a_response_that_was_stopped_three_times_equals_an_undisturbed_one(tmp_path, is_stream):
-    write_tiny_gguf(tmp_path / "tiny.gguf", trained=4096)
+    write_tiny_gguf(tmp_path / "tiny.gguf", trained=4096, only_words=True)
     catalogue = f'[models.tiny]\nsource = "path:{tmp_path}/tiny.gguf"\nlimits = {{ parallel = 1, context_tokens = 4096 }}\n'
+    catalogue += 'options = { flash_attn = "off", cache_type_k = "f32", cache_type_v = "f32" }\n'  # rounding would depend on the pauses
     body = {"model": "tiny", "messages": HELLO, "max_tokens": 1500, "ignore_eos": True, "temperature": 0, "cache_prompt": False}
     with example_cluster(tmp_path, catalogue) as roost, ThreadPoolExecutor() as pool:
         undisturbed = ok(roost.http.post(CHAT, json=body))
@@ -50,7 +51,8 @@ def test_a_response_that_was_stopped_three_times_equals_an_undisturbed_one(tmp_p
         assert text_of(pending.result(), is_stream=is_stream) == undisturbed["choices"][0]["message"]["content"]
         record = roost.record("flex")
     assert record.is_background
-    assert (record.prompt_tokens, record.output_tokens) == (undisturbed["usage"]["prompt_tokens"], 1500)
+    assert record.prompt_tokens == undisturbed["usage"]["prompt_tokens"]
+    assert record.output_tokens == 1500 or (record.is_estimate and record.output_tokens > 1500)  # with a run that was lost
 
 
 @pytest.fixture

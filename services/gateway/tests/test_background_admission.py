@@ -8,12 +8,12 @@ from generation_stages import generations_over
 
 from roost.client import Accepted, Phase, Progress, Scheduled, Token
 from roost.client.codec import decision_from_wire
-from roost.cluster.errors import NotAllowed, ServerStopping, TenantLimit
+from roost.cluster.errors import NoCapacity, NotAllowed, ServerStopping, TenantLimit
 from roost.gateway.records.meter import Meter
 from roost.gateway.requests.open_requests import OpenRequests
 from roost.gateway.requests.request import GatewayLimits, GatewayRequest
 from roost.service.auth.api_keys import KeyRing
-from roost.service.auth.callers import caller
+from roost.service.auth.callers import Caller, Role, caller
 from roost.service.auth.tenants import Tenants
 from roost.v1 import scheduler_pb2
 
@@ -92,6 +92,46 @@ def test_output_that_was_held_and_then_dropped_is_estimated(gives_way):
     meter.add(SCHEDULED, 0.0)
     meter.add(Progress(Phase.DECODE), 1.0)
     if gives_way:
-        meter.preempted(6.0, is_kept=False)
+        meter.preempted(6.0, is_kept=False, is_stream=True)
     used = meter.used("a prompt", 0, -1.0, 60.0 if gives_way else 6.0, has_failed=False, tokens_per_s=10.0, is_held=True)
     assert (used.output_tokens, used.is_estimate) == (60, True)
+
+
+def test_a_stream_that_gives_way_during_its_prefill_is_not_charged_for_output():
+    meter = Meter(0.0)
+    meter.add(SCHEDULED, 0.0)
+    meter.add(Progress(Phase.PREFILL), 30.0)
+    meter.preempted(30.5, is_kept=False, is_stream=True)
+    assert meter.used("a prompt", 0, -1.0, 60.0, has_failed=False, tokens_per_s=10.0, is_held=True).output_tokens <= 5
+
+
+async def test_a_stopping_gateway_lets_a_stream_finish_that_has_waited_before():
+    class Loading(Cluster):
+        async def generate(self, *_, **__):
+            yield SCHEDULED
+            yield Progress(Phase.LOADING)
+            yield Token(0, 0, "hi")
+            self.is_queued.set()
+            await self.has_capacity.wait()
+            yield Token(1, 0, "!")
+
+    cluster = Loading()
+    generations = generations_over(cluster, LIMITS)
+    running = asyncio.create_task(ask(generations))
+    await cluster.is_queued.wait()
+    generations.admission.stop()
+    cluster.has_capacity.set()
+    assert (await running)[-1].text == "!"
+
+
+async def test_the_wait_for_a_tenants_rate_is_reported_and_ends_at_the_requests_timeout():
+    cluster, tenants = Cluster(), Tenants(None, clock=lambda: 0.0)
+    tenants.distribute({"team": {"requests_per_s": 0.01}})
+    tenants.check_rate("team")
+    caller.set(Caller(Role.CLIENT, "ada", tenant="team"))
+    request = GatewayRequest("openai", "m", "Hi", "r", {"background": True, "timeout_s": 0.01})
+    events = generations_over(cluster, LIMITS, tenants=tenants).run(request)
+    assert await anext(events) == Progress(Phase.QUEUED)
+    cluster.now = 1.0
+    with pytest.raises(NoCapacity):
+        await anext(events)

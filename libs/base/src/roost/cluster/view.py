@@ -263,6 +263,13 @@ class ClusterView:
             return frozenset()
         return frozenset([node_id for node_id, entry in self._entries.items() if self.is_imitated_on(entry, model)])
 
+    def is_out_of_service(self, model: str) -> bool:
+        """Return whether a worker that has the model is draining, is not live, or has just left."""
+        if any(model in names and self._now < until for node_id, (names, until) in self._left.items() if node_id not in self._entries):
+            return True
+        out = [entry for entry in self._entries.values() if entry.liveness is not _LIVE or entry.state.is_draining]
+        return any(self.model_on(entry, model) is not None for entry in out)
+
     def check_known(self, model: str) -> None:
         """Check that a requested model exists, or raise UnknownModel.
 

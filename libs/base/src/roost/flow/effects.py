@@ -27,6 +27,7 @@ class CallScheduler(Generic[TargetT]):
     deadline_s: float
     model: str = ""  # for a group's request that has output, the model that must finish it
     failed_models: tuple[str, ...] = ()  # for any other, the models that have failed it
+    has_output: bool = False
 
 
 @value

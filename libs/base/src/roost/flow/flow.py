@@ -276,7 +276,8 @@ class Flow(Generic[TargetT, DecisionT]):
             may_wait, deadline_s = config.may_wait, max(MIN_TIMEOUT_S, min(left_s, self._began_at + config.background_wait_s - now))
             if failures is not None and excluded and not failures.are_all_permanent:  # they may be back, and idle
                 deadline_s = min(deadline_s, RESUME_WAIT_S)
-        return CallScheduler(self._round.next(), excluded, may_wait, deadline_s, self._kept_model, self._ruled_out)
+        has_output = self._transcript.has_output
+        return CallScheduler(self._round.next(), excluded, may_wait, deadline_s, self._kept_model, self._ruled_out, has_output)
 
     @property
     def _ruled_out(self) -> tuple[str, ...]:
@@ -403,6 +404,8 @@ class Flow(Generic[TargetT, DecisionT]):
         self._lost_worker = self._decision.worker_id
         is_handed_over = isinstance(event, WorkerRejected) and isinstance(event.error, HandedOver)
         self._transcript.on_worker_left(self._lost_worker, now if is_handed_over else None)
+        if isinstance(event, WorkerRejected) and isinstance(event.error, Preempted):  # it has run, so it is not going in circles
+            self._searching_since, self._retries = now, 0
         return self._exclude_worker(event, now)
 
     def _exclude_worker(self, event: FlowEvent[DecisionT] | None, now: float) -> Effect[TargetT, DecisionT]:

@@ -47,6 +47,7 @@ class PlacementRequest:
     prefix_bytes: int = 0  # the length that `prefix` covers; 0 if its blocks all have BLOCK_BYTES, as older clients send them
     session: int = 0  # from `hash_session`; 0 if the client named no conversation
     is_background: bool = False  # it ranks below priority 0; see `queueing/background.py`
+    is_continued: bool = False  # background work that has given way after a part of its response
 
     def __post_init__(self) -> None:
         check_request_id(self.request_id)
@@ -90,4 +91,5 @@ class PlacementRequest:
             self.prefix_bytes,
             self.session,
             self.is_background,
+            self.is_continued,
         )

@@ -768,6 +768,7 @@ class ConfigSnapshot(_message.Message):
     DATABASE_FIELD_NUMBER: _builtins.int
     REPLACES_FIELD_NUMBER: _builtins.int
     GIVES_TURNS_FIELD_NUMBER: _builtins.int
+    REVOKED_KEYS_FIELD_NUMBER: _builtins.int
     serial: _builtins.int
     """Identifies the snapshot in a receipt."""
     revision: _builtins.int
@@ -786,6 +787,10 @@ class ConfigSnapshot(_message.Message):
     def replaces(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The identities in whose place an operator has put this database, by a restore or AcceptDatabase."""
 
+    @_builtins.property
+    def revoked_keys(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
+        """Only in a subscriber's saved copy: digests of the keys that this database has revoked, oldest first."""
+
     def __init__(
         self,
         *,
@@ -796,10 +801,11 @@ class ConfigSnapshot(_message.Message):
         database: _builtins.str = ...,
         replaces: _abc.Iterable[_builtins.str] | None = ...,
         gives_turns: _builtins.bool = ...,
+        revoked_keys: _abc.Iterable[_builtins.bytes] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["database", b"database", "entries", b"entries", "gives_turns", b"gives_turns", "is_unchanged", b"is_unchanged", "replaces", b"replaces", "revision", b"revision", "serial", b"serial"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["database", b"database", "entries", b"entries", "gives_turns", b"gives_turns", "is_unchanged", b"is_unchanged", "replaces", b"replaces", "revision", b"revision", "revoked_keys", b"revoked_keys", "serial", b"serial"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

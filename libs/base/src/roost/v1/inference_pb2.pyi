@@ -67,7 +67,7 @@ class TextOptions(_message.Message):
     logprobs: _builtins.int
     """As GenerateRequest.logprobs. Absent: none."""
     background: _builtins.bool
-    """True for background work, which ranks below priority 0 and is answered once its output is complete."""
+    """True for background work, which ranks below priority 0 and gives way to other requests."""
     @_builtins.property
     def stop(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """Stop strings, which are not included in the output: at most 8, of 1-64 characters each."""

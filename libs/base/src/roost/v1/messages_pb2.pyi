@@ -370,6 +370,7 @@ class ScheduleRequest(_message.Message):
     PREFIX_BYTES_FIELD_NUMBER: _builtins.int
     SESSION_FIELD_NUMBER: _builtins.int
     BACKGROUND_FIELD_NUMBER: _builtins.int
+    CONTINUED_FIELD_NUMBER: _builtins.int
     request_id: _builtins.str
     """The request's id, up to 128 characters. Empty: the scheduler generates one (not allowed on a stream)."""
     model_required: _builtins.str
@@ -404,6 +405,8 @@ class ScheduleRequest(_message.Message):
     """A hash of the client's name for its conversation. Requests with the same value prefer the same replica. 0: none."""
     background: _builtins.bool
     """True for background work, which ranks below priority 0 and gets only what other requests leave. `priority` is then ignored."""
+    continued: _builtins.bool
+    """True for background work that gave way after a part of its response was sent. It goes before requests that have not begun."""
     @_builtins.property
     def excluded_workers(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """Workers to avoid, typically after a rejection or failure, at most 256."""
@@ -438,10 +441,11 @@ class ScheduleRequest(_message.Message):
         prefix_bytes: _builtins.int = ...,
         session: _builtins.int = ...,
         background: _builtins.bool = ...,
+        continued: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["allow_queueing", b"allow_queueing", "asked_priority", b"asked_priority", "background", b"background", "deadline_s", b"deadline_s", "dry_run", b"dry_run", "excluded_workers", b"excluded_workers", "failed_models", b"failed_models", "max_tokens", b"max_tokens", "model_required", b"model_required", "prefix_blocks", b"prefix_blocks", "prefix_bytes", b"prefix_bytes", "priority", b"priority", "prompt_tokens", b"prompt_tokens", "request_id", b"request_id", "session", b"session", "tenant", b"tenant", "traceparent", b"traceparent"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["allow_queueing", b"allow_queueing", "asked_priority", b"asked_priority", "background", b"background", "continued", b"continued", "deadline_s", b"deadline_s", "dry_run", b"dry_run", "excluded_workers", b"excluded_workers", "failed_models", b"failed_models", "max_tokens", b"max_tokens", "model_required", b"model_required", "prefix_blocks", b"prefix_blocks", "prefix_bytes", b"prefix_bytes", "priority", b"priority", "prompt_tokens", b"prompt_tokens", "request_id", b"request_id", "session", b"session", "tenant", b"tenant", "traceparent", b"traceparent"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -291,7 +291,7 @@ class GenerateRequest(_message.Message):
     RPC's caller is a gateway or an operator, the name is scoped to that caller. Empty: unnamed.
     """
     background: _builtins.bool
-    """True for background work. The worker sends the output once it is complete, and until then may end the call with PREEMPTED."""
+    """True for background work. The worker holds output that could not be continued, and may end the call with PREEMPTED."""
     @_builtins.property
     def stop(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """Stop strings, which are not included in the output: at most 8, of 1-64 characters each."""

@@ -13,6 +13,7 @@ from roost.placement import inputs
 from roost.placement.config import SchedulerConfig
 from roost.placement.decider import Decider
 from roost.placement.effects import ResultEffect
+from roost.placement.queueing.dispatcher import OUTAGE_S
 from roost.placement.queueing.fairness import Tenant
 from roost.placement.queueing.model_queue import Ticket
 from roost.placement.request import PlacementRequest
@@ -47,8 +48,8 @@ class Scheduler:
     def results(self):
         return [each for each in self.decider.effects() if isinstance(each, ResultEffect)]
 
-    def ask(self, model, *, is_background=True, tenant=None):
-        return self.decider.schedule(PlacementRequest("r", model, may_queue=True, is_background=is_background, tenant=tenant), self.now)
+    def ask(self, model, *, is_background=True, **fields):
+        return self.decider.schedule(PlacementRequest("r", model, may_queue=True, is_background=is_background, **fields), self.now)
 
 
 @pytest.mark.parametrize(("loaded", "chosen"), [("", "local"), ("other", "other")], ids=["free memory", "the fallback is protected"])
@@ -118,3 +119,29 @@ def test_the_model_of_a_worker_that_has_left_is_unavailable_for_a_while_and_then
     scheduler.report(node_id="stays", catalogue=MODELS[:1])
     with pytest.raises(UnknownModel):
         scheduler.ask("local")
+
+
+@pytest.mark.parametrize(("is_back", "chosen"), [(True, "local"), (False, "other")])
+@pytest.mark.parametrize("has_left", [False, True])
+def test_a_group_waits_out_a_restart_of_its_preferred_models_worker(has_left, is_back, chosen):
+    scheduler = Scheduler()
+    scheduler.report(node_id="stays", catalogue=MODELS[2:])
+    scheduler.report(is_draining=True)
+    if has_left:
+        scheduler.decider.handle_event(inputs.StreamEnded("w", 1, 0), scheduler.now)
+    assert isinstance(scheduler.ask("any"), Ticket)
+    assert scheduler.wait(5) == []
+    results = scheduler.report(node_id="new") if is_back else []
+    scheduler.now += OUTAGE_S
+    results += [*scheduler.report(node_id="stays", catalogue=MODELS[2:]), *scheduler.wait(0.5)]
+    assert [each.result.model for each in results] == [chosen]
+
+
+def test_a_response_that_has_begun_goes_before_those_that_have_not():
+    scheduler = Scheduler()
+    scheduler.report("local", in_flight=1, queued=1)
+    for _ in range(10):
+        scheduler.ask("local")
+    begun = scheduler.ask("local", is_continued=True)
+    assert scheduler.report("local")[0].ticket is begun
+    assert not isinstance(scheduler.ask("local", is_continued=True), Ticket)

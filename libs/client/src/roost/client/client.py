@@ -486,6 +486,7 @@ def _schedule_request(
         prefix_bytes=prefix.length,
         failed_models=effect.failed_models,
         is_background=request.background,
+        is_continued=request.background and effect.has_output,
     )
     wire = request_to_wire(schedule_request)
     wire.traceparent = request.traceparent

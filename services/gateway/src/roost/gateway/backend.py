@@ -90,7 +90,7 @@ class Backend:
         """
         try:
             summary = _summarize(call, route, call.body if body is None else body, path)
-            summary.has_deadline = time_left_s(call, is_stream=summary.is_stream) is not None
+            summary.has_deadline = time_left_s(call, is_stream=summary.is_stream and not is_joined) is not None
             summary.is_joined = is_joined
         except RoostError as error:
             self._generations.reporter.log_rejection(call.protocol, call.request_id, error)
@@ -156,7 +156,7 @@ class Backend:
             priority=scheduled_priority(summary.priority), max_tokens=summary.max_tokens, background=summary.is_background
         )
         if summary.has_deadline:
-            options["timeout_s"] = time_left_s(call, is_stream=summary.is_stream)
+            options["timeout_s"] = time_left_s(call, is_stream=summary.is_stream and not summary.is_joined)
         forward = Forward(http, summary.prompt_start, failover.sent_text, summary.session or call.header(b"x-session-id") or "")
         return GatewayRequest(
             call.protocol,

@@ -45,16 +45,18 @@ class BackgroundDispatcher:
         self._placer = placer
         self._foreground = foreground
         self._queues: dict[QueueKey, BackgroundQueue] = {}
+        self._missing_since: dict[str, float] = {}  # for the models of groups that no worker is eligible for
         self.spare = SpareCapacity(view, placer, foreground, self._queues, self.queued, confirm_s)
 
     def schedule(self, request: PlacementRequest, now: float) -> Decision | Ticket:
         """Choose a worker, or queue the request. Raises UnknownModel, ModelTooLarge, ModelLoadFailed, NoWorkers or NoCapacity."""
         self._placer.advance(now)
         queue = self._queues.get(key_of(request))
-        if queue is None:
-            queue = BackgroundQueue(request, now)
-            if (decision := self._place_at_once(queue, now)) is not None:
+        if queue is None or request.is_continued:
+            own = BackgroundQueue(request, now)
+            if (decision := self._place_at_once(own, now)) is not None:
                 return decision
+            queue = queue or own
         if not request.may_queue:
             raise NoCapacity(f"no worker has capacity to spare for background work on {request.model}", BACKGROUND_RETRY_S)
         if self.count >= MAX_BACKGROUND:
@@ -65,16 +67,17 @@ class BackgroundDispatcher:
         return ticket
 
     def _place_at_once(self, queue: BackgroundQueue, now: float) -> Decision | None:
-        """Try the request that would begin a new queue."""
+        """Try the request that would begin a new queue, or go before its queue."""
         first = queue.request
         queue.request, workers = self._choose_model(first, queue.names, now)
         if not workers:
-            self._view.check_known(queue.model)
+            if len(queue.names) == 1 or not self._view.is_out_of_service(queue.model):
+                self._view.check_known(queue.model)
             error = self._rejection(queue.request, now)
             if not (first.may_queue and _may_outlast(queue.request, error)):
                 raise error
             queue.stuck_since = now
-        elif (chosen := self.spare.choose(queue.request, workers, 0, now, now)) is not None:
+        elif (chosen := self.spare.choose(queue, workers, now, is_continued=first.is_continued)) is not None:
             return self.spare.place(queue.request, chosen, now)
         self._plan_retry(queue, now)
         return None
@@ -161,14 +164,23 @@ class BackgroundDispatcher:
         for name in names:
             request = with_member(self._placer, first, name)
             workers = spare.eligible(request, now)
-            may_yet_be_reported = not workers and now < self._view.settled_at
-            if may_yet_be_reported or spare.has_memory_for(request.model, workers, now):
+            if self._may_be_back_soon(request, workers, now) or spare.has_memory_for(request.model, workers, now):
                 return request, workers
             options.append((request, workers))
         return next((each for each in options if each[1]), options[0])
 
+    def _may_be_back_soon(self, request: PlacementRequest, workers: Sequence[Candidate], now: float) -> bool:
+        """Return whether to wait for a group's model that has no workers, as during a restart of its worker or of the scheduler."""
+        if workers:
+            self._missing_since.pop(request.model, None)
+            return False
+        if now < self._view.settled_at:
+            return True
+        is_recent = now - self._missing_since.setdefault(request.model, now) < OUTAGE_S
+        return is_recent and request.may_queue and self._view.is_out_of_service(request.model)
+
     def _bind_queue(self, queue: BackgroundQueue, workers: Sequence[Candidate], now: float, bound: list[Binding]) -> None:
-        while queue.tickets and (chosen := self.spare.choose(queue.request, workers, len(queue.tickets), queue.since, now)) is not None:
+        while queue.tickets and (chosen := self.spare.choose(queue, workers, now, is_continued=queue.has_continued)) is not None:
             ticket = queue.take_turn()
             self.remove(ticket)
             if len(queue.names) > 1:
@@ -226,6 +238,7 @@ class BackgroundDispatcher:
         """Replace the queues with those of a snapshot, and forget the rest."""
         self._queues.clear()
         self.queued.clear()
+        self._missing_since.clear()
         self.spare.reset()
         self.count, self.next_timer = 0, math.inf
         for saved in queues:

@@ -1,4 +1,4 @@
-"""The background requests that wait for the same models. Tenants take turns, and each tenant's requests go in order of arrival."""
+"""The background requests that wait for the same models. Tenants take turns, each with its begun responses first, and then by arrival."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ class BackgroundQueue:
         self.stuck_since = math.inf  # since when no worker has been eligible
         self.retry_at = math.inf
         self._arrivals = 0
-        self._by_tenant: dict[str, dict[Ticket, None]] = {}
+        self._lines: dict[tuple[str, bool], dict[Ticket, None]] = {}  # see `_line_of`
         self._turns = TenantTurns()
 
     @property
@@ -45,22 +45,34 @@ class BackgroundQueue:
     def add(self, ticket: Ticket) -> None:
         self.tickets[ticket] = self._arrivals
         self._arrivals += 1
-        self._by_tenant.setdefault((ticket.request.tenant or NO_TENANT).name, {})[ticket] = None
+        self._lines.setdefault(_line_of(ticket), {})[ticket] = None
 
     def remove(self, ticket: Ticket) -> None:
-        name = (ticket.request.tenant or NO_TENANT).name
+        line = _line_of(ticket)
         del self.tickets[ticket]
-        del self._by_tenant[name][ticket]
-        if not self._by_tenant[name]:
-            del self._by_tenant[name]
+        del self._lines[line][ticket]
+        if not self._lines[line]:
+            del self._lines[line]
+
+    @property
+    def has_continued(self) -> bool:
+        """Whether a request has begun its response."""
+        return any(is_continued for _, is_continued in self._lines)
 
     def take_turn(self) -> Ticket:
         """Return the request that goes next, and charge its tenant. The caller removes it."""
-        firsts = [next(iter(tickets)) for tickets in self._by_tenant.values()]
-        ticket = min(firsts, key=lambda each: (self._turns.rank(each.request.tenant or NO_TENANT), each.number))
+        firsts = [next(iter(tickets)) for tickets in self._lines.values()]
+        ticket = min(firsts, key=self._rank)
         self._turns.charge(ticket.request.tenant or NO_TENANT)
         return ticket
 
     def position(self, ticket: Ticket) -> int:
         """Count the requests that arrived before this one. Those that have left out of order may still be counted."""
         return self.tickets[ticket] - self.tickets[self.oldest]
+
+    def _rank(self, ticket: Ticket) -> tuple[float, bool, int]:
+        return self._turns.rank(ticket.request.tenant or NO_TENANT), not ticket.request.is_continued, ticket.number
+
+
+def _line_of(ticket: Ticket) -> tuple[str, bool]:
+    return (ticket.request.tenant or NO_TENANT).name, ticket.request.is_continued

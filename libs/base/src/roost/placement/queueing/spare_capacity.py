@@ -105,9 +105,12 @@ class SpareCapacity:
             return True
         return any(self._victims(each, model, now, ignores_work=True) is not None for each in workers)
 
-    def choose(self, request: PlacementRequest, workers: Sequence[Candidate], backlog: int, since: float, now: float) -> Candidate | None:
-        """Return the worker for the next of `backlog` requests, whose queue has existed `since`, or None if it must wait."""
-        model = request.model
+    def choose(self, queue: BackgroundQueue, workers: Sequence[Candidate], now: float, *, is_continued: bool) -> Candidate | None:
+        """Return the worker for a queue's next request, or None if it must wait.
+
+        One that `is_continued` may join a worker's full queue, where it goes first. Otherwise every pause would begin another response.
+        """
+        request, model = queue.request, queue.model
         self._busy_at[model] = now
         if model in self._placer.demand.queued_by_model:
             self.is_unsettled = True
@@ -121,9 +124,14 @@ class SpareCapacity:
         self.is_unsettled |= bool(holders)
         overflow = -sum(free.values())
         others = [each for each in workers if each not in holders]
-        if (loader := self._worker_for_load(request, others, backlog + overflow, now - since, now)) is not None:
+        if (loader := self._worker_for_load(request, others, len(queue.tickets) + overflow, now - queue.since, now)) is not None:
             return loader
-        return best if best is not None and -free[best] < self._prefetch(best, model) else None
+        if best is None:
+            return None
+        places = self._prefetch(best, model)
+        if is_continued and places:
+            places += best.slots_for(model)
+        return best if -free[best] < places else None
 
     def _has_spare_time(self, worker: Candidate, model: str) -> bool:
         """Return whether no other request waits for what a background request would use on the worker."""

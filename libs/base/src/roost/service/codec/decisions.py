@@ -44,7 +44,7 @@ def request_from_wire(wire: scheduler_pb2.ScheduleRequest, fallback_id: str = ""
     if request.prefix or wire.session:
         request = replace(request, prefix_bytes=wire.prefix_bytes, session=wire.session)
     if wire.background:
-        request = replace(request, is_background=True)
+        request = replace(request, is_background=True, is_continued=wire.continued)
     if wire.failed_models:
         check_length("failed_models", len(wire.failed_models), MAX_MEMBERS)
         request = replace(request, failed_models=tuple([check_model_name(name, "failed_models") for name in wire.failed_models]))
@@ -71,6 +71,7 @@ def request_to_wire(request: PlacementRequest) -> scheduler_pb2.ScheduleRequest:
         asked_priority=request.requested_priority,
         failed_models=request.failed_models,
         background=request.is_background,
+        continued=request.is_continued,
     )
 
 

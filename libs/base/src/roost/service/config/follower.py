@@ -17,9 +17,9 @@ from typing import Final, Protocol
 import grpc
 from google.protobuf.message import DecodeError
 
-from roost.cluster.config_entries import KEY
 from roost.cluster.lineage import UNKNOWN, Lineage
 from roost.service.config.codec import lineage_of
+from roost.service.config.key_history import KeyHistory
 from roost.service.files import PRIVATE_FOLDER, make_folder, replace_private, state_home
 from roost.service.process.startup import CannotStart
 from roost.service.rpc.channels import open_channel
@@ -72,7 +72,7 @@ class ConfigFollower:
         self._tls = tls
         self._file = folder / SNAPSHOT_FILE
         self.last = Lineage()
-        self._keys: frozenset[tuple[str, int]] = frozenset()  # of the copy: each key's name and revision
+        self._keys = KeyHistory()
         self._serials: dict[asyncio.Queue[WatchConfigRequest], int] = {}  # of the snapshot in effect, by the outbox of its stream
         self._taking = asyncio.Lock()
         self._unsaved: admin_pb2.ConfigSnapshot | None = None
@@ -90,7 +90,7 @@ class ConfigFollower:
             if not isinstance(error, FileNotFoundError):
                 log.warning("snapshot_ignored", file=str(self._file), why=str(error))
             return None
-        self.last, self._keys = lineage_of(snapshot), _keys_in(snapshot.entries)
+        self.last, self._keys = lineage_of(snapshot), KeyHistory(snapshot.entries, snapshot.revoked_keys)
         return snapshot.entries
 
     def confirm(self, user: ConfigUser) -> None:
@@ -186,21 +186,22 @@ class ConfigFollower:
         """Put a snapshot into effect, save it and confirm it, unless it is from another database. `entries` are its stream's latest."""
         offered = lineage_of(snapshot)
         if offered.identity == self.last.identity != UNKNOWN and offered.revision >= self.last.revision:
-            # A key that the database wrote before the copy was made, but that the copy lacks, has been revoked or changed since.
-            is_revived = any(revision <= self.last.revision for _, revision in _keys_in(entries) - self._keys)
-            self.last = self.last._replace(has_diverged=is_revived)
+            self.last = self.last._replace(has_diverged=self._keys.is_undone_by(entries, self.last.revision))
         if not offered.continues(self.last):
             self._serials.pop(outbox, None)
             fix = f"check its --database. To follow it, run `roost database accept`, or delete {self._file} and restart"
             self._warn("database_refused", f"this {hello.role} keeps its copy of {self.last}, but the coordinator has {offered}; {fix}")
             return
         is_same = snapshot.is_unchanged and outbox in self._serials and offered.identity in ("", self.last.identity)
+        is_same_database = offered.identity in (UNKNOWN, self.last.identity)
+        self._keys = self._keys.followed_by(entries) if is_same_database else KeyHistory(entries)
         self.last = Lineage(offered.identity or self.last.identity, offered.revision)
-        self._keys = _keys_in(entries)
         self.gives_turns = snapshot.gives_turns
         if not is_same:
             await user.apply(entries)
-            await self._save(admin_pb2.ConfigSnapshot(entries=entries, database=self.last.identity, revision=self.last.revision), hello)
+            copy = admin_pb2.ConfigSnapshot(entries=entries, database=self.last.identity, revision=self.last.revision)
+            copy.revoked_keys.extend(self._keys.revoked)
+            await self._save(copy, hello)
         self._serials = {outbox: snapshot.serial}
         self.confirm(user)
 
@@ -232,7 +233,3 @@ class ConfigFollower:
         if why != self._warned.get(event):
             self._warned[event] = why
             log.warning(event, why=why)
-
-
-def _keys_in(entries: Sequence[ConfigEntry]) -> frozenset[tuple[str, int]]:
-    return frozenset((each.name, each.revision) for each in entries if each.kind == KEY)

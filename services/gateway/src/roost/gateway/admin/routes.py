@@ -74,12 +74,10 @@ class AdminRoutes:
             entries, total = await self._entries(call, kind, name)
             return entries[0] if name else {collection: entries, "total": total}
         if kind and name and call.method == "PUT":
-            fields = body_of(call, "settings", "revision")
+            fields = body_of(call, "settings", "revision", "force")
             if not isinstance(settings := fields.get("settings"), dict):
                 raise InvalidField("settings", "is required, as an object")
-            written = await admin.put(
-                kind, name, settings, revision=_revision(fields.get("revision", 0)), force=fields.get("force") is True
-            )
+            written = await admin.put(kind, name, settings, revision=_revision(fields.get("revision", 0)), force=flag_of(fields, "force"))
             return {**entry_json(written.entry), "warnings": written.warnings, **({"secret": written.secret} if written.secret else {})}
         if kind and name and call.method == "DELETE":
             revision = call.query.get("revision", "0")

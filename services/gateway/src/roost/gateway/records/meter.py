@@ -41,6 +41,7 @@ class Meter:
         "_is_running",
         "_load_s",
         "_lost_s",
+        "_prefill_at",
         "_since",
         "_stopped_s",
         "completed",
@@ -48,6 +49,7 @@ class Meter:
 
     def __init__(self, now: float) -> None:
         self._began_at = self._since = now  # `_since`: the last time at which it was known to wait
+        self._prefill_at = now  # the last time at which it was known to read its prompt
         self._load_s = 0.0  # in the scheduler's queue
         self._lost_s = 0.0  # for which the longest failed attempt ran
         self._stopped_s = 0.0  # for which attempts ran that gave way, and whose output was lost
@@ -71,15 +73,20 @@ class Meter:
             self._is_running = self._is_confirmed = not (self._is_loading or event.queue_position or event.is_waiting)
         elif type(event) is Progress:
             self._is_running = self._is_confirmed = event.phase in (Phase.PREFILL, Phase.DECODE)
+            if event.phase is Phase.PREFILL:
+                self._prefill_at = now
             if not self._is_running:
                 self._since, self._is_loading = now, self._is_loading or event.phase is Phase.LOADING
         elif type(event) is Pause:
             self._lost_s, self._is_running = max(self._lost_s, self._failed_after_s(now)), False
 
-    def preempted(self, now: float, *, is_kept: bool) -> None:
-        """Note that the current attempt has given way. Unless its output `is_kept`, that is counted in addition."""
+    def preempted(self, now: float, *, is_kept: bool, is_stream: bool) -> None:
+        """Note that the current attempt has given way. Unless its output `is_kept`, that is counted in addition.
+
+        Only for a stream does the worker know when the prefill has ended.
+        """
         if self._is_running and self._is_confirmed and not is_kept:
-            self._stopped_s += now - self._since
+            self._stopped_s += now - (max(self._since, self._prefill_at) if is_stream else self._since)
         self._is_running = False
 
     def reject(self) -> None:

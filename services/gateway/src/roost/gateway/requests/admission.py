@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+import math
+from collections.abc import AsyncGenerator, Callable
 from contextlib import AbstractContextManager, nullcontext
 from typing import Final
 from weakref import WeakValueDictionary
 
+from roost.client import Phase, Progress
 from roost.cluster.errors import (
     NoCapacity,
     ServerStopping,
@@ -62,19 +64,32 @@ class Admission:
         """Count a request against its tenant's limits for the duration of a block. Entering that raises TenantLimit."""
         return self._tenants.serving(served.tenant, is_background=served.is_background) if self._tenants.is_enabled else nullcontext()
 
-    async def wait_for_rate(self, served: ServedRequest) -> None:
-        """Wait until a background request's tenant has some of its rate left. Raises NoCapacity at its wait limit."""
+    async def wait_for_rate(self, served: ServedRequest) -> AsyncGenerator[Progress, None]:
+        """Wait until a background request's tenant has some of its rate left, with a report each second.
+
+        Raises NoCapacity at its wait limit or its timeout.
+        """
         if not self._tenants.is_enabled:
             return
-        async with self._rate_turns.setdefault(served.tenant, asyncio.Lock()):
-            while (waited_s := self._clock() - served.began_at) < self._limits.background_wait_s:
+        limit_s = min(self._limits.background_wait_s, served.request.options.get("timeout_s") or math.inf)
+        taking = asyncio.create_task(self._take_rate(served.tenant))
+        try:
+            while (waited_s := self._clock() - served.began_at) < limit_s:
+                await asyncio.wait([taking], timeout=min(RETRY_S, limit_s - waited_s))
+                if taking.done():
+                    return
+                yield Progress(Phase.QUEUED)
+        finally:
+            taking.cancel()
+        raise background_timeout(waited_s)
+
+    async def _take_rate(self, tenant: str) -> None:
+        async with self._rate_turns.setdefault(tenant, asyncio.Lock()):
+            while True:
                 try:
-                    self._tenants.check_rate(served.tenant, is_background=True)
+                    return self._tenants.check_rate(tenant, is_background=True)
                 except TenantLimit as limit:
                     await asyncio.sleep(min(RETRY_S, limit.retry_after_s))  # the limit may be raised meanwhile
-                else:
-                    return
-        raise background_timeout(waited_s)
 
     def stop(self) -> None:
         """Fail the HTTP health check, and end the background requests that wait. Other requests are still taken."""

@@ -14,6 +14,7 @@ from roost.client.forwarding import Forward
 from roost.cluster.chat import Chat
 from roost.cluster.errors import NoWorkers, Preempted
 from roost.cluster.names import PRIORITIES
+from roost.flow.flow import MIN_TIMEOUT_S
 from roost.gateway.models.directory import ModelDirectory
 from roost.gateway.requests.request import WAITING, GatewayEvent, GatewayLimits, ServedRequest
 from roost.service.auth.callers import caller_label
@@ -43,6 +44,8 @@ class ClusterCalls:
             options["background"], options["background_wait_s"] = True, self._limits.background_wait_s
             timeout_s += self._limits.background_wait_s
         options["timeout_s"] = min(options.get("timeout_s") or timeout_s, timeout_s)
+        if served.is_background:  # it may have waited for its tenant's rate
+            options["timeout_s"] = max(MIN_TIMEOUT_S, (options["timeout_s"] or 0.0) - (self._clock() - served.began_at))
         options["tenant"], options["reports_start"] = served.tenant, reports_start
         if isinstance(request.prompt, Forward | Chat):
             options["unfit_models"] = self._models.unfit_models(request.model, request.prompt)
@@ -62,10 +65,11 @@ class ClusterCalls:
         The time that it waited on a worker or scheduler that then failed does not count.
         """
         now, cause = self._clock(), pause.cause
-        served.phase = WAITING
+        served.enter_phase(WAITING)
         if isinstance(cause, Preempted):
             served.was_preempted = True
-            served.meter.preempted(now, is_kept=served.tokens > 0)
+            prompt = served.request.prompt
+            served.meter.preempted(now, is_kept=served.tokens > 0, is_stream=not isinstance(prompt, Forward) or prompt.http.is_stream)
         else:
             served.was_preempted &= cause is not None
             served.meter.add(pause, now)

@@ -71,7 +71,9 @@ class Generations:
                 await self.model_limits.directory.engine_of(request.model)  # lists the models, to know which of a group can take it
             with admission.tenant_slot(served):
                 if served.is_background:
-                    await admission.wait_for_rate(served)
+                    async with aclosing(admission.wait_for_rate(served)) as reports:
+                        async for report in reports:
+                            yield report
                 events = self._calls.start(served, reports_start=checks is not None)
                 if checks is not None:
                     events = checks.watch(events, lambda start: served.add(start, self._clock()))

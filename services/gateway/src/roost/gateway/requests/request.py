@@ -95,7 +95,8 @@ class ServedRequest:
         self.meter = Meter(now)
         self.interrupt = interrupt_of_call.get()
         self.priority = request.options.get("priority", 0)  # at most its tenant's, once it runs
-        self.phase = WAITING  # until the first token
+        self.phase = WAITING  # until the next token
+        self._tokens_at_phase = 0
         self.runs_of_call = runs_of_call.get()
         self.replaces: list[EndedRun] = []  # failed generations of the same HTTP request
         self.first_token_s = -1.0
@@ -117,7 +118,10 @@ class ServedRequest:
     @property
     def is_waiting(self) -> bool:
         """Whether it waits for a worker, a load or a slot."""
-        return self.phase in _WAITS
+        return self.phase in _WAITS and self.tokens == self._tokens_at_phase
+
+    def enter_phase(self, phase: str) -> None:
+        self.phase, self._tokens_at_phase = phase, self.tokens
 
     def begin_span(self, spans: Spans) -> None:
         """Start the request's tracing span, as a child of the client's span."""
@@ -154,13 +158,15 @@ class ServedRequest:
             if event.is_stream and self.tokens > 0 and not self.was_preempted:
                 self.resumes += 1
             self.tokens = event.tokens + (self.tokens if event.is_continuation else 0)
+            self.enter_phase(Phase.DECODE.value if self.is_background else self.phase)
         elif isinstance(event, Scheduled):
             self.attempts, self.model = event.attempt, event.decision.model or self.model
             self.worker_id, self.action, self.reason = event.decision.worker_id, event.decision.action.value, event.decision.reason
-            self.phase = (Phase.PREFILL if event.decision.action is Action.SERVE else Phase.LOADING).value
+            self.enter_phase((Phase.PREFILL if event.decision.action is Action.SERVE else Phase.LOADING).value)
         elif isinstance(event, Progress):
             self.queued_at = now
-            self.phase = self.phase if self.phase == WAITING or event.phase is Phase.UNKNOWN else event.phase.value
+            if self.phase != WAITING and event.phase is not Phase.UNKNOWN:
+                self.enter_phase(event.phase.value)
         elif isinstance(event, Resumed):
             self.resumes += not self.was_preempted
             if self._span is not None:

@@ -166,8 +166,8 @@ class Slots:
         self._run(job, now)
         return job
 
-    def _turn_of(self, job: Job) -> float:
-        return self._background_turns.rank(job.turn_of)
+    def _turn_of(self, job: Job) -> tuple[float, bool]:
+        return self._background_turns.rank(job.turn_of), not job.has_output
 
     def _can_run(self, job: Job) -> bool:
         waits = self.waits

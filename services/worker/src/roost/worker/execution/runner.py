@@ -111,6 +111,7 @@ class RequestRunner:
         progress = progress or RequestProgress()
         job, fit, position = self._admit(request, engine_input, progress)
         job.must_finish = request.must_finish
+        job.has_output = request.is_background and request.generated.first_index > 0
         granted = self._waiters.wait(job)
         progress.accepted(job, request.generated.first_index)
         progress.approximate_because = request.generated.approximate_because

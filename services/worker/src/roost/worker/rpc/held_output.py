@@ -7,6 +7,7 @@ that a rerun can replace it. A request is no longer stopped once it has lost its
 from __future__ import annotations
 
 import re
+from collections import deque
 from collections.abc import AsyncGenerator, AsyncIterator, Callable
 from typing import Final, Protocol
 
@@ -57,36 +58,35 @@ class HeldOutput:
 
     async def pass_on(self, events: AsyncIterator[Event], stream: Stoppable) -> AsyncGenerator[Event, None]:
         """Yield a background request's events, each as soon as it may be sent."""
-        held: list[GenerationEvent] = []
-        held_bytes = 0
-        may_flow = _may_be_continued(stream.request)
+        held: deque[tuple[GenerationEvent, int]] = deque()  # each with its bytes
+        may_flow, tokens = _may_be_continued(stream.request), 0
         try:
             async for event in events:
                 if not stream.is_holding or isinstance(event, AcceptedEvent | DequeuedEvent | Exported):
                     yield event
                     continue
-                held.append(event)
+                held.append((event, self._size_of(event)))
+                self.size_bytes += held[-1][1]
+                earlier_tokens, tokens = tokens, stream.progress.tokens
                 may_flow = may_flow and _leaves_plain_text(event, stream.progress)
-                if may_flow and stream.progress.tokens >= MIN_SENT_TOKENS and not isinstance(event, CompletedEvent):
-                    self._record_progress(stream)
-                else:
-                    size_bytes = self._size_of(event)
-                    held_bytes += size_bytes
-                    self.size_bytes += size_bytes
-                    if self.size_bytes < MAX_HELD_BYTES and not isinstance(event, CompletedEvent):
-                        continue
+                if isinstance(event, CompletedEvent) or self.size_bytes >= MAX_HELD_BYTES:
                     self._end_holding(stream, is_complete=isinstance(event, CompletedEvent))
-                for each in held:
-                    yield each
-                held.clear()
-                self.size_bytes -= held_bytes
-                held_bytes = 0
+                    kept = 0
+                elif may_flow and tokens > earlier_tokens >= MIN_SENT_TOKENS:
+                    self._record_progress(stream)
+                    kept = 1  # it may have the last token, which would leave a continuation nothing to generate
+                else:
+                    continue
+                while len(held) > kept:
+                    sent, size_bytes = held.popleft()
+                    self.size_bytes -= size_bytes
+                    yield sent
         finally:
-            self.size_bytes -= held_bytes
+            self.size_bytes -= sum(size_bytes for _, size_bytes in held)
 
     def _record_progress(self, stream: Stoppable) -> None:
         job = stream.progress.job
-        if stream.progress.tokens_here and self._stops.pop(stream.request.generation_id, 0) and job is not None and job.must_finish:
+        if stream.progress.tokens_here > 1 and self._stops.pop(stream.request.generation_id, 0) and job is not None and job.must_finish:
             self._runtime.set_must_finish(job, must_finish=False)
 
     def _end_holding(self, stream: Stoppable, *, is_complete: bool) -> None:

@@ -1,0 +1,29 @@
+"""A follower sees from a snapshot's keys that its database has been rolled back."""
+
+import pytest
+
+from roost.service.config.key_history import KeyHistory
+from roost.v1.admin_pb2 import ConfigEntry
+
+
+def keys(*revisions, details="first"):
+    return [ConfigEntry(kind="key", name="ada", details_json=details, revision=each) for each in revisions]
+
+
+@pytest.mark.parametrize(
+    ("snapshots", "offered", "is_undone"),
+    [
+        pytest.param([keys(2)], keys(2), False, id="unchanged"),
+        pytest.param([keys(2)], keys(6), False, id="edited"),
+        pytest.param([keys(2), keys(0)], keys(2), False, id="a coordinator without revisions in between"),
+        pytest.param([keys(2), []], keys(6, details="second"), False, id="a new key with a revoked key's name"),
+        pytest.param([keys(2), keys(4)], keys(2), True, id="an edit is undone"),
+        pytest.param([keys(2), []], keys(2), True, id="revived"),
+        pytest.param([keys(2), [], []], keys(6), True, id="revived and edited"),
+    ],
+)
+def test_only_a_rollback_undoes_the_history(snapshots, offered, is_undone):
+    history = KeyHistory()
+    for entries in snapshots:
+        history = history.followed_by(entries)
+    assert history.is_undone_by(offered, 5) == is_undone
