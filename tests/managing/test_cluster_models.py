@@ -75,7 +75,8 @@ def test_an_edit_that_no_worker_would_serve_needs_force(cluster, edit):
     assert "--force" in cluster.roost("models", "set", "served", edit, *words, code=2)
     assert cluster.admin("get", "model", "served").settings == cluster.admin("put", "model", "same", SIMULATED).entry.settings
     assert cluster.gateway.chat("served").status_code == 200
-    assert cluster.roost_json("models", "set", "served", edit, *words, "--force")["workers"] == []
+    cluster.roost("models", "set", "served", edit, *words, "--force", code=0 if words else 1)  # 1: a worker keeps the old size loaded
+    assert edit.partition("=")[2] in cluster.admin("get", "model", "served").settings.values()
     for name in ("served", "same"):
         cluster.admin("delete", "model", name)
 

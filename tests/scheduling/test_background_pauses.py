@@ -1,5 +1,6 @@
 """What a background request keeps when it gives way. Real processes; the model server is a stand-in that continues text as vLLM does."""
 
+import itertools
 import json
 import queue
 import threading
@@ -14,30 +15,36 @@ from scripted_server import scripted_server
 pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("background pauses")]
 CHAT = "/v1/chat/completions"
 FLEX = {"model": "m", "messages": [{"role": "user", "content": "count"}], "service_tier": "flex"}
-WORDS = [f" w{number}" for number in range(60)]
 
 
 class Counter:
-    """Counts to 60 in the field `name`. Each run stops after 21 words, until its gate opens."""
+    """Counts in the field `name` until `ends` is set. `runs` gets each run's first number, once the run has 20 words."""
 
     def __init__(self, name="content"):
-        self.name, self.gates, self.starts = name, queue.Queue(), []
+        self.name, self.runs, self.ends = name, queue.Queue(), threading.Event()
 
     def __call__(self, call):
         body = call.request_seen.json
         if body["messages"][0]["content"] != "count":
             return call.reply({"choices": [{"index": 0, "message": {"content": "hi"}, "finish_reason": "stop"}]})
-        self.starts.append(start := len(body["messages"][-1]["content"].split()) if body.get("continue_final_message") else 0)
-        return call.stream(self._events(start))
+        return call.stream(self._events(len(body["messages"][-1]["content"].split()) if body.get("continue_final_message") else 0))
+
+    def next_run(self):
+        return self.runs.get(timeout=HANG_TIMEOUT_S)
 
     def _events(self, start):
-        for number, word in enumerate(WORDS[start:]):
-            if number == 21:
-                self.gates.put(gate := threading.Event())
-                gate.wait(HANG_TIMEOUT_S)
-            yield {"id": "c", "choices": [{"index": 0, "delta": {self.name: word}}]}
+        for number in itertools.count(start):
+            yield {"id": "c", "choices": [{"index": 0, "delta": {self.name: f" w{number}"}}]}
+            if number == start + 20:
+                self.runs.put(start)
+            if self.ends.wait(0.02):
+                break
         yield {"id": "c", "choices": [{"index": 0, "delta": {}, "finish_reason": "stop"}]}
         yield b"data: [DONE]\n\n"
+
+
+def is_counting(words):
+    return len(words) > 20 and words == [f" w{number}" for number in range(len(words))]
 
 
 @pytest.fixture(scope="module")
@@ -65,14 +72,15 @@ def pieces(roost, name):
 
 def test_text_flows_and_goes_on_from_where_it_gave_way(roost, server):
     server.script = counter = Counter()
-    stream, received = pieces(roost, "content"), []
+    stream = pieces(roost, "content")
+    received = [next(stream) for _ in range(20)]
+    assert counter.next_run() == 0
     for _ in range(2):
-        received += [next(stream) for _ in range(20)]
-        gate = counter.gates.get(timeout=HANG_TIMEOUT_S)
         ok(roost.chat("m"))
-        gate.set()
-    assert [*received, *stream] == WORDS
-    assert counter.starts == [0, 20, 40]
+        assert (start := counter.next_run()) >= len(received)
+        received += [next(stream) for _ in range(start + 20 - len(received))]
+    counter.ends.set()
+    assert is_counting([*received, *stream])
 
 
 def test_output_that_cannot_be_continued_is_rerun_and_may_finish_after_three_stops(roost, server):
@@ -80,14 +88,13 @@ def test_output_that_cannot_be_continued_is_rerun_and_may_finish_after_three_sto
     with ThreadPoolExecutor() as pool:
         whole = pool.submit(list, pieces(roost, "reasoning_content"))
         for _ in range(3):
-            gate = counter.gates.get(timeout=HANG_TIMEOUT_S)
+            assert counter.next_run() == 0
             ok(roost.chat("m"))
-            gate.set()
-        gate = counter.gates.get(timeout=HANG_TIMEOUT_S)
+        assert counter.next_run() == 0
         chat = pool.submit(roost.chat, "m")
         with pytest.raises(TimeoutError):
             chat.result(0.5)
-        gate.set()
-        assert whole.result() == WORDS
+        counter.ends.set()
+        assert is_counting(whole.result())
         ok(chat.result())
-    assert counter.starts == [0] * 4
+    assert counter.runs.empty()

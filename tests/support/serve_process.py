@@ -28,10 +28,10 @@ class Served:
     def models(self):
         return {each["id"] for each in self.http.get("/models").json()["data"]}
 
-    def roost(self, *words):
+    def roost(self, *words, code=0):
         done = subprocess.run([*ROOST, *words], env=self._environment, capture_output=True, text=True, timeout=HANG_TIMEOUT_S, check=False)
-        assert done.returncode == 0, done.stdout + done.stderr
-        return done.stdout
+        assert done.returncode == code, done.stdout + done.stderr
+        return done.stderr if code else done.stdout
 
 
 def flags(folder):

@@ -156,6 +156,8 @@ def test_a_bad_edit_is_shown_on_the_terminal_and_changes_nothing(tmp_path):
         (tmp_path / "models.toml").write_text("[models")
         served.server.printed(r"models\.toml.*line 1")
         assert served.models() == {"slow"}
+        assert "line 1" in served.roost("restart", "worker-1", code=2)
+        assert served.models() == {"slow"}
 
 
 @pytest.fixture

@@ -67,8 +67,20 @@ async def test_a_database_is_remembered_only_once_the_coordinator_has_read_it(tm
         assert checked.is_set() == (len(answers) == 1)  # only after the problem was printed
         return GetConfigStatusResponse(database="postgresql", **answers.pop(0))
 
-    answers = [{}, {"problem": "connection timeout expired"}, {"identity": "a"}]
+    answers = [{}, {"problem": "connection timeout expired"}, {"identity": "a", "revision": 1}]
     checked = asyncio.Event()
     monkeypatch.setattr(state_database, "POLL_S", 0)
     await state_database.remember_once_used(SimpleNamespace(admin=SimpleNamespace(status=status)), tmp_path, URL, checked)
     assert (choose_database(tmp_path), answers) == (URL, [])
+
+
+async def test_an_empty_database_is_remembered_only_once_the_gateway_follows_it(tmp_path, monkeypatch):
+    async def status():
+        assert choose_database(tmp_path) != URL
+        return GetConfigStatusResponse(identity="a", subscribers=subscribers.pop(0))
+
+    gateway = {"subscriber": {"role": "gateway"}, "is_connected": True}
+    subscribers = [[], [gateway | {"is_refusing": True}], [gateway]]
+    monkeypatch.setattr(state_database, "POLL_S", 0)
+    await state_database.remember_once_used(SimpleNamespace(admin=SimpleNamespace(status=status)), tmp_path, URL)
+    assert (choose_database(tmp_path), subscribers) == (URL, [])
