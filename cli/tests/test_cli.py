@@ -183,6 +183,7 @@ async def test_models_as_json_has_its_fixed_names(cluster: StandInCluster, roost
         "passed_over": [],
         "base": "",
         "download_bytes": 0,
+        "background_queued": 0,
     }
 
 

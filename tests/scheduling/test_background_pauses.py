@@ -77,7 +77,8 @@ def test_text_flows_and_goes_on_from_where_it_gave_way(roost, server):
     assert counter.next_run() == 0
     for _ in range(2):
         ok(roost.chat("m"))
-        assert (start := counter.next_run()) >= len(received)
+        start = counter.next_run()
+        assert start >= len(received)
         received += [next(stream) for _ in range(start + 20 - len(received))]
     counter.ends.set()
     assert is_counting([*received, *stream])

@@ -11,7 +11,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from placement_cases import Case, worker
 
-from roost.cluster.errors import NoWorkers
+from roost.cluster.errors import ModelLoadFailed, NoWorkers
 from roost.cluster.view import ClusterView
 from roost.cluster.worker_state import ModelFailure, WorkerState
 from roost.placement import inputs
@@ -183,20 +183,20 @@ def test_a_request_that_may_queue_waits_for_the_backoff_that_ends_first() -> Non
 
 
 def test_a_request_that_may_not_queue_gets_the_cause_and_a_retry_time() -> None:
-    decider = alone(4)
+    decider = alone(1)
     with pytest.raises(NoWorkers, match=r"llama-7b.* only .*no such file") as rejected:
         decider.schedule(PlacementRequest("r", MODEL), 0.0)
-    assert 8.0 * (1.0 - JITTER) <= rejected.value.retry_after_s <= 8.0
+    assert 1.0 - JITTER <= rejected.value.retry_after_s <= 1.0
     (record,) = decider.records.of("r")  # type: ignore[union-attr]
     (skipped,) = record.skipped
     assert skipped.node_id == "only"
-    assert all(value in skipped.why for value in ("4 ", "no such file"))
+    assert all(value in skipped.why for value in ("load", "no such file"))
 
 
-@pytest.mark.parametrize(("loads", "deadline_s"), [(4, 2.0), (10, 0.0)])
-def test_a_backoff_that_ends_after_the_deadline_or_the_longest_wait_is_not_waited_for(loads: int, deadline_s: float) -> None:
+@pytest.mark.parametrize(("loads", "deadline_s", "error"), [(1, 0.2, NoWorkers), (2, 0.0, ModelLoadFailed), (10, 0.0, ModelLoadFailed)])
+def test_no_request_waits_for_a_backoff_beyond_its_deadline_or_after_repeated_failures(loads, deadline_s, error) -> None:
     decider = alone(loads)
-    with pytest.raises(NoWorkers, match=r"only .*no such file"):
+    with pytest.raises(error, match=r"only.*no such file"):
         decider.schedule(PlacementRequest("r", MODEL, may_queue=True, deadline_s=deadline_s), 0.0)
     assert decider.next_timer() is None
 
@@ -206,13 +206,13 @@ def test_a_queued_request_is_rejected_immediately_if_the_next_retry_is_too_far_o
     decider.schedule(PlacementRequest("r", MODEL, may_queue=True, deadline_s=5.0), 0.0)
     decider.handle_event(inputs.Reported(worker("only", sequence=2, failing=failing(6)), is_streamed=True), 0.1)
     (answered,) = answers(decider)
-    assert isinstance(answered.result, NoWorkers)
+    assert isinstance(answered.result, ModelLoadFailed)
     (record,) = decider.records.of("r")  # type: ignore[union-attr]
     assert (record.result, record.waited_s) == (answered.result, 0.1)
 
 
 def test_a_queued_request_is_bound_immediately_when_a_worker_clears_its_failures() -> None:
-    decider = alone(5)
+    decider = alone(1)
     decider.schedule(PlacementRequest("r", MODEL, may_queue=True), 0.0)
     decider.handle_timer(0.0)
     assert answers(decider) == []
