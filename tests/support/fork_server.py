@@ -162,7 +162,8 @@ def _become(command: bytes, files: Sequence[int]) -> str:
     os.environ.clear()
     os.environ.update(environment)
     if shift := os.environ.get(CLOCK_SHIFT):
-        time.time = lambda real=time.time: real() + float(Path(shift).read_text())
+        real_time = time.time
+        time.time = lambda: real_time() + float(Path(shift).read_text())
     os.chdir(folder)
     sys.argv[1:] = words
     sys.orig_argv[1:] = ["-m", module, *words]
