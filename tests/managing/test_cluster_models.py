@@ -68,9 +68,10 @@ def test_a_file_that_only_a_worker_has_is_added_with_its_context_and_a_missing_o
         cluster.roost("models", "remove", name, "--cluster")
 
 
-@pytest.mark.parametrize("edit", ["source=path:/outside.gguf", "size=2000GB"], ids=["refused beforehand", "undone"])
+@pytest.mark.parametrize("edit", ["source=path:/outside.gguf", "size=2000GB"])
 def test_an_edit_that_no_worker_would_serve_needs_force(cluster, edit):
     cluster.admin("put", "model", "served", SIMULATED)
+    cluster.roost("load", "served")
     words = ["engine=", "options=", "size="] if "source" in edit else []
     assert "--force" in cluster.roost("models", "set", "served", edit, *words, code=2)
     assert cluster.admin("get", "model", "served").settings == cluster.admin("put", "model", "same", SIMULATED).entry.settings

@@ -10,6 +10,7 @@ import pytest
 from roost.cli.batch import sender
 from roost.cli.batch.lines import read_items
 from roost.cli.batch.results import open_results
+from roost.cli.runner import error_text
 from roost.cluster.errors import InvalidField
 from roost.flow.errors import ClusterUnreachable
 
@@ -136,3 +137,11 @@ async def test_a_frozen_gateway_stops_the_batch(monkeypatch):
         monkeypatch.setattr(sender, name, 0.05)
     with socket.create_server(("127.0.0.1", 0)) as frozen, pytest.raises(ClusterUnreachable):
         await sender.BatchSender(f"127.0.0.1:{frozen.getsockname()[1]}", "", print).run(items_of(line()), 1)
+
+
+async def test_the_advice_for_a_missing_gateway_names_the_flag_that_the_command_has():
+    with socket.socket() as closed:
+        closed.bind(("127.0.0.1", 0))
+        with pytest.raises(ClusterUnreachable) as caught:
+            await sender.BatchSender(f"127.0.0.1:{closed.getsockname()[1]}", "", print).check_gateway()
+    assert "--url" in error_text(caught.value)

@@ -28,6 +28,11 @@ Json = None | bool | int | float | str | list["Json"] | dict[str, "Json"]
 
 _DISK_ERRNOS = (errno.ENOSPC, errno.EDQUOT, errno.EFBIG, errno.EIO)  # errors from writing to a full or failing disk
 HINT_UNREACHABLE = 'Is Roost running? Start "roost serve" or "roost up", or set --coordinator HOST:PORT or ROOST_COORDINATOR.'
+HINT_NO_GATEWAY = 'Is Roost running? Start "roost serve" or "roost up", or set --url.'
+
+
+class GatewayUnreachable(ClusterUnreachable):
+    """No gateway responded at a command's --url."""
 
 
 def run(main: Callable[[], Coroutine[None, None, ExitCode | None]], *, as_json: bool = False) -> None:
@@ -127,7 +132,8 @@ def show_error(error: RoostError, *, as_json: bool) -> ExitCode:
 def error_text(error: RoostError) -> str:
     """Format an error as one line, with its reason code or a hint for an unreachable cluster."""
     is_wrong_service = isinstance(error, RemoteError) and error.code is grpc.StatusCode.UNIMPLEMENTED
-    text = f"{error}. {HINT_UNREACHABLE}" if isinstance(error, ClusterUnreachable) or is_wrong_service else f"{error} [{reason_of(error)}]"
+    hint = HINT_NO_GATEWAY if isinstance(error, GatewayUnreachable) else HINT_UNREACHABLE
+    text = f"{error}. {hint}" if isinstance(error, ClusterUnreachable) or is_wrong_service else f"{error} [{reason_of(error)}]"
     return " ".join(text.split())
 
 

@@ -12,6 +12,7 @@ from typing import Any, Final
 import httpx
 
 from roost.cli.batch.lines import BatchItem
+from roost.cli.runner import GatewayUnreachable
 from roost.cluster.errors import InvalidField, RoostError
 from roost.flow.errors import ClusterUnreachable, Failure
 
@@ -137,7 +138,7 @@ class BatchSender:
             await asyncio.sleep(pause_s * random.uniform(0.75, 1.25))  # noqa: S311 - jitter
 
     def _unreachable(self, error: httpx.HTTPError) -> ClusterUnreachable:
-        return ClusterUnreachable([Failure(f"the gateway at {self._url}", str(error) or type(error).__name__)])
+        return GatewayUnreachable([Failure(f"the gateway at {self._url}", str(error) or type(error).__name__)])
 
 
 async def _keep_alive(event: str, details: dict[str, Any]) -> None:

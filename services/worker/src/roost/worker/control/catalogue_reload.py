@@ -69,7 +69,7 @@ class CatalogueReload:
         try:
             await asyncio.to_thread(self._file.check_readable)
         except CannotStart as error:
-            raise InvalidField("restart", f"would stop the worker for good, so correct its models file first: {error}") from error
+            raise InvalidField("models", f"correct this file first, since a new worker could not start with it: {error}") from error
 
     async def __call__(self) -> None:
         """Reload the file. If nothing has changed, the changes that have failed are tried again."""

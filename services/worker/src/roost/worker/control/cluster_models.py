@@ -168,18 +168,19 @@ class ClusterModels:
         self._fits.supply_weights(entry.name)  # its details may be all that has changed
         return self._fits.why_unfit(entry.name)
 
-    def _objection_to(self, wire: admin_pb2.ConfigEntry) -> str:
-        """Return why this worker would not serve an entry, as far as that shows without a plan for it, or "". Blocks."""
+    async def _objection_to(self, wire: admin_pb2.ConfigEntry) -> str:
+        """Return why this worker would not serve an entry, as far as that shows before it is in effect, or ""."""
         if self._settings.cluster_models == "off":
             return "it runs with --cluster-models off"
         entry = ConfigEntry(wire.kind, wire.name, wire.settings_json, wire.details_json)
         others = [each for each in self._cluster.entries if (each.kind, each.name) != (entry.kind, entry.name)]
-        catalogue, refusals = self._file.overlay([*others, entry])
+        catalogue, refusals = await asyncio.to_thread(self._file.overlay, [*others, entry])
         if entry.name in refusals:
             return without_secrets(str(refusals[entry.name]))
-        if entry.name in catalogue and not catalogue.get(entry.name).may_run_on(self._settings.name):
-            return "workers: does not list this worker"
-        return ""
+        if entry.name not in catalogue:
+            return ""
+        spec = catalogue.get(entry.name)
+        return self._fits.why_edit_unfit(spec) if spec.may_run_on(self._settings.name) else "workers: does not list this worker"
 
     async def _fit_of(self, name: str) -> admin_pb2.ModelFit:
         """Return a model's fit. If what it took to find that changes the worker's verdict, send a receipt first."""
@@ -202,7 +203,7 @@ class ClusterModels:
         if query.HasField("fit_of"):
             return admin_pb2.WorkerAnswer(fit=await self._fit_of(query.fit_of))
         if query.HasField("objection_to"):
-            return admin_pb2.WorkerAnswer(text=await asyncio.to_thread(self._objection_to, query.objection_to))
+            return admin_pb2.WorkerAnswer(text=await self._objection_to(query.objection_to))
         if query.HasField("quantizations_of") and self._settings.cluster_models != "off":
             return await asyncio.to_thread(_quantizations_of, query.quantizations_of)
         if query.HasField("log_of"):

@@ -66,6 +66,17 @@ class ModelFits:
         except _BAD_HEADER as error:
             return f"it cannot be planned: {message_of(error)}"
 
+    def why_edit_unfit(self, entry: ModelSpec) -> str:
+        """Return why a model would not fit with this entry, or "". It is "" too if its weights may differ."""
+        if entry.name not in self._plans:
+            return ""
+        plan = self._plans[entry.name]
+        if plan.facts.weights_bytes or (plan.entry.engine, plan.entry.source) != (entry.engine, entry.source):
+            return ""
+        with suppress(*_BAD_HEADER):
+            return self._why_unfit(self._plans.preview(entry))
+        return ""
+
     def _why_unfit(self, plan: ModelPlan) -> str:
         entry, spec, file = plan.entry, plan.spec, plan.facts.file
         if entry.base:
