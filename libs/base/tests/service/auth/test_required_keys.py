@@ -55,22 +55,24 @@ def test_a_key_reads_only_its_own_metrics_and_the_scrape_token_reads_all(tmp_pat
     series = [("shop", "small"), ("shop", "large"), ("research", "small")]
     for labels in series:
         counter.labels(*labels).inc()
+    other = CollectorRegistry()  # of another service in the process
+    Counter("loads", "loads", ("model",), registry=other).labels("large").inc()
     with (
-        serve_metrics(registry, MetricsEndpoint("127.0.0.1", access=requiring_keys(), token_file=file)) as server,
+        serve_metrics(registry, MetricsEndpoint("127.0.0.1", access=requiring_keys(), token_file=file), others=[other]) as server,
         httpx.Client(trust_env=False) as http,
     ):
 
         def read(authorization: str, **headers: str) -> object:
             response = http.get(f"http://127.0.0.1:{server.port}/metrics", headers={"Authorization": authorization, **headers})
             return (
-                sum(line.startswith("tokens_total{") for line in response.text.splitlines())
+                sum(line.startswith(("tokens_total{", "loads_total{")) for line in response.text.splitlines())
                 if response.is_success
                 else response.status_code
             )
 
         token = f"Bearer {file.read_text().strip()}"
-        assert [read(each) for each in ("", "Bearer wrong", *BEARER.values())] == [401, 401, 2, 1, 3]
-        assert read(token, Host="gateway.example") == 3
+        assert [read(each) for each in ("", "Bearer wrong", *BEARER.values())] == [401, 401, 2, 1, 4]
+        assert read(token, Host="gateway.example") == 4
         assert file.stat().st_mode & 0o077 == 0
         file.write_text("")
         assert [read(token), read("Bearer")] == [401, 401]
