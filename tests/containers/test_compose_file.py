@@ -258,13 +258,17 @@ def test_services_start_in_the_order_of_their_health(hybrid: dict[str, Service],
     assert waits["grafana"] == {"prometheus": "service_healthy"}
 
 
+def grace_period_s(service: Service) -> int:
+    parts = re.findall(r"(\d+)([hms])", service["stop_grace_period"])
+    return sum(int(number) * {"h": 3600, "m": 60, "s": 1}[unit] for number, unit in parts)
+
+
 def test_a_gateway_is_not_killed_before_its_drain_timeout(services: dict[str, Service]) -> None:
-    parts = re.findall(r"(\d+)([hms])", services["gateway"]["stop_grace_period"])
-    assert sum(int(number) * {"h": 3600, "m": 60, "s": 1}[unit] for number, unit in parts) > DEFAULT_DRAIN_TIMEOUT_S
+    assert grace_period_s(services["gateway"]) > DEFAULT_DRAIN_TIMEOUT_S
 
 
 def test_a_worker_is_not_killed_before_it_has_kept_its_conversations(services: dict[str, Service]) -> None:
-    assert int(services["worker-1"]["stop_grace_period"].removesuffix("s")) > WorkerSettings().drain_timeout_s + MAX_KEEP_S
+    assert grace_period_s(services["worker-1"]) > WorkerSettings().drain_timeout_s + MAX_KEEP_S
 
 
 def test_third_party_images_are_pinned(services: dict[str, Service]) -> None:
