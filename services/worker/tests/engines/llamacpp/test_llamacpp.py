@@ -217,7 +217,7 @@ async def test_garbage_after_a_valid_magic_number_is_rejected(engine: LlamaCppEn
 
 
 async def test_a_context_longer_than_the_training_context_is_rejected(engine: LlamaCppEngine, tiny_model: Path) -> None:
-    with pytest.raises(ModelLoadFailed, match=r"512 .* 4096"):
+    with pytest.raises(ModelLoadFailed, match=r"512 .* 4,096"):
         await engine.load(llamacpp_spec(tiny_model, context_tokens=4096))
 
 
