@@ -184,6 +184,7 @@ async def test_models_as_json_has_its_fixed_names(cluster: StandInCluster, roost
         "base": "",
         "download_bytes": 0,
         "background_queued": 0,
+        "queued": 0,
     }
 
 

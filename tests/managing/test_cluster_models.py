@@ -2,6 +2,7 @@
 
 import json
 import sys
+from concurrent.futures import ThreadPoolExecutor
 
 import httpx
 import pytest
@@ -73,13 +74,24 @@ def test_an_edit_that_no_worker_would_serve_needs_force(cluster, edit):
     cluster.admin("put", "model", "served", SIMULATED)
     cluster.roost("load", "served")
     words = ["engine=", "options=", "size="] if "source" in edit else []
-    assert "--force" in cluster.roost("models", "set", "served", edit, *words, code=2)
+    assert "--force" in cluster.roost("models", "set", "served", edit, *words, code=1)
     assert cluster.admin("get", "model", "served").settings == cluster.admin("put", "model", "same", SIMULATED).entry.settings
     assert cluster.gateway.chat("served").status_code == 200
     cluster.roost("models", "set", "served", edit, *words, "--force", code=0 if words else 1)  # 1: a worker keeps the old size loaded
     assert edit.partition("=")[2] in cluster.admin("get", "model", "served").settings.values()
     for name in ("served", "same"):
         cluster.admin("delete", "model", name)
+
+
+def test_a_model_that_no_worker_serves_shows_in_the_doctors_findings_and_its_requests_in_the_state(cluster):
+    cluster.admin("put", "model", "nowhere", SIMULATED | {"workers": ["nope"]})
+    assert "nowhere" in cluster.roost("doctor", code=1)
+    with ThreadPoolExecutor() as pool:
+        chat = pool.submit(cluster.gateway.chat, "nowhere")
+        eventually(lambda: "1 for nowhere" in cluster.roost("state"))
+        cluster.roost("models", "set", "nowhere", "workers=")
+        assert chat.result().status_code == 200
+    cluster.admin("delete", "model", "nowhere")
 
 
 def test_each_worker_says_why_it_cannot_serve_a_model(cluster):

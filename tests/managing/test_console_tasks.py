@@ -65,6 +65,11 @@ async def test_a_model_is_added_loaded_pinned_read_changed_and_removed(cluster, 
         await fill(page, "settings-form", "Save", source="", more=json.dumps(SIMULATED))
         await page.locator("#model-state").get_by_text("published").wait_for()
         assert (await asyncio.to_thread(cluster.admin, "get", "model", name)).settings == SIMULATED | {"idle_unload_s": 500}
+        await fill(page, "settings-form", "Save", workers="nope")
+        await page.get_by_role("button", name="Save anyway").wait_for()
+        assert "workers" not in (await asyncio.to_thread(cluster.admin, "get", "model", name)).settings
+        await page.get_by_role("button", name="Save anyway").click()
+        await page.locator("[name=workers][value=nope]").wait_for()
         await press(page, "Remove", name)
         await page.locator("#model-table").wait_for()
         await row.wait_for(state="detached")

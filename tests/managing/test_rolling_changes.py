@@ -62,7 +62,7 @@ def test_a_broken_change_fails_no_request_and_a_good_one_reaches_the_replicas_in
             [failure] = [each for each in cluster.admin("get", "model", "mine").changes if each.error]
             assert ("template" in failure.error, failure.previous) == (True, ("options.chat_template was unset",))
             assert failure.previous[0] in cluster.roost("models", "show", "mine")
-            assert "mine" in cluster.roost("restart", "--rolling", code=2)
+            assert "mine" in cluster.roost("restart", "--rolling", code=1)
             cluster.roost("models", "set", "mine", "limits.parallel=2", code=1)  # the same settings are tried again
             eventually(lambda: len(events("load_failed")) == 2)
 

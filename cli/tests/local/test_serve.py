@@ -5,6 +5,7 @@ import os
 import re
 import signal
 import socket
+import string
 import subprocess
 import sys
 from contextlib import suppress
@@ -156,8 +157,26 @@ def test_a_bad_edit_is_shown_on_the_terminal_and_changes_nothing(tmp_path):
         (tmp_path / "models.toml").write_text("[models")
         served.server.printed(r"models\.toml.*line 1")
         assert served.models() == {"slow"}
-        assert "line 1" in served.roost("restart", "worker-1", code=2)
+        assert "line 1" in served.roost("restart", "worker-1", code=1)
         assert served.models() == {"slow"}
+        assert "--models" in served.roost("doctor", code=1)
+        (tmp_path / "models.toml").write_text(SLOW_MODEL.replace("slow", "mended"))
+        eventually(lambda: served.models() == {"mended"})
+        served.roost("doctor")
+
+
+@pytest.mark.slow
+def test_a_background_response_keeps_an_end_that_begins_one_of_the_models_stop_strings(models, tmp_path):
+    stops = json.dumps([f"{letter}!" for letter in string.ascii_lowercase])
+    entry = f'[models.m]\nsource = "path:{models / "tiny.gguf"}"\n[models.m.variants.stops]\nrequest.defaults.stop = {stops}\n'
+    (tmp_path / "models.toml").write_text(entry)
+    with serving(tmp_path, "models.toml") as served:
+
+        def text(model, **fields):
+            body = {"model": model, "prompt": "ba", "max_tokens": 5, "temperature": 0, **fields}
+            return served.http.post("/v1/completions", json=body).json()["choices"][0]["text"]
+
+        assert text("m") == text("m", service_tier="flex") == text("stops", service_tier="flex")
 
 
 @pytest.fixture

@@ -160,7 +160,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: The {{ $labels.file }} file of {{ $labels.instance }} is missing or has an error.
-          description: Only valid lines of a tokens file count; a tenants file keeps its last valid limits. The log names the error.
+          description: Only valid lines of a tokens file count; a models or tenants file keeps its last valid content. The log names the error.
           runbook_url: docs/operations.md#when-requests-are-rejected-or-fail
       - alert: RoostLogsLost
         expr: sum by (instance) (increase(roost_log_write_errors_total[5m])) > 0

@@ -8,6 +8,7 @@ import grpc
 
 from roost.client.errors import ClusterUnreachable, NotRecorded, NoWorkerTookIt
 from roost.cluster.errors import (
+    ChangeRefused,
     CommandFailed,
     DatabaseUnavailable,
     InvalidField,
@@ -48,6 +49,7 @@ MEANINGS = {
 }
 
 _BY_ERROR: tuple[tuple[tuple[type[RoostError], ...], ExitCode], ...] = (
+    ((ChangeRefused,), ExitCode.FAILED),
     ((InvalidField,), ExitCode.USAGE),
     ((ClusterUnreachable, DatabaseUnavailable), ExitCode.UNREACHABLE),
     ((UnknownEntry, UnknownModel, UnknownWorker, UnknownRequest, NotRecorded), ExitCode.UNKNOWN_NAME),

@@ -9,7 +9,7 @@ from functools import partial
 from typing import Final, NamedTuple
 
 from roost.client.results import ClusterState, ModelSnapshot, WorkerSnapshot
-from roost.cluster.config_entries import FAILED
+from roost.cluster.config_entries import FAILED, ConfigEntry
 from roost.cluster.fingerprints import CPU_TYPE, parts_of
 from roost.cluster.worker_state import CacheCounters, Liveness
 from roost.service.catalogue_file import truncate_names
@@ -183,6 +183,16 @@ def check_changes(status: GetConfigStatusResponse) -> Iterator[Finding]:
     for model in sorted({each.model for each in status.changes if each.stage == FAILED}):
         problem = f"the last change of {model} failed, and a worker that restarts cannot return to the previous settings"
         yield warning(problem, f"correct or undo it; `roost models show {model}` has the error")
+
+
+def check_served(models: Sequence[ConfigEntry]) -> Iterator[Finding]:
+    """Report each model that every connected worker refuses."""
+    for model in models:
+        if model.refusals and not model.workers:
+            worker, why = min(model.refusals.items())
+            yield broken(
+                f"no worker serves {model.name} ({worker}: {why})", f"correct it; `roost models show {model.name}` has its settings"
+            )
 
 
 def check_keys(in_use: Mapping[str, str]) -> Iterator[Finding]:

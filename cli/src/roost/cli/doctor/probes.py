@@ -52,7 +52,11 @@ from roost.v1.worker_pb2_grpc import WorkerStub
 EXPIRY_WARNING: Final = timedelta(days=14)  # warn about certificates that expire sooner
 MAX_CONCURRENT_CALLS: Final = 32
 LOOPBACK: Final = frozenset({"127.0.0.1", "::1", "localhost"})
-_CONSEQUENCES: Final = {"tokens": "only tokens on its valid lines are accepted", "tenants": "the last valid limits still apply"}
+_BROKEN_FILES: Final = {  # what follows from each, and the event in the log
+    "tokens": ("only tokens on its valid lines are accepted", "tokens_not_reloaded"),
+    "tenants": ("the last valid limits still apply", "tenants_not_reloaded"),
+    "models": ("the last valid models are still served, but a restart would fail", "catalogue_not_reloaded"),
+}
 
 
 async def run_checks(
@@ -98,7 +102,7 @@ async def run_checks(
 async def _check_config_files(
     connection: Connection, views: Mapping[str, ClusterState], gateways: Sequence[str], timeout_s: float
 ) -> list[Finding]:
-    """Report schedulers, live workers and gateways whose bearer token file or tenant limits file is invalid."""
+    """Report schedulers, live workers and gateways whose tokens, tenants or models file is invalid."""
     schedulers = [str(target) for target in parse_schedulers(connection.targets).order()]
     workers = [worker.state.address for view in views.values() for worker in view.workers if worker.liveness is Liveness.LIVE]
     servers = [address for address in dict.fromkeys([*schedulers, *workers]) if address]
@@ -246,7 +250,7 @@ def check_local_files(*, tokens: Path | None, tenants: Path | None) -> Iterator[
 
 
 async def check_servers(addresses: Sequence[str], tls: TlsFiles | None, timeout_s: float) -> list[Finding]:
-    """Report each server whose bearer token file or tenant limits file is invalid. Servers that cannot be checked are skipped."""
+    """Report each server whose tokens, tenants or models file is invalid. Servers that cannot be checked are skipped."""
     limit = asyncio.Semaphore(MAX_CONCURRENT_CALLS)
 
     async def check(address: str, service: str, kind: str) -> Finding | None:
@@ -254,9 +258,10 @@ async def check_servers(addresses: Sequence[str], tls: TlsFiles | None, timeout_
             health = await asyncio.to_thread(check_health, address, service=service, tls=tls, deadline_s=timeout_s)
         if health.status != "NOT_SERVING":
             return None
+        consequence, event = _BROKEN_FILES[kind]
         return broken(
-            f"{address}: its {kind} file is missing or has an error; {_CONSEQUENCES[kind]}",
-            f"fix the file: `{kind}_not_reloaded` in the server's log names the error, and so does `roost doctor --{kind} FILE`",
+            f"{address}: its {kind} file is missing or has an error; {consequence}",
+            f"fix the file: `{event}` in the server's log names the error, and so does `roost doctor --{kind} FILE`",
         )
 
     checks = (check(address, service, kind) for address in addresses for service, kind in HEALTH_SERVICES.items())

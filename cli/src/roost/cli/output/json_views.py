@@ -113,7 +113,7 @@ def model_json(snapshot: ModelSnapshot) -> dict[str, Json]:
         "ready_on": list(snapshot.ready_on),
         "loading_on": list(snapshot.loading_on),
         "passed_over": [asdict(each) for each in snapshot.passed_over],
-        "background_queued": snapshot.background_queued,
+        **attributes(snapshot, "background_queued", "queued"),
     }
 
 

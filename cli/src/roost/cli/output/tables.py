@@ -216,9 +216,14 @@ def state_view(state: ClusterState) -> Group:
     with_gpus = [worker for worker in running if worker.state.pools]
     tiers = (tiers_table(running),) if any(worker.state.stored for worker in running) else ()
     pools = (pools_table(with_gpus),) if with_gpus else ()
-    waiting = [f"{each.background_queued:,} for {each.model.name}" for each in state.models if each.background_queued]
-    background = (Text(f"Background requests that wait: {', '.join(truncate_names(waiting))}"),) if waiting else ()
-    return Group(Text(totals_line(state)), workers_table(state.workers), *pools, *tiers, *background)
+    waiting = _waiting_line("Requests that wait for a worker", {each.model.name: each.queued for each in state.models})
+    background = _waiting_line("Background requests that wait", {each.model.name: each.background_queued for each in state.models})
+    return Group(Text(totals_line(state)), workers_table(state.workers), *pools, *tiers, *waiting, *background)
+
+
+def _waiting_line(label: str, counts: dict[str, int]) -> list[Text]:
+    waiting = [f"{count:,} for {model}" for model, count in counts.items() if count]
+    return [Text(f"{label}: {', '.join(truncate_names(waiting))}")] if waiting else []
 
 
 def models_table(models: Sequence[ModelSnapshot]) -> ResponsiveTable:

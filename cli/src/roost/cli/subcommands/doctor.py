@@ -13,7 +13,7 @@ import typer
 from rich.text import Text
 
 from roost.cli.connection import Connection, calls_cluster
-from roost.cli.doctor.findings import Finding, FindingSeverity, check_changes, check_database
+from roost.cli.doctor.findings import Finding, FindingSeverity, check_changes, check_database, check_served
 from roost.cli.doctor.gpu_findings import LocalGpu
 from roost.cli.doctor.probes import check_local_files, run_checks
 from roost.cli.exits import ExitCode
@@ -21,6 +21,7 @@ from roost.cli.extras import missing_extra
 from roost.cli.options import OPERATE, AsJson, Timeout, examples
 from roost.cli.output.tables import console_for_stdout
 from roost.cli.runner import Json, print_json, print_stderr, require_extras, run
+from roost.cluster.config_entries import MODEL
 from roost.cluster.errors import RoostError
 from roost.cluster.names import printable
 
@@ -99,7 +100,8 @@ def doctor(
         with suppress(RoostError):  # a sidecar has no database, and `run_checks` reports a coordinator that does not answer
             async with connection.client(timeout_s=timeout) as client:
                 status = await client.admin.status()
-            findings += [*check_database(status), *check_changes(status)]
+                findings += [*check_database(status), *check_changes(status)]
+                findings += check_served(await client.admin.entries(MODEL))
         if not as_json:
             for each in gpus:
                 _print(str(each))

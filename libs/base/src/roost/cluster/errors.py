@@ -62,6 +62,12 @@ class InvalidField(RoostError):
         self.problem = without_secrets(problem)
 
 
+class ChangeRefused(InvalidField):
+    """A well-formed edit or restart would take a working model down. The message names the way to go on."""
+
+    reason = "CHANGE_REFUSED"
+
+
 class UnknownModel(RoostError):
     """The model is not in any catalogue. `nearest` lists similar names."""
 

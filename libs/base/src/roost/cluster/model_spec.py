@@ -281,7 +281,7 @@ class ModelSpec:
         yield model
         for each in self.variants:
             own = replace(model, name=each.name, aliases=each.aliases, base=self.name, is_variant=True)
-            yield replace(own, min_copies=0, max_copies=0, footprint=None, download_bytes=0)
+            yield replace(own, min_copies=0, max_copies=0, footprint=None, download_bytes=0, adds_stop="stop" in each.request.fields)
 
     def may_run_on(self, worker: str) -> bool:
         """Return whether the entry's `workers` allow this one."""
@@ -376,6 +376,7 @@ class ModelSpec:
             lacks_pictures=engine_kind(self.engine).lacks_pictures(self),
             is_builtin=self.is_builtin,
             can_think=self.can_think,
+            adds_stop="stop" in self.request.fields,
         )
 
     def __repr__(self) -> str:

@@ -7,6 +7,7 @@ import math
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from types import MappingProxyType
+from typing import Final
 
 from roost.cluster.errors import InvalidField
 from roost.cluster.memory.pools import MAX_GPUS, Footprint, MemoryPool
@@ -193,6 +194,7 @@ class CatalogueModel:
     is_builtin: bool = False  # one of the default models, which nobody has configured
     cannot_run: bool = False  # every load would fail, for example because it is too large
     can_think: bool = False  # its chat template has a thinking mode
+    adds_stop: bool = False  # its request settings add stop strings
 
     def __post_init__(self) -> None:
         check_model_name(self.name, "catalogue.name")
@@ -200,6 +202,10 @@ class CatalogueModel:
             check_aliases(self.aliases, "catalogue.aliases")
         if not 0 <= self.load_time_s <= MAX_DURATION_S:
             raise InvalidField("catalogue.load_time_s", INVALID_DURATION)
+
+
+# The fields of CatalogueModel that every codec copies by name. Recordings use these names as keys.
+MODEL_FLAGS: Final = ("lacks_tools", "lacks_pictures", "is_variant", "is_builtin", "cannot_run", "can_think", "adds_stop")
 
 
 @dataclass(frozen=True, slots=True)

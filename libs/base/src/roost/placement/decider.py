@@ -263,7 +263,8 @@ class Decider:
         model, waited_s = ticket.request.model, min(now - ticket.since, self._longest_wait_s(ticket.request))
         if self.dispatcher.stuck_since(ticket) == math.inf:
             return NoCapacity(f"queued for {waited_s:.4g} s behind other requests for {model}", RETRY_S)
-        return NoWorkers(f"no worker could take {model} within {waited_s:.4g} s of waiting")
+        cause = self.placer.rejection(ticket.request, now)
+        return NoWorkers(f"no worker could take {model} within {waited_s:.4g} s of waiting: {cause}")
 
     def _make_rerouter(self) -> Rerouter | None:
         config = self.config

@@ -11,6 +11,7 @@ from collections.abc import Set as AbstractSet
 from dataclasses import replace
 from typing import NamedTuple
 
+from roost.cluster.errors import RoostError
 from roost.cluster.view import ClusterView
 from roost.cluster.worker_state import DecisionOutcome
 from roost.placement.cost.costs import CostModel
@@ -193,6 +194,10 @@ class Placer:
         if self.on_wait is not None or self.override is not None:
             choice = self._apply_plans(filtered, choice, NEW, now)
         return self._place(request, choice, now, skipped)
+
+    def rejection(self, request: PlacementRequest, now: float) -> RoostError:
+        """Return the error that explains why no worker can take the request."""
+        return rejection_for(self._view, self._fleet, request, self.failures.skipped_workers(request, self._fleet, now), now)
 
     def preview(self, request: PlacementRequest, now: float) -> Decision:
         """Choose a worker as `decide` does, but as a dry run: no decision id, reserved slot or statistics. Raises the same errors.

@@ -66,6 +66,8 @@ def rejection_for(
     known = len(view.entries)
     summary = ", ".join(f"{count} {cause}" for cause, count in causes.items() if count)
     why = f"{known} worker{'s' if known != 1 else ''} known: {summary}"
+    if len(unable) == known and not errors:
+        return NoWorkers(f"{why}; check its `workers` setting, and see `roost models show {request.model}` for each worker's reason")
     if not skipped:
         return NoWorkers(why)
     soonest = min(skipped, key=lambda each: each.until)

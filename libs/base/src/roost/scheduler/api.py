@@ -115,5 +115,5 @@ def _fingerprint(state: SchedulerState) -> StateFingerprint:
     """Return a value that `watch` compares to decide when to send an update. It changes exactly when the streamed cluster state does."""
     view, placer, *_ = state
     counts = placer.statistics
-    queued = sum(state.background_queued.values())
+    queued = sum(state.background_queued.values()), sum(placer.demand.queued_by_model.values())
     return (view.version, placer.reservations, queued, counts.total_requests, counts.hits, counts.cold_starts, counts.joins)

@@ -47,7 +47,7 @@ def cluster_state_to_wire(
     state: SchedulerState, plane: scheduler_pb2.Plane.ValueType, query: StateQuery = EVERYTHING
 ) -> scheduler_pb2.GetClusterStateResponse:
     """Encode the requested part of the state, with workers ordered by id and models by name. Raises UnknownModel."""
-    view, placer, now, is_only_scheduler, background = state
+    view, placer, now, is_only_scheduler, _ = state
     models = {} if query.worker else _models(view, view.resolve_alias(query.model))
     workers, has_more = _workers(view, query)
     totals, statistics, residency = view.totals(), placer.statistics if is_only_scheduler else _counted_by_workers(view), view.residency()
@@ -58,12 +58,7 @@ def cluster_state_to_wire(
         average_gpu_utilization=totals.average_gpu_utilization,
         total_queue_depth=min(totals.total_queue_depth, 2**32 - 1),
         workers=[_worker_to_wire(view.entries[node_id], placer, view.name_conflicts.address_of(node_id, now), now) for node_id in workers],
-        models=[
-            _model_view_to_wire(
-                model, residency.get(name, ResidentModel()), placer.failures.failing_workers(name), background.get(name, 0), now
-            )
-            for name, model in models.items()
-        ],
+        models=[_model_view_to_wire(model, residency.get(name, ResidentModel()), state) for name, model in models.items()],
         cache_hits=statistics.hits,
         cold_starts=statistics.cold_starts,
         joins=statistics.joins,
@@ -113,15 +108,14 @@ def _worker_to_wire(entry: WorkerEntry, placer: Placer, namesake_address: str, n
     )
 
 
-def _model_view_to_wire(
-    model: CatalogueModel, residency_of_model: ResidentModel, skipped: Iterable[SkippedWorker], background_queued: int, now: float
-) -> scheduler_pb2.ModelView:
+def _model_view_to_wire(model: CatalogueModel, residency_of_model: ResidentModel, state: SchedulerState) -> scheduler_pb2.ModelView:
     return scheduler_pb2.ModelView(
         model=catalogue_model_to_wire(model),
         ready_on=residency_of_model.ready_on,
         loading_on=residency_of_model.loading_on,
-        passed_over=[skipped_worker_to_wire(each, now) for each in skipped],
-        background_queued=background_queued,
+        passed_over=[skipped_worker_to_wire(each, state.now) for each in state.placer.failures.failing_workers(model.name)],
+        background_queued=state.background_queued.get(model.name, 0),
+        queued=state.placer.demand.queued_by_model.get(model.name, 0),
     )
 
 

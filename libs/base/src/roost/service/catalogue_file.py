@@ -16,6 +16,7 @@ from roost.cluster.encodings import decoded
 from roost.cluster.errors import InvalidField
 from roost.cluster.models.builtin_models import builtin_catalogue
 from roost.cluster.models.distribution import Overlay, builtin_beside, overlay
+from roost.service.config_reload import track_status
 from roost.service.files import Version, version_of
 from roost.service.model_folder import MAX_DEPTH, MAX_ENTRIES, FolderListing, find_models, is_model_path, list_files
 from roost.service.model_stores.names import unique
@@ -90,6 +91,12 @@ class CatalogueFile:
         self.own = self._default() if path is None else self._read(path, may_be_empty=False)
         self._seen = self._version
         self.catalogue = self._merged()
+        self._is_broken = False
+        track_status(self.status)
+
+    def status(self) -> tuple[str, bool]:
+        """Return the file's label for metrics and health checks, and whether the last attempt to read it has failed."""
+        return "models", self._is_broken
 
     def has_changed(self) -> bool:
         """Return whether the file has changed since the last read, and has been stable since the previous call.
@@ -158,7 +165,12 @@ class CatalogueFile:
         """Read the model list and compare it with the active one, without applying the changes. Raises CannotStart."""
         is_for_additions, self._has_additions = self._has_additions, False
         if not (is_for_additions or self._path is None):
-            self.own = self._read_file(self._path)
+            try:
+                self.own = self._read_file(self._path)
+            except CannotStart:
+                self._is_broken = not self._is_pipe
+                raise
+            self._is_broken = False
         found = self._merged()
         return found, changes_between(self.catalogue, found)
 

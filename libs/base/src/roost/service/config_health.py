@@ -1,4 +1,4 @@
-"""Report through gRPC health checks whether a server's bearer token file or tenant limits file is invalid.
+"""Report through gRPC health checks whether a server's tokens, tenants or models file is invalid.
 
 Health checks need no credentials, so `roost doctor` sees a broken tokens file even when the file has locked every token out.
 """
@@ -15,7 +15,8 @@ from roost.service.config_reload import broken_files
 from roost.service.rpc.interceptors import Behaviour, Context
 
 HEALTH_CHECK: Final = "/grpc.health.v1.Health/Check"
-HEALTH_SERVICES: Final = {"roost.config.tokens": "tokens", "roost.config.tenants": "tenants"}  # service name -> kind of file
+# The kind of file behind each service name.
+HEALTH_SERVICES: Final = {"roost.config.tokens": "tokens", "roost.config.tenants": "tenants", "roost.config.models": "models"}
 
 
 class _ConfigCheck(Exception):
@@ -47,4 +48,4 @@ def with_config_health(check: Behaviour, kinds: Collection[str]) -> Behaviour:
         except _ConfigCheck as config_check:
             return health_pb2.HealthCheckResponse(status="NOT_SERVING" if broken_files().get(config_check.kind) else "SERVING")
 
-    return checked if kinds else check
+    return checked

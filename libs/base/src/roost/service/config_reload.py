@@ -18,7 +18,7 @@ SETTLE_S: Final = 0.05  # until the next check after a change: the file may have
 
 T = TypeVar("T")
 
-_readers: Final[list[weakref.WeakMethod[Callable[[], tuple[str, bool]]]]] = []  # `status` of every live ReloadedFile
+_readers: Final[list[weakref.WeakMethod[Callable[[], tuple[str, bool]]]]] = []  # `status` of every live reader
 
 
 class ReloadedFile(Generic[T]):
@@ -47,7 +47,7 @@ class ReloadedFile(Generic[T]):
         self._clock = clock
         self._check_at = clock() + RELOAD_INTERVAL_S
         self._lock = threading.Lock()
-        _readers[:] = [*(status for status in _readers if status() is not None), weakref.WeakMethod(self.status)]
+        track_status(self.status)
 
     def current(self) -> T:
         """Return the current content."""
@@ -81,8 +81,13 @@ class ReloadedFile(Generic[T]):
         return has_changed
 
 
+def track_status(status: Callable[[], tuple[str, bool]]) -> None:
+    """Include a file in `broken_files` while its reader lives. The method `status` returns the file's kind, and whether it is broken."""
+    _readers[:] = [*(each for each in _readers if each() is not None), weakref.WeakMethod(status)]
+
+
 def broken_files() -> dict[str, bool]:
-    """Return, for each kind of hot-reloaded config file ("tokens", "tenants"), whether its latest reload in this process failed."""
+    """Return, for each kind of reloaded file ("tokens", "tenants", "models"), whether its latest reload in this process failed."""
     statuses = [status() for reference in _readers.copy() if (status := reference()) is not None]
     return {what: (what, True) in statuses for what, _ in statuses}
 

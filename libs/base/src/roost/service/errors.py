@@ -63,6 +63,9 @@ STATUS: Final[Mapping[type[RoostError], StatusMapping]] = {
     InvalidField: StatusMapping(
         _CODE.INVALID_ARGUMENT, _CALLER, "A field is out of range; BadRequest names the field.", {"field": str, "problem": str}
     ),
+    errors.ChangeRefused: StatusMapping(
+        _CODE.INVALID_ARGUMENT, _CALLER, "The edit or restart would take a working model down.", {"field": str, "problem": str}
+    ),
     errors.UnknownModel: StatusMapping(
         _CODE.NOT_FOUND, _CALLER, "The model is in no catalogue. Similar names are suggested.", {"name": str, "nearest": _names}
     ),

@@ -18,7 +18,7 @@ from typing import Any, Final, Generic, TypeVar
 
 from roost.client.transport.cluster_caller import ClusterCaller
 from roost.cluster.config_entries import FAILED, ConfigEntry
-from roost.cluster.errors import InvalidField, NotServedHere, RoostError
+from roost.cluster.errors import ChangeRefused, InvalidField, NotServedHere, RoostError
 from roost.service.config.codec import entry_from_wire
 from roost.service.config.upload_folder import PIECE_BYTES as PIECE_BYTES  # noqa: PLC0414
 from roost.service.config.upload_folder import beside, check_replaceable, copy_upload, read_pieces, uploads_in, whole_files
@@ -130,7 +130,7 @@ class AdminClient:
         return tuple((await self.call("GetModelFit", wire.GetModelFitRequest(model=model), FIT_TIMEOUT_S)).fits)
 
     async def check_no_failed_change(self, workers: Collection[str]) -> None:
-        """Raise InvalidField if a restart of one of the workers would lose the only settings with which a model is known to load."""
+        """Raise ChangeRefused if a restart of one of the workers would lose the only settings with which a model is known to load."""
         try:
             changes = (await self.status()).changes
         except RoostError:  # a sidecar distributes no changes
@@ -138,7 +138,7 @@ class AdminClient:
         failed = {each.model for each in changes if each.stage == FAILED}
         if kept := next((each for each in changes if each.model in failed and each.worker in workers), None):
             fix = f"correct or undo it first (`roost models show {kept.model}`), or use `roost restart --force`"
-            raise InvalidField(
+            raise ChangeRefused(
                 "workers", f"the last change of {kept.model} failed, and {kept.worker} would lose its working settings; {fix}"
             )
 

@@ -23,8 +23,8 @@ from roost.client.results import (
     WorkerOutcome,
     WorkerSnapshot,
 )
-from roost.cluster.values import copy_as
-from roost.cluster.worker_state import CacheResult, CatalogueModel, Liveness
+from roost.cluster.values import attributes, copy_as
+from roost.cluster.worker_state import MODEL_FLAGS, CacheResult, CatalogueModel, Liveness
 from roost.flow.stream_events import Exactness, Phase, ResumePolicy, Started
 from roost.flow.transcript import ResumeState
 from roost.placement.decision import Action, Move
@@ -160,16 +160,11 @@ def _model_from_wire(wire: scheduler_pb2.ModelView) -> ModelSnapshot:
         aliases=tuple(entry.aliases),
         download_bytes=entry.download_bytes,
         base=entry.base,
-        lacks_tools=entry.lacks_tools,
-        lacks_pictures=entry.lacks_pictures,
-        is_variant=entry.is_variant,
-        is_builtin=entry.is_builtin,
-        cannot_run=entry.cannot_run,
-        can_think=entry.can_think,
+        **attributes(entry, *MODEL_FLAGS),
         group=group_from_wire(entry),
     )
     passed_over = tuple(map(skipped_worker_from_wire, wire.passed_over))
-    return ModelSnapshot(model, tuple(wire.ready_on), tuple(wire.loading_on), passed_over, wire.background_queued)
+    return ModelSnapshot(model, tuple(wire.ready_on), tuple(wire.loading_on), passed_over, wire.background_queued, wire.queued)
 
 
 def skipped_worker_from_wire(wire: scheduler_pb2.PassedOverWorker) -> PassedOverWorker:

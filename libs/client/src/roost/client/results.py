@@ -205,7 +205,8 @@ class ModelSnapshot:
     ready_on: tuple[str, ...]
     loading_on: tuple[str, ...]
     passed_over: tuple[PassedOverWorker, ...] = ()
-    background_queued: int = 0  # requests that wait for it in the scheduler
+    background_queued: int = 0  # background requests that wait for it in the scheduler
+    queued: int = 0  # the other requests that wait there
 
     @property
     def names(self) -> tuple[str, ...]:

@@ -97,7 +97,7 @@ class Backend:
             raise
         is_background = summary.is_background or self._generations.admission.is_background_caller()
         streamed = as_stream(route, summary) if is_background else None
-        if streamed is not None and await self.models.engine_of(summary.model) == LLAMA_SERVER:
+        if streamed is not None and await self._streams_whole_text(summary.model):
             yield await joined(route, lambda: self.send(call, route, streamed, path, is_joined=True))
             return
         should_forward = await self._should_forward(route, summary)
@@ -133,6 +133,10 @@ class Backend:
             async for item in items:
                 if not (reply.has_started and type(item) is StreamStart):  # keep-alive comments may have started the stream
                     yield item
+
+    async def _streams_whole_text(self, model: str) -> bool:
+        """Return whether the model's streams can be continued, and hold back no text for a stop string of its settings."""
+        return await self.models.engine_of(model) == LLAMA_SERVER and not self.models.adds_stop(model)
 
     async def _should_forward(self, route: Route, summary: RequestSummary) -> bool:
         """Return whether to forward the request as HTTP. Clears `summary.can_continue` if the model's engine cannot continue it."""

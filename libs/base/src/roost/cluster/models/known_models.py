@@ -8,12 +8,14 @@ from __future__ import annotations
 from collections.abc import Container, Iterable, Mapping
 from dataclasses import replace
 from types import MappingProxyType
+from typing import Any
 
 from roost.cluster.errors import UnknownModel
 from roost.cluster.memory.pools import Holding
 from roost.cluster.models.aliases import canonical_name, names_by_alias
 from roost.cluster.models.builtin_models import simulated_names, unlisted_names
 from roost.cluster.names import nearest_names
+from roost.cluster.values import attributes
 from roost.cluster.worker_state import CatalogueModel, ModelStatus
 
 MAX_HINTS = 256  # cached spelling suggestions, because clients repeat the same typo
@@ -215,10 +217,14 @@ class KnownModels:
         own = [shared.models[model.name] for shared in self._shared.values() if model.name in shared.models]
         if not own:
             return model if tokens == model.context_tokens else replace(model, context_tokens=tokens)
-        found = tokens, all(each.cannot_run for each in own), any(each.can_think for each in own), all(each.lacks_pictures for each in own)
-        if found == (model.context_tokens, model.cannot_run, model.can_think, model.lacks_pictures):
-            return model
-        return replace(model, context_tokens=tokens, cannot_run=found[1], can_think=found[2], lacks_pictures=found[3])
+        found: dict[str, Any] = {
+            "context_tokens": tokens,
+            "cannot_run": all(each.cannot_run for each in own),
+            "lacks_pictures": all(each.lacks_pictures for each in own),
+            "can_think": any(each.can_think for each in own),
+            "adds_stop": any(each.adds_stop for each in own),
+        }
+        return model if found == attributes(model, *found) else replace(model, **found)
 
 
 def _listed(models: Mapping[str, CatalogueModel], unlisted: dict[str, CatalogueModel], shadowed: set[str]) -> Mapping[str, CatalogueModel]:

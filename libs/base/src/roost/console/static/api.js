@@ -2,10 +2,11 @@
 
 /** A failed call. `status` is 0 if there was no response. `field` names the setting at fault, if the server says so. */
 export class CallError extends Error {
-  constructor(message, status = 0, field = "") {
+  constructor(message, status = 0, field = "", code = "") {
     super(message);
     this.status = status;
     this.field = field;
+    this.code = code;
   }
 }
 
@@ -25,7 +26,7 @@ export async function call(path, options = {}) {
   const response = await fetch(path, { ...options, headers }).catch(notResponding);
   if (response.ok) return response;
   const { error, problem = error?.message ?? `HTTP status ${response.status}` } = await response.json().catch(() => ({}));
-  throw new CallError(problem, response.status, error?.param ?? "");
+  throw new CallError(problem, response.status, error?.param ?? "", error?.code ?? "");
 }
 
 /** Describe an error for the user. Anything but a CallError is a bug in these scripts. */

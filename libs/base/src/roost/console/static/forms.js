@@ -142,13 +142,22 @@ export function editIn(id, entry, onSaved) {
   const hasRest = Object.keys(rest).length > 0;
   const more = make("textarea", { name: "more", rows: 5, spellcheck: "false" }, hasRest ? JSON.stringify(rest, null, 2) : "");
   const others = make("details", { open: hasRest }, make("summary", {}, "Other settings"), make("label", {}, "As JSON", more));
-  $(id).replaceChildren(...labels, others, make("button", {}, "Save"));
+  const saveAnyway = make("button", { hidden: true }, "Save anyway"); // for the very edit that was refused
+  $(id).replaceChildren(...labels, others, make("button", {}, "Save"), saveAnyway);
   Object.assign($(id), { isEdited: false, ariaBusy: null });
-  $(id).oninput = () => Object.assign($(id), { isEdited: true });
+  $(id).oninput = () => {
+    $(id).isEdited = true;
+    saveAnyway.hidden = true;
+  };
   $(id).onsubmit = (event) => {
     event.preventDefault();
     submit($(id), `${id}-result`, "Saving", async () => {
-      const saved = await admin("PUT", `${kind}s`, { name, body: { settings: settingsIn($(id), layout), revision } });
+      const body = { settings: settingsIn($(id), layout), revision, force: event.submitter === saveAnyway };
+      const saved = await admin("PUT", `${kind}s`, { name, body }).catch((error) => {
+        if (error.code !== "change_refused") throw error;
+        saveAnyway.hidden = false;
+        throw new CallError(error.message.replace(/; --force.*/, "."), error.status);
+      });
       return onSaved(saved);
     });
   };

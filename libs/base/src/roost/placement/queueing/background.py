@@ -24,7 +24,7 @@ from roost.placement.queueing.background_queue import BackgroundQueue, QueueKey,
 from roost.placement.queueing.dispatcher import OUTAGE_S, Binding, Dispatcher
 from roost.placement.queueing.model_queue import ModelQueueSnapshot, Ticket
 from roost.placement.queueing.spare_capacity import SpareCapacity
-from roost.placement.rejections import BACKGROUND_RETRY_S, rejection_for
+from roost.placement.rejections import BACKGROUND_RETRY_S
 from roost.placement.request import PlacementRequest
 from roost.placement.state.candidate import Candidate
 
@@ -73,7 +73,7 @@ class BackgroundDispatcher:
         if not workers:
             if len(queue.names) == 1 or not self._view.is_out_of_service(queue.model):
                 self._view.check_known(queue.model)
-            error = self._rejection(queue.request, now)
+            error = self._placer.rejection(queue.request, now)
             if not (first.may_queue and _may_outlast(queue.request, error)):
                 raise error
             queue.stuck_since = now
@@ -192,15 +192,11 @@ class BackgroundDispatcher:
 
     def _reject_stuck(self, queue: BackgroundQueue, now: float, bound: list[Binding]) -> None:
         """Fail the requests of a queue that no worker is eligible for, unless a worker may be back soon."""
-        error = self._rejection(queue.request, now)
+        error = self._placer.rejection(queue.request, now)
         is_being_tried = isinstance(error, NoWorkers) and error.will_try and self.spare.has_replica(queue.model)
         queue.stuck_since = now if is_being_tried else min(queue.stuck_since, now)
         if now - queue.stuck_since >= OUTAGE_S or not _may_outlast(queue.request, error):
-            bound += [Binding(ticket, self._rejection(queue.request, now)) for ticket in list(queue.tickets) if self.remove(ticket)]
-
-    def _rejection(self, request: PlacementRequest, now: float) -> RoostError:
-        fleet = self._placer.fleet
-        return rejection_for(self._view, fleet, request, self._placer.failures.skipped_workers(request, fleet, now), now)
+            bound += [Binding(ticket, self._placer.rejection(queue.request, now)) for ticket in list(queue.tickets) if self.remove(ticket)]
 
     def _plan_retry(self, queue: BackgroundQueue, now: float) -> None:
         """Set the timer of a queue that has just been tried."""

@@ -16,7 +16,9 @@ from roost.cluster.models.groups import ModelGroup
 from roost.cluster.models.tier_checks import check_rates, check_stored
 from roost.cluster.models.tiers import NOTHING_STORED, FetchRates, StorageTier, StoredModel
 from roost.cluster.report_fields import WIRE_NAMES, scalar_values
+from roost.cluster.values import attributes
 from roost.cluster.worker_state import (
+    MODEL_FLAGS,
     NOTHING_FAILS,
     AgentTasks,
     CacheCounters,
@@ -380,12 +382,7 @@ def _named_columns(model: CatalogueModel) -> Sequence[Fields]:
         "footprint": footprint,
         "download_bytes": model.download_bytes,
         "base": model.base,
-        "lacks_tools": model.lacks_tools,
-        "lacks_pictures": model.lacks_pictures,
-        "is_variant": model.is_variant,
-        "is_builtin": model.is_builtin,
-        "cannot_run": model.cannot_run,
-        "can_think": model.can_think,
+        **attributes(model, *MODEL_FLAGS),
         "group": None if model.group is None else (model.group.models, model.group.max_wait_s, model.group.weights),
     }
     named: Fields = {key: value for key, value in optional.items() if value}
@@ -402,6 +399,7 @@ def _model_from_json(row: Sequence[Any]) -> CatalogueModel:
     footprint = _footprint_from_json(named["footprint"]) if "footprint" in named else None
     bounds = aliases.pop() if aliases and not isinstance(aliases[-1], str) else ()
     min_copies, max_copies, cold_start_worth_s = columns(bounds, 0, 0, 0.0)
+    flags: dict[str, Any] = {flag: bool(named.get(flag)) for flag in MODEL_FLAGS}
     return CatalogueModel(
         name=name,
         engine=engine,
@@ -416,12 +414,7 @@ def _model_from_json(row: Sequence[Any]) -> CatalogueModel:
         footprint=None if footprint is None else check_footprint(footprint, "catalogue.footprint", 0),
         download_bytes=index(named.get("download_bytes", 0)),
         base=str(named.get("base", "")),
-        lacks_tools=bool(named.get("lacks_tools")),
-        lacks_pictures=bool(named.get("lacks_pictures")),
-        is_variant=bool(named.get("is_variant")),
-        is_builtin=bool(named.get("is_builtin")),
-        cannot_run=bool(named.get("cannot_run")),
-        can_think=bool(named.get("can_think")),
+        **flags,
         group=ModelGroup(tuple(group[0]), group[1], tuple(group[2])) if (group := named.get("group")) else None,
     )
 

@@ -150,7 +150,7 @@ class Guard(WrappingInterceptor):
 
     def around(self, method: str, behaviour: Behaviour) -> Behaviour:
         if method == HEALTH_CHECK:
-            files = {"tokens": self._config.tokens is not None, "tenants": self._config.has_tenants}
+            files = {"tokens": self._config.tokens is not None, "tenants": self._config.has_tenants, "models": True}
             return with_config_health(behaviour, [kind for kind, is_used in files.items() if is_used])
         allowed = roles_for(method)
         needs_identity = self._authenticates or self._tokens is not None or self._config.has_tenants or self._config.identifies_all

@@ -20,10 +20,12 @@ from roost.cluster.models.tiers import NOTHING_STORED, UNMEASURED_RATES, FetchRa
 from roost.cluster.names import MAX_REQUEST_ID, NAME_CACHE_SIZE, PRIORITIES, check_model_name
 from roost.cluster.report_fields import WIRE_NAMES, scalar_values, state_copier
 from roost.cluster.sizes import MAX_SIZE_BYTES
+from roost.cluster.values import attributes
 from roost.cluster.worker_state import (
     MAX_FAILING,
     MAX_OUTCOMES,
     MAX_RESIDENT_MODELS,
+    MODEL_FLAGS,
     NOTHING_FAILS,
     AgentTasks,
     CacheCounters,
@@ -172,12 +174,7 @@ def catalogue_model_to_wire(model: CatalogueModel) -> state_pb2.CatalogueModel:
         footprint=None if model.footprint is None else footprint_to_wire(model.footprint),
         download_bytes=model.download_bytes,
         base=model.base,
-        lacks_tools=model.lacks_tools,
-        lacks_pictures=model.lacks_pictures,
-        is_variant=model.is_variant,
-        is_builtin=model.is_builtin,
-        cannot_run=model.cannot_run,
-        can_think=model.can_think,
+        **attributes(model, *MODEL_FLAGS),
         group=None if model.group is None else state_pb2.ModelGroup(**asdict(model.group)),
     )
 
@@ -199,12 +196,7 @@ def catalogue_model_from_wire(wire: state_pb2.CatalogueModel) -> CatalogueModel:
         footprint=footprint_from_wire(wire.footprint, "catalogue.footprint", 0) if wire.HasField("footprint") else None,
         download_bytes=wire.download_bytes,
         base=wire.base and check_model_name(wire.base, "catalogue.base"),
-        lacks_tools=wire.lacks_tools,
-        lacks_pictures=wire.lacks_pictures,
-        is_variant=wire.is_variant,
-        is_builtin=wire.is_builtin,
-        cannot_run=wire.cannot_run,
-        can_think=wire.can_think,
+        **attributes(wire, *MODEL_FLAGS),
         group=group_from_wire(wire),
     )
 

@@ -126,9 +126,9 @@ class _LogErrors(Collector):
 class _ConfigFiles(Collector):
     def collect(self) -> Iterable[Metric]:
         family = GaugeMetricFamily(
-            "roost_config_file_broken", "1 while the tokens or tenants file is missing or has an error, else 0.", labels=["file"]
+            "roost_config_file_broken", "1 while the models, tenants or tokens file has an error, else 0.", labels=["file"]
         )
         broken = broken_files()
-        for kind in ("tenants", "tokens"):  # also when not configured, so that the alert's series always exist
+        for kind in ("models", "tenants", "tokens"):  # also when not configured, so that the alert's series always exist
             family.add_metric([kind], int(broken.get(kind, False)))
         yield family

@@ -89,7 +89,7 @@ class ConfigEditor:
         return Written(stored, secret, warnings)
 
     async def _undo_if_refused(self, model: ConfigEntry, previous: ConfigEntry) -> None:
-        """Put the previous entry back and raise InvalidField if every worker has refused a change. Older ones cannot tell beforehand."""
+        """Put the previous entry back and raise ChangeRefused if every worker has refused a change. Older ones cannot tell beforehand."""
         config, which = self._config, (model.kind, model.name)
         await config.subscribers.wait_confirmed(WORKER, CONFIRM_S)
         await self._with_verdicts(model)

@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from typing import Final
 
 from roost.cluster.config_entries import MODEL, ConfigEntry
-from roost.cluster.errors import InvalidField
+from roost.cluster.errors import ChangeRefused
 from roost.cluster.values import attributes
 from roost.coordinator.admin.subscribers import WORKER, ConfigSubscriber, Subscribers
 from roost.service.catalogue_file import truncate_names
@@ -23,7 +23,7 @@ def is_served(subscribers: Subscribers, entry: ConfigEntry) -> bool:
 
 
 async def check_keeps_a_worker(subscribers: Subscribers, entry: ConfigEntry) -> None:
-    """Raise InvalidField if every connected worker says that it would not serve the entry."""
+    """Raise ChangeRefused if every connected worker says that it would not serve the entry."""
     query = admin_pb2.WorkerQuery(objection_to=admin_pb2.ConfigEntry(**attributes(entry, "kind", "name", "settings_json", "details_json")))
     workers = subscribers.connected(WORKER)
     objections: dict[ConfigSubscriber, str] = {}
@@ -37,7 +37,7 @@ async def check_keeps_a_worker(subscribers: Subscribers, entry: ConfigEntry) -> 
         raise _refusal(entry.name, objections)
 
 
-def refusal_by_all(subscribers: Subscribers, name: str) -> InvalidField | None:
+def refusal_by_all(subscribers: Subscribers, name: str) -> ChangeRefused | None:
     """Return the error for a model whose stored entry every connected worker has refused, or else None."""
     workers = [each for each in subscribers.connected(WORKER) if not subscribers.is_refusing(each)]
     objections = {each: each.refusals.get(name, "") for each in workers}
@@ -46,10 +46,10 @@ def refusal_by_all(subscribers: Subscribers, name: str) -> InvalidField | None:
     return _refusal(name, objections)
 
 
-def _refusal(name: str, objections: Mapping[ConfigSubscriber, str]) -> InvalidField:
+def _refusal(name: str, objections: Mapping[ConfigSubscriber, str]) -> ChangeRefused:
     by_reason: dict[str, list[str]] = {}
     for worker, why in objections.items():
         release = "" if worker.hello.version else " (release 0.3.0 or earlier, so it may need an upgrade)"
         by_reason.setdefault(why, []).append(f"{worker.hello.name}{release}")
     reasons = "; ".join(f"{', '.join(truncate_names(sorted(names)))}: {why}" for why, names in list(by_reason.items())[:5])
-    return InvalidField("settings", f"would leave {name} with no worker, so it keeps its settings ({reasons}); --force changes it anyway")
+    return ChangeRefused("settings", f"would leave {name} with no worker, so it keeps its settings ({reasons}); --force changes it anyway")

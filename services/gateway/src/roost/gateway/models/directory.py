@@ -34,13 +34,14 @@ class DirectoryEntry(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
     members: tuple[str, ...] = ()
     lacks_tools: bool = False
     lacks_pictures: bool = False
+    adds_stop: bool = False
 
 
 def _listed(snapshot: ModelSnapshot) -> DirectoryEntry:
     model = snapshot.model
     members = () if model.group is None else model.group.models
     lacks_tools = model.lacks_tools or not may_have_http_server(model.engine)
-    return DirectoryEntry(model.name, model.engine, model.aliases, members, lacks_tools, model.lacks_pictures)
+    return DirectoryEntry(model.name, model.engine, model.aliases, members, lacks_tools, model.lacks_pictures, model.adds_stop)
 
 
 class ModelDirectory:
@@ -120,6 +121,10 @@ class ModelDirectory:
         needs_pictures = any(model.lacks_pictures for model in models) and has_pictures(prompt)
         unfit = tuple(model.name for model in models if (needs_tools and model.lacks_tools) or (needs_pictures and model.lacks_pictures))
         return () if len(unfit) == len(models) else unfit[:MAX_MEMBERS]
+
+    def adds_stop(self, name: str) -> bool:
+        """Return whether the settings of a model that may serve this name add stop strings to a request."""
+        return any(self._models[member].adds_stop for member in self.models_of(name) if member in self._models)
 
     def resolve_alias(self, name: str) -> str:
         """Return the model's name for an alias, and any other name unchanged."""

@@ -9,7 +9,7 @@ from itertools import chain
 from typing import Final
 
 from roost.cluster.catalogue import Catalogue
-from roost.cluster.errors import InvalidField
+from roost.cluster.errors import ChangeRefused
 from roost.service.catalogue_file import CatalogueChanges, CatalogueFile, truncate_names
 from roost.service.process.startup import CannotStart
 from roost.service.telemetry.logs import get_logger
@@ -65,11 +65,11 @@ class CatalogueReload:
         return self._file.has_changed()
 
     async def check_file(self) -> None:
-        """Raise InvalidField if a new worker could not start with the file as it is now."""
+        """Raise ChangeRefused if a new worker could not start with the file as it is now."""
         try:
             await asyncio.to_thread(self._file.check_readable)
         except CannotStart as error:
-            raise InvalidField("models", f"correct this file first, since a new worker could not start with it: {error}") from error
+            raise ChangeRefused("models", f"correct this file first, since a new worker could not start with it: {error}") from error
 
     async def __call__(self) -> None:
         """Reload the file. If nothing has changed, the changes that have failed are tried again."""
