@@ -25,7 +25,7 @@ import httpx
 import psutil
 
 from roost.cluster.models.builtin_models import builtin_catalogue
-from roost.worker.engines.gguf.header import read_header
+from roost.service.gguf.header import read_header
 from roost.worker.gpu.devices import CONTEXT_SHARE, MARGIN_SHARE
 from roost.worker.model_files.store.model_store import ModelStore
 

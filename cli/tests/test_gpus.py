@@ -18,6 +18,8 @@ from roost.cli.doctor.findings import FindingSeverity
 from roost.cli.doctor.gpu_findings import TrialLoad, check_load, check_spare
 from roost.cli.local.gpus import assign_gpus, divide_gpus
 from roost.cli.local.plan import WorkerGpus
+from roost.worker.gpu.check_model import write_check_model
+from roost.worker.gpu.compute_check import GpuMiscomputes, compare_with_cpu
 
 BROKEN, WARNING = FindingSeverity.BROKEN, FindingSeverity.WARNING
 GOOD = TrialLoad(1.0, 16, ("gpu0",), estimated_bytes=1100, counted_bytes=1020, measured_bytes=1000, noise_bytes=10)
@@ -69,11 +71,20 @@ def test_the_gpu_check_loads_twice_and_finds_the_memory_counted_and_freed(roost_
     code, view = roost_on(gpus, "doctor", "--gpu", "--models", models)
     assert (code, view["passed"], view["model"], len(view["loads"])) == (0, True, "tiny", 2), view
     assert [gpu["name"] for gpu in view["gpus"]] == ["gpu0", "gpu1"]
+    assert view["compared_tokens"] == view["loads"][0]["tokens"]
     for load in view["loads"]:
         assert 5 * MB < load["measured_bytes"] <= load["counted_bytes"]
         assert (len(load["gpus"]), load["left_bytes"], load["elsewhere_bytes"]) == (1, 0, 0)
         assert load["tokens"]
     assert [gpus.used(0), gpus.used(1)] == [100 * MB, 0]
+
+
+@pytest.mark.slow
+async def test_tokens_that_the_cpu_would_not_generate_fail_the_comparison(tmp_path):
+    pytest.importorskip("xllamacpp")
+    write_check_model(path := tmp_path / "m.gguf")
+    with pytest.raises(GpuMiscomputes, match="differ"):
+        await compare_with_cpu(path, "Hello", [300, 301, 302, 303], os.environ)
 
 
 @pytest.mark.parametrize(("changes", "severities"), [({"load_s": 0.2}, []), ({}, [WARNING]), ({"load_s": 0.2, "text": "other"}, [BROKEN])])

@@ -1,7 +1,8 @@
 # A Roost worker inside vLLM's own image, which has the CUDA libraries and compilers that vLLM needs. Build it from the repository's root:
 #
 #     docker build --file deploy/docker/vllm.Dockerfile --tag roost-worker:vllm .
-ARG VLLM_TAG=v0.36.0
+# Another version runs too, but gets no spare process, so its swaps are slower.
+ARG VLLM_TAG=v0.32.0
 FROM vllm/vllm-openai:${VLLM_TAG}
 USER 0
 # Roost gets its own virtual environment, because its pins conflict with vLLM's.

@@ -21,7 +21,7 @@ from roost.cli.gpu_builds import choose_build
 from roost.cluster.errors import InvalidField
 
 ENGINE = """
-import ctypes, types
+import ctypes, os, types
 BUILD = {build!r}
 if BUILD.startswith("cu"):
     try:
@@ -31,6 +31,17 @@ if BUILD.startswith("cu"):
 ggml_backend_dev_type = types.SimpleNamespace(GGML_BACKEND_DEVICE_TYPE_GPU=1, GGML_BACKEND_DEVICE_TYPE_IGPU=2)
 def get_device_info():
     return [dict(name=name, description="", memory_total=9, memory_free=9, type=1) for name in {devices!r}]
+def CommonParams():
+    return types.SimpleNamespace(model=types.SimpleNamespace())
+class Server:
+    def __init__(self, parameters):
+        self.fault = os.environ.get("GGML_STAND_IN_FAULT") if parameters.n_gpu_layers else None
+    def handle_completions(self, request):
+        if self.fault == "crash":
+            os.abort()
+        step = dict(id=2 if self.fault else 1, top_logprobs=[dict(id=1, logprob=0), dict(id=2, logprob=-9)])
+        return dict(choices=[dict(logprobs=dict(content=[step] * request["n_predict"]))])
+__version__ = "2026.1"
 """
 DEVICES = {"cu128": ["CUDA0"], "cu132": ["CUDA0"], "rocm-7.2.4": ["ROCm0"], "vulkan": ["Vulkan0"], "rocm-6.4.1": []}
 
@@ -96,6 +107,11 @@ def test_each_driver_gets_its_build_and_a_failed_check_puts_the_previous_one_bac
     environment |= dict.fromkeys(("PIP_INDEX_URL", "UV_DEFAULT_INDEX"), (index / "usual").as_uri())
     environment |= dict.fromkeys(("HOME", "PIPX_HOME", "UV_TOOL_DIR"), str(tmp_path))
     python = install(installer, tmp_path, index, environment)
+    if installer != "uv tool":  # a company's mirror, whose CPU build pip would prefer
+        mirrored = publish(tmp_path / "mirror", "xllamacpp", "2026.1", {"xllamacpp/__init__.py": ENGINE.format(build="usual", devices=[])})
+        mirrored.rename(mirrored.with_name(mirrored.name.replace("-py3-", "-1-py3-")))
+        (tmp_path / "pip.conf").write_text(f"[global]\nfind-links = {mirrored.parent}\n")
+        environment["PIP_CONFIG_FILE"] = str(tmp_path / "pip.conf")
 
     def build_after(driver, *flags, code=0):
         command = [python, "-m", "roost.cli", "install-gpu", "--index", index.as_uri(), *flags]
@@ -125,11 +141,23 @@ def test_each_driver_gets_its_build_and_a_failed_check_puts_the_previous_one_bac
     assert build_after(rocm("7.2.4"), "--yes") == "rocm-7.2.4"
     assert build_after({"VK_DRIVER_FILES": "icd.json"}, "--yes") == "vulkan"
     assert build_after(nvidia(12080), "--yes") == "cu128"
-    assert build_after(nvidia(13020), "--yes") == "cu132"
+    assert build_after(nvidia(13020), "--yes", "--build=cu132") == "cu132"
+    for fault in ("crash", "garbage"):
+        assert build_after({"VK_DRIVER_FILES": "icd.json", "GGML_STAND_IN_FAULT": fault}, "--yes", code=1) == "usual"
 
 
-@pytest.mark.parametrize(("version", "capability", "build"), [(13020, (6, 1), "cu128"), (13000, (8, 9), "cu128"), (11080, (8, 9), None)])
-def test_an_older_driver_or_gpu_gets_an_older_build_or_an_error(version, capability, build, tmp_path, monkeypatch):
+@pytest.mark.parametrize(
+    ("version", "capability", "build"),
+    [
+        *[(12020, capability, None) for capability in ((6, 1), (7, 0), (7, 5), (8, 0), (9, 0))],
+        *[(12080, capability, "cu128") for capability in ((6, 1), (7, 5), (8, 0), (12, 0))],
+        (12020, (8, 6), "cu128"),
+        (13020, (12, 0), "cu128"),
+        (13000, (12, 1), "cu132"),
+        (11080, (8, 9), None),
+    ],
+)
+def test_an_nvidia_gpu_gets_a_build_that_its_driver_can_run_on_it_or_an_error(version, capability, build, tmp_path, monkeypatch):
     gpus = StandInGpus(tmp_path / "gpus", [100 * MB], llama_cpp=False)
     (gpus.folder / "settings.json").write_text(json.dumps(gpus.settings | {"cuda_version": version, "capability": capability}))
     gpus.install(monkeypatch)
@@ -138,3 +166,25 @@ def test_an_older_driver_or_gpu_gets_an_older_build_or_an_error(version, capabil
     else:
         with pytest.raises(InvalidField, match="update"):
             choose_build({}, tmp_path)
+
+
+@pytest.mark.parametrize(
+    ("rocm", "target", "variables", "build"),
+    [
+        ("6.4.1", 110000, {}, "rocm-6.4.1"),
+        ("6.4.1", 120001, {}, "vulkan"),
+        ("7.2.0", 120001, {}, "rocm-7.2.4"),
+        ("7.2.0", 90010, {}, "vulkan"),
+        ("7.2.0", 110003, {}, "vulkan"),
+        ("7.2.0", 110003, {"HSA_OVERRIDE_GFX_VERSION": "11.0.0"}, "rocm-7.2.4"),
+    ],
+)
+def test_an_amd_gpu_gets_a_rocm_build_only_if_that_has_code_for_it(rocm, target, variables, build, tmp_path):
+    nodes = "sys/class/kfd/kfd/topology/nodes"
+    files = {"opt/rocm/.info/version": rocm} | {
+        f"{nodes}/{at}/properties": f"gfx_target_version {each}\n" for at, each in enumerate((0, target))
+    }
+    for name, text in files.items():
+        (tmp_path / name).parent.mkdir(parents=True)
+        (tmp_path / name).write_text(text)
+    assert choose_build(variables, tmp_path)[0] == build

@@ -14,11 +14,11 @@
 #include <unistd.h>
 
 enum { DEVICE_NAME, DEVICE_DESCRIPTION, DEVICE_MEMORY, DEVICE_TYPE, DEVICE_PROPERTIES, DEVICE_INIT_BACKEND, DEVICE_BUFFER_TYPE,
-       DEVICE_HOST_BUFFER_TYPE, DEVICE_BUFFER_FROM_HOST, DEVICE_SUPPORTS_OP, DEVICE_SUPPORTS_BUFFER_TYPE };
+       DEVICE_HOST_BUFFER_TYPE, DEVICE_BUFFER_FROM_HOST, DEVICE_SUPPORTS_OP, DEVICE_SUPPORTS_BUFFER_TYPE, DEVICE_OFFLOAD_OP };
 enum { BUFFER_TYPE_NAME, BUFFER_TYPE_ALLOCATE };
 enum { BUFFER_FREE };
 enum { TYPE_CPU, TYPE_GPU };
-enum { DEVICE_WORDS = 32, BUFFER_TYPE_WORDS = 16, OTHER_PID = 1 };
+enum { DEVICE_WORDS = 32, BUFFER_TYPE_WORDS = 16, OTHER_PID = 1, OFFLOADED_TOKENS = 32 };
 
 typedef struct {
     void *device[DEVICE_WORDS]; /* first, so that ggml's device pointer is the Gpu */
@@ -143,6 +143,16 @@ static void *init_backend(Gpu *gpu, const char *options) {
     return backend;
 }
 
+/* Like CUDA, compute a large batch even if the weights are in RAM. The scheduler then copies them into this card's buffer. */
+static bool offloads(Gpu *gpu, void *op) {
+    const char *kind = ((const char *(*)())dlsym(ggml, "ggml_op_desc"))(op);
+    const long long *sizes = (const long long *)op + 2; /* after the type and the buffer */
+    if (!strcmp(kind, "GET_ROWS")) return false;
+    if (!strcmp(kind, "MUL_MAT")) return sizes[1] >= OFFLOADED_TOKENS;
+    if (!strcmp(kind, "MUL_MAT_ID") || !strcmp(kind, "ROPE")) return sizes[2] >= OFFLOADED_TOKENS;
+    return sizes[1] * sizes[2] * sizes[3] >= OFFLOADED_TOKENS;
+}
+
 /* Return the position of a buffer type's device, which follows its function table. The table ends with is_host. */
 static long device_position(void) {
     void *numbered[BUFFER_TYPE_WORDS];
@@ -178,5 +188,6 @@ void add_device(const char *device_name, int card, size_t total) {
     gpu->device[DEVICE_BUFFER_TYPE] = buffer_type;
     gpu->device[DEVICE_BUFFER_FROM_HOST] = NULL;
     gpu->device[DEVICE_SUPPORTS_BUFFER_TYPE] = supports_buffer_type;
+    gpu->device[DEVICE_OFFLOAD_OP] = offloads;
     GGML(void, "device_register")(gpu);
 }

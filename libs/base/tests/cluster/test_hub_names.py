@@ -1,3 +1,6 @@
+import json
+from pathlib import Path
+
 import pytest
 
 from roost.cluster.errors import InvalidField
@@ -59,3 +62,37 @@ def test_without_a_tag_the_order_is_that_of_llama_cpp():
 def test_a_missing_quantization_is_an_error_that_lists_the_others(tag):
     with pytest.raises(InvalidField, match="IQ4_XS, Q4_K_M"):
         chosen(tag)
+
+
+# File names of real repositories, as public projects have saved them; many lists are partial. The right choices are model-labelled.
+REPOSITORIES = json.loads(Path(__file__).with_name("hub_repositories.json").read_text())
+
+
+@pytest.mark.parametrize("repository", REPOSITORIES)
+def test_each_tag_of_a_real_repository_gives_its_model_and_projector(repository):
+    files = REPOSITORIES[repository]["files"]
+    for has_sizes in {False, None not in files.values()}:  # without them, the names alone must decide
+        offered = quantizations({path: size if has_sizes else 10**9 for path, size in files.items()})
+        for tag, (path, projectors) in REPOSITORIES[repository]["tags"].items():
+            found = choose(hub_file(f"hf:{repository}:{tag or 'latest'}"), offered)
+            assert found.path == path
+            assert found.projector in (projectors or [""])
+
+
+@pytest.mark.parametrize(
+    "stranger",
+    ["imatrix_maker.gguf", "m-MXFP4_MOE.gguf", "m-NVFP4.gguf", "MTP/m-Q8_0-MTP.gguf", "a-LoRA-Q8_0.gguf", "a-Q8_0.gguf", "Compact.gguf"],
+)
+def test_one_more_file_changes_nothing_for_its_neighbours(stranger):
+    files = {"m-Q4_K_M.gguf": 5000, "m-Q8_0.gguf": 8000, "mmproj-F16.gguf": 800}
+    assert set(quantizations(files)) <= set(quantizations(files | {stranger: 400}))
+
+
+def test_a_draft_head_is_not_offered_but_a_whole_model_with_one_is():
+    files = {"m-Q2_K.gguf": 3000, "m-MTP-IQ1_S.gguf": 2000, "m-BF16.gguf": 16_000, "MTP/m-F16-MTP.gguf": 900}
+    assert {each.tag for each in quantizations(files)} == {"Q2_K", "IQ1_S", "BF16"}
+
+
+def test_each_of_a_repositorys_models_gets_only_its_own_projector():
+    files = ["a/x-Q8_0.gguf", "a/mmproj-F16.gguf", "b/y-Q4_0.gguf", "z-Q2_K.gguf", "mmproj-z.gguf"]
+    assert [chosen(tag, files).projector for tag in (":Q8_0", ":Q4_0", ":Q2_K")] == ["a/mmproj-F16.gguf", "", "mmproj-z.gguf"]

@@ -155,6 +155,6 @@ async def test_the_scheduler_is_notified_when_a_models_replica_schedule_starts(t
     catalogue = SchedulerCatalogue(path, "X", on_change=notifications.append, log=get_logger(), wall=lambda: now[0])
     for hour in (0, 1, 2, 3):
         now[0] = hour * 3600.0
-        if catalogue.is_due():
+        if await catalogue.is_due():
             await catalogue()
     assert [[model.min_copies for model in each.catalogue] for each in notifications] == [[2], [0]]

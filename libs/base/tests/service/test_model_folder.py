@@ -1,4 +1,4 @@
-"""A folder of GGUF files serves as a catalogue. The scan opens no file, so the files here hold only filler."""
+"""A folder of GGUF files serves as a catalogue. The files here hold only filler, so their names decide."""
 
 import os
 from pathlib import Path

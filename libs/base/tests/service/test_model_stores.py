@@ -3,11 +3,17 @@
 import hashlib
 import json
 import os
+import time
+from pathlib import Path
 
 import pytest
+from gguf_headers import write_header, write_projector_header
+from structlog.testing import capture_logs
 
+from roost.cluster.models.ollama_options import WHOLE_CONTEXT
 from roost.service.catalogue_file import CatalogueFile
 from roost.service.model_folder import find_models
+from roost.service.model_stores.places import usual_stores
 
 
 def write(path, content=b"GGUF"):
@@ -117,3 +123,160 @@ def test_two_stores_with_one_name_keep_their_other_names(tmp_path):
         in_ollama(tmp_path / store, f"registry.ollama.ai/library/{name}/latest", model=b"GGUF1", system=name.encode())
     catalogue = CatalogueFile(write(tmp_path / "models.toml", b'folders = ["a", "b"]'), "V").catalogue
     assert [catalogue.get(name).request_for(name).system for name in ("llama", "mine", "mine:latest")] == ["llama", "mine", "mine"]
+
+
+LIBRARY = "registry.ollama.ai/library"
+
+
+def blob(store, value):
+    content = json.dumps(value).encode()
+    return write(store / "blobs" / f"sha256-{hashlib.sha256(content).hexdigest()}", content)
+
+
+def in_new_ollama(store, name, manifest):
+    link = store / "manifests-v2/ollama.com/library" / name / "latest"
+    link.parent.mkdir(parents=True, exist_ok=True)
+    link.unlink(missing_ok=True)
+    link.symlink_to(f"../../../../blobs/{blob(store, manifest).name}")
+
+
+def manifest_of(store, weights):
+    file = in_ollama(store, "scratch/a/b/c", model=weights)
+    manifest = json.loads(file.read_text())
+    file.unlink()
+    return manifest
+
+
+def weights_of(store):
+    return {name: Path(spec.source.removeprefix("path:")).read_bytes() for name, spec in names(store).items()}
+
+
+def test_ollamas_new_layout_wins_and_a_list_gives_the_file_for_llama_cpp(tmp_path):
+    in_new_ollama(tmp_path, "mine", manifest_of(tmp_path, b"GGUF-mine"))
+    in_ollama(tmp_path, f"{LIBRARY}/old/latest", model=b"GGUF-old")
+    in_ollama(tmp_path, f"{LIBRARY}/gemma/latest", model=b"GGUF-original")
+    in_ollama(tmp_path, f"{LIBRARY}/llamacpp/{'a' * 64}", model=b"GGUF-converted")
+    children = [
+        {"runner": "mlx", "format": "safetensors", "digest": f"sha256:{'0' * 64}"},
+        {"runner": "ggml", "format": "gguf", **manifest_of(tmp_path, b"GGUF-original")},
+        {"runner": "llamacpp", "format": "gguf", "digest": blob(tmp_path, manifest_of(tmp_path, b"GGUF-converted")).name.replace("-", ":")},
+    ]
+    in_new_ollama(tmp_path, "gemma", {"manifests": children})
+    in_new_ollama(tmp_path, "apple", {"manifests": children[:1]})
+    assert weights_of(tmp_path) == {"mine:latest": b"GGUF-mine", "old:latest": b"GGUF-old", "gemma:latest": b"GGUF-converted"}
+    assert [path.parent.name for path in find_models(tmp_path).skipped] == ["apple"]
+    file = CatalogueFile(tmp_path, "V")
+    in_new_ollama(tmp_path, "mine", manifest_of(tmp_path, b"GGUF-new"))
+    assert [file.has_changed(), file.has_changed()] == [False, True]
+
+
+@pytest.mark.parametrize(
+    "header",
+    [
+        {"tensors": ["v.blk.0.attn_q.weight"]},
+        {"architecture": "gptoss"},
+        {"architecture": "gemma3", "keys": {".attention.layer_norm_rms_epsilon": 1, ".rope.local.freq_base": 1}},
+        {"architecture": "qwen35", "tensors": ["mtp.fc.weight"]},
+        {"architecture": "qwen3vl"},
+        {"architecture": "qwen3next", "tensors": ["blk.0.ssm_dt"]},
+        {"architecture": "lfm2", "tensors": ["output_norm.weight"]},
+        {"architecture": "bert", "keys": {"tokenizer.ggml.precompiled_charsmap": ["A"]}},
+        {"tokens": 128_256},
+        {"template": ""},
+    ],
+    ids=str,
+)
+def test_a_file_that_only_ollama_can_run_is_left_out_with_the_way_forward(tmp_path, header):
+    in_ollama(tmp_path / "s", f"{LIBRARY}/m/latest", model=write_header(tmp_path / "m", **header), template=b"[INST] {{ .Prompt }}")
+    found = find_models(tmp_path / "s")
+    assert not found.specs
+    assert ["--adopt" in why and "roost pull" in why for why in found.skipped.values()] == [True]
+
+
+def test_stock_files_in_ollamas_store_are_served_unless_their_projector_is_not(tmp_path):
+    store, file = tmp_path / "s", tmp_path / "m"
+    in_ollama(store, f"{LIBRARY}/qwen/latest", model=write_header(file, "qwen3"), template=b"{{ .Messages }}")
+    in_ollama(store, f"{LIBRARY}/base/latest", model=write_header(file, template=""), template=b"{{ .Prompt }}")
+    in_ollama(store, f"{LIBRARY}/embed/latest", model=write_header(file, "bert", {".pooling_type": 1}, template=""))
+    in_ollama(store, f"{LIBRARY}/sees/latest", model=write_header(file), projector=write_projector_header(file, 8))
+    in_ollama(store, f"{LIBRARY}/llava/latest", model=write_header(file), projector=write_header(file, "clip", tokens=0))
+    assert names(store).keys() == {"qwen:latest", "base:latest", "embed:latest", "sees:latest"}
+
+
+def test_a_modelfile_is_taken_by_meaning_and_the_rest_is_named(tmp_path):
+    messages = [{"role": "system", "content": "Two"}, {"role": "user", "content": "Pet?"}, {"role": "assistant", "content": "Tiger"}]
+    params = {"repeat_last_n": -1, "num_predict": -2, "top_k": "many", "num_gpu": 3}
+    layers = {
+        "system": b"One",
+        "messages": json.dumps(messages).encode(),
+        "params": json.dumps(params).encode(),
+        "template": b"{{ .Messages }}",
+    }
+    in_ollama(tmp_path, f"{LIBRARY}/m/latest", model=b"GGUF1", **layers)
+    found = find_models(tmp_path)
+    request = found.specs[0].request
+    assert request.defaults == {"repeat_last_n": WHOLE_CONTEXT}
+    taught = [("user", "Pet?"), ("assistant", "Tiger")]
+    for chat, system in (([("user", "Hi")], "One\n\nTwo"), ([("system", "Own"), ("user", "Hi")], "Own")):
+        assert request.with_opening(chat, lambda each: each[0], lambda *each: each) == [("system", system), *taught, ("user", "Hi")]
+    [note] = found.notes.values()
+    assert all(name in note for name in ("TEMPLATE", "top_k", "num_gpu", "m:latest"))
+
+
+def test_the_oldest_name_stays_the_models_own(tmp_path):
+    def add(name):
+        time.sleep(0.02)  # file times are coarse
+        in_ollama(tmp_path, f"{LIBRARY}/{name}/latest", model=b"GGUF1")
+
+    for name in ("m", "a", "m", "b"):
+        add(name)
+        assert names(tmp_path).keys() == {"m:latest"}
+
+
+def test_a_hub_caches_shared_file_is_listed_once_also_under_the_tag_of_llama_cpp(tmp_path):
+    root = tmp_path / "models--o--r-GGUF"
+    for folder in (root / "blobs", root / "snapshots/a"):
+        folder.mkdir(parents=True)
+    (root / "blobs" / ("1" * 64)).symlink_to(write(tmp_path / "blobs/22" / ("2" * 64)))
+    (root / "snapshots/a/m-UD-Q4_K_XL.gguf").symlink_to(f"../../blobs/{'1' * 64}")
+    [found] = names(tmp_path).values()
+    assert found.name == "o/r-GGUF:UD-Q4_K_XL"
+    assert "o/r-GGUF:Q4_K_XL" in found.aliases
+
+
+def test_lm_studios_moved_folder_is_found_and_named(tmp_path, monkeypatch):
+    monkeypatch.setenv("HOME", str(tmp_path))
+    write(tmp_path / ".lmstudio/settings.json", json.dumps({"downloadsFolder": str(tmp_path / "disk")}).encode())
+    write(tmp_path / "disk/maker/Chat-7B-GGUF/Chat-7B-Q4_K_M.gguf")
+    assert [list(names(store.folder)) for store in usual_stores({}) if store.folder.exists()] == [["chat-7b"]]
+
+
+def test_only_a_missing_store_that_the_user_has_chosen_is_reported(tmp_path, monkeypatch):
+    monkeypatch.setenv("HOME", str(tmp_path))
+    monkeypatch.setenv("OLLAMA_MODELS", str(tmp_path / "disk"))
+    with capture_logs() as events:
+        CatalogueFile(write(tmp_path / "models.toml", b'folders = ["disk", "~/.lmstudio/models"]'), "V", worker="w")
+    assert [each["file"] for each in events] == [str(tmp_path / "disk")]
+
+
+def test_a_files_role_comes_from_its_header_and_not_from_its_name(tmp_path):
+    shape = {".embedding_length": 8, ".block_count": 2}
+    for name in ("seer-Q4_K_M", "Compact"):
+        write_header(tmp_path / f"{name}.gguf", keys=shape)
+    write_header(tmp_path / "mtp-imatrix.gguf", keys={".embedding_length": 16, ".nextn_predict_layers": 1})
+    write_projector_header(tmp_path / "F16.gguf", 8)
+    write_header(tmp_path / "a.gguf", keys=shape | {".nextn_predict_layers": 1}, tensors=["blk.1.nextn.eh_proj.weight"])
+    write_header(tmp_path / "b.gguf", "gemma4-assistant")
+    write_header(tmp_path / "c.gguf", keys={"general.type": "imatrix"}, tokens=0)
+    write_header(tmp_path / "lora.gguf", keys={"general.type": "adapter"}, tokens=0)
+    write_header(tmp_path / "picture.gguf", "flux", tokens=0)
+    found = find_models(tmp_path)
+    assert {spec.name: spec.mmproj for spec in found.specs} == {"seer-Q4_K_M": "F16.gguf", "Compact": "F16.gguf", "mtp-imatrix": ""}
+    assert set(map(str, found.skipped)) == {"lora.gguf", "picture.gguf"}
+
+
+def test_of_two_models_that_a_projector_fits_it_goes_to_the_one_with_its_name(tmp_path):
+    write_header(tmp_path / "one.gguf", "qwen3", {".embedding_length": 8, "general.name": "Text"})
+    write_header(tmp_path / "two.gguf", "qwen2", {".embedding_length": 8, "general.name": "Seer"})
+    write_projector_header(tmp_path / "mmproj-F16.gguf", 8, {"general.name": "Seer"})
+    assert {name: spec.mmproj for name, spec in names(tmp_path).items()} == {"one": "", "two": "mmproj-F16.gguf"}

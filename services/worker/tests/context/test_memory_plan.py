@@ -15,9 +15,9 @@ from hypothesis import strategies as st
 from planning import estimate_file_memory, planned_spec
 
 from roost.cluster.catalogue import Catalogue, LiveCatalogue, ModelSpec, parse_catalogue
+from roost.service.gguf.header import Array, BadGguf, Header, read_header, read_shape, shards_of
 from roost.worker.control.model_sizes import ModelSizes
 from roost.worker.engines.context import EngineContext
-from roost.worker.engines.gguf.header import Array, BadGguf, Header, read_header, read_shape, shards_of
 from roost.worker.engines.gguf.memory import estimate_memory, kv_cache_bytes
 from roost.worker.engines.interface import Sampling
 from roost.worker.engines.llama_server.engine import LlamaServerModel

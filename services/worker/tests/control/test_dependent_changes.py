@@ -94,7 +94,7 @@ def builds_at_once(monkeypatch):
 async def test_a_change_waits_for_its_turn_although_the_file_is_polled_meanwhile(tmp_path, monkeypatch):
     async def poll():
         while True:
-            await (member.reload() if member.reload.is_due() else asyncio.sleep(0))
+            await (member.reload() if await member.reload.is_due() else asyncio.sleep(0))
 
     async with member_in(tmp_path, monkeypatch) as member:
         await member.send(a=member.file("a"))

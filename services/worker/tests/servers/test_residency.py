@@ -1,5 +1,7 @@
 """Observed residency, against stand-ins for vLLM and SGLang. `tests/real_servers` covers Ollama, llama.cpp's router and MLServer."""
 
+import asyncio
+
 import pytest
 from server_worker import complete, eventually, ready, worker_with
 from sleeping_servers import SleepingServer
@@ -177,7 +179,8 @@ async def test_the_names_and_adapters_of_an_adopted_server_are_one_resident_mode
         for name in ("a-tuned", "m", "also-m", "a-tuned"):
             assert await complete(running, name) == "awake"
         a.listed.append({"id": "later", "parent": "m"})
-        await eventually(running.reload.is_due)
+        while not await running.reload.is_due():  # noqa: ASYNC110
+            await asyncio.sleep(0.02)
         await running.reload()
         assert await complete(running, "later") == "awake"
         assert (a.asked, a.sleeps, ready(running)) == (["a-tuned", "m", "m", "a-tuned", "later"], 0, {"m"})
@@ -199,7 +202,8 @@ async def test_a_server_that_starts_after_the_worker_is_adopted_beside_the_catal
     async with worker_with(tmp_path, catalogue, adopt=f"http://127.0.0.1:{port}/v1/") as running:
         assert offered(running) == {"own"}
         server = SleepingServer(set(), port=port)
-        await eventually(running.reload.is_due)
+        while not await running.reload.is_due():  # noqa: ASYNC110
+            await asyncio.sleep(0.02)
         await running.reload()
         assert offered(running) == {"own", "m"}
     server.stop()

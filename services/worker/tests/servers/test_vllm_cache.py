@@ -3,7 +3,9 @@
 import contextlib
 import json
 import os
+import re
 import signal
+from pathlib import Path
 
 import psutil
 import pytest
@@ -16,7 +18,7 @@ from roost.cluster.errors import InvalidField
 from roost.cluster.model_spec import COMMAND, ModelSpec
 from roost.placement.queueing.fairness import Tenant
 from roost.worker.control.model_sizes import ModelSizes
-from roost.worker.engines.command.vllm import cache_server
+from roost.worker.engines.command.vllm import cache_server, spare_child
 from roost.worker.engines.command.vllm.cache_scope import CacheUnfit, scope_of
 from roost.worker.requests.generation import GenerationRequest, NumberedToken
 from roost.worker.settings import WorkerSettings
@@ -175,3 +177,30 @@ def test_only_a_causal_text_generator_may_use_the_cache(tmp_path, args, config, 
 def test_a_size_that_holds_no_cache_or_leaves_no_memory_is_rejected(size):
     with pytest.raises((InvalidField, ValueError), match="lmcache_memory"):
         WorkerSettings(memory="4GB", lmcache_memory=size)
+
+
+def with_blocks(vllm):
+    return vllm.entry("dense") + vllm.entry("hybrid", 'args = ["--block-size", "100"]')
+
+
+@pytest.mark.parametrize("order", [("dense", "hybrid"), ("hybrid", "dense")])
+async def test_models_with_different_block_sizes_all_use_lmcache_within_its_memory(vllm, order):
+    async with worker_with(vllm.folder, with_blocks(vllm), memory="5GB", lmcache_memory="2GB") as running:
+        ports = [connector_of(await server_of(running, model))["kv_connector_extra_config"]["lmcache.mp.port"] for model in order * 2]
+        assert ports[0] != ports[1]
+        assert ports[:2] == ports[2:]
+        assert len(vllm.pids("serve")) == 5  # only the first start of the second model is repeated
+        _, *latest = vllm.pids("lmcache")
+        servers = [psutil.Process(pid).cmdline() for pid in latest]
+        sizes = [float(each[each.index("--l1-size-gb") + 1]) * 2**30 + cache_server.OVERHEAD_BYTES for each in servers]
+        assert sizes == pytest.approx([10**9] * 2, rel=0.001)
+
+
+async def test_a_model_whose_block_size_needs_another_server_runs_without_if_that_has_no_memory(vllm):
+    async with caching(vllm, with_blocks(vllm)) as running:
+        assert [connector_of(await server_of(running, model)) is None for model in ("dense", "hybrid")] == [False, True]
+
+
+def test_the_vllm_of_the_image_gets_a_spare():
+    dockerfile = Path(__file__).parents[4] / "deploy/docker/vllm.Dockerfile"
+    assert re.search(r"ARG VLLM_TAG=v(.+)", dockerfile.read_text())[1].startswith(spare_child.VERSIONS)

@@ -12,6 +12,7 @@ import json
 import os
 import runpy
 import signal
+import socket
 import sys
 import threading
 import types
@@ -63,6 +64,33 @@ class StandInVllm:
         return [int(line) for line in file.read_text().split()] if file.exists() else []
 
 
+def flag(name, default=None):
+    return sys.argv[sys.argv.index(name) + 1] if name in sys.argv else default
+
+
+def negotiate_chunk_size():
+    """Tell the LMCache server the model's block size. The real one logs a refusal and sends no reply, so vLLM does not learn why."""
+    port = json.loads(flag("--kv-transfer-config")).get("kv_connector_extra_config", {}).get("lmcache.mp.port")
+    if port is not None:
+        with socket.create_connection(("127.0.0.1", port)) as link:
+            link.sendall(flag("--block-size", "16").encode())
+            if not link.recv(1):
+                sys.exit("ConnectionError: the LMCache server did not respond")
+
+
+def serve_negotiations(listener):
+    """Let the first model choose the chunk size, as LMCache's `negotiate_chunk_size` does."""
+    chosen, least = 0, int(flag("--chunk-size"))
+    while True:
+        with listener.accept()[0] as link:
+            block = int(link.recv(16))
+            chosen = chosen or least + -least % block
+            if chosen % block:
+                print(f"ValueError: LMCache chunk size {chosen} must be a multiple of required chunk alignment {block}.", flush=True)
+            else:
+                link.sendall(b".")
+
+
 def load(package, folder):
     def has(fault):
         return Path(folder, "faults", fault).exists()
@@ -89,6 +117,8 @@ def load(package, folder):
             os.environ["STAND_IN_CRASHES"] = "1"
         if "--kv-transfer-config" in sys.argv and has("connector_fails"):
             sys.exit("ValueError: this model does not support the connector")
+        if "--kv-transfer-config" in sys.argv:
+            negotiate_chunk_size()
         if "--enable-lora" in sys.argv:
             runpy.run_path(str(Path(__file__).with_name("lora_stand_in.py")))
         sys.argv[1:1] = [sys.argv[sys.argv.index("--port") + 1]]
@@ -100,7 +130,8 @@ def load(package, folder):
                 self.send_response(200 if self.path == "/healthcheck" else 404)
                 self.end_headers()
 
-        server = HTTPServer(("127.0.0.1", int(sys.argv[sys.argv.index("--http-port") + 1])), Handler)
+        server = HTTPServer(("127.0.0.1", int(flag("--http-port"))), Handler)
+        threading.Thread(target=serve_negotiations, args=(socket.create_server(("127.0.0.1", int(flag("--port")))),), daemon=True).start()
         Path(folder, "lmcache.json").write_text(json.dumps({"argv": sys.argv, "env": dict(os.environ)}))
         record("lmcache")
         server.serve_forever()

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 
@@ -50,6 +50,7 @@ class TrialLoad:
     noise_bytes: int = 0  # changes up to this size are attributed to other programs
     text: str = ""  # generated at temperature 0
     is_from_spare: bool = False
+    token_ids: tuple[int, ...] = ()
 
     @property
     def slack_bytes(self) -> float:
@@ -65,6 +66,7 @@ class GpuTrial:
     gpus: list[LocalGpu]
     findings: list[Finding]
     loads: list[TrialLoad] = field(default_factory=list)
+    compared_tokens: int = 0  # of the model's, that the CPU agrees with
 
     @property
     def has_passed(self) -> bool:
@@ -77,6 +79,18 @@ class GpuTrial:
         if not any(load.gpus for load in self.loads):
             return f"GPU check passed: {self.model} loads and responds. The GPU shares the host's memory, so memory was not compared."
         return f"GPU check passed: {self.model} runs on the GPU, Roost counts all of its memory, and unloading frees it"
+
+
+def bug_report(trial: GpuTrial, machine: Sequence[str]) -> list[str]:
+    """Return the lines that a user can paste into a bug report. `machine` describes the software."""
+    lines = [*machine, *map(str, trial.gpus), f"model: {trial.model}"]
+    for load in trial.loads:
+        sizes = (format_size(each) for each in (load.estimated_bytes, load.counted_bytes, load.measured_bytes, load.left_bytes))
+        memory = "; estimated {}, counted {}, measured {}, not freed {}".format(*sizes) if load.gpus else ""
+        lines.append(f"load: {load.load_s:.1f} s, {load.tokens} tokens{memory}")
+    if trial.compared_tokens:
+        lines.append(f"the CPU agrees with all {trial.compared_tokens} tokens")
+    return [*lines, *(f"{each.severity.value}: {each.problem}" for each in trial.findings), trial.verdict]
 
 
 def check_spare(model: str, plain: TrialLoad, spare: TrialLoad) -> Iterator[Finding]:

@@ -3,11 +3,15 @@
 from __future__ import annotations
 
 import os
+import platform
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
+from importlib import metadata
 
 from roost.cli.doctor.findings import Finding, FindingSeverity, warning
 from roost.cli.doctor.gpu_findings import LocalGpu
+from roost.cli.gpu_builds import describe_nvidia, nvidia_driver, rocm_version
+from roost.service.version import installed_version
 from roost.worker.gpu.devices import GpuUnreadable
 from roost.worker.gpu.discovery import CPU_BUILD, FoundGpus, find_gpus
 
@@ -42,3 +46,16 @@ async def local_gpus() -> AsyncIterator[tuple[FoundGpus, list[LocalGpu], list[Fi
 
 def unreadable(error: GpuUnreadable, severity: FindingSeverity) -> Finding:
     return Finding(severity, f"the GPUs' memory cannot be read: {error}", "check the driver with nvidia-smi or rocm-smi")
+
+
+def describe_software() -> list[str]:
+    """Describe the versions that decide whether a GPU works."""
+    engine = "is not installed"
+    with suppress(metadata.PackageNotFoundError):
+        engine = metadata.version("xllamacpp")
+    lines = [f"Roost {installed_version()}, xllamacpp {engine}, Python {platform.python_version()}, {platform.platform()}"]
+    if (nvidia := nvidia_driver()) is not None:
+        lines.append(describe_nvidia(*nvidia))
+    if rocm := rocm_version(os.environ):
+        lines.append(f"ROCm {rocm}")
+    return lines

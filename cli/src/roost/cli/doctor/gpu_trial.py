@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import math
+import os
 import tempfile
 import threading
 from collections.abc import Callable, Sequence
@@ -34,6 +35,7 @@ from roost.worker.app import RunningWorker, worker
 from roost.worker.engines.command.starter import is_own_vllm
 from roost.worker.engines.interface import MayUseSpare
 from roost.worker.execution.runtime import Runtime
+from roost.worker.gpu.compute_check import GpuMiscomputes, check_build, compare_with_cpu
 from roost.worker.gpu.devices import GpuReader, GpuUnreadable
 from roost.worker.gpu.discovery import FoundGpus
 from roost.worker.gpu.monitor import SAMPLE_S, STEP_SHARE
@@ -45,6 +47,7 @@ DEFAULT_MODEL: Final = "smollm2-135m"
 PROMPT: Final = "Once upon a time"
 MAX_TOKENS: Final = 16
 SETTLE_SAMPLES: Final = 5  # the worker updates its count at its next sample; this allows for a slow driver
+_HARMLESS_DEFAULTS: Final = frozenset({"temperature", "top_k", "top_p", "min_p", "seed", "stop", "max_tokens"})  # at temperature 0
 # A worker that joins no cluster and manages no server, whatever the environment says.
 _STANDALONE: Final = {
     **dict.fromkeys(("coordinator_host", "further_coordinators", "sidecar", "adopt", "advertise"), ""),
@@ -67,14 +70,21 @@ async def run_trial(models: Path | None, model: str, report: ReportProgress) -> 
             trial = GpuTrial(spec.name, gpus, _preflight_findings(spec, found, warnings))
             if trial.has_passed:
                 try:
-                    await _download(settings, spec, report)
+                    if spec.engine == LLAMA_SERVER:
+                        report("checking that llama.cpp computes on the GPU")
+                        await check_build(found, os.environ)
+                    path = await _download(settings, spec, report)
                     async with worker(settings.model_copy(update={"vllm_spare": False})) as running:
                         await _load_twice(trial, running.runtime, found.reader, report)
+                    if trial.has_passed and path is not None:
+                        await _compare(trial, spec, path, report)
                     if trial.has_passed and settings.vllm_spare and is_own_vllm(spec):
                         async with worker(settings) as running:
                             await _load_from_spare(trial, running, found.reader, report)
                 except GpuUnreadable as error:
                     trial.findings.append(unreadable(error, FindingSeverity.BROKEN))
+                except GpuMiscomputes as error:
+                    trial.findings.append(broken(str(error), "update the driver, or try another build with `roost install-gpu --build`"))
                 except (RoostError, CannotStart) as error:
                     trial.findings.append(_failure(error))
             return trial
@@ -122,17 +132,27 @@ def _failure(error: Exception) -> Finding:
     return broken(str(error), "fix the reported error, or try another model with --models and --model")
 
 
-async def _download(settings: WorkerSettings, spec: ModelSpec, report: ReportProgress) -> None:
-    """Fetch a GGUF model ahead of its load, so that the worker can estimate its memory."""
-    if spec.has_file:
-        report(f"preparing {spec.name}")
-        catalogue = read_catalogue(settings.models, "--models")
-        store = ModelStore(catalogue, settings.models_dir.expanduser(), packages=settings.allowed_packages)
-        cancelled = threading.Event()
-        try:
-            await asyncio.to_thread(store.prepare, spec, lambda line: report(f"  {line}"), cancelled)
-        finally:
-            cancelled.set()
+async def _download(settings: WorkerSettings, spec: ModelSpec, report: ReportProgress) -> Path | None:
+    """Fetch a built-in engine's model ahead of its load, so that the worker can estimate its memory. Return its file."""
+    if not spec.has_file:
+        return None
+    report(f"preparing {spec.name}")
+    catalogue = read_catalogue(settings.models, "--models")
+    store = ModelStore(catalogue, settings.models_dir.expanduser(), packages=settings.allowed_packages)
+    cancelled = threading.Event()
+    try:
+        return await asyncio.to_thread(store.prepare, spec, lambda line: report(f"  {line}"), cancelled)
+    finally:
+        cancelled.set()
+
+
+async def _compare(trial: GpuTrial, spec: ModelSpec, path: Path, report: ReportProgress) -> None:
+    """Compare the model's tokens with the CPU's, unless its settings make it choose others than the likeliest. Raises GpuMiscomputes."""
+    ids = trial.loads[-1].token_ids
+    if ids and min(ids) >= 0 and not spec.request.fields - _HARMLESS_DEFAULTS and not spec.request.forced:
+        report(f"comparing the tokens of {spec.name} with the CPU's")
+        await compare_with_cpu(path, PROMPT, ids, os.environ)
+        trial.compared_tokens = len(ids)
 
 
 async def _load_twice(trial: GpuTrial, runtime: Runtime, reader: GpuReader | None, report: ReportProgress) -> None:
@@ -172,11 +192,13 @@ async def _try_load(model: str, runtime: Runtime, reader: GpuReader | None, repo
     load_s = (await runtime.load(model, is_pinned=True)).elapsed_s  # pinned, or `idle_unload_s` could end it early
     request = GenerationRequest(model, PROMPT, max_tokens=min(MAX_TOKENS, runtime.core.catalogue.get(model).max_tokens or MAX_TOKENS))
     async with aclosing(runtime.generate(request)) as events:
-        tokens = [event.text async for event in events if isinstance(event, NumberedToken)]
+        tokens = [event async for event in events if isinstance(event, NumberedToken)]
     report(f"  loaded in {load_s:.1f} s, generated {len(tokens)} tokens")
     residency = runtime.core.cache.get(model)
     server: object = residency and runtime.host.model_of(residency)
-    load = TrialLoad(load_s, len(tokens), text="".join(tokens), is_from_spare=isinstance(server, MayUseSpare) and bool(server.spare_use))
+    is_from_spare = isinstance(server, MayUseSpare) and bool(server.spare_use)
+    text, ids = "".join(token.text for token in tokens), tuple(token.id for token in tokens)
+    load = TrialLoad(load_s, len(tokens), text=text, is_from_spare=is_from_spare, token_ids=ids)
     if reader is None or residency is None or residency.footprint is None or not (cards := residency.footprint.cards):
         runtime.unpin(model)
         await runtime.unload(model, when_free=True)

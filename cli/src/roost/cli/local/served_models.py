@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor, wait
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
@@ -19,6 +20,7 @@ from roost.cluster.models.hub_choice import names_of
 from roost.cluster.models.toml_entries import read_model
 from roost.service.files import replace_private
 from roost.service.model_folder import find_models
+from roost.service.model_stores.places import usual_stores
 from roost.service.process.startup import CannotStart
 from roost.worker.model_files.download.hub_access import Uninspected
 from roost.worker.model_files.download.hub_names import HubNames
@@ -68,34 +70,13 @@ class ServedModels:
                 raise CannotStart(str(error)) from error
 
 
-def usual_folders(environment: Mapping[str, str]) -> Iterator[tuple[str, str]]:
-    """Yield each program's name with a place where it keeps models."""
-    cache = environment.get("XDG_CACHE_HOME") or "~/.cache"
-    hub_home = environment.get("HF_HOME") or f"{cache}/huggingface"
-    places = {
-        "Ollama": (environment.get("OLLAMA_MODELS"), "~/.ollama/models", "/usr/share/ollama/.ollama/models"),
-        "LM Studio": (None, "~/.lmstudio/models", "~/.cache/lm-studio/models"),
-        "llama.cpp": (environment.get("LLAMA_CACHE"), f"{cache}/llama.cpp", "~/Library/Caches/llama.cpp"),
-        "Hugging Face": (environment.get("HF_HUB_CACHE"), f"{hub_home}/hub"),
-    }
-    for owner, (chosen, *defaults) in places.items():
-        yield from ((owner, place) for place in ([chosen] if chosen else defaults) if place)
-
-
-def discover(environment: Mapping[str, str]) -> ServedModels | None:
-    """Find the folders in which other programs keep GGUF models, and say what is in them. Return None if there are none."""
-    folders: list[Path] = []
-    for owner, place in usual_folders(environment):
-        folder = Path(os.path.expanduser(place)).absolute()  # noqa: PTH111 - Path's raises without a home folder
-        try:
+def discover(environment: Mapping[str, str]) -> ServedModels:
+    """Return the folders in which other programs keep GGUF models, and say what is in them. Missing ones are watched too."""
+    owners = {store.folder: store.owner for store in usual_stores(environment)}
+    for folder, owner in owners.items():
+        with suppress(OSError):  # the worker reports it
             found = find_models(folder)
-        except (FileNotFoundError, NotADirectoryError):
-            continue
-        except OSError as error:
-            print_stderr(f"warning: {folder} ({owner}) cannot be read: {error.strerror}")
-            continue
-        if (found.specs or found.skipped) and folder not in folders:
-            count = sum(1 + len(spec.variants) for spec in found.specs)
-            print_stderr(f"Found {count} model{'s' * (count != 1)} of {owner} in {folder}")
-            folders.append(folder)
-    return ServedModels(folders) if folders else None
+            if found.specs or found.skipped:
+                count = sum(1 + len(spec.variants) for spec in found.specs)
+                print_stderr(f"Found {count} model{'' if count == 1 else 's'} of {owner} in {folder}")
+    return ServedModels(list(owners))

@@ -29,8 +29,8 @@ from roost.cluster.names import printable
 from roost.service.catalogue_file import truncate_names
 from roost.service.config.codec import entry_json
 from roost.service.errors import RemoteError
+from roost.service.gguf.header import BadGguf, first_shard_of, read_header, shards_of
 from roost.v1.admin_pb2 import ListUploadsRequest, ModelFit
-from roost.worker.engines.gguf.header import BadGguf, first_shard_of, read_header, shards_of
 
 PROGRESS_S: Final = 5.0
 _SCHEMES: Final = ("hf:", "http:", "https:", "path:", "upload:", "package:", "quantize:")

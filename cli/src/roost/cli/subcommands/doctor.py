@@ -14,7 +14,7 @@ from rich.text import Text
 
 from roost.cli.connection import Connection, calls_cluster
 from roost.cli.doctor.findings import Finding, FindingSeverity, check_changes, check_database, check_served
-from roost.cli.doctor.gpu_findings import LocalGpu
+from roost.cli.doctor.gpu_findings import LocalGpu, bug_report
 from roost.cli.doctor.probes import check_local_files, run_checks
 from roost.cli.exits import ExitCode
 from roost.cli.extras import missing_extra
@@ -78,8 +78,8 @@ def doctor(
     the database, gossip keys, and the servers' tokens and tenants files. Lists this machine's GPUs, and warns if llama.cpp cannot use them.
 
     --gpu needs no cluster. It loads a model twice, compares the GPU memory that Roost counts with what the driver measures, and checks that
-    unloading frees it. For a vLLM model it also compares a plain start with one from a spare process. The default model is a 270 MB
-    download. Exits with 1 if there is no GPU.
+    unloading frees it. It compares a GGUF model's tokens with the CPU's, and a vLLM model's plain start with one from a spare process. It
+    ends with lines for a bug report. The default model is a 270 MB download. Exits with 1 if there is no GPU.
 
     --prometheus checks that all workers are scraped, that versions match, and which alerts fire. --grafana checks that the dashboards' data
     source has the workers' metrics. If Grafana needs a login, set GRAFANA_SERVICE_ACCOUNT_TOKEN.
@@ -121,18 +121,20 @@ async def _local_gpus() -> tuple[Sequence[LocalGpu], list[Finding]]:
 
 
 async def _check_gpus(models: Path | None, model: str, *, as_json: bool) -> ExitCode:
-    from roost.cli.doctor.gpu_trial import run_trial  # noqa: PLC0415 - needs the worker extra
+    from roost.cli.doctor.gpu_probes import describe_software  # noqa: PLC0415 - needs the worker extra
+    from roost.cli.doctor.gpu_trial import run_trial  # noqa: PLC0415
 
     trial = await run_trial(models, model, print_stderr if as_json else _print)
     view: dict[str, Json] = {
         "passed": trial.has_passed,
         "model": trial.model,
+        "compared_tokens": trial.compared_tokens,
         "gpus": [each._asdict() for each in trial.gpus],
-        "loads": [{**asdict(load), "gpus": list(load.gpus)} for load in trial.loads],
+        "loads": [{**asdict(load), "gpus": list(load.gpus), "token_ids": list(load.token_ids)} for load in trial.loads],
     }
     code = _report(trial.findings, view if as_json else None)
     if not as_json:
-        _print(trial.verdict)
+        _print("\n".join(["", "For a bug report, paste these lines:", *bug_report(trial, describe_software())]))
     return code
 
 

@@ -39,7 +39,10 @@ def register(app: typer.Typer) -> None:
 def install_gpu(
     *,
     build: Annotated[
-        str, typer.Option("--build", metavar="NAME", help=f"{', '.join(BUILDS)}. Default: the one for the driver.", show_default=False)
+        str,
+        typer.Option(
+            "--build", metavar="NAME", help=f"{', '.join(BUILDS)}. Default: the one for the GPU and its driver.", show_default=False
+        ),
     ] = "",
     index: Annotated[str, typer.Option("--index", metavar="URL", help="A mirror with a package index for each build below it.")] = INDEX,
     yes: Annotated[bool, typer.Option("--yes", "-y", metavar="", help="Install without asking.")] = False,
@@ -47,11 +50,11 @@ def install_gpu(
 ) -> None:
     """Install the build of llama.cpp for this machine's GPU, and check it. If the check fails, the previous build is put back.
 
-    Run it again after you upgrade Roost.
+    The check generates a few tokens on the GPU, and compares them with the CPU's. Run it again after you upgrade Roost.
     """
     require_extras("roost.worker", "roost.worker.engines.llama_server")
     if not build and not _why_unusable():
-        print("The installed llama.cpp already uses the GPU. To change the build, name one with --build.")
+        print("The installed llama.cpp already computes on the GPU. To change the build, name one with --build.")
         return
     try:
         if build and build not in BUILDS:
@@ -63,8 +66,10 @@ def install_gpu(
     installed, install = importlib.metadata.distribution(PACKAGE), this_installation().install_command()
     from_index = "--index" if install[0] == "uv" else "--index-url"  # uv's --index-url would yield to a configured index
     wanted = f"{PACKAGE}=={installed.version.partition('+')[0]}"
-    commands = [[*install, "--force-reinstall", "--no-deps", "--only-binary", ":all:", from_index, f"{index.rstrip('/')}/{build}", wanted]]
-    commands += [[*install, *BUILDS[build]]] * bool(BUILDS[build])
+    build_index = f"{index.rstrip('/')}/{build}"
+    commands = [[*install, "--force-reinstall", "--no-deps", "--only-binary", ":all:", from_index, build_index, wanted]]
+    if BUILDS[build]:
+        commands.append([*install, *BUILDS[build]])
     print(
         f"{f'Found {seen}. ' if seen else ''}The {build} build is installed with:",
         *(f"  {shlex.join(each)}" for each in commands),
@@ -74,11 +79,11 @@ def install_gpu(
         raise typer.Exit(ExitCode.OK if dry_run else ExitCode.FAILED)
     try:
         with _restored_on_error(Path(str(installed.locate_file("")))):
-            _install(commands)
+            _install(commands, build_index)
     except (_InstallFailed, OSError) as error:
         print_stderr(f"roost: {error}\nThe previous build of llama.cpp is in place. See docs/gpus.md, or try another --build.")
         raise typer.Exit(ExitCode.FAILED) from error
-    print("llama.cpp now sees the GPU. Restart Roost to use it; `roost doctor --gpu` runs a model on it.")
+    print("llama.cpp now computes on the GPU. Restart Roost to use it; `roost doctor --gpu` runs a model on it.")
 
 
 def _is_confirmed() -> bool:
@@ -88,27 +93,36 @@ def _is_confirmed() -> bool:
     return typer.confirm("Install it?", default=True)
 
 
-def _install(commands: list[list[str]]) -> None:
-    for command in commands:
-        # Another index has the CPU build under the same version.
-        hidden = ("PIP_EXTRA_INDEX_URL", "PIP_FIND_LINKS") if command is commands[0] else ()
-        environment = {name: value for name, value in os.environ.items() if name not in hidden}
-        sys.stdout.flush()
-        if code := subprocess.run(command, env=environment, check=False).returncode:
-            raise _InstallFailed(f"{Path(command[0]).name} exited with {code}")
+def _install(commands: list[list[str]], build_index: str) -> None:
+    with tempfile.TemporaryDirectory() as nothing:
+        # Other indexes have the CPU build under the same version. These variables also replace the values in pip.conf.
+        only_the_build = {"PIP_EXTRA_INDEX_URL": build_index, "PIP_FIND_LINKS": nothing}
+        for command in commands:
+            sys.stdout.flush()
+            environment = os.environ | (only_the_build if command is commands[0] else {})
+            if code := subprocess.run(command, env=environment, check=False).returncode:
+                raise _InstallFailed(f"{Path(command[0]).name} exited with {code}")
     if why := _why_unusable():
         raise _InstallFailed(f"the check failed: {why}")
 
 
 def _why_unusable() -> str:
-    """Ask the installed llama.cpp for its GPUs, in a new process, as a worker does. Return "" if a worker would use them."""
-    from roost.worker.gpu.discovery import CPU_BUILD, find_gpus  # noqa: PLC0415 - needs the worker's extra
+    """Have the installed llama.cpp find the GPUs and compute on them, in new processes, as a worker does. Return "" if it can."""
+    from roost.worker.gpu.compute_check import GpuMiscomputes, check_build  # noqa: PLC0415 - needs the worker's extra
+    from roost.worker.gpu.discovery import CPU_BUILD, find_gpus  # noqa: PLC0415
 
     async def check() -> str:
         found = await find_gpus(os.environ)
         if found.reader is not None:
             await found.reader.close()
-        return "" if found.is_builtin_on_gpu else "llama.cpp sees no GPU" if found.problem in ("", CPU_BUILD) else found.problem
+        if not found.is_builtin_on_gpu:
+            return "llama.cpp sees no GPU" if found.problem in ("", CPU_BUILD) else found.problem
+        print_stderr("Checking that llama.cpp computes on the GPU. The first time, the driver may compile for a few minutes.")
+        try:
+            await check_build(found, os.environ)
+        except GpuMiscomputes as error:
+            return str(error)
+        return ""
 
     return asyncio.run(check())
 

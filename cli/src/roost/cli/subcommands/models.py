@@ -34,8 +34,8 @@ from roost.cluster.models.listing import listed
 from roost.cluster.names import printable
 from roost.service.catalogue_file import MAX_CATALOGUE_BYTES
 from roost.service.files import SHARED, make_folder
+from roost.service.gguf.header import BadGguf, read_shape
 from roost.worker.engines.command.presets import PRESETS
-from roost.worker.engines.gguf.header import BadGguf, read_shape
 from roost.worker.model_files.store.validation import why_file_unsupported
 
 Source = Annotated[

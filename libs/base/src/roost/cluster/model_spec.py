@@ -178,6 +178,7 @@ class ModelSpec:
     - `can_think`: set by a worker: the model's chat template has a thinking mode.
     - `confined_to`: set by a worker for a distributed entry that it does not trust: the only folders whose files the entry may name.
     - `cache_tokens`: set by a worker: the size of the KV cache that the slots share; 0 if each has a whole context.
+    - `size_limits`: set by a worker for a load whose sizes the engine is to report: the most bytes on each GPU, and then in RAM.
     """
 
     name: str
@@ -217,6 +218,7 @@ class ModelSpec:
     is_builtin: bool = field(default=False, compare=False)
     can_think: bool = field(default=False, compare=False)
     cache_tokens: int = 0
+    size_limits: tuple[int, ...] = ()
 
     def __post_init__(self) -> None:
         check_model_name(self.name, "name")

@@ -116,4 +116,4 @@ def _fingerprint(state: SchedulerState) -> StateFingerprint:
     view, placer, *_ = state
     counts = placer.statistics
     queued = sum(state.background_queued.values()), sum(placer.demand.queued_by_model.values())
-    return (view.version, placer.reservations, queued, counts.total_requests, counts.hits, counts.cold_starts, counts.joins)
+    return (view.version, placer.reservations, *queued, counts.total_requests, counts.hits, counts.cold_starts, counts.joins)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import time
 from collections.abc import Callable, Sequence
 from pathlib import Path
@@ -53,9 +54,9 @@ class SchedulerCatalogue:
         wall_s = self._wall()
         return tuple(spec.copies.at_least_at(wall_s) for spec in self._scheduled)
 
-    def is_due(self) -> bool:
+    async def is_due(self) -> bool:
         """Return whether to reload the model list: models.toml changed, or a model's `keep_warm` (preloading) period began or ended."""
-        self._is_changed = self.file.has_changed()
+        self._is_changed = await asyncio.to_thread(self.file.has_changed)
         return self._is_changed or self._current_min_replicas() != self._min_replicas
 
     async def __call__(self) -> None:
@@ -63,10 +64,11 @@ class SchedulerCatalogue:
             self._notify()
             return
         try:
-            found, changes = self.file.read()
+            await asyncio.to_thread(self.file.read_own)
         except CannotStart as error:
             self._log.error("catalogue_not_reloaded", why=str(error))
             return
+        found, changes = self.file.merge()
         self.file.apply(found)
         for watcher in self._watchers:
             watcher()

@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import cache, partial
 from pathlib import Path
-from typing import Final, Protocol
+from typing import Final, NamedTuple, Protocol
 
 from roost.cluster.catalogue import MAX_CATALOGUE_CHARACTERS, MAX_MODELS, Catalogue, CatalogueError, ModelSpec, parse_catalogue
 from roost.cluster.config_entries import ConfigEntry
@@ -16,16 +16,19 @@ from roost.cluster.encodings import decoded
 from roost.cluster.errors import InvalidField
 from roost.cluster.models.builtin_models import builtin_catalogue
 from roost.cluster.models.distribution import Overlay, builtin_beside, overlay
+from roost.cluster.models.gguf_names import FolderModels
 from roost.service.config_reload import track_status
 from roost.service.files import Version, version_of
 from roost.service.model_folder import MAX_DEPTH, MAX_ENTRIES, FolderListing, find_models, is_model_path, list_files
 from roost.service.model_stores.names import unique
+from roost.service.model_stores.places import usual_stores
 from roost.service.process.startup import CannotStart
 from roost.service.telemetry.logs import get_logger
 
 MAX_CATALOGUE_BYTES: Final = 4 * MAX_CATALOGUE_CHARACTERS  # guards against a path that points at a device or a model file
 MAX_LOGGED: Final = 50  # skipped files, for each reload
 ENTRIES_PER_POLL: Final = 500  # a folder with more entries is scanned at only some polls, which bounds the average cost
+_SKIPPED: Final = "model_file_skipped"
 
 
 @dataclass(frozen=True, slots=True)
@@ -39,6 +42,12 @@ class CatalogueChanges:
 
     def __bool__(self) -> bool:
         return bool(self.added or self.removed or self.changed or self.has_changed_groups)
+
+
+class _Warning(NamedTuple):
+    event: str
+    file: Path
+    why: str
 
 
 class SourceResolver(Protocol):
@@ -76,7 +85,7 @@ class CatalogueFile:
         self._resolver = resolver
         self._folders: tuple[Path, ...] = ()  # that the file lists
         self._in_folders: Sequence[ModelSpec] = ()
-        self._logged: set[tuple[Path, str]] = set()
+        self._logged: set[_Warning] = set()
         self.refusals: Mapping[str, InvalidField] = {}
         self._adopted: Sequence[ModelSpec] = ()
         self._distributed: Sequence[ConfigEntry] = ()
@@ -101,7 +110,7 @@ class CatalogueFile:
     def has_changed(self) -> bool:
         """Return whether the file has changed since the last read, and has been stable since the previous call.
 
-        A missing file is assumed to be in the middle of being replaced.
+        A missing file is assumed to be in the middle of being replaced. Blocks while it scans the folders.
         """
         if self._resolver is not None and self._resolver.is_due():
             self._has_additions = True
@@ -164,13 +173,22 @@ class CatalogueFile:
     def read(self) -> tuple[Catalogue, CatalogueChanges]:
         """Read the model list and compare it with the active one, without applying the changes. Raises CannotStart."""
         is_for_additions, self._has_additions = self._has_additions, False
-        if not (is_for_additions or self._path is None):
+        if not is_for_additions:
+            self.read_own()
+        return self.merge()
+
+    def read_own(self) -> None:
+        """Read the file and its folders into `own`. Blocks. Raises CannotStart."""
+        if self._path is not None:
             try:
                 self.own = self._read_file(self._path)
             except CannotStart:
                 self._is_broken = not self._is_pipe
                 raise
             self._is_broken = False
+
+    def merge(self) -> tuple[Catalogue, CatalogueChanges]:
+        """Return the model list from what has been read, and how it differs from the active one."""
         found = self._merged()
         return found, changes_between(self.catalogue, found)
 
@@ -188,14 +206,14 @@ class CatalogueFile:
         return self._read(path, may_be_empty=True)
 
     def _read(self, path: Path, *, may_be_empty: bool) -> Catalogue:
-        written, skipped = _read_written(path, self._variable, may_be_empty=may_be_empty)
+        written, warnings = _read_written(path, self._variable, may_be_empty=may_be_empty)
         if (folders := _folders_of(written, path)) != self._folders:
             self._folders = folders
             self._version = self._version and (self._version[0], *map(self._listing, folders))
-        own, self._in_folders = _with_folders(written, folders, skipped)
-        before, self._logged = self._logged, set(skipped.items())
-        for file, why in sorted(self._logged - before)[:MAX_LOGGED] if self._worker else ():
-            get_logger().warning("model_file_skipped", file=str(file), why=why)
+        own, self._in_folders = _with_folders(written, folders, warnings)
+        before, self._logged = self._logged, warnings
+        for event, file, why in sorted(warnings - before)[:MAX_LOGGED] if self._worker else ():
+            get_logger().warning(event, file=str(file), why=why)
         return own
 
     def apply(self, found: Catalogue) -> None:
@@ -251,8 +269,8 @@ def read_catalogue(path: Path | None, variable: str, *, may_be_empty: bool = Fal
     """
     if path is None:
         return builtin_catalogue()
-    written, skipped = _read_written(path, variable, may_be_empty=may_be_empty)
-    return _with_folders(written, _folders_of(written, path), skipped)[0]
+    written, warnings = _read_written(path, variable, may_be_empty=may_be_empty)
+    return _with_folders(written, _folders_of(written, path), warnings)[0]
 
 
 def _folders_of(written: Catalogue, path: Path) -> tuple[Path, ...]:
@@ -260,27 +278,35 @@ def _folders_of(written: Catalogue, path: Path) -> tuple[Path, ...]:
     return tuple(dict.fromkeys(path.expanduser().absolute().parent / os.path.expanduser(each) for each in written.folders))  # noqa: PTH111
 
 
-def _with_folders(written: Catalogue, folders: Sequence[Path], skipped: dict[Path, str]) -> tuple[Catalogue, Sequence[ModelSpec]]:
-    """Return a file's models together with those in its folders, and the latter alone. Add what cannot be served to `skipped`."""
+def _with_folders(written: Catalogue, folders: Sequence[Path], warnings: set[_Warning]) -> tuple[Catalogue, Sequence[ModelSpec]]:
+    """Return a file's models together with those in its folders, and the latter alone. Add what cannot be served to `warnings`."""
     if not folders:
         return written, ()
     specs: list[ModelSpec] = []
     for folder in folders:
         try:
             found = find_models(folder)
+        except (FileNotFoundError, NotADirectoryError):
+            if not any(store.folder == folder and not store.is_chosen for store in usual_stores(os.environ)):
+                warnings.add(_Warning(_SKIPPED, folder, "it does not exist; its models are served once it does"))
         except OSError as error:
-            skipped[folder] = f"it cannot be read: {error.strerror}"
+            warnings.add(_Warning(_SKIPPED, folder, f"it cannot be read: {error.strerror}"))
         else:
             specs += found.specs
-            skipped |= {(folder if folder.is_dir() else folder.parent) / file: why for file, why in found.skipped.items()}
+            warnings |= _warnings_of(found, folder if folder.is_dir() else folder.parent)
     found = unique(list({(spec.name, spec.source): spec for spec in specs}.values()), written.all_names)
-    skipped |= {Path(file): why for file, why in found.skipped.items()}
+    warnings |= _warnings_of(found, Path())
     try:
         own = Catalogue([*written, *found.specs], written.groups)
     except InvalidField as error:
         raise CannotStart(f"folders: {error}") from error
     own.presets, own.tables, own.folders = written.presets, written.tables, written.folders
     return own, found.specs
+
+
+def _warnings_of(found: FolderModels, folder: Path) -> set[_Warning]:
+    skipped = {_Warning(_SKIPPED, folder / file, why) for file, why in found.skipped.items()}
+    return skipped | {_Warning("model_settings_ignored", folder / store, why) for store, why in found.notes.items()}
 
 
 def _with_builtin(specs: Sequence[ModelSpec], builtin: Catalogue) -> Catalogue:
@@ -290,7 +316,7 @@ def _with_builtin(specs: Sequence[ModelSpec], builtin: Catalogue) -> Catalogue:
     return Catalogue([*specs, *builtin_beside(builtin, {name for spec in specs for name in (spec.name, *spec.other_names)})])
 
 
-def _read_written(path: Path, variable: str, *, may_be_empty: bool) -> tuple[Catalogue, dict[Path, str]]:
+def _read_written(path: Path, variable: str, *, may_be_empty: bool) -> tuple[Catalogue, set[_Warning]]:
     """Return the models that a file or folder has itself, and the files that were skipped."""
     try:
         if is_model_path(path.expanduser()):
@@ -299,8 +325,8 @@ def _read_written(path: Path, variable: str, *, may_be_empty: bool) -> tuple[Cat
                 why = "; ".join(truncate_names((f"{file} is skipped: {why}" for file, why in found.skipped.items()), 3))
                 why = why or f"no .gguf file is in it or up to {MAX_DEPTH} folders below; add one, or give a models.toml"
                 raise CannotStart(f"models (--models, {variable}): {path} has no model: {why}")
-            return Catalogue(found.specs), {path / file: why for file, why in found.skipped.items()}
-        return parse_catalogue(decoded(_content(path.expanduser())), str(path)), {}
+            return Catalogue(found.specs), _warnings_of(found, path)
+        return parse_catalogue(decoded(_content(path.expanduser())), str(path)), set()
     except (CatalogueError, InvalidField) as error:
         raise CannotStart(str(error)) from error
     except UnicodeDecodeError as error:

@@ -7,14 +7,16 @@ import os
 import re
 import stat
 from collections import deque
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from collections.abc import Set as AbstractSet
 from dataclasses import dataclass, field
 from functools import lru_cache
 from pathlib import Path, PurePath
 from typing import Final
 
+from roost.cluster.models.file_roles import FileKind
 from roost.cluster.models.gguf_names import DOWNLOAD_SUFFIXES, GGUF_SUFFIX, FolderModels, models_of
+from roost.service.gguf.kinds import kind_of
 from roost.service.model_stores.names import HUB_REPOSITORY, LLAMA_MANIFEST, hub_models, named_by_owner, unique
 from roost.service.model_stores.ollama import BLOBS, MANIFEST_DEPTH, MANIFESTS, ollama_models
 
@@ -28,7 +30,7 @@ _OTHER_TYPE: Final = re.compile(r"\.(?!bin$)[a-z]{2,}$|\.gguf\W", re.IGNORECASE)
 class FolderListing:
     """The result of scanning a models folder: each GGUF file's size by relative path, and how many files and folders (`entries`) it saw.
 
-    `others` are the GGUF files without that extension. `indexes` has the mtime of each file in which another program names its models,
+    `others` are the GGUF files without that extension. `indexes` has a version of each file in which another program names its models,
     and `problems` says what could not be read.
     """
 
@@ -79,12 +81,9 @@ def list_files(path: Path, *, max_depth: int = MAX_DEPTH) -> FolderListing:
             continue
         if (entries := entries + len(found)) > MAX_ENTRIES:
             raise OSError(errno.E2BIG, f"its folder has more than {MAX_ENTRIES} files and subfolders; use a folder that holds only models")
-        is_ollama = {BLOBS, MANIFESTS} <= {entry.name for entry in found}
-        for entry in found:
-            if scan.add(folder / entry.name, entry) and depth > 0:
-                pending.append((folder / entry.name, MANIFEST_DEPTH if is_ollama and entry.name == MANIFESTS else depth - 1))
-        if is_ollama:
-            scan.stores.add(folder)
+        subfolders = scan.add_folder(folder, found)
+        for each in subfolders if depth > 0 else ():
+            pending.append((each, MANIFEST_DEPTH if each in scan.manifest_folders else depth - 1))
     return FolderListing(scan.sizes, entries, scan.others, scan.indexes, scan.problems)
 
 
@@ -95,30 +94,43 @@ class _FolderScan:
         self.others: set[PurePath] = set()
         self.indexes: dict[PurePath, int] = {}
         self.problems: dict[PurePath, str] = {}
-        self.stores: set[PurePath] = set()  # of Ollama
+        self.manifest_folders: set[PurePath] = set()  # of Ollama
 
-    def add(self, path: PurePath, entry: os.DirEntry[str]) -> bool:
-        """Record a folder's entry. Return whether it is a folder to scan."""
-        name, parent = entry.name, (self._root / path).parent
-        if name.startswith((".", *_OTHER_REPOSITORIES)):
-            return False
-        is_manifest = any(path.is_relative_to(store / MANIFESTS) for store in self.stores)
-        try:
-            if entry.is_dir():
-                return not (name == BLOBS and parent.name.startswith(HUB_REPOSITORY))  # its files have their names under snapshots/
-            is_blob = parent.name == BLOBS and name.startswith("sha256-")
-            if is_blob or is_manifest or name.startswith(LLAMA_MANIFEST) or (parent.name, name) == ("refs", "main"):
-                self.indexes[path] = 0 if is_blob else entry.stat().st_mtime_ns  # a blob never changes, once it has its name
-            elif name.lower().endswith((GGUF_SUFFIX, *DOWNLOAD_SUFFIXES)):
-                if stat.S_ISREG((found := entry.stat()).st_mode):
-                    self.sizes[path] = 0 if name.endswith(DOWNLOAD_SUFFIXES) else found.st_size  # its growth must not delay a reload
-            elif not _OTHER_TYPE.search(name) and has_gguf_magic(self._root / path):
-                self.sizes[path] = entry.stat().st_size
-                self.others.add(path)
-        except OSError as error:
-            if entry.is_symlink():  # otherwise it was removed meanwhile
-                self.problems[path] = f"it is a link that leads nowhere: {error.strerror}"
-        return False
+    def add_folder(self, folder: PurePath, entries: Sequence[os.DirEntry[str]]) -> list[PurePath]:
+        """Record a folder's files. Return its subfolders that are to be scanned."""
+        names, own_name = {entry.name for entry in entries}, (self._root / folder).name
+        has_manifests = any(folder.is_relative_to(each) for each in self.manifest_folders)
+        if BLOBS in names:
+            self.manifest_folders |= {folder / name for name in names.intersection(MANIFESTS)}
+        # The files in a Hugging Face cache's `blobs`, be it a repository's or the shared one, have their names under snapshots/.
+        is_hub = any(name.startswith(HUB_REPOSITORY) for name in (own_name, *names))
+        subfolders = []
+        for entry in entries:
+            if entry.name.startswith((".", *_OTHER_REPOSITORIES)) or (is_hub and entry.name == BLOBS):
+                continue
+            try:
+                if entry.is_dir():
+                    subfolders.append(folder / entry.name)
+                else:
+                    self._add_file(folder, own_name, entry, is_manifest=has_manifests)
+            except OSError as error:
+                if entry.is_symlink():  # otherwise it was removed meanwhile
+                    self.problems[folder / entry.name] = f"it is a link that leads nowhere: {error.strerror}"
+        return subfolders
+
+    def _add_file(self, folder: PurePath, folder_name: str, entry: os.DirEntry[str], *, is_manifest: bool) -> None:
+        name = entry.name
+        if folder_name == BLOBS and name.startswith("sha256-"):
+            self.indexes[folder / name] = 0  # a blob never changes, once it has its name
+        elif is_manifest or name.startswith(LLAMA_MANIFEST) or (folder_name, name) == ("refs", "main"):
+            found = entry.stat()
+            self.indexes[folder / name] = found.st_mtime_ns ^ found.st_ino  # a link may come to lead to another file
+        elif name.lower().endswith((GGUF_SUFFIX, *DOWNLOAD_SUFFIXES)):
+            if stat.S_ISREG((found := entry.stat()).st_mode):
+                self.sizes[folder / name] = 0 if name.endswith(DOWNLOAD_SUFFIXES) else found.st_size  # its growth must not delay a reload
+        elif not _OTHER_TYPE.search(name) and has_gguf_magic(self._root / folder / name):
+            self.sizes[folder / name] = entry.stat().st_size
+            self.others.add(folder / name)
 
 
 def _unvisited_entries(folder: Path, visited: set[tuple[int, int]], limit: int) -> list[os.DirEntry[str]]:
@@ -145,14 +157,20 @@ def find_models(path: Path) -> FolderModels:
         return _models_in(path, listing)
     named = PurePath(path.name)
     sizes = {named: path.stat().st_size, **listing.sizes} if has_gguf_magic(path) else listing.sizes
-    found = models_of(path.parent, sizes, {*listing.others, named})
+    found = models_of(path.parent, sizes, {*listing.others, named}, read_kinds(path.parent, sizes))
     specs = tuple(spec for spec in found.specs if spec.source == f"path:{path}")
     return FolderModels(specs, {} if specs else {named: found.skipped.get(named, "it is hidden, or not a model or its first part")})
 
 
+def read_kinds(folder: Path, files: Iterable[PurePath]) -> dict[PurePath, FileKind]:
+    """Return what each of a folder's files is, as far as their headers tell."""
+    return {path: kind for path in files if (kind := kind_of(folder / path)) is not None}
+
+
 def _models_in(folder: Path, listing: FolderListing) -> FolderModels:
     """Name the models as the program that owns their files does. Their file names remain as aliases."""
-    plain = models_of(folder, listing.sizes, listing.others)
-    cached, ollama = hub_models(folder, listing.sizes, plain), ollama_models(folder, listing.indexes)
+    kinds = read_kinds(folder, listing.sizes)
+    plain = models_of(folder, listing.sizes, listing.others, kinds)
+    cached, ollama = hub_models(folder, listing.sizes, kinds, plain), ollama_models(folder, listing.indexes)
     specs = unique([*ollama.specs, *named_by_owner(folder, cached.specs, listing.indexes)])
-    return FolderModels(specs.specs, {**listing.problems, **cached.skipped, **ollama.skipped, **specs.skipped})
+    return FolderModels(specs.specs, {**listing.problems, **cached.skipped, **ollama.skipped, **specs.skipped}, ollama.notes)

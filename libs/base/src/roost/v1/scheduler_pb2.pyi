@@ -348,8 +348,11 @@ class ModelView(_message.Message):
     LOADING_ON_FIELD_NUMBER: _builtins.int
     PASSED_OVER_FIELD_NUMBER: _builtins.int
     BACKGROUND_QUEUED_FIELD_NUMBER: _builtins.int
+    QUEUED_FIELD_NUMBER: _builtins.int
     background_queued: _builtins.int
     """Background requests that wait for it in the scheduler that responded."""
+    queued: _builtins.int
+    """The other requests that wait for it there."""
     @_builtins.property
     def model(self) -> _messages_pb2.CatalogueModel:
         """The model's catalogue entry."""
@@ -374,10 +377,11 @@ class ModelView(_message.Message):
         loading_on: _abc.Iterable[_builtins.str] | None = ...,
         passed_over: _abc.Iterable[Global___PassedOverWorker] | None = ...,
         background_queued: _builtins.int = ...,
+        queued: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["model", b"model"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["background_queued", b"background_queued", "loading_on", b"loading_on", "model", b"model", "passed_over", b"passed_over", "ready_on", b"ready_on"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["background_queued", b"background_queued", "loading_on", b"loading_on", "model", b"model", "passed_over", b"passed_over", "queued", b"queued", "ready_on", b"ready_on"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -83,7 +83,7 @@ def test_a_hangup_ends_nothing_and_triggers_a_reload_each_time_as_does_a_due_tim
     async def reload():
         heard.append(1)
         print("reloaded", flush=True)
-    async with reloading(signals.hangup, reload, lambda: len(heard) == 2):  # something else is due then
+    async with reloading(signals.hangup, reload, lambda: asyncio.sleep(0, len(heard) == 2)):  # something else is due then
         await stop.wait()
     print(len(heard))"""
     process = start(body)

@@ -217,7 +217,7 @@ class WorkerSettings(ServiceSettings):
         ge=1,
         le=3600,
         json_schema_extra={"flag": "--engine-silence"},
-        description="seconds before a busy llama.cpp process with no output and no CPU use is killed",
+        description="seconds before a stopped llama.cpp process is killed; one that only sleeps gets at least 10 times as long",
     )
     reader_timeout_s: float = Field(
         60.0,

@@ -1,9 +1,10 @@
-"""Derive catalogue entries from the names and sizes of the files in a folder. No file is opened.
+"""Derive catalogue entries from the names, sizes and kinds of the files in a folder. No file is opened.
 
 1. The parts of a split model (NAME-00001-of-00003.gguf) count as one file. Empty, unfinished and incomplete files are skipped.
-2. A file with "mmproj" in its name is a multimodal projector. It is never listed, but attached to a model in the same folder, or else
-   in the same repository: subfolders named after a quantization, such as Q4_K_M, belong to the folder above.
-3. A model is named after its file. Models with the same file name are named by their paths, such as "unsloth/qwen/model".
+2. A file's role comes from its header, or without one from its name.
+3. A multimodal projector is never listed, but attached to the models in the same folder, or else in the same repository: subfolders named
+   after a quantization, such as Q4_K_M, belong to the folder above.
+4. A model is named after its file. Models with the same file name are named by their paths, such as "unsloth/qwen/model".
 """
 
 from __future__ import annotations
@@ -12,39 +13,44 @@ import posixpath
 import re
 from collections import Counter, defaultdict
 from collections.abc import Container, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
+from itertools import accumulate
 from pathlib import PurePath
+from types import MappingProxyType
 from typing import Final
 
 from roost.cluster.errors import InvalidField
 from roost.cluster.model_spec import LLAMA_SERVER, MAX_CONTEXT_TOKENS, ModelSpec, engine_kind
+from roost.cluster.models.file_roles import FileKind, FileRole, role_by_name
 
 GGUF_SUFFIX: Final = ".gguf"
 DOWNLOAD_SUFFIXES: Final = (".gguf.aria2", ".gguf.part")  # downloaders keep such a file beside an unfinished one
 
 _PART: Final = re.compile(r"(?P<stem>.+)-(?P<number>\d{5})-of-(?P<count>\d{5})\.gguf")
-_NOT_A_MODEL: Final = re.compile(r"^ggml-vocab-|(?:^|[._-])imatrix\.gguf$", re.IGNORECASE)
-_QUANTIZATION: Final = re.compile(
-    r"(?<![a-z0-9])(?:ud-)?(?:[it]?q\d(?:_[a-z0-9]{1,3})*|(?:b?f|fp)(?:16|32)|mxfp\d+(?:_moe)?)(?![a-z0-9])", re.IGNORECASE
+_VARIANT: Final = re.compile(
+    r"(?<![a-z0-9])(?:mmproj|model|ggml|ud|i1|(?:b?f|fp|mxfp|nvfp)\d+(?:_moe)?|[it]?q\d(?:_[a-z0-9]{1,3})*)(?![a-z0-9])"
 )
-_VARIANT: Final = re.compile(r"(?<![a-z0-9])(?:mmproj|model|ggml|ud|i1|(?:b?f|fp|mxfp)\d+|[it]?q\d(?:_[a-z0-9]{1,3})*)(?![a-z0-9])")
+NO_KINDS: Final[Mapping[PurePath, FileKind]] = MappingProxyType({})
+UNUSED_PROJECTOR: Final = "it is a projector that matches no model; name it mmproj-MODEL.gguf, beside MODEL.gguf"
 
 
 @dataclass(frozen=True, slots=True)
 class FolderModels:
-    """The result of scanning a folder for GGUF files: the models found, and the reason why each other GGUF file was skipped."""
+    """The models found in a folder, and why each other GGUF file was skipped. `notes` say what was not taken over from a store."""
 
     specs: tuple[ModelSpec, ...]
     skipped: Mapping[PurePath, str]
+    notes: Mapping[PurePath, str] = field(default_factory=dict)
 
 
 @dataclass(frozen=True, slots=True)
-class _Weights:
-    """The GGUF weights of a model or multimodal projector. If split into files, `path` is the first and `size_bytes` the total."""
+class Weights:
+    """A complete GGUF file. If it is split, `path` is the first part and `size_bytes` the total."""
 
     path: PurePath
     stem: str
     size_bytes: int
+    kind: FileKind
 
     @property
     def family(self) -> tuple[str, ...]:
@@ -64,62 +70,57 @@ def _family(name: str) -> tuple[str, ...]:
     return tuple(re.findall(r"[^\W_]+", _VARIANT.sub("", name.lower())))
 
 
-def quantization_of(stem: str) -> str:
-    """Return the quantization in a file's name, such as "Q4_K_M" or "UD-IQ2_XXS", or ""."""
-    found = _QUANTIZATION.findall(stem)
-    return found[-1].upper() if found else ""
-
-
 def split_stem(path: PurePath) -> str:
     """Return a GGUF file's name without its extension and part number."""
     split = _PART.fullmatch(path.name)
     return split["stem"] if split else path.stem if path.suffix.lower() == GGUF_SUFFIX else path.name
 
 
-def models_of(folder: PurePath, sizes: Mapping[PurePath, int], others: Container[PurePath] = ()) -> FolderModels:
-    """Build a model entry for each GGUF model in `folder` (an absolute path).
-
-    `sizes` maps relative file paths to their bytes. `others` are the GGUF files that lack the extension.
-    """
-    skipped: dict[PurePath, str] = {}
-    models: list[_Weights] = []
-    projectors: defaultdict[PurePath, list[_Weights]] = defaultdict(list)
-    families: defaultdict[PurePath, set[tuple[str, ...]]] = defaultdict(set)
-    shared: defaultdict[PurePath, list[_Weights]] = defaultdict(list)  # the projectors, by repository
-    relatives: defaultdict[PurePath, set[tuple[str, ...]]] = defaultdict(set)  # the families, by repository
+def complete_files(
+    sizes: Mapping[PurePath, int], others: Container[PurePath] = (), kinds: Mapping[PurePath, FileKind] = NO_KINDS
+) -> tuple[list[Weights], dict[PurePath, str]]:
+    """Return the complete GGUF files in order of path, and why each other one is not. The arguments are those of `models_of`."""
+    files, skipped = [], {}
     for path in sorted(path for path in sizes if path.suffix.lower() == GGUF_SUFFIX or path in others):
-        found = _weights_at(path, sizes)
+        found = _size_with_parts(path, sizes)
         if isinstance(found, str):
             skipped[path] = found
-        elif found is not None and "mmproj" in found.stem.lower():
-            projectors[path.parent].append(found)
-            shared[found.repository].append(found)
         elif found is not None:
-            models.append(found)
-            families[path.parent].add(found.family)
-            relatives[found.repository].add(found.family)
+            files.append(Weights(path, split_stem(path), found, kinds.get(path) or FileKind(role_by_name(path.name))))
+    return files, skipped
+
+
+def models_of(
+    folder: PurePath, sizes: Mapping[PurePath, int], others: Container[PurePath] = (), kinds: Mapping[PurePath, FileKind] = NO_KINDS
+) -> FolderModels:
+    """Build a model entry for each GGUF model in `folder` (an absolute path).
+
+    `sizes` maps relative file paths to their bytes. `others` are the GGUF files that lack the extension. `kinds` has those whose header
+    could be read.
+    """
+    files, skipped = complete_files(sizes, others, kinds)
+    skipped |= {each.path: each.kind.why for each in files if each.kind.role is FileRole.UNUSABLE}
+    beside: defaultdict[PurePath, _Neighbours] = defaultdict(_Neighbours)
+    in_repository: defaultdict[PurePath, _Neighbours] = defaultdict(_Neighbours)
+    for each in files:
+        beside[each.path.parent].add(each)
+        in_repository[each.repository].add(each)
+    models = [each for each in files if each.kind.role is FileRole.MODEL]
+    unused = {each.path for each in files if each.kind.role is FileRole.PROJECTOR}
     specs = []
-    unused = {projector.path for found_here in projectors.values() for projector in found_here}
     for name, model in zip(_unique_names(models), models, strict=True):
-        beside, repository = model.path.parent, model.repository
-        candidates = _projectors_for(model, beside, projectors[beside], is_alone=len(families[beside]) == 1)
-        candidates = candidates or _projectors_for(model, repository, shared[repository], is_alone=len(relatives[repository]) == 1)
+        candidates = beside[model.path.parent].projectors_for(model, model.path.parent)
+        candidates = candidates or in_repository[model.repository].projectors_for(model, model.repository)
         unused -= {projector.path for projector in candidates}
         try:
             specs.append(_spec(name, folder, model, min(candidates, key=lambda each: each.size_bytes, default=None)))
         except InvalidField as error:
             skipped[model.path] = f"its {error.field} {error.problem}"
-    skipped |= dict.fromkeys(sorted(unused), "it is a projector that matches no model; name it mmproj-MODEL.gguf, beside MODEL.gguf")
-    return FolderModels(tuple(specs), skipped)
+    return FolderModels(tuple(specs), skipped | dict.fromkeys(sorted(unused), UNUSED_PROJECTOR))
 
 
-def _weights_at(path: PurePath, sizes: Mapping[PurePath, int]) -> _Weights | str | None:
-    """Describe the GGUF weights at `path`, adding up the parts of a split model. If they are incomplete, return the reason as a string.
-
-    Return None for a file that holds no weights, or that is a later part of a split model.
-    """
-    if _NOT_A_MODEL.search(path.name):
-        return None
+def _size_with_parts(path: PurePath, sizes: Mapping[PurePath, int]) -> int | str | None:
+    """Return the size of a file with all its parts, or why it is incomplete. Return None for a later part of a split model."""
     stem, size_bytes = split_stem(path), 0
     names = iter([path.name])
     if split := _PART.fullmatch(path.name):
@@ -133,10 +134,10 @@ def _weights_at(path: PurePath, sizes: Mapping[PurePath, int]) -> _Weights | str
         if not sizes[part] or any(part.with_suffix(suffix) in sizes for suffix in DOWNLOAD_SUFFIXES):
             return f"{part.name} is empty or still being downloaded"
         size_bytes += sizes[part]
-    return _Weights(path, stem, size_bytes)
+    return size_bytes
 
 
-def _unique_names(models: Sequence[_Weights]) -> list[str]:
+def _unique_names(models: Sequence[Weights]) -> list[str]:
     """Name each model after its file, without the extension. If names collide, add the folder path, and then the whole file name."""
     names = [model.stem.strip() for model in models]
     for longer in ([model.path.with_name(model.stem) for model in models], [model.path for model in models]):
@@ -145,20 +146,53 @@ def _unique_names(models: Sequence[_Weights]) -> list[str]:
     return names
 
 
-def _projectors_for(model: _Weights, folder: PurePath, projectors: Sequence[_Weights], *, is_alone: bool) -> list[_Weights]:
-    """Find the multimodal projector (mmproj) files that belong to a GGUF model, by the best match of file names.
-
-    If no name matches and the model is alone in its folder (`is_alone`), accept projectors with generic names such as mmproj-F16. A model
-    alone in a subfolder accepts projectors of any name.
-    """
-    family = model.family
-    if named := [each for each in projectors if each.family and family[: len(each.family)] == each.family]:
-        longest = max(len(each.family) for each in named)
-        return [each for each in named if len(each.family) == longest]
-    return [each for each in projectors if is_alone and (bool(folder.parts) or not each.family)]
+def named_projectors(model: Weights, projectors: Sequence[Weights]) -> list[Weights]:
+    """Return the projectors whose names match the start of the model's name best."""
+    if not projectors:
+        return []
+    starts = set(accumulate(model.family))  # publishers write both Step3.7 and Step-3.7
+    named = [each for each in projectors if "".join(each.family) in starts]
+    longest = max((len(each.family) for each in named), default=0)
+    return [each for each in named if len(each.family) == longest]
 
 
-def _spec(name: str, folder: PurePath, model: _Weights, projector: _Weights | None) -> ModelSpec:
+@dataclass(slots=True)
+class _Neighbours:
+    """The models and projectors of one folder or repository."""
+
+    models: list[Weights] = field(default_factory=list)
+    projectors: list[Weights] = field(default_factory=list)
+    _owners: dict[PurePath, set[PurePath]] = field(default_factory=dict)  # by projector
+
+    def add(self, file: Weights) -> None:
+        if file.kind.role is FileRole.MODEL:
+            self.models.append(file)
+        elif file.kind.role is FileRole.PROJECTOR:
+            self.projectors.append(file)
+
+    def projectors_for(self, model: Weights, folder: PurePath) -> list[Weights]:
+        """Return the projectors that are named after the model, or else those that can belong to no other model.
+
+        At the top of the scanned folder, where unrelated files meet, the latter need a generic name such as mmproj-F16.
+        """
+        if named := named_projectors(model, self.projectors):
+            return named
+        unnamed = [each for each in self.projectors if folder.parts or not each.family]
+        return [each for each in unnamed if model.path in self._owners_of(each)]
+
+    def _owners_of(self, projector: Weights) -> set[PurePath]:
+        """Return the files of the one model that a projector fits, or none if there are several. Headers count for more than names."""
+        if projector.path not in self._owners:
+            width, title = projector.kind.width, projector.kind.title
+            fitting = [each for each in self.models if width and each.kind.width == width]
+            fitting = fitting or [each for each in self.models if each.kind.shape] or self.models
+            if len({each.kind.shape or each.family for each in fitting}) > 1:
+                fitting = [each for each in fitting if title and each.kind.title == title]
+            self._owners[projector.path] = {each.path for each in fitting}
+        return self._owners[projector.path]
+
+
+def _spec(name: str, folder: PurePath, model: Weights, projector: Weights | None) -> ModelSpec:
     mmproj = posixpath.relpath(folder / projector.path, folder / model.path.parent) if projector else ""
     return file_spec(name, folder / model.path, model.size_bytes + (projector.size_bytes if projector else 0), mmproj)
 

@@ -4,19 +4,18 @@ from __future__ import annotations
 
 import posixpath
 import re
-from collections import Counter
-from collections.abc import Mapping, Sequence
+from collections import defaultdict
+from collections.abc import Container, Mapping, Sequence
 from pathlib import PurePath, PurePosixPath
 from typing import Final, NamedTuple
 
 from roost.cluster.errors import InvalidField
-from roost.cluster.models.gguf_names import models_of, quantization_of, split_stem
+from roost.cluster.models.file_roles import SMALL_SHARE, FileKind, FileRole, companions_by_size, may_be_companion, quantization_of
+from roost.cluster.models.gguf_names import NO_KINDS, Weights, complete_files, named_projectors
 from roost.cluster.models.sources import HubFile
 
 LATEST: Final = "latest"  # the tag that Ollama adds to a name without one
 PREFERRED: Final = ("Q4_K_M", "Q8_0")
-_DRAFT: Final = re.compile(r"(?:mtp|eagle3|dflash|dspark)-")  # heads for speculative decoding
-_ROOT: Final = PurePosixPath("repository")  # a model that is alone in a subfolder takes a projector of any name
 
 
 class Quantization(NamedTuple):
@@ -28,23 +27,62 @@ class Quantization(NamedTuple):
     size_bytes: int
 
 
-def quantizations(sizes: Mapping[str, int]) -> list[Quantization]:
-    """List the models among a repository's files, by path. Files of the same quantization have their whole name as the tag."""
-    files: dict[PurePath, int] = {
-        _ROOT / path: size for path, size in sizes.items() if not (path.startswith("/") or _DRAFT.match(posixpath.basename(path)))
-    }
-    specs = models_of(PurePosixPath("/"), files).specs
-    models = [(spec, PurePosixPath(spec.source.removeprefix(f"path:/{_ROOT}/"))) for spec in specs]
-    uses = Counter(quantization_of(split_stem(path)) for _, path in models)
-    return [
-        Quantization(
-            tag if (tag := quantization_of(split_stem(path))) and uses[tag] == 1 else split_stem(path),
-            str(path),
-            spec.mmproj and posixpath.normpath(path.parent / spec.mmproj),
-            spec.size_bytes,
-        )
-        for spec, path in models
-    ]
+def quantizations(sizes: Mapping[str, int], kinds: Mapping[PurePath, FileKind] = NO_KINDS) -> list[Quantization]:
+    """List the models among a repository's files, by path. `kinds` has the files whose headers are known.
+
+    Of several files with one quantization, the likeliest has that as its tag, and the others their whole name.
+    """
+    files, _ = complete_files({PurePosixPath(path): size for path, size in sizes.items() if not path.startswith("/")}, kinds=kinds)
+    models = [each for each in files if each.kind.role is FileRole.MODEL]
+    companions = companions_by_size({each.path: each.size_bytes for each in models}) - kinds.keys()
+    models = [each for each in models if each.path not in companions]
+    projectors = [each for each in files if each.kind.role is FileRole.PROJECTOR]
+    unmarked = [each for each in models if not may_be_companion(str(each.path))]
+    claimed = {projector.path for model in unmarked or models for projector in named_projectors(model, projectors)}
+    model_folders = {folder for each in unmarked or models for folder in each.path.parents}
+    unclaimed = [each for each in projectors if each.path not in claimed]
+
+    offered = []
+    by_quantization: defaultdict[str, list[Quantization]] = defaultdict(list)
+    for model in models:
+        projector = _nearest(model, named_projectors(model, projectors) or unclaimed, model_folders)
+        if projector is None:
+            offered.append(Quantization(model.stem, str(model.path), "", model.size_bytes))
+        else:
+            offered.append(Quantization(model.stem, str(model.path), str(projector.path), model.size_bytes + projector.size_bytes))
+        by_quantization[quantization_of(model.stem)].append(offered[-1])
+    tags = {_likeliest(alike): tag for tag, alike in by_quantization.items() if tag}
+    return [each._replace(tag=tags.get(each, each.tag)) for each in offered]
+
+
+def _nearest(model: Weights, projectors: Sequence[Weights], model_folders: Container[PurePath]) -> Weights | None:
+    """Return the smallest of the nearest projectors. One in another model's folder does not count."""
+
+    def rank(each: Weights) -> tuple[int, int]:
+        folder = each.path.parent
+        return -len(folder.parts) if folder in model.path.parents else 1, each.size_bytes
+
+    usable = [each for each in projectors if each.repository in model.path.parents or each.path.parent not in model_folders]
+    return min(usable, key=rank, default=None)
+
+
+def _likeliest(matches: Sequence[Quantization]) -> Quantization:
+    """Return the file that a user most likely means: not a small fraction of another, not marked as a companion, and plainly named."""
+    least_bytes = SMALL_SHARE * max(each.size_bytes for each in matches)
+
+    def rank(each: Quantization) -> tuple[bool, bool, int]:
+        words = re.findall(r"[^\W_]+", posixpath.basename(each.path))
+        return each.size_bytes < least_bytes, may_be_companion(each.path), len(words)
+
+    return min(matches, key=rank)
+
+
+def find_tag(tag: str, offered: Sequence[Quantization]) -> Quantization | None:
+    """Return the model with this tag or file name, or else the likeliest whose path has the tag."""
+    wanted, pattern = tag.lower(), re.compile(rf"(?<![a-z0-9]){re.escape(tag)}[.-]", re.IGNORECASE)
+    exact = [each for each in offered if wanted in (each.tag.lower(), posixpath.basename(each.path).lower())]
+    matches = exact or [each for each in offered if pattern.search(each.path)]
+    return _likeliest(matches) if matches else None
 
 
 def choose(file: HubFile, offered: Sequence[Quantization]) -> Quantization:
@@ -53,15 +91,17 @@ def choose(file: HubFile, offered: Sequence[Quantization]) -> Quantization:
         raise InvalidField(
             "source", f"{file.repository} has no GGUF model; name a GGUF repository, or write hf:{file.repository} to convert it"
         )
-    is_open = file.tag.lower() in ("", LATEST)
-    for tag in PREFERRED if is_open else (file.tag,):
-        wanted, pattern = tag.lower(), re.compile(rf"(?<![a-z0-9]){re.escape(tag)}[.-]", re.IGNORECASE)
-        exact = [each for each in offered if wanted in (each.tag.lower(), posixpath.basename(each.path).lower())]
-        if found := exact or [each for each in offered if pattern.search(each.path)]:
-            return found[0]
-    if is_open:
-        return offered[0]
+    for tag in (file.tag,) if has_tag(file) else PREFERRED:
+        if found := find_tag(tag, offered):
+            return found
+    if not has_tag(file):
+        return min(offered, key=lambda each: may_be_companion(each.path))
     raise InvalidField("source", f"{file.repository} has no quantization {file.tag}; it has {', '.join(each.tag for each in offered[:50])}")
+
+
+def has_tag(file: HubFile) -> bool:
+    """Return whether a hub name asks for a certain quantization."""
+    return file.tag.lower() not in ("", LATEST)
 
 
 def source_of(file: HubFile, chosen: Quantization) -> str:

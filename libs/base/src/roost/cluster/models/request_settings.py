@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import difflib
 import json
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Final
+from itertools import takewhile
+from typing import Final, TypeVar
 
 from roost.cluster.errors import InvalidField
 from roost.cluster.names import check_aliases, check_model_name
@@ -23,6 +24,7 @@ _WHOLE_NUMBERS: Final = ("top_k", "seed", "repeat_last_n", *MAX_TOKENS_FIELDS)
 SAMPLING_FIELDS: Final = frozenset({*_NUMBERS, *_WHOLE_NUMBERS})
 
 Values = Mapping[str, object]
+M = TypeVar("M")
 
 
 @dataclass(frozen=True, slots=True)
@@ -30,13 +32,14 @@ class RequestSettings:
     """Changes to a request, in the field names of OpenAI's chat API. Raises InvalidField.
 
     `removed` fields go first, and a dot leads into an object. `defaults` then fill what is unset, and `forced` values replace what is set.
-    Objects are merged by key. `system` is the system prompt of a chat that has none.
+    Objects are merged by key. `system` is the system prompt of a chat that has none, and `messages` (role and text) follow that.
     """
 
     defaults: Values = field(default_factory=dict)
     forced: Values = field(default_factory=dict)
     removed: tuple[str, ...] = ()
     system: str = ""
+    messages: tuple[tuple[str, str], ...] = ()
 
     def __post_init__(self) -> None:
         for key in ("defaults", "forced", "removed"):
@@ -47,19 +50,28 @@ class RequestSettings:
             for name, value in getattr(self, key).items():
                 _check_value(f"{key}.{name}", name, value)
         try:
-            length = len(json.dumps([self.defaults, self.forced, self.removed, self.system], allow_nan=False, ensure_ascii=False).encode())
+            values = [self.defaults, self.forced, self.removed, self.system, *self.messages]
+            length = len(json.dumps(values, allow_nan=False, ensure_ascii=False).encode())
         except (TypeError, ValueError) as error:
             raise InvalidField("", "may only have values that JSON has: no dates, nan or inf") from error
         if length > MAX_CHARACTERS:
             raise InvalidField("", f"has {length} characters; at most {MAX_CHARACTERS} are allowed")
 
     def __bool__(self) -> bool:
-        return bool(self.defaults or self.forced or self.removed or self.system)
+        return bool(self.defaults or self.forced or self.removed or self.system or self.messages)
 
     @property
     def fields(self) -> set[str]:
         """The request's fields that get a value."""
         return {*self.defaults, *self.forced}
+
+    def with_opening(self, chat: Sequence[M], role_of: Callable[[M], str], message: Callable[[str, str], M]) -> list[M]:
+        """Return a chat with the system prompt and the messages of the settings. `message` builds one from its role and text."""
+        system = list(takewhile(lambda each: role_of(each) in SYSTEM_ROLES, chat))
+        rest = chat[len(system) :]
+        if self.system and not system:
+            system = [message("system", self.system)]
+        return [*system, *(message(role, text) for role, text in self.messages), *rest]
 
     def changes(self, given: Callable[[str], object]) -> dict[str, object]:
         """Return the new value of each field that the settings touch. `given` returns a request's value. None is an absent field."""

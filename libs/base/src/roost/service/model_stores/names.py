@@ -6,7 +6,7 @@ import json
 import posixpath
 import re
 from collections import Counter, defaultdict
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path, PurePath
@@ -14,37 +14,64 @@ from typing import Final
 
 from roost.cluster.errors import InvalidField
 from roost.cluster.model_spec import ModelSpec
-from roost.cluster.models.gguf_names import FolderModels, file_spec, models_of, quantization_of, split_stem
-from roost.cluster.models.hub_choice import LATEST, PREFERRED, names_of, quantizations
+from roost.cluster.models.file_roles import FileKind, quantization_of
+from roost.cluster.models.gguf_names import FolderModels, complete_files, file_spec, split_stem
+from roost.cluster.models.hub_choice import LATEST, PREFERRED, Quantization, find_tag, names_of, quantizations
 from roost.cluster.models.request_settings import ModelVariant
+from roost.cluster.names import MAX_MODEL_NAME
+from roost.service.model_stores.places import lm_studio_stores
 
 HUB_REPOSITORY: Final = "models--"
 LLAMA_MANIFEST: Final = "manifest="
 
 _SNAPSHOT: Final = re.compile(r"(?P<root>.*/models--(?P<owner>[^/]+?)--(?P<name>[^/]+))/snapshots/(?P<commit>[^/]+)/(?P<path>.+)")
-_LM_STUDIO: Final = re.compile(r".*/(?:\.lmstudio|lm-studio)/models/[^/]+/(?P<repository>[^/]+)/.+")
+_LM_STUDIO: Final = r".*/(?:\.lmstudio|lm-studio)/models"
 
 
-def hub_models(folder: Path, sizes: Mapping[PurePath, int], plain: FolderModels) -> FolderModels:
+def hub_models(folder: Path, sizes: Mapping[PurePath, int], kinds: Mapping[PurePath, FileKind], plain: FolderModels) -> FolderModels:
     """Replace the models of `plain` that are in a Hugging Face cache with the newest version of each, named ORG/REPO:QUANT."""
-    repositories: defaultdict[tuple[str, str], defaultdict[str, dict[PurePath, int]]] = defaultdict(lambda: defaultdict(dict))
-    for path, size in sizes.items():
-        if found := _SNAPSHOT.fullmatch(f"{folder / path}"):
-            repositories[found["root"], f"{found['owner']}/{found['name']}"][found["commit"]][PurePath(found["path"])] = size
     former = {spec.source: spec.name for spec in plain.specs}
     specs = [spec for spec in plain.specs if not _SNAPSHOT.fullmatch(spec.source)]
     used: set[Path] = set()
-    for (root, repository), snapshots in repositories.items():
-        files = _newest_files(Path(root), snapshots)
-        for each in quantizations({path.as_posix(): size for path, (_, size) in files.items()}):
-            path, projector = files[PurePath(each.path)][0], files[PurePath(each.projector)][0] if each.projector else None
+    for repository, offered, places in cached_repositories(folder, sizes, kinds):
+        for each in offered:
+            path, projector = places[each.path], places.get(each.projector)
             used |= {projector} if projector else set()
             name, *spellings = names_of(f"{repository}:{each.tag}")
-            aliases = tuple(dict.fromkeys((*spellings, split_stem(path), former.get(f"path:{path}", split_stem(path)))))
+            tagged = [
+                other for tag in _other_tags(each, offered) for other in names_of(f"{repository}:{tag}") if len(other) <= MAX_MODEL_NAME
+            ]
+            aliases = tuple(dict.fromkeys((*spellings, *tagged, split_stem(path), former.get(f"path:{path}", split_stem(path)))))
             with suppress(InvalidField):  # `plain` has the reason
                 spec = file_spec(name, path, each.size_bytes, posixpath.relpath(projector, path.parent) if projector else "")
                 specs.append(replace(spec, aliases=aliases))
     return FolderModels(tuple(specs), {path: why for path, why in plain.skipped.items() if folder / path not in used})
+
+
+def cached_repositories(
+    folder: Path, sizes: Mapping[PurePath, int], kinds: Mapping[PurePath, FileKind]
+) -> Iterator[tuple[str, list[Quantization], dict[str, Path]]]:
+    """Yield each repository of a Hugging Face cache below `folder`, its models, and where each of its files is."""
+    repositories: defaultdict[tuple[str, str], defaultdict[str, dict[PurePath, int]]] = defaultdict(lambda: defaultdict(dict))
+    for path, size in sizes.items():
+        if found := _SNAPSHOT.fullmatch(f"{folder / path}"):
+            repositories[found["root"], f"{found['owner']}/{found['name']}"][found["commit"]][PurePath(found["path"])] = size
+    by_place = {folder / path: kind for path, kind in kinds.items()}
+    for (root, repository), snapshots in repositories.items():
+        files = _newest_files(Path(root), snapshots)
+        own_kinds = {path: by_place[place] for path, (place, _) in files.items() if place in by_place}
+        offered = quantizations({path.as_posix(): size for path, (_, size) in files.items()}, own_kinds)
+        yield repository, offered, {path.as_posix(): place for path, (place, _) in files.items()}
+
+
+def _other_tags(model: Quantization, offered: Sequence[Quantization]) -> list[str]:
+    """Return llama.cpp's tag for a file, which is the last word of its name, and its whole name if its quantization has other files."""
+    stem = split_stem(PurePath(model.path))
+    last_word = re.split(r"[-.]", stem)[-1].upper()
+    tags = [last_word] if last_word and find_tag(last_word, offered) == model else []
+    if sum(quantization_of(each.path) == quantization_of(stem) for each in offered) > 1:
+        tags.append(stem)
+    return [tag for tag in tags if tag != model.tag]
 
 
 def _newest_files(root: Path, snapshots: Mapping[str, Mapping[PurePath, int]]) -> dict[PurePath, tuple[Path, int]]:
@@ -55,8 +82,8 @@ def _newest_files(root: Path, snapshots: Mapping[str, Mapping[PurePath, int]]) -
     files: dict[PurePath, tuple[Path, int]] = {}
     for commit in sorted(snapshots, key=lambda commit: (commit == main, (root / "snapshots" / commit).stat().st_mtime_ns), reverse=True):
         sizes = snapshots[commit]
-        skipped = models_of(root, sizes).skipped
-        broken = {path.with_name(split_stem(path)) for path, why in skipped.items() if "projector" not in why}
+        _, incomplete = complete_files(sizes)
+        broken = {path.with_name(split_stem(path)) for path in incomplete}
         taken = {path.with_name(split_stem(path)) for path in files} | broken
         files |= {
             path: (root / "snapshots" / commit / path, size)
@@ -88,8 +115,10 @@ def named_by_owner(folder: Path, specs: Sequence[ModelSpec], indexes: Iterable[P
 def _lm_studio_names(sources: Sequence[str]) -> dict[str, list[str]]:
     """Name each model after its repository. Where that has several, "@QUANT" tells them apart, and the plain name is the usual one's."""
     by_key: defaultdict[str, list[tuple[str, str]]] = defaultdict(list)
+    roots = [_LM_STUDIO, *(re.escape(f"path:{store.folder}") for store in lm_studio_stores())]
+    pattern = re.compile(rf"(?:{'|'.join(roots)})/[^/]+/(?P<repository>[^/]+)/.+")
     for source in sources:
-        if found := _LM_STUDIO.fullmatch(source):
+        if found := pattern.fullmatch(source):
             by_key[re.sub(r"[-_.]gguf$", "", found["repository"].lower())].append((quantization_of(split_stem(PurePath(source))), source))
     names: dict[str, list[str]] = {}
     for key, models in by_key.items():

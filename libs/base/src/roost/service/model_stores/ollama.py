@@ -1,88 +1,176 @@
-"""Read the models in Ollama's store: a manifest for each name, which lists files in `blobs` by their checksum."""
+"""Read the models in Ollama's store: a manifest for each name, which lists files in `blobs` by their checksum.
+
+Since Ollama 0.40, a name is a link in `manifests-v2`, and may lead to a list with one manifest for each of its runners. Pulls also leave a
+manifest in `manifests`, for older versions.
+"""
 
 from __future__ import annotations
 
 import json
 import re
-from collections.abc import Iterable
+from collections import defaultdict
+from collections.abc import Iterable, Mapping
+from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path, PurePath
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from roost.cluster.errors import InvalidField
 from roost.cluster.model_spec import ModelSpec
 from roost.cluster.models.gguf_names import FolderModels, file_spec
+from roost.cluster.models.ollama_options import option_fields
 from roost.cluster.models.request_settings import ModelVariant, RequestSettings
+from roost.service.model_stores.ollama_files import blob_facts
 
 BLOBS: Final = "blobs"
-MANIFESTS: Final = "manifests"
+MANIFESTS: Final = ("manifests", "manifests-v2")  # the later one wins
 MANIFEST_DEPTH: Final = 3  # HOST/NAMESPACE/MODEL/TAG
 MAX_TEXT_BYTES: Final = 1_000_000
-ADOPT: Final = "to use it, let Ollama run it: --adopt http://127.0.0.1:11434"
+NAMES_SHOWN: Final = 3
+WAY_FORWARD: Final = "get its GGUF file with `roost pull hf:ORG/REPO:QUANT`, or let Ollama run it: --adopt http://127.0.0.1:11434"
 
 _LAYER: Final = "application/vnd.ollama.image."
 _DIGEST: Final = re.compile(r"sha256[:-]([0-9a-f]{64})")
-_PARAMETERS: Final = {  # the others are about loading, which Roost plans itself
-    **{name: name for name in ("temperature", "top_k", "top_p", "min_p", "typical_p", "seed", "stop")},
-    **{name: name for name in ("repeat_penalty", "repeat_last_n", "presence_penalty", "frequency_penalty")},
-    "num_predict": "max_tokens",
-}
+_OWN_HOSTS: Final = ("registry.ollama.ai", "ollama.com")
+_RUNNERS_COPY: Final = re.compile(r"\w+:[0-9a-f]{64}")  # only keeps an older Ollama from deleting the files
+_UNAPPLIED_LAYERS: Final = {"template": "TEMPLATE", "draft": "DRAFT"}
 
 
 class _UnusableManifest(Exception):
     pass
 
 
+class _Named(NamedTuple):
+    """A name's entry, what its Modelfile has that is not applied, and its rank among the names of the same files."""
+
+    spec: ModelSpec
+    unapplied: list[str]
+    rank: tuple[bool, int]
+
+
 def ollama_models(folder: Path, indexes: Iterable[PurePath]) -> FolderModels:
-    """Return the models of the manifests among `indexes`. Names with the same files become variants of one model."""
-    paths = [path for path in indexes if path.parts[-MANIFEST_DEPTH - 2 :][0] == MANIFESTS and len(path.parts) > MANIFEST_DEPTH + 1]
-    by_files: dict[tuple[str, str], ModelSpec] = {}
+    """Return the models of the manifests among `indexes`.
+
+    Names with the same files become variants of one model. That has the original name, so `ollama cp` and `ollama create` leave it alone.
+    """
+    found: list[_Named] = []
     skipped: dict[PurePath, str] = {}
-    for path in sorted(paths, key=lambda path: (path.parts[-4] == "registry.ollama.ai" and _is_derived(folder / path), path)):
-        name = _name_of(*path.parts[-MANIFEST_DEPTH - 1 :])
+    unapplied: defaultdict[PurePath, defaultdict[str, list[str]]] = defaultdict(lambda: defaultdict(list))
+    for (store, name), path in _manifests(indexes).items():
         try:
-            spec = _read(name, folder / path, folder / path.parents[MANIFEST_DEPTH + 1] / BLOBS)
-        except (_UnusableManifest, InvalidField) as error:
+            found.append(_read(name, folder / path, folder / store / BLOBS))
+        except _UnusableManifest as error:
+            skipped[path] = f"Ollama's {name}: {error}; {WAY_FORWARD}"
+        except InvalidField as error:
             skipped[path] = f"Ollama's {name}: {error}"
         except OSError as error:
             skipped[path] = f"Ollama's {name}: {error.filename}: {error.strerror}"
         except (ValueError, LookupError, TypeError, AttributeError, RecursionError):
             skipped[path] = f"Ollama's {name}: its manifest or parameters are damaged; run `ollama pull {name}`"
         else:
-            first = by_files.setdefault(files := (spec.source, spec.mmproj), spec)
-            if first is not spec:
-                by_files[files] = replace(first, variants=(*first.variants, ModelVariant(name, spec.request, spec.aliases)))
-    return FolderModels(tuple(by_files.values()), skipped)
+            for setting in found[-1].unapplied:
+                unapplied[store][setting].append(name)
+    by_files: dict[tuple[str, str], ModelSpec] = {}
+    for spec, _, _ in sorted(found, key=lambda each: each.rank):
+        first = by_files.setdefault(files := (spec.source, spec.mmproj), spec)
+        if first is not spec:
+            by_files[files] = replace(first, variants=(*first.variants, ModelVariant(spec.name, spec.request, spec.aliases)))
+    return FolderModels(tuple(by_files.values()), skipped, {store: _note(names) for store, names in unapplied.items()})
 
 
-def _is_derived(manifest: Path) -> bool:
-    """Return whether `ollama create` made the model from another one."""
-    try:
-        return '"from"' in _text(manifest)
-    except (OSError, ValueError):
-        return True
+def _manifests(indexes: Iterable[PurePath]) -> dict[tuple[PurePath, str], PurePath]:
+    """Return the manifest of each store's each name."""
+    paths = sorted(path for path in indexes if len(path.parts) > MANIFEST_DEPTH + 1)
+    found = {}
+    for layout in MANIFESTS:
+        for path in (path for path in paths if path.parents[MANIFEST_DEPTH].name == layout):
+            name = _name_of(*path.parts[-MANIFEST_DEPTH - 1 :])
+            if not _RUNNERS_COPY.fullmatch(name):
+                found[path.parents[MANIFEST_DEPTH + 1], name] = path
+    return found
 
 
 def _name_of(host: str, namespace: str, model: str, tag: str) -> str:
-    prefix = f"{host}/{namespace}/" if host != "registry.ollama.ai" else "" if namespace == "library" else f"{namespace}/"
-    return f"{prefix}{model}:{tag}"
+    if host not in _OWN_HOSTS:
+        return f"{host}/{namespace}/{model}:{tag}"
+    return f"{model}:{tag}" if namespace == "library" else f"{namespace}/{model}:{tag}"
 
 
-def _read(name: str, manifest: Path, blobs: Path) -> ModelSpec:
+def _note(names_by_setting: Mapping[str, list[str]]) -> str:
+    parts = []
+    for setting, names in sorted(names_by_setting.items()):
+        more = f" and {len(names) - NAMES_SHOWN} more" if len(names) > NAMES_SHOWN else ""
+        parts.append(f"{setting} of {', '.join(names[:NAMES_SHOWN])}{more}")
+    return f"Roost uses each file's own chat template and plans each load itself, so it does not apply {'; '.join(parts)}"
+
+
+def _read(name: str, path: Path, blobs: Path) -> _Named:
+    listed = _manifest_for_llama_cpp(json.loads(_text(path)), blobs)["layers"] or ()
     layers: dict[str, Path] = {}
-    for layer in json.loads(_text(manifest))["layers"] or ():
-        if (digest := _DIGEST.fullmatch(layer["digest"])) is None:
-            raise ValueError
-        layers.setdefault(layer["mediaType"].partition(";")[0].removeprefix(_LAYER), blobs / f"sha256-{digest[1]}")
+    for layer in listed:
+        layers.setdefault(layer["mediaType"].partition(";")[0].removeprefix(_LAYER), _blob(layer, blobs))
     if "model" not in layers or "adapter" in layers:
-        raise _UnusableManifest(f"it has {'a LoRA adapter' if 'adapter' in layers else 'no GGUF file'}; {ADOPT}")
+        raise _UnusableManifest(f"it has {'a LoRA adapter' if 'adapter' in layers else 'no GGUF file'}")
     projector = layers.get("projector")
+    facts = blob_facts(layers["model"], projector)
+    if facts.problem:
+        raise _UnusableManifest(facts.problem)
+    if "template" in layers and not _is_chat_template(_text(layers["template"])):
+        del layers["template"]
+    if "template" in layers and facts.lacks_template:
+        raise _UnusableManifest("its only chat template is in Ollama's own format")
+
     size_bytes = layers["model"].stat().st_size + (projector.stat().st_size if projector else 0)
-    parameters: dict[str, Any] = json.loads(_text(layers["params"])) if "params" in layers else {}
-    defaults = {_PARAMETERS[key]: value for key, value in parameters.items() if key in _PARAMETERS}
-    request = RequestSettings(defaults, system=_text(layers["system"]) if "system" in layers else "")
+    request, unapplied = _request_settings(layers)
     aliases = (name.removesuffix(":latest"),) if name.endswith(":latest") else ()
-    return replace(file_spec(name, layers["model"], size_bytes, projector.name if projector else ""), request=request, aliases=aliases)
+    spec = replace(file_spec(name, layers["model"], size_bytes, projector.name if projector else ""), request=request, aliases=aliases)
+    # Ollama rewrites a manifest in place, which leaves its folder's time alone.
+    named_at = min(path.lstat().st_ctime_ns, path.parent.stat().st_ctime_ns)
+    is_derived = path.parts[-MANIFEST_DEPTH - 1] in _OWN_HOSTS and any(layer.get("from") for layer in listed)
+    return _Named(spec, unapplied, (is_derived, named_at))
+
+
+def _manifest_for_llama_cpp(manifest: dict[str, Any], blobs: Path) -> dict[str, Any]:
+    """Return the manifest itself, or from a list the one for llama.cpp, or else another for a GGUF file. Only pulled ones are on disk."""
+    if "manifests" not in manifest:
+        return manifest
+    usable = [each for each in manifest["manifests"] if each.get("runner") != "mlx" and each.get("format") != "safetensors"]
+    for each in sorted(usable, key=lambda each: each.get("runner") != "llamacpp"):
+        with suppress(FileNotFoundError):
+            return dict(each if each.get("layers") else json.loads(_text(_blob(each, blobs))))
+    raise _UnusableManifest("it has no GGUF file")
+
+
+def _is_chat_template(template: str) -> bool:
+    """Return whether a template does more than pass a prompt on, or fill in its middle."""
+    is_plain = re.fullmatch(r"\s*(\{\{-?\s*\.Prompt\s*-?\}\}\s*)?", template) is not None
+    return ".Messages" in template or not (is_plain or ".Suffix" in template)
+
+
+def _request_settings(layers: Mapping[str, Path]) -> tuple[RequestSettings, list[str]]:
+    """Return what a Modelfile's SYSTEM, MESSAGE and PARAMETER lines mean, and the names of the lines that are not applied."""
+    unapplied = [setting for layer, setting in _UNAPPLIED_LAYERS.items() if layer in layers]
+    defaults: dict[str, object] = {}
+    parameters: dict[str, Any] = json.loads(_text(layers["params"])) if "params" in layers else {}
+    for name, value in parameters.items():
+        try:
+            fields = option_fields(name, value)
+            defaults |= RequestSettings(fields or {}).defaults
+        except InvalidField:
+            fields = None
+        if fields is None:
+            unapplied.append(name[:40])
+    system = [_text(layers["system"])] if "system" in layers else []
+    messages = json.loads(_text(layers["messages"])) if "messages" in layers else []
+    system += [each["content"] for each in messages if each["role"] == "system"]  # templates want it first
+    turns = tuple((str(each["role"]), str(each["content"])) for each in messages if each["role"] != "system")
+    return RequestSettings(defaults, system="\n\n".join(system), messages=turns), unapplied
+
+
+def _blob(listed: Mapping[str, Any], blobs: Path) -> Path:
+    if (digest := _DIGEST.fullmatch(listed["digest"])) is None:
+        raise ValueError
+    return blobs / f"sha256-{digest[1]}"
 
 
 def _text(path: Path) -> str:

@@ -104,7 +104,9 @@ def freeze_after_start() -> None:
 
 
 @asynccontextmanager
-async def reloading(hangup: asyncio.Event, reload: Callable[[], Awaitable[None]], is_due: Callable[[], bool]) -> AsyncIterator[None]:
+async def reloading(
+    hangup: asyncio.Event, reload: Callable[[], Awaitable[None]], is_due: Callable[[], Awaitable[bool]]
+) -> AsyncIterator[None]:
     """Reload configuration in the background while the block runs: on SIGHUP, and whenever a once-per-second `is_due()` is true."""
 
     async def reload_loop() -> None:
@@ -112,7 +114,7 @@ async def reloading(hangup: asyncio.Event, reload: Callable[[], Awaitable[None]]
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(RELOAD_POLL_S):
                     await hangup.wait()
-            if hangup.is_set() or is_due():
+            if hangup.is_set() or await is_due():
                 hangup.clear()
                 await reload()
 

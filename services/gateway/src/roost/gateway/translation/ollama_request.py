@@ -14,6 +14,7 @@ from msgspec import Meta, Raw, Struct
 from roost.cluster.chat import MAX_MESSAGES
 from roost.cluster.errors import InvalidField
 from roost.cluster.model_spec import COMMAND, LLAMA_SERVER, OPENAI
+from roost.cluster.models.ollama_options import option_fields
 from roost.gateway.forwarding.system_text import with_one_system_message
 from roost.gateway.translation.to_chat import (
     EMPTY_OBJECT,
@@ -30,13 +31,6 @@ from roost.gateway.translation.to_chat import (
 from roost.relay.json_fields import Fields, is_set, split_object, value_of
 from roost.relay.routes import CHAT, COMPLETIONS, Route
 
-# Other options, except `num_predict`, are ignored: they say how to load a model, which the catalogue decides, or Ollama ignores them too.
-SAMPLING_OPTIONS: Final = frozenset(
-    {
-        "frequency_penalty", "min_p", "mirostat", "mirostat_eta", "mirostat_tau", "presence_penalty", "repeat_last_n", "repeat_penalty",
-        "seed", "stop", "temperature", "tfs_z", "top_k", "top_p", "typical_p",
-    }
-)  # fmt: skip
 _IMAGE_TYPES: Final = {"iVBOR": "png", "R0lGO": "gif", "UklGR": "webp"}  # by the start of their base64; any other is sent as JPEG
 _ZERO_DURATION: Final = re.compile(r"0+(\.0+)?[a-z]*")
 
@@ -198,15 +192,11 @@ def _option_fields(raw_options: Raw, engine: str) -> Json:
         raise InvalidField("options", "must be a JSON object")
     options = split_object(bytes(raw_options))
     fields: Json = {}
-    for name, value in options.items():
-        if not is_set(options, name) or not (name in SAMPLING_OPTIONS or name == "num_predict"):
-            continue
-        if name in SAMPLING_OPTIONS:
-            fields[name] = value
-        elif (tokens := value_of(options, name, int)) is None:
+    for name in [name for name in options if is_set(options, name)]:
+        number = value_of(options, name, int)
+        if name == "num_predict" and number is None:
             raise InvalidField("options.num_predict", "must be a whole number, or -1 for no limit")
-        elif tokens > 0:
-            fields["max_tokens"] = tokens
+        fields |= option_fields(name, options[name] if number is None else number) or {}
     if engine in (OPENAI, COMMAND) and "repeat_penalty" in fields:  # the server may be llama.cpp or vLLM, and each ignores the other's name
         fields["repetition_penalty"] = fields["repeat_penalty"]
     return fields

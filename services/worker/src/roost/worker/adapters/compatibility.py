@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from roost.worker.engines.gguf.header import Header
+from roost.service.gguf.header import Header
 
 _A, _B = ".lora_a", ".lora_b"
 _TRANSPOSED: Final = "token_embd.weight"  # llama.cpp stores this tensor's adapter the other way round

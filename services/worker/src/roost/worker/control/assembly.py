@@ -177,7 +177,7 @@ class WorkerModels:
         `address` is the worker's advertised HOST:PORT.
         """
         await self._adoption.refresh()
-        if self.reload.is_due():
+        if await self.reload.is_due():
             await self.reload()
         loops = {
             "adoption": self._adoption.run(),

@@ -56,13 +56,13 @@ class CatalogueReload:
         for _ in self._apply(self._file.catalogue, CatalogueChanges(added=self._file.catalogue.names), takes_turns=False):
             pass
 
-    def is_due(self) -> bool:
+    async def is_due(self) -> bool:
         """Return whether the file or the adopted models have changed since they were last read. Also look for missing files."""
         if self._reloading.locked():
             return False
         if self._plans.check_missing_files():  # listings leave such a model out, so no request would notice its file
             self._driver.catalogue_changed()
-        return self._file.has_changed()
+        return await asyncio.to_thread(self._file.has_changed)
 
     async def check_file(self) -> None:
         """Raise ChangeRefused if a new worker could not start with the file as it is now."""

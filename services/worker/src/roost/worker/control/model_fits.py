@@ -13,12 +13,12 @@ from roost.cluster.errors import ModelLoadFailed, RoostError, message_of
 from roost.cluster.memory.pools import Holding
 from roost.cluster.model_spec import COMMAND, LLAMA_SERVER, ModelSpec
 from roost.cluster.models.sources import is_fetched, is_hub_repository
+from roost.service.gguf.header import BadGguf
 from roost.v1 import admin_pb2
 from roost.worker.control.source_headers import SourceHeaders
 from roost.worker.core.cache.budget import MemoryBudget
 from roost.worker.engines.command.command_line import preset_of
 from roost.worker.engines.gguf.cache_layout import MTP_TENSOR, has_mtp_head
-from roost.worker.engines.gguf.header import BadGguf
 from roost.worker.model_files.download.hub_access import Uninspected
 from roost.worker.model_files.store.validation import why_file_unsupported, why_source_unsupported
 from roost.worker.plans.facts import GgufFile

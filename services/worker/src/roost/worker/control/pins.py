@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import asyncio
 import time
+from contextlib import suppress
 from typing import Final
 
-from roost.cluster.errors import RoostError
+from roost.cluster.errors import RoostError, UnknownModel
 from roost.placement.state.failures import backoff_s
 from roost.service.telemetry.logs import get_logger
 from roost.worker.execution.runtime import Runtime
@@ -23,9 +24,20 @@ async def keep_pinned(runtime: Runtime) -> None:
     async with task_scope() as tasks:
         while True:
             keepers = {name: task for name, task in keepers.items() if not task.done()}
+            await _follow_renames(runtime)
             for name in sorted(runtime.pins.names - keepers.keys()):
                 keepers[name] = tasks.create_task(_keep(runtime, name), name="pinned model")
             await asyncio.sleep(CHECK_S)
+
+
+async def _follow_renames(runtime: Runtime) -> None:
+    """Move each pin whose name has become another name of a model to that model."""
+    catalogue, pins = runtime.core.catalogue, runtime.pins
+    for name in [name for name in pins.names if name not in catalogue]:
+        with suppress(UnknownModel):
+            pins.add(catalogue.get(name).name)
+            pins.discard(name)
+            await pins.save()
 
 
 async def _keep(runtime: Runtime, name: str) -> None:

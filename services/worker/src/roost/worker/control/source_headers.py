@@ -13,8 +13,8 @@ from typing import Final
 from roost.cluster.errors import message_of
 from roost.cluster.model_spec import ModelSpec
 from roost.cluster.models.sources import file_name, projector_sources
+from roost.service.gguf.header import MAGIC, BadGguf, read_header, shards_of
 from roost.worker.engines.gguf.engine import projector_of
-from roost.worker.engines.gguf.header import MAGIC, BadGguf, read_header, shards_of
 from roost.worker.model_files.download.hub_access import Uninspected
 from roost.worker.model_files.download.inspection import ReadStart
 from roost.worker.plans.facts import GgufFile

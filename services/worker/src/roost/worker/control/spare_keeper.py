@@ -70,7 +70,8 @@ class SpareKeeper:
             await wait_at_most(CHECK_S if self._policy.models else None, self._wake.wait())
             self._wake.clear()
             if self._starter.cache is not None and self._policy.models and self._seen is None:
-                self._starter.cache.start(self._launch_of(next(iter(self._policy.models))))
+                model = next(iter(self._policy.models))
+                self._starter.cache.server_for(model).start(self._launch_of(model))
                 self._seen = ()
             if self._starter.spares is not None:
                 await self._update(self._starter.spares)

@@ -32,6 +32,9 @@ class FileSource(Protocol):
     async def sha256_of(self, spec: ModelSpec, path: Path) -> str:
         """Return the file's SHA-256 in hex. Raises ModelLoadFailed."""
 
+    async def weights_id(self, spec: ModelSpec, path: Path) -> str:
+        """Return what identifies a GGUF model's content, in hex. It is quick even for a large file. Raises ModelLoadFailed."""
+
 
 @dataclass(frozen=True, slots=True)
 class MemoryUse:

@@ -15,7 +15,7 @@ from roost.worker.gpu.devices import CUDA_VARIABLE, VARIABLES, GpuDevice, GpuSam
 from roost.worker.timeouts import scaled_timeout
 
 TIMEOUT_S: Final = 60.0  # a driver may take many seconds to initialise several GPUs
-_CHILD: Final = "roost.worker.engines.llama_server.child"
+CHILD: Final = "roost.worker.engines.llama_server.child"
 
 
 class GgmlReader:
@@ -72,7 +72,7 @@ class GgmlReader:
         replies = self._replies = asyncio.Queue()
         environment = filter_environment(self._environment)
         return await ChildProcess.spawn(
-            sandboxed_command(_CHILD), replies.put_nowait, lambda why: replies.put_nowait({"why": why}), environment=environment
+            sandboxed_command(CHILD), replies.put_nowait, lambda why: replies.put_nowait({"why": why}), environment=environment
         )
 
     async def close(self) -> None:

@@ -20,6 +20,7 @@ from roost.worker.core.memory.resizer import GpuPressure
 from roost.worker.engines.command.declaration import sleeping_host_bytes
 from roost.worker.engines.interface import InProcess, LoadedModel, Sleepable, UnloadFailed
 from roost.worker.engines.logs import ModelLogs
+from roost.worker.engines.sizes import SizesExceedLimits
 from roost.worker.gpu.devices import setup_on
 from roost.worker.gpu.monitor import GpuMonitor, ModelGpuUsage
 from roost.worker.gpu.shares import with_share
@@ -120,7 +121,9 @@ class GpuLoads:
                     await model.close()
                 await self._monitor.wait_released(usage)
             await self._monitor.sample()
-            if isinstance(error, ModelLoadFailed) and self._is_out_of_memory(error.why, spec.name, first_line):
+            if isinstance(error, SizesExceedLimits):
+                self._plans.set_gpu_history(spec.name, replace(self._plans[spec.name].facts.gpu, started=None))
+            elif isinstance(error, ModelLoadFailed) and self._is_out_of_memory(error.why, spec.name, first_line):
                 raise self._after_out_of_memory(residency, spec, cards, error) from error
             raise
         names = [self._monitor.reader.cards[gpu].name for gpu in cards]

@@ -22,6 +22,7 @@ from roost.worker.driver import EffectDriver
 from roost.worker.engines import boundary
 from roost.worker.engines.interface import Adoptable, Engine, LoadedModel, MayUseSpare, Sleepable, UnloadFailed
 from roost.worker.engines.logs import ModelLogs
+from roost.worker.engines.sizes import ReportsSizes, SizesExceedLimits
 from roost.worker.gpu.devices import WITHOUT_GPUS
 from roost.worker.gpu.shares import on_unified_memory
 from roost.worker.hosting.gpu_loads import GpuLoads, WrongMemoryEstimate
@@ -33,6 +34,7 @@ from roost.worker.plans.entry_changes import EntryChanges
 from roost.worker.plans.file_facts import overwritten
 from roost.worker.plans.model_plans import ModelPlans
 from roost.worker.plans.plan import ModelPlan
+from roost.worker.plans.reported import size_limits
 from roost.worker.tasks import task_scope, until
 
 CLOSE_TIMEOUT_S = MAX_UNLOAD_SAVE_S + 10.0  # killing a child process takes milliseconds. An external engine has its own limits
@@ -317,8 +319,12 @@ class ModelHost:
             raise ModelLoadFailed(spec.name, f"this worker has no engine named {spec.engine}")
         try:
             async with asyncio.timeout(self._load_timeout_s) as self._loading[residency]:
-                load = partial(boundary.load, engine)
+                load = partial(self._load_within_limits, engine, residency, plan)
                 model = await (load(spec) if self.gpus is None else self.gpus.load(residency, plan, load))
+        except SizesExceedLimits as error:
+            self._plans.set_size_report(plan, error.report, has_loaded=False)
+            log.info("load_replanned", model=spec.name, reported_bytes=[sum(each) for each in error.report])
+            raise WrongMemoryEstimate(self._plans[spec.name].holding, is_retry=False) from error
         except TimeoutError:
             why, output = f"the load timed out after {self._load_timeout_s:g} s (--load-timeout)", self.logs.get(spec.name)
             raise ModelLoadFailed(spec.name, why if output is None else output.with_last_lines(why)) from None
@@ -328,6 +334,15 @@ class ModelHost:
         self._metrics.load_ended(residency.name, is_ok=True, seconds=elapsed_s)
         sizes = {"slots": spec.max_parallel, "cache_tokens": spec.total_context_tokens} if residency.option is not None else {}
         log.info("model_loaded", model=residency.name, elapsed_s=round(elapsed_s, 3), size_bytes=residency.size_bytes, **sizes)
+        return model
+
+    async def _load_within_limits(self, engine: Engine, residency: Residency, plan: ModelPlan, spec: ModelSpec) -> LoadedModel:
+        """Load a model, unless its engine reports sizes that the free memory cannot hold. Raises SizesExceedLimits then."""
+        cards = residency.footprint.cards if residency.footprint else ()
+        limits = () if residency.is_retry else size_limits(plan, self._core.cache.budget.unreserved(cards))
+        model = await boundary.load(engine, replace(spec, size_limits=limits) if limits else spec)
+        if limits and isinstance(model, ReportsSizes):
+            self._plans.set_size_report(plan, model.size_report, has_loaded=True)
         return model
 
     async def _hold_then_close(self, residency: Residency, hosted: _HostedModel, model: LoadedModel) -> None:

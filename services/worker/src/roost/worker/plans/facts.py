@@ -7,11 +7,11 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from roost.cluster.model_spec import AdapterFile, ModelSpec
+from roost.service.gguf.header import Header
 from roost.worker.checksums import FileVersion
 from roost.worker.engines.context import MemoryUse
-from roost.worker.engines.gguf.header import Header
 from roost.worker.plans.layouts import GpuSpace
-from roost.worker.plans.llama_layout import Placement
+from roost.worker.plans.llama_layout import Correction, Placement, PlacementKind
 
 Versions = Mapping[Path, FileVersion | None]  # None: the file is missing
 
@@ -25,6 +25,23 @@ class Machine:
     gpus: GpuSpace | None = None
     has_unified_memory: bool = False  # a GPU shares host RAM
     hides_gpus: bool = False  # the worker must leave the machine's GPUs alone
+
+
+@dataclass(frozen=True, slots=True)
+class ReportedSizes:
+    """How llama.cpp's own sizes for a model's loads have differed from the estimates.
+
+    - `cache_factor`: on the estimate of the KV cache.
+    - `host_buffers`: the least that its process counts as when it runs on the CPU.
+    - `loads`: the settings that have been reported on and have loaded.
+    - `refusals`: how many loads in a row have not begun because of their sizes.
+    """
+
+    cache_factor: float = 1.0
+    corrections: Mapping[PlacementKind, Correction] = field(default_factory=dict)
+    host_buffers: int = 0
+    loads: frozenset[object] = frozenset()
+    refusals: int = 0
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -44,6 +61,7 @@ class GgufFile:
     layers: Callable[[], Sequence[Mapping[str, int]]]
     draft: GgufFile | None = None
     can_think: bool = False
+    reported: ReportedSizes = field(default_factory=ReportedSizes)
 
 
 @dataclass(frozen=True, slots=True)

@@ -11,15 +11,15 @@ from pathlib import Path
 from typing import Final
 
 from roost.cluster.model_spec import COMMAND, ModelSpec
-from roost.worker.checksums import version_of
+from roost.service.gguf.header import THINKING, BadGguf, has_thinking_mode, read_header, read_shape, shards_of
 from roost.worker.engines.command.command_line import preset_of
 from roost.worker.engines.gguf.cache_layout import MAX_LAYERS
 from roost.worker.engines.gguf.engine import draft_of, projector_of
-from roost.worker.engines.gguf.header import THINKING, BadGguf, has_thinking_mode, read_header, read_shape, shards_of
 from roost.worker.engines.gguf.memory import projector_compute_bytes
 from roost.worker.engines.gguf.pooling import is_reranker
 from roost.worker.model_files.store.model_store import ModelStore
 from roost.worker.plans.facts import GgufFile, Versions
+from roost.worker.weights_sample import content_version
 
 _WEIGHTS: Final = (".bin", ".gguf", ".joblib", ".onnx", ".pt", ".pth", ".safetensors")  # in a model's folder
 _GGUF_IN_TEXT: Final = re.compile(r"""[^\s"'=,]+\.gguf""")
@@ -28,7 +28,7 @@ _BLOCK: Final = re.compile(r"blk\.(\d+)\.")
 
 def read_versions(entry: ModelSpec, store: ModelStore) -> Versions:
     """Return the versions of the model's own files, and of the GGUF files that its command names, such as a projector or a draft model."""
-    return {path: version_of(path) for path in _paths_of(entry, store, store.origins_of(entry))}
+    return {path: content_version(path) for path in _paths_of(entry, store, store.origins_of(entry))}
 
 
 def weight_files_of(entry: ModelSpec, store: ModelStore) -> Iterator[Path]:
@@ -49,13 +49,13 @@ def _paths_of(entry: ModelSpec, store: ModelStore, own: Iterable[Path]) -> Itera
 
 def have_changed(versions: Versions) -> bool:
     """Return whether a file has been replaced or has appeared. One that has gone does not count."""
-    return any((now := version_of(path)) != before and now is not None for path, before in versions.items())
+    return any((now := content_version(path)) != before and now is not None for path, before in versions.items())
 
 
 def overwritten(versions: Versions) -> Path | None:
     """Return a GGUF file that was written to, as opposed to replaced by another file."""
     for path, before in versions.items():
-        now = version_of(path) if path.suffix == ".gguf" else None
+        now = content_version(path) if path.suffix == ".gguf" else None
         if before is not None and now is not None and before.inode == now.inode and before.modified_ns != now.modified_ns:
             return path
     return None

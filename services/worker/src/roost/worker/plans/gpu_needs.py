@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import re
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
@@ -10,8 +11,8 @@ from itertools import chain, repeat, zip_longest
 from typing import Final
 
 from roost.cluster.catalogue import ModelSpec
-from roost.worker.engines.gguf.header import Header
-from roost.worker.engines.gguf.memory import FLOAT_BYTES, layer_cache_bytes, mtp_layer_bytes
+from roost.service.gguf.header import Header
+from roost.worker.engines.gguf.memory import FLOAT_BYTES, layer_cache_bytes, mtp_layer_bytes, mtp_token_bytes
 from roost.worker.engines.gguf.pooling import takes_whole_inputs
 from roost.worker.engines.gguf.settings import (
     EXPERT_TENSORS,
@@ -34,10 +35,11 @@ _EXPERT: Final = re.compile(rf"blk\.\d+{EXPERT_TENSORS}(?=\.)")
 
 
 def llama_needs(file: GgufFile, spec: ModelSpec) -> LlamaNeeds:
-    """Estimate the GPU and host memory of a GGUF model with the settings in `spec`."""
+    """Estimate the GPU and host memory of a GGUF model with the settings in `spec`, corrected by what llama.cpp has reported."""
     header, slots = file.header, spec.max_parallel
     own = server_needs(spec, header, file.weights_bytes)
-    kv_cache, patterns = own.caches(slots) - own.checkpoints * slots, host_patterns_of(spec, header.get_int("block_count"))
+    kv_cache = math.ceil(file.reported.cache_factor * (own.caches(slots) - own.checkpoints * slots))
+    patterns = host_patterns_of(spec, header.get_int("block_count"))
     attached = DeviceUse(True, file.projector_bytes, 0, file.projector_compute_bytes)
     host = DeviceUse(False, input_bytes(file), own.checkpoints * slots, own.process)
     if (draft := file.draft) is not None:
@@ -57,7 +59,15 @@ def llama_needs(file: GgufFile, spec: ModelSpec) -> LlamaNeeds:
     buffers = own.compute + _gpu_buffers(spec, header, outputs)
     if mtp_tokens_of(spec):
         buffers += _gpu_buffers(spec, header, slots)
-    return LlamaNeeds(own.weights, kv_cache, buffers, attached, host, read_layers, bool(patterns))
+    return LlamaNeeds(own.weights, kv_cache, buffers, attached, host, read_layers, bool(patterns), file.reported.corrections)
+
+
+def mtp_context(file: GgufFile, spec: ModelSpec) -> DeviceUse:
+    """Return the part of `llama_needs` on a GPU that is the MTP head's own context."""
+    if not mtp_tokens_of(spec):
+        return DeviceUse(True, 0)
+    buffers = server_needs(spec, file.header, 0).compute // 2 + _gpu_buffers(spec, file.header, spec.max_parallel)
+    return DeviceUse(True, 0, spec.total_context_tokens * mtp_token_bytes(file.header), buffers)
 
 
 def input_bytes(file: GgufFile) -> int:
@@ -78,7 +88,7 @@ def _gpu_buffers(spec: ModelSpec, header: Header, outputs: int) -> int:
 
 
 def _layers(file: GgufFile, spec: ModelSpec, patterns: Sequence[str], *, is_cache_in_ram: bool) -> list[Layer]:
-    caches = [] if is_cache_in_ram else _layer_caches(file.header, spec)
+    caches = [] if is_cache_in_ram else [math.ceil(file.reported.cache_factor * each) for each in _layer_caches(file.header, spec)]
     searches = []
     for pattern in patterns:
         with suppress(re.error):  # llama.cpp reports it
@@ -113,4 +123,4 @@ def _layer(tensors: Mapping[str, int], kv_cache: int, host_patterns: Sequence[re
             experts[found[0]] = experts.get(found[0], 0) + size
         else:
             weights += size
-    return Layer(weights, kv_cache, experts, host_weights)
+    return Layer(weights, kv_cache, experts, host_weights, max(tensors.values(), default=0))

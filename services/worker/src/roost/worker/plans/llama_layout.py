@@ -9,6 +9,7 @@ The choice ignores the models that are loaded, because they can be evicted.
 
 from __future__ import annotations
 
+import enum
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import cached_property
@@ -48,14 +49,32 @@ ON_HOST: Final = Placement()
 ON_ONE_GPU: Final = Placement((ALL_LAYERS,))  # counted from the file's size, without reading its tensors
 
 
+class PlacementKind(enum.Enum):
+    """The kinds of placement, whose estimates err in different ways."""
+
+    HOST = "host"
+    ONE_GPU = "one GPU"
+    BY_LAYERS = "by layers"  # all weights are on GPUs
+    SPILLED = "spilled"  # some are in RAM
+
+
+class Correction(NamedTuple):
+    """What llama.cpp has reported beyond the estimate: on a model's first GPU, on each further one, and in RAM. It may be negative."""
+
+    first: DeviceUse = DeviceUse(True, 0)
+    others: DeviceUse = DeviceUse(True, 0)
+    host: DeviceUse = DeviceUse(False, 0)
+
+
 @dataclass(frozen=True, slots=True)
 class Layer:
-    """The bytes of one block, or of the output layer. `experts` may stay in RAM, and `host_weights` always do."""
+    """The bytes of one block, or of the output layer. `experts` may stay in RAM, and `host_weights` always do. `largest` is a tensor."""
 
     weights: int
     kv_cache: int = 0
     experts: Mapping[str, int] = field(default_factory=dict)
     host_weights: int = 0
+    largest: int = 0
 
     @property
     def dense(self) -> int:
@@ -77,29 +96,47 @@ class LlamaNeeds:
     host: DeviceUse  # in RAM even if all layers are on GPUs: the token embeddings, the process and the context checkpoints
     read_layers: Callable[[], Sequence[Layer]]
     has_host_weights: bool = False  # the entry keeps some tensors in RAM
+    corrections: Mapping[PlacementKind, Correction] = field(default_factory=dict)
 
     @cached_property
     def layers(self) -> Sequence[Layer]:
         return self.read_layers()
 
+    def kind_of(self, placement: Placement) -> PlacementKind:
+        """Return the kind of one of this model's placements."""
+        if placement in (ON_HOST, ON_ONE_GPU):
+            return PlacementKind.HOST if placement == ON_HOST else PlacementKind.ONE_GPU
+        is_spilled = self.has_host_weights or placement.host_experts or sum(placement.split) < len(self.layers)
+        return PlacementKind.SPILLED if is_spilled else PlacementKind.BY_LAYERS
+
+    def overhead(self, kind: PlacementKind, gpu: int) -> DeviceUse:
+        """Return what the model's GPU with this index holds beside its layers."""
+        correction = self.corrections.get(kind, Correction())
+        if gpu:
+            return correction.others.plus(buffers=self.compute)
+        # For a prefill, llama.cpp copies each tensor that is in RAM to the first GPU in turn.
+        copied = max((layer.largest for layer in self.layers[:-1]), default=0) if kind is PlacementKind.SPILLED else 0
+        return self.attached.plus(*correction.first[1:]).plus(buffers=self.compute + copied)
+
 
 def device_uses(needs: LlamaNeeds, placement: Placement) -> list[DeviceUse]:
     """Return the memory that a model takes on each of its GPUs, and then in RAM."""
+    kind = needs.kind_of(placement)
+    host = needs.host.plus(*needs.corrections.get(kind, Correction()).host[1:])
     if placement == ON_HOST:
-        return [needs.host._replace(weights=needs.weights).plus(kv_cache=needs.kv_cache).plus(*needs.attached[1:])]
+        return [host._replace(weights=needs.weights).plus(kv_cache=needs.kv_cache).plus(*needs.attached[1:])]
     if placement == ON_ONE_GPU:
-        return [needs.attached.plus(needs.weights, needs.kv_cache, needs.compute), needs.host]
+        return [needs.overhead(kind, 0).plus(needs.weights, needs.kv_cache), host]
     layers, in_ram = needs.layers, set(placement.host_experts)
     first = len(layers) - sum(placement.split)
     gpus: list[DeviceUse] = []
     for start, end in pairwise(accumulate(placement.split, initial=first)):
         held = layers[start:end]
         experts = sum(size for layer in held for name, size in layer.experts.items() if name not in in_ram)
-        use = DeviceUse(True, 0) if gpus else needs.attached
-        gpus.append(use.plus(experts + sum(each.weights for each in held), sum(each.kv_cache for each in held), needs.compute))
+        gpus.append(needs.overhead(kind, len(gpus)).plus(experts + sum(each.weights for each in held), sum(each.kv_cache for each in held)))
     host_weights = sum(each.host_weights for each in layers) + sum(each.whole - each.kv_cache for each in layers[:first])
     host_weights += sum(size for layer in layers[first:] for name, size in layer.experts.items() if name in in_ram)
-    return [*gpus, needs.host.plus(host_weights, sum(each.kv_cache for each in layers[:first]))]
+    return [*gpus, host.plus(host_weights, sum(each.kv_cache for each in layers[:first]))]
 
 
 def place(needs: LlamaNeeds, limits: Sequence[int], counts: Sequence[int], layers: int | None = None) -> Placement:
@@ -107,18 +144,23 @@ def place(needs: LlamaNeeds, limits: Sequence[int], counts: Sequence[int], layer
 
     `layers` fixes the number of layers on GPUs, which then keep their experts. Return ON_HOST if nothing fits.
     """
-    spaces = [limit - needs.compute - (0 if at else needs.attached.total) for at, limit in enumerate(limits)]
-    counts = [count for count in counts if count <= len(spaces)]
-    if 1 in counts and layers is None and not needs.has_host_weights and needs.weights + needs.kv_cache <= spaces[0]:
+
+    def spaces_for(kind: PlacementKind) -> list[int]:
+        return [limit - needs.overhead(kind, at).total for at, limit in enumerate(limits)]
+
+    counts = [count for count in counts if count <= len(limits)]
+    may_be_whole = 1 in counts and layers is None and not needs.has_host_weights
+    if may_be_whole and needs.weights + needs.kv_cache <= spaces_for(PlacementKind.ONE_GPU)[0]:
         return ON_ONE_GPU
     sizes = [layer.whole for layer in needs.layers][-(layers or ALL_LAYERS) :]
+    spaces = spaces_for(needs.kind_of(Placement((len(sizes),))))
     for count in counts:
         for split in (_proportional(sizes, spaces[:count]), _filled(sizes, spaces[:count])):
             if sum(split) == len(sizes) and _fits(sizes, split, spaces):
                 return Placement(split)
     if layers is not None:
         return ON_HOST
-    options = [_spilled(needs.layers, spaces[:count]) for count in counts]
+    options = [_spilled(needs.layers, spaces_for(PlacementKind.SPILLED)[:count]) for count in counts]
     return min(options, key=lambda each: (-sum(each.split), device_uses(needs, each)[-1].weights), default=ON_HOST)
 
 

@@ -6,6 +6,7 @@ and a size means that of each.
 
 from __future__ import annotations
 
+import math
 from bisect import bisect_right
 from dataclasses import replace
 from typing import Final
@@ -16,7 +17,7 @@ from roost.worker.engines.command.command_line import can_share_cache
 from roost.worker.engines.gguf.memory import CONTEXT_STEP, MemoryNeeds, estimate_memory
 from roost.worker.engines.gguf.pooling import pooling_of, takes_whole_inputs, with_tasks
 from roost.worker.engines.gguf.settings import batch_tokens_of, server_needs, with_draft_in_checkpoints
-from roost.worker.plans.facts import GgufFile
+from roost.worker.plans.facts import GgufFile, ReportedSizes
 
 SLACK: Final = 0.08  # share by which a sole model may exceed the budget; about 10% with estimation error
 FIRST_ENCODER_TOKENS: Final = 512
@@ -156,7 +157,7 @@ def estimate_file_memory(file: GgufFile, spec: ModelSpec) -> MemoryNeeds:
     if spec.engine == LLAMACPP:
         batch_tokens = batch_tokens_of(spec, header)
         return estimate_memory(header, weights_bytes=weights_bytes, context_tokens=spec.context_tokens, batch_tokens=batch_tokens)
-    needs = server_needs(spec, header, weights_bytes + file.projector_bytes)
+    needs = _as_reported(server_needs(spec, header, weights_bytes + file.projector_bytes), file.reported)
     draft = MemoryNeeds(0) if file.draft is None else server_needs(spec, file.draft.header, file.draft.weights_bytes, is_draft=True)
     if not draft.checkpoints:
         needs = with_draft_in_checkpoints(needs, spec, header, draft.caches(spec.max_parallel))
@@ -167,3 +168,10 @@ def estimate_file_memory(file: GgufFile, spec: ModelSpec) -> MemoryNeeds:
         shared=needs.shared + draft.shared,
         process=needs.process + draft.process + file.projector_compute_bytes,
     )
+
+
+def _as_reported(needs: MemoryNeeds, reported: ReportedSizes) -> MemoryNeeds:
+    """Correct an estimate. llama.cpp seldom touches most of its buffers in RAM, so they cover the rest of the process too."""
+    context = math.ceil(reported.cache_factor * (needs.context - needs.checkpoints)) + needs.checkpoints
+    shared = math.ceil(reported.cache_factor * needs.shared)
+    return replace(needs, context=context, shared=shared, process=max(needs.process, reported.host_buffers))

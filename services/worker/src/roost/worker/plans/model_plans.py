@@ -13,11 +13,13 @@ from roost.cluster.models.differences import differences
 from roost.service.telemetry.logs import get_logger
 from roost.worker.core.cache.residency import Cause
 from roost.worker.core.memory.options import ModelOptions, RunOption
+from roost.worker.engines.sizes import SizeReport
 from roost.worker.model_files.store.model_store import ModelStore
 from roost.worker.plans.facts import Facts, GgufFile, GpuHistory, Machine, ServerRam
 from roost.worker.plans.file_facts import find_gguf, have_changed, read_versions
 from roost.worker.plans.options import options_for, with_option
 from roost.worker.plans.plan import ModelPlan, plan_for, restart_cause, settings_for
+from roost.worker.plans.reported import after_report
 
 log = get_logger()
 
@@ -154,10 +156,13 @@ class ModelPlans:
             return facts
         versions = read_versions(entry, self._store)
         if any(versions.get(path) not in (None, before) for path, before in facts.versions.items()):
-            facts = replace(facts, gpu=GpuHistory(), cache_tokens=None)  # they were for other weights
+            facts = replace(facts, file=None, gpu=GpuHistory(), cache_tokens=None)  # they were for other weights
         elif facts.file is not None and None in versions.values():
             return facts  # a running server still has the file that has gone
-        return replace(facts, versions=versions, file=find_gguf(entry, self._store))
+        file = find_gguf(entry, self._store)
+        if file is not None and facts.file is not None:
+            file = replace(file, reported=facts.file.reported)
+        return replace(facts, versions=versions, file=file)
 
     def set_on_cpu(self, name: str, *, is_on_cpu: bool) -> None:
         """Record where an embedder or reranker that is not in memory would run, so that schedulers expect the right evictions."""
@@ -185,6 +190,13 @@ class ModelPlans:
         """Record what a model's loads have shown about its GPU memory."""
         if history != (plan := self._wanted[name]).facts.gpu:
             self._set(plan.entry, replace(plan.facts, gpu=history))
+
+    def set_size_report(self, started: ModelPlan, report: SizeReport, *, has_loaded: bool) -> None:
+        """Record what llama.cpp has reported for a load that was `started` with this plan, unless the model has changed since."""
+        plan = self._wanted[started.entry.name]
+        if plan.facts.file is not None and self.restart_cause(plan.entry.name) is None:
+            reported = after_report(plan.facts.file, started.spec, report, has_loaded=has_loaded)
+            self._set(plan.entry, replace(plan.facts, file=replace(plan.facts.file, reported=reported)))
 
     def replan(self, name: str) -> None:
         """Take in a new measurement of a model's RAM."""

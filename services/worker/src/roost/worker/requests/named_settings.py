@@ -7,7 +7,7 @@ from dataclasses import replace
 from typing import Any, Final
 
 from roost.cluster.chat import Chat, ChatMessage
-from roost.cluster.models.request_settings import MAX_TOKENS_FIELDS, SYSTEM_ROLES, RequestSettings
+from roost.cluster.models.request_settings import MAX_TOKENS_FIELDS, RequestSettings
 from roost.worker.requests.generation import GenerationRequest
 
 _UNSET: Final[dict[str, Any]] = {
@@ -51,9 +51,7 @@ def with_settings(request: GenerationRequest, settings: RequestSettings) -> Gene
         own["stop"] = (own["stop"],) if isinstance(own["stop"], str) else tuple(own["stop"])
     own |= {name: _UNSET[name] for name in ("max_tokens", "seed", "top_k") if (own.get(name) or 0) < 0}  # llama.cpp's "none"
     if (chat := request.chat) is not None:
-        lacks_system = settings.system and chat.messages[0].role not in SYSTEM_ROLES
         options = {name: value for name, value in options.items() if value is not None}
-        own["chat"] = Chat(
-            ((ChatMessage("system", settings.system),) if lacks_system else ()) + chat.messages, json.dumps(options) * bool(options)
-        )
+        messages = settings.with_opening(chat.messages, lambda message: message.role, ChatMessage)
+        own["chat"] = Chat(tuple(messages), json.dumps(options) if options else "")
     return replace(request, **own, inherited_sampling=tuple(sorted(inherited)))

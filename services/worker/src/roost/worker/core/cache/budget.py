@@ -52,6 +52,11 @@ class MemoryBudget:
                 ],
             )
 
+    def unreserved(self, cards: Sequence[int]) -> list[int]:
+        """Return the bytes that no model has reserved on each of these GPUs, and then in RAM."""
+        free = self._free(())
+        return [min(free.total, each) for each in (*(free.cards[card] for card in cards), free.host)]
+
     def too_large(self, name: str, wanted: Holding) -> ModelTooLarge | None:
         """Return the error for a model that would not fit even if the worker were empty, or None."""
         return too_large(name, wanted, self.budget_bytes, self._limits)

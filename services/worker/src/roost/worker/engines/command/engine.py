@@ -22,6 +22,7 @@ from roost.cluster.errors import ModelLoadFailed
 from roost.cluster.fingerprints import WEIGHTS
 from roost.cluster.redaction import without_secrets
 from roost.relay.stream_rules import CONTINUES_BY_OWNER, Continues
+from roost.service.gguf.header import BadGguf, Header, read_shape, shards_of
 from roost.worker.conversations.files import SlotFolder
 from roost.worker.conversations.matching import Owner
 from roost.worker.engines.command.adapter_calls import AdapterCalls
@@ -45,10 +46,11 @@ from roost.worker.engines.command.presets import PRESETS, READ_BYTES_PER_S
 from roost.worker.engines.command.sleep_calls import SleepCalls
 from roost.worker.engines.command.starter import ReadyServer, ServerStarter, ServerStartRequest, VllmSpeedup
 from roost.worker.engines.context import EngineContext
-from roost.worker.engines.gguf.header import BadGguf, Header, read_shape, shards_of
+from roost.worker.engines.forward.server_quirks import is_llama_cpp
 from roost.worker.engines.gguf.memory import CONTEXT_STEP, mtp_token_bytes, saved_state_bytes
 from roost.worker.engines.gguf.settings import (
     FULL_WINDOWS,
+    batch_tokens_of,
     cache_types_of,
     checkpoint_tokens_of,
     checkpoints_of,
@@ -77,6 +79,10 @@ from roost.worker.engines.upstream.watch import ServerWatch
 DEFAULT_CHECK_TIMEOUT_S: Final = 30.0  # longer than for a remote server, because a server that counts as hung is killed
 MIN_STALL_S: Final = 4 * MEASURE_S  # several samples must show that a silent server is not computing
 KEY_BYTES: Final = 32
+
+
+def _batch_s(spec: ModelSpec, slots: ServerSlots | None) -> float:
+    return 0.0 if slots is None else slots.token_s * batch_tokens_of(spec)
 
 
 def _slot_layout(spec: ModelSpec, header: Header, listed_context: int) -> SlotLayout:
@@ -185,7 +191,8 @@ class CommandEngine:
                 slots_fingerprint = await self._with_build(spec, slots_fingerprint, calls, ready)
             endpoints = SERVER_ENDPOINTS[preset_of(spec).sleep_endpoints] if sleeps(spec) else None
             sleep_calls = None if endpoints is None else SleepCalls(spec.name, endpoints, ControlApi(server, endpoints.needs, client))
-            freeze_check = FreezeCheck(server, client, watch)
+            batch_s = partial(_batch_s, spec, slots) if is_llama_cpp(spec, listed.owner) else None
+            freeze_check = FreezeCheck(server, client, watch, batch_s)
             started = StartedServer(
                 ready.process, port, port_lock.pop_all(), freeze_check, sleep_calls, slots=slots, spare_use=ready.spare_use
             )
@@ -240,7 +247,7 @@ class CommandEngine:
         streams = "shared" if spec.cache_tokens else spec.max_parallel
         inherited = sorted(each for each in self._context.environment.items() if each[0].startswith("LLAMA_ARG_"))
         settings = sha256(repr((spec.args, sorted(spec.options.items()), streams, inherited)).encode(errors="replace")).hexdigest()[:16]
-        return header, f"engine={spec.preset};settings={settings};{WEIGHTS}={await self._context.files.sha256_of(spec, file)}"
+        return header, f"engine={spec.preset};settings={settings};{WEIGHTS}={await self._context.files.weights_id(spec, file)}"
 
     async def _with_build(self, spec: ModelSpec, fingerprint: str, calls: SlotCalls, ready: ReadyServer) -> str:
         """Add the server's build to the fingerprint of its KV caches. Stop saving them if it could not restore them."""

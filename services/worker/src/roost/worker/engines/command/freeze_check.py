@@ -2,19 +2,21 @@
 
 The server is suspect once it has owed output for half of `check_timeout_s` without computing, beyond what a long prompt may take. It is
 then asked for 1 token, and is frozen if that too gets no output for as long. A server that computes, or whose processes cannot be seen, may
-be busy with a long response. It is suspect only if a stream has stopped midway.
+be busy with a long response. It is suspect only if a stream has stopped midway. llama.cpp may sleep while its GPU works, so it counts as
+computing for a limit that follows its batches.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from contextlib import suppress
 from typing import Final
 
 import httpx
 
 from roost.worker.engines.command.server_process import ProcessUse
+from roost.worker.engines.process.stall_detection import idle_limit_s
 from roost.worker.engines.upstream.connections import open_response
 from roost.worker.engines.upstream.server import Server
 from roost.worker.engines.upstream.watch import CHECKS_PER_TIMEOUT, ServerWatch
@@ -31,15 +33,19 @@ _PROBES: Final[Mapping[str, Mapping[str, object]]] = {
 
 
 class FreezeCheck:
-    """Judges one started server by its output, which `watch` tracks, and by the samples of its processes."""
+    """Judges one started server by its output, which `watch` tracks, and by the samples of its processes.
 
-    def __init__(self, server: Server, client: httpx.AsyncClient, watch: ServerWatch) -> None:
+    `batch_s` is given for a server that may sleep through a batch, and returns the measured time of one, or 0.0.
+    """
+
+    def __init__(self, server: Server, client: httpx.AsyncClient, watch: ServerWatch, batch_s: Callable[[], float] | None = None) -> None:
+        self._batch_s = batch_s
         self._server = server
         self._client = client
         self._watch = watch
         self._now = asyncio.get_running_loop().time
         self._use = ProcessUse(0, 0.0)
-        self._sampled_at = self._busy_at = self._responded_at = self._now()
+        self._sampled_at = self._busy_at = self._used_at = self._responded_at = self._now()
         self._is_visible = False
 
     def record_use(self, use: ProcessUse, *, is_visible: bool) -> None:
@@ -49,10 +55,18 @@ class FreezeCheck:
         is_busy = (
             use.cpu_s - before.cpu_s > BUSY_CPU_SHARE * elapsed_s or use.disk_bytes - before.disk_bytes > BUSY_DISK_BYTES_S * elapsed_s
         )
-        if is_busy and not use.has_stopped_process:  # the others may spin while they wait for the stopped one
+        if is_busy:
+            self._used_at = now
+        if (is_busy or self._may_be_asleep(now)) and not use.has_stopped_process:  # the others may spin while they wait for the stopped one
             self._busy_at = now
             self._watch.record_work()
         self._use, self._sampled_at, self._is_visible = use, now, is_visible
+
+    def _may_be_asleep(self, now: float) -> bool:
+        if self._batch_s is None:
+            return False
+        since = max(self._used_at, self._watch.owes_output_since, self._watch.prefills_due_at())
+        return now - since < idle_limit_s(self._server.check_timeout_s, self._batch_s())
 
     async def run(self) -> None:
         """Return once the server is frozen, after marking it as lost."""

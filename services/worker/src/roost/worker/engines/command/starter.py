@@ -25,7 +25,8 @@ from roost.worker.engines.command.launch import Launch, launch_of, placeholder_v
 from roost.worker.engines.command.server_process import ServerProcess
 from roost.worker.engines.command.startup import unless_stalled, wait_ready, watch_downloads
 from roost.worker.engines.command.vllm.cache_scope import CacheUnfit, scope_of
-from roost.worker.engines.command.vllm.cache_server import CONNECTOR_FLAG, NO_USAGE_REPORTS, CacheServer
+from roost.worker.engines.command.vllm.cache_server import CONNECTOR_FLAG, NO_USAGE_REPORTS
+from roost.worker.engines.command.vllm.cache_servers import CacheServers
 from roost.worker.engines.command.vllm.spare_child import KEY
 from roost.worker.engines.command.vllm.spares import Spares, without_key
 from roost.worker.engines.context import EngineContext
@@ -90,7 +91,7 @@ class ServerStarter:
 
     def __init__(self, context: EngineContext) -> None:
         self.spares = Spares() if context.uses_spare else None
-        self.cache = CacheServer(context.lmcache_bytes) if context.lmcache_bytes else None
+        self.cache = CacheServers(context.lmcache_bytes) if context.lmcache_bytes else None
         self._context = context
         self._lacks: dict[str, tuple[object, set[VllmSpeedup]]] = {}  # what each model must do without, while it has these settings
         self._logged: dict[str, str] = {}  # why each model cannot use LMCache
@@ -134,6 +135,10 @@ class ServerStarter:
                 if suspect is not None:
                     self.disable(spec, *suspect)
                 return ready
+            if self.cache is not None and VllmSpeedup.LMCACHE in ready.speedups and await self.cache.move_if_refused(spec.name):
+                log.info("vllm_start_retried", model=spec.name, why="its block size needs another LMCache server")
+                clock.discount(clock.elapsed_s)
+                continue
             is_mistyped = ready.process.exit_code == USAGE_ERROR and CONNECTOR_FLAG not in why
             if not ready.speedups or is_mistyped:
                 raise ModelLoadFailed(spec.name, why)
@@ -152,7 +157,7 @@ class ServerStarter:
         spec, arguments, launch = request.spec, request.line.command[1:], self._launch(request.spec, request.line)
         connector, scope, spare = tuple[str, ...](), "", None
         if self.cache is not None and VllmSpeedup.LMCACHE in speedups and (scope := await self._scope(spec)):
-            connector = await self.cache.connector_arguments(launch)
+            connector = await self.cache.server_for(spec.name).connector_arguments(launch)
             clock.discount(clock.elapsed_s)
         began_at = time.monotonic()
         if self.spares is not None and VllmSpeedup.SPARE in speedups and (spare := await self.spares.take(without_key(launch))) is None:

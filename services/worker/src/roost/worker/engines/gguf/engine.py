@@ -13,8 +13,8 @@ from typing import ClassVar, Generic, TypeVar
 from roost.cluster.catalogue import ModelSpec
 from roost.cluster.errors import ModelLoadFailed
 from roost.cluster.models.sources import projector_file_name, projector_sources
+from roost.service.gguf.header import chat_template_of
 from roost.worker.engines.context import FileSource
-from roost.worker.engines.gguf.header import chat_template_of
 from roost.worker.engines.process.launcher import ChildLauncher
 from roost.worker.engines.process.model_process import ModelProcess, expected_load_s
 from roost.worker.engines.text import MAX_CHARACTERS_PER_TOKEN
@@ -60,10 +60,10 @@ class GgufModel(ABC):
         return self._process.pid
 
     @abstractmethod
-    async def open(self, path: Path, sha256: Awaitable[str], threads: int) -> None:
+    async def open(self, path: Path, weights_id: Awaitable[str], threads: int) -> None:
         """Load the model's weights from `path`. On failure, free all resources and raise ModelLoadFailed.
 
-        The file's hash, `sha256`, is an awaitable so that hashing and loading can overlap.
+        `weights_id` is an awaitable, so that reading it and loading can overlap.
         """
 
     async def wait_lost(self) -> str:
@@ -121,11 +121,11 @@ class GgufEngine(ABC, Generic[M]):
         await self.check(spec)
         path = await self._files.file_of(spec)
         model = self._model(spec)
-        sha256 = asyncio.ensure_future(self._files.sha256_of(spec, path))  # hashing during the load is almost free
+        weights_id = asyncio.ensure_future(self._files.weights_id(spec, path))
         try:
-            await model.open(path, sha256, self._threads)
+            await model.open(path, weights_id, self._threads)
         finally:
-            sha256.cancel()
+            weights_id.cancel()
         self._models = {known for known in self._models if known.is_open} | {model}
         return model
 

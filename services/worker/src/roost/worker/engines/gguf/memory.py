@@ -11,8 +11,8 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Final
 
+from roost.service.gguf.header import Header
 from roost.worker.engines.gguf.cache_layout import MIN_CHECKPOINTS, layer_caches, mtp_cache_widths
-from roost.worker.engines.gguf.header import Header
 
 ALL_LAYERS: Final = 999  # to offload; more than any model has
 CONTEXT_STEP: Final = 256  # llama.cpp rounds context lengths up to a multiple of this

@@ -9,7 +9,7 @@ import contextlib
 import json
 import os
 import sys
-from typing import Final
+from typing import Final, NoReturn
 
 from roost.cluster.fingerprints import CPU_TYPE
 from roost.worker.engines.gguf.cache_layout import checkpoint_spacing
@@ -22,6 +22,9 @@ from roost.worker.engines.process.frames import Message, get_int, get_str
 load_cuda_runtime()
 
 import xllamacpp  # noqa: E402 - it may need that runtime
+
+from roost.worker.engines.llama_server.measure import measure  # noqa: E402
+from roost.worker.engines.llama_server.trial import try_model  # noqa: E402
 
 HOST = "127.0.0.1"
 # On a CPU, a dense model's prefill barely gains from larger batches, and each batch delays the other requests.
@@ -144,10 +147,25 @@ def fingerprint_of(command: Message) -> str:
     return ";".join(f"{name}={value}" for name, value in parts.items())
 
 
+def _check_sizes(command: Message, pipe: Pipe) -> tuple[list[tuple[int, int, int]], bool]:
+    """Return llama.cpp's sizes for the load if the worker has set limits for them, and whether they keep to those."""
+    if not (limits := json.loads(str(command.get("size_limits", "[]")))):
+        return [], True
+
+    def fail() -> NoReturn:
+        pipe.send({"is": "load_failed", "why": "llama.cpp cannot load the model"})
+        os._exit(1)
+
+    sizes = measure(parameters_of(command), fail, is_speculative=bool(command["draft"] or command["speculative"]))
+    if len(sizes) != len(limits):  # llama.cpp has other devices than the plan, such as a GPU that shares the host's memory
+        return [], True
+    return sizes, all(sum(own) <= limit for own, limit in zip(sizes, limits, strict=True))
+
+
 def main() -> int:
     """Run the llama-server child process: load the model that the worker asks for, and serve it until stdin closes.
 
-    Before the load, the worker may also ask for the list of GPUs.
+    It may also be asked for the list of GPUs, or to try a model instead of serving it.
     """
     pipe = Pipe()
     with contextlib.suppress(EOFError, BrokenPipeError):
@@ -155,14 +173,21 @@ def main() -> int:
         while command["do"] == "list_gpus":
             pipe.send({"gpus": json.dumps(list_gpus())})
             command = pipe.first()
+        if command["do"] == "try":
+            pipe.send(try_model(command))
+            os._exit(0)
         try:
             command = with_cpu_batch_size(command)
+            sizes, is_within_limits = _check_sizes(command, pipe)
+            if not is_within_limits:
+                pipe.send({"is": "load_failed", "sizes": json.dumps(sizes)})
+                return 1
             server = xllamacpp.Server(parameters_of(command))
         except (ValueError, RuntimeError, OSError, MemoryError) as error:
             pipe.send({"is": "load_failed", "why": str(error)})
             return 1
         ready = {"is": "ready", "address": server.listening_address, "fingerprint": fingerprint_of(command)}
-        pipe.send({**ready, "borrowed_path": borrow_files()})
+        pipe.send({**ready, "borrowed_path": borrow_files(), "sizes": json.dumps(sizes)})
         while True:
             for _ in pipe.receive(wait=True):
                 pass  # the worker sends no further frames

@@ -26,12 +26,12 @@ from roost.cluster.errors import EngineFailed, InvalidField, ModelLoadFailed, No
 from roost.cluster.fingerprints import ADAPTER
 from roost.cluster.model_spec import LLAMA_SERVER, AdapterFile
 from roost.relay.routes import CHAT, EMBEDDINGS, INFILL, MESSAGES, Route, Task
+from roost.service.gguf.header import CHAT_TEMPLATE, Header, read_header, read_shape
 from roost.worker.conversations.files import SlotFolder
 from roost.worker.conversations.store import ConversationStore, disabled_store
 from roost.worker.engines.adapter_model import NO_ADAPTERS, AdapterModel, ServesAdapters
 from roost.worker.engines.context import DEFAULT_STALL_TIMEOUT_S, EngineContext, FileSource
 from roost.worker.engines.gguf.engine import GgufEngine, GgufModel, draft_of, projector_of
-from roost.worker.engines.gguf.header import CHAT_TEMPLATE, Header, read_header, read_shape
 from roost.worker.engines.gguf.installed import ADOPT_ADVICE, PACKAGES, SERVER_MISSING
 from roost.worker.engines.gguf.memory import full_attention_token_bytes, mtp_token_bytes, saved_state_bytes
 from roost.worker.engines.gguf.pooling import RANK, has_classifier, is_reranker, pooling_of, with_tasks
@@ -53,6 +53,7 @@ from roost.worker.engines.process.frames import Message, get_str
 from roost.worker.engines.process.launcher import ChildLauncher
 from roost.worker.engines.process.model_process import ModelProcess
 from roost.worker.engines.process.stall_detection import CHECK_S
+from roost.worker.engines.sizes import SizeReport, SizesExceedLimits, parse_sizes
 from roost.worker.engines.slots.calls import SlotCalls
 from roost.worker.engines.slots.pool import AdapterSlots
 from roost.worker.engines.slots.server_slots import ServerSlots, SlotLayout
@@ -106,6 +107,7 @@ class LlamaServerModel(GgufModel, ServesAdapters, ServerOwner):
         self._slots: ServerSlots | None = None
         self._adapter_models: dict[AdapterFile, OpenAIModel] = {}
         self._loaded_adapters = NO_ADAPTERS
+        self.size_report: SizeReport = ()
         self.rejected_adapters: Mapping[AdapterFile, str] = {}  # those that the server could not start with, and why
 
     @property
@@ -117,7 +119,7 @@ class LlamaServerModel(GgufModel, ServesAdapters, ServerOwner):
         """Whether the model's measured GPU memory is final. Always False, because llama.cpp's buffers grow with longer prompts."""
         return False
 
-    async def open(self, path: Path, sha256: Awaitable[str], threads: int) -> None:
+    async def open(self, path: Path, weights_id: Awaitable[str], threads: int) -> None:
         """Start the server and wait until the model is loaded. Raises ModelLoadFailed."""
         key = secrets.token_urlsafe(KEY_BYTES)
         try:
@@ -138,12 +140,12 @@ class LlamaServerModel(GgufModel, ServesAdapters, ServerOwner):
         self._has_pooling, self._generates_with_embeddings = bool(command["pooling"]), bool(command["embeds"])
         self._embeds = self._has_pooling or (self._generates_with_embeddings if self._spec.embeds is None else self._spec.embeds)
         try:
-            ready = await self._process.open({**command, "embeds": self._embeds, "key": key, "slot_folder": f"{folder.path}/"}, sha256)
+            ready = await self._process.open({**command, "embeds": self._embeds, "key": key, "slot_folder": f"{folder.path}/"}, weights_id)
         except ModelLoadFailed as error:
             if self._spec.source.startswith("path:") and not self._spec.adapter_files and _UNREADABLE.search(error.why):
                 raise ModelLoadFailed(self._spec.name, f"{error.why}; {ADOPT_ADVICE}") from error
             raise
-        address = get_str(ready, "address")
+        address, self.size_report = get_str(ready, "address"), parse_sizes(get_str(ready, "sizes"))
         self._client = httpx.AsyncClient(
             base_url=address,
             headers={"Accept-Encoding": "identity", "Authorization": f"Bearer {key}"},
@@ -264,6 +266,9 @@ class LlamaServerModel(GgufModel, ServesAdapters, ServerOwner):
             return self._process.is_stopped()
         return watch.has_side_call or (watch.silent_s >= CHECK_S and self._upstream.is_waiting)
 
+    def batch_s(self) -> float:
+        return 0.0 if self._slots is None else self._slots.token_s * batch_tokens_of(self._spec)
+
     def receive(self, message: Message) -> None:
         """Ignore a pipe message from the child process: once the model is loaded, llama-server responds only over HTTP."""
 
@@ -334,6 +339,7 @@ def load_command(spec: ModelSpec, path: Path, header: Header, threads: int) -> M
         "cache_type_k": keys,
         "cache_type_v": values,
         "pooling": pooling,
+        "size_limits": json.dumps(spec.size_limits),
         # With embeddings enabled, llama.cpp crashes in a chat with an LFM2 model that has its own output layer.
         "embeds": bool(pooling) or not (header.get_int("shortconv.l_cache") and "output.weight" in header.tensor_bytes),
     }
@@ -342,7 +348,7 @@ def load_command(spec: ModelSpec, path: Path, header: Header, threads: int) -> M
 class LlamaServerEngine(GgufEngine[LlamaServerModel]):
     """Runs each model in its own llama-server process. `threads` is the default per model.
 
-    A server that has pending requests but makes no progress for `stall_timeout_s` is killed.
+    A server that has pending requests is killed after `stall_timeout_s` if it is stopped, and much later if it only sleeps.
     """
 
     package = PACKAGES[LLAMA_SERVER]
@@ -371,8 +377,9 @@ class LlamaServerEngine(GgufEngine[LlamaServerModel]):
         files = tuple(file for file in spec.adapter_files if file not in rejected)
         try:
             model = await super().load(replace(spec, adapter_files=files))
-        except ModelLoadFailed:
-            if await self._try_start(spec, ()):  # the model itself is at fault
+        except ModelLoadFailed as error:
+            spec = replace(spec, size_limits=())
+            if isinstance(error, SizesExceedLimits) or await self._try_start(spec, ()):  # the model itself is at fault
                 raise
             rejected |= await self._find_rejected(spec, files)
             model = await super().load(replace(spec, adapter_files=tuple(file for file in files if file not in rejected)))

@@ -6,8 +6,8 @@ import json
 from pathlib import Path
 from typing import Final
 
+from roost.service.gguf.header import chat_template_of, read_header
 from roost.worker.engines.gguf.chat_template import ChatTemplate, TemplateFailed
-from roost.worker.engines.gguf.header import chat_template_of, read_header
 from roost.worker.engines.interface import NO_CHAT_TEMPLATE
 from roost.worker.engines.llamacpp.bindings import Weights
 from roost.worker.engines.llamacpp.generation import InvalidPrompt

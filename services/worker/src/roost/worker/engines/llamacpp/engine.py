@@ -61,9 +61,9 @@ class LlamaCppModel(GgufModel):
     def fingerprint(self) -> str:
         return self._fingerprint
 
-    async def open(self, path: Path, sha256: Awaitable[str], threads: int) -> None:
+    async def open(self, path: Path, weights_id: Awaitable[str], threads: int) -> None:
         """Start the child and wait until the model is loaded. Raises ModelLoadFailed."""
-        self._fingerprint = get_str(await self._process.open(self._load_command(path, threads), sha256), "fingerprint")
+        self._fingerprint = get_str(await self._process.open(self._load_command(path, threads), weights_id), "fingerprint")
         if self._spec.grows_context and (tokens := self._spec.context_tokens) > DEFAULT_CONTEXT_TOKENS:
             # Unused context changes no token, so a replica that has grown resumes the streams of one that has not.
             self._fingerprint = self._fingerprint.replace(f";context={tokens};", f";context={DEFAULT_CONTEXT_TOKENS};")
@@ -147,6 +147,9 @@ class LlamaCppModel(GgufModel):
 
     def has_pending(self) -> bool:
         return bool(self._pending)
+
+    def batch_s(self) -> float:
+        return 0.0
 
     def receive(self, message: Message) -> None:
         generation_id = get_int(message, "id")

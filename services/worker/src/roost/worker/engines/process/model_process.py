@@ -20,12 +20,13 @@ from roost.worker.engines.logs import ModelLogs
 from roost.worker.engines.process.child_process import ChildProcess
 from roost.worker.engines.process.frames import Message, get_str
 from roost.worker.engines.process.launcher import ChildLauncher
-from roost.worker.engines.process.stall_detection import CHECK_S, StallDetector
+from roost.worker.engines.process.stall_detection import CHECK_S, StallDetector, idle_limit_s
+from roost.worker.engines.sizes import SizesExceedLimits, parse_sizes
 
 START_S: Final = 1.0  # process startup; a 253 MB load took 1.2 s in total (Gemma 3 270M, 2 cores)
 LOAD_BYTES_PER_S: Final = 1.0e9  # reading the weights and repacking them for the CPU
 EXIT_NOTICE_S: Final = 1.0
-LOAD_STALL_FACTOR: Final = 10.0  # multiplies the stall timeout during a load, since reading a slow disk uses almost no CPU
+SLEEP_MULTIPLE: Final = 10.0  # of the stall timeout: the least limit for a process that sleeps, as opposed to a stopped one
 
 T = TypeVar("T")
 
@@ -40,6 +41,9 @@ class ProcessClient(Protocol):
 
     def has_pending(self) -> bool:
         """Return whether any request is waiting for output from the child."""
+
+    def batch_s(self) -> float:
+        """Return how long the child takes for a whole batch, or 0.0 if that is not known."""
 
     def receive(self, message: Message) -> None:
         """Handle a message that the child sent after loading."""
@@ -98,11 +102,11 @@ class ModelProcess:
             with suppress(OSError), Path(os.devnull).open("rb") as nothing:  # noqa: ASYNC230 - no disk is involved
                 await self._child.lend_file(nothing.fileno())
 
-    async def open(self, command: Message, sha256: Awaitable[str]) -> Message:
+    async def open(self, command: Message, weights_id: Awaitable[str]) -> Message:
         """Start the child process, have it load the model, and return its "ready" message.
 
-        The child receives the load settings in `command`. The weights' `sha256` is added to the reply's
-        `fingerprint` field, which identifies the engine and weights. On failure, free all resources and raise ModelLoadFailed.
+        The child receives the load settings in `command`. The `weights_id` is added to the reply's `fingerprint` field, which identifies
+        the engine and weights. On failure, free all resources and raise ModelLoadFailed, or SizesExceedLimits.
         """
         path = get_str(command, "path")
         is_open = False
@@ -111,10 +115,12 @@ class ModelProcess:
             self._child = await self._launcher.start(self._spec)
             self._child.report_to(self._on_message, self._on_lost, log.write)
             self._child.send(command)
-            reply = await self._await_monitored(self._loaded, self._stall_timeout_s * LOAD_STALL_FACTOR)  # within --load-timeout
+            reply = await self._await_monitored(self._loaded)  # within --load-timeout
+            if reply.get("is") != "ready" and "sizes" in reply:
+                raise SizesExceedLimits(self._spec.name, parse_sizes(get_str(reply, "sizes")))
             if reply.get("is") != "ready":
                 raise ModelLoadFailed(self._spec.name, self._load_error(path, str(reply.get("why"))))
-            digest = await sha256
+            digest = await weights_id
             is_open = True
         except OSError as error:
             raise ModelLoadFailed(self._spec.name, f"its process could not be started: {error}") from error
@@ -129,20 +135,22 @@ class ModelProcess:
         named = why if path in why else f"{path}: {why}"
         return f"{named} ({summary})" if summary and summary not in why else named
 
-    async def _await_monitored(self, awaited: asyncio.Future[T], stall_timeout_s: float) -> T:
-        """Wait for a future, and declare the model's child process dead if it makes no progress for `stall_timeout_s` meanwhile."""
+    async def _await_monitored(self, awaited: asyncio.Future[T]) -> T:
+        """Wait for a future, and declare the model's child process dead if it makes no progress for too long meanwhile."""
         detector = StallDetector()
         while self._child is not None and not (await asyncio.wait({awaited}, timeout=CHECK_S))[0]:
             has_pending = not self._loaded.done() or self._client.has_pending()
             ticks = self._child.cpu_ticks() if has_pending else None
             stalled_s = detector.check(has_pending=has_pending, messages=self.activity, cpu_ticks=ticks)
-            if stalled_s >= stall_timeout_s or (stalled_s >= self._stall_timeout_s and self._child.is_stopped()):
+            if stalled_s < self._stall_timeout_s:
+                continue
+            if self._child.is_stopped() or stalled_s >= idle_limit_s(SLEEP_MULTIPLE * self._stall_timeout_s, self._client.batch_s()):
                 self._on_lost(f"its process made no progress for {stalled_s:g} s")
         return await asyncio.shield(awaited)
 
     async def wait_lost(self) -> str:
         """Wait until the child process dies or hangs, and return why. Stall detection runs only during this wait."""
-        return await self._await_monitored(self._lost, self._stall_timeout_s)
+        return await self._await_monitored(self._lost)
 
     async def is_gone(self) -> bool:
         """Return whether the child is closed or dead. Waits briefly, because its sockets close just before its exit is reported."""

@@ -1,8 +1,17 @@
-"""Detect a stalled process: one with pending requests that sends no output and uses no CPU time. No IO."""
+"""Detect a stalled process: one with pending requests that sends no output and uses no CPU time. No IO.
+
+Idle CPU alone is no sign of a hang: Vulkan and Metal sleep through a batch, and so does a process that waits for its disk.
+"""
 
 from __future__ import annotations
 
 CHECK_S = 0.5  # interval between checks
+BATCH_MULTIPLE = 10.0  # a batch deep in a long context, or on a shared GPU, is several times slower than a measured one
+
+
+def idle_limit_s(least_s: float, batch_s: float) -> float:
+    """Return how long a server may sleep while it owes output. `batch_s` is the time of a whole batch, or 0.0 until that is measured."""
+    return max(least_s, BATCH_MULTIPLE * (batch_s or least_s))
 
 
 class StallDetector:

@@ -16,7 +16,7 @@ from msgspec import Raw
 
 from roost.cluster.errors import InvalidField, NotServedHere
 from roost.cluster.model_spec import LLAMA_SERVER, MAX_CONTEXT_TOKENS, ModelSpec
-from roost.cluster.models.request_settings import MAX_TOKENS_FIELDS, SAMPLING_FIELDS, SYSTEM_ROLES, RequestSettings
+from roost.cluster.models.request_settings import MAX_TOKENS_FIELDS, SAMPLING_FIELDS, RequestSettings
 from roost.relay.json_fields import Fields, is_set, join_object, raw, split_object, value_of
 from roost.relay.media import with_short_media
 from roost.relay.messages import PRIVATE_REQUEST_HEADERS, Headers, HttpRequest, header_of
@@ -227,10 +227,13 @@ def _apply_settings(fields: Fields, settings: RequestSettings, route: Route) -> 
             fields.pop(name, None)
         else:
             fields[name] = raw(value)
-    if settings.system and (messages := value_of(fields, "messages", list[Raw])):
-        first = value_of({"first": messages[0]}, "first", _MessageRole)
-        if first is not None and first.role not in SYSTEM_ROLES:
-            fields["messages"] = raw([{"role": "system", "content": settings.system}, *messages])
+    if (settings.system or settings.messages) and (messages := value_of(fields, "messages", list[Raw])):
+        fields["messages"] = raw(settings.with_opening(messages, _role_of, lambda role, text: raw({"role": role, "content": text})))
+
+
+def _role_of(message: Raw) -> str:
+    found = value_of({"message": message}, "message", _MessageRole)
+    return "" if found is None else found.role
 
 
 def _check_reserved(fields: Fields) -> None:

@@ -5,7 +5,6 @@ from __future__ import annotations
 import errno
 import json
 import os
-import re
 import shutil
 import sys
 import time
@@ -17,13 +16,13 @@ import httpx
 
 from roost.cluster.errors import message_of
 from roost.cluster.sizes import format_size
+from roost.worker.model_files.download.hub_access import rate_limit_s
 from roost.worker.model_files.fetch_job import CONFINED_VARIABLE
 from roost.worker.redirects import RedirectRefused, redirect_hooks
 
 MAX_ATTEMPTS: Final = 5  # consecutive attempts without progress
 FIRST_PAUSE_S: Final = 0.1  # each further pause is 4 times longer; together they outlast a server restart
 MAX_RATE_LIMIT_S: Final = 900.0  # the longest total wait for a rate limit; the hub's limits reset every 5 minutes
-_RESET: Final = re.compile(r"\bt=(\d{1,9})")  # in the RateLimit header: seconds until the limit resets
 _BUSY: Final = (httpx.codes.REQUEST_TIMEOUT, httpx.codes.TOO_MANY_REQUESTS)
 
 
@@ -52,8 +51,7 @@ class RateLimit:
 
         Raises DownloadFailed if the waits would add up to more than MAX_RATE_LIMIT_S.
         """
-        reset, after = _RESET.search(headers.get("ratelimit", "")), headers.get("retry-after", "")
-        seconds = int(after) + 1 if after.isdecimal() else int(reset[1]) + 1 if reset else default_s
+        seconds = rate_limit_s(headers, default_s)
         self._waited_s += seconds
         if self._waited_s > MAX_RATE_LIMIT_S:
             raise DownloadFailed(f"the server's rate limit (429) lasts {seconds} s more; retry then, or use a token (HF_TOKEN_PATH)")

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Mapping
 from contextlib import suppress
 from pathlib import Path
@@ -10,6 +11,7 @@ from typing import Final
 from roost.cluster.redaction import without_secrets
 
 TIMEOUT_S: Final = 10.0
+_RESET: Final = re.compile(r"\bt=(\d{1,9})")  # in the RateLimit header: seconds until the limit resets
 
 
 class Uninspected(Exception):
@@ -18,6 +20,19 @@ class Uninspected(Exception):
     def __init__(self, why: str, *, is_invalid: bool = False) -> None:
         super().__init__(without_secrets(why))
         self.is_invalid = is_invalid
+
+
+def is_offline(environment: Mapping[str, str]) -> bool:
+    """Return whether the user has told the Hugging Face libraries to stay off the network."""
+    return (environment.get("HF_HUB_OFFLINE") or environment.get("TRANSFORMERS_OFFLINE", "")).upper() in ("1", "ON", "YES", "TRUE")
+
+
+def rate_limit_s(headers: Mapping[str, str], default_s: int) -> int:
+    """Return how long a 429 response's Retry-After or RateLimit header asks to wait."""
+    if (after := headers.get("retry-after", "")).isdecimal():
+        return int(after) + 1
+    reset = _RESET.search(headers.get("ratelimit", ""))
+    return int(reset[1]) + 1 if reset else default_s
 
 
 def hub_url(environment: Mapping[str, str], path: str) -> str:

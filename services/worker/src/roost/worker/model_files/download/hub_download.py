@@ -62,10 +62,11 @@ def from_hub(file: HubFile, folder: Path) -> list[Fetched]:
             return _download_model(file, folder)
         try:
             metadata = _metadata(file)
-        except (TransportError, OfflineModeIsEnabled):
-            if (cached := _cached(file, file.revision)) is None:
+        except (TransportError, OfflineModeIsEnabled, HfHubHTTPError) as error:
+            is_refusal = isinstance(error, HfHubHTTPError) and not error.response.is_server_error
+            if is_refusal or (cached := _cached(file, file.revision)) is None:
                 raise
-            return [(_link(cached, folder / cached.name), _sha256_in(cached.resolve().name))]  # the cache names a blob after its digest
+            return [(_link(cached, folder / cached.name), _sha256_in(_blob_name(cached)))]
         emit_json(size=metadata.size or 0)
         return [_download(file, metadata, folder)]
 
@@ -81,6 +82,8 @@ def _hub_errors(repository: str) -> Iterator[None]:
         ) from error
     except HfHubHTTPError as error:
         raise DownloadFailed(str(error).replace("\n", " ")) from error
+    except OfflineModeIsEnabled as error:
+        raise DownloadFailed(f"{repository} is not in the Hugging Face cache, and HF_HUB_OFFLINE is set") from error
     except TransportError as error:
         raise DownloadFailed(f"the hub {constants.ENDPOINT} cannot be reached ({message_of(error)}); {_WITHOUT_HUB}") from error
     except UnsupportedModel as error:
@@ -181,7 +184,12 @@ def _sha256_in(etag: str) -> str:
 def _cached(file: HubFile, revision: str, blob: str = "") -> Path | None:
     """Return the file's path in the user's Hugging Face cache, or None if it is absent. `blob` is an optional content hash to require."""
     found = try_to_load_from_cache(file.repository, file.path, revision=revision)
-    return Path(found) if isinstance(found, str) and blob in ("", Path(found).resolve().name) else None
+    return Path(found) if isinstance(found, str) and blob in ("", _blob_name(Path(found))) else None
+
+
+def _blob_name(cached: Path) -> str:
+    """Return the name of a cached file's blob, which is its digest. The blob may be a link in turn, to a file named by another hash."""
+    return cached.readlink().name if cached.is_symlink() else ""
 
 
 def _is_intact(cached: Path, size_bytes: int | None, sha256: str) -> bool:

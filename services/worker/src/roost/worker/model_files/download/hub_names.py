@@ -1,6 +1,8 @@
 """Find the file that a hub name such as hf:ORG/REPO:Q4_K_M stands for.
 
-The choice is kept in the models folder, so a model stays the same file, and needs no network after its first use.
+The choice is kept in the models folder, so a model stays the same file, and needs no network after its first use. Without the hub, the
+choice is made among the files on this machine. Such a choice is provisional, as are those of version 1, whose rules were faulty: the hub
+is asked again once in each run.
 """
 
 from __future__ import annotations
@@ -19,29 +21,37 @@ import httpx
 
 from roost.cluster.errors import InvalidField, message_of
 from roost.cluster.model_spec import COMMAND, LLAMA_SERVER, ModelSpec
-from roost.cluster.models.hub_choice import Quantization, choose, quantizations, source_of
+from roost.cluster.models.hub_choice import Quantization, choose, has_tag, quantizations, source_of
 from roost.cluster.models.sources import HubFile, hub_file, needs_file_choice
 from roost.service.files import SHARED, make_folder, write_file
+from roost.service.model_folder import list_files, read_kinds
+from roost.service.model_stores.names import HUB_REPOSITORY
+from roost.service.model_stores.places import hub_cache
 from roost.worker.checksums import short_digest
 from roost.worker.engines.command.command_line import preset_of
-from roost.worker.model_files.download.hub_access import TIMEOUT_S, Uninspected, hub_headers, hub_url
+from roost.worker.model_files.download.hub_access import TIMEOUT_S, Uninspected, hub_headers, hub_url, is_offline, rate_limit_s
 from roost.worker.redirects import redirect_hooks
 
-VERSION: Final = 1  # of a saved choice
+VERSION: Final = 2  # of a saved choice
 FOLDER: Final = "hub-names"
 RETRY_S: Final = 15.0
 MAX_PAGES: Final = 20  # of 1,000 files each
+RENEW_TIMEOUT_S: Final = 3.0  # a start without a network waits this long
 
 
-def list_repository(file: HubFile, environment: Mapping[str, str]) -> dict[str, int]:
+def list_repository(file: HubFile, environment: Mapping[str, str], timeout_s: float = TIMEOUT_S) -> dict[str, int]:
     """Return the size of each file in a repository. Blocks. Raises Uninspected."""
+    if is_offline(environment):
+        raise Uninspected(f"the files of hf:{file.repository} cannot be listed while HF_HUB_OFFLINE is set")
     first = hub_url(environment, f"api/models/{file.repository}/tree/{file.revision}")
     query, sizes = b"recursive=true", dict[str, int]()
     hooks = {"request": redirect_hooks(first, is_confined=True)}
     try:
-        with httpx.Client(headers=hub_headers(environment), follow_redirects=True, timeout=TIMEOUT_S, event_hooks=hooks) as client:
+        with httpx.Client(headers=hub_headers(environment), follow_redirects=True, timeout=timeout_s, event_hooks=hooks) as client:
             for _ in range(MAX_PAGES):
-                response = client.get(httpx.URL(first, query=query))  # only the query of a next page is used, so the token stays here
+                response = _get(
+                    client, httpx.URL(first, query=query), timeout_s
+                )  # only the query of a next page is used, so the token stays here
                 if response.status_code in (401, 403, 404):
                     raise Uninspected(f"hf:{file.repository} does not exist, or needs a token (the workers' HF_TOKEN)", is_invalid=True)
                 sizes |= {str(each["path"]): int(each["size"]) for each in response.raise_for_status().json() if each["type"] == "file"}
@@ -55,16 +65,43 @@ def list_repository(file: HubFile, environment: Mapping[str, str]) -> dict[str, 
     return sizes
 
 
-def choose_on_hub(source: str, environment: Mapping[str, str]) -> Quantization | None:
-    """Return the file for a hub name, or None if it means original weights. Blocks. Raises Uninspected."""
+def _get(client: httpx.Client, url: httpx.URL, timeout_s: float) -> httpx.Response:
+    """Send a request, and once more after a rate limit that ends within `timeout_s`."""
+    response = client.get(url)
+    if response.status_code == httpx.codes.TOO_MANY_REQUESTS and (wait_s := rate_limit_s(response.headers, 1)) <= timeout_s:
+        time.sleep(wait_s)
+        return client.get(url)
+    return response
+
+
+def choose_on_hub(source: str, environment: Mapping[str, str], earlier: Quantization | None = None) -> Quantization | None:
+    """Return the file for a hub name, or None if it means original weights. Blocks. Raises Uninspected.
+
+    A name without a tag keeps the file of an `earlier` choice, if that is a model.
+    """
     file = hub_file(source)
-    sizes = list_repository(file, environment)
+    sizes = list_repository(file, environment, TIMEOUT_S if earlier is None else RENEW_TIMEOUT_S)
     if not file.tag and "config.json" in sizes and any(path.endswith(".safetensors") for path in sizes):
         return None
+    offered = quantizations(sizes)
+    if earlier is not None and not has_tag(file):
+        offered = [each for each in offered if each.path == earlier.path] or offered
     try:
-        return choose(file, quantizations(sizes))
+        return choose(file, offered)
     except InvalidField as error:
         raise Uninspected(error.problem, is_invalid=True) from error
+
+
+def choose_in_cache(source: str, environment: Mapping[str, str]) -> Quantization | None:
+    """Return the file for a hub name among those in the user's Hugging Face cache, or None. Blocks."""
+    file = hub_file(source)
+    folder = hub_cache(environment) / f"{HUB_REPOSITORY}{file.repository.replace('/', '--')}"
+    with suppress(OSError, ValueError, InvalidField):
+        reference = folder / "refs" / file.revision
+        commit = reference.read_text().strip() if reference.is_file() else file.revision
+        sizes = list_files(snapshot := folder / "snapshots" / commit).sizes
+        return choose(file, quantizations({path.as_posix(): size for path, size in sizes.items()}, read_kinds(snapshot, sizes)))
+    return None
 
 
 def has_hub_name(spec: ModelSpec) -> bool:
@@ -85,6 +122,7 @@ class HubNames:
         self._folder = models_dir.expanduser() / FOLDER
         self._environment = environment
         self._chosen: dict[str, Quantization | None] = {}
+        self._provisional: set[str] = set()  # the sources that the hub is still to be asked about
         self._invalid: dict[str, tuple[float, Uninspected]] = {}
         self._outage = -math.inf, Uninspected("")  # one timeout then stands for all names
         self._retry_at = math.inf
@@ -123,32 +161,65 @@ class HubNames:
 
     def saved(self, spec: ModelSpec) -> ModelSpec:
         """Like a call, but without the network."""
-        return self(spec) if has_hub_name(spec) and self._load(spec.source) else spec
+        if not (has_hub_name(spec) and self._load(spec.source)):
+            return spec
+        self._provisional.discard(spec.source)
+        return self(spec)
 
     def _choice(self, source: str) -> Quantization | None:
-        if source in self._chosen or self._load(source):
+        is_known = source in self._chosen or self._load(source)
+        if is_known and source not in self._provisional:
             return self._chosen[source]
+        self._provisional.discard(source)
+        try:
+            self._save(source, self._ask_hub(source), is_provisional=False)
+        except Uninspected as error:
+            if not is_known:
+                on_disk = choose_in_cache(source, self._environment) or self._saved_for_another_name(source)
+                if on_disk is None or error.is_invalid:
+                    raise
+                self._save(source, on_disk, is_provisional=True)
+        return self._chosen[source]
+
+    def _ask_hub(self, source: str) -> Quantization | None:
         for failed_at, failure in (self._outage, self._invalid.get(source, self._outage)):
             if time.monotonic() < failed_at + RETRY_S:
                 raise Uninspected(str(failure), is_invalid=failure.is_invalid)
         try:
-            chosen = self._chosen[source] = choose_on_hub(source, self._environment)
+            return choose_on_hub(source, self._environment, self._chosen.get(source))
         except Uninspected as error:
             if error.is_invalid:
                 self._invalid[source] = time.monotonic(), error
             else:
                 self._outage = time.monotonic(), error
             raise
+
+    def _saved_for_another_name(self, source: str) -> Quantization | None:
+        """Choose among the files that other names of the same repository stand for."""
+        file, offered = hub_file(source), []
+        for path in sorted(self._folder.glob("*.json")):
+            with suppress(OSError, ValueError, LookupError, TypeError, InvalidField):
+                saved = json.loads(path.read_bytes())
+                if replace(hub_file(saved["source"]), tag=file.tag) == file:
+                    offered.append(Quantization(*saved["file"]))
+        with suppress(InvalidField):
+            return choose(file, offered)
+        return None
+
+    def _save(self, source: str, chosen: Quantization | None, *, is_provisional: bool) -> None:
+        self._chosen[source] = chosen
         with suppress(OSError):  # with a read-only folder, the next start asks again
             make_folder(self._folder)
-            write_file(self._path(source), json.dumps({"version": VERSION, "source": source, "file": chosen}), SHARED)
-        return chosen
+            saved = {"version": VERSION, "source": source, "file": chosen, "is_provisional": is_provisional}
+            write_file(self._path(source), json.dumps(saved), SHARED)
 
     def _load(self, source: str) -> bool:
         with suppress(OSError, ValueError, LookupError, TypeError):
             saved = json.loads(self._path(source).read_bytes())
-            if saved["version"] == VERSION and saved["source"] == source:
+            if saved["version"] in (1, VERSION) and saved["source"] == source:
                 self._chosen[source] = saved["file"] and Quantization(*saved["file"])
+                if saved["file"] and saved.get("is_provisional", True):
+                    self._provisional.add(source)
                 return True
         return False
 

@@ -23,6 +23,7 @@ from roost.cluster.errors import ModelLoadFailed
 from roost.cluster.models.sources import is_fetched, is_hub_repository, projector_sources
 from roost.cluster.sizes import format_size
 from roost.service.files import SHARED, make_folder, open_file, write_file
+from roost.service.gguf.header import shards_of
 from roost.worker.checksums import (
     has_stamp,
     hash_file,
@@ -33,7 +34,6 @@ from roost.worker.checksums import (
     stamp_of,
     write_stamp,
 )
-from roost.worker.engines.gguf.header import shards_of
 from roost.worker.engines.gguf.installed import CONVERTING_MISSING
 from roost.worker.model_files.builder import POLL_S, ModelBuilder, convert, fetch, quantize
 from roost.worker.model_files.download.hub_access import Uninspected

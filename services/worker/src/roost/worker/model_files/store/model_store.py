@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import hashlib
 import logging
 import os
 import re
@@ -17,13 +18,13 @@ from roost.cluster.errors import ModelLoadFailed, RoostError
 from roost.cluster.model_spec import LLAMA_SERVER
 from roost.cluster.models.sources import file_name, hub_source, is_fetched
 from roost.cluster.sizes import format_size
+from roost.service.gguf.header import BadGguf, shards_of
 from roost.worker.checksums import (
     cached_sha256,
     is_stamped,
     stamp_of,
 )
 from roost.worker.engines.gguf.engine import draft_of
-from roost.worker.engines.gguf.header import shards_of
 from roost.worker.model_files.download.hub_names import HubNames
 from roost.worker.model_files.fetch_job import STALL_S, FetchJob, Report
 from roost.worker.model_files.store.confinement import check_confined
@@ -33,7 +34,9 @@ from roost.worker.model_files.store.inventory import FileLease
 from roost.worker.model_files.store.packages import AllowedPackages
 from roost.worker.model_files.store.paths import ModelPaths, expand_home, has_files, key_of
 from roost.worker.model_files.store.validation import FileValidator
+from roost.worker.weights_sample import sample_digest
 
+MAX_HASHED_BYTES: Final = 300_000_000  # of a file whose load waits for its checksum; that takes about 1 s
 _PART_NUMBER: Final = re.compile(r"-\d{5}-of-\d{5}$")
 
 
@@ -172,6 +175,23 @@ class ModelStore:
             return spec.sha256 or await self.recorded_sha256(path)  # the catalogue's value is already verified
         except OSError as error:
             raise ModelLoadFailed(spec.name, f"{error.strerror or error}: {error.filename or path}") from error
+
+    async def weights_id(self, spec: ModelSpec, path: Path) -> str:
+        """Return what identifies a GGUF model's content on every worker: a small file's SHA-256, or else a digest of samples.
+
+        Raises ModelLoadFailed.
+        """
+
+        def read_samples() -> tuple[list[str], int]:
+            return [sample_digest(part) for part in shards_of(path)], sum(part.stat().st_size for part in shards_of(path))
+
+        try:
+            samples, size_bytes = await asyncio.to_thread(read_samples)
+        except (BadGguf, OSError) as error:
+            raise ModelLoadFailed(spec.name, f"{path}: {error}") from error
+        if size_bytes <= MAX_HASHED_BYTES:
+            return await self.sha256_of(spec, path)
+        return hashlib.sha256("".join(samples).encode()).hexdigest()
 
     async def recorded_sha256(self, path: Path) -> str:
         """Return the SHA-256 that was recorded when the file was fetched, or else hash the file. Raises OSError."""

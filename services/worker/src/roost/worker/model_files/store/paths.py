@@ -14,6 +14,7 @@ from typing import Final
 from roost.cluster.catalogue import Catalogue, ModelSpec
 from roost.cluster.errors import RoostError
 from roost.cluster.models.sources import file_name, is_fetched
+from roost.service.gguf.header import shards_of
 from roost.worker.checksums import (
     has_stamp,
     origin_note,
@@ -21,7 +22,6 @@ from roost.worker.checksums import (
 )
 from roost.worker.engines.command.command_line import uses_store
 from roost.worker.engines.gguf.engine import downloads_projector, projector_of
-from roost.worker.engines.gguf.header import shards_of
 from roost.worker.model_files.store.inventory import FileLease
 
 _UNSAFE: Final = re.compile(r"[^A-Za-z0-9._-]+")

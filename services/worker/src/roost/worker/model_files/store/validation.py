@@ -10,17 +10,17 @@ from typing import Any, Final
 from roost.cluster.catalogue import ModelSpec
 from roost.cluster.errors import ModelLoadFailed
 from roost.cluster.model_spec import DEFAULT_CONTEXT_TOKENS
+from roost.service.gguf.architectures import is_known
+from roost.service.gguf.header import BadGguf, Header, later_shard_number, read_header, shards_of
+from roost.service.gguf.kinds import PROJECTOR_ARCHITECTURE
 from roost.worker.checksums import FileVersion, version_of
-from roost.worker.engines.gguf.architectures import is_known
 from roost.worker.engines.gguf.cache_layout import MTP_TENSOR, has_mtp_head
 from roost.worker.engines.gguf.engine import projector_of
-from roost.worker.engines.gguf.header import BadGguf, Header, later_shard_number, read_header, shards_of
 from roost.worker.engines.gguf.installed import ADOPT_ADVICE, PACKAGES
 from roost.worker.engines.gguf.settings import MTP
 
 MAX_HEADERS: Final = 1024  # cached headers; each has a few dozen values
 MIN_HOLE_BYTES: Final = 1024 * 1024  # smaller holes are legitimate zeros in a sparse copy, such as unused token rows
-PROJECTOR_ARCHITECTURE: Final = "clip"  # of every multimodal projector in llama.cpp
 MAX_VOCABULARY_DIFFERENCE: Final = 128  # tokens between a model and its draft model; llama.cpp's limit
 NO_MTP_HEAD: Final = "has no multi-token prediction head that llama.cpp can run; remove options.speculative, or use a file with MTP layers"
 _TOKENIZER: Final = "tokenizer.ggml.model"
@@ -140,7 +140,10 @@ def _find_hole(path: Path, size_bytes: int) -> int:
     with path.open("rb") as file:
         begins_at = end = 0
         while end < size_bytes:
-            begins_at = os.lseek(file.fileno(), end, os.SEEK_HOLE)
+            try:
+                begins_at = os.lseek(file.fileno(), end, os.SEEK_HOLE)
+            except OSError:  # the file system cannot tell
+                break
             try:
                 end = os.lseek(file.fileno(), begins_at, os.SEEK_DATA)
             except OSError:  # no data follows

@@ -1,11 +1,12 @@
-"""Run one LMCache server on loopback, which keeps the KV caches of vLLM's conversations in RAM while their models are swapped out."""
+"""Run an LMCache server on loopback, which keeps the KV caches of vLLM's conversations in RAM while their models are swapped out."""
 
 from __future__ import annotations
 
 import asyncio
 import json
+import re
 from contextlib import ExitStack
-from typing import Final
+from typing import Any, Final
 
 import httpx
 
@@ -22,7 +23,7 @@ from roost.worker.engines.logs import ModelLog
 CONNECTOR_FLAG: Final = "--kv-transfer-config"
 OVERHEAD_BYTES: Final = 500_000_000  # of the server, beside its cache
 MIN_LMCACHE_BYTES: Final = OVERHEAD_BYTES + 100_000_000
-CHUNK_TOKENS: Final = 64  # only whole chunks are reused. vLLM raises this to its block size
+CHUNK_TOKENS: Final = 64  # only whole chunks are reused. The first vLLM raises this to a multiple of its block size
 HEARTBEAT_S: Final = 2.0  # vLLM stops waiting for a dead server within twice this
 CALL_TIMEOUT_S: Final = 20.0  # of vLLM's calls to the server
 HUNG_S: Final = 60.0
@@ -36,14 +37,19 @@ _MAIN: Final = """import json, os, sys
 os.environ.clear(); os.environ.update(json.loads(sys.argv.pop(1))); sys.path[:] = filter(None, sys.path)
 from lmcache.cli.main import main; main()"""
 
+_REFUSAL: Final = re.compile(r"chunk size (\d+) must be a multiple of required chunk alignment (\d+)")
+
 log = get_logger()
 
 
 class CacheServer:
     """Starts the server from the environment of the first vLLM that has LMCache, and restarts it. It takes `size_bytes` of RAM in all."""
 
-    def __init__(self, size_bytes: int) -> None:
+    def __init__(self, size_bytes: int, chunk_tokens: int = CHUNK_TOKENS) -> None:
+        self.chunk_tokens = chunk_tokens
         self._size_bytes = size_bytes
+        self._output, self._lines_read = ModelLog(), 0
+        self._resized = asyncio.Event()
         self._task: asyncio.Task[None] | None = None
         self._port = 0  # while it is up
         self._has_settled = asyncio.Event()  # it is not starting
@@ -76,6 +82,26 @@ class CacheServer:
         }
         return CONNECTOR_FLAG, json.dumps(connector)
 
+    def take_refusal(self) -> int:
+        """Return the block size of the last model that the server has refused since the previous call, or 0.
+
+        The refusal also shows which chunk size the first model has chosen. A restart then keeps that.
+        """
+        refusals = _REFUSAL.findall(" ".join(self._output.since(self._lines_read)))
+        self._lines_read = self._output.count
+        if not refusals:
+            return 0
+        self.chunk_tokens, block_tokens = map(int, refusals[-1])
+        return block_tokens
+
+    async def resize(self, size_bytes: int) -> None:
+        """Restart the server with another size, which empties it. Return once it has given up its memory."""
+        self._size_bytes = size_bytes
+        if self._port:
+            self._has_settled.clear()
+            self._resized.set()
+            await self._has_settled.wait()
+
     def forget_failures(self) -> None:
         self._failed.clear()
 
@@ -93,8 +119,9 @@ class CacheServer:
                 delay_s = 0.0 if ran_s else None
                 while delay_s is not None:
                     delay_s = FIRST_DELAY_S if ran_s >= STABLE_S else min(MAX_DELAY_S, max(FIRST_DELAY_S, 2 * delay_s))
-                    log.warning("lmcache_lost", why=why, restart_in_s=delay_s)
-                    await asyncio.sleep(delay_s)
+                    if not self._resized.is_set():
+                        log.warning("lmcache_lost", why=why, restart_in_s=delay_s)
+                        await asyncio.sleep(delay_s)
                     why, ran_s = await self._serve(launch, *ports)
         except (OSError, ModelLoadFailed) as error:
             why = str(error)
@@ -106,11 +133,13 @@ class CacheServer:
 
     async def _serve(self, launch: Launch, port: int, http_port: int) -> tuple[str, float]:
         """Run the server until it is lost. Return why, and the seconds for which it was up. Raises OSError."""
-        flags = f"--host {DEFAULT_HOST} --port {port} --http-host {DEFAULT_HOST} --http-port {http_port} --chunk-size {CHUNK_TOKENS}"
+        flags = f"--host {DEFAULT_HOST} --port {port} --http-host {DEFAULT_HOST} --http-port {http_port} --chunk-size {self.chunk_tokens}"
         flags += f" --l1-size-gb {(self._size_bytes - OVERHEAD_BYTES) / 2**30:.4f} --eviction-policy LRU"
         flags += " --supported-transfer-mode engine_driven --disable-observability"
-        output, root, now = ModelLog(), httpx.URL(f"http://{DEFAULT_HOST}:{http_port}"), asyncio.get_running_loop().time
+        output, root, now = self._output, httpx.URL(f"http://{DEFAULT_HOST}:{http_port}"), asyncio.get_running_loop().time
+        output.begin_run("LMCache")
         self._has_settled.clear()
+        self._resized.clear()
         with ExitStack() as held:
             launcher = in_vllm_python("-c", _MAIN, json.dumps(dict(launch.environment)), "server", *flags.split())
             process = launch.start((), output, held, launcher=launcher)
@@ -122,13 +151,16 @@ class CacheServer:
                     log.info("lmcache_ready", size_bytes=self._size_bytes)
                     self._port, up_at = port, now()
                     self._has_settled.set()
-                    while not (await asyncio.wait({process.ended}, timeout=HUNG_S / 6))[0]:
+                    resized: asyncio.Future[Any] = asyncio.ensure_future(self._resized.wait())
+                    held.callback(resized.cancel)
+                    while not (await asyncio.wait({process.ended, resized}, timeout=HUNG_S / 6, return_when=asyncio.FIRST_COMPLETED))[0]:
                         if await wait_ready(process, client, root, HEALTH, HUNG_S):
                             break
                     ended = process.ended.result().removeprefix(launch.program) if process.ended.done() else " has stopped responding"
                     return f"the LMCache server{ended}", now() - up_at
             finally:
                 self._port = 0
-                self._has_settled.set()
+                if not self._resized.is_set():  # otherwise it starts again at once
+                    self._has_settled.set()
                 process.kill()
                 await process.stop()

@@ -10,12 +10,13 @@ import mmap
 import re
 import struct
 import time
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from functools import lru_cache
+from itertools import pairwise
 from pathlib import Path
-from typing import Final
+from typing import Final, NamedTuple
 
 MAGIC: Final = b"GGUF"
 VERSIONS: Final = (2, 3)
@@ -31,7 +32,7 @@ THINKING: Final = re.compile(rb"<think>|enable_thinking|reasoning_effort|\[THINK
 
 _STRING, _ARRAY = 8, 9
 _SCALARS: Final = {0: "<B", 1: "<b", 2: "<H", 3: "<h", 4: "<I", 5: "<i", 6: "<f", 7: "<?", 10: "<Q", 11: "<q", 12: "<d"}
-# ggml type id -> (weights per block, bytes per block), from ggml.h and ggml-common.h
+# ggml type id -> (weights per block, bytes per block), from ggml.h and ggml-common.h. They give the exact end of a file's last tensor.
 _BLOCKS: Final = {
     0: (1, 4), 1: (1, 2), 2: (32, 18), 3: (32, 20), 6: (32, 22), 7: (32, 24), 8: (32, 34), 9: (32, 36), 10: (256, 84), 11: (256, 110),
     12: (256, 144), 13: (256, 176), 14: (256, 210), 15: (256, 292), 16: (256, 66), 17: (256, 74), 18: (256, 98), 19: (256, 50),
@@ -53,19 +54,25 @@ class Array:
 
     length: int
     numbers: tuple[int | float, ...] = ()
+    has_strings: bool = False
 
 
 @dataclass(frozen=True, slots=True)
 class Header:
     """A parsed GGUF header. `needed_bytes` is the minimum file size, or 0 if only the metadata was read.
 
-    `tensor_bytes` and `tensor_shapes` have each tensor's size and dimensions by name. Only `read_header` fills them in.
+    Only `read_header` fills in each tensor's size, dimensions and position in the file, by name.
     """
 
     metadata: Mapping[str, Scalar | Array]
     needed_bytes: int = 0
     tensor_bytes: Mapping[str, int] = field(default_factory=dict)
     tensor_shapes: Mapping[str, tuple[int, ...]] = field(default_factory=dict)
+    tensor_offsets: Mapping[str, int] = field(default_factory=dict)
+
+    @property
+    def architecture(self) -> str:
+        return str(self.metadata.get("general.architecture", ""))
 
     @property
     def has_classifier(self) -> bool:
@@ -121,8 +128,17 @@ def _parse_header(path: Path) -> Header:
             raise BadGguf(f"invalid alignment {alignment!r}")
         tensors = [reader.tensor() for _ in range(reader.tensors)]
         data_at = -(-reader.at // alignment) * alignment
-        needed_bytes = max((data_at + offset + size for _, offset, size, _ in tensors), default=reader.at)
-        return Header(metadata, needed_bytes, {name: size for name, _, size, _ in tensors}, {each[0]: each[3] for each in tensors})
+        sizes = _tensor_sizes(tensors, reader.size_bytes - data_at)
+        offsets = {tensor.name: data_at + tensor.offset for tensor in tensors}
+        needed_bytes = max((offsets[name] + size for name, size in sizes.items()), default=reader.at)
+        return Header(metadata, needed_bytes, sizes, {tensor.name: tensor.shape for tensor in tensors}, offsets)
+
+
+def _tensor_sizes(tensors: Sequence[_Tensor], data_bytes: int) -> dict[str, int]:
+    """Return each tensor's bytes. One of a type that is new reaches to the next tensor, or to the end of the file."""
+    offsets = sorted({tensor.offset for tensor in tensors})
+    ends = dict(pairwise([*offsets, data_bytes]))
+    return {tensor.name: tensor.size_bytes or max(0, ends[tensor.offset] - tensor.offset) for tensor in tensors}
 
 
 def chat_template_of(path: Path) -> str:
@@ -161,12 +177,22 @@ def later_shard_number(path: Path) -> int:
     return 0 if found is None or int(found[2]) == 1 else int(found[2])
 
 
+class _Tensor(NamedTuple):
+    """A tensor as the header lists it. `offset` counts from the start of the data, and `size_bytes` is 0 if its type is unknown."""
+
+    name: str
+    offset: int
+    size_bytes: int
+    shape: tuple[int, ...]
+
+
 class _Reader:
     """A cursor over a memory-mapped GGUF file."""
 
     def __init__(self, content: mmap.mmap) -> None:
         self._content = content
         self.at = 0
+        self.size_bytes = len(content)
         if self._take(4) != MAGIC:
             raise BadGguf(f"it is not a GGUF file: it begins with {bytes(content[:4])!r}, not {MAGIC!r}")
         version = self._number("<I")
@@ -191,8 +217,7 @@ class _Reader:
                 return
             yield key, self._value(kind)
 
-    def tensor(self) -> tuple[str, int, int, tuple[int, ...]]:
-        """Return the next tensor's name, its offset in the data section, its size (0 if its type is unknown) and its dimensions."""
+    def tensor(self) -> _Tensor:
         name = self._string(MAX_KEY_BYTES)
         dimensions = int(self._number("<I"))
         if dimensions > MAX_DIMENSIONS:
@@ -200,7 +225,7 @@ class _Reader:
         shape = struct.unpack(f"<{dimensions}Q", self._take(8 * dimensions))
         block = _BLOCKS.get(int(self._number("<I")))
         begins_at = int(self._number("<Q"))
-        return name, begins_at, 0 if block is None else math.prod(shape) // block[0] * block[1], shape
+        return _Tensor(name, begins_at, 0 if block is None else math.prod(shape) // block[0] * block[1], shape)
 
     def _value(self, kind: int) -> Scalar | Array:
         if kind == _STRING:
@@ -215,7 +240,7 @@ class _Reader:
         kind, length = int(self._number("<I")), int(self._number("<Q"))
         if kind == _STRING:
             self._skip_strings(length)
-            return Array(length)
+            return Array(length, has_strings=True)
         if kind not in _SCALARS:
             raise BadGguf(f"an array holds the unknown type {kind}")
         form = _SCALARS[kind]

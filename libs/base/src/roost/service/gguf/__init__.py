@@ -1,0 +1,1 @@
+"""Read GGUF files without llama.cpp."""
