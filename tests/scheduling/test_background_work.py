@@ -49,6 +49,9 @@ def test_a_response_that_was_stopped_three_times_equals_an_undisturbed_one(tmp_p
                 assert not pending.done()
                 ok(roost.chat("tiny"))
         assert text_of(pending.result(), is_stream=is_stream) == undisturbed["choices"][0]["message"]["content"]
+        assert '"service_tier":"flex"' in pending.result().text
+        assert "service_tier" not in undisturbed
+        assert ok(roost.chat("tiny", service_tier="flex", stop="end"))["service_tier"] == "flex"  # it is not joined from a stream
         record = roost.record("flex")
     assert record.is_background
     assert record.prompt_tokens == undisturbed["usage"]["prompt_tokens"]

@@ -32,6 +32,7 @@ def test_filters_become_settings_with_their_types():
     assert spec.request_for("other") == settings()
     assert spec.request_for("qwen:fast") == settings(top_k=6, chat_template_kwargs={"enable_thinking": False})
     assert any("'model'" in note for note in model.notes)
+    assert any("chat_template_kwargs" in note for note in model.notes)
 
 
 def test_a_variant_that_is_set_on_the_command_line_keeps_its_spelling():

@@ -51,6 +51,9 @@ class FilterConversion:
                 for each in outer:
                     table = table.setdefault(each, {}) if isinstance(table.get(each, {}), dict) else {}
                 table[last] = dict(value) if isinstance(value, dict) else value
+                note = f"filters: {key} is merged with a client's object, whose other keys stay; llama-swap replaces that object"
+                if isinstance(value, dict) and not key.endswith("?") and note not in self.notes:
+                    self.notes.append(note)
         return {key: value for key, value in {**tables, "removed": list(self._removed)}.items() if value}
 
     def _is_allowed(self, **settings: Any) -> bool:

@@ -17,6 +17,7 @@ from roost.cluster.names import PRIORITIES, check_model_name
 from roost.gateway.builtin.run import BUILTIN_ROUTES, run_builtin
 from roost.gateway.forwarding.failover import RerunNeeded, StreamComplete, StreamFailover
 from roost.gateway.forwarding.joining import as_stream, joined
+from roost.gateway.forwarding.service_tier import with_flex_tier
 from roost.gateway.forwarding.summary import RequestSummary, summarize_form, summarize_json
 from roost.gateway.http.call import EVENT_STREAM, FullResponse, HttpCall, RawHeaders, Reply, StreamStart
 from roost.gateway.http.deadlines import time_left_s
@@ -29,7 +30,7 @@ from roost.gateway.requests.request import GatewayEvent, GatewayRequest
 from roost.relay.json_fields import split_object, value_of
 from roost.relay.messages import PRIVATE_REQUEST_HEADERS, HttpChunk, HttpRequest
 from roost.relay.priority import scheduled_priority
-from roost.relay.routes import MISSING_ROUTE_STATUSES, ModelIn, Route, is_translated, model_in_path
+from roost.relay.routes import CHAT, COMPLETIONS, MISSING_ROUTE_STATUSES, ModelIn, Route, is_translated, model_in_path
 from roost.relay.sse import DONE
 from roost.relay.stream_rules import continues_at_stop_strings
 from roost.service.errors import status_of
@@ -181,6 +182,7 @@ class _ForwardedReply:
         self.failover = StreamFailover(route.stream, can_continue=summary.can_continue)
         self.has_started = False
         self._summary = summary
+        self._is_flex = summary.is_background and route in (CHAT, COMPLETIONS)
         self._heartbeats = 0
         self._chosen = ""
         self._routing: RawHeaders = []
@@ -193,9 +195,11 @@ class _ForwardedReply:
                 self._heartbeats = 0
                 if self._chosen:  # a rerun must stay on the group's model that has begun the response
                     self._summary.model = self._chosen
-                return self.failover.accept(event)
+                events = self.failover.accept(event)
+                return with_flex_tier(events, is_stream=True) if self._is_flex else events
             if event.status:
-                self._whole = FullResponse(event.status, _encoded(event) + self._routing, [event.body])
+                body = with_flex_tier(event.body, is_stream=False) if self._is_flex and event.status == 200 else event.body
+                self._whole = FullResponse(event.status, _encoded(event) + self._routing, [body])
             elif self._whole is not None:
                 self._whole.parts.append(event.body)
         elif type(event) is Scheduled:

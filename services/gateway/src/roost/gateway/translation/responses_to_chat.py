@@ -81,6 +81,8 @@ def translate_request(body: bytes) -> ChatForResponse:
     if chat["tools"] is None:  # some servers reject it without tools
         chat.pop("parallel_tool_calls", None)
     echoed = {name: request.get(name, default) for name, default in _ECHOED.items()}
+    if request.get("service_tier") == "flex":
+        echoed["service_tier"] = "flex"
     return ChatForResponse(msgspec.json.encode(without_none(chat)), echoed, tools)
 
 

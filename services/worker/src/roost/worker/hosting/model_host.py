@@ -339,9 +339,9 @@ class ModelHost:
     async def _load_within_limits(self, engine: Engine, residency: Residency, plan: ModelPlan, spec: ModelSpec) -> LoadedModel:
         """Load a model, unless its engine reports sizes that the free memory cannot hold. Raises SizesExceedLimits then."""
         cards = residency.footprint.cards if residency.footprint else ()
-        limits = () if residency.is_retry else size_limits(plan, self._core.cache.budget.unreserved(cards))
+        limits = () if residency.is_retry else size_limits(plan, self._plans.machine, self._core.cache.budget.unreserved(cards))
         model = await boundary.load(engine, replace(spec, size_limits=limits) if limits else spec)
-        if limits and isinstance(model, ReportsSizes):
+        if isinstance(model, ReportsSizes):
             self._plans.set_size_report(plan, model.size_report, has_loaded=True)
         return model
 

@@ -33,7 +33,7 @@ class ReportedSizes:
 
     - `cache_factor`: on the estimate of the KV cache.
     - `host_buffers`: the least that its process counts as when it runs on the CPU.
-    - `loads`: the settings that have been reported on and have loaded.
+    - `loads`: the settings that have been reported on.
     - `refusals`: how many loads in a row have not begun because of their sizes.
     """
 

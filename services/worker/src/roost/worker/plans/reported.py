@@ -12,10 +12,10 @@ from typing import Final
 
 from roost.cluster.model_spec import LLAMA_SERVER, ModelSpec
 from roost.worker.engines.sizes import DeviceSizes, SizeReport
-from roost.worker.plans.facts import GgufFile, ReportedSizes
+from roost.worker.plans.facts import GgufFile, Machine, ReportedSizes
 from roost.worker.plans.gpu_needs import llama_needs, mtp_context
 from roost.worker.plans.gpu_placement import placement_of
-from roost.worker.plans.llama_layout import ON_HOST, Correction, DeviceUse, device_uses
+from roost.worker.plans.llama_layout import ON_HOST, Correction, DeviceUse, PlacementKind, device_uses
 from roost.worker.plans.memory import estimate_file_memory
 from roost.worker.plans.plan import ModelPlan
 
@@ -24,31 +24,33 @@ MAX_LOADS: Final = 256  # that are remembered
 SPARE_SHARE: Final = 0.02  # on top of reported buffers, since they differ a little between placements
 
 
-def size_limits(plan: ModelPlan, free_bytes: Sequence[int]) -> tuple[int, ...]:
+def size_limits(plan: ModelPlan, machine: Machine, free_bytes: Sequence[int]) -> tuple[int, ...]:
     """Return the most that llama.cpp may report for a load on each of its GPUs and then in RAM, or () if it need not be asked.
 
     `free_bytes` is what no model has reserved there.
     """
-    spec, file = plan.spec, plan.facts.file
+    spec, file, placement = plan.spec, plan.facts.file, placement_of(plan.spec)
     if spec.engine != LLAMA_SERVER or file is None or file.is_unquantized:
         return ()
     if _settings_of(spec) in file.reported.loads or file.reported.refusals >= MAX_REFUSALS:
         return ()
-    planned = [use.total for use in _reported_parts(file, spec)]
-    if placement_of(spec) == ON_HOST:  # a sole model may count as less than its estimate, and is then not refused for it either
-        planned = [estimate_file_memory(file, spec).total(spec.max_parallel)]
-    else:
-        planned[-1] = plan.holding.host_bytes
-    return tuple(size + max(0, free) for size, free in zip(planned, free_bytes, strict=True))
+    if placement == ON_HOST or spec.footprint is None or machine.gpus is None:
+        # A sole model may count as less than its estimate, and is then not refused for it either.
+        return (estimate_file_memory(file, spec).total(spec.max_parallel) + max(0, free_bytes[-1]),)
+    needs = llama_needs(file, spec)
+    if needs.kind_of(placement) is PlacementKind.SPILLED and PlacementKind.SPILLED not in needs.corrections:
+        return (0,) * len(free_bytes)  # only measure: what the estimate has to spare could hold more weights
+    uses = zip(spec.footprint.gpu_sizes, device_uses(needs, placement), _reported_parts(file, spec), strict=False)
+    beside = machine.gpus.context_bytes - machine.gpus.margin_bytes  # the margin is there for small errors
+    held = [size - beside - (whole.total - part.total) for size, whole, part in uses]
+    return tuple(size + max(0, free) for size, free in zip([*held, plan.holding.host_bytes], free_bytes, strict=True))
 
 
 def after_report(file: GgufFile, spec: ModelSpec, report: SizeReport, *, has_loaded: bool) -> ReportedSizes:
     """Return what is known of a model's sizes after the `report` for a load with `spec`."""
     before = file.reported
-    if has_loaded:
-        known = replace(before, loads=frozenset([*list(before.loads)[:MAX_LOADS], _settings_of(spec)]), refusals=0)
-    else:
-        known = replace(before, refusals=before.refusals + 1)
+    loads = frozenset([*list(before.loads)[:MAX_LOADS], _settings_of(spec)])
+    known = replace(before, loads=loads, refusals=0 if has_loaded else before.refusals + 1)
     if not report:
         return known
     estimated_cache = sum(use.kv_cache for use in _reported_parts(replace(file, reported=ReportedSizes()), spec))
