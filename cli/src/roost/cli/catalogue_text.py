@@ -12,6 +12,7 @@ from tomlkit.items import Table
 
 from roost.cluster.catalogue import Catalogue, CatalogueError, parse_catalogue
 from roost.cluster.errors import InvalidField, UnknownModel
+from roost.cluster.models.aliases import spelled
 from roost.cluster.setting_names import setting_name
 
 # A zero-byte catalogue is rejected as truncated, so one without models keeps this comment.
@@ -35,10 +36,18 @@ def entries_text(entries: Mapping[str, Mapping[str, object]], section: str = "mo
     return "\n".join(tomlkit.dumps({section: {name: entry}}) for name, entry in entries.items())
 
 
+def listed_name(catalogue: Catalogue, name: str) -> str:
+    """Return the name of the table that a file has for a model under any of its names, or ""."""
+    owners = {each: spec.name for spec in catalogue for each in (spec.name, *spec.other_names)} | {
+        each: each for each in catalogue.overrides
+    }
+    return owners.get(spelled(name, owners), "")
+
+
 def without_model(text: str, origin: str, name: str) -> str:
     """Return the text of models.toml without one model. Raises UnknownModel, or InvalidField if other models are based on it."""
     known = catalogue_of(text, origin)
-    name = known.get(name).name
+    name = listed_name(known, name) or known.get(name).name
     try:
         document = tomlkit.parse(text)
         models = document["models"]

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import Mapping, Sequence
 from typing import Final
 
+from roost.cli.local.login_units import unit_command, unit_word
 from roost.cli.local.state_database import DATABASE_VARIABLE
 
 _DESCRIPTIONS: Final = {"init": "Roost coordinator, gateway and enrolment server", "join": "Roost worker"}
@@ -53,16 +53,8 @@ def systemd_unit(
     Those of the environment `variables` that configure a service are copied into the unit, except the database's URL:
     every user can read a unit.
     """
-    command = " ".join(_quoted(word).replace("$", "$$") for word in (*program, subcommand, "--dir", folder, *flags))
+    command = unit_command([*program, subcommand, "--dir", folder, *flags])
     copied = {name: value for name, value in (variables or {}).items() if name != DATABASE_VARIABLE}
     settings = sorted(f"{name}={value}" for name, value in copied.items() if name.startswith(_SERVICE_VARIABLES))
-    environment = "".join(f"Environment={_quoted(setting)}\n" for setting in settings)
+    environment = "".join(f"Environment={unit_word(setting)}\n" for setting in settings)
     return _UNIT.format(description=_DESCRIPTIONS[subcommand], user=user, command=command, environment=environment)
-
-
-def _quoted(word: str) -> str:
-    """Quote one word of a unit's setting, in which systemd expands %."""
-    if re.fullmatch(r"[\w./@+=:,-]+", word):
-        return word
-    escaped = word.replace("\\", "\\\\").replace('"', '\\"').replace("\n", "\\n").replace("%", "%%")
-    return f'"{escaped}"'

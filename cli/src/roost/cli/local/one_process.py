@@ -10,7 +10,7 @@ import logging
 import os
 import shlex
 import signal
-from collections.abc import Iterable, Iterator
+from collections.abc import Collection, Iterable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import replace
 from functools import partial
@@ -28,9 +28,10 @@ from roost.cli.local.served_models import FILE
 from roost.cli.local.state_database import remember_once_used
 from roost.cli.runner import print_stderr
 from roost.client.client import RoostClient
+from roost.client.pull import add_model
 from roost.client.results import ClusterState
 from roost.client.transport.targets import DEFAULT_TARGET
-from roost.cluster.errors import InvalidField
+from roost.cluster.errors import InvalidField, RoostError
 from roost.cluster.model_spec import ModelSpec
 from roost.cluster.models.listing import listed
 from roost.cluster.names import printable
@@ -73,7 +74,7 @@ def run_services(options: ServeOptions) -> int:
             configure("serve", verbose=options.is_verbose, log_format=settings.gateway.log_format, log_file=log_file, echo_level=echo_level)
             for each in settings:
                 warn_of_misspelt(type(each), os.environ)
-            return run(partial(_serve, settings, log_file, stops_on_hangup=stops_on_hangup), loop_factory=uvloop.new_event_loop)
+            return run(partial(_serve, settings, options, stops_on_hangup=stops_on_hangup), loop_factory=uvloop.new_event_loop)
     except (CannotStart, InvalidField) as error:
         print_stderr(f"roost: {error}")
         return EXIT_CANNOT_START
@@ -94,8 +95,8 @@ def _owning(folder: Path) -> Iterator[None]:
         yield
 
 
-async def _serve(settings: ServeSettings, log_file: Path, signals: Signals, *, stops_on_hangup: bool) -> None:
-    stop_worker = asyncio.Event()
+async def _serve(settings: ServeSettings, options: ServeOptions, signals: Signals, *, stops_on_hangup: bool) -> None:
+    stop_worker, log_file = asyncio.Event(), options.folder / LOG_FILE
     async with (
         coordinator(settings.coordinator, warmup_s=0) as scheduler,
         reloading(asyncio.Event(), scheduler.reload, scheduler.reload.is_due),
@@ -105,18 +106,21 @@ async def _serve(settings: ServeSettings, log_file: Path, signals: Signals, *, s
         background = [tasks.create_task(_rotate(log_file)), tasks.create_task(_remember_database(settings, log_file.parent))]
         if stops_on_hangup:
             background.append(tasks.create_task(_stop_on_hangup(signals)))
-        usable: list[str] = []
+        unusable: set[str] = set()
         registries = [scheduler.registry]
-        working = tasks.create_task(_run_worker(settings.worker, stop_worker, usable, registries))
-        state = await until(signals.stop, _wait_for_worker(settings.worker))
-        if state is None:
+        working = tasks.create_task(_run_worker(settings.worker, stop_worker, unusable, registries, options.idle_unload_s))
+        ready = await until(signals.stop, _get_ready(settings.worker, options.served.sources if options.served else ()))
+        if ready is None:
             working.cancel()
         else:
             async with gateway(settings.gateway, grpc_host=LOOPBACK, other_metrics=registries) as running:
                 freeze_after_start()
                 get_logger().info("serve_started", http_port=running.http_port, grpc_port=running.port, coordinator_port=scheduler.port)
                 with suppress(OSError):  # serving does not depend on a reader of stdout
-                    print(printable("\n".join(_summary(settings.gateway, running, state, usable, log_file))), flush=True)
+                    print(
+                        printable("\n".join(_summary(settings.gateway, running, ready[0], _example(*ready, unusable), log_file))),
+                        flush=True,
+                    )
                 await signals.stop.wait()
         stop_worker.set()
         for task in background:
@@ -124,8 +128,10 @@ async def _serve(settings: ServeSettings, log_file: Path, signals: Signals, *, s
     get_logger().info("serve_stopped")
 
 
-async def _run_worker(settings: WorkerSettings, stop: asyncio.Event, usable: list[str], registries: list[CollectorRegistry]) -> None:
-    """Run the worker until `stop`. List in `usable` its models that can generate text, and make its metrics the second of `registries`.
+async def _run_worker(
+    settings: WorkerSettings, stop: asyncio.Event, unusable: set[str], registries: list[CollectorRegistry], idle_unload_s: float
+) -> None:
+    """Run the worker until `stop`. Add to `unusable` its models that cannot generate text, and make its metrics the second of `registries`.
 
     After `roost restart`, replace it with a new one, while the gateway holds the arriving requests. If that cannot start, keep trying.
     """
@@ -136,7 +142,8 @@ async def _run_worker(settings: WorkerSettings, stop: asyncio.Event, usable: lis
                 runtime, has_run, problem = running.runtime, True, ""
                 registries[1:] = [running.registry]
                 get_logger().info("worker_started", node_id=running.node_id, memory_bytes=runtime.core.cache.budget_bytes)
-                usable[:] = _usable_models(runtime.core.catalogue, runtime.core.cache.budget_bytes)
+                runtime.core.commands.default_idle_s = idle_unload_s
+                unusable.update(_unusable_models(runtime.core.catalogue, runtime.core.cache.budget_bytes))
                 await until(stop, runtime.restart.wait_until_due(runtime.wait_idle))
         except (CannotStart, InvalidField) as error:
             if not has_run:
@@ -147,8 +154,8 @@ async def _run_worker(settings: WorkerSettings, stop: asyncio.Event, usable: lis
             await until(stop, asyncio.sleep(RESTART_RETRY_S))
 
 
-def _usable_models(specs: Iterable[ModelSpec], budget_bytes: int) -> Iterator[str]:
-    """Yield the models that can generate text, and warn of each GGUF model that cannot load."""
+def _unusable_models(specs: Iterable[ModelSpec], budget_bytes: int) -> Iterator[str]:
+    """Yield the models that cannot generate text, and warn of each GGUF model that cannot load."""
     for spec in specs:
         if spec.has_file and spec.source.startswith("path:") and not spec.context_bytes:
             why = f"{spec.source} is missing or not valid GGUF; a relative path starts at ROOST_MODELS_DIR"
@@ -157,16 +164,41 @@ def _usable_models(specs: Iterable[ModelSpec], budget_bytes: int) -> Iterator[st
             why = f"it needs {format_size(spec.memory_bytes)}, but --memory is {format_size(budget_bytes)}"
             get_logger().warning("model_cannot_load", model=spec.name, why=why)
         elif not spec.is_encoder and "pooling" not in spec.options:
-            yield spec.name
+            continue
+        yield spec.name
 
 
-async def _wait_for_worker(settings: WorkerSettings) -> ClusterState:
+async def _get_ready(settings: WorkerSettings, sources: Sequence[str]) -> tuple[ClusterState, list[str]]:
+    """Wait for the worker, and add the hub's models. Return the state, and the names of those models."""
     async with RoostClient(settings.coordinator, tls=settings.coordinator_tls) as client:
-        while True:
-            state = await state_or_none(client)
-            if state is not None and any(each.liveness is Liveness.LIVE for each in state.workers):
+        state, names = await _wait_for_worker(client), []
+        for source in sources:
+            try:
+                names.append((await add_model(client, source))[0])
+            except RoostError as error:
+                get_logger().warning("model_cannot_load", model=source, why=str(error))
+        return await _wait_for_worker(client) if names else state, names
+
+
+async def _wait_for_worker(client: RoostClient) -> ClusterState:
+    """Wait until the worker has reported, and has the database's models."""
+    while True:
+        state = await state_or_none(client)
+        if state is not None and any(each.liveness is Liveness.LIVE for each in state.workers):
+            status = await client.admin.status()
+            if status.problem or any(
+                each.is_refusing or not each.is_behind for each in status.subscribers if each.subscriber.role == "worker"
+            ):
                 return state
-            await asyncio.sleep(READY_POLL_S)
+        await asyncio.sleep(READY_POLL_S)
+
+
+def _example(state: ClusterState, asked_for: Sequence[str], unusable: Collection[str]) -> str:
+    """Return a model to try, at best one that the user has named, or ""."""
+    models = [each for each in listed(state.models) if each.model.engine and each.model.group is None and not each.model.base]
+    models = [each for each in models if each.model.name not in unusable and not each.model.cannot_generate]
+    named = [name for name in asked_for if any(name in each.names for each in models)]
+    return named[0] if named else example_model(replace(state, models=tuple(models))) if models else ""
 
 
 async def _remember_database(settings: ServeSettings, folder: Path) -> None:
@@ -188,12 +220,11 @@ async def _rotate(log_file: Path) -> None:
         await asyncio.sleep(LOG_CHECK_S)
 
 
-def _summary(settings: GatewaySettings, running: RunningGateway, state: ClusterState, usable: list[str], log_file: Path) -> Iterator[str]:
+def _summary(settings: GatewaySettings, running: RunningGateway, state: ClusterState, example: str, log_file: Path) -> Iterator[str]:
     def url(host: str, port: int, *, has_tls: bool) -> str:
         return f"http{'s' * has_tls}://{join(host, port)}"
 
-    state = replace(state, models=tuple(listed(state.models)))
-    names = sorted(each.model.name for each in state.models)
+    names = sorted(each.model.name for each in listed(state.models))
     yield f"Models:   {', '.join(truncate_names(names, MODELS_SHOWN)) or 'none yet'}"
     yield f"API:      {url(reachable_host(settings.host), running.http_port, has_tls=settings.tls is not None)}/v1"
     console_host = WILDCARDS.get(settings.metrics_host, settings.metrics_host)
@@ -206,5 +237,4 @@ def _summary(settings: GatewaySettings, running: RunningGateway, state: ClusterS
         yield f"So does the console: add --role operator. Prometheus needs the token in {settings.metrics_token_file}"
     elif not (is_loopback_host(settings.host) or settings.access.authenticates):
         yield "Anyone who can reach the API can use the models; --require-keys prevents that."
-    state = replace(state, models=tuple(each for each in state.models if each.model.name in usable))
-    yield f"Ready. Try: {shlex.join(['roost', 'generate', example_model(state), 'Once upon a time'])}" if state.models else "Ready."
+    yield f"Ready. Try: {shlex.join(['roost', 'generate', example, 'Once upon a time'])}" if example else "Ready."

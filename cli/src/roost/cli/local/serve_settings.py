@@ -43,6 +43,7 @@ class ServeOptions:
     coordinator_port: int | None = None
     served: ServedModels | None = None  # in place of `models`
     allows_pull: bool = False
+    idle_unload_s: float = 0.0  # for a model whose settings have none; 0.0 keeps it
 
     @property
     def folder(self) -> Path:

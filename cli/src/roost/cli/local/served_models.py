@@ -33,15 +33,14 @@ POLL_S: Final = 0.2
 
 @dataclass(frozen=True, slots=True)
 class ServedModels:
-    """Folders or GGUF files, and "hf:" sources."""
+    """Folders or GGUF files, and "hf:" sources, which are added to the database as `roost pull` adds them."""
 
     paths: Sequence[Path] = ()
     sources: Sequence[str] = ()
 
     def write(self, path: Path) -> None:
-        """Write them as a catalogue. Raises CannotStart."""
-        entries = {names_of(source)[0]: {"source": source, "aliases": list(names_of(source)[1:])} for source in self.sources}
-        document = {"folders": list(map(str, self.paths)), **({"models": entries} if entries else {})}
+        """Write the paths as a catalogue. Raises CannotStart."""
+        document = {"folders": list(map(str, self.paths))}
         try:
             replace_private(path, f"# `roost serve` writes this file at each start.\n{tomlkit.dumps(document)}".encode())
         except (OSError, UnicodeError) as error:
@@ -70,7 +69,7 @@ class ServedModels:
                 raise CannotStart(str(error)) from error
 
 
-def discover(environment: Mapping[str, str]) -> ServedModels:
+def discover(environment: Mapping[str, str]) -> list[Path]:
     """Return the folders in which other programs keep GGUF models, and say what is in them. Missing ones are watched too."""
     owners = {store.folder: store.owner for store in usual_stores(environment)}
     for folder, owner in owners.items():
@@ -79,4 +78,4 @@ def discover(environment: Mapping[str, str]) -> ServedModels:
             if found.specs or found.skipped:
                 count = sum(1 + len(spec.variants) for spec in found.specs)
                 print_stderr(f"Found {count} model{'' if count == 1 else 's'} of {owner} in {folder}")
-    return ServedModels(list(owners))
+    return list(owners)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import time
 from collections.abc import Iterator
 from pathlib import Path
@@ -9,9 +10,11 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
+from roost.cli.catalogue_text import listed_name
 from roost.cli.options import AsJson
 from roost.cli.output.tables import console_for_stdout, table
-from roost.cli.runner import print_json, run
+from roost.cli.runner import print_json, print_stderr, run
+from roost.cluster.catalogue import Catalogue
 from roost.cluster.config_entries import MODEL, ConfigEntry
 from roost.cluster.errors import InvalidField
 from roost.cluster.models.distribution import overlay
@@ -27,6 +30,7 @@ if TYPE_CHECKING:
 
 DEFAULT_FOLDER = Path("~/.cache/roost/models")
 MODELS_VARIABLE = "ROOST_WORKER_MODELS"
+UNLOAD_WAIT_S = 10.0  # for a running worker to read the file again and unload the model
 
 Folder = Annotated[Path, typer.Option("--models-dir", metavar="DIR", envvar="ROOST_MODELS_DIR", help="The workers' folder of model files.")]
 CataloguePath = Annotated[
@@ -101,6 +105,23 @@ def prune(
         print(f"{format_size(left_bytes)} left in {folder}, of which {in_use} in use")
 
     run(main, as_json=as_json)
+
+
+async def delete_files_of(name: str, before: Catalogue, after: Catalogue) -> None:
+    """Delete what Roost has downloaded on this machine for a model that a file no longer lists, and say how much that has freed."""
+    from roost.worker.model_files.download.hub_names import HubNames  # noqa: PLC0415 - as in _scan_files
+    from roost.worker.model_files.store.removal import delete_files, files_only_of  # noqa: PLC0415
+
+    folder = Path(os.environ.get("ROOST_MODELS_DIR") or DEFAULT_FOLDER).expanduser()  # noqa: ASYNC240
+    saved = HubNames(folder, {}).saved
+    name, before = listed_name(before, name), before.changed(saved)
+    others = [after, *(overlay(after, entries, is_builtin=False).catalogue for entries in _cluster_models(None))]
+    unneeded = set.intersection(*(set(files_only_of(name, before, each.changed(saved), folder)) for each in others))
+    deleted = await delete_files(sorted(unneeded), folder, UNLOAD_WAIT_S)
+    if deleted.freed_bytes:
+        print(f"Freed {format_size(deleted.freed_bytes)}.")
+    if deleted.in_use:
+        print_stderr("warning: Its files are in use. `roost models prune --unlisted` deletes them later.")
 
 
 def _scan_files(

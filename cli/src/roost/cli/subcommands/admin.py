@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from contextlib import aclosing, suppress
+from functools import partial
 from typing import Annotated
 
 import typer
@@ -13,6 +14,7 @@ from roost.cli import completion
 from roost.cli.completion import Model, WorkerName
 from roost.cli.connection import RECONNECT_S, Connection, calls_cluster
 from roost.cli.exits import ExitCode
+from roost.cli.model_names import in_any_case
 from roost.cli.options import OPERATE, USE, AsJson, Interval, LongTimeout, Timeout, Watch, examples, finite
 from roost.cli.output.json_views import outcomes_json, planned_json, state_json
 from roost.cli.output.tables import console_for_stdout, planned_table, state_view, table
@@ -125,7 +127,7 @@ def load(
     async def main() -> None:
         is_default = timeout == DEFAULT_TIMEOUT_S  # a download extends only the default
         async with connection.client(long_timeout_s=MAX_FETCH_S if is_default else timeout) as client:
-            loading = client.load_model(model, replicas=replicas or 0, worker_id=worker, pin=pin)
+            loading = in_any_case(client, model, partial(client.load_model, replicas=replicas or 0, worker_id=worker, pin=pin))
             outcomes = await with_fetch_progress(loading, client, model, timeout if is_default else None, is_shown=not as_json)
         _show_outcomes(model, outcomes, done="ready", unchanged="already loaded", as_json=as_json)
 
@@ -148,7 +150,7 @@ def unload(
 
     async def main() -> None:
         async with connection.client(long_timeout_s=timeout) as client:
-            outcomes = await client.unload_model(model, worker_id=worker, when_free=when_free)
+            outcomes = await in_any_case(client, model, partial(client.unload_model, worker_id=worker, when_free=when_free))
         _show_outcomes(model, outcomes, done="unloaded", unchanged="was not loaded", as_json=as_json)
 
     run(main, as_json=as_json)
@@ -160,7 +162,7 @@ def unpin(model: Model, *, connection: Connection, worker: Worker = "", timeout:
 
     async def main() -> None:
         async with connection.client(timeout_s=timeout) as client:
-            outcomes = await client.unpin_model(model, worker_id=worker)
+            outcomes = await in_any_case(client, model, partial(client.unpin_model, worker_id=worker))
         _show_outcomes(model, outcomes, done="unpinned", unchanged="was not pinned", as_json=as_json)
 
     run(main, as_json=as_json)

@@ -11,7 +11,7 @@ import typer
 from roost.cli.catalogue_text import apply_settings
 from roost.cli.runner import print_json, print_stderr
 from roost.client.admin import WriteResult
-from roost.cluster.config_entries import API, ConfigEntry
+from roost.cluster.config_entries import API, FILE, TENANT, WORKER, ConfigEntry
 from roost.cluster.errors import InvalidField
 from roost.cluster.names import printable
 from roost.service.config.codec import entry_json
@@ -23,11 +23,10 @@ Assignments = Annotated[
 
 def assigned(entry: ConfigEntry, assignments: Sequence[str] | None) -> dict[str, Any]:
     """Return an entry's settings with KEY=VALUE arguments applied. Raises InvalidField, also for a read-only entry."""
-    if entry.origin != API:
-        raise InvalidField(
-            "name", f"{entry.name!r} is not in the cluster's database, so it cannot be changed here (origin: {entry.origin})"
-        )
-    if entry.revision and not assignments:
+    if entry.origin in (FILE, WORKER):
+        file = "the tenants' file" if entry.kind == TENANT else "a worker's models.toml" if entry.origin == WORKER else "the models.toml"
+        raise InvalidField("name", f"{entry.name!r} is defined in {file}, so change it there")
+    if (entry.revision or entry.origin != API) and not assignments:
         raise InvalidField("settings", "are missing; give at least one KEY=VALUE")
     apply_settings(settings := entry.settings, assignments or (), removes_empty=True)
     return settings

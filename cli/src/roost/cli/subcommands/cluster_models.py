@@ -17,20 +17,23 @@ from roost.cli.connection import Connection, calls_cluster
 from roost.cli.exits import ExitCode
 from roost.cli.options import AsJson, Timeout
 from roost.cli.output.model_fit import fit_json, fit_lines
+from roost.cli.output.model_settings import description_json, settings_text
 from roost.cli.output.tables import console_for_stdout, size_text, table
 from roost.cli.runner import print_json, print_stderr, run
 from roost.cli.subcommands.cluster_entries import Assignments, assigned, show_warnings, show_written, time_text
 from roost.cli.subcommands.model_changes import describe, follow, has_failed
-from roost.client.admin import AdminClient, uploaded_name
-from roost.cluster.config_entries import API, GROUP, MODEL, ConfigEntry
+from roost.client.admin import AdminClient, WriteResult, uploaded_name
+from roost.client.removal import find_entry, remove_model
+from roost.cluster.config_entries import API, FOUND, GROUP, MODEL, ConfigEntry
 from roost.cluster.errors import EditConflict, InvalidField, RoostError, UnknownEntry
 from roost.cluster.models.sources import hub_source
 from roost.cluster.names import printable
+from roost.cluster.sizes import format_size
 from roost.service.catalogue_file import truncate_names
 from roost.service.config.codec import entry_json
 from roost.service.errors import RemoteError
 from roost.service.gguf.header import BadGguf, first_shard_of, read_header, shards_of
-from roost.v1.admin_pb2 import ListUploadsRequest, ModelFit
+from roost.v1.admin_pb2 import DescribeModelResponse, ListUploadsRequest, ModelFit
 
 PROGRESS_S: Final = 5.0
 _SCHEMES: Final = ("hf:", "http:", "https:", "path:", "upload:", "package:", "quantize:")
@@ -53,12 +56,11 @@ async def add_to_cluster(connection: Connection, kind: str, name: str, settings:
 
 
 async def remove_from_cluster(connection: Connection, name: str) -> None:
-    """Remove a model or group from all workers."""
+    """Remove a model or group from all workers, and delete the files that they have downloaded for it."""
     async with connection.client() as client:
-        entry = await _find(client.admin, name)
-        warnings = await client.admin.delete(entry.kind, name, revision=entry.revision)
-    print(printable(f"Removed {name}. Its running requests finish; `roost models prune --unlisted` frees a worker's disk."))
-    show_warnings(warnings)
+        removed = await remove_model(client, name)
+    print(printable(f"Removed {removed.name}{f', and freed {format_size(removed.freed_bytes)}' if removed.freed_bytes else ''}."))
+    show_warnings(removed.warnings)
 
 
 @calls_cluster
@@ -70,7 +72,9 @@ def set_(
     force: Annotated[bool, typer.Option("--force", help="Change it even if no connected worker could then serve it.")] = False,
     as_json: AsJson = False,
 ) -> None:
-    """Change a model or group of the cluster. Running requests finish as they began.
+    """Change the settings of a model or group. Running requests finish as they began.
+
+    The settings of a model from a folder or another program's store lie over it, and KEY= resets one.
 
     If the model must restart, its replicas do so one at a time. If the first fails to load, all keep their previous settings, and the
     command exits with 1.
@@ -78,9 +82,12 @@ def set_(
 
     async def main() -> ExitCode:
         async with connection.client() as client:
-            entry = await _find(client.admin, name)
+            entry = await find_entry(client, name)
             await _upload_source(client.admin, settings := assigned(entry, assignments))
-            result = await client.admin.put(entry.kind, name, settings, revision=entry.revision, force=force)
+            if entry.details.get("overrides") and not (settings := _without_empty_tables(settings)):
+                result = await _reset(client.admin, entry)
+            else:
+                result = await client.admin.put(entry.kind, entry.name, settings, revision=entry.revision, force=force)
             result = replace(result, entry=await follow(client.admin, result.entry))
         show_written(result, describe(result.entry) if has_failed(result.entry) else _report("Changed", result.entry), as_json=as_json)
         return ExitCode.FAILED if has_failed(result.entry) else ExitCode.OK
@@ -100,18 +107,21 @@ def show(
 ) -> None:
     """Show where each model and group is defined, and which workers can serve it.
 
-    With NAME, also show the weights, KV cache and buffers on each worker's GPUs and in its RAM. The model need not be loaded.
+    With NAME, also show its file, the origin of each setting, and the weights, KV cache and buffers on each worker's GPUs and in its
+    RAM. The model need not be loaded.
     """
 
     async def main() -> None:
         async with connection.client(timeout_s=timeout) as client:
             admin = client.admin
-            entries = [await _find(admin, name)] if name else [*await admin.entries(MODEL), *await admin.entries(GROUP)]
-            if fits := await _fits(admin, name) if name and entries[0].kind == MODEL else ():
-                entries = [await admin.get(MODEL, name)]  # finding the fit may have changed a worker's verdict
+            entries = [await find_entry(client, name)] if name else [*await admin.entries(MODEL), *await admin.entries(GROUP)]
+            model = entries[0].name if name and entries[0].kind == MODEL else ""
+            if fits := await _fits(admin, model) if model else ():
+                entries = [await admin.get(MODEL, model)]  # finding the fit may have changed a worker's verdict
+            description = await admin.describe(model) if model else DescribeModelResponse()
             missing = await _missing_uploads(admin, entries)
         if as_json and name:
-            print_json(entry_json(entries[0]) | ({"fits": [fit_json(fit) for fit in fits]} if entries[0].kind == MODEL else {}))
+            print_json(entry_json(entries[0]) | ({"fits": list(map(fit_json, fits)), **description_json(description)} if model else {}))
         elif as_json:
             print_json({"entries": [entry_json(entry) for entry in entries]})
         elif name:
@@ -119,15 +129,18 @@ def show(
             able = tuple(each for each in entries[0].workers if each not in unfit)
             entry = replace(entries[0], workers=able, refusals={**unfit, **entries[0].refusals})  # only a distributed entry has verdicts
             changed = f", changed {time_text(entry.updated_at)} UTC by {entry.updated_by or 'an operator'}" if entry.updated_at else ""
-            text = entries_text({name: entry.settings}, f"{entry.kind}s") if entry.settings else ""
-            settings = "\n".join([f"# origin: {entry.origin}{changed}", text, *_verdicts(entry)]).strip()
+            is_own = entry.settings and not entry.details.get("overrides")
+            text = entries_text({entry.name: entry.settings}, f"{entry.kind}s") if is_own else settings_text(entry.name, description)
+            file = [f"# file: {description.file}"] * bool(description.file)
+            settings = "\n".join([f"# origin: {_origin_text(entry)}{changed}", *file, text, *_verdicts(entry)]).strip()
             print(printable("\n".join([settings, *fit_lines(fits)])))
         else:
             rows = table("NAME", "ORIGIN", "SOURCE", "SIZE", "CAN SERVE", "CANNOT")
             for entry in entries:
                 source = ", ".join(entry.settings.get("models", ())) if entry.kind == GROUP else str(entry.settings.get("source", ""))
                 counts = (str(len(each)) if entry.workers or entry.refusals else "-" for each in (entry.workers, entry.refusals))
-                rows.add_row(entry.name, entry.origin, source, size_text(entry.details.get("size_bytes", 0)), *counts)
+                size_bytes = entry.details.get("file_bytes") or entry.details.get("size_bytes", 0)
+                rows.add_row(entry.name, _origin_text(entry), source, size_text(size_bytes), *counts)
             console_for_stdout().print(rows)
             show_warnings(
                 f"The last change of {each.name} failed; see `roost models show {each.name}`." for each in entries if has_failed(each)
@@ -135,6 +148,21 @@ def show(
         show_warnings(f"The coordinator lacks the uploaded files of {each}. See `roost database status`." for each in missing)
 
     run(main, as_json=as_json)
+
+
+def _origin_text(entry: ConfigEntry) -> str:
+    return f"{FOUND}, with settings" if entry.details.get("overrides") else entry.origin
+
+
+def _without_empty_tables(settings: dict[str, Any]) -> dict[str, Any]:
+    inner = {key: _without_empty_tables(value) if isinstance(value, dict) else value for key, value in settings.items()}
+    return {key: value for key, value in inner.items() if value != {}}
+
+
+async def _reset(admin: AdminClient, override: ConfigEntry) -> WriteResult:
+    """Remove the last of the settings that lie over a model."""
+    warnings = await admin.delete(MODEL, override.name, revision=override.revision)
+    return WriteResult(ConfigEntry(MODEL, override.name, origin=FOUND), "", warnings)
 
 
 async def _fits(admin: AdminClient, name: str) -> tuple[ModelFit, ...]:
@@ -148,13 +176,6 @@ async def _missing_uploads(admin: AdminClient, entries: list[ConfigEntry]) -> li
         with suppress(RoostError):  # the listing also works for a monitor, with an older coordinator and without the database
             return sorted(uploaded.intersection((await admin.call("ListUploads", ListUploadsRequest())).missing))
     return []
-
-
-async def _find(admin: AdminClient, name: str) -> ConfigEntry:
-    try:
-        return await admin.get(GROUP, name)
-    except UnknownEntry:
-        return await admin.get(MODEL, name)
 
 
 async def _upload_source(admin: AdminClient, settings: dict[str, Any]) -> None:
@@ -201,8 +222,10 @@ def _report(verb: str, entry: ConfigEntry, fits: Sequence[ModelFit] = ()) -> Ite
     facts = ", ".join(_facts(entry, fits))
     yield f"{verb} {entry.name}{f': {facts}' if facts else ''}."
     yield from _verdicts(entry)
+    if entry.origin != API:
+        return
     if entry.kind == MODEL and not entry.workers and entry.refusals:
-        yield "No connected worker can serve it. Correct it with `roost models set`, or remove it with `roost models remove --cluster`."
+        yield "No connected worker can serve it. Correct it with `roost models set`, or remove it with `roost models remove`."
     elif entry.kind == MODEL and not entry.workers:
         yield "No connected worker can serve it. Workers that join later get it too."
 
@@ -211,6 +234,8 @@ def _facts(entry: ConfigEntry, fits: Sequence[ModelFit]) -> Iterator[str]:
     """Yield a model's size and context length. For a file that only the workers have, those come from their `fits`."""
     sized = [fit for fit in fits if fit.layers and not fit.refusal]
     weights_bytes = max((sum(device.weights_bytes for device in fit.devices) for fit in sized), default=0)
+    if entry.details.get("overrides"):
+        return
     if size_bytes := entry.details.get("size_bytes", weights_bytes):
         yield size_text(size_bytes)
     if trained_tokens := entry.details.get("context_tokens", 0):

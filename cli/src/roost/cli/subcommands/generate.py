@@ -12,6 +12,7 @@ import typer
 from roost.cli.completion import Model
 from roost.cli.connection import Connection, calls_cluster
 from roost.cli.exits import ExitCode
+from roost.cli.model_names import in_any_case
 from roost.cli.options import USE, AsJson, LongTimeout, Priority, RequestId, Timeout, examples, finite
 from roost.cli.output.json_views import cache_json, decision_json, generation_json
 from roost.cli.runner import print_json, print_stderr, run
@@ -142,7 +143,9 @@ def generate(
         text = read_prompt(prompt)
         async with connection.client(timeout_s=min(timeout, 10.0)) as client:
             model_input = Chat((ChatMessage("user", text),)) if chat else text
-            generation = await stream_text(client, model, model_input, options, is_shown=not as_json, is_explained=verbose)
+            generation = await in_any_case(
+                client, model, lambda name: stream_text(client, name, model_input, options, is_shown=not as_json, is_explained=verbose)
+            )
         if as_json:
             print_json(generation_json(generation))
         elif not (generation.text or chat):

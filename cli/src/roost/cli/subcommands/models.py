@@ -14,7 +14,7 @@ from typing import Annotated
 
 import typer
 
-from roost.cli.catalogue_text import apply_settings, build_entry, catalogue_of, entries_text, with_models, without_model
+from roost.cli.catalogue_text import apply_settings, build_entry, catalogue_of, entries_text, listed_name, with_models, without_model
 from roost.cli.connection import Connection, calls_cluster
 from roost.cli.exits import ExitCode
 from roost.cli.llama_swap.convert import ImportedConfig, ImportHost, convert
@@ -22,7 +22,7 @@ from roost.cli.options import USE, AsJson, Timeout, examples
 from roost.cli.output.json_views import model_json
 from roost.cli.output.tables import console_for_stdout, models_table
 from roost.cli.runner import print_json, print_stderr, run
-from roost.cli.storage.model_files import files, prune
+from roost.cli.storage.model_files import delete_files_of, files, prune
 from roost.cli.subcommands.cluster_entries import show_warnings
 from roost.cli.subcommands.cluster_models import add_to_cluster, remove_from_cluster, set_, show
 from roost.cli.subcommands.records import history
@@ -73,7 +73,7 @@ def register(app: typer.Typer) -> None:
     )
     group.command(name="add", epilog=add_examples)(add)
     group.command(name="import", epilog=examples("roost models import config.yaml --dry-run", "roost models import config.yaml"))(import_)
-    group.command(name="remove", epilog=examples("roost models remove chat --cluster", "roost models remove chat"))(remove)
+    group.command(name="remove", epilog=examples("roost models remove chat", "roost models remove chat --models my.toml"))(remove)
     group.command(name="set", epilog=examples("roost models set chat limits.parallel=8 min_copies=1", "roost models set chat min_copies="))(
         set_
     )
@@ -245,18 +245,26 @@ def _import_report(imported: ImportedConfig, config: Path, file: Path, *, dry_ru
 
 @calls_cluster
 def remove(name: Name, *, file: File = DEFAULT_FILE, cluster: InCluster = False, connection: Connection) -> None:
-    """Remove a model from the cluster (--cluster) or a catalogue file. Workers unload it once it is idle; its weights stay on disk."""
+    """Remove a model by any of its names, and delete the files that Roost has downloaded for it. Your own files stay.
+
+    A model that the catalogue file lists is removed from that file. Any other is removed from the running Roost.
+    """
 
     async def main() -> None:
-        if _is_for_cluster(cluster, file):
+        if _is_for_cluster(cluster, file) or (file == DEFAULT_FILE and not _lists(file, name)):
             await remove_from_cluster(connection, name)
             return
-        if not _resolve(file).exists():
-            raise InvalidField("models", f"{file} cannot be read: there is no such file. To remove a model of the cluster, use --cluster")
-        _write(file, without_model(_read(file), str(file), name))
+        before = _read(file)
+        after = without_model(before, str(file), name)
+        _write(file, after)
         print(f"{file} no longer lists {name}.")
+        await delete_files_of(name, catalogue_of(before, str(file)), catalogue_of(after, str(file)))
 
     run(main)
+
+
+def _lists(file: Path, name: str) -> bool:
+    return _resolve(file).exists() and bool(listed_name(catalogue_of(_read(file), str(file)), name))
 
 
 def _resolve(file: Path, field: str = "models") -> Path:

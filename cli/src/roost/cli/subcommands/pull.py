@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import shlex
 from contextlib import aclosing
 from typing import Annotated, Final
@@ -61,9 +62,13 @@ def pull(
             for source in sources:
                 name = names_of(source)[0]
                 with download_bar(name) as show:
-                    async with aclosing(pull_model(client, source)) as steps:
-                        async for step in steps:
-                            show(*step)
+                    try:
+                        async with aclosing(pull_model(client, source)) as steps:
+                            async for step in steps:
+                                show(*step)
+                    except asyncio.CancelledError:
+                        print_stderr(f"roost: {name} is incomplete; the same command resumes its download")
+                        raise
                 print(printable(f"{name} is ready. Try: {shlex.join(['roost', 'generate', name, 'Once upon a time'])}"))
 
     run(main)

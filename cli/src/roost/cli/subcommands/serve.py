@@ -3,16 +3,23 @@
 from __future__ import annotations
 
 import os
+import sys
 from pathlib import Path
 from typing import Annotated
 
 import typer
 
+from roost.cli.local.login_units import launchd_agent, systemd_user_unit
 from roost.cli.local.preconditions import check_installed, checked_models
 from roost.cli.options import START, examples
+from roost.cluster.errors import InvalidField
+from roost.cluster.model_spec import MAX_IDLE_S
 from roost.cluster.models.sources import hub_source
+from roost.cluster.quantities import means_no_limit, parse_duration
 from roost.service.model_folder import is_model_path
+from roost.service.process.startup import python_module
 
+DEFAULT_IDLE = "30m"
 PORTS_PANEL = "Addresses and ports"
 _SOURCE_VARIABLES = ("ROOST_WORKER_MODELS", "ROOST_WORKER_ADOPT")
 
@@ -27,6 +34,7 @@ def register(app: typer.Typer) -> None:
             "roost serve ~/.ollama/models ~/.lmstudio/models --memory 12GB",
             "roost serve models.toml --host 0.0.0.0 --require-keys",
             "roost serve --adopt http://127.0.0.1:11434",
+            "roost serve --print-unit > ~/.config/systemd/user/roost.service",
         ),
     )(serve)
 
@@ -41,8 +49,8 @@ def serve(
         typer.Argument(
             metavar="[MODELS...]",
             help="GGUF files, folders of them and hub names such as hf:ORG/REPO:Q4_K_M, or one catalogue (models.toml). Files and folders "
-            "are reloaded when they change. Default: the models of Ollama, LM Studio, llama.cpp and the Hugging Face cache, and the "
-            "built-in ones.",
+            "are reloaded when they change, and a hub model is kept until `roost models remove`. Without a path: also the models of "
+            "Ollama, LM Studio, llama.cpp and the Hugging Face cache, and the built-in ones.",
             show_default=False,
         ),
     ] = None,
@@ -71,6 +79,18 @@ def serve(
             "--threads", metavar="N", min=1, max=256, help="CPU threads per model. Default: the usable physical cores.", show_default=False
         ),
     ] = None,
+    idle_unload: Annotated[
+        str,
+        typer.Option(
+            "--idle-unload", metavar="TIME", help="Unload a model that has been idle this long, unless its settings differ; or never."
+        ),
+    ] = DEFAULT_IDLE,
+    print_unit: Annotated[
+        bool,
+        typer.Option(
+            "--print-unit", metavar="", help="Print a systemd user unit, or on macOS a launchd agent, that runs this command at login."
+        ),
+    ] = False,
     require_keys: Annotated[
         bool,
         typer.Option(
@@ -78,7 +98,7 @@ def serve(
         ),
     ] = False,
     allow_pull: Annotated[
-        bool, typer.Option("--allow-pull", metavar="", help="Let callers without a key add hub models, as with `ollama pull`.")
+        bool, typer.Option("--allow-pull", metavar="", help="Let callers without a key add and remove hub models, as with `ollama pull`.")
     ] = False,
     state_dir: Annotated[
         Path | None,
@@ -112,15 +132,24 @@ def serve(
 ) -> None:
     """Serve models from this machine, with all its memory, cores and GPUs, until Ctrl-C.
 
-    One process runs the HTTP API, the web console, the scheduler, the database and one worker. A model loads at its first request, and idle
-    ones are evicted when it needs their memory. The services' variables (`ROOST_WORKER_*`, `ROOST_GATEWAY_*`, `ROOST_COORDINATOR_*`) set
-    what has no flag here.
+    One process runs the HTTP API, the web console, the scheduler, the database and one worker. A model loads at its first request. It is
+    unloaded after 30 idle minutes, or when another needs its memory. The services' variables (`ROOST_WORKER_*`, `ROOST_GATEWAY_*`,
+    `ROOST_COORDINATOR_*`) set what has no flag here.
     """
     models = [os.fspath(models)] if isinstance(models, os.PathLike) else models  # as earlier releases took it
     sources = [hub_source(each) for each in models or () if not os.path.lexists(each)]
     paths = [Path(each) for each in models or () if os.path.lexists(each) or not hub_source(each)]
     for path in paths:
         _check_path(path, is_alone=len(models or ()) == 1)
+    idle_unload_s = _idle_seconds(idle_unload)
+    if print_unit:
+        values = {"--memory": memory, "--threads": threads, "--state-dir": state_dir, "--host": host, "--port": port}
+        values |= {"--console-port": console_port, "--coordinator-port": coordinator_port}
+        values |= {"--idle-unload": None if idle_unload == DEFAULT_IDLE else idle_unload}
+        switches = {"--require-keys": require_keys, "--allow-pull": allow_pull, "--verbose": verbose}
+        flags = [f"{flag}={value}" for flag, value in (*values.items(), *(("--adopt", url) for url in adopt or ())) if value is not None]
+        _print_unit([*(str(path.absolute()) for path in paths), *filter(None, sources), *flags, *filter(switches.get, switches)])
+        return
     services = ("roost.coordinator", "roost.gateway", "roost.worker", *["roost.worker.engines.llama_server"] * any(sources))
     check_installed(services, paths[0] if paths else None, has_builtin_gguf=not (models or adopt))
     from roost.cli.local.one_process import run_services  # noqa: PLC0415 - needs the services' extras
@@ -128,10 +157,10 @@ def serve(
     from roost.cli.local.served_models import ServedModels, discover  # noqa: PLC0415
 
     paths = [checked_models(path, "MODELS") for path in paths]
-    if sources or len(paths) > 1:
-        served: ServedModels | None = ServedModels(paths, list(dict.fromkeys(sources)))
-    else:
-        served = None if paths or adopt or any(map(os.environ.get, _SOURCE_VARIABLES)) else discover(os.environ)
+    discovers = not (paths or adopt or any(map(os.environ.get, _SOURCE_VARIABLES)))
+    served = None
+    if discovers or sources or len(paths) > 1:
+        served = ServedModels(discover(os.environ) if discovers else paths, list(dict.fromkeys(sources)))
     options = ServeOptions(
         models=paths[0] if paths and served is None else None,
         served=served,
@@ -140,6 +169,7 @@ def serve(
         threads=threads,
         requires_keys=require_keys,
         allows_pull=allow_pull,
+        idle_unload_s=idle_unload_s,
         state_dir=state_dir,
         is_verbose=verbose,
         host=host,
@@ -148,6 +178,22 @@ def serve(
         coordinator_port=coordinator_port,
     )
     raise typer.Exit(run_services(options))
+
+
+def _idle_seconds(text: str) -> float:
+    try:
+        seconds = 0.0 if means_no_limit(text) else parse_duration(text, "idle-unload")
+    except InvalidField as error:
+        raise typer.BadParameter(error.problem, param_hint="--idle-unload") from error
+    if not 0 <= seconds <= MAX_IDLE_S:
+        raise typer.BadParameter(f"must be a time such as 5m, of at most a year, or never (got {text!r:.80})", param_hint="--idle-unload")
+    return seconds
+
+
+def _print_unit(arguments: list[str]) -> None:
+    command = [*python_module("roost.cli"), "serve", *arguments]
+    is_macos = sys.platform == "darwin"
+    print(launchd_agent(command, os.environ, str(Path.home())) if is_macos else systemd_user_unit(command, os.environ), end="")
 
 
 def _check_path(path: Path, *, is_alone: bool) -> None:

@@ -12,7 +12,7 @@ from collections.abc import Set as AbstractSet
 from dataclasses import replace
 from importlib.resources import files
 from types import MappingProxyType
-from typing import Final
+from typing import Any, Final
 
 from roost.cluster.errors import InvalidField, UnknownModel
 from roost.cluster.model_spec import ModelSpec
@@ -23,6 +23,7 @@ from roost.cluster.models.toml_entries import (
     base_model_of,
     check_keys,
     check_table,
+    is_override,
     normalized_group,
     normalized_model,
     read_adapter,
@@ -61,10 +62,12 @@ class Catalogue:
     """The configured models: an immutable set of model specs with unique names and aliases, and its `groups`.
 
     One that was parsed from a file also has the file's `presets` and `folders`, and its `tables` by kind ("model" or "group") and name.
+    `overrides` are its tables without a source, which lie over the models of those folders.
     """
 
     presets: Mapping[str, Table] = MappingProxyType({})
     tables: Mapping[tuple[str, str], Table] = MappingProxyType({})
+    overrides: Mapping[str, Table] = MappingProxyType({})
     folders: tuple[str, ...] = ()  # whose GGUF files are served too
     retired: AbstractSet[str] = frozenset()  # removed models that only finish their requests
 
@@ -176,14 +179,14 @@ class Catalogue:
     def _offers(self, _: str) -> bool:
         return True
 
-    def _cannot_run(self, _: ModelSpec) -> bool:
-        return False
+    def _findings(self, _: ModelSpec) -> Mapping[str, Any]:
+        return {}
 
     def _reported_entries(self, spec: ModelSpec, load_time_s: float) -> tuple[CatalogueModel, ...]:
         cached_spec, entries = self._reported.get(spec.name, (None, ()))
         tokens = self._reported_context(spec)
         if cached_spec is not spec or entries[0].load_time_s != load_time_s or entries[0].context_tokens != tokens:
-            entry = replace(spec.to_catalogue_model(), load_time_s=load_time_s, context_tokens=tokens, cannot_run=self._cannot_run(spec))
+            entry = replace(spec.to_catalogue_model(), load_time_s=load_time_s, context_tokens=tokens, **self._findings(spec))
             self._reported[spec.name] = spec, (entries := tuple(spec.with_variants(entry)))
         return entries
 
@@ -202,6 +205,7 @@ class LiveCatalogue(Catalogue):
         self._server_contexts: dict[str, tuple[str, int]] = {}  # by name: the source, and the length that its server advertises
         self.retired: set[str] = set()
         self.cannot_run: Callable[[ModelSpec], bool] = lambda _: False
+        self.file_findings: Callable[[ModelSpec], Mapping[str, Any]] = lambda _: {}  # fields of CatalogueModel
         self.withheld: frozenset[str] = frozenset()  # models that this worker does not offer, because another worker owns their server
 
     def put(self, spec: ModelSpec) -> None:
@@ -224,8 +228,8 @@ class LiveCatalogue(Catalogue):
     def _offers(self, name: str) -> bool:
         return name not in self.withheld and name not in self.retired
 
-    def _cannot_run(self, spec: ModelSpec) -> bool:
-        return self.cannot_run(spec)
+    def _findings(self, spec: ModelSpec) -> Mapping[str, Any]:
+        return {"cannot_run": self.cannot_run(spec), **self.file_findings(spec)}
 
     def set_server_context(self, spec: ModelSpec, tokens: int) -> bool:
         """Record the context length that a model's external server advertises. Return whether the worker's model list changed.
@@ -273,10 +277,13 @@ def parse_catalogue(text: str, origin: str) -> Catalogue:
         entries = dict(check_table(document.get("models", {}), ""))
         models: dict[str, ModelSpec] = {}
         adapters: dict[str, Table] = {}
-        for name, entry in entries.items():
+        overrides: dict[str, Table] = {}
+        for name, entry in list(entries.items()):
             path = ("models", name)
             entries[name] = normal = normalized_model(check_table(entry, ""))
-            if isinstance(normal.get("base", {}), dict):  # a table is part of an unquoted name such as "llama.base"
+            if is_override(name, normal):
+                overrides[name] = _checked_override(name, table(entries.pop(name)), has_folders=bool(folders))
+            elif isinstance(normal.get("base", {}), dict):  # a table is part of an unquoted name such as "llama.base"
                 models[name] = read_model(name, with_preset(normal, presets))
             else:
                 adapters[name] = normal
@@ -305,8 +312,16 @@ def parse_catalogue(text: str, origin: str) -> Catalogue:
         raise CatalogueError(origin, lines.line_of(at), f"{'.'.join(at)}: {error.problem}") from error
     tables = (("model", entries), ("group", group_tables))
     catalogue.presets, catalogue.tables = presets, {(kind, name): table(each[name]) for kind, each in tables for name in each}
-    catalogue.folders = folders
+    catalogue.folders, catalogue.overrides = folders, overrides
     return catalogue
+
+
+def _checked_override(name: str, override: Table, *, has_folders: bool) -> Table:
+    """Return the settings for a model in a folder, after trying them on a GGUF file. Raises InvalidField."""
+    read_model(name, {"source": "path:model.gguf", **override})
+    if not has_folders:
+        raise InvalidField("source", 'is missing; to change a model that is in a folder, list that folder first: folders = ["PATH"]')
+    return override
 
 
 def _folders(given: object) -> tuple[str, ...]:

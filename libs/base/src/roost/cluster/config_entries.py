@@ -10,7 +10,7 @@ from typing import Any, Final
 from roost.cluster.errors import InvalidField
 
 MODEL, GROUP, KEY, TENANT = KINDS = ("model", "group", "key", "tenant")
-API, FILE, BUILT_IN, WORKER = "api", "file", "built-in", "worker"  # where an entry comes from
+API, FILE, BUILT_IN, WORKER, FOUND = "api", "file", "built-in", "worker", "found"  # where an entry comes from
 WAITING, DOWNLOADING, DRAINING, LOADING, FAILED = "waiting", "downloading", "draining", "loading", "failed"  # the stages of a change
 QUOTAS: Final = ("tokens_per_day", "tokens_per_month")  # among the settings of a key
 MAX_SETTINGS_CHARACTERS: Final = 100_000  # fits a long chat template

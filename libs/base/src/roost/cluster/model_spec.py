@@ -158,6 +158,7 @@ class ModelSpec:
     - `max_parallel`: the most concurrent generations.
     - `sha256`: the GGUF file's checksum, or empty.
     - `idle_unload_s`: a worker unloads the model after this idle time; 0.0 keeps it until its memory is needed.
+    - `stays_when_idle`: the entry says so, which rules out the worker's default idle time.
     - `cold_start_worth_s`: the cost of one cold start, in seconds of keeping an idle replica; 0.0 uses the scheduler's default.
     - `aliases`: other names that requests may use.
     - `copies`: the replica bounds that schedulers enforce.
@@ -175,6 +176,8 @@ class ModelSpec:
     - `slot_limit`: if the entry names no `limits.parallel`, the slots that it gets where they fit; otherwise 0.
     - `request`, `variants`: what the model's name does to a request, and its further names with other such settings.
     - `is_builtin`: the model is one of the defaults, which nobody has configured.
+    - `is_found`: the model has no entry: it was found in a folder, another program's store or an adopted server.
+    - `origins`: where each setting that lies over a found model comes from, by the name that it applies to and its path.
     - `can_think`: set by a worker: the model's chat template has a thinking mode.
     - `confined_to`: set by a worker for a distributed entry that it does not trust: the only folders whose files the entry may name.
     - `cache_tokens`: set by a worker: the size of the KV cache that the slots share; 0 if each has a whole context.
@@ -219,6 +222,9 @@ class ModelSpec:
     can_think: bool = field(default=False, compare=False)
     cache_tokens: int = 0
     size_limits: tuple[int, ...] = ()
+    stays_when_idle: bool = False
+    is_found: bool = field(default=False, compare=False)
+    origins: Mapping[tuple[str, ...], str] = field(default_factory=dict, compare=False)
 
     def __post_init__(self) -> None:
         check_model_name(self.name, "name")
@@ -379,6 +385,8 @@ class ModelSpec:
             is_builtin=self.is_builtin,
             can_think=self.can_think,
             adds_stop="stop" in self.request.fields,
+            is_found=self.is_found,
+            file_bytes=self.size_bytes if self.has_file else 0,
         )
 
     def __repr__(self) -> str:

@@ -195,6 +195,9 @@ class CatalogueModel:
     cannot_run: bool = False  # every load would fail, for example because it is too large
     can_think: bool = False  # its chat template has a thinking mode
     adds_stop: bool = False  # its request settings add stop strings
+    is_found: bool = False  # it has no entry: it is in a folder, another program's store or an adopted server
+    cannot_generate: bool = False  # it is an embedder or a reranker
+    file_bytes: int = 0  # of its files; 0 if unknown
 
     def __post_init__(self) -> None:
         check_model_name(self.name, "catalogue.name")
@@ -205,7 +208,17 @@ class CatalogueModel:
 
 
 # The fields of CatalogueModel that every codec copies by name. Recordings use these names as keys.
-MODEL_FLAGS: Final = ("lacks_tools", "lacks_pictures", "is_variant", "is_builtin", "cannot_run", "can_think", "adds_stop")
+MODEL_FLAGS: Final = (
+    "lacks_tools",
+    "lacks_pictures",
+    "is_variant",
+    "is_builtin",
+    "cannot_run",
+    "can_think",
+    "adds_stop",
+    "is_found",
+    "cannot_generate",
+)
 
 
 @dataclass(frozen=True, slots=True)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import errno
 import os
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import cache, partial
 from pathlib import Path
 from typing import Final, NamedTuple, Protocol
@@ -14,9 +14,13 @@ from roost.cluster.catalogue import MAX_CATALOGUE_CHARACTERS, MAX_MODELS, Catalo
 from roost.cluster.config_entries import ConfigEntry
 from roost.cluster.encodings import decoded
 from roost.cluster.errors import InvalidField
+from roost.cluster.models.aliases import spelled
 from roost.cluster.models.builtin_models import builtin_catalogue
 from roost.cluster.models.distribution import Overlay, builtin_beside, overlay
 from roost.cluster.models.gguf_names import FolderModels
+from roost.cluster.models.overrides import IN_FILE, with_override
+from roost.cluster.names import nearest_names
+from roost.cluster.values import Table
 from roost.service.config_reload import track_status
 from roost.service.files import Version, version_of
 from roost.service.model_folder import MAX_DEPTH, MAX_ENTRIES, FolderListing, find_models, is_model_path, list_files
@@ -103,6 +107,10 @@ class CatalogueFile:
         self._is_broken = False
         track_status(self.status)
 
+    @property
+    def path(self) -> Path | None:
+        return self._path
+
     def status(self) -> tuple[str, bool]:
         """Return the file's label for metrics and health checks, and whether the last attempt to read it has failed."""
         return "models", self._is_broken
@@ -144,10 +152,13 @@ class CatalogueFile:
         check = None if self._check is None else partial(self._check, self.own)
         return overlay(own, entries, is_builtin=self.is_builtin and len(self._default()) > 0, check=check)
 
+    def resolved(self, entries: Sequence[ConfigEntry]) -> Overlay:
+        """Like `overlay`, but with the file that each hub name stands for. Blocks."""
+        found, refusals = self.overlay(entries)
+        return Overlay(found if self._resolver is None else found.changed(self._resolver), refusals)
+
     def _merged(self) -> Catalogue:
-        found, refusals = self.overlay(self._distributed)
-        if self._resolver is not None:
-            found = found.changed(self._resolver)
+        found, refusals = self.resolved(self._distributed)
         elsewhere = {spec.name for spec in found if self._worker and not spec.may_run_on(self._worker)}
         self.refusals = refusals | {name: InvalidField("workers", "does not list this worker") for name in elsewhere}
         if not elsewhere:
@@ -236,7 +247,7 @@ def _with_adopted(written: Catalogue, adopted: Iterable[ModelSpec]) -> Catalogue
         ):
             servers[spec.name] = server
             taken.update(names)
-            specs.append(spec)
+            specs.append(replace(spec, is_found=True))
     return Catalogue(specs, written.groups)
 
 
@@ -297,11 +308,26 @@ def _with_folders(written: Catalogue, folders: Sequence[Path], warnings: set[_Wa
     found = unique(list({(spec.name, spec.source): spec for spec in specs}.values()), written.all_names)
     warnings |= _warnings_of(found, Path())
     try:
-        own = Catalogue([*written, *found.specs], written.groups)
+        specs = _overridden(found.specs, written.overrides, warnings)
+        own = Catalogue([*written, *specs], written.groups)
     except InvalidField as error:
         raise CannotStart(f"folders: {error}") from error
     own.presets, own.tables, own.folders = written.presets, written.tables, written.folders
-    return own, found.specs
+    return own, specs
+
+
+def _overridden(found: Sequence[ModelSpec], overrides: Mapping[str, Table], warnings: set[_Warning]) -> list[ModelSpec]:
+    """Return the found models with a file's settings for them. Add the settings that apply to none to `warnings`."""
+    specs = {spec.name: spec for spec in found}
+    owners = {name: spec.name for spec in found for name in (spec.name, *spec.other_names)} if overrides else {}
+    for written, override in overrides.items():
+        name = spelled(written, owners)
+        if name in owners:
+            specs[owners[name]] = with_override(specs[owners[name]], name, override, IN_FILE)
+        else:
+            hint = "".join(f"; did you mean {each}?" for each in nearest_names(name, owners)[:1])
+            warnings.add(_Warning("model_settings_ignored", Path(name), f"its entry has no source, and no folder has this model{hint}"))
+    return list(specs.values())
 
 
 def _warnings_of(found: FolderModels, folder: Path) -> set[_Warning]:

@@ -68,7 +68,9 @@ class ConfigEntry(_message.Message):
     revision: _builtins.int
     """The revision of the configuration at the entry's last change. 0: it is not in the database."""
     origin: _builtins.str
-    """"api", or for a read-only entry "file" (the coordinator's), "built-in" or "worker" (a worker's own file)."""
+    """"api"; for a read-only entry "file" (the coordinator's) or "worker" (a worker's own file); or for a model without an entry "built-in"
+    or "found". An entry without a source lies over such a model, and has `overrides` among its details.
+    """
     updated_at: _builtins.float
     """Unix time of the last change. 0: unknown."""
     updated_by: _builtins.str
@@ -299,22 +301,26 @@ class DeleteEntryRequest(_message.Message):
     KIND_FIELD_NUMBER: _builtins.int
     NAME_FIELD_NUMBER: _builtins.int
     REVISION_FIELD_NUMBER: _builtins.int
+    DELETES_FILES_FIELD_NUMBER: _builtins.int
     kind: _builtins.str
     """As in ConfigEntry. Required."""
     name: _builtins.str
     """As in ConfigEntry. Required."""
     revision: _builtins.int
     """The entry's revision; another one fails with EDIT_CONFLICT. 0: any."""
+    deletes_files: _builtins.bool
+    """True: the workers also delete the files that they have downloaded for this model alone."""
     def __init__(
         self,
         *,
         kind: _builtins.str = ...,
         name: _builtins.str = ...,
         revision: _builtins.int = ...,
+        deletes_files: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["kind", b"kind", "name", b"name", "revision", b"revision"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["deletes_files", b"deletes_files", "kind", b"kind", "name", b"name", "revision", b"revision"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -327,6 +333,9 @@ class DeleteEntryResponse(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     WARNINGS_FIELD_NUMBER: _builtins.int
+    FREED_BYTES_FIELD_NUMBER: _builtins.int
+    freed_bytes: _builtins.int
+    """The disk space that the workers have freed, in bytes."""
     @_builtins.property
     def warnings(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """As in PutEntryResponse."""
@@ -335,10 +344,11 @@ class DeleteEntryResponse(_message.Message):
         self,
         *,
         warnings: _abc.Iterable[_builtins.str] | None = ...,
+        freed_bytes: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["warnings", b"warnings"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["freed_bytes", b"freed_bytes", "warnings", b"warnings"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -678,6 +688,8 @@ class WorkerAnswer(_message.Message):
     FIT_FIELD_NUMBER: _builtins.int
     RUNNING_FIELD_NUMBER: _builtins.int
     QUANTIZATIONS_FIELD_NUMBER: _builtins.int
+    DESCRIPTION_FIELD_NUMBER: _builtins.int
+    FREED_BYTES_FIELD_NUMBER: _builtins.int
     id: _builtins.int
     """As in WorkerQuery."""
     text: _builtins.str
@@ -686,6 +698,8 @@ class WorkerAnswer(_message.Message):
     """Why there is no text. Empty: there is one."""
     is_invalid: _builtins.bool
     """True: the source itself is at fault, not the worker's access to it."""
+    freed_bytes: _builtins.int
+    """The answer to `delete_files_of`, in bytes."""
     @_builtins.property
     def fit(self) -> Global___ModelFit:
         """The answer to `fit_of`. Unset: the worker does not have the model, or is too old for the query."""
@@ -698,6 +712,10 @@ class WorkerAnswer(_message.Message):
     def quantizations(self) -> _containers.RepeatedCompositeFieldContainer[Global___HubQuantization]:
         """The answer to `quantizations_of`."""
 
+    @_builtins.property
+    def description(self) -> Global___DescribeModelResponse:
+        """The answer to `description_of`. Unset: the worker does not have the model, or is too old for the query."""
+
     def __init__(
         self,
         *,
@@ -708,10 +726,12 @@ class WorkerAnswer(_message.Message):
         fit: Global___ModelFit | None = ...,
         running: Global___ListRunningRequestsResponse | None = ...,
         quantizations: _abc.Iterable[Global___HubQuantization] | None = ...,
+        description: Global___DescribeModelResponse | None = ...,
+        freed_bytes: _builtins.int = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["fit", b"fit", "running", b"running"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["description", b"description", "fit", b"fit", "running", b"running"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["fit", b"fit", "id", b"id", "is_invalid", b"is_invalid", "problem", b"problem", "quantizations", b"quantizations", "running", b"running", "text", b"text"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["description", b"description", "fit", b"fit", "freed_bytes", b"freed_bytes", "id", b"id", "is_invalid", b"is_invalid", "problem", b"problem", "quantizations", b"quantizations", "running", b"running", "text", b"text"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -825,6 +845,8 @@ class WorkerQuery(_message.Message):
     RUNNING_FIELD_NUMBER: _builtins.int
     CANCEL_FIELD_NUMBER: _builtins.int
     OBJECTION_TO_FIELD_NUMBER: _builtins.int
+    DESCRIPTION_OF_FIELD_NUMBER: _builtins.int
+    DELETE_FILES_OF_FIELD_NUMBER: _builtins.int
     id: _builtins.int
     """Identifies the query in the answer."""
     source: _builtins.str
@@ -835,6 +857,8 @@ class WorkerQuery(_message.Message):
     """Return this model's fit."""
     quantizations_of: _builtins.str
     """List the quantizations of this hub source's repository."""
+    description_of: _builtins.str
+    """Describe this model."""
     @_builtins.property
     def running(self) -> Global___ListRunningRequestsRequest:
         """For a gateway: list its running requests."""
@@ -847,6 +871,10 @@ class WorkerQuery(_message.Message):
     def objection_to(self) -> Global___ConfigEntry:
         """Say why the worker would not serve this model entry in place of the present one. The answer's `text` is empty if it would."""
 
+    @_builtins.property
+    def delete_files_of(self) -> Global___ConfigEntry:
+        """Delete the files that were downloaded for this removed entry, unless another model has them."""
+
     def __init__(
         self,
         *,
@@ -858,12 +886,14 @@ class WorkerQuery(_message.Message):
         running: Global___ListRunningRequestsRequest | None = ...,
         cancel: Global___CancelRequestRequest | None = ...,
         objection_to: Global___ConfigEntry | None = ...,
+        description_of: _builtins.str = ...,
+        delete_files_of: Global___ConfigEntry | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["cancel", b"cancel", "fit_of", b"fit_of", "log_of", b"log_of", "objection_to", b"objection_to", "quantizations_of", b"quantizations_of", "running", b"running", "source", b"source", "subject", b"subject"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["cancel", b"cancel", "delete_files_of", b"delete_files_of", "description_of", b"description_of", "fit_of", b"fit_of", "log_of", b"log_of", "objection_to", b"objection_to", "quantizations_of", b"quantizations_of", "running", b"running", "source", b"source", "subject", b"subject"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cancel", b"cancel", "fit_of", b"fit_of", "id", b"id", "log_of", b"log_of", "objection_to", b"objection_to", "quantizations_of", b"quantizations_of", "running", b"running", "source", b"source", "subject", b"subject"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cancel", b"cancel", "delete_files_of", b"delete_files_of", "description_of", b"description_of", "fit_of", b"fit_of", "id", b"id", "log_of", b"log_of", "objection_to", b"objection_to", "quantizations_of", b"quantizations_of", "running", b"running", "source", b"source", "subject", b"subject"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_subject: _TypeAlias = _typing.Literal["source", "log_of", "fit_of", "quantizations_of", "running", "cancel", "objection_to"]  # noqa: Y015
+    _WhichOneofReturnType_subject: _TypeAlias = _typing.Literal["source", "log_of", "fit_of", "quantizations_of", "running", "cancel", "objection_to", "description_of", "delete_files_of"]  # noqa: Y015
     _WhichOneofArgType_subject: _TypeAlias = _typing.Literal["subject", b"subject"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_subject) -> _WhichOneofReturnType_subject | None: ...
 
@@ -1243,6 +1273,100 @@ class GetModelFitResponse(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___GetModelFitResponse: _TypeAlias = GetModelFitResponse  # noqa: Y015
+
+@_typing.final
+class DescribeModelRequest(_message.Message):
+    """A request for a model's file and settings."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    MODEL_FIELD_NUMBER: _builtins.int
+    model: _builtins.str
+    """A name or alias, 1-128 characters. Required."""
+    def __init__(
+        self,
+        *,
+        model: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["model", b"model"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___DescribeModelRequest: _TypeAlias = DescribeModelRequest  # noqa: Y015
+
+@_typing.final
+class ModelSetting(_message.Message):
+    """One setting of a model."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    KEY_FIELD_NUMBER: _builtins.int
+    VALUE_JSON_FIELD_NUMBER: _builtins.int
+    ORIGIN_FIELD_NUMBER: _builtins.int
+    key: _builtins.str
+    """Its key in models.toml, with dots."""
+    value_json: _builtins.str
+    """Its value, as JSON."""
+    origin: _builtins.str
+    """"found" with the model, "built-in", "models.toml", or "set" in the database."""
+    def __init__(
+        self,
+        *,
+        key: _builtins.str = ...,
+        value_json: _builtins.str = ...,
+        origin: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "origin", b"origin", "value_json", b"value_json"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ModelSetting: _TypeAlias = ModelSetting  # noqa: Y015
+
+@_typing.final
+class DescribeModelResponse(_message.Message):
+    """A model's file and settings. It is empty if no connected worker has the model."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    FILE_FIELD_NUMBER: _builtins.int
+    SETTINGS_FIELD_NUMBER: _builtins.int
+    UNLOADS_IN_S_FIELD_NUMBER: _builtins.int
+    ARCHITECTURE_FIELD_NUMBER: _builtins.int
+    IS_RERANKER_FIELD_NUMBER: _builtins.int
+    file: _builtins.str
+    """Where the worker has, or will have, the model's file. Empty: it has none."""
+    unloads_in_s: _builtins.float
+    """Seconds until the model is unloaded, unless a request comes. Unset: it is not loaded, or it stays."""
+    architecture: _builtins.str
+    """The architecture that its GGUF file names. Empty: not known."""
+    is_reranker: _builtins.bool
+    """Whether it is a reranker."""
+    @_builtins.property
+    def settings(self) -> _containers.RepeatedCompositeFieldContainer[Global___ModelSetting]:
+        """The settings that differ from their defaults, without those that could hold a secret."""
+
+    def __init__(
+        self,
+        *,
+        file: _builtins.str = ...,
+        settings: _abc.Iterable[Global___ModelSetting] | None = ...,
+        unloads_in_s: _builtins.float | None = ...,
+        architecture: _builtins.str = ...,
+        is_reranker: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_unloads_in_s", b"_unloads_in_s", "unloads_in_s", b"unloads_in_s"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_unloads_in_s", b"_unloads_in_s", "architecture", b"architecture", "file", b"file", "is_reranker", b"is_reranker", "settings", b"settings", "unloads_in_s", b"unloads_in_s"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__unloads_in_s: _TypeAlias = _typing.Literal["unloads_in_s"]  # noqa: Y015
+    _WhichOneofArgType__unloads_in_s: _TypeAlias = _typing.Literal["_unloads_in_s", b"_unloads_in_s"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__unloads_in_s) -> _WhichOneofReturnType__unloads_in_s | None: ...
+
+Global___DescribeModelResponse: _TypeAlias = DescribeModelResponse  # noqa: Y015
 
 @_typing.final
 class BackUpRequest(_message.Message):

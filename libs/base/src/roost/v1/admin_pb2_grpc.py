@@ -80,6 +80,11 @@ class AdminStub:
                 request_serializer=roost_dot_v1_dot_admin__pb2.GetModelFitRequest.SerializeToString,
                 response_deserializer=roost_dot_v1_dot_admin__pb2.GetModelFitResponse.FromString,
                 _registered_method=True)
+        self.DescribeModel = channel.unary_unary(
+                '/roost.v1.Admin/DescribeModel',
+                request_serializer=roost_dot_v1_dot_admin__pb2.DescribeModelRequest.SerializeToString,
+                response_deserializer=roost_dot_v1_dot_admin__pb2.DescribeModelResponse.FromString,
+                _registered_method=True)
         self.BackUp = channel.unary_stream(
                 '/roost.v1.Admin/BackUp',
                 request_serializer=roost_dot_v1_dot_admin__pb2.BackUpRequest.SerializeToString,
@@ -184,6 +189,13 @@ class AdminServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def DescribeModel(self, request, context):
+        """Returns a model's file and settings, as a worker that has it sees them. Nothing is loaded or downloaded.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def BackUp(self, request, context):
         """Streams a backup of the database, which can be restored into SQLite or PostgreSQL.
         """
@@ -280,6 +292,11 @@ def add_AdminServicer_to_server(servicer, server):
                     servicer.GetModelFit,
                     request_deserializer=roost_dot_v1_dot_admin__pb2.GetModelFitRequest.FromString,
                     response_serializer=roost_dot_v1_dot_admin__pb2.GetModelFitResponse.SerializeToString,
+            ),
+            'DescribeModel': grpc.unary_unary_rpc_method_handler(
+                    servicer.DescribeModel,
+                    request_deserializer=roost_dot_v1_dot_admin__pb2.DescribeModelRequest.FromString,
+                    response_serializer=roost_dot_v1_dot_admin__pb2.DescribeModelResponse.SerializeToString,
             ),
             'BackUp': grpc.unary_stream_rpc_method_handler(
                     servicer.BackUp,
@@ -561,6 +578,33 @@ class Admin:
             '/roost.v1.Admin/GetModelFit',
             roost_dot_v1_dot_admin__pb2.GetModelFitRequest.SerializeToString,
             roost_dot_v1_dot_admin__pb2.GetModelFitResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def DescribeModel(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/roost.v1.Admin/DescribeModel',
+            roost_dot_v1_dot_admin__pb2.DescribeModelRequest.SerializeToString,
+            roost_dot_v1_dot_admin__pb2.DescribeModelResponse.FromString,
             options,
             channel_credentials,
             insecure,

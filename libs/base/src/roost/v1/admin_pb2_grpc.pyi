@@ -51,6 +51,8 @@ class AdminStub:
     """Returns the last 200 lines that each worker has logged for a model's server."""
     GetModelFit: _grpc.UnaryUnaryMultiCallable[_admin_pb2.GetModelFitRequest, _admin_pb2.GetModelFitResponse]
     """Returns how a model's memory is divided among the devices of each worker that has it, for at most 50 workers. Nothing is loaded."""
+    DescribeModel: _grpc.UnaryUnaryMultiCallable[_admin_pb2.DescribeModelRequest, _admin_pb2.DescribeModelResponse]
+    """Returns a model's file and settings, as a worker that has it sees them. Nothing is loaded or downloaded."""
     BackUp: _grpc.UnaryStreamMultiCallable[_admin_pb2.BackUpRequest, _admin_pb2.BackUpResponse]
     """Streams a backup of the database, which can be restored into SQLite or PostgreSQL."""
     Restore: _grpc.StreamUnaryMultiCallable[_admin_pb2.RestoreRequest, _admin_pb2.RestoreResponse]
@@ -89,6 +91,8 @@ class AdminAsyncStub(AdminStub):
     """Returns the last 200 lines that each worker has logged for a model's server."""
     GetModelFit: _aio.UnaryUnaryMultiCallable[_admin_pb2.GetModelFitRequest, _admin_pb2.GetModelFitResponse]  # type: ignore[assignment]
     """Returns how a model's memory is divided among the devices of each worker that has it, for at most 50 workers. Nothing is loaded."""
+    DescribeModel: _aio.UnaryUnaryMultiCallable[_admin_pb2.DescribeModelRequest, _admin_pb2.DescribeModelResponse]  # type: ignore[assignment]
+    """Returns a model's file and settings, as a worker that has it sees them. Nothing is loaded or downloaded."""
     BackUp: _aio.UnaryStreamMultiCallable[_admin_pb2.BackUpRequest, _admin_pb2.BackUpResponse]  # type: ignore[assignment]
     """Streams a backup of the database, which can be restored into SQLite or PostgreSQL."""
     Restore: _aio.StreamUnaryMultiCallable[_admin_pb2.RestoreRequest, _admin_pb2.RestoreResponse]  # type: ignore[assignment]
@@ -178,6 +182,14 @@ class AdminServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_admin_pb2.GetModelFitResponse, _abc.Awaitable[_admin_pb2.GetModelFitResponse]]:
         """Returns how a model's memory is divided among the devices of each worker that has it, for at most 50 workers. Nothing is loaded."""
+
+    @_abc_1.abstractmethod
+    def DescribeModel(
+        self,
+        request: _admin_pb2.DescribeModelRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_admin_pb2.DescribeModelResponse, _abc.Awaitable[_admin_pb2.DescribeModelResponse]]:
+        """Returns a model's file and settings, as a worker that has it sees them. Nothing is loaded or downloaded."""
 
     @_abc_1.abstractmethod
     def BackUp(

@@ -1005,6 +1005,9 @@ class CatalogueModel(_message.Message):
     CANNOT_RUN_FIELD_NUMBER: _builtins.int
     CAN_THINK_FIELD_NUMBER: _builtins.int
     ADDS_STOP_FIELD_NUMBER: _builtins.int
+    IS_FOUND_FIELD_NUMBER: _builtins.int
+    CANNOT_GENERATE_FIELD_NUMBER: _builtins.int
+    FILE_BYTES_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     """Catalogue name, 1-128 characters."""
     engine: _builtins.str
@@ -1035,6 +1038,12 @@ class CatalogueModel(_message.Message):
     """Whether its chat template has a thinking mode."""
     adds_stop: _builtins.bool
     """Whether its request settings add stop strings."""
+    is_found: _builtins.bool
+    """Whether it has no entry: it was found in a folder, another program's store or an adopted server."""
+    cannot_generate: _builtins.bool
+    """Whether it is an embedder or a reranker."""
+    file_bytes: _builtins.int
+    """The size of its files in bytes. 0: not known."""
     @_builtins.property
     def aliases(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """Alternative names for requests, at most 32, with the same limits as name."""
@@ -1070,10 +1079,13 @@ class CatalogueModel(_message.Message):
         cannot_run: _builtins.bool = ...,
         can_think: _builtins.bool = ...,
         adds_stop: _builtins.bool = ...,
+        is_found: _builtins.bool = ...,
+        cannot_generate: _builtins.bool = ...,
+        file_bytes: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["footprint", b"footprint", "group", b"group"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["adds_stop", b"adds_stop", "aliases", b"aliases", "base", b"base", "can_think", b"can_think", "cannot_run", b"cannot_run", "context_tokens", b"context_tokens", "download_bytes", b"download_bytes", "engine", b"engine", "footprint", b"footprint", "group", b"group", "is_builtin", b"is_builtin", "is_variant", b"is_variant", "lacks_pictures", b"lacks_pictures", "lacks_tools", b"lacks_tools", "load_time_s", b"load_time_s", "name", b"name", "simulated", b"simulated", "size_bytes", b"size_bytes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["adds_stop", b"adds_stop", "aliases", b"aliases", "base", b"base", "can_think", b"can_think", "cannot_generate", b"cannot_generate", "cannot_run", b"cannot_run", "context_tokens", b"context_tokens", "download_bytes", b"download_bytes", "engine", b"engine", "file_bytes", b"file_bytes", "footprint", b"footprint", "group", b"group", "is_builtin", b"is_builtin", "is_found", b"is_found", "is_variant", b"is_variant", "lacks_pictures", b"lacks_pictures", "lacks_tools", b"lacks_tools", "load_time_s", b"load_time_s", "name", b"name", "simulated", b"simulated", "size_bytes", b"size_bytes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -1055,6 +1055,53 @@ class ExpireModelResponse(_message.Message):
 Global___ExpireModelResponse: _TypeAlias = ExpireModelResponse  # noqa: Y015
 
 @_typing.final
+class KeepModelRequest(_message.Message):
+    """A caller wants a model for a time."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    MODEL_FIELD_NUMBER: _builtins.int
+    CALLER_FIELD_NUMBER: _builtins.int
+    KEEP_S_FIELD_NUMBER: _builtins.int
+    model: _builtins.str
+    """As in ExpireModelRequest. Required."""
+    caller: _builtins.str
+    """As in GenerateRequest."""
+    keep_s: _builtins.float
+    """Seconds from now, 0 or more. It may be infinite. The model is still evicted if another needs its memory."""
+    def __init__(
+        self,
+        *,
+        model: _builtins.str = ...,
+        caller: _builtins.str = ...,
+        keep_s: _builtins.float = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["caller", b"caller", "keep_s", b"keep_s", "model", b"model"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___KeepModelRequest: _TypeAlias = KeepModelRequest  # noqa: Y015
+
+@_typing.final
+class KeepModelResponse(_message.Message):
+    """The worker has noted it."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    def __init__(
+        self,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___KeepModelResponse: _TypeAlias = KeepModelResponse  # noqa: Y015
+
+@_typing.final
 class ListModelsRequest(_message.Message):
     """A request for the worker's models."""
 

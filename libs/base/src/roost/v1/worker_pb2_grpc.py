@@ -60,6 +60,11 @@ class WorkerStub:
                 request_serializer=roost_dot_v1_dot_worker__pb2.ExpireModelRequest.SerializeToString,
                 response_deserializer=roost_dot_v1_dot_worker__pb2.ExpireModelResponse.FromString,
                 _registered_method=True)
+        self.KeepModel = channel.unary_unary(
+                '/roost.v1.Worker/KeepModel',
+                request_serializer=roost_dot_v1_dot_worker__pb2.KeepModelRequest.SerializeToString,
+                response_deserializer=roost_dot_v1_dot_worker__pb2.KeepModelResponse.FromString,
+                _registered_method=True)
         self.ListModels = channel.unary_unary(
                 '/roost.v1.Worker/ListModels',
                 request_serializer=roost_dot_v1_dot_worker__pb2.ListModelsRequest.SerializeToString,
@@ -143,6 +148,13 @@ class WorkerServicer:
     def ExpireModel(self, request, context):
         """Says that a caller is done with a model. The worker unloads it once it is idle and no other caller has used it for its
         cold_start_worth_s, unless it is pinned or has min_copies. A later request or load cancels this. Returns at once.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def KeepModel(self, request, context):
+        """Like ExpireModel, but the caller is done only after a time. Until then, the worker's default idle time does not apply.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -239,6 +251,11 @@ def add_WorkerServicer_to_server(servicer, server):
                     servicer.ExpireModel,
                     request_deserializer=roost_dot_v1_dot_worker__pb2.ExpireModelRequest.FromString,
                     response_serializer=roost_dot_v1_dot_worker__pb2.ExpireModelResponse.SerializeToString,
+            ),
+            'KeepModel': grpc.unary_unary_rpc_method_handler(
+                    servicer.KeepModel,
+                    request_deserializer=roost_dot_v1_dot_worker__pb2.KeepModelRequest.FromString,
+                    response_serializer=roost_dot_v1_dot_worker__pb2.KeepModelResponse.SerializeToString,
             ),
             'ListModels': grpc.unary_unary_rpc_method_handler(
                     servicer.ListModels,
@@ -422,6 +439,33 @@ class Worker:
             '/roost.v1.Worker/ExpireModel',
             roost_dot_v1_dot_worker__pb2.ExpireModelRequest.SerializeToString,
             roost_dot_v1_dot_worker__pb2.ExpireModelResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def KeepModel(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/roost.v1.Worker/KeepModel',
+            roost_dot_v1_dot_worker__pb2.KeepModelRequest.SerializeToString,
+            roost_dot_v1_dot_worker__pb2.KeepModelResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -47,6 +47,8 @@ class WorkerStub:
     """Says that a caller is done with a model. The worker unloads it once it is idle and no other caller has used it for its
     cold_start_worth_s, unless it is pinned or has min_copies. A later request or load cancels this. Returns at once.
     """
+    KeepModel: _grpc.UnaryUnaryMultiCallable[_worker_pb2.KeepModelRequest, _worker_pb2.KeepModelResponse]
+    """Like ExpireModel, but the caller is done only after a time. Until then, the worker's default idle time does not apply."""
     ListModels: _grpc.UnaryUnaryMultiCallable[_worker_pb2.ListModelsRequest, _worker_pb2.ListModelsResponse]
     """Lists the worker's catalogue and resident models."""
     GetState: _grpc.UnaryUnaryMultiCallable[_worker_pb2.GetStateRequest, _worker_pb2.GetStateResponse]
@@ -87,6 +89,8 @@ class WorkerAsyncStub(WorkerStub):
     """Says that a caller is done with a model. The worker unloads it once it is idle and no other caller has used it for its
     cold_start_worth_s, unless it is pinned or has min_copies. A later request or load cancels this. Returns at once.
     """
+    KeepModel: _aio.UnaryUnaryMultiCallable[_worker_pb2.KeepModelRequest, _worker_pb2.KeepModelResponse]  # type: ignore[assignment]
+    """Like ExpireModel, but the caller is done only after a time. Until then, the worker's default idle time does not apply."""
     ListModels: _aio.UnaryUnaryMultiCallable[_worker_pb2.ListModelsRequest, _worker_pb2.ListModelsResponse]  # type: ignore[assignment]
     """Lists the worker's catalogue and resident models."""
     GetState: _aio.UnaryUnaryMultiCallable[_worker_pb2.GetStateRequest, _worker_pb2.GetStateResponse]  # type: ignore[assignment]
@@ -154,6 +158,14 @@ class WorkerServicer(metaclass=_abc_1.ABCMeta):
         """Says that a caller is done with a model. The worker unloads it once it is idle and no other caller has used it for its
         cold_start_worth_s, unless it is pinned or has min_copies. A later request or load cancels this. Returns at once.
         """
+
+    @_abc_1.abstractmethod
+    def KeepModel(
+        self,
+        request: _worker_pb2.KeepModelRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_worker_pb2.KeepModelResponse, _abc.Awaitable[_worker_pb2.KeepModelResponse]]:
+        """Like ExpireModel, but the caller is done only after a time. Until then, the worker's default idle time does not apply."""
 
     @_abc_1.abstractmethod
     def ListModels(

@@ -22,6 +22,7 @@ from roost.cluster.errors import ChangeRefused, InvalidField, NotServedHere, Roo
 from roost.service.config.codec import entry_from_wire
 from roost.service.config.upload_folder import PIECE_BYTES as PIECE_BYTES  # noqa: PLC0414
 from roost.service.config.upload_folder import beside, check_replaceable, copy_upload, read_pieces, uploads_in, whole_files
+from roost.service.errors import RemoteError
 from roost.service.model_folder import has_gguf_magic
 from roost.v1 import admin_pb2 as wire
 from roost.v1.admin_pb2_grpc import AdminStub
@@ -115,6 +116,20 @@ class AdminClient:
         """Remove an entry, which revokes a key, and return warnings. Raises UnknownEntry, or EditConflict for another `revision`."""
         request = wire.DeleteEntryRequest(kind=kind, name=name, revision=revision)
         return tuple((await self.call("DeleteEntry", request, WRITE_TIMEOUT_S)).warnings)
+
+    async def delete_with_files(self, name: str, *, revision: int = 0) -> tuple[int, tuple[str, ...]]:
+        """Remove a model, and the files that the workers have downloaded for it alone. Return the freed bytes, and warnings."""
+        request = wire.DeleteEntryRequest(kind="model", name=name, revision=revision, deletes_files=True)
+        response = await self.call("DeleteEntry", request, WRITE_TIMEOUT_S)
+        return response.freed_bytes, tuple(response.warnings)
+
+    async def describe(self, model: str) -> wire.DescribeModelResponse:
+        """Return a model's file and settings. The description is empty if no worker has the model, or the cluster cannot tell."""
+        try:
+            description: wire.DescribeModelResponse = await self.call("DescribeModel", wire.DescribeModelRequest(model=model))
+        except (NotServedHere, RemoteError):  # it has no coordinator, or an older one
+            return wire.DescribeModelResponse()
+        return description
 
     async def status(self) -> wire.GetConfigStatusResponse:
         """Return the configuration's revision, and which workers and gateways lack it."""

@@ -375,8 +375,8 @@ class RoostClient:
             lambda channel: CoordinatorStub(channel).UnloadModel, request, self._long_timeout_s, on_behalf_of
         )
 
-    async def expire_model(self, model: str, *, caller: str = "") -> None:
-        """Tell the workers that hold `model` that `caller` is done with it. Unlike `unload_model`, any client may call this.
+    async def expire_model(self, model: str, *, caller: str = "", keep_s: float = 0.0) -> None:
+        """Tell the workers that hold `model` that `caller` is done with it in `keep_s` seconds. Any client may call this.
 
         Each worker unloads the model once it is idle and no other caller has used it lately, unless it is pinned or has `min_copies`. A
         group stands for all its models, and a LoRA adapter for its base model. Workers that are unreachable or too old are skipped.
@@ -387,8 +387,12 @@ class RoostClient:
         async def expire(address: str, name: str) -> None:
             with suppress(RoostError):
                 worker = ClusterCaller(SchedulerPool([parse_target(address, "worker")]), self._channels)
-                request = worker_pb2.ExpireModelRequest(model=name, caller=caller)
-                await worker.call(lambda channel: WorkerStub(channel).ExpireModel, request, timeout_s=self._timeout_s)
+                if keep_s:  # another method, since an older worker would ignore the time
+                    keeping = worker_pb2.KeepModelRequest(model=name, caller=caller, keep_s=keep_s)
+                    await worker.call(lambda channel: WorkerStub(channel).KeepModel, keeping, timeout_s=self._timeout_s)
+                else:
+                    request = worker_pb2.ExpireModelRequest(model=name, caller=caller)
+                    await worker.call(lambda channel: WorkerStub(channel).ExpireModel, request, timeout_s=self._timeout_s)
 
         # The scheduler may not know yet of a replica that has just served this client.
         replicas = {(each.worker_address, each.model or model) for name, each in self._known_workers.items() if name == model}

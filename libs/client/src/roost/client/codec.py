@@ -159,6 +159,7 @@ def _model_from_wire(wire: scheduler_pb2.ModelView) -> ModelSnapshot:
         entry.context_tokens,
         aliases=tuple(entry.aliases),
         download_bytes=entry.download_bytes,
+        file_bytes=entry.file_bytes,
         base=entry.base,
         **attributes(entry, *MODEL_FLAGS),
         group=group_from_wire(entry),

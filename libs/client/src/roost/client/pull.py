@@ -3,34 +3,66 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncGenerator
-from contextlib import suppress
+from collections.abc import AsyncGenerator, Awaitable
+from contextlib import aclosing, suppress
 from typing import Final
 
 from roost.client.admin import AdminClient
 from roost.client.client import RoostClient
 from roost.client.errors import CallTimedOut
 from roost.cluster.config_entries import API, MODEL, ConfigEntry
-from roost.cluster.errors import CommandFailed, EditConflict, InvalidField, ModelLoadFailed, RoostError, UnknownEntry
+from roost.cluster.errors import EditConflict, InvalidField, RoostError, UnknownEntry
+from roost.cluster.models.aliases import spelled
+from roost.cluster.models.distribution import overrides_model
 from roost.cluster.models.hub_choice import names_of
+from roost.cluster.models.listing import owners_of
 from roost.cluster.models.tiers import StorageTier
 
 POLL_S: Final = 0.5
+WITHDRAW_S: Final = 20.0
 
 
 async def pull_model(client: RoostClient, source: str, *, on_behalf_of: str = "") -> AsyncGenerator[tuple[int, int], None]:
     """Add the model of an "hf:" source unless the cluster has it, and load it. Yield the bytes that have arrived, and their total or 0.
 
-    A new model that cannot be downloaded or loaded is not kept. Raises RoostError.
+    A new model is not kept unless it loads. What has arrived of it stays on disk, so another pull resumes. Raises RoostError.
     """
-    name, *aliases = names_of(source)
+    adding = asyncio.ensure_future(add_model(client, source, on_behalf_of=on_behalf_of))
+    try:
+        name, added = await asyncio.shield(adding)
+        total_bytes = added.details.get("size_bytes", 0) if added else 0
+        async with aclosing(_progress(client, name, total_bytes, on_behalf_of)) as steps:
+            async for done_bytes, known_bytes in steps:
+                total_bytes = known_bytes
+                yield done_bytes, total_bytes
+    except BaseException:
+        await asyncio.shield(_withdraw(client.admin.on_behalf_of(on_behalf_of), adding))
+        raise
+    yield total_bytes, total_bytes
+
+
+async def add_model(client: RoostClient, source: str, *, on_behalf_of: str = "") -> tuple[str, ConfigEntry | None]:
+    """Add the model of an "hf:" source unless the cluster has it. Return its name, and its entry if that is new. Raises RoostError."""
     admin = client.admin.on_behalf_of(on_behalf_of)
-    models = await client.models()
-    known = next((each for each in models if name in each.names), None)
-    added = await _add(admin, source) if known is None else None
-    if known is not None and (missing := [alias for alias in aliases if not any(alias in each.names for each in models)]):
-        await _add_aliases(admin, known.model.name, missing)
-    done_bytes, total_bytes = 0, added.details.get("size_bytes", 0) if added else 0
+    owners = owners_of(await client.models())
+    name, *aliases = names_of(source)
+    if (known := spelled(name, owners)) not in owners:
+        return name, await _add(admin, source)
+    if known == name and (missing := [alias for alias in aliases if alias not in owners]):
+        await _add_aliases(admin, owners[name], missing)
+    return known, None
+
+
+async def _withdraw(admin: AdminClient, adding: Awaitable[tuple[str, ConfigEntry | None]]) -> None:
+    with suppress(RoostError, TimeoutError):
+        async with asyncio.timeout(WITHDRAW_S):
+            name, added = await adding
+            if added is not None:
+                await admin.delete(MODEL, name, revision=added.revision)
+
+
+async def _progress(client: RoostClient, name: str, total_bytes: int, on_behalf_of: str) -> AsyncGenerator[tuple[int, int], None]:
+    done_bytes = 0
     loading = asyncio.ensure_future(_load(client, name, on_behalf_of))
     try:
         while not loading.done():
@@ -39,14 +71,8 @@ async def pull_model(client: RoostClient, source: str, *, on_behalf_of: str = ""
             if not loading.done() and (fetched := await _fetched(client, name)):
                 done_bytes, total_bytes = fetched[0], fetched[1] or total_bytes
         loading.result()
-    except (ModelLoadFailed, CommandFailed):
-        if added is not None:
-            with suppress(RoostError):
-                await admin.delete(MODEL, name, revision=added.revision)
-        raise
     finally:
         loading.cancel()
-    yield total_bytes, total_bytes
 
 
 async def _add(admin: AdminClient, source: str) -> ConfigEntry | None:
@@ -73,7 +99,7 @@ async def _add_aliases(admin: AdminClient, name: str, aliases: list[str]) -> Non
     """Give a model that was added in another way the names under which a pull's client will ask for it."""
     with suppress(UnknownEntry, EditConflict):  # it is in a worker's file, or another pull was faster
         entry = await admin.get(MODEL, name)
-        if entry.origin == API:
+        if entry.origin == API and not overrides_model(entry):
             settings = {**entry.settings, "aliases": [*entry.settings.get("aliases", ()), *aliases]}
             await admin.put(MODEL, name, settings, revision=entry.revision)
 

@@ -41,7 +41,7 @@ from roost.gateway.servicers.inference import InferenceServicer
 from roost.gateway.servicers.open_inference import OpenInferenceServicer
 from roost.gateway.settings import DEFAULT_DRAIN_TIMEOUT_S, GatewaySettings
 from roost.gateway.shutdown import drain
-from roost.gateway.translation.ollama_pulls import ModelPuller
+from roost.gateway.translation.ollama_management import ModelManager
 from roost.gateway.upstreams import UpstreamPicker
 from roost.service.auth.audit import Audit
 from roost.service.rpc.h2.client.channel import open_native_channel
@@ -116,8 +116,8 @@ async def gateway(  # noqa: PLR0915 - it only connects the parts
         expirer = ModelExpirer(client, model_limits)
         stack.push_async_callback(expirer.close)
         backend = Backend(generations, models, expirer, settings.forward_headers.lower().replace(",", " ").split())
-        puller = ModelPuller(client, is_open=settings.allow_pull)
-        application = HttpApplication(backend, generations, max_body_bytes=settings.max_body_bytes, admin=admin.respond, puller=puller)
+        manager = ModelManager(client, is_open=settings.allow_pull)
+        application = HttpApplication(backend, generations, max_body_bytes=settings.max_body_bytes, admin=admin.respond, manager=manager)
         gate = HttpGate(application, origins, HttpAuthenticator(access), requests)
         http = await stack.enter_async_context(
             http_server(

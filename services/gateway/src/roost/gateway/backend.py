@@ -96,6 +96,8 @@ class Backend:
         except RoostError as error:
             self._generations.reporter.log_rejection(call.protocol, call.request_id, error)
             raise
+        if not self.models.has_name(summary.model):
+            summary.model = await self.models.spelled(summary.model)
         is_background = summary.is_background or self._generations.admission.is_background_caller()
         streamed = as_stream(route, summary) if is_background else None
         if streamed is not None and await self._streams_whole_text(summary.model):

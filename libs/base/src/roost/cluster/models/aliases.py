@@ -47,3 +47,15 @@ def _unicode_variants(model: Aliased) -> set[str]:
 def canonical_name(name: str, known: Container[str], aliases: Mapping[str, str]) -> str:
     """Return the canonical name for an alias. A known model name takes precedence, and an unknown name is returned unchanged."""
     return name if name in known else aliases.get(name, name)
+
+
+def spelled(name: str, owners: Mapping[str, str]) -> str:
+    """Return the known name that differs from `name` only in case, if that leads to just one model, or else `name`.
+
+    `owners` maps each known name to its model.
+    """
+    if name in owners:
+        return name
+    folded = name.casefold()
+    matches = [each for each in owners if each.casefold() == folded]
+    return matches[0] if len({owners[each] for each in matches}) == 1 else name

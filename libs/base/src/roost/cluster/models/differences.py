@@ -20,6 +20,9 @@ LIVE_SETTINGS: Final = (
     "request",
     "variants",
     "is_builtin",
+    "stays_when_idle",
+    "is_found",
+    "origins",
 )
 _KEYS: Final = {
     "size_bytes": "size",

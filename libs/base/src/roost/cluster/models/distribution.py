@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import json
 import re
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Container, Iterable, Iterator
 from dataclasses import replace
 from functools import lru_cache
 from typing import Final, NamedTuple
@@ -19,11 +19,12 @@ from roost.cluster.catalogue import MAX_MODELS, Catalogue
 from roost.cluster.config_entries import ConfigEntry
 from roost.cluster.errors import InvalidField
 from roost.cluster.model_spec import SIMULATED, ModelSpec, engine_kind
-from roost.cluster.models.aliases import ModelNames, names_by_alias
+from roost.cluster.models.aliases import ModelNames, canonical_name, names_by_alias
 from roost.cluster.models.builtin_models import EXTENDED
 from roost.cluster.models.groups import ModelGroup, check_nesting
+from roost.cluster.models.overrides import SET, check_override_is_data, with_override
 from roost.cluster.models.sources import hub_file, is_hub_repository
-from roost.cluster.models.toml_entries import base_model_of, read_adapter, read_group, read_model, with_preset
+from roost.cluster.models.toml_entries import base_model_of, is_override, read_adapter, read_group, read_model, with_preset
 from roost.cluster.values import Table
 
 _SOURCE_KINDS: Final = ("hf", "https", "upload", "path", "quantize", "published")
@@ -72,6 +73,13 @@ def _check_launch(spec: ModelSpec) -> None:
         raise NotData("args", f"{flag[:80]!r} is not allowed")
 
 
+class NothingToOverride(InvalidField):
+    """An entry has no source, and this process has found no model of its name."""
+
+    def __init__(self, name: str) -> None:
+        super().__init__("source", f"is missing, and no model named {name!r} was found")
+
+
 class Overlay(NamedTuple):
     """A catalogue with distributed entries, and why each entry that it lacks was left out."""
 
@@ -80,14 +88,27 @@ class Overlay(NamedTuple):
 
 
 def overlay(own: Catalogue, entries: Iterable[ConfigEntry], *, is_builtin: bool, check: Check | None = None) -> Overlay:
-    """Add `entries` to `own`. Its names win, unless it is the built-in catalogue."""
+    """Add `entries` to `own`. Its names win, unless it is the built-in catalogue. An entry without a source lies over a found model."""
     merge = _Merge(own, is_builtin=is_builtin, check=check)
-    ranked = sorted((_rank(entry.kind, entry.settings_json), at, entry) for at, entry in enumerate(entries))
+    entries = list(entries)
+    overrides = [entry for entry in entries if overrides_model(entry)]
+    ranked = sorted((_rank(entry.kind, entry.settings_json), at, entry) for at, entry in enumerate(entries) if not overrides_model(entry))
     merge.add(entry for rank, _, entry in ranked if rank == 0)
     if is_builtin:
         merge.add_builtin(own, {entry.name for _, _, entry in ranked})
+    merge.override(overrides)
     merge.add(entry for rank, _, entry in ranked if rank > 0)
-    return Overlay(Catalogue(merge.specs.values(), merge.groups) if ranked else own, merge.refusals)
+    return Overlay(Catalogue(merge.specs.values(), merge.groups) if entries else own, merge.refusals)
+
+
+def overrides_model(entry: ConfigEntry) -> bool:
+    """Return whether an entry only has settings for a model that is defined elsewhere."""
+    return entry.kind == config_entries.MODEL and _is_override(entry.name, entry.settings_json)
+
+
+@lru_cache(maxsize=2 * MAX_MODELS)
+def _is_override(name: str, settings_json: str) -> bool:
+    return is_override(name, json.loads(settings_json))
 
 
 @lru_cache(maxsize=2 * MAX_MODELS)
@@ -141,6 +162,26 @@ class _Merge:
                 except InvalidField as error:
                     self.refusals[entry.name] = error
 
+    def override(self, entries: Iterable[ConfigEntry]) -> None:
+        """Lay entries without a source over the found and built-in models."""
+        for entry in entries:
+            try:
+                self._override(entry.name, entry.settings)
+            except InvalidField as error:
+                self.refusals[entry.name] = error
+
+    def _override(self, name: str, settings: Table) -> None:
+        found = self.specs.get(canonical_name(name, self.specs, self._aliases))
+        if found is None:
+            raise NothingToOverride(name)
+        if not (found.is_found or found.is_builtin):
+            raise InvalidField("name", f"{name!r} is a name of {found.name}, which has an entry of its own; change that")
+        check_override_is_data(found, settings)
+        spec = with_override(found, name, settings, SET)
+        self._check_other_names(spec, found.other_names)
+        self._variants -= len(found.variants)
+        self._put(spec)
+
     def add_builtin(self, builtin: Catalogue, claimed: set[str]) -> None:
         """Add the built-in models whose names are free."""
         for spec in builtin_beside(builtin, claimed | self.specs.keys() | self._aliases.keys()):
@@ -169,10 +210,7 @@ class _Merge:
             distributed, spec = _read(entry.name, entry.settings_json, size_bytes, self._presets_json)
             if folders := self._check(distributed):
                 spec = _read_confined(entry.name, entry.settings_json, size_bytes, self._presets_json, folders)
-        for at, alias in enumerate(spec.other_names):
-            self._check_free(alias, "aliases")
-            if alias in (spec.name, *spec.other_names[:at]):
-                raise InvalidField("aliases", f"has {alias!r} twice, or as the model's name")
+        self._check_other_names(spec)
         if len(self.specs) + len(self.groups) + self._variants + len(spec.variants) >= MAX_MODELS:
             raise InvalidField("variants", f"would exceed the limit of {MAX_MODELS} models")
         if spec.quantized_from:
@@ -182,6 +220,13 @@ class _Merge:
         if spec.base:
             self.specs[spec.base] = replace(self.specs[spec.base], has_adapters=True)
         self._put(spec)
+
+    def _check_other_names(self, spec: ModelSpec, held: Container[str] = ()) -> None:
+        for at, alias in enumerate(spec.other_names):
+            if alias not in held:
+                self._check_free(alias, "aliases")
+            if alias in (spec.name, *spec.other_names[:at]):
+                raise InvalidField("aliases", f"has {alias!r} twice, or as the model's name")
 
     def _check_free(self, name: str, field: str) -> None:
         if name in self.specs or name in self.groups or name in self._aliases:

@@ -211,4 +211,5 @@ def file_spec(name: str, path: PurePath, size_bytes: int, mmproj: str) -> ModelS
         max_parallel=parallel,
         slot_limit=parallel,
         options={"mmproj": mmproj} if mmproj else {},
+        is_found=True,
     )

@@ -223,6 +223,8 @@ class KnownModels:
             "lacks_pictures": all(each.lacks_pictures for each in own),
             "can_think": any(each.can_think for each in own),
             "adds_stop": any(each.adds_stop for each in own),
+            "cannot_generate": all(each.cannot_generate for each in own),
+            "file_bytes": max(each.file_bytes for each in own),
         }
         return model if found == attributes(model, *found) else replace(model, **found)
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from typing import Protocol, TypeVar
 
 from roost.cluster.worker_state import CatalogueModel
@@ -29,10 +29,15 @@ def listed(models: Sequence[T]) -> list[T]:
 
 
 def shown_names(model: CatalogueModel) -> list[str]:
-    """Return a model's name and aliases, without those that only spell another of them differently."""
+    """Return a model's name, and the aliases that an operator has chosen. Roost's own spellings of a name are left out."""
+    if model.is_found:
+        return [model.name]
+    pulled = [alias.removeprefix("hf:") for alias in model.aliases if alias.startswith("hf:")]
+    spellings = {f"{prefix}{name}" for name in (model.name, *pulled) for prefix in ("", "hf:", "hf.co/")}
     names = (model.name, *model.aliases)
-    return [
-        name
-        for name in names
-        if not (name.startswith("hf:") and name[3:] in names) and (name == model.name or f"{name}:latest" not in names)
-    ]
+    return [model.name, *(alias for alias in model.aliases if alias not in spellings and f"{alias}:latest" not in names)]
+
+
+def owners_of(models: Iterable[KnownModel]) -> dict[str, str]:
+    """Map every name and alias to its model's name."""
+    return {name: each.model.name for each in models for name in (*each.model.aliases, each.model.name)}

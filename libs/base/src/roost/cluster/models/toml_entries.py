@@ -115,6 +115,11 @@ def listed_names(value: object) -> object:
     return [name.strip() for name in (text[1:-1] if text[0] + text[-1] == "[]" else text).split(",") if name.strip()]
 
 
+def is_override(name: str, entry: Table) -> bool:
+    """Return whether a table only has settings for a model that is defined elsewhere. See `overrides.py`."""
+    return entry.keys().isdisjoint((*_DEFINING_KEYS, "engine", "exact")) and not _dotted(name, entry)
+
+
 def read_model(name: str, entry: Table) -> ModelSpec:
     """Parse one model's table. Raises InvalidField, whose field is the key within that table."""
     entry = normalized_model(entry)
@@ -146,6 +151,7 @@ def read_model(name: str, entry: Table) -> ModelSpec:
         max_parallel=_limit(limits, "parallel", default_parallel),
         sha256=_string(entry, "sha256", ""),
         idle_unload_s=parse_duration(entry.get("idle_unload_s", 0), "idle_unload_s"),
+        stays_when_idle=entry.get("idle_unload_s") == 0,
         cold_start_worth_s=parse_duration(entry.get("cold_start_worth_s", 0), "cold_start_worth_s"),
         aliases=_names(entry, "aliases", '["llama3"]'),
         copies=ReplicaBounds(
@@ -246,6 +252,7 @@ def read_adapter(name: str, entry: Table, base: ModelSpec) -> ModelSpec:
         options=MappingProxyType({key: value for key, value in base.options.items() if key != "mmproj"}),
         copies=NO_REPLICA_BOUNDS,
         idle_unload_s=0.0,
+        stays_when_idle=False,
         cold_start_worth_s=0.0,
         gpus=None,
         has_adapters=False,
@@ -291,7 +298,7 @@ def _dotted(name: str, table: Table) -> str:
     """Return the intended model name if TOML read an unquoted name such as qwen2.5 as nested tables, else an empty string."""
     for key, value in table.items():
         if isinstance(value, dict) and key not in _ENTRY_KEYS:
-            return f"{name}.{key}" if value.keys() & _DEFINING_KEYS else _dotted(f"{name}.{key}", value)
+            return f"{name}.{key}" if value.keys() & _ENTRY_KEYS else _dotted(f"{name}.{key}", value)
     return ""
 
 

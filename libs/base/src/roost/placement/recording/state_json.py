@@ -381,6 +381,7 @@ def _named_columns(model: CatalogueModel) -> Sequence[Fields]:
     optional: Fields = {
         "footprint": footprint,
         "download_bytes": model.download_bytes,
+        "file_bytes": model.file_bytes,
         "base": model.base,
         **attributes(model, *MODEL_FLAGS),
         "group": None if model.group is None else (model.group.models, model.group.max_wait_s, model.group.weights),
@@ -413,6 +414,7 @@ def _model_from_json(row: Sequence[Any]) -> CatalogueModel:
         cold_start_worth_s=cold_start_worth_s,
         footprint=None if footprint is None else check_footprint(footprint, "catalogue.footprint", 0),
         download_bytes=index(named.get("download_bytes", 0)),
+        file_bytes=index(named.get("file_bytes", 0)),
         base=str(named.get("base", "")),
         **flags,
         group=ModelGroup(tuple(group[0]), group[1], tuple(group[2])) if (group := named.get("group")) else None,

@@ -58,6 +58,7 @@ _BY_SERVICE: Final[Mapping[str, Mapping[str, frozenset[Role]]]] = {
         "GetConfigStatus": _ALL,
         "GetModelLogs": _OPERATING,
         "GetModelFit": _READING,
+        "DescribeModel": _READING,
         "BackUp": _OPERATING,
         "Restore": _OPERATING,
         "AcceptDatabase": _OPERATING,
@@ -77,6 +78,7 @@ _BY_SERVICE: Final[Mapping[str, Mapping[str, frozenset[Role]]]] = {
         "Generate": _REQUESTING,
         "Forward": _REQUESTING,
         "ExpireModel": _REQUESTING,  # withdraws only the caller's own use of the model
+        "KeepModel": _REQUESTING,
         "ListModels": _ALL,
         "GetState": _ALL,
         "LoadModel": _COMMANDING,

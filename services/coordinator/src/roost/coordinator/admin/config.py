@@ -7,14 +7,17 @@ import json
 import time
 from collections.abc import Callable, Iterator
 from contextlib import suppress
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import IO, TYPE_CHECKING, Final, TypeVar
 
-from roost.cluster.config_entries import BUILT_IN, FILE, GROUP, KEY, MODEL, TENANT, ConfigEntry
+from roost.cluster.config_entries import API, BUILT_IN, FILE, FOUND, GROUP, KEY, MODEL, TENANT, ConfigEntry
 from roost.cluster.config_entries import WORKER as FROM_WORKER
 from roost.cluster.errors import DatabaseUnavailable, NotServedHere, UnknownWorker
 from roost.cluster.lineage import Lineage
+from roost.cluster.models.distribution import overrides_model
+from roost.cluster.values import attributes
 from roost.cluster.view import ClusterView
 from roost.cluster.worker_state import CatalogueModel, Liveness
 from roost.coordinator.admin.last_database import WrongDatabase, read_last, write_last
@@ -25,6 +28,7 @@ from roost.coordinator.lease.leadership import Leadership
 from roost.scheduler.catalogue import SchedulerCatalogue
 from roost.service.auth.tenants import Tenants
 from roost.service.telemetry.logs import get_logger
+from roost.v1.admin_pb2 import DescribeModelResponse, WorkerQuery
 
 if TYPE_CHECKING:
     from sqlalchemy import Connection
@@ -34,6 +38,7 @@ if TYPE_CHECKING:
 POLL_S: Final = 0.5  # for the writes of other coordinators, and the database's return
 ALONE_POLL_S: Final = 5.0  # only for a database that is restored, or fails
 REPORT_S: Final = 0.5
+DESCRIBE_S: Final = 2.0
 REMEMBER_EVERY_S: Final = 60.0
 _EMPTY: Final = Stored(Lineage(), "", {})
 
@@ -208,7 +213,8 @@ class ClusterConfig:
 
     async def wait_reported(self, name: str) -> None:
         """Wait briefly until the scheduler knows a model on exactly the workers that serve it. Their reports take another stream."""
-        is_wanted = any(entry.name == name for entry in self.stored.of_kind(MODEL, GROUP))
+        is_found = (model := self._view.model(name)) is not None and (model.is_found or model.is_builtin)
+        is_wanted = is_found or any(entry.name == name for entry in self.stored.of_kind(MODEL, GROUP))
         with suppress(TimeoutError):
             async with asyncio.timeout(REPORT_S):
                 for worker in self.subscribers.connected(WORKER):
@@ -229,6 +235,28 @@ class ClusterConfig:
         except UnknownWorker:
             return False
 
+    def model_of(self, name: str) -> str:
+        """Return the model that an alias or a variant stands for, and any other name unchanged."""
+        model = self._view.model(name := self._view.resolve_alias(name))
+        return model.base if model is not None and model.is_variant else name
+
+    def with_verdicts(self, entry: ConfigEntry) -> ConfigEntry:
+        """Return a model's entry with the workers that can serve it, and how far they are with its last change."""
+        workers = self.subscribers.connected(WORKER)
+        changes = self.subscribers.with_verdicts(replace(entry, name=self.model_of(entry.name)), workers).changes
+        return replace(self.subscribers.with_verdicts(entry, workers), changes=changes)
+
+    async def describe(self, name: str) -> DescribeModelResponse:
+        """Ask a worker that has a model, and if possible has it loaded, for its file and settings."""
+        model = self.model_of(name)
+        holders = self._view.residency().get(model)
+        loaded = () if holders is None else holders.ready_on
+        workers = [each for each in self.subscribers.connected(WORKER) if self.is_offered(model, each.hello.name)]
+        workers.sort(key=lambda each: (each.hello.name not in loaded, not each.hello.version))
+        if not workers:
+            return DescribeModelResponse()
+        return (await self.subscribers.ask(workers[0], WorkerQuery(description_of=name), DESCRIBE_S)).description
+
     def _configured(self) -> dict[str, CatalogueModel]:
         """Return the scheduler's models, without removed ones that are still in memory."""
         return {name: model for name, model in self._view.catalogue().items() if model.engine}
@@ -238,23 +266,28 @@ class ClusterConfig:
         known = frozenset(name for model in self._configured().values() for name in (model.name, *model.aliases))
         file = self._catalogue.file
         read_only = {*self._in_file, *((TENANT, name) for name in self._tenants.from_file)}
-        read_only.update((MODEL, name) for name in (() if file.is_builtin else file.own.names))  # those of a folder are not distributed
+        found = {spec.name for spec in (() if file.is_builtin else file.own) if spec.is_found}  # those of a folder are not distributed
         is_trusted = any(worker.hello.is_trusting for worker in self.subscribers.connected(WORKER))
-        return WriteRules(file.overlay, read_only, known | file.own.all_names, is_trusted, time.time())
+        return WriteRules(file.overlay, read_only, known | file.own.all_names, is_trusted, time.time(), found, str(file.path))
 
     def listing(self, kind: str) -> list[ConfigEntry]:
         """Return the entries of a kind from all origins, sorted by name. Raises DatabaseUnavailable if they have never been read."""
         if self.stored is _EMPTY and self.optional_database is not None:
             raise DatabaseUnavailable(self.problem or "the database has not been read yet")
-        by_name = {entry.name: entry for entry in self._by_precedence(kind) if entry.kind == kind}
+        by_name: dict[str, ConfigEntry] = {}
+        for entry in (each for each in self._by_precedence(kind) if each.kind == kind):
+            lies_over = entry.origin == API and (kind, entry.name) not in self.stored.unreadable and overrides_model(entry)
+            below = by_name.get(entry.name, entry)
+            by_name[entry.name] = replace(entry, details_json=json.dumps(below.details | {"overrides": True})) if lies_over else entry
         return [by_name[name] for name in sorted(by_name)]
 
     def _by_precedence(self, kind: str) -> Iterator[ConfigEntry]:
         if kind in (MODEL, GROUP):
             file = self._catalogue.file
             for name, model in self._configured().items():
-                origin = BUILT_IN if model.is_builtin else FILE if file.own.resolve_alias(name) in file.own else FROM_WORKER
-                details = json.dumps({"size_bytes": model.size_bytes, "context_tokens": model.context_tokens})
+                origin = FILE if file.own.resolve_alias(name) in file.own else FROM_WORKER
+                origin = BUILT_IN if model.is_builtin else FOUND if model.is_found else origin
+                details = json.dumps(attributes(model, "size_bytes", "context_tokens", "file_bytes"))
                 yield ConfigEntry(MODEL if model.group is None else GROUP, name, details_json=details, origin=origin)
         yield from self.stored.entries.values()
         yield from self._in_file.values()

@@ -11,6 +11,7 @@ from typing import Final, NamedTuple
 
 from roost.cluster.config_entries import GROUP, KEY, MODEL, ConfigEntry, parse_settings
 from roost.cluster.errors import InvalidField
+from roost.cluster.models.distribution import overrides_model
 from roost.cluster.models.sources import is_fetched
 from roost.coordinator.admin.config import ClusterConfig
 from roost.coordinator.admin.served_edits import check_keeps_a_worker, is_served, refusal_by_all
@@ -19,10 +20,12 @@ from roost.coordinator.admin.subscribers import GATEWAY, NAME_GATEWAYS_S, REMEMB
 from roost.coordinator.admin.uploads import Uploads
 from roost.service.auth.api_keys import new_key
 from roost.service.catalogue_file import truncate_names
+from roost.service.config.codec import entry_to_wire
 from roost.v1.admin_pb2 import ListRunningRequestsRequest, WorkerQuery
 
 CONFIRM_S: Final = 5.0  # how long a write waits for the subscribers
 INSPECT_S: Final = 15.0  # for one worker to read a source's metadata
+DELETE_S: Final = 30.0  # for a worker to unload a model and delete its files
 INSPECTORS: Final = 2  # workers that are asked in turn
 _NUMBERS: Final = ("size_bytes", "context_tokens", "converted_bytes")  # among a model's details
 _TEXTS: Final = ("file_id", "architecture", "dtype", "unconvertible")
@@ -69,7 +72,7 @@ class ConfigEditor:
         elif spec is not None and is_fetched(spec.source):
             entry = replace(entry, details_json=await self._inspect(spec.source, warnings))
 
-        is_guarded = not force and current is not None and is_served(config.subscribers, current)
+        is_guarded = not force and (overrides_model(entry) if current is None else is_served(config.subscribers, current))
         if is_guarded:
             await check_keeps_a_worker(config.subscribers, entry)
 
@@ -79,16 +82,17 @@ class ConfigEditor:
             return entry
 
         stored = await config.write(which, decide) or entry
-        if is_guarded and current is not None:
+        if is_guarded:
             await self._undo_if_refused(stored, current)
         warnings += await self._distribute(which, current)
         if entry.kind == MODEL:
             stored = await self._with_verdicts(stored)
+            warnings += self._workers_that_ignore(entry)
         elif entry.kind == KEY and entry.settings.get("background"):
             warnings += await self._gateways_without_background()
         return Written(stored, secret, warnings)
 
-    async def _undo_if_refused(self, model: ConfigEntry, previous: ConfigEntry) -> None:
+    async def _undo_if_refused(self, model: ConfigEntry, previous: ConfigEntry | None) -> None:
         """Put the previous entry back and raise ChangeRefused if every worker has refused a change. Older ones cannot tell beforehand."""
         config, which = self._config, (model.kind, model.name)
         await config.subscribers.wait_confirmed(WORKER, CONFIRM_S)
@@ -97,6 +101,14 @@ class ConfigEditor:
             await config.write(which, lambda stored: previous if stored.entries.get(which) == model else stored.entries.get(which))
             await self._distribute(which, model)
             raise error
+
+    def _workers_that_ignore(self, entry: ConfigEntry) -> list[str]:
+        if not overrides_model(entry):
+            return []
+        older = sorted(each.hello.name for each in self._config.subscribers.connected(WORKER) if not each.hello.version)
+        return [
+            f"These workers cannot apply settings to a found model until they are upgraded: {', '.join(truncate_names(older))}."
+        ] * bool(older)
 
     async def _gateways_without_background(self) -> list[str]:
         """Warn of the gateways that would take a background key for an unknown one. Their release cannot list its requests either."""
@@ -112,7 +124,22 @@ class ConfigEditor:
         subscribers = self._config.subscribers
         if "architecture" in model.details:  # a worker's new receipt precedes its answer
             await subscribers.fits(model.name, set(subscribers.with_verdicts(model, subscribers.connected(WORKER)).workers).__contains__)
-        return subscribers.with_verdicts(model, subscribers.connected(WORKER))
+        return self._config.with_verdicts(replace(model, details_json=json.dumps({"overrides": True})) if overrides_model(model) else model)
+
+    async def delete_files(self, removed: ConfigEntry) -> tuple[int, list[str]]:
+        """Have the workers delete what they have downloaded for a removed model. Return the freed bytes, and warnings."""
+        subscribers, query = self._config.subscribers, WorkerQuery(delete_files_of=entry_to_wire(removed))
+        workers = subscribers.connected(WORKER)
+        answers = await asyncio.gather(*(subscribers.ask(each, query, DELETE_S) for each in workers))
+        problems = [
+            f"{each.hello.name}: {answer.problem if each.hello.version else 'it needs an upgrade'}"
+            for each, answer in zip(workers, answers, strict=True)
+            if answer.problem
+        ]
+        warning = (
+            f"Some of its files remain ({'; '.join(truncate_names(problems, 5))}). `roost models prune --unlisted` deletes them later."
+        )
+        return sum(answer.freed_bytes for answer in answers), [warning] * bool(problems)
 
     async def delete(self, which: EntryId, revision: int) -> list[str]:
         """Remove an entry, and return warnings. Also raises UnknownEntry."""
@@ -121,7 +148,12 @@ class ConfigEditor:
         is_model = which[0] in (MODEL, GROUP) and which not in self._config.stored.unreadable
         await self._config.write(which, lambda stored: rules.check_delete(stored, which, revision))
         warnings = await self._distribute(which, current)
-        if is_model and current is not None and (keys := await asyncio.to_thread(_keys_listing, self._config.stored, current)):
+        if (
+            is_model
+            and current is not None
+            and not overrides_model(current)
+            and (keys := await asyncio.to_thread(_keys_listing, self._config.stored, current))
+        ):
             warnings.append(f"These keys still list it: {', '.join(truncate_names(keys))}. Change them with `roost api-keys set`.")
         return warnings
 

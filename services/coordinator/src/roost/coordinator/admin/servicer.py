@@ -16,6 +16,7 @@ from grpc import aio
 
 from roost.cluster.config_entries import API, FILE, KEY, MODEL, ConfigEntry, check_kind
 from roost.cluster.errors import DatabaseUnavailable, InvalidField, UnknownEntry
+from roost.cluster.models.distribution import overrides_model
 from roost.cluster.models.sources import hub_file
 from roost.cluster.names import check_model_name, check_request_id, nearest_names
 from roost.cluster.redaction import without_secrets
@@ -67,18 +68,18 @@ class ConfigServicer(admin_pb2_grpc.AdminServicer):
 
     async def ListEntries(self, request: wire.ListEntriesRequest, context: Context) -> wire.ListEntriesResponse:
         self._check_leads()
-        entries, subscribers = self._config.listing(check_kind(request.kind)), self._config.subscribers
+        entries = self._config.listing(check_kind(request.kind))
         name, after, text = request.name, request.after, request.contains.lower()
         chosen = [entry for entry in entries if entry.name > after and name in ("", entry.name) and text in entry.name.lower()]
         if request.name and not chosen:
             raise UnknownEntry(request.kind, request.name, nearest_names(request.name, [entry.name for entry in entries]))
-        response, workers, size_bytes = wire.ListEntriesResponse(total=len(chosen)), subscribers.connected(WORKER), 0
+        response, size_bytes = wire.ListEntriesResponse(total=len(chosen)), 0
         for entry in chosen:
             if size_bytes > PAGE_BYTES or 0 < request.limit <= len(response.entries):
                 response.has_more = True
                 break
             is_distributed = entry.kind == MODEL and entry.origin in (API, FILE) and entry.settings_json != "{}"
-            response.entries.append(_shown(subscribers.with_verdicts(entry, workers) if is_distributed else entry))
+            response.entries.append(_shown(self._config.with_verdicts(entry) if is_distributed else entry))
             size_bytes += response.entries[-1].ByteSize()
         return response
 
@@ -92,7 +93,13 @@ class ConfigServicer(admin_pb2_grpc.AdminServicer):
     async def DeleteEntry(self, request: wire.DeleteEntryRequest, context: Context) -> wire.DeleteEntryResponse:
         self._check_leads()
         which = check_kind(request.kind), check_model_name(request.name, "name")
-        return wire.DeleteEntryResponse(warnings=await self._editor.delete(which, request.revision))
+        stored = self._config.stored
+        removed = None if which in stored.unreadable else stored.entries.get(which)
+        response = wire.DeleteEntryResponse(warnings=await self._editor.delete(which, request.revision))
+        if request.deletes_files and removed is not None and removed.kind == MODEL and not overrides_model(removed):
+            response.freed_bytes, warnings = await self._editor.delete_files(removed)
+            response.warnings.extend(warnings)
+        return response
 
     async def UploadFiles(self, request_iterator: AsyncIterable[wire.UploadFilesRequest], context: Context) -> wire.UploadFilesResponse:
         self._check_leads()
@@ -159,6 +166,10 @@ class ConfigServicer(admin_pb2_grpc.AdminServicer):
         self._check_leads()
         name = check_model_name(request.model)
         return wire.GetModelFitResponse(fits=await self._config.subscribers.fits(name, partial(self._config.is_offered, name)))
+
+    async def DescribeModel(self, request: wire.DescribeModelRequest, context: Context) -> wire.DescribeModelResponse:
+        self._check_leads()
+        return await self._config.describe(check_model_name(request.model))
 
     async def ListRunningRequests(self, request: wire.ListRunningRequestsRequest, context: Context) -> wire.ListRunningRequestsResponse:
         return await self._ask_gateways(request.filter, request.limit, lambda: wire.WorkerQuery(running=request))

@@ -11,7 +11,7 @@ from typing import Final
 from roost.cluster.catalogue import ModelSpec, check_listed
 from roost.cluster.config_entries import GROUP, KEY, MODEL, TENANT, ConfigEntry, parse_settings
 from roost.cluster.errors import EditConflict, InvalidField, UnknownEntry
-from roost.cluster.models.distribution import Overlay, check_is_data
+from roost.cluster.models.distribution import NothingToOverride, Overlay, check_is_data, overrides_model
 from roost.cluster.models.toml_entries import normalized_group, normalized_model
 from roost.cluster.names import check_model_name, check_worker_name, nearest_names
 from roost.coordinator.admin.stored import EntryId, Stored
@@ -32,6 +32,8 @@ class WriteRules:
     - `read_only`: the entries of the coordinator's files.
     - `known`: the model names and aliases that the scheduler knows, including those of the workers' own files.
     - `has_trusting_worker`: a connected worker accepts entries that are more than data.
+    - `found`: the models of the coordinator's folders, which win over an entry with a source.
+    - `path`: of the coordinator's catalogue.
     """
 
     overlay: Callable[[Sequence[ConfigEntry]], Overlay]
@@ -39,6 +41,8 @@ class WriteRules:
     known: frozenset[str]
     has_trusting_worker: bool
     now: float
+    found: Collection[str] = ()
+    path: str = "the models file"
 
     def normalized(self, entry: ConfigEntry) -> ConfigEntry:
         """Return an entry with its settings in the one spelling that is stored, which older releases read too. Raises InvalidField."""
@@ -94,9 +98,8 @@ class WriteRules:
         if (current := stored.entries.get(which)) is None:
             self._check_writable(which)
             if kind == MODEL and name in self.known:
-                raise InvalidField(
-                    "name", f"{name!r} is not a model of the database: it is an alias, a group, built in or in a worker's file"
-                )
+                why = "it is an alias, a group, built in, in a folder or in a worker's file"
+                raise InvalidField("name", f"{name!r} is not a model that was added or pulled: {why}")
             raise UnknownEntry(kind, name, nearest_names(name, [each.name for each in stored.of_kind(kind)]))
         _check_revision(which, current, revision or current.revision)
         if kind in (MODEL, GROUP):
@@ -106,7 +109,8 @@ class WriteRules:
     def _check_writable(self, which: EntryId) -> None:
         kinds = (MODEL, GROUP) if which[0] in (MODEL, GROUP) else which[:1]
         if any((kind, which[1]) in self.read_only for kind in kinds):
-            raise InvalidField("name", f"{which[1]!r} is in the coordinator's --{kinds[0]}s file, so change it there")
+            file = self.path if kinds[0] == MODEL else f"the coordinator's --{kinds[0]}s file"
+            raise InvalidField("name", f"{which[1]!r} is in {file}, so change it there")
 
     def _check_key(self, stored: Stored, entry: ConfigEntry, before: Mapping[str, object]) -> None:
         settings = entry.settings
@@ -122,6 +126,12 @@ class WriteRules:
         if taken := next((each for each in others if each.name == entry.name), None):
             raise InvalidField("name", f"{entry.name!r} is already a {taken.kind}")
         after = self.overlay([*others, entry])
+        if overrides_model(entry):
+            self._check_override(entry, after)
+            self._check_dependants(stored, others, after)
+            return None
+        if entry.name in self.found:
+            raise InvalidField("name", f"{entry.name!r} is a model in a folder; choose another name, or give settings without a source")
         names, refusal, base = after.catalogue.all_names, after.refusals.get(entry.name), entry.settings.get("base")
         spec = after.catalogue.get(entry.name) if entry.name in after.catalogue else None
         is_for_workers = isinstance(base, str) and base in self.known - names  # only the workers that have its base can judge it
@@ -133,6 +143,15 @@ class WriteRules:
             check_is_data(spec)
         self._check_dependants(stored, others, after)
         return spec
+
+    def _check_override(self, entry: ConfigEntry, after: Overlay) -> None:
+        """Raise InvalidField for settings that cannot lie over a model. The workers judge those for a model that only they have found."""
+        refusal = after.refusals.get(entry.name)
+        if isinstance(refusal, NothingToOverride) and entry.name in self.known:
+            if keys := entry.settings.keys() & {"min_copies", "max_copies", "keep_warm"}:
+                raise InvalidField(min(keys), "needs the coordinator to know the model: give it the model's folder with --models")
+        elif refusal is not None:
+            raise refusal
 
     def _check_dependants(self, stored: Stored, others: Sequence[ConfigEntry], after: Overlay) -> None:
         """Raise InvalidField if the write makes another entry invalid, or takes a model from a group."""

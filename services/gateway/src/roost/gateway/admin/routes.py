@@ -12,7 +12,7 @@ from google.protobuf.json_format import MessageToDict
 
 from roost.client import RoostClient
 from roost.client.admin import AdminClient
-from roost.cluster.config_entries import KEY, KINDS
+from roost.cluster.config_entries import KEY, KINDS, MODEL
 from roost.cluster.errors import InvalidField, NotAllowed, RoostError
 from roost.cluster.setting_names import setting_name, with_setting_names
 from roost.console.admin_relay import AdminCall, AdminReply
@@ -43,6 +43,7 @@ class AdminRoutes:
             },
             ("GET", "status"): self._status,
             ("GET", "logs"): self._logs,
+            ("GET", "description"): self._description,
             **{("GET", route.__name__): route for route in (workers.workers, workers.replicas, workers.fits, workers.quantizations)},
             ("POST", "drain"): workers.drain,
             **({} if own is None else {("GET", "running"): own.running, ("GET", "account"): own.account, ("POST", "cancel"): own.cancel}),
@@ -80,12 +81,23 @@ class AdminRoutes:
             written = await admin.put(kind, name, settings, revision=_revision(fields.get("revision", 0)), force=flag_of(fields, "force"))
             return {**entry_json(written.entry), "warnings": written.warnings, **({"secret": written.secret} if written.secret else {})}
         if kind and name and call.method == "DELETE":
-            revision = call.query.get("revision", "0")
-            return {
-                "warnings": await admin.delete(kind, name, revision=_revision(int(revision[:30]) if revision.isdecimal() else revision))
-            }
+            return await self._delete(call, kind, name)
         routes = ", ".join([f"GET, PUT or DELETE {'|'.join(_KINDS)}[/NAME]", *(" ".join(route) for route in self._routes)])
         raise ApiError(404, "invalid_request_error", "unknown_url", f"unknown path or method; below /admin/v1/ there are: {routes}")
+
+    async def _delete(self, call: AdminCall, kind: str, name: str) -> Json:
+        written, deletes_files = call.query.get("revision", "0"), call.query.get("delete_files", "false")
+        revision = _revision(int(written[:30]) if written.isdecimal() else written)
+        if deletes_files not in ("true", "false"):
+            raise InvalidField("delete_files", f"must be true or false (got {deletes_files!r:.80})")
+        if kind != MODEL or deletes_files == "false":
+            return {"warnings": await self._admin(call).delete(kind, name, revision=revision)}
+        freed_bytes, warnings = await self._admin(call).delete_with_files(name, revision=revision)
+        return {"warnings": warnings, "freed_bytes": freed_bytes}
+
+    async def _description(self, call: AdminCall) -> Json:
+        description = await self._admin(call).describe(text_of(call.query, "model"))
+        return MessageToDict(description, preserving_proto_field_name=True, always_print_fields_with_no_presence=True)
 
     async def _entries(self, call: AdminCall, kind: str, name: str) -> tuple[list[Json], int]:
         """Return the named entry, or those of the kind that the query selects, and how many match. A key comes with its use."""

@@ -25,7 +25,7 @@ from roost.gateway.http.errors import ApiError, style_of
 from roost.gateway.requests.generations import Generations
 from roost.gateway.translation.anthropic import anthropic_handlers
 from roost.gateway.translation.ollama import ollama_handlers
-from roost.gateway.translation.ollama_pulls import ModelPuller
+from roost.gateway.translation.ollama_management import ModelManager, management_handlers
 from roost.gateway.translation.responses import responses_handlers
 from roost.relay.routes import ROUTES, Route, find_route
 from roost.service.auth.callers import caller
@@ -47,8 +47,8 @@ class HttpApplication:
         generations: Generations,
         *,
         max_body_bytes: int,
+        manager: ModelManager,
         admin: Respond | None = None,
-        puller: ModelPuller | None = None,
     ) -> None:
         self._admin = admin
         self._backend = backend
@@ -61,7 +61,8 @@ class HttpApplication:
             ("GET", _MODEL_PATH): self._models,
             ("GET", "/props"): self._props,
             **anthropic_handlers(backend),
-            **ollama_handlers(backend, puller),
+            **ollama_handlers(backend),
+            **management_handlers(backend, manager),
             **responses_handlers(backend),
         }
         self._prefixes = [
@@ -121,6 +122,7 @@ class HttpApplication:
     async def _models(self, call: HttpCall) -> Reply:
         """Serve /v1/models: list all models or describe one."""
         name, visible = call.path[len(_MODEL_PATH) :], await self._backend.visible_models()
+        name = name and await self._backend.models.spelled(name)
         models = {
             each: snapshot
             for snapshot in (visible if name else listed(visible))
@@ -141,6 +143,7 @@ class HttpApplication:
             name = shown[0].model.name
         if not name:
             raise InvalidField("model", "is required, as in /props?model=NAME")
+        name = await self._backend.models.spelled(name)
         models = {each: snapshot for snapshot in visible for each in snapshot.names}
         if name not in models:
             raise UnknownModel(name, nearest_names(name, models))

@@ -14,13 +14,14 @@ from roost.client.forwarding import Forward
 from roost.cluster.chat import Chat
 from roost.cluster.embedding import Input
 from roost.cluster.model_spec import may_have_http_server
-from roost.cluster.models.aliases import canonical_name, names_by_alias
+from roost.cluster.models.aliases import canonical_name, names_by_alias, spelled
 from roost.cluster.models.groups import GROUP, MAX_MEMBERS, ModelGroup, members_of
 from roost.gateway.forwarding.needs import has_pictures, has_tools
 from roost.service.process.slices import collect_in_slices
 
 REFRESH_S: Final = 5.0
 FIRST_LIST_S: Final = 1.0  # how long a request waits for a new list
+UNKNOWN_NAME_S: Final = 1.0  # a list of this age may say that a name has no other spelling
 MAX_FORMER_ALIASES: Final = 50_000
 RETRY_FORWARDING_S: Final = 30.0  # after a worker could not forward, as during an upgrade
 
@@ -58,6 +59,7 @@ class ModelDirectory:
         self._models: dict[str, DirectoryEntry] = {}
         self._engines: dict[str, str] = {}
         self._aliases: dict[str, str] = {}
+        self._by_folded: dict[str, dict[str, str]] = {}  # by a name without case: the names that have it, and their models
         self._former_aliases: dict[str, str] = {}  # of the models that the list has lost
         self._groups: dict[str, ModelGroup] = {}
         self._listed_at = self._current_at = -math.inf  # when a list was last requested, and when the one in use was
@@ -83,6 +85,9 @@ class ModelDirectory:
         before, self._aliases = self._former_aliases | self._aliases, names_by_alias(listed)
         gone = [(alias, name) for alias, name in before.items() if not (self.knows(name) or self.knows(alias) or alias in self._aliases)]
         self._former_aliases = dict(gone[-MAX_FORMER_ALIASES:])
+        self._by_folded = {}
+        for name, model in (self._aliases | {name: name for name in self._models}).items():
+            self._by_folded.setdefault(name.casefold(), {})[name] = model
         for name in self._groups:
             engines = {self._engines.get(member, GROUP) for member in self.models_of(name)}
             self._engines[name] = engines.pop() if len(engines) == 1 else GROUP
@@ -129,6 +134,17 @@ class ModelDirectory:
     def resolve_alias(self, name: str) -> str:
         """Return the model's name for an alias, and any other name unchanged."""
         return canonical_name(name, self._engines, self._aliases)
+
+    def has_name(self, name: str) -> bool:
+        """Return whether the list has exactly this name or alias."""
+        return name in self._models or name in self._aliases
+
+    async def spelled(self, name: str) -> str:
+        """Return the listed name that differs from an unknown one only in case, if that is unique. Else return the name."""
+        is_recent = self._clock() < self._listed_at + UNKNOWN_NAME_S and self._refreshing is None
+        if not self.has_name(name) and (name.casefold() in self._by_folded or not is_recent):  # a new model may have this very name
+            await asyncio.wait({self._refreshing or self._start_refresh()}, timeout=FIRST_LIST_S)
+        return spelled(name, self._by_folded.get(name.casefold(), {}))
 
     def _start_refresh(self) -> asyncio.Task[tuple[ModelSnapshot, ...]]:
         self._listed_at = self._clock()

@@ -1,4 +1,4 @@
-"""Tell workers that a caller is done with a model, which is what Ollama's `keep_alive: 0` means. Each worker decides whether to unload."""
+"""Tell workers that a caller is done with a model, now or after a time: Ollama's `keep_alive`. Each worker decides whether to unload."""
 
 from __future__ import annotations
 
@@ -26,15 +26,15 @@ class ModelExpirer:
         self._limits = limits
         self._pending: set[asyncio.Task[RoostError | None]] = set()
 
-    async def expire(self, model: str) -> None:
+    async def expire(self, model: str, keep_s: float = 0.0) -> None:
         """Expire a model, alias, adapter or group. Raises NotAllowed, NotIdentified, UnknownModel, ClusterUnreachable, NoCapacity."""
-        if (task := self._start(model)) is None:
+        if (task := self._start(model, keep_s)) is None:
             raise NoCapacity(f"{MAX_PENDING} requests to unload a model are already in progress", RETRY_S)
         if (error := await asyncio.shield(task)) is not None:
             raise error
 
     @asynccontextmanager
-    async def after(self, model: str) -> AsyncIterator[None]:
+    async def after(self, model: str, keep_s: float = 0.0) -> AsyncIterator[None]:
         """Expire a model after the block, also if it fails or its client disconnects. A failure to expire it is only logged.
 
         A block that succeeds waits for the workers, so that the client's next request cannot overtake the expiry.
@@ -42,7 +42,7 @@ class ModelExpirer:
         try:
             yield
         finally:
-            task = self._start(model)
+            task = self._start(model, keep_s)
         if task is not None:
             await asyncio.wait({task}, timeout=HOLD_RESPONSE_S)
 
@@ -52,18 +52,18 @@ class ModelExpirer:
             task.cancel()
         await asyncio.gather(*self._pending, return_exceptions=True)
 
-    def _start(self, model: str) -> asyncio.Task[RoostError | None] | None:
+    def _start(self, model: str, keep_s: float) -> asyncio.Task[RoostError | None] | None:
         if len(self._pending) >= MAX_PENDING:
             return None
-        task = asyncio.create_task(self._call(model), name="expire a model")
+        task = asyncio.create_task(self._call(model, keep_s), name="expire a model")
         self._pending.add(task)
         task.add_done_callback(self._pending.discard)
         return task
 
-    async def _call(self, model: str) -> RoostError | None:
+    async def _call(self, model: str, keep_s: float) -> RoostError | None:
         try:
             await self._limits.check(model, is_final=True)
-            await self._client.expire_model(model, caller=caller_label())
+            await self._client.expire_model(model, caller=caller_label(), keep_s=keep_s)
         except RoostError as error:
             get_logger().info("model_not_expired", model=model, why=str(error)[:200])
             return error

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 from collections.abc import AsyncGenerator, Callable
 from contextlib import aclosing
+from dataclasses import replace
 from typing import cast
 
 import grpc
@@ -61,7 +62,9 @@ class Generations:
 
         Raises that method's errors, and the gateway's own NoCapacity, NotAllowed, QuotaExceeded, ServerStopping and TenantLimit.
         """
-        admission = self.admission
+        admission, directory = self.admission, self.model_limits.directory
+        if not (directory.has_name(request.model) or type(request.prompt) is Forward):  # `Backend.send` has spelled that one
+            request = replace(request, model=await directory.spelled(request.model))
         served = self._admit(request)
         result, falls_back = "cancelled", False
         try:

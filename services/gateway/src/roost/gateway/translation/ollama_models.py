@@ -1,18 +1,24 @@
 """Describe the cluster's models as Ollama's /api/tags, /api/ps and /api/show do. No IO.
 
-The gateway knows no file dates, quantization or expiry times. Clients require those fields, so they have fixed values.
+The gateway knows no file dates or quantizations. Clients require those fields, so they have fixed values.
 """
 
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Iterable, Iterator
+import json
+from collections.abc import Iterable, Iterator, Sequence
+from datetime import UTC, datetime
+from itertools import chain, repeat
 from typing import Final
 
 from roost.client import ModelSnapshot
-from roost.cluster.model_spec import LLAMA_SERVER, LLAMACPP, may_have_http_server
+from roost.cluster.model_spec import LLAMA_SERVER, LLAMACPP, MAX_IDLE_S, may_have_http_server
 from roost.cluster.models.listing import shown_names
+from roost.cluster.models.request_settings import MAX_TOKENS_FIELDS
+from roost.cluster.worker_state import CatalogueModel
 from roost.gateway.translation.to_chat import Json
+from roost.v1.admin_pb2 import DescribeModelResponse
 
 _UNKNOWN_TIME: Final = "0001-01-01T00:00:00Z"  # Go's zero time, which Ollama's CLI shows as "Never"
 _NO_EXPIRY: Final = "2200-01-01T00:00:00Z"  # shown as "Forever"; a past time would be shown as "Stopping"
@@ -20,39 +26,69 @@ _FAMILY: Final = "roost"
 
 
 def tags(models: Iterable[ModelSnapshot]) -> Iterator[Json]:
-    """Yield the entries of Ollama's /api/tags (list models): one for each model and for each of its alternative names."""
+    """Yield the entries of Ollama's /api/tags (list models): one for each model and for each alias that an operator has chosen."""
     return ({**_entry(snapshot, name), "modified_at": _UNKNOWN_TIME} for snapshot in models for name in shown_names(snapshot.model))
 
 
-def running(models: Iterable[ModelSnapshot]) -> Json:
-    """List the models that are loaded on any worker."""
-    fixed = {"expires_at": _NO_EXPIRY, "size_vram": 0}
-    loaded = [snapshot for snapshot in models if snapshot.ready_on]
-    return {"models": [{**_entry(one, one.model.name), **fixed, "context_length": one.model.context_tokens} for one in loaded]}
+def loaded(models: Iterable[ModelSnapshot]) -> list[ModelSnapshot]:
+    """Return the models that are loaded on any worker. A variant shares its model's load, so it is left out unless that is."""
+    ready = {snapshot.model.name: snapshot for snapshot in models if snapshot.ready_on}
+    return [snapshot for snapshot in ready.values() if not (snapshot.model.is_variant and snapshot.model.base in ready)]
 
 
-def show(snapshot: ModelSnapshot) -> Json:
+def running(models: Sequence[ModelSnapshot], descriptions: Sequence[DescribeModelResponse], now: float) -> Json:
+    """Build the /api/ps response. `now` is Unix time, and the sizes are those in memory."""
+    entries = []
+    for snapshot, description in zip(models, chain(descriptions, repeat(DescribeModelResponse())), strict=False):
+        has_end = description.HasField("unloads_in_s") and description.unloads_in_s < MAX_IDLE_S
+        expires_at = datetime.fromtimestamp(now + description.unloads_in_s, UTC).isoformat() if has_end else _NO_EXPIRY
+        memory = {"size": snapshot.model.size_bytes, "size_vram": 0, "context_length": snapshot.model.context_tokens}
+        entries.append({**_entry(snapshot, snapshot.model.name), **memory, "expires_at": expires_at})
+    return {"models": entries}
+
+
+def show(snapshot: ModelSnapshot, description: DescribeModelResponse) -> Json:
     """Build the /api/show response for one model. Clients find the context length under `<general.architecture>.context_length`."""
     model = snapshot.model
-    has_tools = bool(model.engine) and may_have_http_server(model.engine) and not model.lacks_tools
-    has_vision = (
-        model.engine == LLAMA_SERVER and not model.lacks_pictures and (model.is_variant or not model.base)
-    )  # of others it is unknown
+    settings = {each.key: json.loads(each.value_json) for each in description.settings}
     context = {f"{_FAMILY}.context_length": model.context_tokens} if model.context_tokens else {}
     return {
         "modelfile": "",
-        "parameters": "",
+        "parameters": "\n".join(_parameter_lines(settings)),
         "template": "",
+        **({"system": settings["request.system"]} if "request.system" in settings else {}),
         "details": _details(snapshot),
         "model_info": {"general.architecture": _FAMILY, "general.basename": model.name, **context},
-        "capabilities": ["completion", *["tools"] * has_tools, *["vision"] * has_vision, *["thinking"] * model.can_think],
+        "capabilities": [] if description.is_reranker else _capabilities(model),
         "modified_at": _UNKNOWN_TIME,
     }
 
 
+def _capabilities(model: CatalogueModel) -> list[str]:
+    if model.cannot_generate:
+        return ["embedding"]
+    has_tools = bool(model.engine) and may_have_http_server(model.engine) and not model.lacks_tools
+    is_adapter = model.base and not model.is_variant
+    has_vision = model.engine == LLAMA_SERVER and not model.lacks_pictures and not is_adapter  # of others it is unknown
+    return ["completion", *["tools"] * has_tools, *["vision"] * has_vision, *["thinking"] * model.can_think]
+
+
+def _parameter_lines(settings: Json) -> Iterator[str]:
+    """Yield the values that a model's settings give to a request, as a Modelfile's parameters."""
+    parameters = {"num_ctx": settings["limits.context_tokens"]} if "limits.context_tokens" in settings else {}
+    for key, value in settings.items():
+        if key.startswith(("request.defaults.", "request.forced.")):
+            name = key.split(".", 2)[2]
+            parameters["num_predict" if name in MAX_TOKENS_FIELDS else name] = value
+    for name, values in parameters.items():
+        for value in values if isinstance(values, list) else [values]:
+            yield f"{name:<30} {json.dumps(value, ensure_ascii=False)}"
+
+
 def _entry(snapshot: ModelSnapshot, name: str) -> Json:
     digest = hashlib.sha256(snapshot.model.name.encode()).hexdigest()  # an alias shares it, as a copy does in Ollama
-    return {"name": name, "model": name, "size": snapshot.model.size_bytes, "digest": digest, "details": _details(snapshot)}
+    size_bytes = snapshot.model.file_bytes or snapshot.model.size_bytes
+    return {"name": name, "model": name, "size": size_bytes, "digest": digest, "details": _details(snapshot)}
 
 
 def _details(snapshot: ModelSnapshot) -> Json:

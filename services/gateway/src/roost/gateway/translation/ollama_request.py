@@ -5,7 +5,6 @@ A top-level field that is not listed here goes to the model server as it is.
 
 from __future__ import annotations
 
-import re
 from typing import Annotated, Final
 
 import msgspec
@@ -16,6 +15,7 @@ from roost.cluster.errors import InvalidField
 from roost.cluster.model_spec import COMMAND, LLAMA_SERVER, OPENAI
 from roost.cluster.models.ollama_options import option_fields
 from roost.gateway.forwarding.system_text import with_one_system_message
+from roost.gateway.translation.ollama_durations import keep_alive_s
 from roost.gateway.translation.to_chat import (
     EMPTY_OBJECT,
     NULL,
@@ -32,7 +32,6 @@ from roost.relay.json_fields import Fields, is_set, split_object, value_of
 from roost.relay.routes import CHAT, COMPLETIONS, Route
 
 _IMAGE_TYPES: Final = {"iVBOR": "png", "R0lGO": "gif", "UklGR": "webp"}  # by the start of their base64; any other is sent as JPEG
-_ZERO_DURATION: Final = re.compile(r"0+(\.0+)?[a-z]*")
 
 
 class OllamaBody(Struct, kw_only=True):
@@ -46,9 +45,9 @@ class OllamaBody(Struct, kw_only=True):
     shift: bool | None = None
 
     @property
-    def asks_to_unload(self) -> bool:
-        """Whether the request sets `keep_alive` to 0, which is how Ollama clients ask to unload a model."""
-        return _ZERO_DURATION.fullmatch(str(self.keep_alive)) is not None
+    def keep_alive_s(self) -> float | None:
+        """How long the caller wants the model after this request, or None if it does not say. Raises InvalidField."""
+        return keep_alive_s(self.keep_alive)
 
 
 class _CalledFunction(Struct):

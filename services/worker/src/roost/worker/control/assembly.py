@@ -21,6 +21,7 @@ from roost.worker.control.catalogue_reload import CatalogueReload
 from roost.worker.control.cluster_models import ClusterEntries, ClusterModels
 from roost.worker.control.load_times import SavedLoadTimes
 from roost.worker.control.memory_review import MemoryReview
+from roost.worker.control.model_description import file_findings
 from roost.worker.control.model_sizes import ModelSizes
 from roost.worker.control.read_ahead import ReadAhead
 from roost.worker.control.reconciler import Reconciler
@@ -127,6 +128,7 @@ class WorkerModels:
         core = WorkerCore(settings.name, catalogue, capacity, unmeasured_load_s=self._unmeasured_load_s, options_of=plans.options_of)
         driver = self._driver = EffectDriver(core)
         catalogue.cannot_run = partial(cannot_run, plans, store, driver.core.cache.budget, cluster.details_of)
+        catalogue.file_findings = partial(file_findings, plans)
         self.conversations = ConversationStore(
             models_dir, settings.conversation_disk, driver.core.times.record_saving, self._fetch_conversation, metrics.conversation_event
         )

@@ -13,15 +13,18 @@ from typing import Any, Final
 from roost.cluster.config_entries import GROUP, MODEL, ConfigEntry
 from roost.cluster.errors import RoostError
 from roost.cluster.models.differences import differences, previous_value
+from roost.cluster.models.distribution import overrides_model
 from roost.cluster.models.hub_choice import quantizations
 from roost.cluster.models.sources import hub_file, normalize_entry
 from roost.cluster.redaction import without_secrets
 from roost.service.catalogue_file import CatalogueFile
+from roost.service.config.codec import entry_from_wire
 from roost.service.config.follower import ConfigFollower, default_state_dir
 from roost.service.process.slices import collect_in_slices
 from roost.v1 import admin_pb2
 from roost.worker.control.catalogue_reload import CatalogueReload
 from roost.worker.control.entry_check import EntryCheck
+from roost.worker.control.model_description import describe
 from roost.worker.control.model_fits import ModelFits
 from roost.worker.control.reconciler import Reconciler
 from roost.worker.control.source_headers import SourceHeaders
@@ -31,10 +34,12 @@ from roost.worker.model_files.download.hub_access import Uninspected
 from roost.worker.model_files.download.hub_names import list_repository
 from roost.worker.model_files.download.inspection import ReadStart, inspect_source, read_from_web
 from roost.worker.model_files.peers.uploads import UploadReader
+from roost.worker.model_files.store.removal import delete_files, files_only_of
 from roost.worker.plans.entry_changes import EntryChanges
 from roost.worker.settings import WorkerSettings
 
 LOG_LINES: Final = 200
+DELETE_WAIT_S: Final = 10.0  # for a removed model to be unloaded
 MAX_RECEIPT_BYTES: Final = 1_500_000  # further refusals lose their text
 MAX_ERROR_CHARACTERS: Final = 1500  # of a failed change
 _SHORT_REFUSAL: Final = "refused"
@@ -115,18 +120,22 @@ class ClusterModels:
     async def apply(self, entries: Sequence[admin_pb2.ConfigEntry]) -> None:
         """Put a snapshot into effect. A failed change is tried again if its entry was written again."""
         cluster, takes_turns = self._cluster, self._cluster.follower.gives_turns
-        before = {each.name: each.revision for each in cluster.entries if each.name in self._changes.pending}
+        before = {each.name: each.revision for each in cluster.entries if self._model_of(each) in self._changes.pending}
         working = [*(plan.entry for plan in self._plans.running.values()), *(change.worked for change in self._changes.pending.values())]
         self._is_applying = True  # the snapshot's own receipt follows
         try:
             await self._reload.distribute(partial(cluster.take, entries, {entry.source for entry in working}), takes_turns=takes_turns)
-            for name in [each.name for each in cluster.entries if each.name in before and each.revision != before[each.name]]:
+            for name in [self._model_of(each) for each in cluster.entries if each.name in before and each.revision != before[each.name]]:
                 self._reconciler.retry(name, waits_for_turn=takes_turns)
             if not takes_turns:  # an older coordinator has taken over
                 for name in list(self._changes.pending):
                     self._reconciler.begin(name)
         finally:
             self._is_applying = False
+
+    def _model_of(self, entry: ConfigEntry) -> str:
+        """Return the model that an entry defines, or that it lies over under one of its other names."""
+        return self._file.catalogue.resolve_alias(entry.name)
 
     def begin_change(self, model: str) -> None:
         """Take the turn to restart a model with its changed entry."""
@@ -157,16 +166,16 @@ class ClusterModels:
 
     def _why_refused(self, entry: ConfigEntry) -> str:
         file, core = self._file, self._runtime.core
-        if self._settings.cluster_models == "off" and entry.name not in file.own:
+        if self._settings.cluster_models == "off" and (entry.name not in file.own or overrides_model(entry)):
             return "it runs with --cluster-models off"
         if entry.name in file.refusals:
             return str(file.refusals[entry.name])
         if (own := file.own.tables.get((MODEL, entry.name))) is not None and not file.is_builtin and own != entry.settings:
             return "it serves another entry of this name, from its own file"
-        if entry.name not in core.catalogue:
+        if (name := self._model_of(entry)) not in core.catalogue:
             return "it does not serve the model that this one is made from"
-        self._fits.supply_weights(entry.name)  # its details may be all that has changed
-        return self._fits.why_unfit(entry.name)
+        self._fits.supply_weights(name)  # its details may be all that has changed
+        return self._fits.why_unfit(name)
 
     async def _objection_to(self, wire: admin_pb2.ConfigEntry) -> str:
         """Return why this worker would not serve an entry, as far as that shows before it is in effect, or ""."""
@@ -177,14 +186,26 @@ class ClusterModels:
         catalogue, refusals = await asyncio.to_thread(self._file.overlay, [*others, entry])
         if entry.name in refusals:
             return without_secrets(str(refusals[entry.name]))
-        if entry.name not in catalogue:
+        if catalogue.resolve_alias(entry.name) not in catalogue:
             return ""
         spec = catalogue.get(entry.name)
         return self._fits.why_edit_unfit(spec) if spec.may_run_on(self._settings.name) else "workers: does not list this worker"
 
+    async def _delete_files(self, removed: ConfigEntry) -> admin_pb2.WorkerAnswer:
+        folder, entries = self._settings.models_dir.expanduser(), self._cluster.entries
+        if self._settings.cluster_models == "off" or any(each.name == removed.name for each in entries):
+            return admin_pb2.WorkerAnswer()
+        try:
+            before = (await asyncio.to_thread(self._file.resolved, [*entries, removed])).catalogue
+            files = await asyncio.to_thread(files_only_of, removed.name, before, self._file.catalogue, folder)
+            deleted = await delete_files(files, folder, DELETE_WAIT_S)
+        except OSError as error:
+            return admin_pb2.WorkerAnswer(problem=f"{error.filename}: {error.strerror}")
+        return admin_pb2.WorkerAnswer(freed_bytes=deleted.freed_bytes, problem="they are in use" if deleted.in_use else "")
+
     async def _fit_of(self, name: str) -> admin_pb2.ModelFit:
         """Return a model's fit. If what it took to find that changes the worker's verdict, send a receipt first."""
-        fit = await self._fits.describe(name)
+        fit = await self._fits.describe(self._file.catalogue.resolve_alias(name))
         entry = next((each for each in self._cluster.entries if (each.kind, each.name) == (MODEL, name)), None)
         if entry is not None and (why := self._why_refused(entry)) != self._refusals.get(name, ""):
             self._refusals = {model: text for model, text in (self._refusals | {name: why}).items() if text}
@@ -198,8 +219,13 @@ class ClusterModels:
             else partial(read_from_web, os.environ, is_confined=is_confined)
         )
 
-    async def answer(self, query: admin_pb2.WorkerQuery) -> admin_pb2.WorkerAnswer:
-        """Return the end of a model's log, its fit, an objection to an entry, or the metadata or quantizations of a source."""
+    async def answer(self, query: admin_pb2.WorkerQuery) -> admin_pb2.WorkerAnswer:  # noqa: PLR0911 - one for each query
+        """Answer one of the coordinator's questions, or delete a removed model's files."""
+        if query.HasField("description_of"):
+            description = describe(query.description_of, self._file, self._runtime, self._settings.models_dir.expanduser())
+            return admin_pb2.WorkerAnswer(description=description)
+        if query.HasField("delete_files_of"):
+            return await self._delete_files(entry_from_wire(query.delete_files_of))
         if query.HasField("fit_of"):
             return admin_pb2.WorkerAnswer(fit=await self._fit_of(query.fit_of))
         if query.HasField("objection_to"):

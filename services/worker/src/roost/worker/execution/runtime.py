@@ -170,9 +170,14 @@ class Runtime:
         self.core.commands.unload_idle(self._clock())
         self._driver.dispatch()
 
-    def expire(self, name: str, caller: str) -> None:
-        """Record that `caller` is done with a model, and unload it once nobody else needs it. Raises UnknownModel."""
-        self.core.commands.expire(name, caller, self._clock())
+    def unloads_in_s(self, name: str) -> float:
+        """Return the time until a model is unloaded if no further request comes, or inf."""
+        now = self._clock()
+        return max(0.0, self.core.commands.unloads_at(name, now) - now)
+
+    def expire(self, name: str, caller: str, keep_s: float = 0.0) -> None:
+        """Record that `caller` is done with a model in `keep_s` seconds, and unload it once nobody else needs it. Raises UnknownModel."""
+        self.core.commands.expire(name, caller, self._clock(), keep_s)
         self._driver.dispatch()
 
     def cancel_load(self, name: str) -> None:

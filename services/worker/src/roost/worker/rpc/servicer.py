@@ -113,6 +113,12 @@ class WorkerServicer(worker_pb2_grpc.WorkerServicer):
         self._runtime.expire(check_model_name(request.model), scoped_caller(request.caller))
         return worker_pb2.ExpireModelResponse()
 
+    async def KeepModel(self, request: worker_pb2.KeepModelRequest, context: grpc.ServicerContext) -> worker_pb2.KeepModelResponse:
+        if not request.keep_s >= 0:  # also NaN
+            raise InvalidField("keep_s", f"must be 0 or more (got {request.keep_s})")
+        self._runtime.expire(check_model_name(request.model), scoped_caller(request.caller), request.keep_s)
+        return worker_pb2.KeepModelResponse()
+
     async def ListModels(self, request: worker_pb2.ListModelsRequest, context: grpc.ServicerContext) -> worker_pb2.ListModelsResponse:
         resident = self._reporter.state().models
         return worker_pb2.ListModelsResponse(

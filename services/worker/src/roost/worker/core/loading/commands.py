@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable
 
 from roost.cluster.catalogue import Catalogue
 from roost.cluster.errors import ModelInUse, ModelLoadFailed, NoCapacity, WorkerDraining
 from roost.cluster.memory.victims import NO_PREFERRED_VICTIMS, Victims
+from roost.cluster.model_spec import ModelSpec
 from roost.cluster.worker_state import CacheResult
 from roost.placement.forecast.idle_gaps import COLD_START_LOADS
 from roost.worker.core.cache.model_cache import ModelCache
@@ -33,6 +35,7 @@ class LoadCommands:
         load_s: Callable[[str], float],
     ) -> None:
         self.expiry = ModelExpiry()
+        self.default_idle_s = 0.0  # for an entry without `idle_unload_s`; 0.0 keeps its model
         self._load_s = load_s
         self._node_id = node_id
         self._catalogue = catalogue
@@ -100,21 +103,43 @@ class LoadCommands:
         return unloaded.residency
 
     def unload_idle(self, now: float) -> None:
-        """Unload unpinned models that have been idle for their `idle_unload_s`, and expired models that nobody needs."""
+        """Unload unpinned models that have been idle for long enough, and expired models that nobody needs."""
         self._unload_expired(now)
         for residency in [*self._cache.idle(), *(each for each in self._cache.resident if each.stage is Stage.ASLEEP)]:
-            timeout_s = self._catalogue.get(residency.name).idle_unload_s
-            if timeout_s and now - residency.idle_since >= timeout_s and self._cache.find(residency.name) is not CacheResult.JOIN:
-                self.unload(residency.name, now, Cause("idle", f"for {timeout_s:g} s (idle_unload_s)"))
+            spec = self._catalogue.get(residency.name)
+            if now >= self._idle_ends_at(spec, residency.idle_since) and self._cache.find(residency.name) is not CacheResult.JOIN:
+                setting = "idle_unload_s" if spec.idle_unload_s else "--idle-unload"
+                self.unload(residency.name, now, Cause("idle", f"for {spec.idle_unload_s or self.default_idle_s:g} s ({setting})"))
 
-    def expire(self, name: str, caller: str, now: float) -> None:
-        """Record that `caller` is done with a model, or with a LoRA adapter's base model. Raises UnknownModel.
+    def unloads_at(self, name: str, now: float) -> float:
+        """Return when a model in memory is unloaded if no further request comes, or inf. A busy model counts as idle from now."""
+        residency = self._cache.get(name)
+        if residency is None or residency.is_pinned:
+            return math.inf
+        spec = self._catalogue.get(name)
+        idle_ends_at = self._idle_ends_at(spec, now if residency.is_in_use else residency.idle_since)
+        return min(idle_ends_at, self._expires_at(spec)) if name in self.expiry.expired and not spec.is_kept else idle_ends_at
 
-        The model is unloaded now, or by a later `unload_idle`, once it is idle and other callers' claims are older than its
+    def _idle_ends_at(self, spec: ModelSpec, idle_since: float) -> float:
+        """Return when an idle model's time is up. A caller's `keep_alive` can prolong the default time, but not the entry's."""
+        if spec.idle_unload_s:
+            return idle_since + spec.idle_unload_s
+        if not self.default_idle_s or spec.stays_when_idle or spec.is_kept:
+            return math.inf
+        return max(idle_since + self.default_idle_s, self.expiry.kept_until(spec.name))
+
+    def _expires_at(self, spec: ModelSpec) -> float:
+        worth_s = spec.cold_start_worth_s or COLD_START_LOADS * self._load_s(spec.name)
+        return max(self.expiry.last_claimed_at(spec.name) + worth_s, self.expiry.kept_until(spec.name))
+
+    def expire(self, name: str, caller: str, now: float, keep_s: float = 0.0) -> None:
+        """Record that `caller` is done with a model, or with a LoRA adapter's base model, in `keep_s` seconds. Raises UnknownModel.
+
+        The model is unloaded then, here or by a later `unload_idle`, once it is idle and other callers' claims are older than its
         `cold_start_worth_s`. A model that is pinned or has a minimum replica count stays.
         """
         spec = self._catalogue.get(name)
-        self.expiry.expire(spec.base or spec.name, caller)
+        self.expiry.expire(spec.base or spec.name, caller, now + keep_s)
         self._unload_expired(now)
 
     def _unload_expired(self, now: float) -> None:
@@ -126,7 +151,7 @@ class LoadCommands:
             spec = self._catalogue.get(name)
             if residency.is_pinned or spec.is_kept:
                 del self.expiry.expired[name]
-            elif now - self.expiry.last_claimed_at(name) >= (spec.cold_start_worth_s or COLD_START_LOADS * self._load_s(name)):
+            elif now >= self._expires_at(spec):
                 del self.expiry.expired[name]
                 self.unload(name, now, Cause("keep_alive", caller))
 

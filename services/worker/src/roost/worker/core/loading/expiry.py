@@ -1,8 +1,9 @@
-"""Track who has used each model, so that a caller can free a model without taking it from others (Ollama's `keep_alive: 0`).
+"""Track who has used each model, so that a caller can free a model without taking it from others (Ollama's `keep_alive`).
 
 1. A request gives its caller a claim on the model. A load command gives one to the unnamed caller.
 2. `expire` withdraws one caller's claim, and marks the model as expired. The next request or load command removes the mark.
-3. An expired model may be unloaded once all remaining claims are old.
+   The caller may ask to keep the model for a time. That lasts until its own next request.
+3. An expired model may be unloaded once all such times have passed, and all remaining claims are old.
 
 Claims are kept by model name, so they outlast a restart of the model's server.
 """
@@ -22,10 +23,13 @@ class ModelExpiry:
     def __init__(self) -> None:
         self.expired: dict[str, str] = {}
         self._claims: dict[str, dict[str, float]] = {}  # by model: when each caller last used it, oldest first
+        self._kept: dict[str, dict[str, float]] = {}  # by model: until when each caller wants it
 
     def claim(self, model: str, caller: str, now: float) -> None:
         """Record the arrival of a request or load command."""
         self.expired.pop(model, None)
+        if model in self._kept:
+            self._kept[model].pop(caller, None)
         claims = self._claims.setdefault(model, {})
         claims.pop(caller, None)
         claims[caller] = now
@@ -37,10 +41,18 @@ class ModelExpiry:
         if (claims := self._claims.get(model)) is not None and claims.pop(caller, None) is not None:
             claims[caller] = now
 
-    def expire(self, model: str, caller: str) -> None:
-        """Withdraw the caller's claim, and mark the model as expired."""
+    def expire(self, model: str, caller: str, at: float = -math.inf) -> None:
+        """Withdraw the caller's claim, and mark the model as expired. The caller wants to keep it until `at`."""
         self._claims.setdefault(model, {}).pop(caller, None)
         self.expired[model] = caller
+        kept = self._kept.setdefault(model, {})
+        kept[caller] = at
+        if len(kept) > MAX_CLAIMS:
+            del kept[min(kept, key=kept.__getitem__)]
+
+    def kept_until(self, model: str) -> float:
+        """Return the latest time until which a caller wants the model, or -inf."""
+        return max(self._kept.get(model, {}).values(), default=-math.inf)
 
     def last_claimed_at(self, model: str) -> float:
         """Return the time of the newest claim on the model, or -inf if it has none."""
@@ -50,4 +62,5 @@ class ModelExpiry:
         """Forget the models for which `is_present` is false."""
         for model in [each for each in self._claims if not is_present(each)]:
             del self._claims[model]
+            self._kept.pop(model, None)
             self.expired.pop(model, None)

@@ -1,0 +1,25 @@
+"""Show a model's file and settings, each with its origin."""
+
+from __future__ import annotations
+
+import json
+
+import tomlkit
+
+from roost.cli.runner import Json
+from roost.v1.admin_pb2 import DescribeModelResponse
+
+
+def settings_text(name: str, description: DescribeModelResponse) -> str:
+    """Return the settings as a table of models.toml, with each one's origin in a comment."""
+    lines = [f"[models.{tomlkit.key(name).as_string()}]"]
+    for setting in description.settings:
+        value = json.dumps(json.loads(setting.value_json), ensure_ascii=False)
+        lines.append(f"{setting.key} = {value}  # {setting.origin}")
+    return "\n".join([*lines, ""]) if description.settings else ""
+
+
+def description_json(description: DescribeModelResponse) -> dict[str, Json]:
+    """Return the file, and the value and origin of each setting by its key."""
+    settings: Json = {each.key: {"value": json.loads(each.value_json), "origin": each.origin} for each in description.settings}
+    return {"file": description.file, "effective_settings": settings}

@@ -1,0 +1,66 @@
+"""Find a model or group by any of its names, and remove it with the files that Roost has downloaded for it."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from typing import NamedTuple
+
+from roost.client.client import RoostClient
+from roost.cluster.config_entries import API, GROUP, MODEL, ConfigEntry
+from roost.cluster.errors import InvalidField, UnknownEntry
+from roost.cluster.models.aliases import spelled
+from roost.cluster.models.distribution import overrides_model
+from roost.cluster.models.listing import owners_of
+from roost.cluster.models.sources import hub_source
+
+
+class Removed(NamedTuple):
+    """The name of what was removed, the disk space that this has freed, and warnings for the operator."""
+
+    name: str
+    freed_bytes: int
+    warnings: tuple[str, ...]
+
+
+async def find_entry(client: RoostClient, name: str) -> ConfigEntry:
+    """Return the entry of a model or group by its name or an alias, also in another case or as its hub page. Raises UnknownEntry."""
+    with suppress(UnknownEntry):
+        return await _entry_named(client, name)
+    owners = owners_of(await client.models())
+    matches = (spelled(each, owners) for each in (name, name.removesuffix(":latest"), hub_source(name)))
+    return await _entry_named(client, next((owners[each] for each in matches if each in owners), name))
+
+
+async def _entry_named(client: RoostClient, name: str) -> ConfigEntry:
+    try:
+        return await client.admin.get(GROUP, name)
+    except UnknownEntry:
+        return await client.admin.get(MODEL, name)
+
+
+async def remove_model(client: RoostClient, name: str, *, on_behalf_of: str = "") -> Removed:
+    """Remove a model or group that was added or pulled. Raises UnknownEntry, or InvalidField for a model that is not Roost's to remove."""
+    entry = await find_entry(client, name)
+    await _check_removable(client, entry)
+    admin = client.admin.on_behalf_of(on_behalf_of)
+    if entry.kind == GROUP:
+        return Removed(entry.name, 0, await admin.delete(GROUP, entry.name, revision=entry.revision))
+    return Removed(entry.name, *await admin.delete_with_files(entry.name, revision=entry.revision))
+
+
+async def _check_removable(client: RoostClient, entry: ConfigEntry) -> None:
+    if entry.origin == API and not overrides_model(entry):
+        return
+    model = next((each.model for each in await client.models() if each.model.name == entry.name), None)
+    if model is None:  # settings that have outlived their model
+        return
+    if model.is_builtin:
+        raise InvalidField("name", f"{entry.name!r} is built in, so it stays; `roost models prune {entry.name}` deletes its files")
+    if model.is_found:
+        file = (await client.admin.describe(entry.name)).file
+        where = f"the file {file}" if file else "another program's model"
+        raise InvalidField(
+            "name", f"{entry.name!r} is {where}, which Roost did not download; remove it with the program that did, or by hand"
+        )
+    if model.is_variant:
+        raise InvalidField("name", f"{entry.name!r} is a variant of {model.base}; change or remove that model")

@@ -1,0 +1,50 @@
+"""Describe a model for listings and for its owner: its file, and each setting with its origin."""
+
+from __future__ import annotations
+
+import json
+import math
+from pathlib import Path
+from typing import Any
+
+from roost.cluster import config_entries
+from roost.cluster.model_spec import LLAMA_SERVER, ModelSpec
+from roost.cluster.models.overrides import FOUND, IN_FILE, SET, settings_of
+from roost.service.catalogue_file import CatalogueFile
+from roost.v1 import admin_pb2
+from roost.worker.engines.gguf.pooling import RANK
+from roost.worker.execution.runtime import Runtime
+from roost.worker.model_files.store.paths import ModelPaths
+from roost.worker.plans.model_plans import ModelPlans
+
+
+def file_findings(plans: ModelPlans, spec: ModelSpec) -> dict[str, Any]:
+    """Return the fields of a CatalogueModel that only the model's GGUF file can give."""
+    file = plans[spec.name].facts.file if spec.name in plans else None
+    if file is None or file.is_unquantized:
+        return {}
+    is_embedder = spec.is_encoder or file.header.get_int("pooling_type") > 0
+    cannot_generate = spec.engine == LLAMA_SERVER and (is_embedder or spec.options.get("pooling") == RANK)
+    return {"file_bytes": file.weights_bytes + file.projector_bytes, "cannot_generate": cannot_generate}
+
+
+def describe(name: str, file: CatalogueFile, runtime: Runtime, models_dir: Path) -> admin_pb2.DescribeModelResponse | None:
+    """Describe a model under one of its names. Return None if this worker does not have it."""
+    plans, model = runtime.preparation.plans, file.catalogue.resolve_alias(name)
+    if model not in file.catalogue or model not in plans:
+        return None
+    entry, plan = file.catalogue.get(model), plans[model]
+    description = admin_pb2.DescribeModelResponse(is_reranker=plan.spec.options.get("pooling") == RANK)
+    for path in ModelPaths(file.catalogue, models_dir).files_of(entry)[:1]:
+        description.file = str(path).encode(errors="replace").decode()
+    for key, value, origin in settings_of(entry, name, _origin_of(entry, file)):
+        description.settings.add(key=key, value_json=json.dumps(value), origin=origin)
+    if (left_s := runtime.unloads_in_s(entry.base or model)) < math.inf:
+        description.unloads_in_s = left_s
+    return description
+
+
+def _origin_of(entry: ModelSpec, file: CatalogueFile) -> str:
+    if entry.is_found or entry.is_builtin:
+        return FOUND if entry.is_found else config_entries.BUILT_IN
+    return IN_FILE if (config_entries.MODEL, entry.name) in file.own.tables else SET
