@@ -114,7 +114,7 @@ def test_the_ollama_command_pulls_a_hub_model_through_roost_and_runs_it(tmp_path
             wrong = httpx.post(f"{address}/api/pull", json={"model": "hf.co/org/smol:Q2_K"}, trust_env=False)
             assert (wrong.status_code, "Q8_0" in wrong.text) == (400, True)
             run(["ollama", "pull", "hf.co/org/smol:Q8_0"], environment)
-            assert "hf.co/org/smol:Q8_0" in run(["ollama", "list"], environment)
+            assert run(["ollama", "list"], environment).count("org/smol:Q8_0") == 1
             assert run(["ollama", "run", "hf.co/org/smol:Q8_0", "What is the capital of France? One word."], environment).strip()
 
 

@@ -18,7 +18,8 @@ class Served:
     """A running `roost serve`, or `roost up`."""
 
     def __init__(self, server, http, environment):
-        self.server, self.http, self._environment = server, http, environment
+        self.server, self.http, self.environment = server, http, environment
+        self.root = str(http.base_url).removesuffix("/v1/")
         self.coordinator = environment["ROOST_COORDINATOR"]
         self.process = psutil.Process(server.process.pid)
 
@@ -29,7 +30,7 @@ class Served:
         return {each["id"] for each in self.http.get("/models").json()["data"]}
 
     def roost(self, *words, code=0):
-        done = subprocess.run([*ROOST, *words], env=self._environment, capture_output=True, text=True, timeout=HANG_TIMEOUT_S, check=False)
+        done = subprocess.run([*ROOST, *words], env=self.environment, capture_output=True, text=True, timeout=HANG_TIMEOUT_S, check=False)
         assert done.returncode == code, done.stdout + done.stderr
         return done.stderr if code else done.stdout
 

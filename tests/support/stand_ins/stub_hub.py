@@ -10,6 +10,7 @@ import json
 import os
 import re
 import threading
+import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field
@@ -28,6 +29,7 @@ class StubHub:
     files: dict[str, bytes] = field(default_factory=dict)
     refusals: list[int] = field(default_factory=list)
     breaks: list[int] = field(default_factory=list)
+    stalls_at: int = 0  # a longer response sends this many bytes, and then waits until it is set to 0
     token: str = ""
     early_bytes: int = 0
     false_digest: str = ""
@@ -123,6 +125,13 @@ def stub_hub() -> Iterator[StubHub]:
             if hub.breaks:
                 rest = rest[: hub.breaks.pop(0)]
                 self.close_connection = True
+            if 0 < (stalls_at := hub.stalls_at) < len(rest) and "Range" not in self.headers:
+                self.wfile.write(rest[:stalls_at])
+                hub.sent_bytes += stalls_at
+                while hub.stalls_at:
+                    time.sleep(0.02)
+                self.close_connection = True
+                return
             self.wfile.write(rest)
             hub.sent_bytes += len(rest)
 
