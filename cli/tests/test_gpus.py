@@ -19,7 +19,7 @@ from roost.cli.doctor.gpu_findings import TrialLoad, check_load, check_spare
 from roost.cli.local.gpus import assign_gpus, divide_gpus
 from roost.cli.local.plan import WorkerGpus
 from roost.worker.gpu.check_model import write_check_model
-from roost.worker.gpu.compute_check import GpuMiscomputes, compare_with_cpu
+from roost.worker.gpu.compute_check import CpuCannotCompare, GpuMiscomputes, compare_with_cpu
 
 BROKEN, WARNING = FindingSeverity.BROKEN, FindingSeverity.WARNING
 GOOD = TrialLoad(1.0, 16, ("gpu0",), estimated_bytes=1100, counted_bytes=1020, measured_bytes=1000, noise_bytes=10)
@@ -85,6 +85,8 @@ async def test_tokens_that_the_cpu_would_not_generate_fail_the_comparison(tmp_pa
     write_check_model(path := tmp_path / "m.gguf")
     with pytest.raises(GpuMiscomputes, match="differ"):
         await compare_with_cpu(path, "Hello", [300, 301, 302, 303], os.environ)
+    with pytest.raises(CpuCannotCompare):
+        await compare_with_cpu(tmp_path / "absent.gguf", "Hello", [300], os.environ)
 
 
 @pytest.mark.parametrize(("changes", "severities"), [({"load_s": 0.2}, []), ({}, [WARNING]), ({"load_s": 0.2, "text": "other"}, [BROKEN])])

@@ -1,6 +1,7 @@
 """A desktop user's settings, memory and removals under `roost serve`, with the real Ollama's store and command. The hub is a stand-in."""
 
 import json
+import re
 import signal
 import subprocess
 from datetime import UTC, datetime
@@ -140,11 +141,10 @@ def test_a_hub_model_is_kept_until_one_command_removes_it_and_an_interrupted_pul
                 pulling.send_signal(signal.SIGINT)
             hub.stalls_at = 0
             eventually(lambda: served.models() == {"mine"})
-            sent_before = hub.sent_bytes
+            hub.asked.clear()
             served.roost("pull", "hf:org/second-GGUF:Q8_0")
             assert downloads(tmp_path) == ["second-Q8_0.gguf"]
-            assert any("Range" not in each and "bytes=0-" not in each and "bytes=" in each for each in hub.asked)
-            assert hub.sent_bytes > sent_before
+            assert any(int(found[1]) > len(content) // 4 for each in hub.asked if (found := re.search(r"bytes=(\d+)-$", each)))
 
 
 def test_an_entry_without_a_source_changes_a_folders_model_and_keep_alive_sets_its_time(tmp_path):

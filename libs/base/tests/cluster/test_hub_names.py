@@ -96,3 +96,13 @@ def test_a_draft_head_is_not_offered_but_a_whole_model_with_one_is():
 def test_each_of_a_repositorys_models_gets_only_its_own_projector():
     files = ["a/x-Q8_0.gguf", "a/mmproj-F16.gguf", "b/y-Q4_0.gguf", "z-Q2_K.gguf", "mmproj-z.gguf"]
     assert [chosen(tag, files).projector for tag in (":Q8_0", ":Q4_0", ":Q2_K")] == ["a/mmproj-F16.gguf", "", "mmproj-z.gguf"]
+
+
+def test_a_word_of_the_models_own_name_marks_no_companion():
+    sizes = {
+        "med-assistant.gguf": 1607,
+        "med-assistant-Q4_K_M.gguf": 492,
+        "med-assistant-Q8_0.gguf": 854,
+        "med-assistant-draft-Q4_0.gguf": 20,
+    }
+    assert {each.tag for each in quantizations(sizes)} == {"med-assistant", "Q4_K_M", "Q8_0"}

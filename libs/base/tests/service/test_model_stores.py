@@ -13,6 +13,7 @@ from structlog.testing import capture_logs
 from roost.cluster.models.ollama_options import WHOLE_CONTEXT
 from roost.service.catalogue_file import CatalogueFile
 from roost.service.model_folder import find_models
+from roost.service.model_stores.creation_time import created_ns
 from roost.service.model_stores.places import usual_stores
 
 
@@ -231,6 +232,16 @@ def test_the_oldest_name_stays_the_models_own(tmp_path):
     for name in ("m", "a", "m", "b"):
         add(name)
         assert names(tmp_path).keys() == {"m:latest"}
+    in_ollama(tmp_path, f"{LIBRARY}/m/other", model=b"GGUF2")
+    assert "m:latest" in names(tmp_path) or created_ns(tmp_path) is None
+
+
+def test_messages_beyond_the_limit_are_named_and_cost_no_model(tmp_path):
+    messages = json.dumps([{"role": "user", "content": "x" * 120_000}]).encode()
+    in_ollama(tmp_path, f"{LIBRARY}/m/latest", model=b"GGUF1", system=b"Arr", messages=messages)
+    found = find_models(tmp_path)
+    assert [(spec.request.system, spec.request.messages) for spec in found.specs] == [("Arr", ())]
+    assert "MESSAGE" in str(found.notes)
 
 
 def test_a_hub_caches_shared_file_is_listed_once_also_under_the_tag_of_llama_cpp(tmp_path):
@@ -241,7 +252,7 @@ def test_a_hub_caches_shared_file_is_listed_once_also_under_the_tag_of_llama_cpp
     (root / "snapshots/a/m-UD-Q4_K_XL.gguf").symlink_to(f"../../blobs/{'1' * 64}")
     [found] = names(tmp_path).values()
     assert found.name == "o/r-GGUF:UD-Q4_K_XL"
-    assert "o/r-GGUF:Q4_K_XL" in found.aliases
+    assert {"o/r-GGUF:Q4_K_XL", "o/r-GGUF:m-UD-Q4_K_XL"} <= set(found.aliases)
 
 
 def test_lm_studios_moved_folder_is_found_and_named(tmp_path, monkeypatch):
@@ -280,3 +291,15 @@ def test_of_two_models_that_a_projector_fits_it_goes_to_the_one_with_its_name(tm
     write_header(tmp_path / "two.gguf", "qwen2", {".embedding_length": 8, "general.name": "Seer"})
     write_projector_header(tmp_path / "mmproj-F16.gguf", 8, {"general.name": "Seer"})
     assert {name: spec.mmproj for name, spec in names(tmp_path).items()} == {"one": "", "two": "mmproj-F16.gguf"}
+
+
+@pytest.mark.parametrize(
+    ("architecture", "width", "projector"),
+    [("future", 16, "mmproj-seer-F16"), ("future", 16, "mmproj-F16"), ("llama", 8, "mmproj-seer-F16")],
+)
+def test_a_text_model_does_not_get_its_neighbours_projector(tmp_path, architecture, width, projector):
+    pytest.importorskip("xllamacpp")
+    write_header(tmp_path / "sub/text.gguf", keys={".embedding_length": 8})
+    write_header(tmp_path / "sub/seer.gguf", architecture, {".embedding_length": width})
+    write_projector_header(tmp_path / f"sub/{projector}.gguf", width)
+    assert names(tmp_path)["text"].mmproj == ""

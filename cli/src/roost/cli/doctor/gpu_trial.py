@@ -16,6 +16,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Final
 
+import psutil
 import tomlkit
 
 from roost.cli.doctor.findings import Finding, FindingSeverity, broken, warning
@@ -27,6 +28,7 @@ from roost.cluster.errors import InvalidField, RoostError
 from roost.cluster.model_spec import COMMAND, LLAMA_SERVER, ModelSpec
 from roost.cluster.sizes import format_size
 from roost.service.catalogue_file import read_catalogue
+from roost.service.gguf.header import shards_of
 from roost.service.model_folder import is_model_path
 from roost.service.process.startup import CannotStart
 from roost.service.settings import read_settings
@@ -35,7 +37,7 @@ from roost.worker.app import RunningWorker, worker
 from roost.worker.engines.command.starter import is_own_vllm
 from roost.worker.engines.interface import MayUseSpare
 from roost.worker.execution.runtime import Runtime
-from roost.worker.gpu.compute_check import GpuMiscomputes, check_build, compare_with_cpu
+from roost.worker.gpu.compute_check import CpuCannotCompare, GpuMiscomputes, check_build, compare_with_cpu
 from roost.worker.gpu.devices import GpuReader, GpuUnreadable
 from roost.worker.gpu.discovery import FoundGpus
 from roost.worker.gpu.monitor import SAMPLE_S, STEP_SHARE
@@ -150,9 +152,19 @@ async def _compare(trial: GpuTrial, spec: ModelSpec, path: Path, report: ReportP
     """Compare the model's tokens with the CPU's, unless its settings make it choose others than the likeliest. Raises GpuMiscomputes."""
     ids = trial.loads[-1].token_ids
     if ids and min(ids) >= 0 and not spec.request.fields - _HARMLESS_DEFAULTS and not spec.request.forced:
+        fix = "compare a smaller model with --model"
+        if sum(part.stat().st_size for part in shards_of(path)) > psutil.virtual_memory().available:
+            trial.findings.append(
+                warning(f"the tokens of {spec.name} were not compared with the CPU's, since the free RAM cannot hold it", fix)
+            )
+            return
         report(f"comparing the tokens of {spec.name} with the CPU's")
-        await compare_with_cpu(path, PROMPT, ids, os.environ)
-        trial.compared_tokens = len(ids)
+        try:
+            await compare_with_cpu(path, PROMPT, ids, os.environ)
+        except CpuCannotCompare as error:
+            trial.findings.append(warning(str(error), fix))
+        else:
+            trial.compared_tokens = len(ids)
 
 
 async def _load_twice(trial: GpuTrial, runtime: Runtime, reader: GpuReader | None, report: ReportProgress) -> None:

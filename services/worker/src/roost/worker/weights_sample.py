@@ -5,8 +5,10 @@ The sample is the header, and the middle of every tensor. Training, merging and 
 
 from __future__ import annotations
 
+import asyncio
 import hashlib
 import os
+from collections.abc import Iterable
 from contextlib import suppress
 from pathlib import Path
 from typing import Final, NamedTuple
@@ -52,6 +54,15 @@ def content_version(path: Path) -> FileVersion | None:
         sample_digest(path)
     known = _sampled.get(path)
     return known.first if known is not None and known.latest == version else version
+
+
+async def resample(paths: Iterable[Path]) -> None:
+    """Read, in a thread, the samples of those loaded files whose dates have changed. `content_version` then needs no slow disk."""
+    for path in paths:
+        known = _sampled.get(path)
+        version = None if known is None else version_of(path)
+        if known is not None and version is not None and version != known.latest and version[:2] == known.latest[:2]:
+            await asyncio.to_thread(content_version, path)
 
 
 def _read_digest(path: Path) -> str:

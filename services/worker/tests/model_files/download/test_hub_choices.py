@@ -38,6 +38,8 @@ def in_shared_cache(folder, name, content):
 def test_a_cached_model_is_chosen_and_installed_without_the_hub(hub, tmp_path, is_told):
     content = write_tiny_gguf(tmp_path / "tiny.gguf").read_bytes()
     in_shared_cache(tmp_path, "m-UD-Q4_K_XL.gguf", content)
+    if is_told:  # a later download has moved `main` on
+        (tmp_path / "hf/hub/models--o--r-GGUF/refs/main").write_text("2" * 40)
     hub.publish("o/r-GGUF", "m-UD-Q4_K_XL.gguf", content)
     hub.refusals = [503] * 20
     environment = hub.environment(tmp_path) | ({"HF_HUB_OFFLINE": "1"} if is_told else {})

@@ -38,12 +38,15 @@ async def test_a_large_file_is_identified_without_hashing_all_of_it(tmp_path, mo
 async def test_a_new_date_restarts_no_model_but_new_content_does(tmp_path):
     pytest.importorskip("xllamacpp")
     path = write_tiny_gguf(tmp_path / "m.gguf")
-    async with worker_with(tmp_path, f'[models.m]\nsource = "path:{path}"') as running:
+    draft = write_tiny_gguf(tmp_path / "draft.gguf")
+    async with worker_with(tmp_path, f'[models.m]\nsource = "path:{path}"\noptions.draft = "{draft}"') as running:
         await running.runtime.load("m")
         for seconds in (1, 2):
             os.utime(path, (seconds, seconds))
+            os.utime(draft, (seconds, seconds))
             assert running.runtime.preparation.restart_cause("m") is None
         change_one_tensor(path)
+        await running.runtime.preparation.plans.sample_files("m")
         assert running.runtime.preparation.restart_cause("m") is not None
 
 

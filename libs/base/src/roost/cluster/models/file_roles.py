@@ -71,7 +71,12 @@ def companions_by_size(sizes: Mapping[PurePath, int]) -> set[PurePath]:
     most_parameters, most_bytes = max(parameters.values(), default=0), max(sizes.values(), default=0)
     # Both must hold, since a model whose experts are published quantized has much the same size under every name.
     small = [path for path in sizes if parameters[path] < SMALL_SHARE * most_parameters and sizes[path] < most_bytes / 2]
-    return {path for path in small if may_be_companion(path.as_posix())}
+    common = _marks_of(max(sizes, key=sizes.__getitem__, default=PurePath()))  # these are part of the model's own name
+    return {path for path in small if _marks_of(path) - common}
+
+
+def _marks_of(path: PurePath) -> set[str]:
+    return set(_COMPANION.findall(path.as_posix().lower()))
 
 
 def _bits_of(name: str) -> float:

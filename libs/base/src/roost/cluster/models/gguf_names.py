@@ -44,7 +44,7 @@ class FolderModels:
 
 
 @dataclass(frozen=True, slots=True)
-class Weights:
+class WeightsFile:
     """A complete GGUF file. If it is split, `path` is the first part and `size_bytes` the total."""
 
     path: PurePath
@@ -78,7 +78,7 @@ def split_stem(path: PurePath) -> str:
 
 def complete_files(
     sizes: Mapping[PurePath, int], others: Container[PurePath] = (), kinds: Mapping[PurePath, FileKind] = NO_KINDS
-) -> tuple[list[Weights], dict[PurePath, str]]:
+) -> tuple[list[WeightsFile], dict[PurePath, str]]:
     """Return the complete GGUF files in order of path, and why each other one is not. The arguments are those of `models_of`."""
     files, skipped = [], {}
     for path in sorted(path for path in sizes if path.suffix.lower() == GGUF_SUFFIX or path in others):
@@ -86,7 +86,7 @@ def complete_files(
         if isinstance(found, str):
             skipped[path] = found
         elif found is not None:
-            files.append(Weights(path, split_stem(path), found, kinds.get(path) or FileKind(role_by_name(path.name))))
+            files.append(WeightsFile(path, split_stem(path), found, kinds.get(path) or FileKind(role_by_name(path.name))))
     return files, skipped
 
 
@@ -137,7 +137,7 @@ def _size_with_parts(path: PurePath, sizes: Mapping[PurePath, int]) -> int | str
     return size_bytes
 
 
-def _unique_names(models: Sequence[Weights]) -> list[str]:
+def _unique_names(models: Sequence[WeightsFile]) -> list[str]:
     """Name each model after its file, without the extension. If names collide, add the folder path, and then the whole file name."""
     names = [model.stem.strip() for model in models]
     for longer in ([model.path.with_name(model.stem) for model in models], [model.path for model in models]):
@@ -146,7 +146,7 @@ def _unique_names(models: Sequence[Weights]) -> list[str]:
     return names
 
 
-def named_projectors(model: Weights, projectors: Sequence[Weights]) -> list[Weights]:
+def named_projectors(model: WeightsFile, projectors: Sequence[WeightsFile]) -> list[WeightsFile]:
     """Return the projectors whose names match the start of the model's name best."""
     if not projectors:
         return []
@@ -160,17 +160,20 @@ def named_projectors(model: Weights, projectors: Sequence[Weights]) -> list[Weig
 class _Neighbours:
     """The models and projectors of one folder or repository."""
 
-    models: list[Weights] = field(default_factory=list)
-    projectors: list[Weights] = field(default_factory=list)
+    models: list[WeightsFile] = field(default_factory=list)
+    projectors: list[WeightsFile] = field(default_factory=list)
+    unusable: list[WeightsFile] = field(default_factory=list)  # a projector may belong to one of these
     _owners: dict[PurePath, set[PurePath]] = field(default_factory=dict)  # by projector
 
-    def add(self, file: Weights) -> None:
+    def add(self, file: WeightsFile) -> None:
         if file.kind.role is FileRole.MODEL:
             self.models.append(file)
         elif file.kind.role is FileRole.PROJECTOR:
             self.projectors.append(file)
+        elif file.kind.role is FileRole.UNUSABLE:
+            self.unusable.append(file)
 
-    def projectors_for(self, model: Weights, folder: PurePath) -> list[Weights]:
+    def projectors_for(self, model: WeightsFile, folder: PurePath) -> list[WeightsFile]:
         """Return the projectors that are named after the model, or else those that can belong to no other model.
 
         At the top of the scanned folder, where unrelated files meet, the latter need a generic name such as mmproj-F16.
@@ -180,19 +183,22 @@ class _Neighbours:
         unnamed = [each for each in self.projectors if folder.parts or not each.family]
         return [each for each in unnamed if model.path in self._owners_of(each)]
 
-    def _owners_of(self, projector: Weights) -> set[PurePath]:
+    def _owners_of(self, projector: WeightsFile) -> set[PurePath]:
         """Return the files of the one model that a projector fits, or none if there are several. Headers count for more than names."""
         if projector.path not in self._owners:
             width, title = projector.kind.width, projector.kind.title
-            fitting = [each for each in self.models if width and each.kind.width == width]
-            fitting = fitting or [each for each in self.models if each.kind.shape] or self.models
+            is_claimed = any(projector in named_projectors(each, self.projectors) for each in (*self.models, *self.unusable))
+            models = [] if is_claimed else self.models
+            fitting = [each for each in models if width and each.kind.width == width]
+            if not (fitting or any(each.kind.width == width > 0 for each in self.unusable)):  # an old projector may state another width
+                fitting = [each for each in models if each.kind.shape] or models
             if len({each.kind.shape or each.family for each in fitting}) > 1:
                 fitting = [each for each in fitting if title and each.kind.title == title]
             self._owners[projector.path] = {each.path for each in fitting}
         return self._owners[projector.path]
 
 
-def _spec(name: str, folder: PurePath, model: Weights, projector: Weights | None) -> ModelSpec:
+def _spec(name: str, folder: PurePath, model: WeightsFile, projector: WeightsFile | None) -> ModelSpec:
     mmproj = posixpath.relpath(folder / projector.path, folder / model.path.parent) if projector else ""
     return file_spec(name, folder / model.path, model.size_bytes + (projector.size_bytes if projector else 0), mmproj)
 

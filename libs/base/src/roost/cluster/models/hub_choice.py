@@ -11,7 +11,7 @@ from typing import Final, NamedTuple
 
 from roost.cluster.errors import InvalidField
 from roost.cluster.models.file_roles import SMALL_SHARE, FileKind, FileRole, companions_by_size, may_be_companion, quantization_of
-from roost.cluster.models.gguf_names import NO_KINDS, Weights, complete_files, named_projectors
+from roost.cluster.models.gguf_names import NO_KINDS, WeightsFile, complete_files, named_projectors
 from roost.cluster.models.sources import HubFile
 
 LATEST: Final = "latest"  # the tag that Ollama adds to a name without one
@@ -55,10 +55,10 @@ def quantizations(sizes: Mapping[str, int], kinds: Mapping[PurePath, FileKind] =
     return [each._replace(tag=tags.get(each, each.tag)) for each in offered]
 
 
-def _nearest(model: Weights, projectors: Sequence[Weights], model_folders: Container[PurePath]) -> Weights | None:
+def _nearest(model: WeightsFile, projectors: Sequence[WeightsFile], model_folders: Container[PurePath]) -> WeightsFile | None:
     """Return the smallest of the nearest projectors. One in another model's folder does not count."""
 
-    def rank(each: Weights) -> tuple[int, int]:
+    def rank(each: WeightsFile) -> tuple[int, int]:
         folder = each.path.parent
         return -len(folder.parts) if folder in model.path.parents else 1, each.size_bytes
 

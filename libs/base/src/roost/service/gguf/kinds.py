@@ -42,12 +42,12 @@ def _kind_in(header: Header, path: Path) -> FileKind:
         return FileKind(FileRole.UNUSABLE, "it is a LoRA adapter; to use it, give it an entry with a `base`")
     if not header.vocabulary:
         return FileKind(FileRole.UNUSABLE, "it has no vocabulary, so it is no language model")
+    width = header.get_int("embedding_length")
     if architecture and not is_known(ENGINE_PACKAGE, architecture):
         why = (
             f"this llama.cpp does not have its architecture {architecture[:64]!r}; upgrade Roost, or let another server run it: --adopt URL"
         )
-        return FileKind(FileRole.UNUSABLE, why)
-    width = header.get_int("embedding_length")
+        return FileKind(FileRole.UNUSABLE, why, width)
     blocks = header.get_int("block_count") - header.get_int("nextn_predict_layers")
     return FileKind(FileRole.MODEL, width=width, shape=(architecture, width, blocks), title=title)
 

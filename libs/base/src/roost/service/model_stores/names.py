@@ -65,13 +65,11 @@ def cached_repositories(
 
 
 def _other_tags(model: Quantization, offered: Sequence[Quantization]) -> list[str]:
-    """Return llama.cpp's tag for a file, which is the last word of its name, and its whole name if its quantization has other files."""
+    """Return llama.cpp's tag for a file, which is the last word of its name, and its whole name."""
     stem = split_stem(PurePath(model.path))
     last_word = re.split(r"[-.]", stem)[-1].upper()
     tags = [last_word] if last_word and find_tag(last_word, offered) == model else []
-    if sum(quantization_of(each.path) == quantization_of(stem) for each in offered) > 1:
-        tags.append(stem)
-    return [tag for tag in tags if tag != model.tag]
+    return [tag for tag in (*tags, stem) if tag != model.tag]
 
 
 def _newest_files(root: Path, snapshots: Mapping[str, Mapping[PurePath, int]]) -> dict[PurePath, tuple[Path, int]]:

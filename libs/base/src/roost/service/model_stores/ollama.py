@@ -19,7 +19,8 @@ from roost.cluster.errors import InvalidField
 from roost.cluster.model_spec import ModelSpec
 from roost.cluster.models.gguf_names import FolderModels, file_spec
 from roost.cluster.models.ollama_options import option_fields
-from roost.cluster.models.request_settings import ModelVariant, RequestSettings
+from roost.cluster.models.request_settings import MAX_CHARACTERS, ModelVariant, RequestSettings
+from roost.service.model_stores.creation_time import created_ns
 from roost.service.model_stores.ollama_files import blob_facts
 
 BLOBS: Final = "blobs"
@@ -124,8 +125,9 @@ def _read(name: str, path: Path, blobs: Path) -> _Named:
     request, unapplied = _request_settings(layers)
     aliases = (name.removesuffix(":latest"),) if name.endswith(":latest") else ()
     spec = replace(file_spec(name, layers["model"], size_bytes, projector.name if projector else ""), request=request, aliases=aliases)
-    # Ollama rewrites a manifest in place, which leaves its folder's time alone.
-    named_at = min(path.lstat().st_ctime_ns, path.parent.stat().st_ctime_ns)
+    # Ollama rewrites a manifest in place, which leaves its creation time, and its folder's time, alone.
+    older = blobs.with_name(MANIFESTS[0]).joinpath(*path.parts[-MANIFEST_DEPTH - 1 :])
+    named_at = min(path.lstat().st_ctime_ns, path.parent.stat().st_ctime_ns, *filter(None, map(created_ns, (path, older))))
     is_derived = path.parts[-MANIFEST_DEPTH - 1] in _OWN_HOSTS and any(layer.get("from") for layer in listed)
     return _Named(spec, unapplied, (is_derived, named_at))
 
@@ -164,7 +166,13 @@ def _request_settings(layers: Mapping[str, Path]) -> tuple[RequestSettings, list
     messages = json.loads(_text(layers["messages"])) if "messages" in layers else []
     system += [each["content"] for each in messages if each["role"] == "system"]  # templates want it first
     turns = tuple((str(each["role"]), str(each["content"])) for each in messages if each["role"] != "system")
-    return RequestSettings(defaults, system="\n\n".join(system), messages=turns), unapplied
+    try:
+        return RequestSettings(defaults, system="\n\n".join(system), messages=turns), unapplied
+    except InvalidField:
+        if not messages:
+            raise InvalidField("SYSTEM", f"is longer than {MAX_CHARACTERS} characters") from None
+    request, unapplied = _request_settings({layer: path for layer, path in layers.items() if layer != "messages"})
+    return request, [*unapplied, f"MESSAGE beyond {MAX_CHARACTERS} characters"]
 
 
 def _blob(listed: Mapping[str, Any], blobs: Path) -> Path:

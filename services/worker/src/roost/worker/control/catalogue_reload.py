@@ -97,6 +97,7 @@ class CatalogueReload:
             except CannotStart as error:
                 log.error("catalogue_not_reloaded", why=str(error))  # noqa: TRY400  # a config error needs no traceback
                 return None
+            await self._plans.sample_files(*self._plans.catalogue.names if forgives else ())
             self._file.apply(found)
             steps, pause_at = self._apply(found, changes, takes_turns=takes_turns), time.monotonic() + SLICE_S
             for _ in chain(steps, self._refresh()) if forgives else steps:

@@ -44,6 +44,7 @@ class ModelPreparation:
         if spec.base:
             await self.adapters.check(spec)
             spec, adapter = self._core.catalogue.get(spec.base), spec.name
+        await self.plans.sample_files(spec.name)
         if self._core.cache.find(spec.name) is CacheResult.COLD_START and not self._core.is_draining:
             cause = self.restart_cause(spec.name)
             if cause is not None and (sleeper := self._core.cache.get(spec.name)) is not None and sleeper.stage is Stage.ASLEEP:

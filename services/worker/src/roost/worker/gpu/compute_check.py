@@ -28,6 +28,10 @@ class GpuMiscomputes(Exception):
     """llama.cpp fails on the GPU, or generates other tokens there than on the CPU."""
 
 
+class CpuCannotCompare(GpuMiscomputes):
+    """llama.cpp fails on the CPU, so the GPU's tokens may be right."""
+
+
 async def check_build(found: FoundGpus, environment: Mapping[str, str]) -> None:
     """Generate with a small random model on all the GPUs that a worker would use, and compare. Raises GpuMiscomputes."""
     setup = GpuSetup()
@@ -45,7 +49,7 @@ async def compare_with_cpu(path: Path, prompt: str, tokens: Sequence[int], envir
     """Raise GpuMiscomputes unless the CPU would continue `prompt` with each of the GPU's `tokens`, or nearly so."""
     reply = await _try_in_child({"path": str(path), "prompt": prompt, "tokens": json.dumps(tokens)}, WITHOUT_GPUS, environment)
     if "gaps" not in reply:
-        raise GpuMiscomputes(f"the GPU's tokens cannot be compared, since llama.cpp fails on the CPU: {reply.get('why')}")
+        raise CpuCannotCompare(f"the GPU's tokens cannot be compared, since llama.cpp fails on the CPU: {reply.get('why')}")
     wrong = sum(gap is None or gap > MAX_GAP for gap in json.loads(get_str(reply, "gaps")))
     if wrong or not tokens:
         raise GpuMiscomputes(f"llama.cpp computes wrongly on the GPU: {wrong} of its {len(tokens)} tokens differ from the CPU's")

@@ -174,6 +174,7 @@ class ModelHost:
         """Keep stopping the models whose files are written to while they run requests. llama.cpp maps them, so that corrupts output."""
         while True:
             await asyncio.sleep(FILE_CHECK_S)
+            await self._plans.sample_files(*self._plans.running)
             for residency in [each for each in self._core.cache.resident if each.running and each.name in self._plans.running]:
                 if (path := overwritten(self._plans.running[residency.name].facts.versions)) is not None:
                     self._plans.check_files(residency.name)

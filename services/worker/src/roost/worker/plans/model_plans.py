@@ -20,6 +20,7 @@ from roost.worker.plans.file_facts import find_gguf, have_changed, read_versions
 from roost.worker.plans.options import options_for, with_option
 from roost.worker.plans.plan import ModelPlan, plan_for, restart_cause, settings_for
 from roost.worker.plans.reported import after_report
+from roost.worker.weights_sample import resample
 
 log = get_logger()
 
@@ -127,6 +128,10 @@ class ModelPlans:
         """Read a model's files again if one has been replaced or has appeared."""
         if (plan := self._wanted.get(name)) is not None and plan.facts.versions and have_changed(plan.facts.versions):
             self.read_files(name)
+
+    async def sample_files(self, *names: str) -> None:
+        """Do the slow part of `check_files` for these models off the event loop."""
+        await resample([path for name in names if name in self._wanted for path in self._wanted[name].facts.versions])
 
     def check_missing_files(self) -> bool:
         """Read the user's files that were missing or unreadable, and have changed since. Return whether there were any."""

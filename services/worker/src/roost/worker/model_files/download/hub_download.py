@@ -12,7 +12,7 @@ import os
 import re
 import shutil
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import replace
 from pathlib import Path
 from typing import Final
@@ -30,6 +30,7 @@ from roost.worker.checksums import hash_file, short_digest
 from roost.worker.model_files.convert.llama_shape import llama_shape
 from roost.worker.model_files.convert.model_config import UnsupportedModel, parse_json_object
 from roost.worker.model_files.convert.pre_tokenizer import pre_tokenizer
+from roost.worker.model_files.download.cached_files import cached_files
 from roost.worker.model_files.download.http_download import (
     DownloadFailed,
     RateLimit,
@@ -64,7 +65,7 @@ def from_hub(file: HubFile, folder: Path) -> list[Fetched]:
             metadata = _metadata(file)
         except (TransportError, OfflineModeIsEnabled, HfHubHTTPError) as error:
             is_refusal = isinstance(error, HfHubHTTPError) and not error.response.is_server_error
-            if is_refusal or (cached := _cached(file, file.revision)) is None:
+            if is_refusal or (cached := _cached(file, file.revision) or _cached_earlier(file)) is None:
                 raise
             return [(_link(cached, folder / cached.name), _sha256_in(_blob_name(cached)))]
         emit_json(size=metadata.size or 0)
@@ -185,6 +186,13 @@ def _cached(file: HubFile, revision: str, blob: str = "") -> Path | None:
     """Return the file's path in the user's Hugging Face cache, or None if it is absent. `blob` is an optional content hash to require."""
     found = try_to_load_from_cache(file.repository, file.path, revision=revision)
     return Path(found) if isinstance(found, str) and blob in ("", _blob_name(Path(found))) else None
+
+
+def _cached_earlier(file: HubFile) -> Path | None:
+    """Return a GGUF file that the cache has only from an earlier commit."""
+    with suppress(OSError, ValueError):
+        return cached_files(file, os.environ)[1].get(file.path)
+    return None
 
 
 def _blob_name(cached: Path) -> str:

@@ -24,11 +24,9 @@ from roost.cluster.model_spec import COMMAND, LLAMA_SERVER, ModelSpec
 from roost.cluster.models.hub_choice import Quantization, choose, has_tag, quantizations, source_of
 from roost.cluster.models.sources import HubFile, hub_file, needs_file_choice
 from roost.service.files import SHARED, make_folder, write_file
-from roost.service.model_folder import list_files, read_kinds
-from roost.service.model_stores.names import HUB_REPOSITORY
-from roost.service.model_stores.places import hub_cache
 from roost.worker.checksums import short_digest
 from roost.worker.engines.command.command_line import preset_of
+from roost.worker.model_files.download.cached_files import cached_files
 from roost.worker.model_files.download.hub_access import TIMEOUT_S, Uninspected, hub_headers, hub_url, is_offline, rate_limit_s
 from roost.worker.redirects import redirect_hooks
 
@@ -95,12 +93,8 @@ def choose_on_hub(source: str, environment: Mapping[str, str], earlier: Quantiza
 def choose_in_cache(source: str, environment: Mapping[str, str]) -> Quantization | None:
     """Return the file for a hub name among those in the user's Hugging Face cache, or None. Blocks."""
     file = hub_file(source)
-    folder = hub_cache(environment) / f"{HUB_REPOSITORY}{file.repository.replace('/', '--')}"
     with suppress(OSError, ValueError, InvalidField):
-        reference = folder / "refs" / file.revision
-        commit = reference.read_text().strip() if reference.is_file() else file.revision
-        sizes = list_files(snapshot := folder / "snapshots" / commit).sizes
-        return choose(file, quantizations({path.as_posix(): size for path, size in sizes.items()}, read_kinds(snapshot, sizes)))
+        return choose(file, cached_files(file, environment)[0])
     return None
 
 

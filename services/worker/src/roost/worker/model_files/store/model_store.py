@@ -183,6 +183,10 @@ class ModelStore:
         """
 
         def read_samples() -> tuple[list[str], int]:
+            draft = draft_of(spec, path)
+            for other in (*self._paths.files_of(spec)[1:], *(shards_of(draft) if draft else ())):  # so that a new date is no change
+                with contextlib.suppress(BadGguf, OSError):
+                    sample_digest(other)
             return [sample_digest(part) for part in shards_of(path)], sum(part.stat().st_size for part in shards_of(path))
 
         try:
