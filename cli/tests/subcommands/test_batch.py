@@ -37,7 +37,7 @@ def test_encodings_and_line_ends_do_not_change_the_requests(encoding):
         "{",
         "[1]",
         line(),
-        line(7),
+        *(line(custom_id) for custom_id in (7.5, True, None, "", [7])),
         line("b", url="http://example.com/"),
         line("b", url="//a/b"),
         *(line("b", url=url) for url in ("/./admin/v1/load", "/%61dmin/v1/load", "/%2561dmin/v1/load", "/api/pull", "/v1/api/pull/")),
@@ -72,6 +72,17 @@ def test_failed_rows_are_replaced_when_asked_or_when_their_line_is_corrected(tmp
     assert write(path, corrected) == ["c"]
     assert write(path, corrected, retries_failed=True) == ["b"]
     assert [(row["custom_id"], row["error"]) for row in map(json.loads, path.read_text().splitlines())] == [(each, None) for each in "acb"]
+
+
+def test_whole_numbers_as_ids_come_back_as_given_also_after_a_resume(tmp_path):
+    path, given = tmp_path / "out.jsonl", [0, 1, "1", -2, 2**70]
+    items = items_of(*map(line, given))
+    assert not any(item.problem for item in items)
+    write(path, items[:2], failing=[1])
+    assert write(path, items, retries_failed=True) == given[1:]
+    assert write(path, items) == []
+    assert [json.loads(row)["custom_id"] for row in path.read_text().splitlines()] == given
+    assert items_of(line(1), line(1))[1].problem
 
 
 def test_another_model_adds_to_the_same_output(tmp_path):

@@ -19,7 +19,7 @@ class BatchItem(NamedTuple):
 
     id: str
     line: int
-    custom_id: str | None
+    custom_id: str | int | None
     model: str = ""
     url: str = ""
     text: str = ""
@@ -37,7 +37,7 @@ def read_items(content: bytes, models: Sequence[str]) -> list[BatchItem]:
         text = decoded(content, "surrogateescape")
     except UnicodeDecodeError as error:
         raise InvalidField("input", f"is not valid {error.encoding} text") from error
-    first_lines: dict[str, int] = {}
+    first_lines: dict[str | int, int] = {}
     lines = [(number, line.lstrip("\ufeff")) for number, line in enumerate(text.split("\n"), 1)]  # joined files have a mark each
     items = [item for number, line in lines if line.strip() for item in _items_of(number, line, models, first_lines)]
     if all(item.custom_id is None for item in items):
@@ -46,12 +46,12 @@ def read_items(content: bytes, models: Sequence[str]) -> list[BatchItem]:
     return items
 
 
-def _items_of(number: int, line: str, models: Sequence[str], first_lines: dict[str, int]) -> Iterator[BatchItem]:
+def _items_of(number: int, line: str, models: Sequence[str], first_lines: dict[str | int, int]) -> Iterator[BatchItem]:
     custom_id = None
     try:
         row = _object_of(line)
-        if not (isinstance(row.get("custom_id"), str) and row["custom_id"]):
-            raise ValueError("needs a custom_id, as a string")  # noqa: TRY301
+        if type(row.get("custom_id")) not in (str, int) or row["custom_id"] == "":
+            raise ValueError("needs a custom_id, as a string or a whole number")  # noqa: TRY301
         if (first := first_lines.setdefault(row["custom_id"], number)) != number:
             raise ValueError(f"repeats the custom_id of line {first}")  # noqa: TRY301
         custom_id = row["custom_id"]
