@@ -13,6 +13,7 @@ from engine_subjects import API_KEY, llama_server_spec, needs_xllamacpp, openai_
 
 from roost.cluster.catalogue import Catalogue
 from roost.cluster.embedding import Embedding
+from roost.cluster.errors import InvalidField
 from roost.worker.engines import boundary
 from roost.worker.engines.interface import Engine, Finished, GeneratedToken, PrefillDone, PrefillProgress, Sampling
 from roost.worker.engines.llama_server.engine import LlamaServerEngine
@@ -62,6 +63,16 @@ async def test_an_input_has_the_same_embedding_alone_and_batched_with_shorter_on
 def test_dimensions_are_sent_only_when_requested() -> None:
     assert embedding_body("m", Embedding(("a",))) == {"model": "m", "input": ["a"], "encoding_format": "base64"}
     assert embedding_body("m", Embedding(("a",), 8))["dimensions"] == 8
+
+
+@pytest.mark.parametrize("vector", [[3.0, 4.0, 9.0], base64.b64encode(struct.pack("<3f", 3, 4, 9)).decode()])
+def test_dimensions_apply_if_the_server_has_ignored_them(vector: object) -> None:
+    response = json.dumps({"data": [{"embedding": vector}]})
+    [token], _ = read_embeddings(response, 1, 2)
+    assert struct.unpack("<2f", base64.b64decode(json.loads(token.delta)["embedding"])) == pytest.approx((0.6, 0.8))
+    with pytest.raises(InvalidField) as raised:
+        read_embeddings(response, 1, 4)
+    assert raised.value.field == "dimensions"
 
 
 def test_float_arrays_and_reordered_embeddings_are_parsed() -> None:

@@ -14,6 +14,7 @@ from msgspec import Meta, Raw, Struct
 
 from roost.cluster.chat import MAX_MESSAGES
 from roost.cluster.errors import InvalidField
+from roost.cluster.model_spec import COMMAND, LLAMA_SERVER
 from roost.gateway.translation.to_chat import (
     EMPTY_OBJECT,
     NULL,
@@ -27,11 +28,18 @@ from roost.gateway.translation.to_chat import (
     tool_call,
     without_none,
 )
-from roost.relay.json_fields import repaired, split_object
+from roost.relay.json_fields import Fields, repaired, split_object, value_of
 
 # These steer Anthropic's caches, billing and capacity, and have no counterpart in a chat.
-IGNORED_FIELDS: Final = frozenset({"cache_control", "context_management", "diagnostics", "inference_geo", "service_tier", "speed"})
-_REJECTED_FIELDS: Final = ("container", "mcp_servers", "n")
+IGNORED_FIELDS: Final = frozenset(
+    {
+        "billing_policy", "cache_control", "context_management", "diagnostics", "fallback_credit_token", "fallbacks", "inference_geo",
+        "server_timeout_minutes", "service_tier", "speed",
+    }
+)  # fmt: skip
+_REJECTED_FIELDS: Final = ("compaction", "container", "mcp_servers", "n")
+# By field, the key that refers to a conversation on Anthropic's servers. Without that key, the request holds the whole conversation.
+_SERVER_STATE: Final = {"resumption": "token", "thread": "previous_message_id"}
 # The types of the tools that Anthropic's servers run. A request that only offers one is served without it.
 _HOSTED_TOOL: Final = r"(?:advisor|code_execution|tool_search_tool|web_fetch|web_search)_\w+|mcp_toolset"
 _HOSTED_TOOL_FIELD: Final = re.compile(rb'"type"\s*:\s*"(?:%s)"' % _HOSTED_TOOL.encode())
@@ -121,6 +129,7 @@ class _ToolChoice(Struct):
 
 class _ThinkingConfig(Struct):
     type: Literal["enabled", "disabled", "adaptive", "between_tools"]
+    budget_tokens: int | None = None
 
 
 class _OutputFormat(Struct):
@@ -162,10 +171,9 @@ class MessagesAsChat:
 
     def __init__(self, body: bytes) -> None:
         self._request, others = decode_body(body, _MessagesBody)
-        for name in _REJECTED_FIELDS:
-            if name in others:
-                raise InvalidField(name, "is not supported for a model whose server lacks the Messages API; leave it out")
-        self._others = {name: value for name, value in others.items() if name not in IGNORED_FIELDS}  # such as temperature and top_k
+        _check_supported(others)
+        dropped = {*IGNORED_FIELDS, *_REJECTED_FIELDS, *_SERVER_STATE}
+        self._others = {name: value for name, value in others.items() if name not in dropped}  # such as temperature and top_k
         self.model = self._request.model
         self.is_stream = bool(self._request.stream)
         self.stop_sequences = self._request.stop_sequences or []
@@ -180,6 +188,7 @@ class MessagesAsChat:
         chat |= prefill_fields(chat["messages"]) | stream_fields(is_stream=self.is_stream) | _tool_choice(request)
         if request.thinking is not None and request.thinking.type in ("enabled", "disabled"):  # otherwise the model decides
             chat |= thinking_fields("thinking", engine, is_on=request.thinking.type == "enabled")
+            chat |= _budget_fields(request.thinking, request.max_tokens, engine)
         chat |= {
             "max_tokens": request.max_tokens,
             "stop": self.stop_sequences or None,
@@ -206,6 +215,26 @@ class MessagesAsChat:
             "messages": messages,
             "tools": _tools(request) or None,
         }
+
+
+def _check_supported(others: Fields) -> None:
+    for name in _REJECTED_FIELDS:
+        if value_of(others, name, object) not in (None, []):
+            raise InvalidField(name, "is not supported for a model whose server lacks the Messages API; leave it out")
+    for name, key in _SERVER_STATE.items():
+        if (value_of(others, name, dict) or {}).get(key):
+            raise InvalidField(name, "cannot continue a conversation that Anthropic holds; leave it out, and send all messages")
+
+
+def _budget_fields(thinking: _ThinkingConfig, max_tokens: int, engine: str) -> Json:
+    """Return llama.cpp's field for a limit on reasoning, or {} if `max_tokens` ends the response no later.
+
+    A response with a budget cannot be continued after a pause, and Claude Code sends a budget of `max_tokens` - 1.
+    """
+    budget = thinking.budget_tokens
+    if budget is None or budget >= max_tokens - 1 or engine not in (LLAMA_SERVER, COMMAND):
+        return {}
+    return {"thinking_budget_tokens": budget}
 
 
 def _merged_turns(turns: list[_Turn]) -> Iterable[tuple[int, tuple[str, list[_Block]]]]:

@@ -118,6 +118,8 @@ def generation_body(request: OllamaChatBody | OllamaGenerateBody, others: Fields
     """Translate an Ollama request into an OpenAI route and body. `engine` is the model's engine, "" if unknown. Raises InvalidField."""
     if "n" in others:
         raise InvalidField("n", "is not part of Ollama's API; send 1 request per response")
+    if value_of(others, "_debug_render_only", bool):
+        raise InvalidField("_debug_render_only", "is not supported; use /apply-template to see a chat's prompt")
     route, fields = (CHAT, _chat_fields(request)) if isinstance(request, OllamaChatBody) else _generate_fields(request, engine)
     fields |= _option_fields(request.options, engine) | stream_fields(is_stream=request.stream is not False)
     fields |= _format_fields(request.format, route, engine)

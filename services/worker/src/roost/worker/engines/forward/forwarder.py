@@ -113,7 +113,7 @@ class Forwarder:
         http, route, server = request.http, request.route, self._server
         if not self._traits.can_chat and route not in PLAIN_PROMPT_ROUTES and (route.task is Task.GENERATE or route is APPLY_TEMPLATE):
             raise InvalidField("messages", NO_CHAT_TEMPLATE)
-        quirks = quirk_fields(request, self._spec.preset, server.owner)
+        quirks = quirk_fields(request, self._spec, server.owner)
         relay = None if paused is None else paused.parser
         if not isinstance(relay, ResponseRelay):
             relay = await self._new_relay(request, request_id)

@@ -1,7 +1,7 @@
 """Give llama.cpp's chat responses the form that OpenAI and Anthropic define. No IO.
 
 llama.cpp continues a trailing assistant message. It streams only the new text, but repeats the message in a response that is not streamed.
-It also leaves out a choice's `logprobs` instead of sending null.
+It also leaves out a choice's `logprobs` instead of sending null, and with `top_logprobs: 0` it would leave out the chosen token's too.
 """
 
 from __future__ import annotations
@@ -12,6 +12,7 @@ import msgspec
 
 from roost.worker.engines.forward.response_relay import ResponseRelay
 from roost.worker.engines.upstream.request_body import UpstreamBody
+from roost.worker.engines.upstream.sse import Event
 
 # A quote inside a JSON string is escaped, so generated text cannot match these.
 _FINISH_REASON: Final = b'"finish_reason":'
@@ -44,6 +45,12 @@ class _LlamaRelay(ResponseRelay):
 class LlamaChatRelay(_LlamaRelay):
     """Relays llama.cpp's response to a chat completion."""
 
+    def __init__(self, request: UpstreamBody) -> None:
+        super().__init__(request)
+        self._hides_alternatives = bool(request.field("logprobs", bool)) and request.field("top_logprobs", int) == 0
+        if self._hides_alternatives:
+            self.request_fields = {"top_logprobs": 1}
+
     def feed(self, data: bytes) -> bytes:
         events = super().feed(data)
         if _LOGPROBS not in events:
@@ -51,7 +58,12 @@ class LlamaChatRelay(_LlamaRelay):
         return b"\n\n".join(map(_with_logprobs, events.split(b"\n\n")))
 
     def whole_body(self, body: bytes, model_field: str) -> bytes:
-        return _with_logprobs(super().whole_body(body, model_field))
+        body = _with_logprobs(super().whole_body(body, model_field))
+        return _without_alternatives(body) if self._hides_alternatives else body
+
+    def _output(self, event: Event, data: bytes) -> bytes:
+        data = super()._output(event, data)
+        return _without_alternatives(data) if self._hides_alternatives else data
 
     def _remove(self, prefill: dict[str, Any], response: Any) -> None:
         for choice in response["choices"]:
@@ -71,6 +83,17 @@ class LlamaMessagesRelay(_LlamaRelay):
 
 def _with_logprobs(data: bytes) -> bytes:
     return data if _LOGPROBS in data else data.replace(_FINISH_REASON, _WITH_NULL)
+
+
+def _without_alternatives(data: bytes) -> bytes:
+    try:
+        response = msgspec.json.decode(data)
+        for choice in response["choices"]:
+            for entry in (choice.get("logprobs") or {}).get("content") or ():
+                entry["top_logprobs"] = []
+    except (ValueError, LookupError, TypeError, AttributeError):  # not a chat response
+        return data
+    return msgspec.json.encode(response)
 
 
 def _texts(content: object, key: str) -> list[str]:

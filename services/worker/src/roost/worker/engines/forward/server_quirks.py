@@ -2,28 +2,56 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Mapping
+from typing import Final
 
 from roost.cluster.errors import InvalidField, NotServedHere
 from roost.cluster.model_spec import LLAMA_SERVER, ModelSpec
 from roost.relay.priority import lowest_first_fields
-from roost.relay.routes import CHAT, COMPLETIONS, INFILL, LLAMA_COMPLETION, MESSAGES, RESPONSES
+from roost.relay.routes import CHAT, COMPLETIONS, EMBEDDINGS, INFILL, LLAMA_COMPLETION, MESSAGES, RESPONSES
 from roost.worker.engines.forward.llama_choices import LlamaChoicesRelay
 from roost.worker.engines.forward.llama_completions import LlamaCompletionRelay, LlamaNativeRelay
+from roost.worker.engines.forward.llama_embeddings import LlamaEmbeddingRelay
 from roost.worker.engines.forward.llama_responses import LlamaChatRelay, LlamaMessagesRelay
 from roost.worker.engines.forward.response_relay import ResponseRelay
+from roost.worker.engines.upstream.llama_fields import chat_fields, completion_fields
 from roost.worker.engines.upstream.request_body import UpstreamBody
 
+# What llama.cpp's Messages route drops: top-level fields, and parts of messages. Within a string, the quotes would be escaped.
+_DROPPED_FIELDS: Final = ("compaction", "container", "mcp_servers", "output_config", "output_format", "resumption", "thread")
+_DROPPED_CONTENT: Final = re.compile(rb'"type"\s*:\s*"document"|"is_error"\s*:\s*true')
 
-def quirk_fields(request: UpstreamBody, preset: str, owner: str) -> Mapping[str, object]:
-    """Return the fields to replace in a request, for a server known by its preset or by `owned_by` in its model list.
 
-    Raises NotServedHere for llama.cpp's Responses route, so that the gateway translates the request. That route drops `namespace` and
-    `custom` tools, ignores `text.format`, and reports a truncated response as completed.
+def quirk_fields(request: UpstreamBody, spec: ModelSpec, owner: str) -> Mapping[str, object]:
+    """Return the fields to replace in a request, for a server known by `spec` or by `owned_by` in its model list. Raises InvalidField.
+
+    Raises NotServedHere where a route of llama.cpp would drop a part of the request, so that the gateway translates it. The Responses
+    route drops `namespace` and `custom` tools, ignores `text.format`, and reports a truncated response as completed.
     """
-    if request.route is RESPONSES and (preset == "llama.cpp" or owner == "llamacpp"):
-        raise NotServedHere(f"llama.cpp supports only a part of {RESPONSES.path}", f"forward to {CHAT.path}")
-    return lowest_first_fields(request.priority) if "vllm" in (preset, owner) else {}
+    if not is_llama_cpp(spec, owner):
+        return lowest_first_fields(request.priority) if "vllm" in (spec.preset, owner) else {}
+    route = request.route
+    if route is RESPONSES or (route is MESSAGES and _loses_part_of_messages(request)):
+        raise NotServedHere(f"llama.cpp supports only a part of {route.path}", f"forward to {CHAT.path}")
+    if route is CHAT:
+        return chat_fields(lambda name: request.field(name, object))
+    if route is COMPLETIONS:
+        return completion_fields(lambda name: request.field(name, object))
+    return {}
+
+
+def _loses_part_of_messages(request: UpstreamBody) -> bool:
+    """Return whether llama.cpp's own Messages route would ignore something that changes the result."""
+    choice = request.field("tool_choice", dict) or {}
+    thinking = request.field("thinking", dict) or {}
+    return bool(
+        any(request.field(name, object) for name in _DROPPED_FIELDS)
+        or choice.get("type") in ("none", "tool")
+        or choice.get("disable_parallel_tool_use")
+        or thinking.get("type") == "disabled"
+        or _DROPPED_CONTENT.search(request.http.body)
+    )
 
 
 def is_llama_cpp(spec: ModelSpec, owner: str) -> bool:
@@ -52,6 +80,8 @@ def relay_for(request: UpstreamBody, spec: ModelSpec, owner: str) -> ResponseRel
             return LlamaNativeRelay(request)
         if route is COMPLETIONS and (request.field("echo", bool) or request.field("logprobs", int) is not None):
             return LlamaCompletionRelay(request)
+        if route is EMBEDDINGS and request.field("dimensions", object) is not None:
+            return LlamaEmbeddingRelay(request)
     return ResponseRelay(request.client_model, route.stream)
 
 

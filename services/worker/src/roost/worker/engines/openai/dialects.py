@@ -15,6 +15,7 @@ from roost.worker.engines.interface import NO_CHAT_TEMPLATE, Resume, Sampling
 from roost.worker.engines.openai.wire import continued, request_body, route_of
 from roost.worker.engines.replay import TokenReplay, plan_replay
 from roost.worker.engines.seeds import token_seed
+from roost.worker.engines.upstream.llama_fields import chat_fields
 from roost.worker.engines.upstream.server import Server
 
 BATCHED: Final = "llama-server batches requests, which may change the output"
@@ -101,7 +102,7 @@ class LlamaServer:
             raise InvalidField("messages", NO_CHAT_TEMPLATE)
         request = self._chats.build_request(chat, sampling, resume)
         own = {name: value for name, value in request.body.items() if name not in sampling.inherited_sampling}
-        return replace(request, body={**llama_sampling(sampling), **own, "return_progress": True})
+        return replace(request, body={**llama_sampling(sampling), **own, **chat_fields(own.get), "return_progress": True})
 
 
 class WithAdapter:

@@ -210,7 +210,7 @@ class Generator:
                                 yield stalled(client)
                     whole = call.result() or (200, (), b"")
             try:
-                tokens, prompt_tokens = read_embeddings(whole[2], len(embedding.inputs))
+                tokens, prompt_tokens = read_embeddings(whole[2], len(embedding.inputs), embedding.dimensions)
             except ValueError as error:
                 raise EngineFailed(self._spec.name, f"the response of {client.server} cannot be read: {error}") from error
         trial.succeeded()
