@@ -175,7 +175,9 @@ def test_dimensions_cuts_and_normalizes_each_vector(post, path, fields):
     for size in (1, 8, WIDTH):
         wanted = [[number / math.hypot(*vector[:size]) for number in vector[:size]] for vector in whole]
         assert vectors(post(path, dimensions=size, **fields)) == [pytest.approx(vector, abs=1e-3) for vector in wanted]
-    for size in (WIDTH + 1, 0, -1, 1.5, "8"):
+    if path == "/api/embed":
+        assert len(vectors(post(path, dimensions=0))[0]) == WIDTH
+    for size in (WIDTH + 1, -1, 1.5, "8", *[0] * (path == EMBEDDINGS)):
         assert_rejected(post(path, dimensions=size, **fields), "dimensions")
 
 
@@ -214,6 +216,8 @@ def test_an_output_format_applies_on_every_route(post):
     wanted = {"type": "json_schema", "json_schema": {"name": "seven", "schema": SCHEMA}}
     assert ok(post(COMPLETIONS, response_format=wanted))["choices"][0]["text"].strip() in ("7", "8")
     assert ok(post("/api/generate", raw=True, format=SCHEMA))["response"].strip() in ("7", "8")
+    assert ok(post(COMPLETIONS, json_schema={"const": {"forced": "text"}}, max_tokens=200))["choices"][0]["text"].count('"forced"') == 1
+    assert post(COMPLETIONS, json_schema={"type": "nonsense"}).status_code == 400
     message = ok(post(MESSAGES, max_tokens=200, output_config={"format": {"type": "json_schema", "schema": SCHEMA}}))
     assert message["content"][-1]["text"].strip() in ("7", "8")
 

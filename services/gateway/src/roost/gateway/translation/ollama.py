@@ -28,6 +28,7 @@ from roost.gateway.translation.ollama_request import (
 )
 from roost.gateway.translation.ollama_response import OllamaWriter, embed_response, single_embedding_response
 from roost.gateway.translation.to_chat import decode_body
+from roost.relay.json_fields import value_of
 from roost.relay.routes import CHAT, EMBEDDINGS
 
 API_VERSION: Final = "0.12.11"  # clients enable features by Ollama's version, so this is not Roost's
@@ -91,6 +92,8 @@ class _OllamaRoutes:
         if misplaced:
             raise InvalidField("prompt" if is_batch else "input", "is on the wrong route; /api/embed takes input, /api/embeddings prompt")
         name, (model, _) = request.model or request.name, await resolve(self._backend.models, request)
+        if value_of(others, "dimensions", int) == 0:  # Ollama then gives the whole vector
+            del others["dimensions"]
         inputs = [given] if given and isinstance(given, str) else given or []
 
         async def embed_texts(texts: list[str]) -> FullResponse:

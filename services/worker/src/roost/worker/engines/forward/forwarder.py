@@ -11,7 +11,7 @@ from itertools import groupby
 from typing import Final
 
 from roost.cluster.errors import EngineFailed, InvalidField, NotServedHere
-from roost.cluster.model_spec import ModelSpec
+from roost.cluster.model_spec import LLAMA_SERVER, ModelSpec
 from roost.cluster.prefix import TOKEN_BYTES
 from roost.cluster.values import table
 from roost.relay.json_fields import join_object, raw, split_object, value_of
@@ -20,6 +20,7 @@ from roost.relay.routes import APPLY_TEMPLATE, CHAT, DETOKENIZE, MESSAGES, Model
 from roost.relay.stream_rules import server_continues
 from roost.worker.engines.forward.llama_completions import LlamaCompletionRelay, echoed_prompts
 from roost.worker.engines.forward.response_relay import ResponseRelay, packed_embeddings
+from roost.worker.engines.forward.schema_grammar import grammar_fields
 from roost.worker.engines.forward.server_quirks import counting_all_choices, is_llama_cpp, quirk_fields, relay_for
 from roost.worker.engines.interface import NO_CHAT_TEMPLATE, Finished, FinishReason, GenerationEvent, Paused, PrefillDone, Resume
 from roost.worker.engines.server_request import ServerRequest, ServerTraits, split_resume, stalled
@@ -114,6 +115,8 @@ class Forwarder:
         if not self._traits.can_chat and route not in PLAIN_PROMPT_ROUTES and (route.task is Task.GENERATE or route is APPLY_TEMPLATE):
             raise InvalidField("messages", NO_CHAT_TEMPLATE)
         quirks = quirk_fields(request, self._spec, server.owner)
+        if self._spec.engine == LLAMA_SERVER:
+            quirks = {**quirks, **await grammar_fields(request, quirks)}
         relay = None if paused is None else paused.parser
         if not isinstance(relay, ResponseRelay):
             relay = await self._new_relay(request, request_id)
