@@ -28,7 +28,7 @@ async def grammar_fields(request: UpstreamBody, replaced: Mapping[str, object]) 
         return {}
     try:
         return {"grammar": await asyncio.to_thread(convert, schema or {"type": "object"})}
-    except Exception as error:  # it checks a schema with assertions, or not at all
+    except Exception as error:  # noqa: BLE001 - it checks a schema with assertions, or not at all
         field = "response_format" if "json_schema" in replaced else "json_schema"
         raise InvalidField(field, f"is not a JSON schema that llama.cpp supports: {message_of(error)[:200]}") from None
 
