@@ -67,6 +67,7 @@ async def test_the_migrations_lead_to_the_tables_of_a_new_database_and_older_coo
         for column in ("migration", "identity", "replaces_json", "since"):
             connection.exec_driver_sql(f"ALTER TABLE roost_meta DROP COLUMN {column}")
         connection.exec_driver_sql("DROP TABLE roost_gateways")
+        connection.exec_driver_sql("ALTER TABLE roost_requests DROP COLUMN error")
         for table, column in (("requests", "is_background"), ("usage", "background"), ("usage", "background_tokens")):
             connection.exec_driver_sql(f"ALTER TABLE roost_{table} DROP COLUMN {column}")
 

@@ -319,6 +319,17 @@ def test_a_servers_counts_are_asked_for_without_changing_the_stream(cluster, is_
     assert record["prompt_tokens"] == 11 or not is_supported
 
 
+def test_a_record_keeps_a_servers_error_without_the_messages_that_it_quotes(cluster):
+    with scripted_server() as server:
+        server.script = lambda call: call.reply({"error": {"message": "bad role in {'content': 'a secret'}"}}, 400)
+        settings = {"source": f"http://127.0.0.1:{server.server_port}/v1#x", "options": {"listing": "incomplete"}}
+        cluster.admin("put", "model", "strict", settings)
+        key = cluster.admin("put", "key", "strict", {}).secret
+        assert "a secret" in cluster.gateway.chat("strict", key).text
+    eventually(lambda: past(cluster.gateway, key))
+    assert [record["error"] for record in past(cluster.gateway, key)] == ["bad role in …"]
+
+
 @pytest.mark.e2e
 def test_each_unload_has_its_reason(cluster):
     def last(name):

@@ -36,6 +36,7 @@ class RecentRequest(NamedTuple):
     wait_s: float
     reason: str
     costs: tuple[tuple[str, float], ...] = ()
+    error: str = ""  # the message that its client got; only a gateway knows it
 
 
 class SchedulingTotals(NamedTuple):

@@ -42,6 +42,7 @@ class RecordedRequest(_message.Message):
     PREFILL_S_FIELD_NUMBER: _builtins.int
     DECODE_S_FIELD_NUMBER: _builtins.int
     IS_BACKGROUND_FIELD_NUMBER: _builtins.int
+    ERROR_FIELD_NUMBER: _builtins.int
     at: _builtins.float
     """When it arrived."""
     request_id: _builtins.str
@@ -78,6 +79,8 @@ class RecordedRequest(_message.Message):
     """From the first token to the last."""
     is_background: _builtins.bool
     """True if the request was background work."""
+    error: _builtins.str
+    """The error message that its client got, up to any JSON object that it quotes. Empty: none, or an older gateway served it."""
     def __init__(
         self,
         *,
@@ -99,10 +102,11 @@ class RecordedRequest(_message.Message):
         prefill_s: _builtins.float = ...,
         decode_s: _builtins.float = ...,
         is_background: _builtins.bool = ...,
+        error: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["asked_model", b"asked_model", "at", b"at", "cached_tokens", b"cached_tokens", "decode_s", b"decode_s", "is_background", b"is_background", "is_estimate", b"is_estimate", "key", b"key", "load_s", b"load_s", "model", b"model", "outcome", b"outcome", "output_tokens", b"output_tokens", "prefill_s", b"prefill_s", "prompt_tokens", b"prompt_tokens", "queued_s", b"queued_s", "request_id", b"request_id", "route", b"route", "tenant", b"tenant", "worker", b"worker"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["asked_model", b"asked_model", "at", b"at", "cached_tokens", b"cached_tokens", "decode_s", b"decode_s", "error", b"error", "is_background", b"is_background", "is_estimate", b"is_estimate", "key", b"key", "load_s", b"load_s", "model", b"model", "outcome", b"outcome", "output_tokens", b"output_tokens", "prefill_s", b"prefill_s", "prompt_tokens", b"prompt_tokens", "queued_s", b"queued_s", "request_id", b"request_id", "route", b"route", "tenant", b"tenant", "worker", b"worker"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -66,4 +66,5 @@ def _to_latest_request(served: ServedRequest, wall_offset_s: float) -> RecentReq
         action=served.action if served.result in {"", "ok"} else served.result,
         wait_s=served.first_token_s,
         reason=served.reason,
+        error=served.error,
     )

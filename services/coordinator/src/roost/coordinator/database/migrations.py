@@ -36,8 +36,12 @@ def _add_background(connection: Connection) -> None:
         _add_column(connection, column)
 
 
+def _add_error(connection: Connection) -> None:
+    _add_column(connection, REQUESTS.c.error)
+
+
 # 1 is the tables of release 0.2.0.
-STEPS: Final[dict[int, Callable[[Connection], None]]] = {2: _add_identity, 3: GATEWAYS.create, 4: _add_background}
+STEPS: Final[dict[int, Callable[[Connection], None]]] = {2: _add_identity, 3: GATEWAYS.create, 4: _add_background, 5: _add_error}
 LATEST: Final = max(STEPS)
 
 

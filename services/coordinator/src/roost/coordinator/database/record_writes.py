@@ -14,6 +14,7 @@ from sqlalchemy import Connection, Table, Text, func, select
 from sqlalchemy.dialects import postgresql, sqlite
 
 from roost.coordinator.database.schema import COUNTS, KEY_TOKENS, MODEL_EVENTS, REQUESTS, SOURCES, USAGE
+from roost.service.errors import MAX_TEXT_BYTES
 from roost.service.records.queries import GROUPS, NOT_FAILED, periods_of, periods_of_start
 from roost.service.times import DAY_S
 from roost.v1.records_pb2 import ModelEvent, RecordBatch
@@ -62,8 +63,9 @@ def _rows(table: Table, records: Iterable[Message], now: float) -> list[Row]:
     for record in records:
         row = dict(zip(names, values_of(record), strict=True), serial=random.getrandbits(63))
         for name in texts:
-            if len(text := row[name]) > MAX_TEXT or "\0" in text:
-                row[name] = text[:MAX_TEXT].replace("\0", "\ufffd")
+            limit = MAX_TEXT_BYTES if name == "error" else MAX_TEXT
+            if len(text := row[name]) > limit or "\0" in text:
+                row[name] = text[:limit].replace("\0", "\ufffd")
         for name in numbers:
             if not 0 <= row[name] <= MAX_NUMBER:
                 row[name] = 0

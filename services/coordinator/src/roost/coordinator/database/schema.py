@@ -60,6 +60,7 @@ REQUESTS: Final = _log(
     *_columns(Boolean, "is_estimate"),
     *_columns(Double, "queued_s", "load_s", "prefill_s", "decode_s"),
     Column("is_background", Boolean, nullable=False, server_default=false()),
+    Column("error", Text, nullable=False, server_default=""),
     # The last columns answer a further filter without reading the records, which lie scattered.
     Index("roost_requests_by_key", "key", "at", "serial", "model", "tenant", *_FILTERED),
     Index("roost_requests_by_tenant", "tenant", "at", "serial", "model", "key", *_FILTERED),

@@ -51,6 +51,7 @@ class EndedRun(NamedTuple):
     used: Used
     prompt_index: int | None = None  # as in GatewayRequest
     is_background: bool = False
+    error: str = ""
 
 
 runs_of_call: ContextVar[list[EndedRun] | None] = ContextVar("runs_of_call", default=None)
@@ -153,6 +154,7 @@ class RequestRecorder(RecordSender):
             worker=run.worker,
             outcome=run.outcome,
             is_background=run.is_background,
+            error=run.error,
             **used._asdict(),
         )
         if run.caller is not None:

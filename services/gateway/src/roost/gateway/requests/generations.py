@@ -94,6 +94,7 @@ class Generations:
             result = "invalid_field" if served.is_rejected else "ok"
         except RoostError as error:
             result = (CallTimedOut if isinstance(error, GenerationInterrupted) and error.is_timeout else error).reason.lower()
+            served.keep_error(str(error))
             falls_back = request.has_fallback and status_of(error) is grpc.StatusCode.UNIMPLEMENTED
             if isinstance(error, InvalidField | NotAllowed | NotIdentified | QuotaExceeded):
                 served.meter.reject()

@@ -51,6 +51,7 @@ class RequestReporter:
 
     def record_not_admitted(self, served: ServedRequest, error: RoostError) -> None:
         self.count_rejection(type(error))
+        served.keep_error(str(error))
         self._write_record(served, error.reason.lower())
 
     def log_rejection(self, protocol: str, request_id: str, error: RoostError) -> None:
@@ -105,6 +106,7 @@ class RequestReporter:
             used,
             request.prompt_index,
             served.is_background,
+            served.error,
         )
         if served.runs_of_call is None:
             self.recorder.record((run,))

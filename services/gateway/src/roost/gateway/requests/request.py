@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable
 from contextvars import ContextVar
 from dataclasses import dataclass, field, replace
@@ -21,6 +22,7 @@ from roost.cluster.errors import RoostError
 from roost.cluster.values import value
 from roost.flow.config import BACKGROUND_WAIT_S, MAX_ADMISSION_S
 from roost.flow.flow import MIN_TIMEOUT_S
+from roost.gateway.http.errors import api_error_of_response
 from roost.gateway.metrics import Exemplar
 from roost.gateway.records.meter import Meter
 from roost.gateway.records.recorder import EndedRun, runs_of_call
@@ -29,10 +31,12 @@ from roost.placement.decision import Action
 from roost.relay.messages import HttpChunk
 from roost.relay.routes import MISSING_ROUTE_STATUSES
 from roost.service.auth.callers import caller
+from roost.service.errors import MAX_TEXT_BYTES, truncate_utf8
 from roost.service.telemetry.tracing import OpenSpan, Spans, trace_id, traceparent
 
 NAME: Final = "the gateway"
 WAITING: Final = "waiting"  # for a worker
+_QUOTED_OBJECT: Final = re.compile(r"""\{\s*["'].*""", re.DOTALL)  # and all that follows it
 _WAITS: Final = (WAITING, Phase.QUEUED.value, Phase.LOADING.value)
 
 GatewayEvent = Event | HttpChunk
@@ -111,6 +115,7 @@ class ServedRequest:
         self.action = ""
         self.reason = ""
         self.result = ""  # empty while the request runs
+        self.error = ""  # the message, if it has failed
         self.traceparent = traceparent.get()  # parent of the scheduler's and worker's spans
         self._span: OpenSpan | None = None
         self.inference_span: InferenceSpan | None = None
@@ -135,6 +140,11 @@ class ServedRequest:
         """The Prometheus exemplar that links a measurement to this request's trace, if it is sampled."""
         return None if self._span is None else {"trace_id": trace_id(self.traceparent)}
 
+    def keep_error(self, message: str) -> None:
+        """Keep an error's message for the records. A JSON object in it is left out, because servers quote a request's messages so."""
+        kept = _QUOTED_OBJECT.sub("…", message)
+        self.error = truncate_utf8(kept, MAX_TEXT_BYTES)
+
     def end(self, result: str) -> None:
         """Record the request's result and end its tracing span. Free the prompt, since this object is kept for the web console."""
         self.result = result
@@ -155,6 +165,7 @@ class ServedRequest:
         if isinstance(event, HttpChunk):
             self.is_rejected = event.status >= 400
             self.lacks_route = event.status in MISSING_ROUTE_STATUSES
+            self.keep_error(api_error_of_response(event.status, event.body).message if self.is_rejected else "")
             if event.is_stream and self.tokens > 0 and not self.was_preempted:
                 self.resumes += 1
             self.tokens = event.tokens + (self.tokens if event.is_continuation else 0)
