@@ -1,4 +1,4 @@
-"""An operator's day in the console: a real Chromium, `roost serve` and a real model. The hub is a stand-in."""
+"""An operator's day in the console: a real Chromium, `roost up` and a real model. The hub is a stand-in."""
 
 import asyncio
 import json
@@ -10,8 +10,9 @@ import pytest
 from browsers import IN_BROWSER, MARKUP, complaints, keep, open_page
 from engine_subjects import needs_xllamacpp
 from hang_timeout import HANG_TIMEOUT_S
-from serve_process import serving
+from serve_process import ROOST, running
 from stub_hub import stub_hub
+from unique_ports import free_ports
 
 from roost.cluster.models.builtin_models import builtin_catalogue
 from roost.worker.model_files.store.model_store import ModelStore
@@ -34,7 +35,8 @@ def served(tmp_path):
     with stub_hub() as hub:
         hub.publish("org/SmolLM2-GGUF", "smol-Q8_0.gguf", file.read_bytes())
         hub.publish("org/SmolLM2-GGUF", "smol-F32.gguf", Huge())
-        with serving(tmp_path, **hub.environment(tmp_path)) as served:
+        command = [*ROOST, "up", "--workers=1", f"--log-dir={tmp_path}", "--base-worker-port=0", f"--base-metrics-port={free_ports(90)}"]
+        with running(tmp_path, command, **hub.environment(tmp_path)) as served:
             served.console = served.server.printed(r"http://\S+/console/")[0]
             yield served
 

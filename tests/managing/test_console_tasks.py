@@ -42,7 +42,7 @@ async def test_a_model_is_added_loaded_pinned_read_changed_and_removed(cluster, 
         await page.get_by_role("link", name="Models").click()
         await page.locator("#model-form summary").click()
         await fill(page, "model-form", "Add", source="path:tiny.gguf", name=name, more='{"limits": {"parallel": 0}}')
-        await page.locator("#model-form label:has([name=more]) + .field-error").get_by_text("limits.parallel").wait_for()
+        await page.locator("#model-form label:has([name=more]) .field-error").get_by_text("limits.parallel").wait_for()
         await fill(page, "model-form", "Add", more="")
         await page.locator("#model-result").get_by_text("Can serve it: w.").wait_for()
         row = page.locator("#model-table tr").filter(has=page.get_by_role("rowheader", name=name, exact=True))

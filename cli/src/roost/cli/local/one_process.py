@@ -112,7 +112,7 @@ async def _serve(settings: ServeSettings, log_file: Path, signals: Signals, *, s
         if state is None:
             working.cancel()
         else:
-            async with gateway(settings.gateway, grpc_host=LOOPBACK, other_metrics=registries) as running:
+            async with gateway(settings.gateway, grpc_host=LOOPBACK, other_metrics=registries, is_one_machine=True) as running:
                 freeze_after_start()
                 get_logger().info("serve_started", http_port=running.http_port, grpc_port=running.port, coordinator_port=scheduler.port)
                 with suppress(OSError):  # serving does not depend on a reader of stdout

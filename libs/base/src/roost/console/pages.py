@@ -68,7 +68,13 @@ class Console:
     """The web console as a WSGI application. It is served under the URL path PATH, and "/" redirects there."""
 
     def __init__(
-        self, snapshots: SnapshotCache, config: AccessConfig, playground: PlaygroundRelay | None, admin: AdminRelay | None = None
+        self,
+        snapshots: SnapshotCache,
+        config: AccessConfig,
+        playground: PlaygroundRelay | None,
+        admin: AdminRelay | None = None,
+        *,
+        is_one_machine: bool = False,
     ) -> None:
         """Load the page. Raises CannotStart if the tokens or the audit log cannot be opened."""
         self._snapshots = snapshots
@@ -77,6 +83,7 @@ class Console:
         self._config = config
         self._playground = playground
         self._admin = admin
+        self._is_one_machine = is_one_machine
         self._files = {
             file.name.removesuffix("index.html"): (f"{content_type}; charset=utf-8", file.read_bytes())
             for file in files("roost.console").joinpath("static").iterdir()
@@ -116,7 +123,7 @@ class Console:
             return self._stream(start_response, _scope(query), caller, browser)
         if name == "who":
             may_manage = self._admin is not None and bool(caller.name or browser.is_local)
-            who = {"name": caller.name, "role": caller.role.value, "has_pages": may_manage}
+            who = {"name": caller.name, "role": caller.role.value, "has_pages": may_manage, "is_one_machine": self._is_one_machine}
             return self._respond(start_response, "200 OK", "application/json", dumps(who).encode())
         if name == "explain":
             return self._respond(
@@ -138,9 +145,7 @@ class Console:
                 check_is_json(environ.get("CONTENT_TYPE", ""))
             caller = self._guard.identify(browser)
             if not (caller.name or browser.is_local):  # not even with --insecure: any page can reach the port under its own host name
-                raise NotAllowed(
-                    "a browser without a token", "manage the cluster from another machine; open the console at 127.0.0.1 (ssh -L)"
-                )
+                raise NotAllowed("a browser without a token", "manage Roost from another machine; open the console at 127.0.0.1 (ssh -L)")
             query = dict(parse_qsl(environ.get("QUERY_STRING", "")))
             status, content, content_type = admin(AdminCall(caller, method, path, query, body))
         except RoostError as error:
@@ -238,16 +243,18 @@ def console(
     playground: PlaygroundBackend | None = None,
     gateway_console: str = "",
     admin: Respond | None = None,
+    is_one_machine: bool = False,
 ) -> Iterator[WSGIApplication]:
     """Yield the console application for `source`. Enter it in the event loop. Raises CannotStart.
 
     A gateway passes its `playground` and `admin` routes. Other processes may pass the URL of a gateway's console, to link to it.
+    With `is_one_machine`, the pages open on the models, and leave out workers and routing.
     """
     snapshots = SnapshotCache(source, {"has_playground": playground is not None, "gateway_console": gateway_console})
+    playground_relay = None if playground is None else PlaygroundRelay(playground)
+    admin_relay = None if admin is None else AdminRelay(admin)
     try:
-        yield Console(
-            snapshots, config, None if playground is None else PlaygroundRelay(playground), None if admin is None else AdminRelay(admin)
-        )
+        yield Console(snapshots, config, playground_relay, admin_relay, is_one_machine=is_one_machine)
     finally:
         snapshots.close()
 

@@ -44,7 +44,7 @@ class PlaygroundPrompt(NamedTuple):
     max_tokens: int
     is_chat: bool
     history: tuple[ChatMessage, ...] = ()  # the system prompt and the earlier turns, which only the page keeps
-    temperature: float = 0.0
+    temperature: float | None = None  # None: the model's own
 
 
 class PlaygroundBackend(Protocol):
@@ -52,7 +52,7 @@ class PlaygroundBackend(Protocol):
 
     max_body_bytes: int
 
-    async def models(self) -> Sequence[str]:
+    async def models(self, *, only_chat: bool) -> Sequence[str]:
         """Return the names of the models that the current caller may use, loaded ones first. Raises RoostError."""
         ...
 
@@ -70,18 +70,18 @@ class PlaygroundRelay:
         self._slots = threading.BoundedSemaphore(MAX_RUNNING)
         self.max_body_bytes = min(MAX_BODY_BYTES, backend.max_body_bytes)
 
-    def models(self, caller: Caller) -> Sequence[str]:
+    def models(self, caller: Caller, *, only_chat: bool = False) -> Sequence[str]:
         """Return the names of the models that the caller may use. Raises RoostError."""
 
         async def as_caller() -> Sequence[str]:
             callers.caller.set(caller)  # in this task's own context
-            return await self._backend.models()
+            return await self._backend.models(only_chat=only_chat)
 
         return run_in_loop(self._loop, as_caller())
 
     def form(self, caller: Caller) -> bytes:
         """Return the model names and size limits for the web console's prompt form, as JSON. Raises RoostError."""
-        models = self.models(caller)
+        models = self.models(caller, only_chat=True)
         return json.dumps({"models": models[:MAX_LISTED_MODELS], "max_tokens": MAX_TOKENS, "max_bytes": self.max_body_bytes}).encode()
 
     def run(self, prompt: PlaygroundPrompt, caller: Caller) -> Generator[bytes, None, None]:
@@ -196,7 +196,8 @@ def parse_prompt(body: bytes, content_type: str) -> PlaygroundPrompt:
         raise InvalidField("max_tokens", f"must be a whole number from 1 to {MAX_TOKENS}")
     if not isinstance(is_chat, bool):
         raise InvalidField("chat", "must be true or false")
-    if type(temperature := fields.get("temperature", 0)) not in (int, float) or not 0 <= temperature <= MAX_TEMPERATURE:
+    temperature = fields.get("temperature")
+    if temperature is not None and (type(temperature) not in (int, float) or not 0 <= temperature <= MAX_TEMPERATURE):
         raise InvalidField("temperature", f"must be a number from 0 to {MAX_TEMPERATURE}")
     return PlaygroundPrompt(check_model_name(model), _valid(text), max_tokens, is_chat, _history(fields.get("history", [])), temperature)
 

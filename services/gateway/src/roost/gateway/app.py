@@ -68,12 +68,18 @@ class RunningGateway:
 
 @contextlib.asynccontextmanager
 async def gateway(  # noqa: PLR0915 - it only connects the parts
-    settings: GatewaySettings, *, stop_grace_s: float | None = None, grpc_host: str = "", other_metrics: Sequence[CollectorRegistry] = ()
+    settings: GatewaySettings,
+    *,
+    stop_grace_s: float | None = None,
+    grpc_host: str = "",
+    other_metrics: Sequence[CollectorRegistry] = (),
+    is_one_machine: bool = False,
 ) -> AsyncIterator[RunningGateway]:
     """Run a gateway for the duration of the block, then drain its requests and close the ports.
 
     HTTP and gRPC requests share one grace period: `stop_grace_s`, or else `settings.drain_timeout_s`. Those still open after it end with
     ServerStopping. With `grpc_host`, gRPC listens there and only HTTP on `settings.host`. Its /metrics also has `other_metrics`.
+    `is_one_machine` gives it the console of `roost serve`.
 
     Raises CannotStart if a port is taken or a TLS file cannot be read. The cluster need not be reachable at startup.
     """
@@ -141,7 +147,9 @@ async def gateway(  # noqa: PLR0915 - it only connects the parts
         await rpc.set_serving(True, LIVENESS, READINESS)
         console_source = GatewayConsoleSource(client, generations, clock=time.monotonic)
         playground = GatewayPlayground(client, generations, requests, max_body_bytes=settings.max_body_bytes, clock=time.monotonic)
-        pages = stack.enter_context(console(console_source, access, playground=playground, admin=admin.respond))
+        pages = stack.enter_context(
+            console(console_source, access, playground=playground, admin=admin.respond, is_one_machine=is_one_machine)
+        )
         endpoint = settings.metrics_endpoint._replace(access=access)
         exposition = stack.enter_context(serve_metrics(registry, endpoint, console=pages, others=other_metrics))
         async with asyncio.TaskGroup() as tasks:

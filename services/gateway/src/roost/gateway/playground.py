@@ -14,12 +14,14 @@ from roost.cluster.chat import Chat, ChatMessage
 from roost.cluster.models.listing import listed
 from roost.console.playground import PlaygroundPrompt
 from roost.console.view_model import Json
+from roost.gateway.builtin.request import INHERITED_SAMPLING
 from roost.gateway.errors import REQUEST_MEMORY_FACTOR
 from roost.gateway.requests.generations import Generations
 from roost.gateway.requests.open_requests import OpenRequests
 from roost.gateway.requests.request import GatewayRequest
 
 PROTOCOL: Final = "playground"  # the label in metrics and logs
+DEFAULT_TEMPERATURE: Final = 1.0  # OpenAI's, for an engine that has none of its own
 
 
 class GatewayPlayground:
@@ -37,20 +39,16 @@ class GatewayPlayground:
         self._clock = clock
         self.max_body_bytes = max_body_bytes
 
-    async def models(self) -> Sequence[str]:
+    async def models(self, *, only_chat: bool) -> Sequence[str]:
         """Return the names of the cluster's models, loaded ones first. Raises ClusterUnreachable."""
-        return [
-            each.model.name
-            for each in sorted(listed(await self._generations.model_limits.models()), key=lambda each: (not each.ready_on, each.model.name))
-        ]
+        models = listed(await self._generations.model_limits.models())
+        models.sort(key=lambda each: (not each.ready_on, each.model.name))
+        return [each.model.name for each in models if not (only_chat and each.model.cannot_generate)]
 
     async def run(self, prompt: PlaygroundPrompt) -> AsyncGenerator[dict[str, Json], None]:
         """Run a prompt and yield its events. Each has a `kind`, and `at_s`, the seconds since the prompt arrived. Raises RoostError."""
         content = Chat((*prompt.history, ChatMessage("user", prompt.text))) if prompt.is_chat else prompt.text
-        options = GenerateOptions(max_tokens=prompt.max_tokens, temperature=prompt.temperature)
-        if prompt.temperature:  # sample as a chat through the API does
-            options["inherited_sampling"] = ("top_k", "top_p", "min_p")
-        request = GatewayRequest(PROTOCOL, prompt.model, content, f"playground-{secrets.token_hex(6)}", options)
+        request = GatewayRequest(PROTOCOL, prompt.model, content, f"playground-{secrets.token_hex(6)}", _options(prompt))
         began_at = self._clock()
         with self._generations.admission.request_memory.holding(
             REQUEST_MEMORY_FACTOR * len((content if isinstance(content, str) else content.text).encode())
@@ -58,6 +56,14 @@ class GatewayPlayground:
             async with self._requests.track(), aclosing(self._generations.generate(request)) as events:
                 async for event in events:
                     yield {**_describe(event, request.request_id), "at_s": round(self._clock() - began_at, 4)}
+
+
+def _options(prompt: PlaygroundPrompt) -> GenerateOptions:
+    """Sample as an API request does: the model's own values apply where the user has set none."""
+    if prompt.temperature is None:
+        return GenerateOptions(max_tokens=prompt.max_tokens, temperature=DEFAULT_TEMPERATURE, inherited_sampling=INHERITED_SAMPLING)
+    inherited = [name for name in INHERITED_SAMPLING if name != "temperature"]
+    return GenerateOptions(max_tokens=prompt.max_tokens, temperature=prompt.temperature, inherited_sampling=inherited)
 
 
 def _describe(event: Event, request_id: str) -> dict[str, Json]:

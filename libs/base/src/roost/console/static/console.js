@@ -6,6 +6,7 @@ import { drawPages, setViewer } from "./pages.js";
 import { drawGpus, drawMap, drawTiers } from "./placement.js";
 import { drawPlayground } from "./playground.js";
 import { drawEvents, drawRequests } from "./requests.js";
+import { site, useOneMachine } from "./site.js";
 import { drawTotals, remember } from "./totals.js";
 
 const RETRY_MS = 1000;
@@ -24,8 +25,10 @@ function draw(frame) {
   setStatus("live");
   if (!page.isSigningIn) $("sign-in").hidden = true;
   $("shown").hidden = false;
-  $("about").textContent = `${frame.who} · ${frame.plane} mode · policy ${frame.policy}`;
-  document.title = `Roost: ${frame.who}`;
+  if (!site.isOneMachine) {
+    $("about").textContent = `${frame.who} · ${frame.plane} mode · policy ${frame.policy}`;
+    document.title = `Roost: ${frame.who}`;
+  }
   drawMap(frame, page.scope, show);
   for (const part of [drawPages, drawTotals, drawPlayground, drawGpus, drawTiers, drawRequests, drawEvents]) part(frame);
   return undefined;
@@ -33,7 +36,8 @@ function draw(frame) {
 
 async function identify(signal) {
   const viewer = await (await call("who", { signal })).json();
-  $("viewer").textContent = viewer.name ? `${viewer.name} (${viewer.role})` : `not signed in (${viewer.role})`;
+  if (viewer.is_one_machine && !site.isOneMachine) useOneMachine();
+  $("viewer").textContent = viewer.name ? `${viewer.name} (${viewer.role})` : site.isOneMachine ? "" : `not signed in (${viewer.role})`;
   $("sign-out").hidden = !sessionStorage.getItem("token");
   $("use-key").hidden = Boolean(viewer.name) || !viewer.has_pages;
   setViewer(viewer);

@@ -3,7 +3,7 @@
 export const seconds = (value) => (value < 0.0005 ? "0 s" : value < 0.9995 ? `${Math.round(value * 1000)} ms` : `${value.toFixed(value < 10 ? 1 : 0)} s`);
 export const clock = (at) => new Date(at * 1000).toLocaleTimeString([], { hour12: false });
 export const share = (part, whole) => (whole > 0 ? `${Math.round((100 * part) / whole)} %` : "–");
-export const size = (bytes) => (bytes >= 1e12 ? `${(bytes / 1e12).toFixed(1)} TB` : bytes >= 1e9 ? `${(bytes / 1e9).toFixed(1)} GB` : `${Math.round(bytes / 1e6)} MB`);
+export const size = (bytes) => (bytes >= 1e12 ? `${(bytes / 1e12).toFixed(1)} TB` : bytes >= 1e9 ? `${(bytes / 1e9).toFixed(1)} GB` : bytes && bytes < 1e6 ? `${Math.ceil(bytes / 1e3)} kB` : `${Math.round(bytes / 1e6)} MB`);
 export const statusCounts = (counts) => Object.entries(counts).map(([status, count]) => `${count} ${status}`).join(", ");
 export const isHealthy = (counts) => !counts.suspect && !counts.dead;
 export const count = (number) => number.toLocaleString("en");

@@ -3,6 +3,7 @@
 import { CallError } from "./api.js";
 import { $, make } from "./dom.js";
 import { admin, listOf, report } from "./manage.js";
+import { site } from "./site.js";
 
 /** The common settings of each kind, as [setting, label, placeholder or choices, type]. */
 const FIELDS = {
@@ -14,7 +15,7 @@ const FIELDS = {
     ["gpus", "GPUs", "automatic"],
     ["min_copies", "Min replicas", "0"],
     ["max_copies", "Max replicas", "any"],
-    ["idle_unload_s", "Unload when idle for", "never, or 5m", "idle"],
+    ["idle_unload_s", "Unload when idle for", "default, 5m or never", "idle"],
     ["workers", "Only these workers", "all", "list"],
     ["request.defaults.temperature", "Default temperature", "the model's", "number"],
   ],
@@ -32,6 +33,9 @@ const FIELDS = {
   tenant: [["weight", "Weight", "1"], ["at_once", "Requests at once", "any"], ["requests_per_s", "Requests per second", "any"]],
 };
 
+const ONE_MACHINE_LABELS = { min_copies: "Keep loaded (1 or 0)" };
+const FOR_CLUSTERS = ["max_copies", "workers"];
+
 const mistake = (field, problem) => new CallError(problem, 400, field);
 
 /** Build the fields for a kind of entry, with the values of `settings`. Return them, and the settings that have no field. */
@@ -43,7 +47,8 @@ export function fieldsFor(kind, settings = {}) {
       ? make("select", { name }, ...hint.map((choice) => make("option", { selected: choice === value }, choice)))
       : make("input", type === "flag" ? { name, type: "checkbox", checked: value === true } : { name, placeholder: hint, value: textOf(value, type) });
     input.stored = value;
-    return make("label", { class: ["wide", "flag"].includes(type) && type }, label, input);
+    const text = (site.isOneMachine && ONE_MACHINE_LABELS[name]) || label;
+    return make("label", { class: FOR_CLUSTERS.includes(name) ? "for-clusters" : ["wide", "flag"].includes(type) && type }, text, input);
   });
   return { labels, rest };
 }
@@ -107,9 +112,9 @@ export async function submit(form, resultId, doing, work) {
       return await work();
     } catch (error) {
       const input = error instanceof CallError && error.field && (form.elements.namedItem(error.field) ?? form.elements.more);
-      if (!input) throw error;
+      if (!input || input.closest(".one-machine .for-clusters")) throw error;
       isValid = false;
-      showAt(input, error.message);
+      showAt(input, withLabel(input, error.message));
       return [];
     }
   });
@@ -117,10 +122,15 @@ export async function submit(form, resultId, doing, work) {
   return isDone && isValid;
 }
 
+/** Turn "limits.parallel: must be…" into "Parallel requests: must be…". A setting in the JSON field keeps its name. */
+function withLabel(input, message) {
+  const [setting, ...problem] = message.split(": ");
+  const isAboutField = problem.length && `.${setting}`.endsWith(`.${input.name}`);
+  return isAboutField ? [input.closest("label").firstChild.textContent.trim(), ...problem].join(": ") : message;
+}
+
 function showAt(input, problem) {
-  const id = `${input.form.id}-error`;
-  input.closest("label").after(make("p", { id, class: "field-error bad", role: "alert" }, problem));
-  input.setAttribute("aria-describedby", id);
+  input.after(make("span", { class: "field-error bad", role: "alert" }, problem)); // in the label, so it is read with the field
   input.ariaInvalid = "true";
   input.closest("details")?.setAttribute("open", "");
   input.focus();
@@ -134,11 +144,15 @@ export function onSubmit(id, handle) {
   });
 }
 
+/** Return whether an entry's settings lie over a found or built-in model, which keeps its own source. */
+export const liesOverFound = ({ origin, details }) => ["found", "built-in"].includes(origin) || Boolean(details?.overrides);
+
 /** Fill the form `id` with an entry's settings. Its save fails if another operator has changed the entry meanwhile. */
 export function editIn(id, entry, onSaved) {
   const { kind, name, settings, revision } = entry;
   const layout = kind === "model" && settings.base ? "adapter" : kind;
   const { labels, rest } = fieldsFor(layout, settings);
+  for (const label of labels) label.hidden = liesOverFound(entry) && label.control.name === "source";
   const hasRest = Object.keys(rest).length > 0;
   const more = make("textarea", { name: "more", rows: 5, spellcheck: "false" }, hasRest ? JSON.stringify(rest, null, 2) : "");
   const others = make("details", { open: hasRest }, make("summary", {}, "Other settings"), make("label", {}, "As JSON", more));

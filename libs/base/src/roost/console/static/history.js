@@ -4,9 +4,12 @@ import { $, bar, legendOf, make, styled } from "./dom.js";
 import { count, duration, moment, words } from "./format.js";
 import { MAX_ROWS, admin, drawTable, latest, report, withoutEmpty } from "./manage.js";
 import { explain } from "./requests.js";
+import { site } from "./site.js";
 
 const REASONS = { request: "a request needed it", evicted: "evicted to load", operator: "by the operator", scheduler: "by the scheduler" };
 const PHASES = { queued_s: "queued", load_s: "loading the model", prefill_s: "prefill", decode_s: "decode" };
+
+const PHONE_ROWS = 20; // of past requests on a page, where each takes several lines
 
 const state = { filter: {}, page: "", next: "" };
 const NO_NAMES = ["operator", "unnamed"]; // of `roost init`'s certificate, and of a caller without a credential
@@ -17,8 +20,10 @@ const hasFailed = ({ outcome }) => !["ok", "cancelled"].includes(outcome);
 const tokensOf = (each) => `${each.is_estimate ? "about " : ""}${count(each.prompt_tokens)} + ${count(each.output_tokens)}`;
 const timeOf = (each) => Object.keys(PHASES).reduce((sum, field) => sum + each[field], 0);
 
+const pageSize = () => (matchMedia("(max-width: 50rem)").matches ? PHONE_ROWS : undefined);
+
 export const drawHistory = latest(
-  () => Promise.all([admin("GET", "requests", { query: withoutEmpty({ ...state.filter, page: state.page }) }), drawModels()]),
+  () => Promise.all([admin("GET", "requests", { query: withoutEmpty({ ...state.filter, page: state.page, limit: pageSize() }) }), drawModels()]),
   ([{ requests, next }]) => {
     drawTable("past-table", requests, requestCells, { classOf: (each) => (hasFailed(each) ? "failed" : "") });
     state.next = next;
@@ -41,10 +46,11 @@ function requestCells(each) {
 function openRequest(each) {
   const facts = [
     ["Outcome", make("span", { class: hasFailed(each) && "bad" }, words(each.outcome))],
+    ["Error", each.error && make("span", { class: "bad" }, each.error)],
     ["Arrived", `${moment(each.at)} at ${each.route}${each.is_background ? ", as background work" : ""}`],
     ["Key", [each.key, each.tenant].filter(Boolean).join(" of the tenant ")],
     ["Model", each.model && each.model !== each.asked_model ? `${each.model}, asked for as ${each.asked_model}` : each.asked_model],
-    ["Worker", each.worker],
+    ["Worker", site.isOneMachine ? "" : each.worker],
     ["Tokens", `${tokensOf(each)}, with ${count(each.cached_tokens)} of the prompt cached`],
   ].filter(([, value]) => value);
   const { decode_s: _, ...unsplit } = { ...PHASES, prefill_s: "prefill and decode" }; // a response that is not streamed hides its first token
@@ -54,7 +60,7 @@ function openRequest(each) {
     make("h3", {}, `Where its ${duration(timeOf(each))} went`),
     bar(parts, timeOf(each)),
     legendOf(parts.map(([kind, value, name]) => [kind, name, duration(value)])),
-    make("h3", {}, "Routing decision"),
+    make("h3", { class: "for-clusters" }, "Routing decision"),
   ];
   explain(each.request_id, details);
 }
@@ -68,9 +74,9 @@ export function eventCells(each) {
 async function drawModels() {
   if ($("timeline-section").hidden) return; // only operators may read it
   const since = $("timeline-since").value;
-    const [timeline, { events }] = await Promise.all([admin("GET", "timeline", { query: { since } }), admin("GET", "history", { query: { since, limit: 10 } })]);
-    drawTimeline(timeline);
-    drawTable("event-table", events, eventCells, { classOf: ({ event }) => (event === "load_failed" ? "failed" : "") });
+  const [timeline, { events }] = await Promise.all([admin("GET", "timeline", { query: { since } }), admin("GET", "history", { query: { since, limit: 10 } })]);
+  drawTimeline(timeline);
+  drawTable("event-table", events, eventCells, { classOf: ({ event }) => (event === "load_failed" ? "failed" : "") });
 }
 
 function drawTimeline({ since: asked, until, stays }) {
@@ -79,7 +85,7 @@ function drawTimeline({ since: asked, until, stays }) {
   const period = (kind, from, to, title) => styled(make("i", { class: kind, title }), { left: percent(Math.max(0, from - since)), width: percent(to - Math.max(from, since)) });
   const lanes = new Map();
   for (const stay of stays) {
-    const name = `${stay.worker} · ${stay.model}`;
+    const name = site.isOneMachine ? stay.model : `${stay.worker} · ${stay.model}`;
     if (!lanes.has(name)) lanes.set(name, []);
     if (stay.load_s) lanes.get(name).push(period("loading", stay.since - stay.load_s, stay.since, `loaded in ${duration(stay.load_s)}`));
     lanes.get(name).push(period("ready", stay.since, stay.until, stay.reason ? `until ${moment(stay.until)}: ${why(stay)}` : "still loaded"));

@@ -34,7 +34,7 @@ function keyCells(key) {
 
 function tenantCells(tenant) {
   const settings = Object.entries(tenant.settings).map((setting) => setting.join(" "));
-  return [tenant.name, settings.join(", "), tenant.origin === "api" ? actions(tenant, "Remove") : "in the coordinator's file"];
+  return [tenant.name, settings.join(", "), tenant.origin === "api" ? actions(tenant, "Remove") : "in the --tenants file"];
 }
 
 function actions(entry, removal) {

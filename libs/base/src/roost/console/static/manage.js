@@ -57,9 +57,10 @@ export const action = (label, subject, onclick) => make("button", { type: "butto
  */
 export function drawTable(id, values, cells, { total = values.length, keyOf = (value) => value, classOf = () => "" } = {}) {
   const [body] = $(id).tBodies;
-  const labels = [...$(id).tHead.rows[0].cells].map((cell) => cell.textContent); // shown in place of the head on a phone
+  const [, ...heads] = $(id).tHead.rows[0].cells;
+  const emptyCell = (head) => make("td", { "data-label": head.textContent, class: head.className || false }); // a phone shows the label
   const shown = values.slice(0, MAX_ROWS);
-  const emptyRow = () => make("tr", {}, make("th", { scope: "row" }), ...labels.slice(1).map((label) => make("td", { "data-label": label })));
+  const emptyRow = () => make("tr", {}, make("th", { scope: "row" }), ...heads.map(emptyCell));
   syncChildren(body, shown.map(keyOf), emptyRow);
   shown.forEach((value, index) => {
     const row = body.rows[index];

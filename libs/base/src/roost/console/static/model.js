@@ -2,11 +2,12 @@
 
 import { problemOf } from "./api.js";
 import { $, bar, legendOf, make, patch } from "./dom.js";
-import { count, size } from "./format.js";
-import { editIn } from "./forms.js";
+import { count, duration, size } from "./format.js";
+import { editIn, liesOverFound } from "./forms.js";
 import { eventCells } from "./history.js";
 import { admin, drawTable, latest, report } from "./manage.js";
-import { ORIGINS, describeSaved, modelActions, removeAction, replicaLines, sourceOf, workersOf } from "./model-parts.js";
+import { describeSaved, modelActions, originOf, removeAction, replicaLines, resetAction, sizeOf, sourceOf, workersOf } from "./model-parts.js";
+import { site } from "./site.js";
 
 const PARTS = { weights_bytes: "weights", kv_cache_bytes: "KV cache", buffers_bytes: "buffers" };
 const SLOW_REFRESH_MS = 10_000; // the workers are asked for the memory and the logs
@@ -19,8 +20,8 @@ export function drawModel(name) {
     $("model-name").textContent = name;
     $("model-details").hidden = true;
     $("settings-form").isEdited = false;
-    for (const id of ["model-state", "model-actions", "model-page-result", "settings-form-result", "model-memory", "model-logs"]) $(id).replaceChildren();
-    drawTable("model-events", [], eventCells);
+    for (const id of ["model-state", "model-actions", "model-page-result", "settings-form-result", "model-memory", "model-applied-facts", "model-logs"]) $(id).replaceChildren();
+    for (const id of ["model-events", "model-applied"]) drawTable(id, [], () => []);
   }
   return drawState(name);
 }
@@ -29,29 +30,39 @@ const drawState = latest(
   (name) => Promise.all([admin("GET", "models", { name }), admin("GET", "replicas")]),
   ([entry, state], name) => {
     if (name !== shown.name) return;
-    const replicas = replicaLines(name, state);
-    const facts = [
-      ["Loaded on", ...(replicas.length ? replicas : ["no worker"])],
-      ["Source", sourceOf(entry)],
-      ["Size", entry.details.size_bytes ? size(entry.details.size_bytes) : ""],
-      ["Defined in", ORIGINS[entry.origin] ?? entry.origin],
-      ["Workers", workersOf(entry)],
-      ["Change", (entry.changes ?? []).map(({ worker, stage }) => `${worker}: ${stage}`).join(", ")],
-    ].filter(([, value]) => value);
-    patch($("model-state"), facts.flatMap(([label, ...value]) => [make("dt", {}, label), make("dd", {}, ...value)]));
-    patch($("model-actions"), [...modelActions(name, state, change), ...(entry.origin === "api" ? [removeAction(entry, leave)] : [])]);
+    patch($("model-state"), factParts(factsOf(entry, replicaLines(name, state))));
+    const undo = entry.details.overrides ? resetAction(entry, change) : removeAction(entry, leave);
+    patch($("model-actions"), [...modelActions(name, state, change), ...(entry.origin === "api" ? [undo] : [])]);
     $("model-details").hidden = false;
     drawSettings(entry);
     const key = `${entry.revision} ${$("model-state").textContent.replace(/[\d.]/g, "")}`;
     if (key !== shown.detailsFor || Date.now() - shown.detailsAt > SLOW_REFRESH_MS) {
       Object.assign(shown, { detailsFor: key, detailsAt: Date.now() });
-      for (const draw of [drawMemory, drawEvents, drawLogs]) draw(name).catch((error) => patch($("model-page-result"), [problemOf(error)]));
+      for (const draw of [drawMemory, drawApplied, drawEvents, drawLogs]) draw(name).catch((error) => patch($("model-page-result"), [problemOf(error)]));
     }
   },
 );
 
+/** Build the terms of a <dl> from each fact's label and content. A fact without content is left out. */
+const factParts = (facts) => facts.filter(([, value]) => value).flatMap(([label, ...value]) => [make("dt", {}, label), make("dd", {}, ...value)]);
+
+function factsOf(entry, replicas) {
+  const changes = entry.changes ?? [];
+  const common = [["Source", sourceOf(entry)], ["Size", sizeOf(entry)]];
+  if (site.isOneMachine) {
+    return [["State", replicas[0] ?? "not loaded"], ...common, ["Problem", workersOf(entry)], ["Change", changes[0]?.stage]];
+  }
+  return [
+    ["Loaded on", ...(replicas.length ? replicas : ["no worker"])],
+    ...common,
+    ["Defined in", originOf(entry)],
+    ["Workers", workersOf(entry)],
+    ["Change", changes.map(({ worker, stage }) => `${worker}: ${stage}`).join(", ")],
+  ];
+}
+
 function drawSettings(entry) {
-  const isEditable = entry.origin === "api";
+  const isEditable = entry.origin === "api" || liesOverFound(entry);
   $("settings-form").hidden = $("discard").hidden = !isEditable;
   $("settings-fixed").hidden = isEditable;
   $("settings-text").hidden = !Object.keys(entry.settings).length;
@@ -76,10 +87,16 @@ function section(path, id, draw, query = {}) {
 }
 
 const orElse = (parts, text) => (parts.length ? parts : [make("p", { class: "none" }, text)]);
-const drawMemory = section("fits", "model-memory", ({ fits }) => orElse(fits.flatMap(fitParts), "No connected worker has this model."));
+const drawMemory = section("fits", "model-memory", ({ fits }) => orElse(fits.flatMap(fitParts), "This model is not served now."));
+const drawApplied = section("description", "model-applied-facts", ({ file, settings, unloads_in_s: unloadsIn }) => {
+  const cells = ({ key, value_json: value, origin }) => [key, make("span", { class: "mono" }, value), origin];
+  drawTable("model-applied", settings, cells);
+  const facts = [["File", file && make("span", { class: "mono" }, file)], ["Unloads in", unloadsIn === undefined ? "" : duration(unloadsIn)]];
+  return [make("dl", { class: "facts" }, ...factParts(facts))];
+});
 const drawLogs = section("logs", "model-logs", ({ logs }) => {
-  const parts = Object.entries(logs).flatMap(([worker, text]) => [make("h3", {}, worker), make("pre", { tabindex: "0" }, text || "No output.")]);
-  return orElse(parts, "No worker has started a process for this model.");
+  const parts = Object.entries(logs).flatMap(([worker, text]) => [make("h3", { class: "for-clusters" }, worker), make("pre", { tabindex: "0" }, text || "No output.")]);
+  return orElse(parts, "No process has been started for this model.");
 });
 const drawEvents = section(
   "history",
@@ -101,7 +118,7 @@ function fitParts(fit) {
     const title = make("p", {}, make("b", {}, device.is_gpu ? `GPU ${index + 1}` : "RAM"), make("span", {}, size(total)));
     return make("div", {}, title, bar(parts, total), ...(fit.layers ? [legendOf(parts.map(([kind, bytes, name]) => [kind, name, size(bytes)]))] : []));
   });
-  return [make("h3", {}, fit.worker), make("p", { class: problem ? "bad" : "none" }, problem || plan), make("div", { class: "pools" }, ...devices)];
+  return [make("h3", { class: "for-clusters" }, fit.worker), make("p", { class: problem ? "bad" : "none" }, problem || plan), make("div", { class: "pools" }, ...devices)];
 }
 
 async function change(doing, work) {
@@ -117,5 +134,8 @@ $("discard").addEventListener("click", () => {
 });
 
 async function leave(doing, work) {
-  if (await report("model-page-result", doing, work)) location.hash = "#models";
+  if (!(await report("model-page-result", doing, work))) return;
+  $("model-result").replaceChildren(...$("model-page-result").children); // it says what was freed
+  $("model-result").classList.remove("bad");
+  location.hash = "#models";
 }

@@ -5,7 +5,8 @@ import { $, make } from "./dom.js";
 import { size } from "./format.js";
 import { editEntry, jsonIn, onSubmit, submit } from "./forms.js";
 import { MAX_ROWS, action, admin, drawTable, filtered, latest, listOf, onFilter, report, withoutEmpty } from "./manage.js";
-import { ORIGINS, describeSaved, modelActions, modelLink, removeAction, replicaLines, sourceOf, workersOf } from "./model-parts.js";
+import { describeSaved, modelActions, modelLink, originOf, ownModels, removeAction, replicaLines, resetAction, sizeOf, sourceOf, workersOf } from "./model-parts.js";
+import { site } from "./site.js";
 
 const PLACES = { gpu: "fits on the GPU", gpu_and_ram: "fits, partly on the CPU", ram: "fits in RAM", "": "too large" };
 const HUB_NAME = /^(hf:|(https:\/\/)?(hf|huggingface)\.co\/)?\w[\w.-]*\/[\w.@-]+(:[\w.-]+|\/(tree\/[\w.-]+\/?)?)?$/i;
@@ -19,8 +20,7 @@ export const drawModels = latest(
   () => Promise.all(["models", "groups", "replicas"].map((path) => admin("GET", path, path === "replicas" ? {} : { query: filtered("model-filter") }))),
   ([models, groups, state]) => {
     const all = [...groups.groups, ...models.models];
-    const own = all.filter(({ origin }) => origin !== "built-in");
-    const shown = own.length && !$("with-built-in").checked ? own : all;
+    const shown = $("with-built-in").checked ? all : ownModels(all);
     const total = models.total + groups.total - (all.length - shown.length);
     drawTable("model-table", shown, (entry) => cells(entry, state), { total, keyOf: ({ name, revision }) => [name, revision] });
   },
@@ -33,11 +33,11 @@ function cells(entry, state) {
   return [
     kind === "model" ? modelLink(name) : name,
     sourceOf(entry),
-    details.size_bytes ? make("span", { class: "whole" }, size(details.size_bytes)) : "",
-    ORIGINS[origin] ?? origin,
+    sizeOf(entry),
+    originOf(entry),
     workersOf(entry),
-    replicaLines(name, state),
-    [...buttons, ...(origin === "api" ? [removeAction(entry, change)] : [])],
+    [...replicaLines(name, state), site.isOneMachine ? workersOf(entry) : ""],
+    [...buttons, ...(origin === "api" ? [(details.overrides ? resetAction : removeAction)(entry, change)] : [])],
   ];
 }
 

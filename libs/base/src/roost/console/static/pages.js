@@ -7,7 +7,9 @@ import { drawKeys } from "./keys.js";
 import { report } from "./manage.js";
 import { drawModel } from "./model.js";
 import { drawModels } from "./models.js";
+import { drawOverview } from "./overview.js";
 import { drawRunning } from "./running.js";
+import { site } from "./site.js";
 import { drawUsage } from "./usage.js";
 import { drawWorkers } from "./workers.js";
 
@@ -17,6 +19,7 @@ const READERS = ["operator", "client", "monitor", "gateway"];
 
 /** Each page has the elements NAME-page and NAME-problem. */
 const PAGES = {
+  cluster: { draw: drawOverview, roles: OPERATOR, refreshMs: 2000 }, // its other parts come from the stream of frames
   running: { draw: drawRunning, roles: READERS, refreshMs: 900 },
   models: { draw: drawModels, roles: OPERATOR, refreshMs: 2000 },
   model: { draw: () => drawModel(subject()), roles: OPERATOR, refreshMs: 900 },
@@ -28,7 +31,8 @@ const PAGES = {
 };
 
 const state = { role: "", dueAt: 0, drawing: "" };
-const mayOpen = (name) => Object.hasOwn(PAGES, name) && PAGES[name].roles.includes(state.role);
+const exists = (name) => Object.hasOwn(PAGES, name) && name !== (site.isOneMachine ? "workers" : "cluster");
+const mayOpen = (name) => exists(name) && PAGES[name].roles.includes(state.role);
 
 function subject() {
   const encoded = location.hash.slice(location.hash.indexOf("/") + 1);
@@ -44,6 +48,7 @@ export function setViewer({ role, has_pages: hasPages }) {
   state.role = hasPages ? role : "";
   for (const link of $("pages").children) link.hidden = link.hash !== "#cluster" && !mayOpen(link.hash.slice(1));
   for (const each of document.querySelectorAll(".for-operators")) each.toggleAttribute("hidden", role !== "operator");
+  $("overview").hidden = !mayOpen("cluster");
 }
 
 /** Show the page that the URL names. A key's holder starts on their own. */
@@ -51,10 +56,10 @@ export async function drawPages() {
   const [asked] = location.hash.slice(1).split("/");
   const name = ["cluster", "playground"].includes(asked) ? "cluster" : ([asked, "account"].find(mayOpen) ?? "cluster");
   $("pages").hidden = !state.role;
-  for (const each of ["cluster", ...Object.keys(PAGES)]) $(`${each}-page`).hidden = each !== name;
+  for (const each of Object.keys(PAGES)) $(`${each}-page`).hidden = each !== name;
   for (const link of $("pages").children) link.ariaCurrent = [`#${name}`, `#${name}s`].includes(link.hash) ? "page" : null;
   const place = `${name} ${location.hash}`;
-  if (name === "cluster" || state.drawing === place || Date.now() < state.dueAt) return;
+  if (!mayOpen(name) || state.drawing === place || Date.now() < state.dueAt) return;
   state.drawing = place;
   const isDrawn = await report(`${name}-problem`, "", PAGES[name].draw);
   if (state.drawing === place) Object.assign(state, { drawing: "", dueAt: Date.now() + (isDrawn ? PAGES[name].refreshMs : AFTER_ERROR_MS) });

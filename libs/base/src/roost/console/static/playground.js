@@ -4,11 +4,12 @@ import { call, eventBatches, problemOf } from "./api.js";
 import { $, make, requestIdButton, syncChildren, tile } from "./dom.js";
 import { seconds, shortLabels, words } from "./format.js";
 import { explain } from "./requests.js";
+import { site } from "./site.js";
 
 const RELIST_S = 30; // how often the list of models is fetched again
 const OPTION_LABEL = 40; // characters of a model name in the list
 const ACTIONS = { serve: "warm", cold_start: "cold start", migrate: "migration" };
-const CACHE_RESULTS = { hit: "already in memory", cold_start: "the worker loaded the model", join: "joined a load in progress" };
+const CACHE_RESULTS = { hit: "already in memory", cold_start: "the model had to be loaded", join: "joined a load in progress" };
 const PHASES = { queued: "Queued", loading: "Loading the model", prefill: "Prefill", decode: "Generating" };
 const ENDINGS = { stop: "Done.", length: "Done: the token limit was reached." };
 
@@ -20,7 +21,7 @@ export function drawPlayground({ at, totals, has_playground: isHere, gateway_con
   $("elsewhere").hidden = isHere || Boolean(url);
   $("to-playground").hidden = !isHere && !url;
   $("to-playground").href = `${isHere ? "" : url.split("#")[0]}#playground`;
-  const key = `${Math.floor(at / RELIST_S)} ${totals.lives.live} ${sessionStorage.getItem("token")}`; // a new worker may bring models
+  const key = `${Math.floor(at / RELIST_S)} ${totals.lives.live} ${location.hash} ${sessionStorage.getItem("token")}`; // a new worker, or another page, may bring models
   if (isHere && key !== form.listedFor) {
     form.listedFor = key;
     listModels();
@@ -36,7 +37,8 @@ async function listModels() {
     $("model").value = chosen;
     $("max-tokens").max = maxTokens;
     form.maxBytes = maxBytes;
-    $("limits").textContent = `Runs like an API request, and nothing is stored. Up to ${Math.floor(maxBytes / 1024)} KiB and ${maxTokens} tokens.`;
+    const limits = `Runs like an API request, and nothing is stored. Up to ${Math.floor(maxBytes / 1024)} KiB and ${maxTokens} tokens.`;
+    $("limits").textContent = models.length ? limits : "No model can chat yet.";
     const isNew = $("usable").hidden;
     $("usable").hidden = false;
     if (isNew && location.hash === "#playground") $("prompt").focus(); // the browser could not scroll to a hidden section
@@ -57,7 +59,7 @@ const ON_EVENT = {
   scheduled(run, event) {
     Object.assign(run, { scheduled: event, worker: event.worker, cache: "" });
     if (event.previous) run.notes.push(`Retried: ${event.previous}.`);
-    setProgress(`Sent to ${event.worker}…`);
+    setProgress(site.isOneMachine ? "Starting…" : `Sent to ${event.worker}…`);
   },
   accepted(run, { cache }) {
     run.cache = cache;
@@ -107,8 +109,8 @@ function drawRun(run) {
   const phases = completed && [["queue", completed.queued_s], ["load", completed.load_s], ["prefill", completed.prefill_s]];
   const speed = speedOf(completed);
   const tiles = [
-    ["Worker", worker, `chosen after ${seconds(scheduled.at_s)}`],
-    ["Action", waited ? "cold start" : ACTIONS[scheduled.action] ?? words(scheduled.action), waited ? "waited in the scheduler for the load" : CACHE_RESULTS[cache] ?? ""],
+    ...(site.isOneMachine ? [] : [["Worker", worker, `chosen after ${seconds(scheduled.at_s)}`]]),
+    ["Action", waited ? "cold start" : ACTIONS[scheduled.action] ?? words(scheduled.action), waited ? "waited for the load" : CACHE_RESULTS[cache] ?? ""],
     ["First token", firstTokenAt === undefined ? "–" : seconds(firstTokenAt), phases?.map(([name, time]) => `${name} ${seconds(time)}`.replaceAll(" ", "\u00a0")).join(", ") ?? ""],
     ["Total", completed ? seconds(completed.at_s) : "–", completed ? `${completed.prompt_tokens} in, ${completed.completion_tokens} out${speed ? `, ${speed.toFixed(0)}\u00a0tokens/s` : ""}` : ""],
   ];
@@ -141,7 +143,7 @@ async function send() {
     model: $("model").value,
     prompt: $("prompt").value,
     max_tokens: $("max-tokens").valueAsNumber,
-    temperature: $("temperature").valueAsNumber,
+    temperature: $("temperature").value ? $("temperature").valueAsNumber : undefined,
     chat: $("chat").checked,
     history: $("chat").checked ? [...system, ...form.messages] : [],
   };
@@ -154,7 +156,7 @@ async function send() {
   form.running = new AbortController();
   const { signal } = form.running;
   $("send").textContent = "Stop";
-  setProgress("Waiting for the scheduler…");
+  setProgress("Waiting…");
   try {
     const response = await call("playground", { method: "POST", headers: { "Content-Type": "application/json" }, body, signal });
     for await (const events of eventBatches(response)) {

@@ -3,6 +3,7 @@
 import { call, problemOf } from "./api.js";
 import { $, make, requestIdButton, syncChildren } from "./dom.js";
 import { clock, seconds, shortLabels, words } from "./format.js";
+import { site } from "./site.js";
 
 const MODEL_LABEL = 26; // characters of a model name in a request's row
 
@@ -15,18 +16,19 @@ export function drawRequests({ told: requests, models }) {
   syncChildren($("request-list"), requests.map((request) => [labels.get(request[2]), ...request]), requestRow);
 }
 
-function requestRow([label, at, id, model, worker, action, wait, reason, costs]) {
+function requestRow([label, at, id, model, worker, action, wait, reason, costs, error]) {
   const others = costs.slice(1, 4).map(([name, cost]) => `${name} ${seconds(cost)}`);
   const cost = costs.length ? ` Cost: ${seconds(costs[0][1])}${others.length ? `; ${others.join(", ")}` : ""}.` : "";
-  const how = make("span", { class: worker ? "none" : "bad" }, ` ${words(action || "queued")}`);
+  const how = make("span", { class: worker && !error ? "none" : "bad" }, ` ${site.isOneMachine && action === "serve" ? "warm" : words(action || "queued")}`);
+  const routing = reason && !site.isOneMachine ? `${reason}.${cost}` : "";
   return make(
     "li", {},
     make("time", {}, clock(at)),
-    requestIdButton(id, () => explain(id)),
+    requestIdButton(id, () => explain(id, error ? [make("p", { class: "bad" }, error)] : [])),
     make("span", { class: "model", title: model }, label),
-    make("span", { class: "worker" }, worker, how),
+    make("span", { class: "worker" }, site.isOneMachine ? "" : worker, how),
     make("span", { class: "wait" }, worker && wait >= 0 ? seconds(wait) : ""),
-    make("p", { class: "why" }, reason ? `${reason}.${cost}` : ""),
+    make("p", { class: error ? "why bad" : "why" }, error || routing),
   );
 }
 
@@ -44,23 +46,41 @@ export async function explain(id, details = []) {
     .then((response) => response.json())
     .catch((error) => ({ problem: error.status === 403 ? "Only operators can see routing decisions." : problemOf(error) }));
   $("explained-id").textContent = id;
-  $("explanation").replaceChildren(...details, ...(body.problem ? [make("p", {}, body.problem)] : body.decisions.flatMap(describeDecision)));
+  $("explanation").replaceChildren(...details, ...(site.isOneMachine ? describeRun(body, details) : describeRouting(body)));
   $("explained").showModal();
 }
 
-const OUTCOMES = { HIT: "the model was ready", COLD_START: "the worker had to load the model", JOIN: "the request joined a load in progress", REFUSED: "the worker rejected the request" };
+const OUTCOMES = { HIT: "the model was ready", COLD_START: "the model had to be loaded", JOIN: "the request joined a load in progress", REFUSED: "the request was rejected" };
+
+const outcomeOf = (outcome) => OUTCOMES[outcome.replace("CACHE_RESULT_", "")];
+const paragraphs = (lines) => lines.filter(Boolean).map((line) => make("p", {}, line));
+const describeRouting = ({ problem, decisions }) => (problem ? paragraphs([problem]) : decisions.flatMap(describeDecision));
+
+/** Say only how the request found its model and the prompt cache, as one machine has no choice to explain. */
+function describeRun({ decisions = [] }, details) {
+  const last = decisions.at(-1);
+  const found = last && outcomeOf(last.outcome);
+  const lines = paragraphs([found && `At its start, ${found}.`, ...cacheLines(last?.prompt_cache)]);
+  return lines.length || details.length ? lines : paragraphs(["The History page has this request once it has ended."]);
+}
+
+function cacheLines(use) {
+  return [
+    use && `Prompt cache: ${use.cached_tokens.toLocaleString("en")} of ${use.prompt_tokens.toLocaleString("en")} tokens were cached.`,
+    use?.miss && `About ${use.miss.tokens.toLocaleString("en")} were recomputed in ${seconds(use.miss.lost_s)}, because ${use.miss.why}.`,
+  ];
+}
 
 function describeDecision({ decided_at: at, request, response, refusal, considered, outcome, waited_s: waited, passed_over: passed, prompt_cache: use }) {
-  const found = OUTCOMES[outcome.replace("CACHE_RESULT_", "")];
+  const found = outcomeOf(outcome);
   const lines = [
     `${clock(at)}: ${request.model_required}, priority ${request.priority}.${waited ? ` Queued for ${seconds(waited)}.` : ""}`,
     response ? `${response.worker_id}, estimated start in ${seconds(response.estimated_wait_time)}: ${response.reason}.` : `Rejected: ${refusal.message}`,
     ...passed.map((each) => `Skipped ${each.worker_id}: ${each.why}.`),
     response && (found ? `Outcome: ${found}.` : "The worker has not reported the outcome yet."),
-    use && `Prompt cache: ${use.cached_tokens.toLocaleString("en")} of ${use.prompt_tokens.toLocaleString("en")} tokens were cached.`,
-    use?.miss && `About ${use.miss.tokens.toLocaleString("en")} were recomputed in ${seconds(use.miss.lost_s)}, because ${use.miss.why}.`,
+    ...cacheLines(use),
   ];
-  return [...lines.filter(Boolean).map((line) => make("p", {}, line)), ...(considered.length ? [consideredTable(considered)] : [])];
+  return [...paragraphs(lines), ...(considered.length ? [consideredTable(considered)] : [])];
 }
 
 function consideredTable(considered) {

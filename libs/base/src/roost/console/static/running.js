@@ -3,6 +3,7 @@
 import { $, make, patch } from "./dom.js";
 import { count, duration } from "./format.js";
 import { MAX_ROWS, action, admin, drawTable, latest, onFilter, report, reportAction, withoutEmpty } from "./manage.js";
+import { site } from "./site.js";
 
 const PHASES = { waiting: "waiting for a worker", queued: "queued", loading: "loading the model" };
 
@@ -26,12 +27,12 @@ function cells(request) {
     await report("running-problem", "", drawRunning);
   };
   return [
-    make("span", { class: "mono", title: gateway ? `on the gateway ${gateway}` : false }, id),
+    make("span", { class: "mono", title: gateway && !site.isOneMachine ? `on the gateway ${gateway}` : false }, id),
     key,
     model,
     worker,
     request.is_background ? "background" : `priority ${request.priority}`,
-    PHASES[phase] ?? phase,
+    site.isOneMachine && phase === "waiting" ? phase : (PHASES[phase] ?? phase),
     make("time", {}, duration(request.age_s)),
     phase === "running" ? "not streamed" : count(request.tokens),
     action("Cancel", id, cancel),

@@ -95,7 +95,7 @@ _PARSED: Final = frozenset(
     }
 )  # fmt: skip
 # As in a forwarded request, a GGUF file or llama.cpp supplies these if the request does not.
-_INHERITED: Final = ("min_p", "mirostat", "repeat_penalty", "samplers", "temperature", "top_k", "top_p", "xtc_probability")
+INHERITED_SAMPLING: Final = ("min_p", "mirostat", "repeat_penalty", "samplers", "temperature", "top_k", "top_p", "xtc_probability")
 _EMBEDDING_FIELDS: Final = frozenset({"dimensions", "encoding_format", "input", "model", "priority", "user"})
 _ENCODINGS: Final = ("float", "base64")
 _UNSET: Final = -1  # no limit or no seed, as in llama.cpp, vLLM and LM Studio
@@ -229,7 +229,7 @@ def _options(body: Body) -> GenerateOptions:
         options["seed"] = seed % 2**32  # OpenAI's seed is a signed 64-bit integer
     options["logprobs"] = _logprobs(body)
     stated = {"repeat_penalty" if name == "repetition_penalty" else name for name in body}
-    options["inherited_sampling"] = [name for name in _INHERITED if name not in stated]
+    options["inherited_sampling"] = [name for name in INHERITED_SAMPLING if name not in stated]
     return options
 
 
