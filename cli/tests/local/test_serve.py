@@ -206,7 +206,7 @@ def test_a_model_too_large_for_a_local_cluster_gets_an_error_whose_remedy_works(
         chat = {"model": "tiny", "max_tokens": 4, "messages": [{"role": "user", "content": "ba"}]}
         for route in ("v1/chat/completions", "v1/messages", "api/chat"):
             error = cluster.http.post(cluster.http.base_url.join(f"/{route}"), json=chat).text
-            assert all(remedy in error for remedy in ("roost serve", "--workers 1", "--memory")), error
+            assert all(remedy in error for remedy in ("roost serve", "--memory")), error
 
 
 @pytest.mark.slow

@@ -44,12 +44,12 @@ REASONS = [
     (
         [worker("worker-1", timings=timings(llama_7b=(0.0, 2.1)))],
         {},
-        "no live worker has llama-7b; worker-1 is least loaded and will load it in about 2.1 s",
+        "llama-7b is not loaded yet; Roost will load it in about 2.1 s",
     ),
     (
         [worker("worker-1", loading={"llama-7b": 1.5}, queue_depth=2, busy_slots=1)],
         {},
-        "no live worker has llama-7b; worker-1 is least loaded and is loading it, ready in about 1.5 s, 2 ahead in queue",
+        "llama-7b is not loaded yet; Roost is loading it, ready in about 1.5 s, 2 ahead in queue",
     ),
     (
         [worker("h", "llama-7b", queue_depth=200), worker("w", timings=timings(llama_7b=(0.0, 3.0)))],

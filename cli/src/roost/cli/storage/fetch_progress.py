@@ -37,7 +37,8 @@ class DownloadProgress:
         if done_bytes and now - self._printed_at.get(worker, -math.inf) >= INTERVAL_S:
             self._printed_at[worker] = now
             total = f" of {format_size(total_bytes)}" if total_bytes else ""
-            print_stderr(f"roost: {worker} is fetching {self._model}: {format_size(done_bytes)}{total}")
+            where = f" on {worker}" if len(self._printed_at) > 1 else ""
+            print_stderr(f"roost: fetching {self._model}{where}: {format_size(done_bytes)}{total}")
 
 
 @contextmanager

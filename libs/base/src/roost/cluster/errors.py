@@ -75,7 +75,7 @@ class UnknownModel(RoostError):
 
     def __init__(self, name: str, nearest: Sequence[str] = ()) -> None:
         hint = f"did you mean {', '.join(nearest)}? To" if nearest else "to"
-        super().__init__(f"model {name!r} is not in any catalogue; {hint} add a model from the hub: roost pull hf:ORG/REPO:QUANT")
+        super().__init__(f"model {name!r} was not found; {hint} add a model from the hub: roost pull hf:ORG/REPO:QUANT")
         self.name = name
         self.nearest = tuple(nearest)
 
@@ -87,7 +87,7 @@ class UnknownEntry(RoostError):
 
     def __init__(self, kind: str, name: str, nearest: Sequence[str] = ()) -> None:
         hint = f"; did you mean {', '.join(nearest)}?" if nearest else ""
-        super().__init__(f"the cluster has no {kind} named {name!r}{hint}")
+        super().__init__(f"there is no {kind} named {name!r}{hint}")
         self.name = name
         self.nearest = tuple(nearest)
 
@@ -138,7 +138,7 @@ class ModelTooLarge(RoostError):
         super().__init__(
             f"{name} needs {need}. Raise --memory if the machine has more, lower limits.context_tokens if it is set, "
             "or use a smaller quantization. "
-            "If several workers share the machine, `roost serve` or `roost up --workers 1` gives one worker all of it"
+            "`roost up` splits the machine's memory; `roost serve` does not"
         )
         self.detail = detail  # if a GPU or the host pool is too small; the sizes are then those of that pool
         self.name = name

@@ -34,7 +34,7 @@ def printable(text: str) -> str:
 def check_model_name(name: str, field: str = "model") -> str:
     """Return `name` if it is a valid model name. Raises InvalidField."""
     if not name:
-        raise InvalidField(field, "is empty; give the catalogue name of a model")
+        raise InvalidField(field, "is empty; give the name of a model")
     if len(name) > MAX_MODEL_NAME:
         raise InvalidField(field, f"has {len(name)} characters; at most {MAX_MODEL_NAME} are allowed")
     if not name.isprintable():

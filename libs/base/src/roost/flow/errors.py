@@ -50,7 +50,7 @@ class NoWorkerTookIt(RoostError):
 
     def __init__(self, failures: Sequence[Failure], last: str, retry_after_s: float = 0.0) -> None:
         distinct = dict.fromkeys(map(str, failures))  # retries often repeat the same failure
-        super().__init__(f"no worker accepted the request ({'; '.join(distinct)}); {last}")
+        super().__init__(f"the request was not accepted ({'; '.join(distinct)}); {last}")
         self.failures = tuple(failures)
         self.retry_after_s = retry_after_s
 

@@ -264,7 +264,7 @@ class Decider:
         if self.dispatcher.stuck_since(ticket) == math.inf:
             return NoCapacity(f"queued for {waited_s:.4g} s behind other requests for {model}", RETRY_S)
         cause = self.placer.rejection(ticket.request, now)
-        return NoWorkers(f"no worker could take {model} within {waited_s:.4g} s of waiting: {cause}")
+        return NoWorkers(f"a request for {model} could not start within {waited_s:.4g} s of waiting: {cause}")
 
     def _make_rerouter(self) -> Rerouter | None:
         config = self.config

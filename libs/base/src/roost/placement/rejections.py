@@ -65,6 +65,8 @@ def rejection_for(
     }
     known = len(view.entries)
     summary = ", ".join(f"{count} {cause}" for cause, count in causes.items() if count)
+    if known == pinned == 1:
+        return NoWorkers(f"too much memory is pinned to load {request.model}; unpin another model")
     why = f"{known} worker{'s' if known != 1 else ''} known: {summary}"
     if len(unable) == known and not errors:
         return NoWorkers(f"{why}; check its `workers` setting, and see `roost models show {request.model}` for each worker's reason")
@@ -74,7 +76,8 @@ def rejection_for(
     wait_s = earliest_retry_s((soonest,), now)
     when = f"will be retried in {wait_s:.1f} s" if wait_s else "is being retried now"
     if wait_s and all(each.cannot_load for each in skipped) and not pinned and not _could_be_loaded(view, request):
-        return ModelLoadFailed(request.model, f"on {soonest.node_id}, {soonest.why}; the load {when}")
+        where = f"on {soonest.node_id}, " if known > 1 else ""
+        return ModelLoadFailed(request.model, f"{where}{soonest.why}; the load {when}")
     return NoWorkers(f"{why}; {soonest.node_id} {when}: {soonest.why}", max(MIN_RETRY_S, wait_s), will_try=True)
 
 

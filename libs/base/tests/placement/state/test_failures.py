@@ -196,7 +196,7 @@ def test_a_request_that_may_not_queue_gets_the_cause_and_a_retry_time() -> None:
 @pytest.mark.parametrize(("loads", "deadline_s", "error"), [(1, 0.2, NoWorkers), (2, 0.0, ModelLoadFailed), (10, 0.0, ModelLoadFailed)])
 def test_no_request_waits_for_a_backoff_beyond_its_deadline_or_after_repeated_failures(loads, deadline_s, error) -> None:
     decider = alone(loads)
-    with pytest.raises(error, match=r"only.*no such file"):
+    with pytest.raises(error, match=r"no such file"):
         decider.schedule(PlacementRequest("r", MODEL, may_queue=True, deadline_s=deadline_s), 0.0)
     assert decider.next_timer() is None
 

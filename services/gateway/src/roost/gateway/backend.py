@@ -43,7 +43,7 @@ class RouteUnsupported(ApiError):
     """The request's URL path needs an HTTP model server, but the model has none or its worker is too old to forward HTTP."""
 
     def __init__(self, model: str, path: str) -> None:
-        fix = "it needs the llama-server, command or openai engine, on a worker of this release"
+        fix = "it needs the llama-server, command or openai engine, of this release of Roost"
         super().__init__(400, "invalid_request_error", "unsupported_route", f"{model} does not support {path}: {fix}", "model")
 
 

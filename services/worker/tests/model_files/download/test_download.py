@@ -110,7 +110,7 @@ def test_a_download_that_does_not_match_its_source_metadata_is_rejected(hub: Stu
 
 
 def test_a_download_that_does_not_match_the_catalogue_is_rejected(hub: StubHub, content: bytes, tmp_path: Path) -> None:
-    with pytest.raises(ModelLoadFailed, match=r"sha256 .*catalogue"):
+    with pytest.raises(ModelLoadFailed, match=r"sha256 .*specifies"):
         store(hub, tmp_path).prepare(fetched(SOURCE, sha256="0" * 64), ignore)
     assert store(hub, tmp_path).prepare(fetched(SOURCE, sha256=hashlib.sha256(content).hexdigest()), ignore).is_file()
 

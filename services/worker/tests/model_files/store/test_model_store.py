@@ -155,7 +155,7 @@ def test_a_file_with_the_wrong_sha256_is_rejected(tmp_path: Path) -> None:
     store = ModelStore(Catalogue(), tmp_path)
     assert store.prepare(brought(path, DIGEST), ignore) == path
     path.write_bytes(GGUF + b"!")
-    with pytest.raises(ModelLoadFailed, match=r"sha256 .*catalogue"):
+    with pytest.raises(ModelLoadFailed, match=r"sha256 .*specifies"):
         store.prepare(brought(path, DIGEST), ignore)
 
 

@@ -55,13 +55,16 @@ def _describe_model(
         if not estimate.wait_s:
             return f"{chosen.node_id} has {request.model} ready, none ahead in queue"
         return f"{chosen.node_id} has {request.model} ready, {_describe_queue(request, chosen, estimate)}"
-    others = _describe_replicas(fleet, request)
+    if len(fleet) == 1 and not fleet.draining():  # there was no choice to explain
+        lead = f"{request.model} is not loaded yet; Roost"
+    else:
+        lead = f"{_describe_replicas(fleet, request)}; {chosen.node_id} {because} and"
     queue = f", {estimate.ahead} ahead in queue" if estimate.ahead else ""
     if estimate.is_loading:
         doing = "fetching" if request.model in chosen.fetching else "loading"
-        return f"{others}; {chosen.node_id} {because} and is {doing} it, ready in about {estimate.load_s:.1f} s{queue}"
+        return f"{lead} is {doing} it, ready in about {estimate.load_s:.1f} s{queue}"
     loads = "load it" if estimate.tier is None else _LOADS_FROM.get(estimate.tier, "load it")
-    return f"{others}; {chosen.node_id} {because} and will {loads} in about {estimate.load_s:.1f} s{queue}"
+    return f"{lead} will {loads} in about {estimate.load_s:.1f} s{queue}"
 
 
 def _describe_move(move: Move) -> str:

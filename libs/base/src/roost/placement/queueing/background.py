@@ -58,7 +58,7 @@ class BackgroundDispatcher:
                 return decision
             queue = queue or own
         if not request.may_queue:
-            raise NoCapacity(f"no worker has capacity to spare for background work on {request.model}", BACKGROUND_RETRY_S)
+            raise NoCapacity(f"there is no capacity to spare for background work on {request.model}", BACKGROUND_RETRY_S)
         if self.count >= MAX_BACKGROUND:
             raise NoCapacity(f"the background queue is full: {self.count} requests are waiting", BACKGROUND_RETRY_S)
         self._foreground.last_ticket += 1

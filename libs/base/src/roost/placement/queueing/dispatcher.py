@@ -147,7 +147,7 @@ class Dispatcher:
         if self.count >= limit and not self._shares.is_below_queue_share(request.tenant or NO_TENANT, limit):
             ready_in_s = self._placer.fleet.next_ready_in_s(key[0] for key in self._queues)
             retry_s = 1.0 if ready_in_s is None else min(MAX_RETRY_HINT_S, max(MIN_RETRY_HINT_S, ready_in_s))
-            raise NoCapacity(f"the queue is full: {self.count} requests are waiting for a worker", retry_s)
+            raise NoCapacity(f"the queue is full: {self.count} requests are waiting", retry_s)
 
     def remove(self, ticket: Ticket) -> bool:
         """Remove a queued request. Return False if it is no longer queued."""

@@ -110,7 +110,7 @@ class Shares:
     def check_may_wait(self, tenant: Tenant) -> None:
         """Raise TenantLimit if the tenant has reached its limit of queued requests."""
         if 0 < tenant.max_queued <= self._waiting[tenant.name]:
-            raise TenantLimit(tenant.name, f"{tenant.max_queued} requests waiting for a worker", "waiting", RETRY_S)
+            raise TenantLimit(tenant.name, f"{tenant.max_queued} requests in the queue", "waiting", RETRY_S)
 
     def is_below_queue_share(self, tenant: Tenant, capacity: int) -> bool:
         """Return whether the tenant uses less than an equal share of the queue's `capacity`. If so, it may join even a full queue."""

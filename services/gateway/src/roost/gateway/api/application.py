@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 import re
-from collections.abc import Awaitable, Mapping
+from collections.abc import Awaitable, Mapping, Sequence
 from contextlib import aclosing
 from functools import partial
 from itertools import starmap
@@ -131,7 +131,7 @@ class HttpApplication:
         elif name in models:
             yield _json(_model_entry(name, models[name]))
         else:
-            raise UnknownModel(name, nearest_names(name, models))
+            raise _unknown(name, visible)
 
     async def _props(self, call: HttpCall) -> Reply:
         """Serve the part of llama.cpp's /props from which agents read a model's context length."""
@@ -143,9 +143,15 @@ class HttpApplication:
             raise InvalidField("model", "is required, as in /props?model=NAME")
         models = {each: snapshot for snapshot in visible for each in snapshot.names}
         if name not in models:
-            raise UnknownModel(name, nearest_names(name, models))
+            raise _unknown(name, visible)
         tokens = models[name].model.context_tokens
         yield _json({"model_alias": name, "default_generation_settings": {"n_ctx": tokens} if tokens else {}})
+
+
+def _unknown(name: str, models: Sequence[ModelSnapshot]) -> UnknownModel:
+    """Build the error for an unknown name. It suggests only names that the listing shows."""
+    shown = [each for snapshot in listed(models) for each in shown_names(snapshot.model)]
+    return UnknownModel(name, nearest_names(name, shown))
 
 
 def _model_entry(name: str, snapshot: ModelSnapshot) -> dict[str, object]:
@@ -170,7 +176,7 @@ async def _manage(respond: Respond, call: HttpCall) -> Reply:
     if (identity := caller.get()) is None:
         raise NotIdentified
     if call.header(b"origin"):  # a browser would add a client certificate by itself
-        raise NotAllowed("a web page", "manage the cluster through this port; use the console")
+        raise NotAllowed("a web page", "manage Roost through this port; use the console")
     parameters = dict(parse_qsl(call.query.decode("latin-1")))
     status, body, content_type = await respond(AdminCall(identity, call.method, call.path.removeprefix(ADMIN_PATH), parameters, call.body))
     yield FullResponse(status, [(b"content-type", content_type.encode()), (b"cache-control", b"no-store")], [body])

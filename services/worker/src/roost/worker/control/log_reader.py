@@ -80,5 +80,5 @@ class LogReader:
 
     def _why_no_log(self, name: str) -> str:
         if name not in self._catalogue:
-            return "the model is not in this worker's catalogue"
-        return _NEVER_HAS_LOG.get(self._catalogue.get(name).engine, "this worker has not started a process for the model")
+            return "the model is not served here"
+        return _NEVER_HAS_LOG.get(self._catalogue.get(name).engine, "no process has been started for the model")

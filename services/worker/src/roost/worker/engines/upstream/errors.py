@@ -41,7 +41,7 @@ _TOO_LONG: Final = re.compile(
 
 def context_setting(spec: ModelSpec) -> str:
     """Name what limits the model's context, for an error message."""
-    return "the model's training, or the worker's --memory" if spec.grows_context else "limits.context_tokens in models.toml"
+    return "the model's training, or --memory" if spec.grows_context else "limits.context_tokens in models.toml"
 
 
 def _with_advice(spec: ModelSpec, message: str) -> str:

@@ -53,7 +53,9 @@ def list_repository(file: HubFile, environment: Mapping[str, str], timeout_s: fl
                     client, httpx.URL(first, query=query), timeout_s
                 )  # only the query of a next page is used, so the token stays here
                 if response.status_code in (401, 403, 404):
-                    raise Uninspected(f"hf:{file.repository} does not exist, or needs a token (the workers' HF_TOKEN)", is_invalid=True)
+                    raise Uninspected(
+                        f"hf:{file.repository} does not exist, or needs a token (HF_TOKEN, where Roost runs)", is_invalid=True
+                    )
                 sizes |= {str(each["path"]): int(each["size"]) for each in response.raise_for_status().json() if each["type"] == "file"}
                 if "next" not in response.links:
                     break

@@ -171,7 +171,7 @@ async def read_from_web(environment: Mapping[str, str], source: str, count: int,
             client.stream("GET", url, headers=headers) as response,
         ):
             if (status := response.status_code) in (401, 403, 404):
-                why = "does not exist" if status == 404 else "does not exist, or needs a token (the workers' HF_TOKEN)"
+                why = "does not exist" if status == 404 else "does not exist, or needs a token (HF_TOKEN, where Roost runs)"
                 raise Uninspected(f"{source} {why}", is_invalid=True)
             start = bytearray()
             async for block in response.raise_for_status().aiter_bytes():

@@ -155,4 +155,4 @@ def _find_hole(path: Path, size_bytes: int) -> int:
 
 def check_sha256(spec: ModelSpec, path: Path, found: str) -> None:
     if found != spec.sha256:
-        raise ModelLoadFailed(spec.name, f"{path} has sha256 {found}; the catalogue specifies {spec.sha256}")
+        raise ModelLoadFailed(spec.name, f"{path} has sha256 {found}; its entry specifies {spec.sha256}")
