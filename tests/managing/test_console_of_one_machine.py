@@ -8,6 +8,7 @@ import pytest
 from browsers import IN_BROWSER, MARKUP, complaints, open_page
 from engine_subjects import needs_xllamacpp
 from serve_process import serving
+from stub_hub import stub_hub
 from tiny_encoders import write_tiny_bert
 from tiny_gguf import write_tiny_gguf
 
@@ -22,7 +23,8 @@ def served(tmp_path_factory):
     for number in range(8):
         write_tiny_gguf(models / f"chat-{number}.gguf", seed=number)
     write_tiny_bert(models / "embedder.gguf", pooling=gguf.PoolingType.MEAN)
-    with serving(folder, models) as served:
+    with stub_hub() as hub, serving(folder, models, **hub.environment(folder)) as served:
+        hub.publish("org/Tiny-GGUF", "tiny-Q8_0.gguf", (models / "chat-0.gguf").read_bytes())
         served.console = served.server.printed(r"http://\S+/console/")[0]
         yield served
 
@@ -42,7 +44,7 @@ async def test_the_console_opens_on_the_loaded_models_and_no_page_speaks_of_a_cl
         assert "chat-7" in await page.locator("#overview-table tr:has(.state-loaded) th").all_inner_texts()
         await page.get_by_role("link", name="All 9 models").wait_for()
         await check(page)
-        shown = {"models": ".state-loaded", "model/chat-7": "#model-applied tbody tr", "history": "#past-table button"}
+        shown = {"models": ".state-loaded", "model/chat-7": "#model-applied-facts dd", "history": "#past-table button"}
         shown |= dict.fromkeys(("running", "keys"), "caption:text('None')")
         for name, selector in shown.items():
             await page.goto(f"{served.console}#{name}")
@@ -104,6 +106,21 @@ async def test_a_found_models_form_shows_an_error_at_its_field_saves_and_resets(
         await page.get_by_role("button", name="Reset settings").click()
         await applied.wait_for(state="detached")
         assert await field.input_value() == ""
+
+
+async def test_removing_a_downloaded_model_says_what_that_freed(served):
+    name = "org/Tiny-GGUF:Q8_0"
+    async with open_page(f"{served.console}#models", is_refused=True) as page:
+        await page.locator("#model-form [name=source]").fill(name)
+        await page.get_by_role("radio", name="Q8_0").wait_for()
+        await page.get_by_role("button", name="Add", exact=True).click()
+        await page.locator("#model-result").get_by_role("link", name=name).click()
+        await page.locator("#model-actions").get_by_role("button", name="Load").click()
+        await page.locator("#model-state .state-loaded").wait_for()
+        await check(page)
+        page.once("dialog", lambda dialog: dialog.accept())
+        await page.locator("#model-actions").get_by_role("button", name="Remove").click()
+        assert re.search(r"freed \d+ kB", await page.locator("#model-result p:has-text('Removed')").inner_text())
 
 
 def test_errors_and_explanations_have_no_cluster_words_and_suggest_no_hidden_model(served):
