@@ -65,9 +65,9 @@ def rejection_for(
     }
     known = len(view.entries)
     summary = ", ".join(f"{count} {cause}" for cause, count in causes.items() if count)
-    if known == pinned == 1:
-        return NoWorkers(f"too much memory is pinned to load {request.model}; unpin another model")
     why = f"{known} worker{'s' if known != 1 else ''} known: {summary}"
+    if known == pinned == 1:
+        why = f"too much memory is pinned to load {request.model}; unpin another model"
     if len(unable) == known and not errors:
         return NoWorkers(f"{why}; check its `workers` setting, and see `roost models show {request.model}` for each worker's reason")
     if not skipped:
