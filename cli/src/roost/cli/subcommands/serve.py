@@ -198,7 +198,8 @@ def _print_unit(arguments: list[str]) -> None:
 
 def _check_path(path: Path, *, is_alone: bool) -> None:
     if not os.path.exists(path):  # noqa: PTH110 - Path's raises PermissionError
-        problem = "does not exist; for a model on the hub, write hf:ORG/REPO:QUANT"
+        is_repository = len(path.parts) == 2 and not path.is_absolute() and path.suffix.lower() not in (".gguf", ".toml")
+        problem = f"does not exist; for a model on the hub, write hf:{path if is_repository else 'ORG/REPO:QUANT'}"
     elif not os.access(path, os.R_OK):
         problem = "is not readable"
     elif path.is_fifo():

@@ -12,7 +12,7 @@ from dataclasses import replace
 from types import MappingProxyType
 from typing import Final
 
-from roost.cluster.errors import NoCapacity, NoWorkers, UnknownModel, UnknownWorker
+from roost.cluster.errors import NoCapacity, NoWorkers, UnknownWorker
 from roost.cluster.models.groups import ModelGroup
 from roost.cluster.models.known_models import KnownModels, SharedCatalogue
 from roost.cluster.names import nearest_names
@@ -281,18 +281,7 @@ class ClusterView:
             for node_id, (names, until) in self._left.items():
                 if model in names and self._now < until and node_id not in self._entries:
                     raise NoWorkers(f"{node_id} has stopped, and nothing else serves {model!r}")
-            try:
-                self._models.check(model)
-            except UnknownModel as error:
-                raise UnknownModel(model, self._without_hidden(error.nearest)) from None
-
-    def _without_hidden(self, names: tuple[str, ...]) -> list[str]:
-        """Leave out the built-in models once the user has others, as listings do."""
-        known = self._models.union()
-        models = {name: known.get(self._models.resolve_alias(name)) for name in names}
-        own = [name for name, model in models.items() if model is None or not model.is_builtin]
-        has_own = any(each.engine and not each.is_builtin and each.group is None for each in known.values())
-        return own if has_own else list(names)
+            self._models.check(model)
 
     def can_load(self, node_id: str, model: str) -> bool:
         """Return whether the worker has the model, or could fit it by evicting all models that are not pinned. Raises UnknownWorker."""

@@ -122,7 +122,10 @@ class KnownModels:
         if name not in self._hints:
             if len(self._hints) >= MAX_HINTS:
                 self._hints.clear()
-            self._hints[name] = nearest_names(name, [*(each for each in known if each not in self._unlisted), *self.aliases])
+            has_own = any(each.engine and not each.is_builtin and each.group is None for each in known.values())
+            hidden = {each.name for each in known.values() if each.is_builtin and has_own}  # as in listings
+            names = [*(each for each in known if each not in self._unlisted), *self.aliases]
+            self._hints[name] = nearest_names(name, [each for each in names if self.aliases.get(each, each) not in hidden])
         raise UnknownModel(name, self._hints[name])
 
     def share(self, source: tuple[CatalogueModel, ...], before: SharedCatalogue | None) -> SharedCatalogue:

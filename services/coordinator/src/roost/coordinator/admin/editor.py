@@ -190,7 +190,8 @@ class ConfigEditor:
         warnings += self._unreached(role, NAME_GATEWAYS_S if takes_rights else REMEMBER_S)
         if which[0] == KEY and (open_ones := [each.hello.name for each in subscribers.connected(GATEWAY) if each.hello.is_open]):
             names = ", ".join(truncate_names(sorted(open_ones)))
-            warnings.append(f"These gateways also serve callers without a key: {names}. See --require-keys.")
+            where = f" by these gateways: {names}" if len(subscribers.connected(GATEWAY)) > 1 else ""
+            warnings.append(f"Callers without a key are still served{where}. See --require-keys.")
         return warnings
 
     async def settle(self) -> list[str]:
