@@ -91,12 +91,14 @@ def test_a_user_of_ollama_lists_changes_pulls_and_removes_models(tmp_path):
             assert served.http.post(f"{served.root}/api/show", json={"model": "embedder"}).json()["capabilities"] == ["embedding"]
             served.roost("models", "set", "pirate", "request.defaults.max_tokens=3", "limits.context_tokens=512")
             assert (output_tokens(served, "PIRATE"), output_tokens(served, "tiny:1m")) == (3, 5)
+            served.roost("models", "set", "tiny:1m", "limits.context_tokens=256")
+            served.roost("models", "set", "pirate", "request.defaults.top_k=9")
 
         with serving(tmp_path, "--allow-pull", "--idle-unload=1s", **variables) as served:
             assert output_tokens(served, "Pirate") == 3
             shown = json.loads(served.roost("models", "show", "Pirate", "--json"))
             assert shown["file"].startswith(f"{store}/blobs/")
-            assert shown["effective_settings"]["limits.context_tokens"] == {"value": 512, "origin": "set"}
+            assert shown["effective_settings"]["limits.context_tokens"] == {"value": 256, "origin": "set"}
             assert shown["effective_settings"]["request.system"] == {"value": "bo bi", "origin": "found"}
             create("Pirate", "FROM tiny:1m\nSYSTEM bi bo\nPARAMETER num_predict 4\n")
             before = state_of_store()
@@ -104,6 +106,9 @@ def test_a_user_of_ollama_lists_changes_pulls_and_removes_models(tmp_path):
             assert output_tokens(served, "Pirate") == 3
             served.roost("models", "set", "pirate", "request.defaults.max_tokens=", "limits.context_tokens=")
             assert output_tokens(served, "Pirate") == 4
+            assert "context_tokens =" not in served.roost("models", "show", "tiny:1m")
+            served.roost("models", "add", "any", "--cluster", "--member", "tiny:1m")
+            command("rm", "any", host=served, code=1)
 
             command("pull", "pirate", host=served)
             command("pull", "hf.co/org/other-GGUF:Q8_0", host=served)
@@ -129,6 +134,11 @@ def test_a_hub_model_is_kept_until_one_command_removes_it_and_an_interrupted_pul
             assert served.complete("org/first-GGUF:Q8_0").is_success
             refused = served.http.request("DELETE", f"{served.root}/api/delete", json={"model": "org/first-GGUF:Q8_0"})
             assert refused.status_code == 403
+            twin = chat_model(tmp_path / "own/twin.gguf")
+            eventually(lambda: "twin" in served.models())
+            served.roost("models", "set", "twin", "idle_unload_s=5m")
+            twin.unlink()
+            eventually(lambda: "twin" not in served.models())
             served.roost("models", "add", "twin", "--cluster", "--source", "hf:org/first-GGUF:Q8_0")
             assert "freed" not in served.roost("models", "remove", "TWIN")
             assert "freed" in served.roost("models", "remove", "hf.co/org/first-GGUF:Q8_0")
@@ -138,7 +148,7 @@ def test_a_hub_model_is_kept_until_one_command_removes_it_and_an_interrupted_pul
             hub.stalls_at = len(content) * 3 // 4
             with subprocess.Popen([*ROOST, "pull", "hf:org/second-GGUF:Q8_0"], env=served.environment) as pulling:
                 eventually(lambda: any(path.stat().st_size > len(content) // 4 for path in (tmp_path / "store").glob("*/*.fetching/**/*")))
-                pulling.send_signal(signal.SIGINT)
+                pulling.send_signal(signal.SIGTERM)
             hub.stalls_at = 0
             eventually(lambda: served.models() == {"mine"})
             hub.asked.clear()
@@ -161,6 +171,7 @@ def test_an_entry_without_a_source_changes_a_folders_model_and_keep_alive_sets_i
         assert output_tokens(served, "Gull") == 2
         served.roost("models", "set", "gull", "aliases=bird", "variants.long.forced.max_tokens=4")
         assert (output_tokens(served, "bird"), output_tokens(served, "long")) == (2, 4)
+        assert served.models() == {"Gull", "bird", "long", "tern", "kept"}
         assert "request.forced.max_tokens = 2  # models.toml" in served.roost("models", "show", "gull")
         assert "options.draft" in served.roost("models", "set", "tern", "options.draft=/etc/other.gguf", code=2)
         assert "tern" in served.roost("models", "set", "gull", "aliases=tern", code=2)
@@ -177,3 +188,17 @@ def test_an_entry_without_a_source_changes_a_folders_model_and_keep_alive_sets_i
 
         key = json.loads(served.roost("api-keys", "create", "k", "--model", "tern", "--json"))["secret"]
         assert [served.complete(name, Authorization=f"Bearer {key}").status_code for name in ("TERN", "gull")] == [200, 403]
+
+
+def test_a_file_loses_a_model_with_its_download_but_not_through_a_variants_name(tmp_path):
+    def roost(*words):
+        done = subprocess.run([*ROOST, *words], cwd=tmp_path, env=environment, capture_output=True, text=True, check=False)
+        return done.returncode
+
+    (tmp_path / "models.toml").write_text('[models.big]\nsource = "hf:org/big-GGUF:Q8_0"\nvariants.pirate.system = "bo"\n')
+    with stub_hub() as hub:
+        hub.publish("org/big-GGUF", "big-Q8_0.gguf", chat_model(tmp_path / "big.gguf").read_bytes())
+        environment = hub.environment(tmp_path) | {"ROOST_MODELS_DIR": str(tmp_path / "store"), "XDG_STATE_HOME": str(tmp_path)}
+        assert roost("pull", "big", "--models=models.toml") == 0
+    assert (roost("models", "remove", "pirate"), downloads(tmp_path)) == (2, ["big-Q8_0.gguf"])
+    assert (roost("models", "remove", "BIG"), downloads(tmp_path)) == (0, [])

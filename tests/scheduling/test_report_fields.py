@@ -95,6 +95,7 @@ FULL = WorkerState(
             is_found=True,
             cannot_generate=True,
             file_bytes=7,
+            chosen_aliases=("chosen",),
         ),
         CatalogueModel("some", "group", 0, group=ModelGroup(("a", "b"), 2.0, (3.0, 1.0))),
     ),

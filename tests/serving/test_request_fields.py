@@ -241,3 +241,14 @@ def test_anthropics_thinking_ends_at_its_budget(post):
         return [block["type"] for block in body["content"]]
 
     assert (blocks(39), blocks(4)) == (["thinking"], ["thinking", "text"])
+
+
+@pytest.mark.parametrize("pattern", [r"^\d{3}$", r"[a-c]{3}", r"^(?:[\w-]{2}|x)\.\d$"])
+def test_a_completion_follows_a_schema_as_pydantic_writes_it(request, post, pattern):
+    if "preset" in request.node.name:
+        pytest.skip("llama.cpp's own server converts the schema")
+    code = {"title": "Code", "type": "object", "properties": {"title": {"type": "string", "pattern": pattern}}, "required": ["title"]}
+    schema = {"$defs": {"Code": code}, "type": "object", "properties": {"code": {"$ref": "#/$defs/Code"}}, "required": ["code"]}
+    text = ok(post(COMPLETIONS, json_schema=schema, max_tokens=300, temperature=0))["choices"][0]["text"]
+    assert re.search(pattern, json.loads(text)["code"]["title"])
+    ok(post(COMPLETIONS, json_schema={"type": "object", "properties": {"any": {"title": "Any"}}}))

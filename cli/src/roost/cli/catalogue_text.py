@@ -37,17 +37,19 @@ def entries_text(entries: Mapping[str, Mapping[str, object]], section: str = "mo
 
 
 def listed_name(catalogue: Catalogue, name: str) -> str:
-    """Return the name of the table that a file has for a model under any of its names, or ""."""
-    owners = {each: spec.name for spec in catalogue for each in (spec.name, *spec.other_names)} | {
-        each: each for each in catalogue.overrides
-    }
-    return owners.get(spelled(name, owners), "")
+    """Return the model that a file defines under a name or alias, or "". Raises InvalidField for a variant."""
+    owners = {each: spec.name for spec in catalogue for each in (spec.name, *spec.other_names)}
+    name = spelled(name, owners)
+    if name in owners and catalogue.get(name).variant(name) is not None:
+        raise InvalidField("name", f"{name!r} is a variant of {owners[name]}; delete its table from the file, or remove that model")
+    return owners.get(name, "")
 
 
 def without_model(text: str, origin: str, name: str) -> str:
     """Return the text of models.toml without one model. Raises UnknownModel, or InvalidField if other models are based on it."""
     known = catalogue_of(text, origin)
-    name = listed_name(known, name) or known.get(name).name
+    if name not in known.overrides:
+        name = listed_name(known, name) or known.get(name).name
     try:
         document = tomlkit.parse(text)
         models = document["models"]

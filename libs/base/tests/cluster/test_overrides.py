@@ -66,6 +66,19 @@ def test_a_refused_override_leaves_every_model_as_it_was(override, field):
     assert (list(catalogue), refusals[override.name].field) == (list(own), field)
 
 
+def test_a_name_that_another_model_has_taken_costs_no_other_setting():
+    own = Catalogue([FOUND, ADOPTED])
+    catalogue, refusals = overlay(own, [entry("smol", aliases=["remote", "free"], gpus=0)], is_builtin=False)
+    assert (catalogue.get("free").gpus, catalogue.get("remote").name, list(refusals)) == (0, "remote", ["smol"])
+    assert shown_names(catalogue.get("smol").to_catalogue_model()) == ["smol", "free"]
+
+
+def test_a_variant_can_be_changed_before_the_override_that_defines_it():
+    entries = [entry("new", request={"system": "later"}), entry("smol", variants={"new": {"system": "first"}})]
+    catalogue, refusals = overlay(Catalogue([FOUND]), entries, is_builtin=False)
+    assert (catalogue.get("new").request_for("new").system, refusals) == ("later", {})
+
+
 def test_an_override_does_not_take_the_name_of_a_built_in_model():
     catalogue, refusals = overlay(builtin_catalogue(), [entry("smollm2-135m-instruct", min_copies=1)], is_builtin=True)
     assert (catalogue.get("smollm2-135m-instruct").copies.at_least, refusals) == (1, {})

@@ -7,13 +7,14 @@ import re
 from collections.abc import Mapping, Sequence
 from typing import Final
 
+from roost.cli.local.state_database import DATABASE_VARIABLE
+
 LABEL: Final = "roost.serve"
 # These say where the models, the state, the GPUs and the model servers are. A login session has none of a shell's variables.
 _COPIED: Final = re.compile(
     r"ROOST_(COORDINATOR_|GATEWAY_|WORKER_|MODEL).*|PATH|OLLAMA_MODELS|LLAMA_CACHE|XDG_(CACHE|STATE)_HOME|[A-Z]+_VISIBLE_DEVICES"
     r"|HF_(HOME|ENDPOINT|HUB_CACHE|HUB_OFFLINE)|HUGGINGFACE_HUB_CACHE"
 )
-_SECRET: Final = re.compile(r".*_(DATABASE|TOKEN|KEY|KEYS)")
 _UNIT: Final = """\
 # Save this as ~/.config/systemd/user/roost.service, and run: systemctl --user enable --now roost
 [Unit]
@@ -21,6 +22,7 @@ Description=Roost, which serves this user's models
 
 [Service]
 Type=exec
+WorkingDirectory=-{folder}
 ExecStart={command}
 {environment}# For secrets, such as HF_TOKEN.
 EnvironmentFile=-%h/.config/roost/environment
@@ -38,20 +40,20 @@ WantedBy=default.target
 """
 
 
-def systemd_user_unit(command: Sequence[str], variables: Mapping[str, str]) -> str:
-    """Render the unit for a command line, with those of the environment `variables` that it needs."""
+def systemd_user_unit(command: Sequence[str], variables: Mapping[str, str], folder: str) -> str:
+    """Render the unit for a command line in a working `folder`, with those of the environment `variables` that it needs."""
     environment = "".join(f"Environment={unit_word(f'{name}={value}')}\n" for name, value in _needed(variables).items())
-    return _UNIT.format(command=unit_command(command), environment=environment)
+    return _UNIT.format(command=unit_command(command), environment=environment, folder=folder.replace("%", "%%").replace("\n", " "))
 
 
-def launchd_agent(command: Sequence[str], variables: Mapping[str, str], home: str) -> str:
+def launchd_agent(command: Sequence[str], variables: Mapping[str, str], folder: str, home: str) -> str:
     """Render the agent's property list, like `systemd_user_unit`."""
     log_file = f"{home}/Library/Logs/roost.log"
     agent = {
         "Label": LABEL,
         "ProgramArguments": list(command),
         "EnvironmentVariables": _needed(variables),
-        "WorkingDirectory": home,
+        "WorkingDirectory": folder,
         "RunAtLoad": True,
         "KeepAlive": {"SuccessfulExit": False},
         "ProcessType": "Interactive",  # launchd would otherwise throttle its CPU and disk
@@ -62,7 +64,8 @@ def launchd_agent(command: Sequence[str], variables: Mapping[str, str], home: st
 
 
 def _needed(variables: Mapping[str, str]) -> dict[str, str]:
-    return {name: variables[name] for name in sorted(variables) if _COPIED.fullmatch(name) and not _SECRET.fullmatch(name)}
+    """Leave out the database's URL, which may have a password. The state folder remembers it."""
+    return {name: variables[name] for name in sorted(variables) if _COPIED.fullmatch(name) and name != DATABASE_VARIABLE}
 
 
 def unit_command(words: Sequence[str]) -> str:

@@ -198,7 +198,9 @@ def _example(state: ClusterState, asked_for: Sequence[str], unusable: Collection
     models = [each for each in listed(state.models) if each.model.engine and each.model.group is None and not each.model.base]
     models = [each for each in models if each.model.name not in unusable and not each.model.cannot_generate]
     named = [name for name in asked_for if any(name in each.names for each in models)]
-    return named[0] if named else example_model(replace(state, models=tuple(models))) if models else ""
+    if named or not models:
+        return next(iter(named), "")
+    return example_model(replace(state, models=tuple(models)))
 
 
 async def _remember_database(settings: ServeSettings, folder: Path) -> None:

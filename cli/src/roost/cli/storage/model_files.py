@@ -10,7 +10,6 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from roost.cli.catalogue_text import listed_name
 from roost.cli.options import AsJson
 from roost.cli.output.tables import console_for_stdout, table
 from roost.cli.runner import print_json, print_stderr, run
@@ -114,7 +113,7 @@ async def delete_files_of(name: str, before: Catalogue, after: Catalogue) -> Non
 
     folder = Path(os.environ.get("ROOST_MODELS_DIR") or DEFAULT_FOLDER).expanduser()  # noqa: ASYNC240
     saved = HubNames(folder, {}).saved
-    name, before = listed_name(before, name), before.changed(saved)
+    before = before.changed(saved)
     others = [after, *(overlay(after, entries, is_builtin=False).catalogue for entries in _cluster_models(None))]
     unneeded = set.intersection(*(set(files_only_of(name, before, each.changed(saved), folder)) for each in others))
     deleted = await delete_files(sorted(unneeded), folder, UNLOAD_WAIT_S)

@@ -24,8 +24,10 @@ Assignments = Annotated[
 def assigned(entry: ConfigEntry, assignments: Sequence[str] | None) -> dict[str, Any]:
     """Return an entry's settings with KEY=VALUE arguments applied. Raises InvalidField, also for a read-only entry."""
     if entry.origin in (FILE, WORKER):
-        file = "the tenants' file" if entry.kind == TENANT else "a worker's models.toml" if entry.origin == WORKER else "the models.toml"
-        raise InvalidField("name", f"{entry.name!r} is defined in {file}, so change it there")
+        if base := entry.details.get("variant_of"):
+            raise InvalidField("name", f"{entry.name!r} is a variant of {base}; set that model's variants.{entry.name}.KEY, such as system")
+        file = "the tenants' file" if entry.kind == TENANT else "a models.toml"
+        raise InvalidField("name", f"{entry.name!r} is defined in {file}, so change it there (origin: {entry.origin})")
     if (entry.revision or entry.origin != API) and not assignments:
         raise InvalidField("settings", "are missing; give at least one KEY=VALUE")
     apply_settings(settings := entry.settings, assignments or (), removes_empty=True)

@@ -22,9 +22,9 @@ from roost.cli.output.tables import console_for_stdout, size_text, table
 from roost.cli.runner import print_json, print_stderr, run
 from roost.cli.subcommands.cluster_entries import Assignments, assigned, show_warnings, show_written, time_text
 from roost.cli.subcommands.model_changes import describe, follow, has_failed
-from roost.client.admin import AdminClient, WriteResult, uploaded_name
+from roost.client.admin import AdminClient, uploaded_name
 from roost.client.removal import find_entry, remove_model
-from roost.cluster.config_entries import API, FOUND, GROUP, MODEL, ConfigEntry
+from roost.cluster.config_entries import API, BUILT_IN, FOUND, GROUP, MODEL, ConfigEntry
 from roost.cluster.errors import EditConflict, InvalidField, RoostError, UnknownEntry
 from roost.cluster.models.sources import hub_source
 from roost.cluster.names import printable
@@ -45,7 +45,8 @@ async def add_to_cluster(connection: Connection, kind: str, name: str, settings:
     """Add a model or group for all workers, after uploading its file if that is on this machine."""
     async with connection.client() as client:
         try:
-            if (existing := await client.admin.get(kind, name)).origin == API:  # before a long upload
+            existing = await client.admin.get(kind, name)  # before a long upload
+            if existing.origin == API and not existing.details.get("overrides"):
                 raise EditConflict(f"the {kind} {name!r} exists already; change it with `roost models set`", existing.revision)
         except UnknownEntry:
             pass
@@ -84,10 +85,7 @@ def set_(
         async with connection.client() as client:
             entry = await find_entry(client, name)
             await _upload_source(client.admin, settings := assigned(entry, assignments))
-            if entry.details.get("overrides") and not (settings := _without_empty_tables(settings)):
-                result = await _reset(client.admin, entry)
-            else:
-                result = await client.admin.put(entry.kind, entry.name, settings, revision=entry.revision, force=force)
+            result = await client.admin.put(entry.kind, entry.name, settings, revision=entry.revision, force=force)
             result = replace(result, entry=await follow(client.admin, result.entry))
         show_written(result, describe(result.entry) if has_failed(result.entry) else _report("Changed", result.entry), as_json=as_json)
         return ExitCode.FAILED if has_failed(result.entry) else ExitCode.OK
@@ -129,9 +127,9 @@ def show(
             able = tuple(each for each in entries[0].workers if each not in unfit)
             entry = replace(entries[0], workers=able, refusals={**unfit, **entries[0].refusals})  # only a distributed entry has verdicts
             changed = f", changed {time_text(entry.updated_at)} UTC by {entry.updated_by or 'an operator'}" if entry.updated_at else ""
-            is_own = entry.settings and not entry.details.get("overrides")
+            is_own = entry.settings and entry.origin not in (FOUND, BUILT_IN) and not entry.details.get("overrides")
             text = entries_text({entry.name: entry.settings}, f"{entry.kind}s") if is_own else settings_text(entry.name, description)
-            file = [f"# file: {description.file}"] * bool(description.file)
+            file = [f"# file: {description.file}"] if description.file else []
             settings = "\n".join([f"# origin: {_origin_text(entry)}{changed}", *file, text, *_verdicts(entry)]).strip()
             print(printable("\n".join([settings, *fit_lines(fits)])))
         else:
@@ -152,17 +150,6 @@ def show(
 
 def _origin_text(entry: ConfigEntry) -> str:
     return f"{FOUND}, with settings" if entry.details.get("overrides") else entry.origin
-
-
-def _without_empty_tables(settings: dict[str, Any]) -> dict[str, Any]:
-    inner = {key: _without_empty_tables(value) if isinstance(value, dict) else value for key, value in settings.items()}
-    return {key: value for key, value in inner.items() if value != {}}
-
-
-async def _reset(admin: AdminClient, override: ConfigEntry) -> WriteResult:
-    """Remove the last of the settings that lie over a model."""
-    warnings = await admin.delete(MODEL, override.name, revision=override.revision)
-    return WriteResult(ConfigEntry(MODEL, override.name, origin=FOUND), "", warnings)
 
 
 async def _fits(admin: AdminClient, name: str) -> tuple[ModelFit, ...]:

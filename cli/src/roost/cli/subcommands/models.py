@@ -257,8 +257,12 @@ def remove(name: Name, *, file: File = DEFAULT_FILE, cluster: InCluster = False,
         before = _read(file)
         after = without_model(before, str(file), name)
         _write(file, after)
-        print(f"{file} no longer lists {name}.")
-        await delete_files_of(name, catalogue_of(before, str(file)), catalogue_of(after, str(file)))
+        catalogue = catalogue_of(before, str(file))
+        if removed := listed_name(catalogue, name):
+            print(f"{file} no longer lists {removed}.")
+            await delete_files_of(removed, catalogue, catalogue_of(after, str(file)))
+        else:
+            print(f"{file} no longer has settings for {name}. The model stays, since it is in a folder.")
 
     run(main)
 

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import shlex
+import signal
+import threading
 from contextlib import aclosing
 from typing import Annotated, Final
 
@@ -51,6 +53,9 @@ def pull(
         exec_module("roost.worker", prepare)
 
     async def main() -> None:
+        for number in (signal.SIGHUP, signal.SIGTERM):  # these must withdraw an incomplete model too
+            if signal.getsignal(number) is signal.SIG_DFL and threading.current_thread() is threading.main_thread():
+                asyncio.get_running_loop().add_signal_handler(number, signal.raise_signal, signal.SIGINT)
         async with connection.client(long_timeout_s=LOAD_TIMEOUT_S) as client:
             try:
                 await client.models()

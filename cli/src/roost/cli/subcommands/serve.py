@@ -192,8 +192,10 @@ def _idle_seconds(text: str) -> float:
 
 def _print_unit(arguments: list[str]) -> None:
     command = [*python_module("roost.cli"), "serve", *arguments]
-    is_macos = sys.platform == "darwin"
-    print(launchd_agent(command, os.environ, str(Path.home())) if is_macos else systemd_user_unit(command, os.environ), end="")
+    if sys.platform == "darwin":
+        print(launchd_agent(command, os.environ, str(Path.cwd()), str(Path.home())), end="")
+    else:
+        print(systemd_user_unit(command, os.environ, str(Path.cwd())), end="")
 
 
 def _check_path(path: Path, *, is_alone: bool) -> None:

@@ -178,6 +178,7 @@ class ModelSpec:
     - `is_builtin`: the model is one of the defaults, which nobody has configured.
     - `is_found`: the model has no entry: it was found in a folder, another program's store or an adopted server.
     - `origins`: where each setting that lies over a found model comes from, by the name that it applies to and its path.
+    - `chosen_aliases`: the aliases that such settings have added, to the model or its variants.
     - `can_think`: set by a worker: the model's chat template has a thinking mode.
     - `confined_to`: set by a worker for a distributed entry that it does not trust: the only folders whose files the entry may name.
     - `cache_tokens`: set by a worker: the size of the KV cache that the slots share; 0 if each has a whole context.
@@ -224,6 +225,7 @@ class ModelSpec:
     size_limits: tuple[int, ...] = ()
     stays_when_idle: bool = False
     is_found: bool = field(default=False, compare=False)
+    chosen_aliases: tuple[str, ...] = ()
     origins: Mapping[tuple[str, ...], str] = field(default_factory=dict, compare=False)
 
     def __post_init__(self) -> None:
@@ -386,6 +388,7 @@ class ModelSpec:
             can_think=self.can_think,
             adds_stop="stop" in self.request.fields,
             is_found=self.is_found,
+            chosen_aliases=self.chosen_aliases,
             file_bytes=self.size_bytes if self.has_file else 0,
         )
 

@@ -198,6 +198,7 @@ class CatalogueModel:
     is_found: bool = False  # it has no entry: it is in a folder, another program's store or an adopted server
     cannot_generate: bool = False  # it is an embedder or a reranker
     file_bytes: int = 0  # of its files; 0 if unknown
+    chosen_aliases: tuple[str, ...] = ()  # those of a found model's aliases that an operator has set
 
     def __post_init__(self) -> None:
         check_model_name(self.name, "catalogue.name")

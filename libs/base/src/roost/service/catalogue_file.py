@@ -18,9 +18,8 @@ from roost.cluster.models.aliases import spelled
 from roost.cluster.models.builtin_models import builtin_catalogue
 from roost.cluster.models.distribution import Overlay, builtin_beside, overlay
 from roost.cluster.models.gguf_names import FolderModels
-from roost.cluster.models.overrides import IN_FILE, with_override
+from roost.cluster.models.overrides import IN_FILE, with_override, without_names
 from roost.cluster.names import nearest_names
-from roost.cluster.values import Table
 from roost.service.config_reload import track_status
 from roost.service.files import Version, version_of
 from roost.service.model_folder import MAX_DEPTH, MAX_ENTRIES, FolderListing, find_models, is_model_path, list_files
@@ -308,7 +307,7 @@ def _with_folders(written: Catalogue, folders: Sequence[Path], warnings: set[_Wa
     found = unique(list({(spec.name, spec.source): spec for spec in specs}.values()), written.all_names)
     warnings |= _warnings_of(found, Path())
     try:
-        specs = _overridden(found.specs, written.overrides, warnings)
+        specs = _overridden(found.specs, written, warnings)
         own = Catalogue([*written, *specs], written.groups)
     except InvalidField as error:
         raise CannotStart(f"folders: {error}") from error
@@ -316,14 +315,17 @@ def _with_folders(written: Catalogue, folders: Sequence[Path], warnings: set[_Wa
     return own, specs
 
 
-def _overridden(found: Sequence[ModelSpec], overrides: Mapping[str, Table], warnings: set[_Warning]) -> list[ModelSpec]:
+def _overridden(found: Sequence[ModelSpec], file: Catalogue, warnings: set[_Warning]) -> list[ModelSpec]:
     """Return the found models with a file's settings for them. Add the settings that apply to none to `warnings`."""
     specs = {spec.name: spec for spec in found}
-    owners = {name: spec.name for spec in found for name in (spec.name, *spec.other_names)} if overrides else {}
-    for written, override in overrides.items():
+    owners = {name: spec.name for spec in found for name in (spec.name, *spec.other_names)} if file.overrides else {}
+    for written, override in file.overrides.items():
         name = spelled(written, owners)
         if name in owners:
-            specs[owners[name]] = with_override(specs[owners[name]], name, override, IN_FILE)
+            spec = with_override(specs[owners[name]], name, override, IN_FILE)
+            taken = {each for each in spec.other_names if owners.setdefault(each, spec.name) != spec.name or each in file.all_names}
+            specs[spec.name] = without_names(spec, taken)
+            warnings.update(_Warning("model_settings_ignored", Path(name), f"another model has the name {each}") for each in taken)
         else:
             hint = "".join(f"; did you mean {each}?" for each in nearest_names(name, owners)[:1])
             warnings.add(_Warning("model_settings_ignored", Path(name), f"its entry has no source, and no folder has this model{hint}"))

@@ -1335,14 +1335,11 @@ class DescribeModelResponse(_message.Message):
     FILE_FIELD_NUMBER: _builtins.int
     SETTINGS_FIELD_NUMBER: _builtins.int
     UNLOADS_IN_S_FIELD_NUMBER: _builtins.int
-    ARCHITECTURE_FIELD_NUMBER: _builtins.int
     IS_RERANKER_FIELD_NUMBER: _builtins.int
     file: _builtins.str
     """Where the worker has, or will have, the model's file. Empty: it has none."""
     unloads_in_s: _builtins.float
     """Seconds until the model is unloaded, unless a request comes. Unset: it is not loaded, or it stays."""
-    architecture: _builtins.str
-    """The architecture that its GGUF file names. Empty: not known."""
     is_reranker: _builtins.bool
     """Whether it is a reranker."""
     @_builtins.property
@@ -1355,12 +1352,11 @@ class DescribeModelResponse(_message.Message):
         file: _builtins.str = ...,
         settings: _abc.Iterable[Global___ModelSetting] | None = ...,
         unloads_in_s: _builtins.float | None = ...,
-        architecture: _builtins.str = ...,
         is_reranker: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_unloads_in_s", b"_unloads_in_s", "unloads_in_s", b"unloads_in_s"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_unloads_in_s", b"_unloads_in_s", "architecture", b"architecture", "file", b"file", "is_reranker", b"is_reranker", "settings", b"settings", "unloads_in_s", b"unloads_in_s"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_unloads_in_s", b"_unloads_in_s", "file", b"file", "is_reranker", b"is_reranker", "settings", b"settings", "unloads_in_s", b"unloads_in_s"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__unloads_in_s: _TypeAlias = _typing.Literal["unloads_in_s"]  # noqa: Y015
     _WhichOneofArgType__unloads_in_s: _TypeAlias = _typing.Literal["_unloads_in_s", b"_unloads_in_s"]  # noqa: Y015

@@ -1008,6 +1008,7 @@ class CatalogueModel(_message.Message):
     IS_FOUND_FIELD_NUMBER: _builtins.int
     CANNOT_GENERATE_FIELD_NUMBER: _builtins.int
     FILE_BYTES_FIELD_NUMBER: _builtins.int
+    CHOSEN_ALIASES_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     """Catalogue name, 1-128 characters."""
     engine: _builtins.str
@@ -1058,6 +1059,10 @@ class CatalogueModel(_message.Message):
     def group(self) -> Global___ModelGroup:
         """Present if the entry is a group. Its engine is then "group", and no worker loads it."""
 
+    @_builtins.property
+    def chosen_aliases(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """Those of a found model's aliases that an operator has set. Listings leave out its others."""
+
     def __init__(
         self,
         *,
@@ -1082,10 +1087,11 @@ class CatalogueModel(_message.Message):
         is_found: _builtins.bool = ...,
         cannot_generate: _builtins.bool = ...,
         file_bytes: _builtins.int = ...,
+        chosen_aliases: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["footprint", b"footprint", "group", b"group"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["adds_stop", b"adds_stop", "aliases", b"aliases", "base", b"base", "can_think", b"can_think", "cannot_generate", b"cannot_generate", "cannot_run", b"cannot_run", "context_tokens", b"context_tokens", "download_bytes", b"download_bytes", "engine", b"engine", "file_bytes", b"file_bytes", "footprint", b"footprint", "group", b"group", "is_builtin", b"is_builtin", "is_found", b"is_found", "is_variant", b"is_variant", "lacks_pictures", b"lacks_pictures", "lacks_tools", b"lacks_tools", "load_time_s", b"load_time_s", "name", b"name", "simulated", b"simulated", "size_bytes", b"size_bytes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["adds_stop", b"adds_stop", "aliases", b"aliases", "base", b"base", "can_think", b"can_think", "cannot_generate", b"cannot_generate", "cannot_run", b"cannot_run", "chosen_aliases", b"chosen_aliases", "context_tokens", b"context_tokens", "download_bytes", b"download_bytes", "engine", b"engine", "file_bytes", b"file_bytes", "footprint", b"footprint", "group", b"group", "is_builtin", b"is_builtin", "is_found", b"is_found", "is_variant", b"is_variant", "lacks_pictures", b"lacks_pictures", "lacks_tools", b"lacks_tools", "load_time_s", b"load_time_s", "name", b"name", "simulated", b"simulated", "size_bytes", b"size_bytes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

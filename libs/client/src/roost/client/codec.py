@@ -160,6 +160,7 @@ def _model_from_wire(wire: scheduler_pb2.ModelView) -> ModelSnapshot:
         aliases=tuple(entry.aliases),
         download_bytes=entry.download_bytes,
         file_bytes=entry.file_bytes,
+        chosen_aliases=tuple(entry.chosen_aliases),
         base=entry.base,
         **attributes(entry, *MODEL_FLAGS),
         group=group_from_wire(entry),

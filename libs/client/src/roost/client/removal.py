@@ -7,7 +7,7 @@ from typing import NamedTuple
 
 from roost.client.client import RoostClient
 from roost.cluster.config_entries import API, GROUP, MODEL, ConfigEntry
-from roost.cluster.errors import InvalidField, UnknownEntry
+from roost.cluster.errors import InvalidField, NotAllowed, UnknownEntry
 from roost.cluster.models.aliases import spelled
 from roost.cluster.models.distribution import overrides_model
 from roost.cluster.models.listing import owners_of
@@ -38,10 +38,15 @@ async def _entry_named(client: RoostClient, name: str) -> ConfigEntry:
         return await client.admin.get(MODEL, name)
 
 
-async def remove_model(client: RoostClient, name: str, *, on_behalf_of: str = "") -> Removed:
-    """Remove a model or group that was added or pulled. Raises UnknownEntry, or InvalidField for a model that is not Roost's to remove."""
+async def remove_model(client: RoostClient, name: str, *, on_behalf_of: str = "", only_pulled: bool = False) -> Removed:
+    """Remove a model or group that was added or pulled. With `only_pulled`, it must be a model from the hub.
+
+    Raises UnknownEntry, NotAllowed, or InvalidField for a model that is not Roost's to remove.
+    """
     entry = await find_entry(client, name)
     await _check_removable(client, entry)
+    if only_pulled and not str(entry.settings.get("source")).startswith("hf:"):
+        raise NotAllowed("a caller without a key", f"remove {entry.name}, which is not from the hub: use `roost models remove`")
     admin = client.admin.on_behalf_of(on_behalf_of)
     if entry.kind == GROUP:
         return Removed(entry.name, 0, await admin.delete(GROUP, entry.name, revision=entry.revision))

@@ -116,7 +116,8 @@ class GatewaySettings(ServiceSettings):
         description="file of per-tenant limits, reloaded on change; a caller's token determines its tenant; default: no limits",
     )
     allow_pull: bool = Field(
-        default=False, description="let callers without a key add and download hub models with /api/pull, also through a proxy"
+        default=False,
+        description="let callers without a key add and remove hub models with /api/pull and /api/delete, also through a proxy",
     )
     require_keys: bool = Field(
         default=False, description="reject callers without an API key (`roost api-keys`), also without --tokens or --tls-authority"

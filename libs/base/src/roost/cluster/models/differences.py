@@ -23,6 +23,7 @@ LIVE_SETTINGS: Final = (
     "stays_when_idle",
     "is_found",
     "origins",
+    "chosen_aliases",
 )
 _KEYS: Final = {
     "size_bytes": "size",

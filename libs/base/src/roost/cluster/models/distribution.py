@@ -22,7 +22,7 @@ from roost.cluster.model_spec import SIMULATED, ModelSpec, engine_kind
 from roost.cluster.models.aliases import ModelNames, canonical_name, names_by_alias
 from roost.cluster.models.builtin_models import EXTENDED
 from roost.cluster.models.groups import ModelGroup, check_nesting
-from roost.cluster.models.overrides import SET, check_override_is_data, with_override
+from roost.cluster.models.overrides import SET, check_override_is_data, with_override, without_names
 from roost.cluster.models.sources import hub_file, is_hub_repository
 from roost.cluster.models.toml_entries import base_model_of, is_override, read_adapter, read_group, read_model, with_preset
 from roost.cluster.values import Table
@@ -163,8 +163,8 @@ class _Merge:
                     self.refusals[entry.name] = error
 
     def override(self, entries: Iterable[ConfigEntry]) -> None:
-        """Lay entries without a source over the found and built-in models."""
-        for entry in entries:
+        """Lay entries without a source over the found and built-in models. A variant's come last, since its model's may define it."""
+        for entry in sorted(entries, key=lambda each: each.name not in self.specs):
             try:
                 self._override(entry.name, entry.settings)
             except InvalidField as error:
@@ -178,9 +178,13 @@ class _Merge:
             raise InvalidField("name", f"{name!r} is a name of {found.name}, which has an entry of its own; change that")
         check_override_is_data(found, settings)
         spec = with_override(found, name, settings, SET)
-        self._check_other_names(spec, found.other_names)
+        taken = {each for each in spec.other_names if each not in found.other_names and not self._is_free(each)}
+        usable = without_names(spec, taken)
+        self._check_other_names(usable, found.other_names)
         self._variants -= len(found.variants)
-        self._put(spec)
+        self._put(usable)
+        for other in sorted(taken):  # a model of this name may have appeared since, which must not cost the other settings
+            self._check_free(other, "aliases")
 
     def add_builtin(self, builtin: Catalogue, claimed: set[str]) -> None:
         """Add the built-in models whose names are free."""
@@ -228,8 +232,11 @@ class _Merge:
             if alias in (spec.name, *spec.other_names[:at]):
                 raise InvalidField("aliases", f"has {alias!r} twice, or as the model's name")
 
+    def _is_free(self, name: str) -> bool:
+        return not (name in self.specs or name in self.groups or name in self._aliases)
+
     def _check_free(self, name: str, field: str) -> None:
-        if name in self.specs or name in self.groups or name in self._aliases:
+        if not self._is_free(name):
             raise InvalidField(field, f"{name!r} is already a name of {self._aliases.get(name, name)}")
 
     def _put(self, spec: ModelSpec) -> None:

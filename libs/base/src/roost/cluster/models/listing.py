@@ -31,7 +31,7 @@ def listed(models: Sequence[T]) -> list[T]:
 def shown_names(model: CatalogueModel) -> list[str]:
     """Return a model's name, and the aliases that an operator has chosen. Roost's own spellings of a name are left out."""
     if model.is_found:
-        return [model.name]
+        return [model.name, *(alias for alias in model.aliases if alias in model.chosen_aliases)]
     pulled = [alias.removeprefix("hf:") for alias in model.aliases if alias.startswith("hf:")]
     spellings = {f"{prefix}{name}" for name in (model.name, *pulled) for prefix in ("", "hf:", "hf.co/")}
     names = (model.name, *model.aliases)

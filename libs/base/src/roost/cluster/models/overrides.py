@@ -6,7 +6,7 @@ belong to the model whose process it shares.
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Container, Iterator
 from dataclasses import fields, replace
 from typing import Any, Final
 
@@ -66,7 +66,8 @@ def with_override(spec: ModelSpec, name: str, override: Table, origin: str) -> M
     shared = [each.name for each in fields(ModelSpec) if each.name not in _OF_ONE_NAME]
     changed = {each: getattr(after, each) for each in shared if getattr(after, each) != getattr(before, each)}
     origins = {(own.name if key[0] in _OF_ONE_NAME else "", *key): origin for key, _ in flattened(override)}
-    spec = replace(spec, **changed, origins={**spec.origins, **origins})
+    chosen = (*spec.chosen_aliases, *(after.aliases if "aliases" in override else ()))
+    spec = replace(spec, **changed, origins={**spec.origins, **origins}, chosen_aliases=chosen)
 
     request = replace(after.request, messages=own.request.messages)
     aliases = tuple(dict.fromkeys((*own.aliases, *after.aliases)))
@@ -79,8 +80,30 @@ def with_override(spec: ModelSpec, name: str, override: Table, origin: str) -> M
         settings.pop("aliases", None)
         if spec.variant(variant.name) is None:
             spec = replace(spec, variants=(*spec.variants, ModelVariant(variant.name, variant.request)))
-        spec = with_override(spec, variant.name, {"request": settings, "aliases": list(variant.aliases)}, origin)
+        spec = with_override(spec, variant.name, _stated({"request": settings, "aliases": list(variant.aliases)}), origin)
     return spec
+
+
+def split(override: Table) -> tuple[dict[str, Any], dict[str, Any]]:
+    """Return the settings that belong to one name, and those that all names of a model share."""
+    own = {key: value for key, value in override.items() if key in ("request", "aliases")}
+    return own, {key: value for key, value in override.items() if key not in own}
+
+
+def pruned(table: Table) -> dict[str, Any]:
+    """Return a table without the empty tables in it, except a variant's."""
+    inner = {key: pruned(value) if isinstance(value, dict) and key != "variants" else value for key, value in table.items()}
+    return {key: value for key, value in inner.items() if value != {}}
+
+
+def without_names(spec: ModelSpec, taken: Container[str]) -> ModelSpec:
+    """Return a model without those of its aliases and variants whose names are taken."""
+
+    def free(aliases: tuple[str, ...]) -> tuple[str, ...]:
+        return tuple(alias for alias in aliases if alias not in taken)
+
+    variants = tuple(replace(each, aliases=free(each.aliases)) for each in spec.variants if each.name not in taken)
+    return replace(spec, aliases=free(spec.aliases), variants=variants)
 
 
 def check_override_is_data(spec: ModelSpec, override: Table) -> None:

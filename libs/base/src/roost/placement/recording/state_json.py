@@ -381,7 +381,7 @@ def _named_columns(model: CatalogueModel) -> Sequence[Fields]:
     optional: Fields = {
         "footprint": footprint,
         "download_bytes": model.download_bytes,
-        "file_bytes": model.file_bytes,
+        **attributes(model, "file_bytes", "chosen_aliases"),
         "base": model.base,
         **attributes(model, *MODEL_FLAGS),
         "group": None if model.group is None else (model.group.models, model.group.max_wait_s, model.group.weights),
@@ -415,6 +415,7 @@ def _model_from_json(row: Sequence[Any]) -> CatalogueModel:
         footprint=None if footprint is None else check_footprint(footprint, "catalogue.footprint", 0),
         download_bytes=index(named.get("download_bytes", 0)),
         file_bytes=index(named.get("file_bytes", 0)),
+        chosen_aliases=tuple(map(str, named.get("chosen_aliases", ()))),
         base=str(named.get("base", "")),
         **flags,
         group=ModelGroup(tuple(group[0]), group[1], tuple(group[2])) if (group := named.get("group")) else None,

@@ -17,6 +17,7 @@ from roost.cluster.config_entries import WORKER as FROM_WORKER
 from roost.cluster.errors import DatabaseUnavailable, NotServedHere, UnknownWorker
 from roost.cluster.lineage import Lineage
 from roost.cluster.models.distribution import overrides_model
+from roost.cluster.models.overrides import split
 from roost.cluster.values import attributes
 from roost.cluster.view import ClusterView
 from roost.cluster.worker_state import CatalogueModel, Liveness
@@ -279,16 +280,31 @@ class ClusterConfig:
             lies_over = entry.origin == API and (kind, entry.name) not in self.stored.unreadable and overrides_model(entry)
             below = by_name.get(entry.name, entry)
             by_name[entry.name] = replace(entry, details_json=json.dumps(below.details | {"overrides": True})) if lies_over else entry
-        return [by_name[name] for name in sorted(by_name)]
+        return [self._with_shared_settings(by_name[name]) for name in sorted(by_name)]
+
+    def _with_shared_settings(self, entry: ConfigEntry) -> ConfigEntry:
+        """Add to a found variant the settings that lie over its model, since they apply to it too."""
+        base = self.stored.entries.get((MODEL, self.found_base_of(entry.name))) if entry.kind == MODEL else None
+        if base is None or (MODEL, base.name) in self.stored.unreadable or not overrides_model(base):
+            return entry
+        return replace(entry, settings_json=json.dumps(split(base.settings)[1] | entry.settings))
+
+    def found_base_of(self, name: str) -> str:
+        """Return the model of a variant that has no entry, and "" for any other name."""
+        model = self._view.model(name)
+        return model.base if model is not None and model.is_variant and (model.is_found or model.is_builtin) else ""
 
     def _by_precedence(self, kind: str) -> Iterator[ConfigEntry]:
         if kind in (MODEL, GROUP):
             file = self._catalogue.file
             for name, model in self._configured().items():
                 origin = FILE if file.own.resolve_alias(name) in file.own else FROM_WORKER
-                origin = BUILT_IN if model.is_builtin else FOUND if model.is_found else origin
-                details = json.dumps(attributes(model, "size_bytes", "context_tokens", "file_bytes"))
-                yield ConfigEntry(MODEL if model.group is None else GROUP, name, details_json=details, origin=origin)
+                if model.is_builtin or model.is_found:
+                    origin = BUILT_IN if model.is_builtin else FOUND
+                details = attributes(model, "size_bytes", "context_tokens", "file_bytes")
+                if model.is_variant:
+                    details["variant_of"] = model.base
+                yield ConfigEntry(MODEL if model.group is None else GROUP, name, details_json=json.dumps(details), origin=origin)
         yield from self.stored.entries.values()
         yield from self._in_file.values()
         for name, limits in self._tenants.from_file.items():

@@ -9,9 +9,10 @@ import time
 from dataclasses import replace
 from typing import Final, NamedTuple
 
-from roost.cluster.config_entries import GROUP, KEY, MODEL, ConfigEntry, parse_settings
+from roost.cluster.config_entries import FOUND, GROUP, KEY, MODEL, ConfigEntry, parse_settings
 from roost.cluster.errors import InvalidField
 from roost.cluster.models.distribution import overrides_model
+from roost.cluster.models.overrides import pruned, split
 from roost.cluster.models.sources import is_fetched
 from roost.coordinator.admin.config import ClusterConfig
 from roost.coordinator.admin.served_edits import check_keeps_a_worker, is_served, refusal_by_all
@@ -52,12 +53,41 @@ class ConfigEditor:
 
         Without `force`, a model that workers serve keeps its entry if none of them would serve the new one.
         """
+        await self._config.refresh()
+        entry = self._config.rules().normalized(entry)
+        if overrides_model(entry):
+            return await self._put_override(entry, force=force)
+        current = self._readable_model(entry.name) if entry.kind == MODEL else None
+        if current is not None and overrides_model(current) and not entry.revision:  # settings may outlive their model
+            entry = replace(entry, revision=current.revision)
+        return await self._put(entry, force=force)
+
+    def _readable_model(self, name: str) -> ConfigEntry | None:
+        stored = self._config.stored
+        return None if (MODEL, name) in stored.unreadable else stored.entries.get((MODEL, name))
+
+    async def _put_override(self, entry: ConfigEntry, *, force: bool) -> Written:
+        """Store settings over a found model. Those that a variant shares are kept under its model's name, so that each has one value."""
+        config, settings = self._config, pruned(entry.settings)
+        await asyncio.to_thread(config.rules().check_put, config.stored, entry)
+        written = None
+        if base_name := config.found_base_of(entry.name):
+            base = self._readable_model(base_name) or ConfigEntry(MODEL, base_name)
+            (settings, shared), (of_base, shared_before) = split(settings), split(base.settings)
+            if shared != shared_before:
+                base = replace(base, settings_json=json.dumps(of_base | shared), updated_by=entry.updated_by)
+                written = await self._put_override(base, force=force)
+        if settings:
+            return await self._put(replace(entry, settings_json=json.dumps(settings, ensure_ascii=False)), force=force)
+        warnings = await self.delete((MODEL, entry.name), entry.revision) if entry.revision else []
+        return written or Written(ConfigEntry(MODEL, entry.name, origin=FOUND), "", warnings)
+
+    async def _put(self, entry: ConfigEntry, *, force: bool) -> Written:
         config, which, secret = self._config, (entry.kind, entry.name), ""
         warnings: list[str] = []
-        await config.refresh()
         rules, checked = config.rules(), config.stored
         current = checked.entries.get(which)
-        entry = replace(rules.normalized(entry), updated_at=time.time())
+        entry = replace(entry, updated_at=time.time())
         spec = await asyncio.to_thread(rules.check_put, checked, entry)
         warnings += await asyncio.to_thread(rules.warnings, checked, entry)
         if (
@@ -103,12 +133,10 @@ class ConfigEditor:
             raise error
 
     def _workers_that_ignore(self, entry: ConfigEntry) -> list[str]:
-        if not overrides_model(entry):
-            return []
         older = sorted(each.hello.name for each in self._config.subscribers.connected(WORKER) if not each.hello.version)
-        return [
-            f"These workers cannot apply settings to a found model until they are upgraded: {', '.join(truncate_names(older))}."
-        ] * bool(older)
+        if not (older and overrides_model(entry)):
+            return []
+        return [f"These workers cannot apply settings to a found model until they are upgraded: {', '.join(truncate_names(older))}."]
 
     async def _gateways_without_background(self) -> list[str]:
         """Warn of the gateways that would take a background key for an unknown one. Their release cannot list its requests either."""
@@ -139,7 +167,7 @@ class ConfigEditor:
         warning = (
             f"Some of its files remain ({'; '.join(truncate_names(problems, 5))}). `roost models prune --unlisted` deletes them later."
         )
-        return sum(answer.freed_bytes for answer in answers), [warning] * bool(problems)
+        return sum(answer.freed_bytes for answer in answers), [warning] if problems else []
 
     async def delete(self, which: EntryId, revision: int) -> list[str]:
         """Remove an entry, and return warnings. Also raises UnknownEntry."""

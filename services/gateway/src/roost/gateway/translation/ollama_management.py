@@ -58,7 +58,8 @@ class ModelManager:
 
     async def remove(self, call: HttpCall, name: str) -> None:
         """Remove a model and its downloaded files for the request's caller. Raises NotAllowed, and as `remove_model` does."""
-        await remove_model(self._client, name, on_behalf_of=self._trusted(call, "remove a model: use `roost models remove`"))
+        operator = self._trusted(call, "remove a model: use `roost models remove`")
+        await remove_model(self._client, name, on_behalf_of=operator, only_pulled=not operator)
 
     async def describe(self, name: str) -> DescribeModelResponse:
         """Return what a worker says of a model, or nothing if the coordinator cannot be asked."""

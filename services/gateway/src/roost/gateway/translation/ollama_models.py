@@ -70,7 +70,8 @@ def _capabilities(model: CatalogueModel) -> list[str]:
     has_tools = bool(model.engine) and may_have_http_server(model.engine) and not model.lacks_tools
     is_adapter = model.base and not model.is_variant
     has_vision = model.engine == LLAMA_SERVER and not model.lacks_pictures and not is_adapter  # of others it is unknown
-    return ["completion", *["tools"] * has_tools, *["vision"] * has_vision, *["thinking"] * model.can_think]
+    abilities = {"completion": True, "tools": has_tools, "vision": has_vision, "thinking": model.can_think}
+    return [name for name, is_able in abilities.items() if is_able]
 
 
 def _parameter_lines(settings: Json) -> Iterator[str]:

@@ -8,15 +8,22 @@ from __future__ import annotations
 
 import asyncio
 import importlib.util
+import re
 from collections.abc import Callable, Mapping
 from functools import cache
 from importlib.machinery import SourceFileLoader
 from pathlib import Path
 from types import ModuleType
+from typing import Final
 
 from roost.cluster.errors import InvalidField, message_of
 from roost.relay.routes import COMPLETIONS, INFILL, LLAMA_COMPLETION
 from roost.worker.engines.upstream.request_body import UpstreamBody
+
+_ANNOTATIONS: Final = ("title", "description", "default", "examples", "$comment", "$schema", "deprecated", "readOnly", "writeOnly")
+_ANY_VALUE: Final = {"type": ["object", "array", "string", "number", "boolean", "null"]}
+_CLASSES: Final = {"d": "0-9", "w": "0-9A-Za-z_", "s": " "}  # JSON allows no other whitespace in a string without an escape
+_PATTERN_PART: Final = re.compile(r"\[(?:\\.|[^\]\\])*\]|\\.|\(\?:")
 
 
 async def grammar_fields(request: UpstreamBody, replaced: Mapping[str, object]) -> Mapping[str, object]:
@@ -27,10 +34,41 @@ async def grammar_fields(request: UpstreamBody, replaced: Mapping[str, object]) 
     if schema is None or (convert := await asyncio.to_thread(_converter)) is None:
         return {}
     try:
-        return {"grammar": await asyncio.to_thread(convert, schema or {"type": "object"})}
+        return {"grammar": await asyncio.to_thread(lambda: convert(_restated(schema or {"type": "object"})))}
     except Exception as error:  # noqa: BLE001 - it checks a schema with assertions, or not at all
         field = "response_format" if "json_schema" in replaced else "json_schema"
         raise InvalidField(field, f"is not a JSON schema that llama.cpp supports: {message_of(error)[:200]}") from None
+
+
+def _restated(schema: object) -> object:
+    """Return a schema in the forms that the converter knows."""
+    if isinstance(schema, list):
+        return [_restated(each) for each in schema]
+    if not isinstance(schema, dict):
+        return schema
+    restated = {key: value for key, value in schema.items() if key not in _ANNOTATIONS}
+    for key, value in restated.items():
+        if key in ("properties", "$defs", "definitions"):
+            restated[key] = {name: _restated(each) for name, each in value.items()}
+        elif key in ("items", "prefixItems", "additionalProperties", "anyOf", "oneOf", "allOf"):
+            restated[key] = _restated(value)
+        elif key == "pattern":
+            restated[key] = _plain_pattern(value)
+    return restated or _ANY_VALUE
+
+
+def _plain_pattern(pattern: str) -> str:
+    r"""Anchor a regular expression, and spell out its classes such as \d. Whatever matches it whole also contains a match."""
+
+    def spelled_out(found: re.Match[str]) -> str:
+        part = found[0]
+        if part.startswith("["):
+            return re.sub(r"\\(.)", lambda inner: _CLASSES.get(inner[1], inner[0]), part)
+        if part[1].lower() in _CLASSES:
+            return f"[{_CLASSES[part[1]]}]" if part[1].islower() else f'[^"{_CLASSES[part[1].lower()]}]'
+        return "(" if part == "(?:" else part
+
+    return f"^({_PATTERN_PART.sub(spelled_out, pattern.removeprefix('^').removesuffix('$'))})$"
 
 
 @cache
