@@ -22,7 +22,8 @@ EXAMPLES = sorted((ROOT / "examples").rglob("*.toml"))
 
 @pytest.mark.parametrize(("path", "block"), BLOCKS, ids=[f"{path.name}-{number}" for number, (path, _) in enumerate(BLOCKS)])
 def test_a_documented_catalogue_parses(path: Path, block: str) -> None:
-    assert len(parse_catalogue(block, str(path))) >= 1
+    catalogue = parse_catalogue(block, str(path))
+    assert len(catalogue) + len(catalogue.overrides) >= 1
 
 
 @pytest.mark.parametrize("path", EXAMPLES, ids=[path.name for path in EXAMPLES])

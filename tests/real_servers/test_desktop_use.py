@@ -10,6 +10,7 @@ import pytest
 from engine_subjects import needs_xllamacpp
 from example_cluster import needs
 from foreground import eventually
+from gguf_headers import write_projector_header
 from hang_timeout import HANG_TIMEOUT_S
 from installed_servers import ollama
 from serve_process import ROOST, serving
@@ -94,7 +95,7 @@ def test_a_user_of_ollama_lists_changes_pulls_and_removes_models(tmp_path):
             served.roost("models", "set", "tiny:1m", "limits.context_tokens=256")
             served.roost("models", "set", "pirate", "request.defaults.top_k=9")
 
-        with serving(tmp_path, "--allow-pull", "--idle-unload=1s", **variables) as served:
+        with serving(tmp_path, "--allow-pull", "--idle-unload=1s", ROOST_GATEWAY_MAX_BODY_BYTES="10000", **variables) as served:
             assert output_tokens(served, "Pirate") == 3
             shown = json.loads(served.roost("models", "show", "Pirate", "--json"))
             assert shown["file"].startswith(f"{store}/blobs/")
@@ -117,8 +118,10 @@ def test_a_user_of_ollama_lists_changes_pulls_and_removes_models(tmp_path):
             command("rm", "hf.co/org/other-GGUF:q8_0", host=served)
             assert downloads(tmp_path) == []
             assert "other" not in command("list", host=served)
-            assert str(store) in command("rm", "tiny:1m", host=served, code=1)
-            for words in (("pull", "qwen3:8b"), ("cp", "tiny:1m", "copy"), ("create", "new", "--file", tmp_path / "Modelfile")):
+            served.roost("pull", "pirate")
+            (tmp_path / "Modelfile").write_text(f"FROM {file}\n")
+            creating = ("create", "new", "--file", tmp_path / "Modelfile")
+            for words in (("rm", "tiny:1m"), ("pull", "qwen3:8b"), ("cp", "tiny:1m", "copy"), ("push", "tiny:1m"), creating):
                 assert "Roost" in command(*words, host=served, code=1).strip().splitlines()[-1]
         assert state_of_store() == before
 
@@ -141,6 +144,7 @@ def test_a_hub_model_is_kept_until_one_command_removes_it_and_an_interrupted_pul
             eventually(lambda: "twin" not in served.models())
             served.roost("models", "add", "twin", "--cluster", "--source", "hf:org/first-GGUF:Q8_0")
             assert "freed" not in served.roost("models", "remove", "TWIN")
+            served.roost("models", "set", "org/first-GGUF:Q8_0", "aliases=short")
             assert "freed" in served.roost("models", "remove", "hf.co/org/first-GGUF:Q8_0")
             assert downloads(tmp_path) == []
             assert str(tmp_path / "own/mine.gguf") in served.roost("models", "remove", "mine", code=2)
@@ -161,7 +165,9 @@ def test_an_entry_without_a_source_changes_a_folders_model_and_keep_alive_sets_i
     for name in ("Gull", "tern", "kept"):
         chat_model(tmp_path / f"own/{name}.gguf")
     entries = '[models.gull]\nrequest.forced.max_tokens = 2\n[models.kept]\nidle_unload_s = "never"\n'
-    (tmp_path / "models.toml").write_text(f'folders = ["own"]\n{entries}')
+    (tmp_path / "models.toml").write_text(f'folders = ["own"]\n{entries}[models.trn]\ngpus = 0\n')
+    (tmp_path / "own/cut.gguf").write_bytes((tmp_path / "own/tern.gguf").read_bytes()[:-1000])
+    write_projector_header(tmp_path / "own/mmproj-kept-F16.gguf", 2048)
     with serving(tmp_path, tmp_path / "models.toml") as served:
 
         def generate(model, keep_alive, **headers):
@@ -171,12 +177,16 @@ def test_an_entry_without_a_source_changes_a_folders_model_and_keep_alive_sets_i
         assert output_tokens(served, "Gull") == 2
         served.roost("models", "set", "gull", "aliases=bird", "variants.long.forced.max_tokens=4")
         assert (output_tokens(served, "bird"), output_tokens(served, "long")) == (2, 4)
-        assert served.models() == {"Gull", "bird", "long", "tern", "kept"}
+        assert served.models() == {"Gull", "bird", "long", "tern", "kept", "cut"}
         assert "request.forced.max_tokens = 2  # models.toml" in served.roost("models", "show", "gull")
         assert "options.draft" in served.roost("models", "set", "tern", "options.draft=/etc/other.gguf", code=2)
         assert "tern" in served.roost("models", "set", "gull", "aliases=tern", code=2)
         assert served.roost("generate", "GULL", "ba be", "--max-tokens=1")
 
+        served.server.printed("truncated")
+        assert "did you mean tern" in served.roost("doctor", "--models", str(tmp_path / "models.toml"))
+        assert "options.mmproj" in served.complete("kept").json()["error"]["message"]
+        served.roost("models", "set", "kept", 'options.mmproj=""')
         assert served.complete("kept").is_success
         assert minutes_left(served, "kept") > 10**6
         for keep_alive, minutes in (("1h30m", 90), (1200, 20)):

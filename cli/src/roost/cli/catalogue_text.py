@@ -119,7 +119,9 @@ def apply_settings(entry: dict[str, object], settings: Iterable[str], *, removes
         if value.strip() or not removes_empty:
             table[last] = _parse_value(value.strip())
         elif table.pop(last, None) is None:
-            raise InvalidField("set", f"{key!r} is not set, so it cannot be removed")
+            raise InvalidField(
+                "set", f"{key!r} is not set, so it cannot be removed; a value that came with a found model can only be replaced"
+            )
 
 
 def _path_of(key: str) -> list[str]:

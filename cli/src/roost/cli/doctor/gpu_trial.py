@@ -126,7 +126,7 @@ def _preflight_findings(spec: ModelSpec, found: FoundGpus, warnings: Sequence[Fi
         return [each._replace(severity=FindingSeverity.BROKEN) for each in warnings]
     if has_gpu:
         return [broken("llama.cpp is not installed", INSTALL_FIX)]
-    fix = "check the driver and CUDA_VISIBLE_DEVICES. Other vendors' GPUs are found only by their build of llama.cpp; see docs/gpus.md"
+    fix = "check the driver and CUDA_VISIBLE_DEVICES. For a GPU that is not NVIDIA's, first run `roost install-gpu`"
     return [broken("no GPU was found on this machine", fix)]
 
 

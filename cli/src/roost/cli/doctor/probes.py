@@ -36,7 +36,7 @@ from roost.cluster.errors import InvalidField, RoostError
 from roost.cluster.worker_state import Liveness
 from roost.service.auth.tenants import read_tenants
 from roost.service.auth.tokens import check_tokens_file
-from roost.service.catalogue_file import read_catalogue
+from roost.service.catalogue_file import ignored_settings, read_catalogue
 from roost.service.config_health import HEALTH_SERVICES
 from roost.service.health_call import check_health
 from roost.service.model_folder import MAX_DEPTH, files_too_deep, find_models, is_model_path
@@ -76,7 +76,7 @@ async def run_checks(
         except InvalidField:  # invalid address or TLS options
             raise
         except RoostError as error:
-            fix = "check that it is running, that this address is its gRPC port, and that the TLS options match"
+            fix = "start `roost serve`, or check that Roost is running, that this address is its gRPC port, and that the TLS options match"
             yield broken(f"{target}: {error}", fix)
     for finding in await _check_config_files(connection, views, gateways, timeout_s):
         yield finding
@@ -220,14 +220,17 @@ def _check_catalogue(path: Path | None) -> Iterator[Finding]:
     try:
         catalogue = read_catalogue(path, "--models")
         skipped = find_models(path).skipped if is_folder else {}
+        ignored = [] if is_folder or path.is_fifo() else ignored_settings(path, "--models")
     except (CannotStart, RoostError, OSError) as error:
         yield broken(f"{path}: {error}", "give a folder with models" if is_folder else "fix the reported line")
         return
     too_deep: list[Path] = []
     with suppress(OSError):  # too many files to search
         too_deep = files_too_deep(path) if is_folder else []
+    for why in ignored:
+        yield warning(f"{path}: {why}", "correct or remove that entry")
     for name, why in skipped.items():
-        yield warning(f"{path / name} is not served: {why}", "complete, rename or remove the file")
+        yield warning(f"{path / name} is not served: {why}", "correct that, or move the file out of the folder")
     for file in too_deep:
         yield warning(
             f"{file} is not served: it lies more than {MAX_DEPTH} folders deep", "move it up, or link to its folder from higher up"

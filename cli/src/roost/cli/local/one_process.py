@@ -31,7 +31,7 @@ from roost.client.client import RoostClient
 from roost.client.pull import add_model
 from roost.client.results import ClusterState
 from roost.client.transport.targets import DEFAULT_TARGET
-from roost.cluster.errors import InvalidField, RoostError
+from roost.cluster.errors import InvalidField, ModelLoadFailed, RoostError
 from roost.cluster.model_spec import ModelSpec
 from roost.cluster.models.listing import listed
 from roost.cluster.names import printable
@@ -48,6 +48,7 @@ from roost.service.process.startup import EXIT_CANNOT_START, CannotStart
 from roost.service.settings import warn_of_misspelt
 from roost.service.telemetry.logs import configure, get_logger
 from roost.worker.app import worker
+from roost.worker.plans.model_plans import ModelPlans
 from roost.worker.settings import WorkerSettings
 from roost.worker.tasks import until
 
@@ -144,7 +145,11 @@ async def _run_worker(
                 get_logger().info("worker_started", node_id=running.node_id, memory_bytes=runtime.core.cache.budget_bytes)
                 runtime.core.commands.default_idle_s = idle_unload_s
                 unusable.update(_unusable_models(runtime.core.catalogue, runtime.core.cache.budget_bytes))
-                await until(stop, runtime.restart.wait_until_due(runtime.wait_idle))
+                checking = asyncio.create_task(_warn_of_damaged_files(runtime.preparation.plans, frozenset(unusable)))
+                try:
+                    await until(stop, runtime.restart.wait_until_due(runtime.wait_idle))
+                finally:
+                    checking.cancel()
         except (CannotStart, InvalidField) as error:
             if not has_run:
                 raise
@@ -158,7 +163,9 @@ def _unusable_models(specs: Iterable[ModelSpec], budget_bytes: int) -> Iterator[
     """Yield the models that cannot generate text, and warn of each GGUF model that cannot load."""
     for spec in specs:
         if spec.has_file and spec.source.startswith("path:") and not spec.context_bytes:
-            why = f"{spec.source} is missing or not valid GGUF; a relative path starts at ROOST_MODELS_DIR"
+            why = f"{spec.source} is missing or not valid GGUF"
+            if not spec.source.startswith(("path:/", "path:~")):
+                why += "; a relative path starts at ROOST_MODELS_DIR"
             get_logger().warning("model_cannot_load", model=spec.name, why=why)
         elif spec.has_file and spec.memory_bytes > budget_bytes:
             why = f"it needs {format_size(spec.memory_bytes)}, but --memory is {format_size(budget_bytes)}"
@@ -166,6 +173,16 @@ def _unusable_models(specs: Iterable[ModelSpec], budget_bytes: int) -> Iterator[
         elif not spec.is_encoder and "pooling" not in spec.options:
             continue
         yield spec.name
+
+
+async def _warn_of_damaged_files(plans: ModelPlans, reported: Collection[str]) -> None:
+    """Check the found models' whole headers, which is too slow to delay the start for."""
+    for name in [spec.name for spec in plans.catalogue if spec.is_found and spec.has_file and spec.name not in reported]:
+        try:
+            if name in plans:
+                await plans.validate_files(name)
+        except ModelLoadFailed as error:
+            get_logger().warning("model_cannot_load", model=name, why=error.why)
 
 
 async def _get_ready(settings: WorkerSettings, sources: Sequence[str]) -> tuple[ClusterState, list[str]]:

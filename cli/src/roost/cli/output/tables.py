@@ -241,7 +241,7 @@ def models_table(models: Sequence[ModelSnapshot]) -> ResponsiveTable:
         new_table.add_row(
             Text(", ".join(snapshot.names)),
             engine,
-            size_text(snapshot.model.size_bytes),
+            size_text(snapshot.model.file_bytes or snapshot.model.size_bytes),
             Text(", ".join(snapshot.ready_on) or "-"),
             Text(", ".join(snapshot.loading_on) or "-"),
             *(Text("; ".join(map(backoff_text, snapshot.passed_over)) or "-") for _ in fails),

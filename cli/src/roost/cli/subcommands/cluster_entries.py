@@ -11,8 +11,10 @@ import typer
 from roost.cli.catalogue_text import apply_settings
 from roost.cli.runner import print_json, print_stderr
 from roost.client.admin import WriteResult
-from roost.cluster.config_entries import API, FILE, TENANT, WORKER, ConfigEntry
+from roost.cluster.config_entries import API, FILE, MODEL, TENANT, WORKER, ConfigEntry
 from roost.cluster.errors import InvalidField
+from roost.cluster.models.hub_choice import names_of
+from roost.cluster.models.toml_entries import listed_names
 from roost.cluster.names import printable
 from roost.service.config.codec import entry_json
 
@@ -31,7 +33,16 @@ def assigned(entry: ConfigEntry, assignments: Sequence[str] | None) -> dict[str,
     if (entry.revision or entry.origin != API) and not assignments:
         raise InvalidField("settings", "are missing; give at least one KEY=VALUE")
     apply_settings(settings := entry.settings, assignments or (), removes_empty=True)
+    if entry.kind == MODEL and (spellings := _hub_spellings(entry.settings.get("aliases", ()))):
+        aliases = listed_names(settings.get("aliases", []))
+        settings["aliases"] = list(dict.fromkeys((*spellings, *map(str, aliases)))) if isinstance(aliases, list) else aliases
     return settings
+
+
+def _hub_spellings(aliases: Sequence[str]) -> list[str]:
+    """Return the aliases that a pull has given a model. Clients ask for those, so new aliases do not replace them."""
+    pulled = {name for alias in aliases if alias.startswith("hf:") for name in names_of(alias)}
+    return [alias for alias in aliases if alias in pulled]
 
 
 def show_written(result: WriteResult, lines: Iterable[str], *, as_json: bool) -> None:

@@ -232,7 +232,8 @@ def _facts(entry: ConfigEntry, fits: Sequence[ModelFit]) -> Iterator[str]:
 
 
 def _verdicts(entry: ConfigEntry) -> Iterator[str]:
-    if entry.workers:
+    is_obvious = entry.details.get("overrides") and len(entry.workers) == 1 and not entry.refusals
+    if entry.workers and not is_obvious:
         yield f"Can serve it: {', '.join(truncate_names(entry.workers))}"
     yield from describe(entry)
     by_reason: dict[str, list[str]] = {}

@@ -6,7 +6,7 @@ import asyncio
 import shlex
 import signal
 import threading
-from contextlib import aclosing
+from contextlib import aclosing, suppress
 from typing import Annotated, Final
 
 import typer
@@ -18,11 +18,15 @@ from roost.cli.storage.fetch_progress import download_bar
 from roost.cli.subcommands.services import exec_module
 from roost.client.errors import ClusterUnreachable
 from roost.client.pull import pull_model
+from roost.cluster.errors import RoostError
+from roost.cluster.models.aliases import spelled
 from roost.cluster.models.hub_choice import names_of
+from roost.cluster.models.listing import owners_of
 from roost.cluster.models.sources import hub_source
 from roost.cluster.names import printable
 from roost.service.process.addresses import is_loopback_host
 
+ASK_TIMEOUT_S: Final = 0.5  # Roost need not be running
 LOAD_TIMEOUT_S: Final = 86_400.0  # a worker gives up a stalled download by itself
 
 
@@ -41,28 +45,29 @@ def pull(
     models_dir: Annotated[str, typer.Option("--models-dir", metavar="DIR", help="Folder to download to.", show_default=False)] = "",
     connection: Connection,
 ) -> None:
-    """Add models from the hub to the running cluster, and wait until a worker has downloaded and loaded them.
+    """Add models from the hub to the running Roost, and wait until a worker has downloaded and loaded them.
 
-    Without a cluster, for a catalogue's names, or with --models or --models-dir, only download them to this machine.
+    If Roost is not running, for the names in a models.toml, or with --models or --models-dir, only download them to this machine.
     Without names, download the whole catalogue.
     """
     sources = [hub_source(name) for name in names or ()]
     flags = [f"{flag}={value}" for flag, value in (("--models", models), ("--models-dir", models_dir)) if value]
     prepare = ["prepare", *flags, "--", *(names or ())]
+    if names and not (flags or any(sources)) and asyncio.run(_are_found(connection, names)):
+        print("Roost already serves this from a folder or another program's store, so there is nothing to download.")
+        return
     if flags or not sources or not all(sources):
         exec_module("roost.worker", prepare)
 
     async def main() -> None:
-        for number in (signal.SIGHUP, signal.SIGTERM):  # these must withdraw an incomplete model too
-            if signal.getsignal(number) is signal.SIG_DFL and threading.current_thread() is threading.main_thread():
-                asyncio.get_running_loop().add_signal_handler(number, signal.raise_signal, signal.SIGINT)
+        _interrupt_on_hangup()
         async with connection.client(long_timeout_s=LOAD_TIMEOUT_S) as client:
             try:
                 await client.models()
             except ClusterUnreachable:
                 if not all(is_loopback_host(str(each).rpartition(":")[0].strip("[]")) for each in connection.targets):
                     raise
-                print_stderr(f"roost: no cluster is running, so this only downloads. Serve it with: roost serve {shlex.join(sources)}")
+                print_stderr("roost: Roost is not running, so this only downloads.")
                 exec_module("roost.worker", prepare)
             for source in sources:
                 name = names_of(source)[0]
@@ -77,3 +82,19 @@ def pull(
                 print(printable(f"{name} is ready. Try: {shlex.join(['roost', 'generate', name, 'Once upon a time'])}"))
 
     run(main)
+
+
+async def _are_found(connection: Connection, names: list[str]) -> bool:
+    """Return whether a running Roost has found models with all these names."""
+    with suppress(RoostError):
+        async with connection.client(timeout_s=ASK_TIMEOUT_S) as client:
+            owners = owners_of(each for each in await client.models() if each.model.is_found)
+        return all(spelled(name, owners) in owners for name in names)
+    return False
+
+
+def _interrupt_on_hangup() -> None:
+    """Treat a closed terminal and SIGTERM as Ctrl-C, so that an incomplete model is withdrawn."""
+    for number in (signal.SIGHUP, signal.SIGTERM):
+        if signal.getsignal(number) is signal.SIG_DFL and threading.current_thread() is threading.main_thread():
+            asyncio.get_running_loop().add_signal_handler(number, signal.raise_signal, signal.SIGINT)

@@ -48,7 +48,7 @@ def serve(
         list[str] | None,
         typer.Argument(
             metavar="[MODELS...]",
-            help="GGUF files, folders of them and hub names such as hf:ORG/REPO:Q4_K_M, or one catalogue (models.toml). Files and folders "
+            help="GGUF files, folders of them and hub names such as hf:ORG/REPO:Q4_K_M, or one models.toml. Files and folders "
             "are reloaded when they change, and a hub model is kept until `roost models remove`. Without a path: also the models of "
             "Ollama, LM Studio, llama.cpp and the Hugging Face cache, and the built-in ones.",
             show_default=False,
@@ -207,7 +207,7 @@ def _check_path(path: Path, *, is_alone: bool) -> None:
     elif path.is_fifo():
         problem = "is a pipe, which can be read only once; give a regular file"
     elif not (is_alone or is_model_path(path)):
-        problem = 'is a catalogue, which must be the only argument; list folders in it with folders = ["PATH"]'
+        problem = 'is a models.toml, which must be the only argument; list folders in it with folders = ["PATH"]'
     else:
         return
     raise typer.BadParameter(f"{path} {problem}", param_hint="MODELS")

@@ -18,6 +18,7 @@ from roost.cluster.errors import InvalidField, UnknownModel
 from roost.cluster.model_spec import ModelSpec
 from roost.cluster.models.aliases import ModelNames, canonical_name, names_by_alias
 from roost.cluster.models.groups import GROUP, ModelGroup, check_nesting
+from roost.cluster.models.overrides import read_overridden
 from roost.cluster.models.replica_bounds import NO_REPLICA_BOUNDS
 from roost.cluster.models.toml_entries import (
     base_model_of,
@@ -318,7 +319,7 @@ def parse_catalogue(text: str, origin: str) -> Catalogue:
 
 def _checked_override(name: str, override: Table, *, has_folders: bool) -> Table:
     """Return the settings for a model in a folder, after trying them on a GGUF file. Raises InvalidField."""
-    read_model(name, {"source": "path:model.gguf", **override})
+    read_overridden(name, {"source": "path:model.gguf"}, override)
     if not has_folders:
         raise InvalidField("source", 'is missing; to change a model that is in a folder, list that folder first: folders = ["PATH"]')
     return override

@@ -225,7 +225,7 @@ class ModelSpec:
     size_limits: tuple[int, ...] = ()
     stays_when_idle: bool = False
     is_found: bool = field(default=False, compare=False)
-    chosen_aliases: tuple[str, ...] = ()
+    chosen_aliases: tuple[str, ...] = field(default=(), compare=False)
     origins: Mapping[tuple[str, ...], str] = field(default_factory=dict, compare=False)
 
     def __post_init__(self) -> None:

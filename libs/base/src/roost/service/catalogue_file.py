@@ -18,7 +18,7 @@ from roost.cluster.models.aliases import spelled
 from roost.cluster.models.builtin_models import builtin_catalogue
 from roost.cluster.models.distribution import Overlay, builtin_beside, overlay
 from roost.cluster.models.gguf_names import FolderModels
-from roost.cluster.models.overrides import IN_FILE, with_override, without_names
+from roost.cluster.models.overrides import IN_FILE, flattened, split, with_override, without_names
 from roost.cluster.names import nearest_names
 from roost.service.config_reload import track_status
 from roost.service.files import Version, version_of
@@ -32,6 +32,7 @@ MAX_CATALOGUE_BYTES: Final = 4 * MAX_CATALOGUE_CHARACTERS  # guards against a pa
 MAX_LOGGED: Final = 50  # skipped files, for each reload
 ENTRIES_PER_POLL: Final = 500  # a folder with more entries is scanned at only some polls, which bounds the average cost
 _SKIPPED: Final = "model_file_skipped"
+_UNAPPLIED: Final = "model_entry_ignored"
 
 
 @dataclass(frozen=True, slots=True)
@@ -283,6 +284,14 @@ def read_catalogue(path: Path | None, variable: str, *, may_be_empty: bool = Fal
     return _with_folders(written, _folders_of(written, path), warnings)[0]
 
 
+def ignored_settings(path: Path, variable: str) -> list[str]:
+    """Return why each of a file's entries without a source does not apply in full. Raises CannotStart."""
+    written, warnings = _read_written(path, variable, may_be_empty=True)
+    if written.overrides:
+        _with_folders(written, _folders_of(written, path), warnings)
+    return sorted(f"{each.file}: {each.why}" for each in warnings if each.event == _UNAPPLIED)
+
+
 def _folders_of(written: Catalogue, path: Path) -> tuple[Path, ...]:
     """Return the folders that a file lists. A relative one starts at the file's folder."""
     return tuple(dict.fromkeys(path.expanduser().absolute().parent / os.path.expanduser(each) for each in written.folders))  # noqa: PTH111
@@ -322,13 +331,17 @@ def _overridden(found: Sequence[ModelSpec], file: Catalogue, warnings: set[_Warn
     for written, override in file.overrides.items():
         name = spelled(written, owners)
         if name in owners:
-            spec = with_override(specs[owners[name]], name, override, IN_FILE)
+            before = specs[owners[name]]
+            spec = with_override(before, name, override, IN_FILE)
+            for key in (key for key, _ in flattened(split(override)[1]) if ("", *key) in before.origins):
+                why = f"another name of the same model sets {'.'.join(key)} too, and they share one value"
+                warnings.add(_Warning(_UNAPPLIED, Path(name), why))
             taken = {each for each in spec.other_names if owners.setdefault(each, spec.name) != spec.name or each in file.all_names}
             specs[spec.name] = without_names(spec, taken)
-            warnings.update(_Warning("model_settings_ignored", Path(name), f"another model has the name {each}") for each in taken)
+            warnings.update(_Warning(_UNAPPLIED, Path(name), f"another model has the name {each}") for each in taken)
         else:
             hint = "".join(f"; did you mean {each}?" for each in nearest_names(name, owners)[:1])
-            warnings.add(_Warning("model_settings_ignored", Path(name), f"its entry has no source, and no folder has this model{hint}"))
+            warnings.add(_Warning(_UNAPPLIED, Path(name), f"its entry has no source, and no folder has this model{hint}"))
     return list(specs.values())
 
 

@@ -159,7 +159,8 @@ def find_models(path: Path) -> FolderModels:
     sizes = {named: path.stat().st_size, **listing.sizes} if has_gguf_magic(path) else listing.sizes
     found = models_of(path.parent, sizes, {*listing.others, named}, read_kinds(path.parent, sizes))
     specs = tuple(spec for spec in found.specs if spec.source == f"path:{path}")
-    return FolderModels(specs, {} if specs else {named: found.skipped.get(named, "it is hidden, or not a model or its first part")})
+    why = found.skipped.get(named, "it is hidden, a projector or draft head, or a later part of a split model; give the model's own file")
+    return FolderModels(specs, {} if specs else {named: why})
 
 
 def read_kinds(folder: Path, files: Iterable[PurePath]) -> dict[PurePath, FileKind]:

@@ -63,6 +63,8 @@ async def _check_removable(client: RoostClient, entry: ConfigEntry) -> None:
         raise InvalidField("name", f"{entry.name!r} is built in, so it stays; `roost models prune {entry.name}` deletes its files")
     if model.is_found:
         file = (await client.admin.describe(entry.name)).file
+        if "/blobs/sha256-" in file:  # other names may share it
+            raise InvalidField("name", f"{entry.name!r} is in Ollama's store, which Roost only reads; run `ollama rm` on Ollama itself")
         where = f"the file {file}" if file else "another program's model"
         raise InvalidField(
             "name", f"{entry.name!r} is {where}, which Roost did not download; remove it with the program that did, or by hand"

@@ -230,7 +230,7 @@ class _Merge:
             if alias not in held:
                 self._check_free(alias, "aliases")
             if alias in (spec.name, *spec.other_names[:at]):
-                raise InvalidField("aliases", f"has {alias!r} twice, or as the model's name")
+                raise InvalidField("aliases", f"has {alias!r} twice, or it is already one of the model's names")
 
     def _is_free(self, name: str) -> bool:
         return not (name in self.specs or name in self.groups or name in self._aliases)

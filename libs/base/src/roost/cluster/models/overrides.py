@@ -62,7 +62,7 @@ def with_override(spec: ModelSpec, name: str, override: Table, origin: str) -> M
     override = normalized_model(override)
     own, table = _variant_of(spec, name), table_of(spec, name)
     before = read_model(spec.name, table)
-    after = read_model(spec.name, _merged(table, override))
+    after = read_overridden(spec.name, table, override)
     shared = [each.name for each in fields(ModelSpec) if each.name not in _OF_ONE_NAME]
     changed = {each: getattr(after, each) for each in shared if getattr(after, each) != getattr(before, each)}
     origins = {(own.name if key[0] in _OF_ONE_NAME else "", *key): origin for key, _ in flattened(override)}
@@ -82,6 +82,13 @@ def with_override(spec: ModelSpec, name: str, override: Table, origin: str) -> M
             spec = replace(spec, variants=(*spec.variants, ModelVariant(variant.name, variant.request)))
         spec = with_override(spec, variant.name, _stated({"request": settings, "aliases": list(variant.aliases)}), origin)
     return spec
+
+
+def read_overridden(name: str, table: Table, override: Table) -> ModelSpec:
+    """Parse a model's table with settings over it. An empty `options.mmproj` removes its projector. Raises InvalidField."""
+    merged = _merged(table, override)
+    options = check_table(merged.get("options", {}), "options")
+    return read_model(name, merged | {"options": {key: value for key, value in options.items() if (key, value) != ("mmproj", "")}})
 
 
 def split(override: Table) -> tuple[dict[str, Any], dict[str, Any]]:

@@ -114,6 +114,8 @@ def _check_value(key: str, name: str, value: object) -> None:
         raise InvalidField(key, f"must be a {'whole ' * (name in _WHOLE_NUMBERS)}number (got {value!r:.80})")
     if name in ("temperature", "top_p", "min_p", "repeat_penalty") and isinstance(value, int | float) and value < 0:
         raise InvalidField(key, f"must be 0 or more (got {value})")
+    if name == "num_predict":
+        raise InvalidField(key, "is Ollama's name; write max_tokens")
     if name not in SAMPLING_FIELDS and (meant := difflib.get_close_matches(name, SAMPLING_FIELDS, 1, 0.9)):
         raise InvalidField(key, f"looks misspelt; did you mean {meant[0]}?")
     if name == "stop" and not (isinstance(value, str) or (isinstance(value, list) and all(isinstance(each, str) for each in value))):

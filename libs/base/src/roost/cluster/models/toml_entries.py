@@ -23,7 +23,7 @@ from roost.cluster.models.aliases import canonical_name
 from roost.cluster.models.groups import DEFAULT_MAX_WAIT_S, ModelGroup
 from roost.cluster.models.options import Option, OptionRule, unknown_key
 from roost.cluster.models.replica_bounds import NO_REPLICA_BOUNDS, ReplicaBounds
-from roost.cluster.models.request_settings import ModelVariant, RequestSettings
+from roost.cluster.models.request_settings import SAMPLING_FIELDS, ModelVariant, RequestSettings
 from roost.cluster.models.sources import is_gguf, is_server, normalize_entry
 from roost.cluster.names import nearest_names
 from roost.cluster.quantities import means_no_limit, parse_count, parse_duration, parse_number
@@ -53,6 +53,12 @@ _ENTRY_KEYS: Final = (
 )
 _REQUEST_KEYS: Final = ("defaults", "forced", "removed", "system")
 _LIMIT_KEYS: Final = ("context_tokens", "default_max_tokens", "max_tokens", "parallel")
+_ELSEWHERE: Final = {  # what a Modelfile calls these settings
+    **{name: f"request.defaults.{name}" for name in (*SAMPLING_FIELDS, "stop")},
+    "num_ctx": "limits.context_tokens",
+    "num_predict": "request.defaults.max_tokens",
+    "system": "request.system",
+}
 _GROUP_KEYS: Final = ("models", "max_wait_s", "weights")
 _PRESET_KEYS: Final = ("program", "env")
 
@@ -123,9 +129,7 @@ def is_override(name: str, entry: Table) -> bool:
 def read_model(name: str, entry: Table) -> ModelSpec:
     """Parse one model's table. Raises InvalidField, whose field is the key within that table."""
     entry = normalized_model(entry)
-    for key in _LIMIT_KEYS:
-        if key in entry:
-            raise InvalidField(key, f"belongs in limits: write limits.{key} = ... or limits = {{ {key} = ... }}")
+    _check_placed(entry)
     if entry.keys().isdisjoint(_DEFINING_KEYS) and (dotted := _dotted(name, entry)):
         raise InvalidField(dotted.removeprefix(f"{name}."), f'a name with dots needs quotes: [models."{dotted}"]')
     if "folders" in entry:
@@ -176,6 +180,15 @@ def read_model(name: str, entry: Table) -> ModelSpec:
     elif context_tokens and max_tokens > context_tokens:
         raise InvalidField("limits.max_tokens", f"is {max_tokens}, which exceeds the context of {context_tokens} tokens")
     return replace(spec, default_max_tokens=_limit(limits, "default_max_tokens", 0)) if "default_max_tokens" in limits else spec
+
+
+def _check_placed(entry: Table) -> None:
+    """Raise InvalidField for a setting that belongs in one of a model's inner tables."""
+    for key in entry:
+        if key in _LIMIT_KEYS:
+            raise InvalidField(key, f"belongs in limits: write limits.{key} = ... or limits = {{ {key} = ... }}")
+        if key in _ELSEWHERE:
+            raise InvalidField(key, f"is not a key of a model; write {_ELSEWHERE[key]}")
 
 
 def _request_settings(given: object, key: str, other_keys: tuple[str, ...] = ()) -> RequestSettings:

@@ -19,6 +19,7 @@ from roost.gateway.http.request_ids import header, request_id_of
 from roost.gateway.http.server import DISCONNECT_CALLBACKS
 from roost.gateway.records.recorder import EndedRun, runs_of_call
 from roost.gateway.requests.generations import Generations
+from roost.gateway.translation.ollama_management import BLOBS_PATH
 from roost.service.process.request_memory import clear_tracebacks
 from roost.service.telemetry.logs import get_logger
 
@@ -47,7 +48,7 @@ class HttpEndpoint:
         outside = runs_of_call.set(runs)
         try:
             with ExitStack() as reservations:
-                body = await self._read_body(scope, receive, reservations)
+                body = b"" if scope["path"].startswith(BLOBS_PATH) else await self._read_body(scope, receive, reservations)
                 query = scope["query_string"]
                 call = HttpCall(scope["method"], scope["path"], scope["headers"], body, writer.request_id, style.protocol, query=query)
                 callbacks.add(cancel)

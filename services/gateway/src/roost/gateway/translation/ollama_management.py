@@ -35,13 +35,16 @@ MAX_DESCRIBED: Final = 100  # of the loaded models, for /api/ps
 _LATEST: Final = ":latest"
 _CREATE: Final = (
     "Roost has no Modelfiles: run `roost models set MODEL 'variants.NAME.system=...'` for a name with its own settings, "
-    "or `roost models add NAME --cluster --source FILE` for a GGUF file"
+    "or serve a GGUF file with `roost serve FILE`"
 )
+_PUSH: Final = "Roost does not publish models: use Ollama itself, or upload the GGUF file to Hugging Face"
+BLOBS_PATH: Final = "/api/blobs/"  # the body is a whole model, and is not read
 _INSTEAD: Final = {
     "/api/create": _CREATE,
-    "/api/blobs/": _CREATE,
+    BLOBS_PATH: _CREATE,
     "/api/copy": "Roost does not copy models: give the model another name with `roost models set MODEL aliases=NAME`",
-    "/api/push": "Roost does not publish models: use Ollama itself, or upload the GGUF file to Hugging Face",
+    "/api/push": _PUSH,
+    "/api/me": _PUSH,  # `ollama push` asks this first
 }
 
 
@@ -112,8 +115,11 @@ class _Routes:
         yield json_line(ollama_models.show(snapshot, await self._manager.describe(snapshot.model.name)))
 
     async def delete(self, call: HttpCall) -> Reply:
-        name, _ = await resolve(self._backend.models, decode_body(call.body, OllamaBody)[0])
-        await self._manager.remove(call, name)
+        model = (await self._snapshot(decode_body(call.body, OllamaBody)[0])).model
+        if model.is_found:
+            why = f"Roost did not download {model.name}, so it stays: remove it with its own program, as with `ollama rm` on Ollama itself"
+            raise ApiError(400, "invalid_request_error", "invalid_field", why, "model")
+        await self._manager.remove(call, model.name)
         await self._backend.models.update(0.0)
         yield FullResponse(200, [], [b""])
 
@@ -146,7 +152,8 @@ class _Routes:
             if source:
                 return self._manager.pull(call, source)
             advice = "Roost cannot pull from Ollama's library: pull its GGUF file as hf.co/ORG/REPO:QUANT, or pull it with Ollama itself"
-            raise ApiError(404, "invalid_request_error", "model_not_found", f"{error.name}: {advice}", "model") from None
+            hint = f"; or did you mean {', '.join(error.nearest)}?" if error.nearest else ""
+            raise ApiError(404, "invalid_request_error", "model_not_found", f"{error.name}: {advice}{hint}", "model") from None
         if source and served.model.download_bytes and names_of(source)[0] in served.names:
             with suppress(NotAllowed):  # its first request downloads it
                 return self._manager.pull(call, source)
@@ -154,11 +161,12 @@ class _Routes:
 
     async def _snapshot(self, request: OllamaBody) -> ModelSnapshot:
         """Return the requested model, if the caller may see it. Raises UnknownModel."""
-        models = {name: snapshot for snapshot in await self._backend.visible_models() for name in snapshot.names}
+        visible = await self._backend.visible_models()
+        models = {name: snapshot for snapshot in visible for name in snapshot.names}
         name, _ = await resolve(self._backend.models, request)
         if name not in models:
             name = request.model or request.name  # its spelling would show that a model exists
-            raise UnknownModel(name, nearest_names(name, models))
+            raise UnknownModel(name, nearest_names(name, [each.model.name for each in listed(visible)]))
         return models[name]
 
 

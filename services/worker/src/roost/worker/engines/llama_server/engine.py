@@ -144,6 +144,9 @@ class LlamaServerModel(GgufModel, ServesAdapters, ServerOwner):
         except ModelLoadFailed as error:
             if self._spec.source.startswith("path:") and not self._spec.adapter_files and _UNREADABLE.search(error.why):
                 raise ModelLoadFailed(self._spec.name, f"{error.why}; {ADOPT_ADVICE}") from error
+            if self._spec.mmproj and "mtmd_init_from_file" in error.why:
+                fix = 'if it belongs to another model, move it away, or give a found model the setting options.mmproj=""'
+                raise ModelLoadFailed(self._spec.name, f"its projector {self._spec.mmproj} does not load; {fix} ({error.why})") from error
             raise
         address, self.size_report = get_str(ready, "address"), parse_sizes(get_str(ready, "sizes"))
         self._client = httpx.AsyncClient(

@@ -234,6 +234,7 @@ def prepare_models(
     sources = [(name, name if name in catalogue.all_names else hub_source(name) or name) for name in names]
     named = [hub(_spec_for_source(source) if is_fetched(source) else catalogue.get(name)) for name, source in sources]
     store = ModelStore(catalogue := catalogue.changed(hub), models_dir, packages=packages)
+    asked_as = {spec.source: source for spec, (_, source) in zip(named, sources, strict=True)}
     for spec in named or [spec for spec in catalogue if has_files(spec)]:
         if not has_files(spec):
             report(f"{spec.name}: nothing to prepare for the {spec.engine} engine")
@@ -241,7 +242,9 @@ def prepare_models(
         path = store.prepare(spec, report)
         size = sum(part.stat().st_size for part in shards_of(path))
         report(f"{spec.name}: ready, {format_size(size)}, {path}")
-        if spec.name not in catalogue:
+        if spec.name not in catalogue and asked_as[spec.source] != spec.source:  # a hub name
+            report(f"to serve it: roost serve {asked_as[spec.source]}")
+        elif spec.name not in catalogue:
             if spec.source.startswith("hf:") and not spec.mmproj:
                 report(f"to serve it alone: roost serve {spec.source}")
             more = f'\noptions.mmproj = "{spec.mmproj}"' if spec.mmproj else ""
