@@ -28,10 +28,11 @@ _PATTERN_PART: Final = re.compile(r"\[(?:\\.|[^\]\\])*\]|\\.|\(\?:")
 
 async def grammar_fields(request: UpstreamBody, replaced: Mapping[str, object]) -> Mapping[str, object]:
     """Return the `grammar` for a request with a schema, of its own or among the `replaced` fields, or {}. Raises InvalidField."""
-    if request.route not in (COMPLETIONS, LLAMA_COMPLETION, INFILL) or request.field("grammar", str):
+    if request.route not in (COMPLETIONS, LLAMA_COMPLETION, INFILL):
         return {}
     schema = replaced.get("json_schema", request.field("json_schema", dict))
-    if schema is None or (convert := await asyncio.to_thread(_converter)) is None:
+    grammar = request.field("grammar", str)
+    if grammar or schema is None or (convert := await asyncio.to_thread(_converter)) is None:
         return {}
     try:
         return {"grammar": await asyncio.to_thread(lambda: convert(_restated(schema or {"type": "object"})))}
