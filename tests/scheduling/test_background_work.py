@@ -51,7 +51,8 @@ def test_a_response_that_was_stopped_three_times_equals_an_undisturbed_one(tmp_p
         assert text_of(pending.result(), is_stream=is_stream) == undisturbed["choices"][0]["message"]["content"]
         assert '"service_tier":"flex"' in pending.result().text
         assert "service_tier" not in undisturbed
-        assert ok(roost.chat("tiny", service_tier="flex", stop="end"))["service_tier"] == "flex"  # it is not joined from a stream
+        not_joined = flex | {"stream": False, "stop": "end", "max_tokens": 2}
+        assert ok(roost.http.post(CHAT, json=not_joined))["service_tier"] == "flex"
         record = roost.record("flex")
     assert record.is_background
     assert record.prompt_tokens == undisturbed["usage"]["prompt_tokens"]

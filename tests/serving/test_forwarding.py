@@ -130,7 +130,7 @@ def test_binary_tensors_cross_unchanged(server, http):
 
 @pytest.mark.parametrize("path", ["/sleep", "/slots/0", "/api/delete", "/v2/repository/models/m/unload", "/classify/%2e%2e/sleep"])
 def test_a_servers_admin_routes_cannot_be_reached(server, http, path):
-    assert http.post(path, json={"model": "m"}).status_code == 404
+    assert http.post(path, json={"model": "m"}).status_code == (405 if path == "/api/delete" else 404)  # Roost has that route itself
     assert server.received == []
 
 

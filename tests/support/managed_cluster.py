@@ -91,7 +91,9 @@ class ManagedCluster:
             "roost.cli", *map(str, words), environment={**clean_environment(), "ROOST_COORDINATOR": self.address}, folder=self.folder
         )
         assert done.returncode == code, done.stdout + done.stderr
-        return done.stderr if code else done.stdout
+        if code and done.stderr:
+            return done.stderr
+        return done.stdout
 
     def roost_json(self, *words):
         return json.loads(self.roost(*words, "--json"))

@@ -32,7 +32,9 @@ class Served:
     def roost(self, *words, code=0):
         done = subprocess.run([*ROOST, *words], env=self.environment, capture_output=True, text=True, timeout=HANG_TIMEOUT_S, check=False)
         assert done.returncode == code, done.stdout + done.stderr
-        return done.stderr if code else done.stdout
+        if code and done.stderr:
+            return done.stderr
+        return done.stdout
 
 
 def flags(folder):

@@ -168,13 +168,13 @@ def test_a_bad_edit_is_shown_on_the_terminal_and_changes_nothing(tmp_path):
 @pytest.mark.slow
 def test_a_background_response_keeps_an_end_that_begins_one_of_the_models_stop_strings(models, tmp_path):
     stops = json.dumps([f"{letter}!" for letter in string.ascii_lowercase])
-    entry = f'[models.m]\nsource = "path:{models / "tiny.gguf"}"\n[models.m.variants.stops]\nrequest.defaults.stop = {stops}\n'
+    entry = f'[models.m]\nsource = "path:{models / "tiny.gguf"}"\n[models.m.variants.stops]\ndefaults.stop = {stops}\n'
     (tmp_path / "models.toml").write_text(entry)
     with serving(tmp_path, "models.toml") as served:
 
         def text(model, **fields):
             body = {"model": model, "prompt": "ba", "max_tokens": 5, "temperature": 0, **fields}
-            return served.http.post("/v1/completions", json=body).json()["choices"][0]["text"]
+            return served.http.post("/completions", json=body).json()["choices"][0]["text"]
 
         assert text("m") == text("m", service_tier="flex") == text("stops", service_tier="flex")
 

@@ -50,17 +50,15 @@ async def post(running, model, path, **fields):
 
 
 async def every_route(running, model):
-    """Return the model's text on each route that generates."""
+    """Return the model's text on each route that generates. The gateway sends a Responses request as a chat."""
     chat = await post(running, model, "/v1/chat/completions", messages=MESSAGES, max_tokens=10)
     completion = await post(running, model, "/v1/completions", prompt=PROMPT, max_tokens=10)
-    response = await post(running, model, "/v1/responses", input=PROMPT, max_output_tokens=10)
     assert chat["model"] == completion["model"] == model
     return (
         await complete(running, model),
         await complete(running, model, chat=Chat((ChatMessage("user", PROMPT),))),
         chat["choices"][0]["message"]["content"],
         completion["choices"][0]["text"],
-        response["output"][0]["content"][0]["text"],
     )
 
 

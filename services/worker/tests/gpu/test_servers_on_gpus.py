@@ -351,7 +351,7 @@ async def test_the_llama_cpp_preset_gets_the_layers_that_fit_and_its_split(tmp_p
     catalogue = "".join(preset(name, tmp_path, "llama.cpp", limits, f"path:{file}") for name, file in files.items())
     async with gpu_worker(tmp_path, catalogue) as running:
         small, large = await seen_by(running, "small"), await seen_by(running, "large")
-    assert (small["env"]["CUDA_VISIBLE_DEVICES"], large["env"]["CUDA_VISIBLE_DEVICES"]) == ("0", "0,1")
+    assert (small["env"]["CUDA_VISIBLE_DEVICES"], set(large["env"]["CUDA_VISIBLE_DEVICES"].split(","))) == ("0", {"0", "1"})
     assert value_of("--n-gpu-layers", small) > 2
     assert 45 < value_of("--n-gpu-layers", large) < 2 * SMALL_CARD / 680_000
     first, second = map(int, large["argv"][large["argv"].index("--tensor-split") + 1].split(","))

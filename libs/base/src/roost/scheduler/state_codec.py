@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
-from dataclasses import asdict
+from dataclasses import asdict, replace
 from types import MappingProxyType
 from typing import Final, NamedTuple
 
@@ -49,6 +49,8 @@ def cluster_state_to_wire(
     """Encode the requested part of the state, with workers ordered by id and models by name. Raises UnknownModel."""
     view, placer, now, is_only_scheduler, _ = state
     models = {} if query.worker else _models(view, view.resolve_alias(query.model))
+    if not (query.worker or query.model):
+        models = _with_awaited(models, state)
     workers, has_more = _workers(view, query)
     totals, statistics, residency = view.totals(), placer.statistics if is_only_scheduler else _counted_by_workers(view), view.residency()
     return scheduler_pb2.GetClusterStateResponse(
@@ -67,6 +69,13 @@ def cluster_state_to_wire(
         version=view.version,
         has_more_workers=has_more,
     )
+
+
+def _with_awaited(models: Mapping[str, CatalogueModel], state: SchedulerState) -> Mapping[str, CatalogueModel]:
+    """Add the models that requests wait for although no worker serves them, which are otherwise not listed."""
+    awaited = (name for name in (*state.placer.demand.queued_by_model, *state.background_queued) if name not in models)
+    unserved = {name: replace(model, cannot_run=True) for name in awaited if (model := state.view.model(name)) is not None}
+    return dict(sorted({**models, **unserved}.items())) if unserved else models
 
 
 def _models(view: ClusterView, name: str) -> Mapping[str, CatalogueModel]:
