@@ -5,7 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 
 import pytest
-from hypothesis import given
+from hypothesis import example, given
 from hypothesis import strategies as st
 from pydantic import Field
 
@@ -77,6 +77,8 @@ def test_a_count_with_a_fraction_or_two_readings_is_rejected(written: object) ->
 
 
 @given(st.text("0123456789.,_ eE+-kMmsdh'", max_size=12))
+@example("0.0.")
+@example("1.5.s")
 def test_any_text_is_read_or_rejected(text: str) -> None:
     for parse in (parse_count, parse_duration, parse_number, parse_size, lambda text, field: future_time(text, field, NOON)):
         try:

@@ -17,7 +17,8 @@ MAX_MAGNITUDE: Final = 10**30  # beyond every range, and safe to convert to a fl
 # Digits, whose groups of 3 may be separated, and a fraction. `decimal_of` reads a match.
 DIGITS: Final = r"(?:[1-9][0-9]{0,2}(?:[,'\u2019 \u00a0\u202f][0-9]{3}){1,9}|[0-9][0-9_]{0,39})(?:\.[0-9]{1,40})?"
 
-_AMOUNT: Final = rf"(?:{DIGITS}\.?|\.[0-9]{{1,40}})(?:[eE][+-]?[0-9]{{1,3}})?"
+_NO_SECOND_DOT: Final = r"(?![^.A-Za-z]*\.[0-9]+\.)"
+_AMOUNT: Final = rf"{_NO_SECOND_DOT}(?:{DIGITS}\.?|\.[0-9]{{1,40}})(?:[eE][+-]?[0-9]{{1,3}})?"
 _NUMBER: Final = re.compile(rf"([+-]?{_AMOUNT})\s*([A-Za-z]*)")
 _DURATION_PART: Final = re.compile(rf"({_AMOUNT})\s*([A-Za-z]+)(?:,?\s+(?:and\s+)?(?=\S))?")
 _DOTTED_GROUPS: Final = re.compile(r"[1-9][0-9]{0,2}(\.[0-9]{3})+")
