@@ -24,7 +24,7 @@ from roost.cli.local.cluster import state_or_none
 from roost.cli.local.lifecycle import example_model
 from roost.cli.local.plan import LOOPBACK, WILDCARDS
 from roost.cli.local.serve_settings import ServeOptions, ServeSettings, serve_settings
-from roost.cli.local.served_models import FILE
+from roost.cli.local.served_models import FILE, ServedModels
 from roost.cli.local.state_database import remember_once_used
 from roost.cli.runner import print_stderr
 from roost.client.client import RoostClient
@@ -33,7 +33,8 @@ from roost.client.results import ClusterState
 from roost.client.transport.targets import DEFAULT_TARGET
 from roost.cluster.errors import InvalidField, ModelLoadFailed, RoostError
 from roost.cluster.model_spec import ModelSpec
-from roost.cluster.models.listing import listed
+from roost.cluster.models.hub_choice import names_of
+from roost.cluster.models.listing import listed, owners_of
 from roost.cluster.names import printable
 from roost.cluster.sizes import format_size
 from roost.cluster.worker_state import Liveness
@@ -56,6 +57,7 @@ LOG_FILE: Final = "serve.log"
 MAX_LOG_BYTES: Final = 20_000_000  # about 80,000 requests
 LOG_CHECK_S: Final = 60.0
 READY_POLL_S: Final = 0.02
+RELOAD_WAIT_S: Final = 10.0
 RESTART_RETRY_S: Final = 2.0
 MODELS_SHOWN: Final = 5
 
@@ -67,7 +69,7 @@ def run_services(options: ServeOptions) -> int:
     try:
         with _owning(options.folder):
             if options.served is not None:
-                options.served.write(options.folder / FILE)
+                options.served.write(options.folder / FILE, options.served.listed_in(options.folder / FILE))
             settings = serve_settings(options)
             if options.served is not None:
                 options.served.download(settings.worker)
@@ -110,7 +112,7 @@ async def _serve(settings: ServeSettings, options: ServeOptions, signals: Signal
         unusable: set[str] = set()
         registries = [scheduler.registry]
         working = tasks.create_task(_run_worker(settings.worker, stop_worker, unusable, registries, options.idle_unload_s))
-        ready = await until(signals.stop, _get_ready(settings.worker, options.served.sources if options.served else ()))
+        ready = await until(signals.stop, _get_ready(settings.worker, options.served or ServedModels(), options.folder))
         if ready is None:
             working.cancel()
         else:
@@ -185,16 +187,29 @@ async def _warn_of_damaged_files(plans: ModelPlans, reported: Collection[str]) -
             get_logger().warning("model_cannot_load", model=name, why=error.why)
 
 
-async def _get_ready(settings: WorkerSettings, sources: Sequence[str]) -> tuple[ClusterState, list[str]]:
+async def _get_ready(settings: WorkerSettings, served: ServedModels, folder: Path) -> tuple[ClusterState, list[str]]:
     """Wait for the worker, and add the hub's models. Return the state, and the names of those models."""
     async with RoostClient(settings.coordinator, tls=settings.coordinator_tls) as client:
         state, names = await _wait_for_worker(client), []
-        for source in sources:
+        unkept = served.listed_in(folder / FILE)
+        for source in [each for each in served.sources if each not in unkept]:
             try:
                 names.append((await add_model(client, source))[0])
             except RoostError as error:
-                get_logger().warning("model_cannot_load", model=source, why=str(error))
+                get_logger().warning("model_not_kept", model=source, why=f"{error}; it is served only while `roost serve` names it")
+                unkept.append(source)
+        if unkept:
+            served.write(folder / FILE, unkept)
+            names += [names_of(source)[0] for source in unkept]
+            await _wait_until_listed(client, names)
         return await _wait_for_worker(client) if names else state, names
+
+
+async def _wait_until_listed(client: RoostClient, names: Sequence[str]) -> None:
+    with suppress(TimeoutError):
+        async with asyncio.timeout(RELOAD_WAIT_S):
+            while not owners_of(await client.models()).keys() >= set(names):  # noqa: ASYNC110 - the file is polled too
+                await asyncio.sleep(READY_POLL_S)
 
 
 async def _wait_for_worker(client: RoostClient) -> ClusterState:
