@@ -14,6 +14,7 @@ from pathlib import Path
 
 import pytest
 from hypothesis import HealthCheck, settings
+from hypothesis.internal.conjecture import providers
 
 # A shell starts background jobs with SIGINT ignored. Processes that the tests start and interrupt would inherit that.
 if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
@@ -23,6 +24,8 @@ if signal.getsignal(signal.SIGHUP) is signal.SIG_IGN:  # under nohup; unlike tha
 
 settings.register_profile("seeded", deadline=None, derandomize=True, suppress_health_check=[HealthCheck.too_slow])
 settings.load_profile("seeded")
+# Hypothesis also draws the constants of whichever modules are imported. A test's examples would depend on the tests that ran before it.
+providers._get_local_constants = providers.Constants  # noqa: SLF001 - it has no setting for this
 
 # Processes keep their state in the user's home by default. Each run of the tests gets a folder of its own instead.
 _STATE = tempfile.TemporaryDirectory(prefix="roost-state-", ignore_cleanup_errors=True)

@@ -78,9 +78,10 @@ class CoreWorld(RuleBasedStateMachine):
     def seen(self) -> WorkerState:
         """Return the current report's content, without time-dependent fields."""
         state = self.reports.state(self.now, 0.0)
-        assert dict(state.models) == {status.name: status for status in one_pass(self.core, self.now)}
+        models = {name: replace(status, tasks=None) for name, status in state.models.items()}  # expected callers expire with time
+        assert models == {status.name: status for status in one_pass(self.core, self.now)}
         assert self.core.statuses.pinned_bytes == sum(status.size_bytes for status in state.models.values() if status.is_pinned)
-        still = {name: replace(status, ready_in_s=float(status.ready_in_s > 0)) for name, status in state.models.items()}
+        still = {name: replace(status, ready_in_s=float(status.ready_in_s > 0)) for name, status in models.items()}
         return replace(state, models=still, outcomes=self.core.outcomes.unsent(), sequence=0)
 
     def act(self) -> None:
