@@ -7,9 +7,10 @@ from collections.abc import Sequence
 from typing import Final
 
 from roost.gateway.http.call import FullResponse
-from roost.gateway.translation.from_chat import BadServerOutput, ChatOutput, CollectedCall
+from roost.gateway.translation.from_chat import BadServerOutput, ChatOutput
 from roost.gateway.translation.to_chat import Json
 from roost.relay.sse import split_events, write_event
+from roost.relay.tool_calls import JoinedCall
 
 _STOP_REASONS: Final = {"length": "max_tokens", "content_filter": "refusal"}
 
@@ -147,5 +148,5 @@ def _text_block(kind: str, text: str) -> Json:
     return {"type": kind, kind: text, **({"signature": ""} if kind == "thinking" else {})}
 
 
-def _tool_block(call: CollectedCall, arguments: Json) -> Json:
+def _tool_block(call: JoinedCall, arguments: Json) -> Json:
     return {"type": "tool_use", "id": call.id, "name": call.name, "input": arguments}

@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import json
 from contextlib import aclosing
-from dataclasses import dataclass, field
-from typing import Any, NoReturn
+from dataclasses import dataclass
+from typing import Any
 
 from roost.gateway.http.call import FullResponse, RawHeaders, Reply
 from roost.gateway.http.errors import ApiError, api_error_of_response
 from roost.gateway.translation.to_chat import Json
+from roost.relay.tool_calls import JoinedCall, ToolCallJoiner
 
 
 class BadServerOutput(ApiError):
@@ -17,23 +18,6 @@ class BadServerOutput(ApiError):
 
     def __init__(self, problem: str) -> None:
         super().__init__(502, "server_error", "engine_failed", f"the model server {problem}")
-
-
-@dataclass(slots=True)
-class CollectedCall:
-    """A tool call being assembled from a stream. `fragments` holds the pieces of its JSON arguments received so far."""
-
-    id: str
-    name: str = ""
-    fragments: list[str] = field(default_factory=list)
-
-    def arguments(self) -> Json | None:
-        """Return the tool call's parsed arguments, or None if they are not a complete JSON object."""
-        try:
-            parsed = json.loads("".join(self.fragments).strip() or "{}", parse_constant=_reject_constant)
-        except (ValueError, RecursionError):
-            return None
-        return parsed if isinstance(parsed, dict) else None
 
 
 @dataclass(frozen=True, slots=True)
@@ -49,10 +33,9 @@ class ChatOutput:
     """Parses one chat completion and keeps its tool calls, finish reason and token usage. Text is returned, not stored."""
 
     def __init__(self, request_id: str) -> None:
-        self._request_id = request_id
-        self._by_index: dict[int, CollectedCall] = {}
+        self._joiner = ToolCallJoiner(request_id)
         self.model = ""  # that answered: the name in the request, or the model that its group chose
-        self.calls: list[CollectedCall] = []
+        self.calls = self._joiner.calls
         self.finish_reason = ""
         self.matched_stop: object = None  # only vLLM and SGLang report it
         self.usage: Json = {}
@@ -65,8 +48,8 @@ class ChatOutput:
         self.timings = _object(data.get("timings")) or self.timings
         choice = _object(next(iter(_list(data.get("choices"))), None))
         message = _object(choice.get("delta") or choice.get("message"))
-        for position, call in enumerate(_list(message.get("tool_calls"))):
-            self._read_call(position, _object(call), is_whole="delta" not in choice)
+        if fragments := message.get("tool_calls"):
+            self._joiner.add(fragments, are_whole="delta" not in choice)
         if reason := _text(choice.get("finish_reason")):
             self.finish_reason, self.matched_stop = reason, choice.get("stop_reason") or choice.get("matched_stop")
         text = message.get("content") or message.get("refusal") or choice.get("text") or ""
@@ -85,19 +68,7 @@ class ChatOutput:
             raise BadServerOutput("sent a response without choices")
         return self.read(data)
 
-    def _read_call(self, position: int, delta: Json, *, is_whole: bool) -> None:
-        index = delta["index"] if type(delta.get("index")) is int else position
-        call_id, function, call = _text(delta.get("id")), _object(delta.get("function")), self._by_index.get(index)
-        name, arguments = _text(function.get("name")), function.get("arguments")
-        if call is None or is_whole or (name and call_id and call_id != call.id):  # some servers give every call the index 0
-            call = self._by_index[index] = CollectedCall(call_id or f"call_{self._request_id}_{len(self.calls)}")
-            self.calls.append(call)
-        if name != call.name:  # some servers repeat the name in every event
-            call.name += name
-        if arguments:
-            call.fragments.append(arguments if isinstance(arguments, str) else json.dumps(arguments))
-
-    def complete_calls(self) -> list[tuple[CollectedCall, Json]]:
+    def complete_calls(self) -> list[tuple[JoinedCall, Json]]:
         """Return each tool call with its parsed arguments, omitting a call that the token limit cut off. Raises BadServerOutput."""
         complete = []
         for call in self.calls:
@@ -137,10 +108,6 @@ async def read_full_response(reply: Reply) -> FullResponse:
 def routing_headers(headers: RawHeaders) -> RawHeaders:
     """Keep only the `x-roost-*` headers. The model server's headers describe the untranslated body, which the client never gets."""
     return [header for header in headers if header[0].startswith(b"x-roost-")]
-
-
-def _reject_constant(name: str) -> NoReturn:
-    raise ValueError(name)
 
 
 def _object(value: object) -> Json:

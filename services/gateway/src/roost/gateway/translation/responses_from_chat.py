@@ -11,6 +11,7 @@ from roost.gateway.translation.responses_tools import CUSTOM, CUSTOM_ARGUMENT, F
 from roost.gateway.translation.to_chat import Json
 from roost.relay.sse import split_events, write_event
 from roost.relay.stream_rules import is_failure
+from roost.relay.tool_calls import ToolCallJoiner
 
 _INCOMPLETE_REASONS: Final = {"content_filter": "content_filter", "length": "max_output_tokens"}
 _MALFORMED: Final = (AttributeError, LookupError, TypeError, ValueError)  # raised by JSON of an unexpected shape
@@ -71,7 +72,8 @@ class ResponseBuilder:
         self._tools = tools
         self._unique_id = unique_id
         self._items: list[_OutputItem] = []
-        self._calls: dict[object, _OutputItem] = {}  # by the chat's index
+        self._joiner = ToolCallJoiner(unique_id)
+        self._calls: list[_OutputItem] = []  # in the joiner's order
         self._finish_reason: str | None = None
         self._usage: Json | None = None
         self._is_stream = True
@@ -84,8 +86,7 @@ class ResponseBuilder:
         try:
             chat = json.loads(completion)
             choice = chat["choices"][0]
-            calls = [{**call, "index": index} for index, call in enumerate(choice["message"].get("tool_calls") or ())]
-            self._add_chunk({**chat, "choices": [{**choice, "delta": {**choice["message"], "tool_calls": calls}}]})
+            self._add_chunk({**chat, "choices": [{**choice, "delta": {**choice["message"]}}]})
             self._finish_reason = self._finish_reason or "stop"
             return json.dumps(self._complete()).encode()
         except _MALFORMED as error:
@@ -141,21 +142,19 @@ class ResponseBuilder:
             item.annotations.append(flat)
         if refusal := delta.get("refusal"):
             self._append(self._current(_REFUSAL), refusal)
-        for call in delta.get("tool_calls") or ():
+        for call in self._joiner.add(delta.get("tool_calls"), are_whole=not self._is_stream):
             self._add_call(call)
 
     def _add_call(self, call: Json) -> None:
         """Add a streamed fragment of a tool call. No tool call is closed before the stream ends, as servers may interleave them."""
-        function, item = call.get("function") or {}, self._calls.get(call.get("index"))
-        # Some servers give every call the same index.
-        if item is None or (function.get("name") and call.get("id") and call["id"] != item.fields["call_id"]):
+        function = call["function"]
+        if call["index"] == len(self._calls):
             tool = self._tools.tool_of(function["name"])
-            call_id = call.get("id") or f"call_{self._unique_id}_{len(self._items)}"
             names = {"name": tool.name, **({"namespace": tool.namespace} if tool.namespace else {})}
-            fields = {"call_id": call_id, **({"execution": "client"} if tool.type == TOOL_SEARCH else names)}
-            item = self._calls[call.get("index")] = self._open(_CALL_KINDS[tool.type], fields)
-        if arguments := function.get("arguments"):
-            self._append(item, arguments if isinstance(arguments, str) else json.dumps(arguments))
+            fields = {"call_id": call["id"], **({"execution": "client"} if tool.type == TOOL_SEARCH else names)}
+            self._calls.append(self._open(_CALL_KINDS[tool.type], fields))
+        if function["arguments"]:
+            self._append(self._calls[call["index"]], function["arguments"])
 
     def _is_current(self, kind: _ItemKind) -> bool:
         return bool(self._items) and self._items[-1].kind is kind
