@@ -12,6 +12,7 @@ from structlog.testing import capture_logs
 
 from roost.cluster.models.ollama_options import WHOLE_CONTEXT
 from roost.service.catalogue_file import CatalogueFile
+from roost.service.folder_warnings import lines_of, reasons_by_name, warnings_of
 from roost.service.model_folder import find_models
 from roost.service.model_stores.creation_time import created_ns
 from roost.service.model_stores.places import usual_stores
@@ -220,7 +221,7 @@ def test_a_modelfile_is_taken_by_meaning_and_the_rest_is_named(tmp_path):
     taught = [("user", "Pet?"), ("assistant", "Tiger")]
     for chat, system in (([("user", "Hi")], "One\n\nTwo"), ([("system", "Own"), ("user", "Hi")], "Own")):
         assert request.with_opening(chat, lambda each: each[0], lambda *each: each) == [("system", system), *taught, ("user", "Hi")]
-    [note] = found.notes.values()
+    [(_, _, note, _)] = lines_of(warnings_of(found, tmp_path))
     assert all(name in note for name in ("TEMPLATE", "top_k", "num_gpu", "m:latest"))
 
 
@@ -241,7 +242,7 @@ def test_messages_beyond_the_limit_are_named_and_cost_no_model(tmp_path):
     in_ollama(tmp_path, f"{LIBRARY}/m/latest", model=b"GGUF1", system=b"Arr", messages=messages)
     found = find_models(tmp_path)
     assert [(spec.request.system, spec.request.messages) for spec in found.specs] == [("Arr", ())]
-    assert "MESSAGE" in str(found.notes)
+    assert "MESSAGE" in str(found.unapplied)
 
 
 def test_a_hub_caches_shared_file_is_listed_once_also_under_the_tag_of_llama_cpp(tmp_path):
@@ -303,3 +304,14 @@ def test_a_text_model_does_not_get_its_neighbours_projector(tmp_path, architectu
     write_header(tmp_path / "sub/seer.gguf", architecture, {".embedding_length": width})
     write_projector_header(tmp_path / f"sub/{projector}.gguf", width)
     assert names(tmp_path)["text"].mmproj == ""
+
+
+def test_a_later_scan_names_only_the_new_models_settings_and_skipped_models_have_their_reason(tmp_path):
+    in_ollama(tmp_path, f"{LIBRARY}/old/latest", model=b"GGUF1", template=b"{{ .Messages }}")
+    before = warnings_of(find_models(tmp_path), tmp_path)
+    in_ollama(tmp_path, f"{LIBRARY}/new/latest", model=b"GGUF2", template=b"{{ .Messages }}")
+    [line] = lines_of(warnings_of(find_models(tmp_path), tmp_path) - before)
+    assert "new:latest" in line.why
+    assert "old:latest" not in line.why
+    in_ollama(tmp_path, f"{LIBRARY}/Tuned/latest", model=b"GGUF3", adapter=b"GGUF4")
+    assert reasons_by_name(warnings_of(find_models(tmp_path), tmp_path)).keys() == {"tuned", "tuned:latest"}

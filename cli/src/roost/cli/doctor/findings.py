@@ -97,15 +97,12 @@ def _check_addresses(workers: Sequence[WorkerSnapshot]) -> Iterator[Finding]:
 def _check_model(snapshot: ModelSnapshot, workers: Sequence[WorkerSnapshot]) -> Iterator[Finding]:
     name, size = snapshot.model.name, snapshot.model.size_bytes
     for each in snapshot.passed_over:
-        yield broken(
-            f"{name} fails on {each.worker_id}: {each.why}", "fix the reported error; the scheduler retries the worker automatically"
-        )
+        place = f" on {each.worker_id}" if len(workers) > 1 else ""
+        yield broken(f"{name} fails{place}: {each.why}", "fix the reported error; Roost tries again by itself")
     capacities = [worker.state.memory_capacity_bytes for worker in workers if worker.liveness is Liveness.LIVE]
     if size and capacities and 0 < max(capacities) < size and min(capacities) > 0:
-        fix = "use a worker with a larger --memory, or a smaller quantization"
-        yield broken(
-            f"no worker has enough memory for {name}: it needs {size / 1e9:.1f} GB, and the largest has {max(capacities) / 1e9:.1f} GB", fix
-        )
+        problem = f"{name} needs {size / 1e9:.1f} GB of memory, and at most {max(capacities) / 1e9:.1f} GB is offered"
+        yield broken(problem, "raise --memory, or use a smaller quantization")
 
 
 def _check_evictions(workers: Sequence[WorkerSnapshot]) -> Iterator[Finding]:
@@ -113,7 +110,7 @@ def _check_evictions(workers: Sequence[WorkerSnapshot]) -> Iterator[Finding]:
     lookups = sum(each.hits + each.cold_starts + each.joins for each in counts)
     evictions = sum(each.evictions for each in counts)
     if lookups >= MIN_LOOKUPS and evictions > MAX_EVICTION_RATE * lookups:
-        fix = "add memory or workers, or serve fewer models: the working set does not fit"
+        fix = "add memory, or serve fewer models: the working set does not fit"
         yield warning(f"{evictions} models were evicted for {lookups} requests: most wait for a load", fix)
 
 
@@ -190,9 +187,8 @@ def check_served(models: Sequence[ConfigEntry]) -> Iterator[Finding]:
     for model in models:
         if model.refusals and not model.workers:
             worker, why = min(model.refusals.items())
-            yield broken(
-                f"no worker serves {model.name} ({worker}: {why})", f"correct it; `roost models show {model.name}` has its settings"
-            )
+            place = f"{worker}: " if len(model.refusals) > 1 else ""
+            yield broken(f"{model.name} cannot run ({place}{why})", f"correct it; `roost models show {model.name}` has its settings")
 
 
 def check_keys(in_use: Mapping[str, str]) -> Iterator[Finding]:

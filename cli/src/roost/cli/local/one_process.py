@@ -48,8 +48,7 @@ from roost.service.process.lifecycle import Signals, freeze_after_start, reloadi
 from roost.service.process.startup import EXIT_CANNOT_START, CannotStart
 from roost.service.settings import warn_of_misspelt
 from roost.service.telemetry.logs import configure, get_logger
-from roost.worker.app import worker
-from roost.worker.plans.model_plans import ModelPlans
+from roost.worker.app import RunningWorker, worker
 from roost.worker.settings import WorkerSettings
 from roost.worker.tasks import until
 
@@ -101,7 +100,7 @@ def _owning(folder: Path) -> Iterator[None]:
 async def _serve(settings: ServeSettings, options: ServeOptions, signals: Signals, *, stops_on_hangup: bool) -> None:
     stop_worker, log_file = asyncio.Event(), options.folder / LOG_FILE
     async with (
-        coordinator(settings.coordinator, warmup_s=0) as scheduler,
+        coordinator(settings.coordinator, warmup_s=0, is_one_machine=True) as scheduler,
         reloading(asyncio.Event(), scheduler.reload, scheduler.reload.is_due),
         asyncio.TaskGroup() as tasks,
     ):
@@ -147,7 +146,7 @@ async def _run_worker(
                 get_logger().info("worker_started", node_id=running.node_id, memory_bytes=runtime.core.cache.budget_bytes)
                 runtime.core.commands.default_idle_s = idle_unload_s
                 unusable.update(_unusable_models(runtime.core.catalogue, runtime.core.cache.budget_bytes))
-                checking = asyncio.create_task(_warn_of_damaged_files(runtime.preparation.plans, frozenset(unusable)))
+                checking = asyncio.create_task(_find_damaged_files(running, unusable))
                 try:
                     await until(stop, runtime.restart.wait_until_due(runtime.wait_idle))
                 finally:
@@ -177,14 +176,22 @@ def _unusable_models(specs: Iterable[ModelSpec], budget_bytes: int) -> Iterator[
         yield spec.name
 
 
-async def _warn_of_damaged_files(plans: ModelPlans, reported: Collection[str]) -> None:
-    """Check the found models' whole headers, which is too slow to delay the start for."""
-    for name in [spec.name for spec in plans.catalogue if spec.is_found and spec.has_file and spec.name not in reported]:
+async def _find_damaged_files(running: RunningWorker, unusable: set[str]) -> None:
+    """Check the whole header of each model that is found, now or later. That is too slow to delay the start for."""
+    plans = running.runtime.preparation.plans
+    unchecked: asyncio.Queue[str] = asyncio.Queue()
+    plans.watch_entries(unchecked.put_nowait)
+    for spec in plans.catalogue:
+        if spec.name not in unusable:
+            unchecked.put_nowait(spec.name)
+    while True:
+        name = await unchecked.get()
         try:
-            if name in plans:
-                await plans.validate_files(name)
+            if name in plans and plans[name].entry.is_found and plans[name].entry.has_file and not plans.is_damaged(name):
+                await running.reload.check_model(name)
         except ModelLoadFailed as error:
             get_logger().warning("model_cannot_load", model=name, why=error.why)
+            unusable.add(name)
 
 
 async def _get_ready(settings: WorkerSettings, served: ServedModels, folder: Path) -> tuple[ClusterState, list[str]]:

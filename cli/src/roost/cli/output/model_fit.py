@@ -19,7 +19,7 @@ def _fields(message: ModelFit | DeviceMemory) -> dict[str, Any]:
     return {field.name: getattr(message, field.name) for field in message.DESCRIPTOR.fields}
 
 
-def fit_lines(fits: Sequence[ModelFit]) -> Iterator[str]:
+def fit_lines(fits: Sequence[ModelFit], *, is_one_machine: bool = False) -> Iterator[str]:
     """Yield a paragraph for each set of workers with the same fit."""
     workers: dict[tuple[str, ...], list[str]] = {}
     for fit in fits:
@@ -28,7 +28,8 @@ def fit_lines(fits: Sequence[ModelFit]) -> Iterator[str]:
         elif fit.problem and not fit.refusal:
             workers.setdefault((f"its memory is unknown ({fit.problem})",), []).append(fit.worker)
     for (title, *lines), names in workers.items():
-        yield from ("", f"On {', '.join(truncate_names(names))}: {title}", *(f"  {line}" for line in lines))
+        place = "this machine" if is_one_machine else ", ".join(truncate_names(names))
+        yield from ("", f"On {place}: {title}", *(f"  {line}" for line in lines))
 
 
 def _shape(fit: ModelFit) -> str:

@@ -24,6 +24,7 @@ from roost.client.client import RoostClient
 from roost.client.errors import ClusterUnreachable
 from roost.client.results import ClusterState, WorkerOutcome
 from roost.cluster.errors import RoostError
+from roost.cluster.names import printable
 from roost.flow.config import DEFAULT_TIMEOUT_S, MAX_FETCH_S
 from roost.service.catalogue_file import truncate_names
 
@@ -129,7 +130,7 @@ def load(
         async with connection.client(long_timeout_s=MAX_FETCH_S if is_default else timeout) as client:
             loading = in_any_case(client, model, partial(client.load_model, replicas=replicas or 0, worker_id=worker, pin=pin))
             outcomes = await with_fetch_progress(loading, client, model, timeout if is_default else None, is_shown=not as_json)
-        _show_outcomes(model, outcomes, done="ready", unchanged="already loaded", as_json=as_json)
+            await _show_outcomes(client, model, outcomes, done="ready", unchanged="already loaded", as_json=as_json)
 
     run(main, as_json=as_json)
 
@@ -151,7 +152,7 @@ def unload(
     async def main() -> None:
         async with connection.client(long_timeout_s=timeout) as client:
             outcomes = await in_any_case(client, model, partial(client.unload_model, worker_id=worker, when_free=when_free))
-        _show_outcomes(model, outcomes, done="unloaded", unchanged="was not loaded", as_json=as_json)
+            await _show_outcomes(client, model, outcomes, done="unloaded", unchanged="was not loaded", as_json=as_json)
 
     run(main, as_json=as_json)
 
@@ -163,14 +164,20 @@ def unpin(model: Model, *, connection: Connection, worker: Worker = "", timeout:
     async def main() -> None:
         async with connection.client(timeout_s=timeout) as client:
             outcomes = await in_any_case(client, model, partial(client.unpin_model, worker_id=worker))
-        _show_outcomes(model, outcomes, done="unpinned", unchanged="was not pinned", as_json=as_json)
+            await _show_outcomes(client, model, outcomes, done="unpinned", unchanged="was not pinned", as_json=as_json)
 
     run(main, as_json=as_json)
 
 
-def _show_outcomes(model: str, outcomes: tuple[WorkerOutcome, ...], *, done: str, unchanged: str, as_json: bool) -> None:
+async def _show_outcomes(
+    client: RoostClient, model: str, outcomes: tuple[WorkerOutcome, ...], *, done: str, unchanged: str, as_json: bool
+) -> None:
     if as_json:
         print_json(outcomes_json(model, outcomes))
+        return
+    if await client.admin.is_one_machine():
+        is_changed = bool(outcomes) and not outcomes[0].is_unchanged
+        print(printable(f"{model}: {done} in {outcomes[0].elapsed_s:.2f} s" if is_changed else f"{model}: {unchanged}"))
         return
     if not outcomes:
         print(f"no worker has {model}")

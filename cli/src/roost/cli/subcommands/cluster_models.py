@@ -24,7 +24,7 @@ from roost.cli.subcommands.cluster_entries import Assignments, assigned, show_wa
 from roost.cli.subcommands.model_changes import describe, follow, has_failed
 from roost.client.admin import AdminClient, uploaded_name
 from roost.client.removal import find_entry, remove_model
-from roost.cluster.config_entries import API, BUILT_IN, FOUND, GROUP, MODEL, ConfigEntry
+from roost.cluster.config_entries import API, BUILT_IN, FOUND, GROUP, MODEL, PENDING, WORKER, ConfigEntry
 from roost.cluster.errors import EditConflict, InvalidField, RoostError, UnknownEntry
 from roost.cluster.models.sources import hub_source
 from roost.cluster.names import printable
@@ -53,7 +53,8 @@ async def add_to_cluster(connection: Connection, kind: str, name: str, settings:
         await _upload_source(client.admin, settings)
         result = await client.admin.put(kind, name, settings)
         fits = await _fits(client.admin, name) if kind == MODEL and result.entry.workers and not result.entry.details else ()
-    show_written(result, _report("Added", result.entry, fits), as_json=as_json)
+        is_one_machine = await client.admin.is_one_machine()
+    show_written(result, _report("Added", result.entry, fits, is_one_machine=is_one_machine), as_json=as_json)
 
 
 async def remove_from_cluster(connection: Connection, name: str) -> None:
@@ -86,9 +87,13 @@ def set_(
             entry = await find_entry(client, name)
             await _upload_source(client.admin, settings := assigned(entry, assignments))
             result = await client.admin.put(entry.kind, entry.name, settings, revision=entry.revision, force=force)
-            result = replace(result, entry=await follow(client.admin, result.entry))
-        show_written(result, describe(result.entry) if has_failed(result.entry) else _report("Changed", result.entry), as_json=as_json)
-        return ExitCode.FAILED if has_failed(result.entry) else ExitCode.OK
+            is_one_machine = await client.admin.is_one_machine()
+            result = replace(result, entry=await follow(client.admin, result.entry, is_one_machine=is_one_machine))
+        if has_failed(result.entry):
+            show_written(result, describe(result.entry, is_one_machine=is_one_machine), as_json=as_json)
+            return ExitCode.FAILED
+        show_written(result, _report("Changed", result.entry, is_one_machine=is_one_machine), as_json=as_json)
+        return ExitCode.OK
 
     run(main, as_json=as_json)
 
@@ -118,6 +123,7 @@ def show(
                 entries = [await admin.get(MODEL, model)]  # finding the fit may have changed a worker's verdict
             description = await admin.describe(model) if model else DescribeModelResponse()
             missing = await _missing_uploads(admin, entries)
+            is_one_machine = await admin.is_one_machine()
         if as_json and name:
             print_json(entry_json(entries[0]) | ({"fits": list(map(fit_json, fits)), **description_json(description)} if model else {}))
         elif as_json:
@@ -126,19 +132,25 @@ def show(
             unfit = {fit.worker: fit.refusal for fit in fits if fit.refusal and not (fit.is_loaded and fit.worker in entries[0].workers)}
             able = tuple(each for each in entries[0].workers if each not in unfit)
             entry = replace(entries[0], workers=able, refusals={**unfit, **entries[0].refusals})  # only a distributed entry has verdicts
-            changed = f", changed {time_text(entry.updated_at)} UTC by {entry.updated_by or 'an operator'}" if entry.updated_at else ""
+            author = f" by {entry.updated_by}" if entry.updated_by else ""
+            changed = f", changed {time_text(entry.updated_at)} UTC{author}" if entry.updated_at else ""
             is_own = entry.settings and entry.origin not in (FOUND, BUILT_IN) and not entry.details.get("overrides")
             text = entries_text({entry.name: entry.settings}, f"{entry.kind}s") if is_own else settings_text(entry.name, description)
             file = [f"# file: {description.file}"] if description.file else []
-            settings = "\n".join([f"# origin: {_origin_text(entry)}{changed}", *file, text, *_verdicts(entry)]).strip()
-            print(printable("\n".join([settings, *fit_lines(fits)])))
+            origin = _origin_text(entry, is_one_machine=is_one_machine)
+            verdicts = _verdicts(entry, is_one_machine=is_one_machine)
+            settings = "\n".join([f"# origin: {origin}{changed}", *file, text, *verdicts]).strip()
+            print(printable("\n".join([settings, *fit_lines(fits, is_one_machine=is_one_machine)])))
         else:
-            rows = table("NAME", "ORIGIN", "SOURCE", "SIZE", "CAN SERVE", "CANNOT")
+            rows = table("NAME", "ORIGIN", "SOURCE", "SIZE", *(("PROBLEM",) if is_one_machine else ("CAN SERVE", "CANNOT")))
             for entry in entries:
                 source = ", ".join(entry.settings.get("models", ())) if entry.kind == GROUP else str(entry.settings.get("source", ""))
-                counts = (str(len(each)) if entry.workers or entry.refusals else "-" for each in (entry.workers, entry.refusals))
+                if is_one_machine:
+                    cells = ["; ".join(entry.refusals.values()) or "-"]
+                else:
+                    cells = [str(len(each)) if entry.workers or entry.refusals else "-" for each in (entry.workers, entry.refusals)]
                 size_bytes = entry.details.get("file_bytes") or entry.details.get("size_bytes", 0)
-                rows.add_row(entry.name, _origin_text(entry), source, size_text(size_bytes), *counts)
+                rows.add_row(entry.name, _origin_text(entry, is_one_machine=is_one_machine), source, size_text(size_bytes), *cells)
             console_for_stdout().print(rows)
             show_warnings(
                 f"The last change of {each.name} failed; see `roost models show {each.name}`." for each in entries if has_failed(each)
@@ -148,8 +160,14 @@ def show(
     run(main, as_json=as_json)
 
 
-def _origin_text(entry: ConfigEntry) -> str:
-    return f"{FOUND}, with settings" if entry.details.get("overrides") else entry.origin
+def _origin_text(entry: ConfigEntry, *, is_one_machine: bool) -> str:
+    if entry.details.get("overrides"):
+        return f"{FOUND}, with settings"
+    if entry.details.get(PENDING):
+        return "incomplete pull"
+    if is_one_machine:
+        return {API: "added", WORKER: "adopted"}.get(entry.origin, entry.origin)
+    return entry.origin
 
 
 async def _fits(admin: AdminClient, name: str) -> tuple[ModelFit, ...]:
@@ -205,15 +223,16 @@ def _local_files(source: str, settings: dict[str, Any]) -> list[Path]:
     return paths
 
 
-def _report(verb: str, entry: ConfigEntry, fits: Sequence[ModelFit] = ()) -> Iterator[str]:
+def _report(verb: str, entry: ConfigEntry, fits: Sequence[ModelFit] = (), *, is_one_machine: bool) -> Iterator[str]:
     facts = ", ".join(_facts(entry, fits))
     yield f"{verb} {entry.name}{f': {facts}' if facts else ''}."
-    yield from _verdicts(entry)
-    if entry.origin != API:
+    yield from _verdicts(entry, is_one_machine=is_one_machine)
+    if entry.origin != API or entry.kind != MODEL or entry.workers:
         return
-    if entry.kind == MODEL and not entry.workers and entry.refusals:
-        yield "No connected worker can serve it. Correct it with `roost models set`, or remove it with `roost models remove`."
-    elif entry.kind == MODEL and not entry.workers:
+    if entry.refusals:
+        problem = "" if is_one_machine else "No connected worker can serve it. "
+        yield f"{problem}Correct it with `roost models set`, or remove it with `roost models remove`."
+    elif not is_one_machine:
         yield "No connected worker can serve it. Workers that join later get it too."
 
 
@@ -231,11 +250,15 @@ def _facts(entry: ConfigEntry, fits: Sequence[ModelFit]) -> Iterator[str]:
         yield f"up to {max(max(fit.context_tokens, fit.max_context_tokens) for fit in sized):,} tokens of context"
 
 
-def _verdicts(entry: ConfigEntry) -> Iterator[str]:
+def _verdicts(entry: ConfigEntry, *, is_one_machine: bool) -> Iterator[str]:
+    if is_one_machine:
+        yield from describe(entry, is_one_machine=True)
+        yield from (f"It cannot run: {why}" for why in entry.refusals.values())
+        return
     is_obvious = entry.details.get("overrides") and len(entry.workers) == 1 and not entry.refusals
     if entry.workers and not is_obvious:
         yield f"Can serve it: {', '.join(truncate_names(entry.workers))}"
-    yield from describe(entry)
+    yield from describe(entry, is_one_machine=False)
     by_reason: dict[str, list[str]] = {}
     for worker, why in sorted(entry.refusals.items()):
         by_reason.setdefault(why, []).append(worker)

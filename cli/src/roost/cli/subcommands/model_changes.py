@@ -20,7 +20,7 @@ def has_failed(entry: ConfigEntry) -> bool:
     return any(each.stage == FAILED for each in entry.changes)
 
 
-async def follow(admin: AdminClient, entry: ConfigEntry) -> ConfigEntry:
+async def follow(admin: AdminClient, entry: ConfigEntry, *, is_one_machine: bool) -> ConfigEntry:
     """Print the progress of an entry's change until it has ended or waits for long responses. Return the entry as it is then."""
     revision, shown, shown_at = entry.revision, None, time.monotonic()
     while entry.changes and entry.revision == revision and not has_failed(entry):
@@ -28,7 +28,7 @@ async def follow(admin: AdminClient, entry: ConfigEntry) -> ConfigEntry:
         if active != shown:
             shown, shown_at = active, time.monotonic()
             if active is not None:
-                print_stderr(f"roost: {active.worker}: {active.stage}")
+                print_stderr(f"roost: {entry.name if is_one_machine else active.worker}: {active.stage}")
         elif (active is None or active.stage == DRAINING) and time.monotonic() - shown_at > MAX_DRAIN_WAIT_S:
             break
         await asyncio.sleep(POLL_S)
@@ -38,15 +38,19 @@ async def follow(admin: AdminClient, entry: ConfigEntry) -> ConfigEntry:
     return entry
 
 
-def describe(entry: ConfigEntry) -> Iterator[str]:
+def describe(entry: ConfigEntry, *, is_one_machine: bool) -> Iterator[str]:
     """Yield a line for each worker that does not run the entry's settings yet."""
     failed = [each for each in entry.changes if each.stage == FAILED]
     for change in failed:
-        yield f"The change failed on {change.worker}: {change.error}"
+        place = "" if is_one_machine else f" on {change.worker}"
+        yield f"The change failed{place}: {change.error}"
     if failed:
-        yield f"These workers keep serving the previous settings: {', '.join(each.worker for each in entry.changes)}"
+        workers = ", ".join(each.worker for each in entry.changes)
+        yield "The previous settings still apply:" if is_one_machine else f"These workers keep serving the previous settings: {workers}"
         yield from (f"  {each}" for each in failed[0].previous)
         yield f"Correct or undo the change with `roost models set {entry.name}`; the same values try it again."
+    elif entry.changes and is_one_machine:
+        yield f"Still changing ({entry.changes[0].stage}). `roost models show {entry.name}` has the result."
     elif entry.changes:
         stages = ", ".join(f"{each.worker} ({each.stage})" for each in entry.changes)
         yield f"Still changing, one replica at a time: {stages}. `roost models show {entry.name}` has the result."

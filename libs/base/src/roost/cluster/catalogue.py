@@ -212,6 +212,7 @@ class LiveCatalogue(Catalogue):
     def put(self, spec: ModelSpec) -> None:
         """Add or replace a model."""
         self._specs[spec.name] = spec
+        self._reported.pop(spec.name, None)
 
     def remove(self, name: str) -> None:
         """Drop a model."""

@@ -69,13 +69,14 @@ class ChangeRefused(InvalidField):
 
 
 class UnknownModel(RoostError):
-    """The model is not in any catalogue. `nearest` lists similar names."""
+    """The model is not in any catalogue. `nearest` lists similar names. `why` is the reason if its file was found and left out."""
 
     reason = "UNKNOWN_MODEL"
 
-    def __init__(self, name: str, nearest: Sequence[str] = ()) -> None:
+    def __init__(self, name: str, nearest: Sequence[str] = (), why: str = "") -> None:
         hint = f"did you mean {', '.join(nearest)}? To" if nearest else "to"
-        super().__init__(f"model {name!r} was not found; {hint} add a model from the hub: roost pull hf:ORG/REPO:QUANT")
+        not_found = f"was not found; {hint} add a model from the hub: roost pull hf:ORG/REPO:QUANT"
+        super().__init__(f"model {name!r} is not served: {why}" if why else f"model {name!r} {not_found}")
         self.name = name
         self.nearest = tuple(nearest)
 

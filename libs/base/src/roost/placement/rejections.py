@@ -69,7 +69,7 @@ def rejection_for(
     if known == pinned == 1:
         why = f"too much memory is pinned to load {request.model}; unpin another model"
     if len(unable) == known and not errors:
-        return NoWorkers(f"{why}; check its `workers` setting, and see `roost models show {request.model}` for each worker's reason")
+        return _not_offered(request.model, why, known)
     if not skipped:
         return NoWorkers(why)
     soonest = min(skipped, key=lambda each: each.until)
@@ -79,6 +79,12 @@ def rejection_for(
         where = f"on {soonest.node_id}, " if known > 1 else ""
         return ModelLoadFailed(request.model, f"{where}{soonest.why}; the load {when}")
     return NoWorkers(f"{why}; {soonest.node_id} {when}: {soonest.why}", max(MIN_RETRY_S, wait_s), will_try=True)
+
+
+def _not_offered(model: str, why: str, workers: int) -> NoWorkers:
+    if workers == 1:
+        return NoWorkers(f"{model} cannot run with its settings; `roost models show {model}` gives the reason")
+    return NoWorkers(f"{why}; check its `workers` setting, and see `roost models show {model}` for each worker's reason")
 
 
 def check_may_be_loaded(view: ClusterView, fleet: Fleet, model: str, now: float) -> None:

@@ -11,7 +11,7 @@ import math
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Final, NamedTuple, cast
 
-from roost.cluster.errors import RoostError
+from roost.cluster.errors import RoostError, UnknownModel
 from roost.cluster.view import ClusterView
 from roost.placement.decider import Decider
 from roost.placement.decision import Decision
@@ -51,13 +51,20 @@ class DeciderShell:
     """
 
     def __init__(
-        self, decider: Decider, *, clock: Clock, observers: Sequence[Observer] = (), load: Callable[[CommandEffect], None] | None = None
+        self,
+        decider: Decider,
+        *,
+        clock: Clock,
+        observers: Sequence[Observer] = (),
+        load: Callable[[CommandEffect], None] | None = None,
+        why_skipped: Callable[[str], str] | None = None,
     ) -> None:
         self.decider = decider
         self.changes = ChangeNotifier()
         self.refresh: Callable[[float], None] | None = None
         self._clock = clock
         self._load = load
+        self._why_skipped = why_skipped
         self._futures: dict[Ticket, asyncio.Future[Decision]] = {}
         self._timer: asyncio.TimerHandle | None = None
         self._timer_at = math.inf
@@ -118,6 +125,7 @@ class DeciderShell:
             for callback in self._request_callbacks:
                 callback(request, now, rejection, clock() - now)
             self._execute(self.decider.effects())  # a rejection may start a load for the retry
+            self._explain_unknown(rejection)
             raise
         if type(result) is Ticket:
             self._futures[result] = asyncio.get_running_loop().create_future()
@@ -141,9 +149,15 @@ class DeciderShell:
             result = self.decider.preview(request, now)
         except RoostError as rejection:
             self._notify_preview(request, now, rejection)
+            self._explain_unknown(rejection)
             raise
         self._notify_preview(request, now, result)
         return result
+
+    def _explain_unknown(self, rejection: RoostError) -> None:
+        """Raise UnknownModel with the reason, if the request has named a file that was found and left out."""
+        if isinstance(rejection, UnknownModel) and self._why_skipped is not None and (why := self._why_skipped(rejection.name)):
+            raise UnknownModel(rejection.name, rejection.nearest, why) from rejection
 
     def _notify_preview(self, request: PlacementRequest, now: float, result: Decision | RoostError) -> None:
         for callback in self._preview_callbacks:

@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import cache, partial
 from pathlib import Path
-from typing import Final, NamedTuple, Protocol
+from typing import Final, Protocol
 
 from roost.cluster.catalogue import MAX_CATALOGUE_CHARACTERS, MAX_MODELS, Catalogue, CatalogueError, ModelSpec, parse_catalogue
 from roost.cluster.config_entries import ConfigEntry
@@ -17,11 +17,11 @@ from roost.cluster.errors import InvalidField
 from roost.cluster.models.aliases import spelled
 from roost.cluster.models.builtin_models import builtin_catalogue
 from roost.cluster.models.distribution import Overlay, builtin_beside, overlay
-from roost.cluster.models.gguf_names import FolderModels
 from roost.cluster.models.overrides import IN_FILE, flattened, split, with_override, without_names
 from roost.cluster.names import nearest_names
 from roost.service.config_reload import track_status
 from roost.service.files import Version, version_of
+from roost.service.folder_warnings import SKIPPED, FolderWarning, lines_of, reasons_by_name, warnings_of
 from roost.service.model_folder import MAX_DEPTH, MAX_ENTRIES, FolderListing, find_models, is_model_path, list_files
 from roost.service.model_stores.names import unique
 from roost.service.model_stores.places import usual_stores
@@ -31,7 +31,6 @@ from roost.service.telemetry.logs import get_logger
 MAX_CATALOGUE_BYTES: Final = 4 * MAX_CATALOGUE_CHARACTERS  # guards against a path that points at a device or a model file
 MAX_LOGGED: Final = 50  # skipped files, for each reload
 ENTRIES_PER_POLL: Final = 500  # a folder with more entries is scanned at only some polls, which bounds the average cost
-_SKIPPED: Final = "model_file_skipped"
 _UNAPPLIED: Final = "model_entry_ignored"
 
 
@@ -46,12 +45,6 @@ class CatalogueChanges:
 
     def __bool__(self) -> bool:
         return bool(self.added or self.removed or self.changed or self.has_changed_groups)
-
-
-class _Warning(NamedTuple):
-    event: str
-    file: Path
-    why: str
 
 
 class SourceResolver(Protocol):
@@ -89,7 +82,8 @@ class CatalogueFile:
         self._resolver = resolver
         self._folders: tuple[Path, ...] = ()  # that the file lists
         self._in_folders: Sequence[ModelSpec] = ()
-        self._logged: set[_Warning] = set()
+        self._logged: set[FolderWarning] = set()
+        self._skipped: Mapping[str, str] = {}
         self.refusals: Mapping[str, InvalidField] = {}
         self._adopted: Sequence[ModelSpec] = ()
         self._distributed: Sequence[ConfigEntry] = ()
@@ -110,6 +104,10 @@ class CatalogueFile:
     @property
     def path(self) -> Path | None:
         return self._path
+
+    def why_skipped(self, name: str) -> str:
+        """Return why the file that would have had this name was left out, or ""."""
+        return self._skipped.get(name.casefold(), "")
 
     def status(self) -> tuple[str, bool]:
         """Return the file's label for metrics and health checks, and whether the last attempt to read it has failed."""
@@ -223,8 +221,9 @@ class CatalogueFile:
             self._version = self._version and (self._version[0], *map(self._listing, folders))
         own, self._in_folders = _with_folders(written, folders, warnings)
         before, self._logged = self._logged, warnings
-        for event, file, why in sorted(warnings - before)[:MAX_LOGGED] if self._worker else ():
-            get_logger().warning(event, file=str(file), why=why)
+        self._skipped = reasons_by_name(warnings)
+        for line in lines_of(warnings - before)[:MAX_LOGGED] if self._worker else ():
+            get_logger().warning(line.event, file=str(line.file), why=line.why)
         return own
 
     def apply(self, found: Catalogue) -> None:
@@ -297,7 +296,7 @@ def _folders_of(written: Catalogue, path: Path) -> tuple[Path, ...]:
     return tuple(dict.fromkeys(path.expanduser().absolute().parent / os.path.expanduser(each) for each in written.folders))  # noqa: PTH111
 
 
-def _with_folders(written: Catalogue, folders: Sequence[Path], warnings: set[_Warning]) -> tuple[Catalogue, Sequence[ModelSpec]]:
+def _with_folders(written: Catalogue, folders: Sequence[Path], warnings: set[FolderWarning]) -> tuple[Catalogue, Sequence[ModelSpec]]:
     """Return a file's models together with those in its folders, and the latter alone. Add what cannot be served to `warnings`."""
     if not folders:
         return written, ()
@@ -307,14 +306,14 @@ def _with_folders(written: Catalogue, folders: Sequence[Path], warnings: set[_Wa
             found = find_models(folder)
         except (FileNotFoundError, NotADirectoryError):
             if not any(store.folder == folder and not store.is_chosen for store in usual_stores(os.environ)):
-                warnings.add(_Warning(_SKIPPED, folder, "it does not exist; its models are served once it does"))
+                warnings.add(FolderWarning(SKIPPED, folder, "it does not exist; its models are served once it does"))
         except OSError as error:
-            warnings.add(_Warning(_SKIPPED, folder, f"it cannot be read: {error.strerror}"))
+            warnings.add(FolderWarning(SKIPPED, folder, f"it cannot be read: {error.strerror}"))
         else:
             specs += found.specs
-            warnings |= _warnings_of(found, folder if folder.is_dir() else folder.parent)
+            warnings |= warnings_of(found, folder if folder.is_dir() else folder.parent)
     found = unique(list({(spec.name, spec.source): spec for spec in specs}.values()), written.all_names)
-    warnings |= _warnings_of(found, Path())
+    warnings |= warnings_of(found, Path())
     try:
         specs = _overridden(found.specs, written, warnings)
         own = Catalogue([*written, *specs], written.groups)
@@ -324,7 +323,7 @@ def _with_folders(written: Catalogue, folders: Sequence[Path], warnings: set[_Wa
     return own, specs
 
 
-def _overridden(found: Sequence[ModelSpec], file: Catalogue, warnings: set[_Warning]) -> list[ModelSpec]:
+def _overridden(found: Sequence[ModelSpec], file: Catalogue, warnings: set[FolderWarning]) -> list[ModelSpec]:
     """Return the found models with a file's settings for them. Add the settings that apply to none to `warnings`."""
     specs = {spec.name: spec for spec in found}
     owners = {name: spec.name for spec in found for name in (spec.name, *spec.other_names)} if file.overrides else {}
@@ -335,19 +334,14 @@ def _overridden(found: Sequence[ModelSpec], file: Catalogue, warnings: set[_Warn
             spec = with_override(before, name, override, IN_FILE)
             for key in (key for key, _ in flattened(split(override)[1]) if ("", *key) in before.origins):
                 why = f"another name of the same model sets {'.'.join(key)} too, and they share one value"
-                warnings.add(_Warning(_UNAPPLIED, Path(name), why))
+                warnings.add(FolderWarning(_UNAPPLIED, Path(name), why))
             taken = {each for each in spec.other_names if owners.setdefault(each, spec.name) != spec.name or each in file.all_names}
             specs[spec.name] = without_names(spec, taken)
-            warnings.update(_Warning(_UNAPPLIED, Path(name), f"another model has the name {each}") for each in taken)
+            warnings.update(FolderWarning(_UNAPPLIED, Path(name), f"another model has the name {each}") for each in taken)
         else:
             hint = "".join(f"; did you mean {each}?" for each in nearest_names(name, owners)[:1])
-            warnings.add(_Warning(_UNAPPLIED, Path(name), f"its entry has no source, and no folder has this model{hint}"))
+            warnings.add(FolderWarning(_UNAPPLIED, Path(name), f"its entry has no source, and no folder has this model{hint}"))
     return list(specs.values())
-
-
-def _warnings_of(found: FolderModels, folder: Path) -> set[_Warning]:
-    skipped = {_Warning(_SKIPPED, folder / file, why) for file, why in found.skipped.items()}
-    return skipped | {_Warning("model_settings_ignored", folder / store, why) for store, why in found.notes.items()}
 
 
 def _with_builtin(specs: Sequence[ModelSpec], builtin: Catalogue) -> Catalogue:
@@ -357,7 +351,7 @@ def _with_builtin(specs: Sequence[ModelSpec], builtin: Catalogue) -> Catalogue:
     return Catalogue([*specs, *builtin_beside(builtin, {name for spec in specs for name in (spec.name, *spec.other_names)})])
 
 
-def _read_written(path: Path, variable: str, *, may_be_empty: bool) -> tuple[Catalogue, set[_Warning]]:
+def _read_written(path: Path, variable: str, *, may_be_empty: bool) -> tuple[Catalogue, set[FolderWarning]]:
     """Return the models that a file or folder has itself, and the files that were skipped."""
     try:
         if is_model_path(path.expanduser()):
@@ -366,7 +360,7 @@ def _read_written(path: Path, variable: str, *, may_be_empty: bool) -> tuple[Cat
                 why = "; ".join(truncate_names((f"{file} is skipped: {why}" for file, why in found.skipped.items()), 3))
                 why = why or f"no .gguf file is in it or up to {MAX_DEPTH} folders below; add one, or give a models.toml"
                 raise CannotStart(f"models (--models, {variable}): {path} has no model: {why}")
-            return Catalogue(found.specs), _warnings_of(found, path)
+            return Catalogue(found.specs), warnings_of(found, path)
         return parse_catalogue(decoded(_content(path.expanduser())), str(path)), set()
     except (CatalogueError, InvalidField) as error:
         raise CannotStart(str(error)) from error

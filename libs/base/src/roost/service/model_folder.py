@@ -174,4 +174,4 @@ def _models_in(folder: Path, listing: FolderListing) -> FolderModels:
     plain = models_of(folder, listing.sizes, listing.others, kinds)
     cached, ollama = hub_models(folder, listing.sizes, kinds, plain), ollama_models(folder, listing.indexes)
     specs = unique([*ollama.specs, *named_by_owner(folder, cached.specs, listing.indexes)])
-    return FolderModels(specs.specs, {**listing.problems, **cached.skipped, **ollama.skipped, **specs.skipped}, ollama.notes)
+    return FolderModels(specs.specs, {**listing.problems, **cached.skipped, **ollama.skipped, **specs.skipped}, ollama.unapplied)

@@ -231,6 +231,7 @@ class PutEntryRequest(_message.Message):
     SETTINGS_JSON_FIELD_NUMBER: _builtins.int
     REVISION_FIELD_NUMBER: _builtins.int
     FORCE_FIELD_NUMBER: _builtins.int
+    IS_PENDING_FIELD_NUMBER: _builtins.int
     kind: _builtins.str
     """As in ConfigEntry. Required."""
     name: _builtins.str
@@ -241,6 +242,8 @@ class PutEntryRequest(_message.Message):
     """The revision of the entry that is replaced; another one fails with EDIT_CONFLICT. 0: the entry must be new."""
     force: _builtins.bool
     """True: store a change of a served model even if no connected worker could then serve it."""
+    is_pending: _builtins.bool
+    """True: a pull is adding this model. Listings leave it out until a worker has its file, or it is put again without this."""
     def __init__(
         self,
         *,
@@ -249,10 +252,11 @@ class PutEntryRequest(_message.Message):
         settings_json: _builtins.str = ...,
         revision: _builtins.int = ...,
         force: _builtins.bool = ...,
+        is_pending: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["force", b"force", "kind", b"kind", "name", b"name", "revision", b"revision", "settings_json", b"settings_json"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["force", b"force", "is_pending", b"is_pending", "kind", b"kind", "name", b"name", "revision", b"revision", "settings_json", b"settings_json"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1009,6 +1013,7 @@ class GetConfigStatusResponse(_message.Message):
     IDENTITY_FIELD_NUMBER: _builtins.int
     WARNINGS_FIELD_NUMBER: _builtins.int
     CHANGES_FIELD_NUMBER: _builtins.int
+    IS_ONE_MACHINE_FIELD_NUMBER: _builtins.int
     revision: _builtins.int
     """As in ConfigSnapshot."""
     database: _builtins.str
@@ -1017,6 +1022,8 @@ class GetConfigStatusResponse(_message.Message):
     """Why the database cannot be used at present. Empty: it can."""
     identity: _builtins.str
     """The database's identity. Empty: none is in use."""
+    is_one_machine: _builtins.bool
+    """True: this is `roost serve`, so clients need not name its only worker."""
     @_builtins.property
     def subscribers(self) -> _containers.RepeatedCompositeFieldContainer[Global___SubscriberStatus]:
         """Sorted by role and name."""
@@ -1039,10 +1046,11 @@ class GetConfigStatusResponse(_message.Message):
         identity: _builtins.str = ...,
         warnings: _abc.Iterable[_builtins.str] | None = ...,
         changes: _abc.Iterable[Global___ModelChange] | None = ...,
+        is_one_machine: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["changes", b"changes", "database", b"database", "identity", b"identity", "problem", b"problem", "revision", b"revision", "subscribers", b"subscribers", "warnings", b"warnings"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["changes", b"changes", "database", b"database", "identity", b"identity", "is_one_machine", b"is_one_machine", "problem", b"problem", "revision", b"revision", "subscribers", b"subscribers", "warnings", b"warnings"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -100,15 +100,19 @@ class AdminClient:
             raise InvalidField("name", "is empty")
         return entry_from_wire((await self.call("ListEntries", wire.ListEntriesRequest(kind=kind, name=name))).entries[0])
 
-    async def put(self, kind: str, name: str, settings: Mapping[str, object], *, revision: int = 0, force: bool = False) -> WriteResult:
+    async def put(
+        self, kind: str, name: str, settings: Mapping[str, object], *, revision: int = 0, force: bool = False, is_pending: bool = False
+    ) -> WriteResult:
         """Create an entry or, given the `revision` that was read, replace it. Raises EditConflict if it exists or has changed since.
 
-        Without `force`, raises InvalidField for a change that would leave a served model with no worker.
+        Without `force`, raises InvalidField for a change that would leave a served model with no worker. With `is_pending`, a model
+        is not listed until its file has arrived.
         """
         try:
             request = wire.PutEntryRequest(kind=kind, name=name, settings_json=json.dumps(dict(settings)), revision=revision, force=force)
         except (TypeError, ValueError) as error:
             raise InvalidField("settings", f"cannot be sent: {error}") from error
+        request.is_pending = is_pending
         response = await self.call("PutEntry", request, WRITE_TIMEOUT_S)
         return WriteResult(entry_from_wire(response.entry), response.secret, tuple(response.warnings))
 
@@ -135,6 +139,13 @@ class AdminClient:
         """Return the configuration's revision, and which workers and gateways lack it."""
         response: wire.GetConfigStatusResponse = await self.call("GetConfigStatus", wire.GetConfigStatusRequest())
         return response
+
+    async def is_one_machine(self) -> bool:
+        """Return whether this is `roost serve`. False if that cannot be told."""
+        try:
+            return (await self.status()).is_one_machine
+        except RoostError:
+            return False
 
     async def logs(self, model: str) -> dict[str, str]:
         """Return the last 200 lines of a model's server, by worker."""

@@ -10,7 +10,7 @@ from typing import Final
 from roost.client.admin import AdminClient
 from roost.client.client import RoostClient
 from roost.client.errors import CallTimedOut
-from roost.cluster.config_entries import API, MODEL, ConfigEntry
+from roost.cluster.config_entries import API, MODEL, PENDING, ConfigEntry
 from roost.cluster.errors import EditConflict, InvalidField, RoostError, UnknownEntry
 from roost.cluster.models.aliases import spelled
 from roost.cluster.models.distribution import overrides_model
@@ -25,9 +25,10 @@ WITHDRAW_S: Final = 20.0
 async def pull_model(client: RoostClient, source: str, *, on_behalf_of: str = "") -> AsyncGenerator[tuple[int, int], None]:
     """Add the model of an "hf:" source unless the cluster has it, and load it. Yield the bytes that have arrived, and their total or 0.
 
-    A new model is not kept unless it loads. What has arrived of it stays on disk, so another pull resumes. Raises RoostError.
+    A new model is not kept unless it loads. If this process is killed, the model stays pending, and so out of listings. What has arrived
+    of it stays on disk, so another pull resumes. Raises RoostError.
     """
-    adding = asyncio.ensure_future(add_model(client, source, on_behalf_of=on_behalf_of))
+    adding = asyncio.ensure_future(add_model(client, source, on_behalf_of=on_behalf_of, is_pending=True))
     try:
         name, added = await asyncio.shield(adding)
         total_bytes = added.details.get("size_bytes", 0) if added else 0
@@ -38,19 +39,31 @@ async def pull_model(client: RoostClient, source: str, *, on_behalf_of: str = ""
     except BaseException:
         await asyncio.shield(_withdraw(client.admin.on_behalf_of(on_behalf_of), adding))
         raise
+    await _confirm(client, name, on_behalf_of)
     yield total_bytes, total_bytes
 
 
-async def add_model(client: RoostClient, source: str, *, on_behalf_of: str = "") -> tuple[str, ConfigEntry | None]:
+async def add_model(
+    client: RoostClient, source: str, *, on_behalf_of: str = "", is_pending: bool = False
+) -> tuple[str, ConfigEntry | None]:
     """Add the model of an "hf:" source unless the cluster has it. Return its name, and its entry if that is new. Raises RoostError."""
     admin = client.admin.on_behalf_of(on_behalf_of)
     owners = owners_of(await client.models())
     name, *aliases = names_of(source)
     if (known := spelled(name, owners)) not in owners:
-        return name, await _add(admin, source)
+        return name, await _add(admin, source, is_pending=is_pending)
     if known == name and (missing := [alias for alias in aliases if alias not in owners]):
         await _add_aliases(admin, owners[name], missing)
     return known, None
+
+
+async def _confirm(client: RoostClient, name: str, on_behalf_of: str) -> None:
+    """Have a pulled model listed from now on, even if its file is evicted from the disk."""
+    admin = client.admin.on_behalf_of(on_behalf_of)
+    with suppress(UnknownEntry, EditConflict):  # another pull or an edit was faster
+        entry = await admin.get(MODEL, owners_of(await client.models()).get(name, name))
+        if entry.details.get(PENDING):
+            await admin.put(MODEL, entry.name, entry.settings, revision=entry.revision, force=True)
 
 
 async def _withdraw(admin: AdminClient, adding: Awaitable[tuple[str, ConfigEntry | None]]) -> None:
@@ -75,11 +88,11 @@ async def _progress(client: RoostClient, name: str, total_bytes: int, on_behalf_
         loading.cancel()
 
 
-async def _add(admin: AdminClient, source: str) -> ConfigEntry | None:
+async def _add(admin: AdminClient, source: str, *, is_pending: bool) -> ConfigEntry | None:
     """Add an entry and return it. If an earlier pull has the same file under another spelling, give that entry the names instead."""
     name, *aliases = names_of(source)
     try:
-        entry = (await admin.put(MODEL, name, {"source": source, "aliases": aliases})).entry
+        entry = (await admin.put(MODEL, name, {"source": source, "aliases": aliases}, is_pending=is_pending)).entry
     except EditConflict:  # another pull was faster
         return None
     if entry.refusals and not entry.workers:
@@ -90,7 +103,7 @@ async def _add(admin: AdminClient, source: str) -> ConfigEntry | None:
         if is_earlier_pull and other.details.get("file_id") == entry.details["file_id"]:
             await admin.delete(MODEL, name, revision=entry.revision)
             settings = {**other.settings, "aliases": [*other.settings["aliases"], name, *aliases]}
-            await admin.put(MODEL, other.name, settings, revision=other.revision)
+            await admin.put(MODEL, other.name, settings, revision=other.revision, is_pending=PENDING in other.details)
             return None
     return entry
 
@@ -101,7 +114,7 @@ async def _add_aliases(admin: AdminClient, name: str, aliases: list[str]) -> Non
         entry = await admin.get(MODEL, name)
         if entry.origin == API and not overrides_model(entry):
             settings = {**entry.settings, "aliases": [*entry.settings.get("aliases", ()), *aliases]}
-            await admin.put(MODEL, name, settings, revision=entry.revision)
+            await admin.put(MODEL, name, settings, revision=entry.revision, is_pending=PENDING in entry.details)
 
 
 async def _load(client: RoostClient, name: str, on_behalf_of: str) -> None:

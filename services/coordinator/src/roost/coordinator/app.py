@@ -79,10 +79,13 @@ class RunningCoordinator:
 
 
 @contextlib.asynccontextmanager
-async def coordinator(settings: CoordinatorSettings, *, warmup_s: float | None = None) -> AsyncIterator[RunningCoordinator]:
+async def coordinator(
+    settings: CoordinatorSettings, *, warmup_s: float | None = None, is_one_machine: bool = False
+) -> AsyncIterator[RunningCoordinator]:
     """Run a coordinator for the duration of the block. On exit: fail health checks, end streams, finish calls, close ports.
 
     For `warmup_s` (default: WARMUP_S), while running workers reconnect, the Scheduler service reports itself unhealthy.
+    `is_one_machine` tells clients that this is `roost serve`.
 
     Raises CannotStart if the catalogue is unreadable, the decision log is unwritable or a port is in use.
     """
@@ -93,7 +96,7 @@ async def coordinator(settings: CoordinatorSettings, *, warmup_s: float | None =
     to_file = recording(settings.record, settings.record_bytes, plane="central", changed=metrics.update_recording, log=get_logger())
     async with _database(settings) as database, contextlib.AsyncExitStack() as stack:
         recorded, spans = stack.enter_context(to_file), stack.enter_context(export_spans("coordinator"))
-        parts = _build(settings, metrics, stop, recorded, spans, database)
+        parts = _build(settings, metrics, stop, recorded, spans, database, is_one_machine=is_one_machine)
         if database is not None and database.path is not None:  # a PostgreSQL server may be slow or down
             with contextlib.suppress(DatabaseUnavailable):
                 await parts.config.refresh()
@@ -170,13 +173,15 @@ class _Parts:
     records: RecordsServicer
 
 
-def _build(
+def _build(  # noqa: PLR0913 - the parts of a coordinator
     settings: CoordinatorSettings,
     metrics: CoordinatorMetrics,
     stop: StopSignal,
     recorded: StartJournal | None,
     spans: Spans,
     database: Database | None,
+    *,
+    is_one_machine: bool,
 ) -> _Parts:
     epoch = time.time_ns()
     log = get_logger()
@@ -211,14 +216,14 @@ def _build(
         if leadership.is_leading:  # followers plan the same commands but only the leader sends them
             dispatcher.submit(command)
 
-    shell = DeciderShell(decider, clock=time.monotonic, observers=observers, load=send_command)
+    shell = DeciderShell(decider, clock=time.monotonic, observers=observers, load=send_command, why_skipped=catalogue.file.why_skipped)
     events = WorkerEvents(shell, metrics=metrics, log=log)
     connections = Connections(events, streams, welcome=Welcome(epoch, settings.dead_after_s), stop=stop)
     operations = Operations(shell, streams, metrics=metrics.commands, log=log)
     sidecars = Sidecars()
     tenants = Tenants(settings.tenants)
     state_dir = None if database is None else settings.state_dir or (database.path and database.path.parent)
-    cluster_config = ClusterConfig(database, state_dir, catalogue, tenants, view, leadership)
+    cluster_config = ClusterConfig(database, state_dir, catalogue, tenants, view, leadership, is_one_machine=is_one_machine)
     uploads = Uploads(state_dir and state_dir / "uploads", settings.keep_uploads_days)
     admin = ConfigServicer(cluster_config, uploads, state_dir, leadership.check, stop)
     records = RecordsServicer(cluster_config, view, leadership, settings.keep_records_days)

@@ -29,7 +29,7 @@ from roost.cluster.values import Table
 
 _SOURCE_KINDS: Final = ("hf", "https", "upload", "path", "quantize", "published")
 _PLAIN_WORD: Final = re.compile(r"\w")  # a server would read a word that starts otherwise as a flag or a local path
-_FIX: Final = "put the entry in the workers' own files, or start them with --cluster-models trusted"
+_FIX: Final = "put it in a models.toml on the machine that runs it, or set ROOST_WORKER_CLUSTER_MODELS=trusted (--cluster-models) there"
 
 Check = Callable[[ModelSpec], tuple[str, ...]]
 """Raises InvalidField to leave a distributed model out. Returns the folders that the model is confined to, if it is not trusted."""
@@ -39,7 +39,7 @@ class NotData(InvalidField):
     """A distributed entry has a setting that only a worker's own file may have."""
 
     def __init__(self, field: str, what: str) -> None:
-        super().__init__(field, f"{what} in a distributed entry; {_FIX}")
+        super().__init__(field, f"{what} in an entry that was not read from a file; {_FIX}")
 
 
 def check_is_data(spec: ModelSpec) -> None:

@@ -36,11 +36,14 @@ UNUSED_PROJECTOR: Final = "it is a projector that matches no model; name it mmpr
 
 @dataclass(frozen=True, slots=True)
 class FolderModels:
-    """The models found in a folder, and why each other GGUF file was skipped. `notes` say what was not taken over from a store."""
+    """The models found in a folder, and why each other GGUF file was skipped.
+
+    `unapplied` has the store, the setting and the model of each setting that was not taken over from another program.
+    """
 
     specs: tuple[ModelSpec, ...]
     skipped: Mapping[PurePath, str]
-    notes: Mapping[PurePath, str] = field(default_factory=dict)
+    unapplied: Sequence[tuple[PurePath, str, str]] = ()
 
 
 @dataclass(frozen=True, slots=True)

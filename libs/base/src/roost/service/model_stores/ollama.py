@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import json
 import re
-from collections import defaultdict
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from dataclasses import replace
@@ -27,7 +26,6 @@ BLOBS: Final = "blobs"
 MANIFESTS: Final = ("manifests", "manifests-v2")  # the later one wins
 MANIFEST_DEPTH: Final = 3  # HOST/NAMESPACE/MODEL/TAG
 MAX_TEXT_BYTES: Final = 1_000_000
-NAMES_SHOWN: Final = 3
 WAY_FORWARD: Final = "get its GGUF file with `roost pull hf:ORG/REPO:QUANT`, or let Ollama run it: --adopt http://127.0.0.1:11434"
 
 _LAYER: Final = "application/vnd.ollama.image."
@@ -56,7 +54,7 @@ def ollama_models(folder: Path, indexes: Iterable[PurePath]) -> FolderModels:
     """
     found: list[_Named] = []
     skipped: dict[PurePath, str] = {}
-    unapplied: defaultdict[PurePath, defaultdict[str, list[str]]] = defaultdict(lambda: defaultdict(list))
+    unapplied: list[tuple[PurePath, str, str]] = []
     for (store, name), path in _manifests(indexes).items():
         try:
             found.append(_read(name, folder / path, folder / store / BLOBS))
@@ -69,14 +67,13 @@ def ollama_models(folder: Path, indexes: Iterable[PurePath]) -> FolderModels:
         except (ValueError, LookupError, TypeError, AttributeError, RecursionError):
             skipped[path] = f"Ollama's {name}: its manifest or parameters are damaged; run `ollama pull {name}`"
         else:
-            for setting in found[-1].unapplied:
-                unapplied[store][setting].append(name)
+            unapplied += [(store, setting, name) for setting in found[-1].unapplied]
     by_files: dict[tuple[str, str], ModelSpec] = {}
     for spec, _, _ in sorted(found, key=lambda each: each.rank):
         first = by_files.setdefault(files := (spec.source, spec.mmproj), spec)
         if first is not spec:
             by_files[files] = replace(first, variants=(*first.variants, ModelVariant(spec.name, spec.request, spec.aliases)))
-    return FolderModels(tuple(by_files.values()), skipped, {store: _note(names) for store, names in unapplied.items()})
+    return FolderModels(tuple(by_files.values()), skipped, unapplied)
 
 
 def _manifests(indexes: Iterable[PurePath]) -> dict[tuple[PurePath, str], PurePath]:
@@ -95,14 +92,6 @@ def _name_of(host: str, namespace: str, model: str, tag: str) -> str:
     if host not in _OWN_HOSTS:
         return f"{host}/{namespace}/{model}:{tag}"
     return f"{model}:{tag}" if namespace == "library" else f"{namespace}/{model}:{tag}"
-
-
-def _note(names_by_setting: Mapping[str, list[str]]) -> str:
-    parts = []
-    for setting, names in sorted(names_by_setting.items()):
-        more = f" and {len(names) - NAMES_SHOWN} more" if len(names) > NAMES_SHOWN else ""
-        parts.append(f"{setting} of {', '.join(names[:NAMES_SHOWN])}{more}")
-    return f"Roost uses each file's own chat template and plans each load itself, so it does not apply {'; '.join(parts)}"
 
 
 def _read(name: str, path: Path, blobs: Path) -> _Named:

@@ -54,7 +54,7 @@ class ClusterConfig:
     A database that does not continue the one last used with the state `folder` counts as unavailable.
     """
 
-    def __init__(
+    def __init__(  # noqa: PLR0913 - the parts of a coordinator
         self,
         database: Database | None,
         folder: Path | None,
@@ -62,8 +62,10 @@ class ClusterConfig:
         tenants: Tenants,
         view: ClusterView,
         leadership: Leadership,
+        *,
+        is_one_machine: bool = False,
     ) -> None:
-        self.subscribers = Subscribers()
+        self.subscribers = Subscribers(is_one_machine=is_one_machine)
         self.problem = ""
         self.stored = _EMPTY
         self.optional_database = database

@@ -9,7 +9,7 @@ import time
 from dataclasses import replace
 from typing import Final, NamedTuple
 
-from roost.cluster.config_entries import FOUND, GROUP, KEY, MODEL, ConfigEntry, parse_settings
+from roost.cluster.config_entries import FOUND, GROUP, KEY, MODEL, PENDING, ConfigEntry, parse_settings
 from roost.cluster.errors import InvalidField
 from roost.cluster.models.distribution import overrides_model
 from roost.cluster.models.overrides import pruned, split
@@ -48,10 +48,11 @@ class ConfigEditor:
         self._config = config
         self._uploads = uploads
 
-    async def put(self, entry: ConfigEntry, *, force: bool = False) -> Written:
+    async def put(self, entry: ConfigEntry, *, force: bool = False, is_pending: bool = False) -> Written:
         """Create or replace an entry, whose `revision` is that of the one that it replaces.
 
-        Without `force`, a model that workers serve keeps its entry if none of them would serve the new one.
+        Without `force`, a model that workers serve keeps its entry if none of them would serve the new one. `is_pending` marks a model
+        whose pull has not finished.
         """
         await self._config.refresh()
         entry = self._config.rules().normalized(entry)
@@ -60,7 +61,7 @@ class ConfigEditor:
         current = self._readable_model(entry.name) if entry.kind == MODEL else None
         if current is not None and overrides_model(current) and not entry.revision:  # settings may outlive their model
             entry = replace(entry, revision=current.revision)
-        return await self._put(entry, force=force)
+        return await self._put(entry, force=force, is_pending=is_pending)
 
     def _readable_model(self, name: str) -> ConfigEntry | None:
         stored = self._config.stored
@@ -82,7 +83,7 @@ class ConfigEditor:
         warnings = await self.delete((MODEL, entry.name), entry.revision) if entry.revision else []
         return written or Written(ConfigEntry(MODEL, entry.name, origin=FOUND), "", warnings)
 
-    async def _put(self, entry: ConfigEntry, *, force: bool) -> Written:
+    async def _put(self, entry: ConfigEntry, *, force: bool, is_pending: bool = False) -> Written:
         config, which, secret = self._config, (entry.kind, entry.name), ""
         warnings: list[str] = []
         rules, checked = config.rules(), config.stored
@@ -101,6 +102,7 @@ class ConfigEditor:
             entry = replace(entry, details_json=details_json)
         elif spec is not None and is_fetched(spec.source):
             entry = replace(entry, details_json=await self._inspect(spec.source, warnings))
+        entry = _marked(entry, is_pending=is_pending)
 
         is_guarded = not force and (overrides_model(entry) if current is None else is_served(config.subscribers, current))
         if is_guarded:
@@ -243,6 +245,15 @@ class ConfigEditor:
                 unsaved.append(f"{each.hello.name} ({each.problem})")
         sentences = (("do not have the change yet", behind), ("may lose the change at a restart", unsaved))
         return [f"These {role}s {what}: {', '.join(truncate_names(names))}." for what, names in sentences if names]
+
+
+def _marked(entry: ConfigEntry, *, is_pending: bool) -> ConfigEntry:
+    if entry.kind != MODEL:
+        return entry
+    details = {key: value for key, value in entry.details.items() if key != PENDING}
+    if is_pending:
+        details[PENDING] = True
+    return replace(entry, details_json=json.dumps(details))
 
 
 def _keys_listing(stored: Stored, model: ConfigEntry) -> list[str]:

@@ -34,7 +34,7 @@ async def check_keeps_a_worker(subscribers: Subscribers, entry: ConfigEntry) -> 
             return
         objections |= {each: answer.text for each, answer in zip(asked, answers, strict=True)}
     if objections:
-        raise _refusal(entry.name, objections)
+        raise _refusal(subscribers, entry.name, objections)
 
 
 def refusal_by_all(subscribers: Subscribers, name: str) -> ChangeRefused | None:
@@ -43,10 +43,13 @@ def refusal_by_all(subscribers: Subscribers, name: str) -> ChangeRefused | None:
     objections = {each: each.refusals.get(name, "") for each in workers}
     if not workers or not all(objections.values()) or any(map(subscribers.is_behind, workers)):
         return None
-    return _refusal(name, objections)
+    return _refusal(subscribers, name, objections)
 
 
-def _refusal(name: str, objections: Mapping[ConfigSubscriber, str]) -> ChangeRefused:
+def _refusal(subscribers: Subscribers, name: str, objections: Mapping[ConfigSubscriber, str]) -> ChangeRefused:
+    if subscribers.is_one_machine:
+        why = "; ".join(objections.values())
+        return ChangeRefused("settings", f"would stop {name} from running, so it keeps its settings ({why}); --force changes it anyway")
     by_reason: dict[str, list[str]] = {}
     for worker, why in objections.items():
         release = "" if worker.hello.version else " (release 0.3.0 or earlier, so it may need an upgrade)"

@@ -87,7 +87,7 @@ class ConfigServicer(admin_pb2_grpc.AdminServicer):
         self._check_leads()
         operator = "" if (identity := caller.get()) is None else identity.name
         entry = ConfigEntry(check_kind(request.kind), request.name, request.settings_json, revision=request.revision, updated_by=operator)
-        written = await self._editor.put(entry, force=request.force)
+        written = await self._editor.put(entry, force=request.force, is_pending=request.is_pending)
         return wire.PutEntryResponse(entry=_shown(written.entry), secret=written.secret, warnings=written.warnings)
 
     async def DeleteEntry(self, request: wire.DeleteEntryRequest, context: Context) -> wire.DeleteEntryResponse:
@@ -141,6 +141,7 @@ class ConfigServicer(admin_pb2_grpc.AdminServicer):
             identity=config.stored.lineage.identity,
             warnings=[*config.warnings(), *missing],
             changes=subscribers.changes(),
+            is_one_machine=subscribers.is_one_machine,
             subscribers=[
                 wire.SubscriberStatus(
                     subscriber=each.hello,

@@ -62,7 +62,8 @@ class ConfigSubscriber:
 class Subscribers:
     """The streams of `Admin.WatchConfig`. A slow subscriber skips snapshots, and gets only the latest."""
 
-    def __init__(self) -> None:
+    def __init__(self, *, is_one_machine: bool = False) -> None:
+        self.is_one_machine = is_one_machine
         self._all: dict[tuple[str, str], ConfigSubscriber] = {}
         self._parts: dict[str, _Part] = {}
         self._changing: set[ConfigSubscriber] = set()  # the connected workers that have changes

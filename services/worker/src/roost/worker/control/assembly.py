@@ -127,7 +127,7 @@ class WorkerModels:
         )
         core = WorkerCore(settings.name, catalogue, capacity, unmeasured_load_s=self._unmeasured_load_s, options_of=plans.options_of)
         driver = self._driver = EffectDriver(core)
-        catalogue.cannot_run = partial(cannot_run, plans, store, driver.core.cache.budget, cluster.details_of)
+        catalogue.cannot_run = partial(cannot_run, plans, store, driver.core.cache.budget, cluster)
         catalogue.file_findings = partial(file_findings, plans)
         self.conversations = ConversationStore(
             models_dir, settings.conversation_disk, driver.core.times.record_saving, self._fetch_conversation, metrics.conversation_event

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Awaitable, Callable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Collection, Iterator, Sequence
 from itertools import chain
 from typing import Final
 
 from roost.cluster.catalogue import Catalogue
-from roost.cluster.errors import ChangeRefused
+from roost.cluster.errors import ChangeRefused, ModelLoadFailed
 from roost.service.catalogue_file import CatalogueChanges, CatalogueFile, truncate_names
 from roost.service.process.startup import CannotStart
 from roost.service.telemetry.logs import get_logger
@@ -63,6 +63,21 @@ class CatalogueReload:
         if self._plans.check_missing_files():  # listings leave such a model out, so no request would notice its file
             self._driver.catalogue_changed()
         return await asyncio.to_thread(self._file.has_changed)
+
+    def report_again(self, names: Collection[str]) -> None:
+        """Send the schedulers a new verdict on these models, whose entries have not changed."""
+        for name in names:
+            if name in self._plans:
+                self._plans.catalogue.put(self._plans[name].spec)
+                self._driver.catalogue_changed()
+
+    async def check_model(self, name: str) -> None:
+        """Raise ModelLoadFailed if a model's file is damaged, and have listings leave that model out."""
+        try:
+            await self._plans.validate_files(name)
+        except ModelLoadFailed:
+            self._driver.catalogue_changed()
+            raise
 
     async def check_file(self) -> None:
         """Raise ChangeRefused if a new worker could not start with the file as it is now."""

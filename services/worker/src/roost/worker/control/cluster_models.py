@@ -10,7 +10,7 @@ from contextlib import suppress
 from functools import partial
 from typing import Any, Final
 
-from roost.cluster.config_entries import GROUP, MODEL, ConfigEntry
+from roost.cluster.config_entries import GROUP, MODEL, PENDING, ConfigEntry
 from roost.cluster.errors import RoostError
 from roost.cluster.models.differences import differences, previous_value
 from roost.cluster.models.distribution import overrides_model
@@ -54,6 +54,7 @@ class ClusterEntries:
         self.follower = ConfigFollower(settings.coordinators, settings.coordinator_tls, self.folder)
         self.entries: Sequence[ConfigEntry] = ()
         self._details: Mapping[str, Mapping[str, Any]] = {}  # by source
+        self.incomplete_pulls: frozenset[str] = frozenset()  # by name
         self.file = file
         self.check = check
         self._is_off = settings.cluster_models == "off"
@@ -72,11 +73,15 @@ class ClusterEntries:
             return False
         self.check.forget()
         details = {source: self.details_of(source) for source in in_use}
+        incomplete = set()
         for entry in entries:
             with suppress(RoostError):  # the file refuses such an entry
                 if entry.details_json != "{}":
                     details[str(normalize_entry(entry.name, entry.settings).get("source"))] = entry.details
+                    if PENDING in entry.details:
+                        incomplete.add(entry.name)
         self._details = details
+        self.incomplete_pulls = frozenset(incomplete)
         self.file.distribute(entries)
         return True
 
@@ -122,9 +127,11 @@ class ClusterModels:
         cluster, takes_turns = self._cluster, self._cluster.follower.gives_turns
         before = {each.name: each.revision for each in cluster.entries if self._model_of(each) in self._changes.pending}
         working = [*(plan.entry for plan in self._plans.running.values()), *(change.worked for change in self._changes.pending.values())]
+        incomplete = cluster.incomplete_pulls
         self._is_applying = True  # the snapshot's own receipt follows
         try:
             await self._reload.distribute(partial(cluster.take, entries, {entry.source for entry in working}), takes_turns=takes_turns)
+            self._reload.report_again(incomplete - cluster.incomplete_pulls)
             for name in [self._model_of(each) for each in cluster.entries if each.name in before and each.revision != before[each.name]]:
                 self._reconciler.retry(name, waits_for_turn=takes_turns)
             if not takes_turns:  # an older coordinator has taken over

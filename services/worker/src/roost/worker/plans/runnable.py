@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
-from typing import Any
+from collections.abc import Mapping
+from typing import Any, Protocol
 
 from roost.cluster.memory.pools import Holding
 from roost.cluster.model_spec import ModelSpec
@@ -14,21 +14,29 @@ from roost.worker.model_files.store.validation import why_file_unsupported, why_
 from roost.worker.plans.model_plans import ModelPlans
 
 
-def cannot_run(
-    plans: ModelPlans, store: ModelStore, budget: MemoryBudget, details_of: Callable[[str], Mapping[str, Any]], spec: ModelSpec
-) -> bool:
-    """Return whether a model is too large or unsupported, or lacks its engine, its file or its package. No file is read."""
+class StoredDetails(Protocol):
+    """What the coordinator has stored about the models that were added to it."""
+
+    incomplete_pulls: frozenset[str]
+
+    def details_of(self, source: str) -> Mapping[str, Any]:
+        """Return what was read of a source when its model was added."""
+
+
+def cannot_run(plans: ModelPlans, store: ModelStore, budget: MemoryBudget, stored: StoredDetails, spec: ModelSpec) -> bool:
+    """Return whether a model is too large, unsupported or damaged, or lacks its engine, its file or its package. No file is read."""
     if spec.base or spec.name not in plans:
         return False
     if budget.too_large(spec.name, Holding(spec.memory_bytes, spec.footprint)):
         return True
     if not spec.has_file:
         return False
-    if not is_installed(spec.engine):
+    if not is_installed(spec.engine) or plans.is_damaged(spec.name):
         return True
     if (file := plans[spec.name].facts.file) is not None:
         return bool(why_file_unsupported(plans[spec.name].spec, file.header))
-    is_unsupported = bool(why_source_unsupported(plans[spec.name].spec, details_of(spec.source)))
+    is_unsupported = bool(why_source_unsupported(plans[spec.name].spec, stored.details_of(spec.source)))
     base = (spec.quantized_from or ("",))[0]
     origin = plans[base].entry if base in plans else spec
-    return is_unsupported or origin.source.startswith("path:") or store.lacks_package(origin)
+    lacks_file = origin.source.startswith("path:") or origin.name in stored.incomplete_pulls
+    return is_unsupported or lacks_file or store.lacks_package(origin)

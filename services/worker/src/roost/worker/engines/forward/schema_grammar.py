@@ -32,12 +32,14 @@ async def grammar_fields(request: UpstreamBody, replaced: Mapping[str, object]) 
         return {}
     schema = replaced.get("json_schema", request.field("json_schema", dict))
     grammar = request.field("grammar", str)
-    if grammar or schema is None or (convert := await asyncio.to_thread(_converter)) is None:
+    if grammar or schema is None:
         return {}
+    field = "response_format" if "json_schema" in replaced else "json_schema"
+    if (convert := await asyncio.to_thread(_converter)) is None:
+        raise InvalidField(field, "needs the package cyllama for a plain prompt, and that is not installed; send a chat, or a `grammar`")
     try:
         return {"grammar": await asyncio.to_thread(lambda: convert(_restated(schema or {"type": "object"})))}
     except Exception as error:  # noqa: BLE001 - it checks a schema with assertions, or not at all
-        field = "response_format" if "json_schema" in replaced else "json_schema"
         raise InvalidField(field, f"is not a JSON schema that llama.cpp supports: {message_of(error)[:200]}") from None
 
 

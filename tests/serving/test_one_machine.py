@@ -1,0 +1,105 @@
+"""What the commands and the API of `roost serve` say about models that work and ones that do not. The hub is a stand-in."""
+
+import os
+import re
+import subprocess
+
+import pytest
+from engine_subjects import needs_xllamacpp
+from foreground import eventually
+from serve_process import ROOST, serving
+from stub_hub import stub_hub
+from tiny_gguf import write_tiny_gguf
+
+pytestmark = [pytest.mark.slow, needs_xllamacpp, pytest.mark.xdist_group("one-machine")]
+CLUSTER_WORDS = re.compile(r"worker|coordinator|catalogue|cluster|scheduler|replica|operator", re.IGNORECASE)
+
+
+def write_truncated(path):
+    whole = write_tiny_gguf(path.with_name(".unfinished"))
+    os.truncate(whole, whole.stat().st_size - 1000)
+    whole.rename(path)
+
+
+@pytest.fixture(scope="module")
+def served(tmp_path_factory):
+    folder = tmp_path_factory.mktemp("one")
+    (models := folder / "models").mkdir()
+    write_tiny_gguf(models / "good.gguf")
+    write_tiny_gguf(models / "Split-00001-of-00002.gguf")
+    write_truncated(models / "cut.gguf")
+    with stub_hub() as hub, serving(folder, models, **hub.environment(folder)) as served:
+        served.hub, served.folder = hub, folder
+        yield served
+
+
+def test_a_truncated_file_is_not_listed_until_it_is_whole(served):
+    eventually(lambda: "cut" not in served.models())
+    assert served.complete("good").is_success
+    assert "good" in served.models()
+    assert "truncated" in served.complete("cut").text
+    write_truncated(served.folder / "models/later.gguf")
+    eventually(lambda: "truncated" in served.complete("later").text)
+    eventually(lambda: "later" not in served.models())
+    write_tiny_gguf(served.folder / "models/later.gguf")
+    eventually(lambda: "later" in served.models())
+
+
+def test_a_request_for_a_skipped_file_gets_the_reason(served):
+    response = served.complete("split")
+    assert response.status_code == 404
+    assert "Split-00002-of-00002.gguf" in response.json()["error"]["message"]
+
+
+def test_commands_name_no_worker(served):
+    def said(*words):
+        done = subprocess.run([*ROOST, *words], env=served.environment, capture_output=True, text=True, check=False)
+        return done.stdout + done.stderr
+
+    served.hub.publish("org/words-GGUF", "words-Q8_0.gguf", (served.folder / "models/good.gguf").read_bytes())
+    pulled = "org/words-GGUF:Q8_0"
+    served.complete("cut")
+    for words in (
+        ("pull", f"hf:{pulled}"),
+        ("load", "good"),
+        ("models", "set", pulled, "limits.parallel=3"),
+        ("models", "set", pulled, "options.speculative=mtp"),
+        ("models", "show", pulled),
+        ("models", "show"),
+        ("unload", "good"),
+        ("doctor",),
+    ):
+        text = said(*words)
+        assert text
+        assert CLUSTER_WORDS.findall(text) == [], text
+
+
+def test_a_killed_pull_lists_nothing_and_the_next_one_lists_its_model_for_good(tmp_path):
+    content = write_tiny_gguf(tmp_path / "whole.gguf", blocks=40).read_bytes()
+    name = "org/m-GGUF:Q8_0"
+    with stub_hub() as hub:
+        hub.publish("org/m-GGUF", "m-Q8_0.gguf", content)
+        hub.stalls_at = len(content) * 3 // 4
+        with serving(tmp_path, tmp_path / "whole.gguf", **hub.environment(tmp_path)) as served:
+            with subprocess.Popen([*ROOST, "pull", f"hf:{name}"], env=served.environment) as pulling:
+                eventually(lambda: list((tmp_path / "store").glob("*/*.fetching/**/*")))
+                pulling.kill()
+            assert served.models() == {"whole"}
+        with serving(tmp_path, tmp_path / "whole.gguf", **hub.environment(tmp_path)) as served:
+            assert served.models() == {"whole"}
+            hub.stalls_at = 0
+            served.roost("pull", f"hf:{name}")
+        for file in (tmp_path / "store").glob("fetched-*/*.gguf"):
+            file.unlink()
+        with serving(tmp_path, tmp_path / "whole.gguf", **hub.environment(tmp_path)) as served:
+            assert served.models() == {"whole", name}
+
+
+def test_a_hub_model_that_0_3_0_has_served_last_still_answers(tmp_path):
+    name = "org/m-GGUF:Q8_0"
+    (tmp_path / "state").mkdir(mode=0o700)
+    (tmp_path / "state/served-models.toml").write_text(f'folders = []\n[models."{name}"]\nsource = "hf:{name}"\n')
+    with stub_hub() as hub:
+        hub.publish("org/m-GGUF", "m-Q8_0.gguf", write_tiny_gguf(tmp_path / "m.gguf").read_bytes())
+        with serving(tmp_path, f"hf:{name}", **hub.environment(tmp_path)) as served:
+            assert served.complete(name).is_success
