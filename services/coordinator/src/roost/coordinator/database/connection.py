@@ -131,10 +131,7 @@ class Database:
         self._jobs.add(job)
         try:
             with self._permits:
-                with self._migrating:
-                    if not self._is_migrated:
-                        self._transact(self._migrate, job, writes=True)
-                        self._is_migrated = True
+                self._prepare(job)
                 return self._transact(work, job, writes=job.writes)
         except SQLAlchemyError as error:
             cause = error.orig if isinstance(error, DBAPIError) else error
@@ -149,6 +146,22 @@ class Database:
         finally:
             job.thread = None
             self._jobs.discard(job)
+
+    def _prepare(self, job: _Job) -> None:
+        with self._migrating:
+            if not self._is_migrated:
+                self._transact(self._migrate, job, writes=True)
+                self._on_file(SqliteFile.migrated)
+                self._is_migrated = True
+        if job.writes:
+            self._on_file(SqliteFile.flush)
+
+    def _on_file(self, step: Callable[[SqliteFile], None]) -> None:
+        try:
+            if self._file is not None:
+                step(self._file)
+        except OSError as error:
+            raise DatabaseUnavailable(f"the database cannot be used: {error.strerror}") from error
 
     def _transact(self, work: Callable[[Connection], T], job: _Job, *, writes: bool) -> T:
         self._check_wanted(job, writes=writes)
@@ -184,3 +197,4 @@ class Database:
             self._abandon(job)
         self._threads.shutdown()
         self._store.engine.dispose()
+        self._on_file(SqliteFile.close)

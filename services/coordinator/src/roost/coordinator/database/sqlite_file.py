@@ -21,7 +21,11 @@ _DAMAGE: Final = (sqlite3.SQLITE_CORRUPT, sqlite3.SQLITE_NOTADB)
 
 
 class SqliteFile:
-    """A database file, which is created if it is missing. Its methods block. Raises OSError."""
+    """A database file, which is created if it is missing. Its methods block. Raises OSError.
+
+    A new file gets its schema without fsync, and is flushed before its first write. Right after a model's download, an fsync waits seconds
+    for that file's pages, and the start would wait with it.
+    """
 
     def __init__(self, path: Path, lock_timeout_s: float) -> None:
         self.path = path
@@ -29,6 +33,9 @@ class SqliteFile:
         if not path.exists():  # closing a descriptor would drop this process's locks on the file
             os.close(open_file(path, os.O_RDWR, 0o600))
         self._inode = path.stat().st_ino
+        self._is_new = path.stat().st_size == 0
+        self._descriptor: int | None = None  # of a new file, until the connections have closed
+        self._is_flushed = True
 
         def connect() -> sqlite3.Connection:  # mode=rw: an empty file must not take the place of a deleted one
             return sqlite3.connect(f"{path.as_uri()}?mode=rw", lock_timeout_s, isolation_level=None, check_same_thread=False, uri=True)
@@ -37,7 +44,31 @@ class SqliteFile:
 
         @event.listens_for(self.engine, "connect")
         def configure(connection: sqlite3.Connection, _: object) -> None:
-            connection.executescript("PRAGMA journal_mode = WAL; PRAGMA synchronous = FULL; PRAGMA journal_size_limit = 67108864")
+            mode = "OFF" if self._is_new else "FULL"
+            connection.executescript(f"PRAGMA synchronous = {mode}; PRAGMA journal_mode = WAL; PRAGMA journal_size_limit = 67108864")
+
+    def migrated(self) -> None:
+        """Make all later transactions durable. No transaction may be running."""
+        if self._is_new:
+            self._is_new = False
+            self.engine.dispose()
+            self._descriptor = os.open(self.path, os.O_RDONLY)
+            self._is_flushed = False
+
+    def flush(self) -> None:
+        """Put a new file's schema on disk. Call this before each write."""
+        if not self._is_flushed and self._descriptor is not None:
+            os.fsync(self._descriptor)
+            self._is_flushed = True
+
+    def close(self) -> None:
+        """Close the connections."""
+        self.engine.dispose()
+        if self._descriptor is not None:
+            with suppress(OSError):
+                self.flush()
+            os.close(self._descriptor)
+            self._descriptor = None
 
     def why_lost(self) -> str:
         """Return why a write would not reach the file, or "". Open connections go on working on a deleted one."""
@@ -63,7 +94,8 @@ class SqliteFile:
 
     def replace_with(self, whole: Path) -> None:
         """Move the file aside, and put a closed database in its place. No transaction may be running."""
-        self.engine.dispose()
+        self.close()
+        self._is_new = False
         aside = f"{self.path}.damaged-{time.strftime('%Y%m%dT%H%M%S')}"
         for ending in _ENDINGS:
             with suppress(FileNotFoundError):
