@@ -1,6 +1,6 @@
 """Compare `roost serve FILE` with plain llama.cpp when requests overlap, with no flag on either.
 
-    python bench/worker/bench_overlap.py [--model FILE] [--rounds 5] [--idle-tokens 7850]
+    python bench/worker/bench_overlap.py [--model FILE] [--rounds 12] [--idle-tokens 7850]
 
 Both are loaded at once and take turns. Each figure is the median of the rounds, and each ratio the median of the rounds' ratios.
 
@@ -77,7 +77,12 @@ def beside_idle(idle_tokens: int, url: str, number: int) -> float:
 
 def compare(measure: Callable[[str, int], float], peer_url: str, roost_url: str, rounds: int) -> tuple[float, float, float]:
     """Return the peer's figure, Roost's, and their ratio. A first round warms both up."""
-    pairs = [(measure(peer_url, number), measure(roost_url, number)) for number in range(rounds + 1)][1:]
+    pairs = []
+    for number in range(rounds + 1):
+        order = (peer_url, roost_url) if number % 2 else (roost_url, peer_url)  # so that a drift in the machine's speed favours neither
+        figures = {url: measure(url, number) for url in order}
+        pairs.append((figures[peer_url], figures[roost_url]))
+    del pairs[0]
     peer, roost = (statistics.median(column) for column in zip(*pairs, strict=True))
     return peer, roost, statistics.median(own / other for other, own in pairs)
 
@@ -85,7 +90,7 @@ def compare(measure: Callable[[str, int], float], peer_url: str, roost_url: str,
 def main() -> None:
     parser = argparse.ArgumentParser(description=(__doc__ or "").splitlines()[0])
     parser.add_argument("--model", type=Path, help="a GGUF file (default: SmolLM2 135M)")
-    parser.add_argument("--rounds", type=int, default=5)
+    parser.add_argument("--rounds", type=int, default=12)
     parser.add_argument("--idle-tokens", type=int, default=7850, help="with the answer, it must fit the 8,192 tokens of SmolLM2")
     args = parser.parse_args()
     catalogue = builtin_catalogue()
