@@ -52,7 +52,7 @@ class Installation:
         """Return the command that adds these extras of Roost."""
         wanted = f"[{','.join(sorted(self.extras.union(extras)))}]"
         requirement = f"{DISTRIBUTION}{wanted} @ {self.source}" if "://" in self.source else f"{self.source}{wanted}"
-        arguments = [*["--editable"] * self.is_editable, requirement]
+        arguments = ["--editable", requirement] if self.is_editable else [requirement]
         if self.installer is Installer.UV_TOOL:
             return shlex.join(["uv", "tool", "install", *arguments, *(f"--with={package}" for package in self.companions)])
         if self.installer is Installer.PIPX:

@@ -129,7 +129,7 @@ def simulate(
             slots=slots,
             arrivals=arrivals,
             trace=trace_asks(rows, names) if rows else None,
-            service=None if service is None else exponential(service) if service > 0 else 0.0,
+            service=exponential(service) if service else service,
             policy=policy,
             plane=mode,
             seed=seed,

@@ -33,7 +33,12 @@ def check_integer(name: str, value: object, *, least: int, most: int | None = No
 def check_range(name: str, value: object, low: float, high: float = math.inf, *, is_open: bool = False) -> None:
     """Raise ValueError unless `value` is a finite number from `low` to `high`. `is_open` excludes `low` itself."""
     if not isinstance(value, Real) or not math.isfinite(value) or not low <= float(value) <= high or (is_open and value == low):
-        wanted = f"{low:g}-{high:g}" if math.isfinite(high) else f"more than {low:g}" if is_open else f"{low:g} or more"
+        if math.isfinite(high):
+            wanted = f"{low:g}-{high:g}"
+        elif is_open:
+            wanted = f"more than {low:g}"
+        else:
+            wanted = f"{low:g} or more"
         raise ValueError(f"{name} must be {wanted} (got {value!r})")
 
 

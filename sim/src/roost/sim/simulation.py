@@ -160,7 +160,8 @@ class Simulation:
         self.plane_name, self.policy, self.seed, self.slots = plane, policy, seed, slots
         schedulers = self._schedulers = SchedulerFactory(policy, seed, plans, tuning)
         view_settings = choose_view_config(plane, faults, reports, staleness_s, counts_own=counts_own_decisions)
-        warm_s = gossip.WARM_S if plane != "central" else 0.0 if view_settings.reports is None else central.WARM_S
+        central_warm_s = 0.0 if view_settings.reports is None else central.WARM_S
+        warm_s = central_warm_s if plane == "central" else gossip.WARM_S
         self.agenda = EventQueue(begins_at=-warm_s)
         specs = equal_models(models, slots) if isinstance(models, int) else tuple(models)
         self.models = specs

@@ -173,7 +173,8 @@ def init(
         run(partial(_print_init_unit, folder, tenants and tenants.absolute(), database))
     if "://" in database and not no_start:
         _hide_database(database)
-    require_extras("roost.coordinator", "roost.gateway", *["roost.worker"] * bool(worker or words), *["roost.gossip"] * bool(sidecars))
+    wanted = {"roost.worker": bool(worker or words), "roost.gossip": bool(sidecars)}
+    require_extras("roost.coordinator", "roost.gateway", *filter(wanted.get, wanted))
     from roost.cli.enrolment import first_machine
 
     async def main() -> ExitCode:

@@ -50,9 +50,11 @@ class CertificateIssuer:
             CertificateSubject(Role.COORDINATOR, "coordinator", self._own_hosts),
             CertificateSubject(Role.GATEWAY, "gateway", self._own_hosts),
             CertificateSubject(Role.OPERATOR, "operator"),
-            *[CertificateSubject(Role.WORKER, config.name, config.hosts)] * config.has_worker,
-            *[CertificateSubject(Role.SIDECAR, config.name, config.hosts)] * config.has_sidecars,
         ]
+        if config.has_worker:
+            holders.append(CertificateSubject(Role.WORKER, config.name, config.hosts))
+        if config.has_sidecars:
+            holders.append(CertificateSubject(Role.SIDECAR, config.name, config.hosts))
         for holder in holders:
             key = load_or_create_key(self._folder.path / f"{holder.role.value}.key")
             replace_file(self._folder.path / f"{holder.role.value}.pem", self._sign(holder, key.public_key()), SHARED)

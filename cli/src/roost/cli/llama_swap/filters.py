@@ -66,5 +66,7 @@ class FilterConversion:
 
 
 def _has_null(value: object) -> bool:
-    inner = value.values() if isinstance(value, dict) else value if isinstance(value, list) else ()
+    inner = list(value.values()) if isinstance(value, dict) else value
+    if not isinstance(inner, list):
+        inner = []
     return any(each is None or _has_null(each) for each in inner)

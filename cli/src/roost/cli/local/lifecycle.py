@@ -145,9 +145,11 @@ class ClusterLifecycle:
     @property
     def _schedulers_text(self) -> str:
         workers, mode = self._cluster.workers, self._cluster.mode
-        sidecars = f"{workers} sidecar{'s' * (workers != 1)}"
+        sidecars = "1 sidecar" if workers == 1 else f"{workers} sidecars"
         coordinators = f"{self._cluster.coordinators} coordinators" if self._cluster.has_etcd else "a coordinator"
-        return ", ".join([coordinators] * mode.has_coordinator + [sidecars] * mode.has_sidecars)
+        if not mode.has_coordinator:
+            return sidecars
+        return f"{coordinators}, {sidecars}" if mode.has_sidecars else coordinators
 
     def _metrics_urls(self, first_port: int) -> str:
         host, workers = self._cluster.dialled_host, self._cluster.workers
@@ -201,7 +203,7 @@ class ClusterLifecycle:
 
     async def _start(self, processes: Processes, client: RoostClient) -> None:
         workers = self._cluster.workers
-        self._print_line(f"Starting {self._schedulers_text} and {workers} worker{'s' * (workers != 1)}; logs in {processes.log_dir}")
+        self._print_line(f"Starting {self._schedulers_text} and {workers} worker{'' if workers == 1 else 's'}; logs in {processes.log_dir}")
         await start(processes, self._plans, self._cluster.host)
         with self._console.status(f"0 of {workers} workers have registered") as status:
             state = self._run_summary.state = await wait_registered(

@@ -263,7 +263,7 @@ async def _rotate(log_file: Path) -> None:
 
 def _summary(settings: GatewaySettings, running: RunningGateway, state: ClusterState, example: str, log_file: Path) -> Iterator[str]:
     def url(host: str, port: int, *, has_tls: bool) -> str:
-        return f"http{'s' * has_tls}://{join(host, port)}"
+        return f"{'https' if has_tls else 'http'}://{join(host, port)}"
 
     names = sorted(each.model.name for each in listed(state.models))
     yield f"Models:   {', '.join(truncate_names(names, MODELS_SHOWN)) or 'none yet'}"

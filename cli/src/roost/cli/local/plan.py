@@ -321,7 +321,7 @@ def _gateway(options: ClusterOptions) -> ProcessPlan:
         *flags_of(host=options.host, http_port=port, port=grpc_port, cluster=",".join(options.targets)),
         "--drain-timeout=0",  # the whole cluster stops with it, so there is nothing to wait for
         *flags_of(state_dir=options.state_dir and str(PurePath(options.state_dir, "gateway"))),
-        *["--require-keys"] * options.requires_keys,
+        *(["--require-keys"] if options.requires_keys else []),
         *shared,
     ]
     ports = (PlannedPort(port, "--gateway-port"), PlannedPort(grpc_port, "--gateway-port"), *metrics_ports)

@@ -20,7 +20,7 @@ from roost.client.results import ClusterState, ModelSnapshot, PassedOverWorker, 
 from roost.cluster.models.tier_use import fetched_share
 from roost.cluster.models.tiers import StorageTier, StoredModel
 from roost.cluster.names import printable
-from roost.cluster.worker_state import CacheCounters, Liveness, ModelPhase
+from roost.cluster.worker_state import CacheCounters, Liveness, ModelPhase, ModelStatus
 from roost.service.catalogue_file import truncate_names
 
 PIPED_WIDTH = 200  # wide enough that piped tables do not wrap
@@ -147,14 +147,21 @@ def _progress_text(model: StoredModel) -> str:
     return percent_text(share)
 
 
+def _resident(model: ModelStatus) -> str:
+    text = model.name
+    if model.phase is not ModelPhase.READY:
+        text += " (loading)"
+    if model.is_pinned:
+        text += " (pinned)"
+    elif model.is_protected:
+        text += " (protected)"
+    if model.background:
+        text += f" ({model.background} background)"
+    return text
+
+
 def _residents(worker: WorkerSnapshot) -> str:
-    names = [
-        model.name
-        + ("" if model.phase is ModelPhase.READY else " (loading)")
-        + (" (pinned)" if model.is_pinned else " (protected)" if model.is_protected else "")
-        + (f" ({model.background} background)" if model.background else "")
-        for model in sorted(worker.state.models.values(), key=lambda model: model.name)
-    ]
+    names = [_resident(model) for model in sorted(worker.state.models.values(), key=lambda model: model.name)]
     return ", ".join(names) or "-"
 
 

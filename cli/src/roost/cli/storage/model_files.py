@@ -57,7 +57,8 @@ def files(*, folder: Folder = DEFAULT_FOLDER, catalogue: CataloguePath = None, s
             return
         rows = table("MODELS", "SIZE", "STATE", "LAST USED", "FILE", right=("SIZE",))
         for file in (each for each in found if each.size_bytes or each.is_in_use):
-            state = ", ".join(["partial"] * (not file.is_complete) + ["in use"] * file.is_in_use) or "idle"
+            marks = {"partial": not file.is_complete, "in use": file.is_in_use}
+            state = ", ".join(filter(marks.get, marks)) or "idle"
             used = time.strftime("%Y-%m-%d %H:%M", time.localtime(file.used_at))
             rows.add_row(", ".join(names.get(file.path, "-")), format_size(file.size_bytes), state, used, printable(file.path.name))
         console_for_stdout().print(rows)

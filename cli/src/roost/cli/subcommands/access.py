@@ -188,7 +188,7 @@ def _quota_text(settings: dict[str, Any], used: dict[str, int]) -> str:
 
 def _expiry_text(key: ConfigEntry) -> str:
     unix_s = parse_time(key.settings["expires"], "expires") if "expires" in key.settings else 0.0
-    return time_text(unix_s) + " (expired)" * (0 < unix_s < time.time())
+    return f"{time_text(unix_s)} (expired)" if 0 < unix_s < time.time() else time_text(unix_s)
 
 
 @calls_cluster
@@ -247,7 +247,9 @@ def list_tenants(*, connection: Connection, as_json: AsJson = False) -> None:
 
 
 def _limit_text(value: float) -> str:
-    return ("yes" if value else "no") if isinstance(value, bool) else f"{value:.10g}"
+    if isinstance(value, bool):
+        return "yes" if value else "no"
+    return f"{value:.10g}"
 
 
 @calls_cluster

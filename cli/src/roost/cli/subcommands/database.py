@@ -74,7 +74,12 @@ def status(*, connection: Connection, as_json: AsJson = False) -> None:
 
 
 def _state(subscriber: SubscriberStatus) -> str:
-    state = "follows another database" if subscriber.is_refusing else "behind" if subscriber.is_behind else "current"
+    if subscriber.is_refusing:
+        state = "follows another database"
+    elif subscriber.is_behind:
+        state = "behind"
+    else:
+        state = "current"
     return state if subscriber.is_connected else f"{state}, disconnected"
 
 

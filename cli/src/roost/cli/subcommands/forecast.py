@@ -64,7 +64,9 @@ def _table(models: Sequence[ModelForecast]) -> Table:
 def _bounds_text(model: ModelForecast) -> str:
     if model.min_copies and model.max_copies:
         return f"{model.min_copies}-{model.max_copies}"
-    return f"{model.min_copies} or more" if model.min_copies else f"{model.max_copies} or fewer" if model.max_copies else "-"
+    if model.min_copies:
+        return f"{model.min_copies} or more"
+    return f"{model.max_copies} or fewer" if model.max_copies else "-"
 
 
 def _expiry_text(model: ModelForecast) -> str:

@@ -162,7 +162,7 @@ def requests(
                 each.worker,
                 f"{each.outcome} (background)" if each.is_background else each.outcome,
             )
-            tokens = f"{'~' * each.is_estimate}{each.prompt_tokens}+{each.output_tokens}"
+            tokens = f"{'~' if each.is_estimate else ''}{each.prompt_tokens}+{each.output_tokens}"
             times = map(seconds_text, (each.queued_s, each.load_s, each.prefill_s, each.decode_s))
             rows.add_row(_time_text(each.at), *(name or "-" for name in names), tokens, *times)
         console_for_stdout().print(rows)

@@ -150,7 +150,9 @@ def serve(
         flags = [f"{flag}={value}" for flag, value in (*values.items(), *(("--adopt", url) for url in adopt or ())) if value is not None]
         _print_unit([*(str(path.absolute()) for path in paths), *filter(None, sources), *flags, *filter(switches.get, switches)])
         return
-    services = ("roost.coordinator", "roost.gateway", "roost.worker", *["roost.worker.engines.llama_server"] * any(sources))
+    services = ["roost.coordinator", "roost.gateway", "roost.worker"]
+    if any(sources):
+        services.append("roost.worker.engines.llama_server")
     check_installed(services, paths[0] if paths else None, has_builtin_gguf=not (models or adopt))
     from roost.cli.local.one_process import run_services  # noqa: PLC0415 - needs the services' extras
     from roost.cli.local.serve_settings import ServeOptions  # noqa: PLC0415

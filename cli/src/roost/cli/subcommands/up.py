@@ -276,7 +276,8 @@ def up(
     if coordinators > 1 and not etcd.is_installed():
         print_stderr(f"roost: {etcd.INSTALL_HINT}")
         raise typer.Exit(ExitCode.FAILED)
-    packages = ["roost.worker", *["roost.coordinator"] * mode.has_coordinator, *["roost.gossip"] * mode.has_sidecars]
+    wanted = {"roost.worker": True, "roost.coordinator": mode.has_coordinator, "roost.gossip": mode.has_sidecars}
+    packages = list(filter(wanted.get, wanted))
     check_installed(packages, models, has_builtin_gguf=runs_builtin_gguf)
     if simulated and models is not None:
         raise typer.BadParameter("give --simulated or --models, not both")

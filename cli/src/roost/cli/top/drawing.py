@@ -17,7 +17,9 @@ _FRAME_LINES = 3  # totals, column headers and footer
 
 
 def columns_of(state: ClusterState, view: ViewState) -> tuple[str, ...]:
-    return GPU_COLUMNS if view.shows_gpus else MODEL_COLUMNS if view.shows_models else worker_columns(state)
+    if view.shows_gpus:
+        return GPU_COLUMNS
+    return MODEL_COLUMNS if view.shows_models else worker_columns(state)
 
 
 def render_page(state: ClusterState, rows: Sequence[TopRow], view: ViewState, rate_per_s: float) -> RenderableType:
@@ -60,7 +62,8 @@ def _table(state: ClusterState, rows: Sequence[TopRow], view: ViewState, selecte
     table = Table(box=None, pad_edge=False, expand=selected is not None, header_style="bold")
     for number, column in enumerate(columns_of(state, view)):
         is_name = number == 0 or column in {"MODELS", "STATE"}
-        mark = ("▴" if view.is_reversed else "▾") if number == view.sorted_by and number else ""
+        arrow = "▴" if view.is_reversed else "▾"
+        mark = arrow if number == view.sorted_by and number else ""
         table.add_column(
             f"{column}{mark}",
             justify="left" if is_name else "right",
@@ -69,7 +72,9 @@ def _table(state: ClusterState, rows: Sequence[TopRow], view: ViewState, selecte
             ratio=1 if column in {"MODELS", "MODEL"} else None,
         )
     for number, row in enumerate(rows):
-        style = "reverse" if number == selected else "red" if row.is_unhealthy else ""
+        style = "red" if row.is_unhealthy else ""
+        if number == selected:
+            style = "reverse"
         table.add_row(*(Text(cell.text) for cell in row.cells), style=style)
     return table
 

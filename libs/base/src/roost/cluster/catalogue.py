@@ -309,8 +309,8 @@ def parse_catalogue(text: str, origin: str) -> Catalogue:
             check_listed(() if folders else group.models, catalogue.all_names, f"{name}.models")  # a folder's models come and go
             check_nesting(name, groups, f"{name}.models")
     except InvalidField as error:
-        names = [spec.name for spec in specs] if path == ("models",) else list(groups) if path == ("groups",) else []
-        at = (*path, *_key_path(error.field, names))
+        names: dict[tuple[str, ...], list[str]] = {("models",): [spec.name for spec in specs], ("groups",): list(groups)}
+        at = (*path, *_key_path(error.field, names.get(path, [])))
         raise CatalogueError(origin, lines.line_of(at), f"{'.'.join(at)}: {error.problem}") from error
     tables = (("model", entries), ("group", group_tables))
     catalogue.presets, catalogue.tables = presets, {(kind, name): table(each[name]) for kind, each in tables for name in each}

@@ -39,7 +39,8 @@ def appended_line(content: bytes, line: str) -> bytes:
     if encoding in {"utf-16", "utf-32"}:  # these codecs would write another byte-order mark
         encoding += "-le" if content.startswith(codecs.BOM_UTF16_LE) else "-be"
     text = decoded(content, "replace")
-    return ("\n" * bool(text and not text.endswith("\n")) + f"{line}\n").encode(encoding)
+    separator = "\n" if text and not text.endswith("\n") else ""
+    return f"{separator}{line}\n".encode(encoding)
 
 
 def _as_windows_1252(error: UnicodeError) -> tuple[str, int]:

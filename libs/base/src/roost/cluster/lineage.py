@@ -54,4 +54,5 @@ class Lineage(NamedTuple):
         return self.identity == other.identity or UNKNOWN in (self.identity, other.identity)
 
     def __str__(self) -> str:
-        return f"database {self.identity or 'without an identity'} at revision {self.revision}{' with other changes' * self.has_diverged}"
+        changes = " with other changes" if self.has_diverged else ""
+        return f"database {self.identity or 'without an identity'} at revision {self.revision}{changes}"

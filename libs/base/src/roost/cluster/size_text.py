@@ -10,7 +10,12 @@ def format_size(size_bytes: int) -> str:
         if abs(amount) < 999.5:
             break
         amount, unit = amount / 1000, larger
-    decimals = 0 if unit == "B" or abs(amount) >= 99.95 else 1 if abs(amount) >= 9.995 else 2
+    if unit == "B" or abs(amount) >= 99.95:
+        decimals = 0
+    elif abs(amount) >= 9.995:
+        decimals = 1
+    else:
+        decimals = 2
     return f"{amount:.{decimals}f} {unit}"
 
 

@@ -113,7 +113,9 @@ class PlacementStatistics:
         expected, self._provisional[index] = self._provisional[index], _SETTLED
         if expected == _SETTLED:
             return None
-        return _HIT if expected == _AS_HIT else _JOIN if expected == _AS_JOIN else _COLD_START
+        if expected == _AS_HIT:
+            return _HIT
+        return _JOIN if expected == _AS_JOIN else _COLD_START
 
     def _count(self, result: CacheResult, by: int) -> None:
         if result is _HIT:

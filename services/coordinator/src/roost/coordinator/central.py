@@ -56,7 +56,12 @@ class Central:
         if applied.before is None:
             return Reported(is_accepted=True, change=Change.JOINED, has_opened=not state.is_draining)
         before = applied.before.state
-        change = Change.RESTARTED if applied.is_new_epoch else Change.RETURNED if applied.became_live else None
+        if applied.is_new_epoch:
+            change = Change.RESTARTED
+        elif applied.became_live:
+            change = Change.RETURNED
+        else:
+            change = None
         is_wider = (
             applied.became_live or before.is_draining or unpinned_memory(state) > unpinned_memory(before) or state.catalogue is not None
         )

@@ -96,7 +96,8 @@ def _factor(given: str) -> float:
 def usual_changes(history: History) -> list[ClusterChange]:
     """Return the changes to show if the user names none."""
     can_sleep = _has_gpus(history) and not any(worker.storage.sleepers for worker in history.workers)
-    texts = [*["workers=-1"] * (len(history.workers) > 1), "workers=+1", "memory=2x", *["sleep"] * can_sleep, "traffic=2x"]
+    applies = {"workers=-1": len(history.workers) > 1, "workers=+1": True, "memory=2x": True, "sleep": can_sleep, "traffic=2x": True}
+    texts = list(filter(applies.get, applies))
     return [parse_change(text, history) for text in texts]
 
 

@@ -62,7 +62,8 @@ def capacity(
             async for request in client.records.requests(chosen, limit=MAX_REQUESTS):
                 requests.append(request)
                 if not len(requests) % 100_000:
-                    print_stderr(f"Read {len(requests):,} requests" + ", the most that are replayed." * (len(requests) == MAX_REQUESTS))
+                    limit = ", the most that are replayed." if len(requests) == MAX_REQUESTS else ""
+                    print_stderr(f"Read {len(requests):,} requests{limit}")
             if export is not None:
                 _export(requests, export)
                 return

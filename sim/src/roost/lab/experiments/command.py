@@ -97,8 +97,7 @@ def experiment(
         policy_factory(policy)
     except RoostError as error:
         _usage_error(str(error))
-    usual = QUICK_SEEDS if quick else REALITY_SEEDS if which is ExperimentChoice.REALITY else LIVE_SEEDS if live else SEEDS
-    chosen = range(1, (seeds or usual) + 1)
+    chosen = range(1, (seeds or _usual_seeds(which, quick=quick, live=live)) + 1)
     setup = replace(Setup(policy=policy), duration_s=QUICK_S if quick else Setup().duration_s)
     console, began = console_for(sys.stderr), time.monotonic()
 
@@ -120,7 +119,8 @@ def experiment(
                 found = _run_experiments(which, setup, chosen, is_live=live, is_quick=quick, jobs=jobs, progress=progress)
             for result in found:
                 is_real = live or result.number == reality.NUMBER
-                runner_name = STANDALONE if which is ExperimentChoice.FORESIGHT else PROCESSES if is_real else SIMULATOR
+                usual_runner = PROCESSES if is_real else SIMULATOR
+                runner_name = STANDALONE if which is ExperimentChoice.FORESIGHT else usual_runner
                 folder = out / "live" if live and result.number != reality.NUMBER else out
                 report = write(result, setup, chosen, command, runner_name, folder)
                 results.append(result)
@@ -239,3 +239,11 @@ def _print_conclusions(result: ExperimentResult) -> None:
 def _command(which: ExperimentChoice, *, is_live: bool, seeds: int, quick: bool, policy: str) -> str:
     parts = ["roost experiment", which.value, *(["--live"] if is_live else []), f"--seeds {seeds}", *(["--quick"] if quick else [])]
     return " ".join([*parts, *([f"--policy {policy}"] if policy != Setup().policy else [])])
+
+
+def _usual_seeds(which: ExperimentChoice, *, quick: bool, live: bool) -> int:
+    if quick:
+        return QUICK_SEEDS
+    if which is ExperimentChoice.REALITY:
+        return REALITY_SEEDS
+    return LIVE_SEEDS if live else SEEDS

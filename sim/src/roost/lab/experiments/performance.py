@@ -204,7 +204,12 @@ def _size_finding(sizes: Sweep) -> HypothesisResult:
     small, large = leads[min(leads)], leads[max(leads)]
     grows = large.count > 1 and small.count > 1 and large.low > small.high
     shrinks = large.count > 1 and small.count > 1 and large.high < small.low
-    verdict = Verdict.SUPPORTED if grows else Verdict.CONTRADICTED if shrinks else Verdict.OPEN
+    if grows:
+        verdict = Verdict.SUPPORTED
+    elif shrinks:
+        verdict = Verdict.CONTRADICTED
+    else:
+        verdict = Verdict.OPEN
     shown = "; ".join(f"{size:g}: {lead:+.3f}" for size, lead in leads.items())
     return HypothesisResult(
         "The global view's lead in hit rate grows with the cluster size.", verdict, f"Hit rate, central minus gossip, by workers: {shown}."

@@ -94,7 +94,12 @@ class Locale:
         text = _SPACES.sub("", cell).replace("\u2212", "-")
         marks = [mark for mark, number in _NUMBER_BY_MARK.items() if number.fullmatch(text)]
         if len(marks) > 1 and _AMBIGUOUS.fullmatch(text):
-            marks = [self._mark] if self._mark else ["."] if self._has_points and "." in text else []
+            if self._mark:
+                marks = [self._mark]
+            elif self._has_points and "." in text:
+                marks = ["."]
+            else:
+                marks = []
             if not marks:
                 raise ValueError(f"{cell!r} is ambiguous; write {text[:-4]}{text[-3:]} or {text[:-4]}.{text[-3:]}0")
         try:

@@ -115,7 +115,11 @@ def _is_override(name: str, settings_json: str) -> bool:
 def _rank(kind: str, settings_json: str) -> int:
     """Order the entries so that each follows those that it names: models, quantized models, adapters, groups."""
     settings = json.loads(settings_json)
-    return 3 if kind == config_entries.GROUP else 2 if "base" in settings else int(str(settings.get("source")).startswith("quantize:"))
+    if kind == config_entries.GROUP:
+        return 3
+    if "base" in settings:
+        return 2
+    return 1 if str(settings.get("source")).startswith("quantize:") else 0
 
 
 @lru_cache(maxsize=2 * MAX_MODELS)  # every change merges all entries again

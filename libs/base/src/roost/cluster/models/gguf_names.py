@@ -76,7 +76,9 @@ def _family(name: str) -> tuple[str, ...]:
 def split_stem(path: PurePath) -> str:
     """Return a GGUF file's name without its extension and part number."""
     split = _PART.fullmatch(path.name)
-    return split["stem"] if split else path.stem if path.suffix.lower() == GGUF_SUFFIX else path.name
+    if split:
+        return split["stem"]
+    return path.stem if path.suffix.lower() == GGUF_SUFFIX else path.name
 
 
 def complete_files(

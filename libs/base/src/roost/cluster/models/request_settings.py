@@ -111,7 +111,8 @@ def _check_value(key: str, name: str, value: object) -> None:
     if "." in name:
         raise InvalidField(key, "has a dot inside its quotes; remove the quotes to set a key of an object")
     if (name in _NUMBERS and type(value) not in (int, float)) or (name in _WHOLE_NUMBERS and type(value) is not int):
-        raise InvalidField(key, f"must be a {'whole ' * (name in _WHOLE_NUMBERS)}number (got {value!r:.80})")
+        kind = "whole number" if name in _WHOLE_NUMBERS else "number"
+        raise InvalidField(key, f"must be a {kind} (got {value!r:.80})")
     if name in ("temperature", "top_p", "min_p", "repeat_penalty") and isinstance(value, int | float) and value < 0:
         raise InvalidField(key, f"must be 0 or more (got {value})")
     if name == "num_predict":

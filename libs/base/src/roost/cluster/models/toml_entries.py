@@ -385,5 +385,10 @@ def _options(table: Table, rules: Mapping[str, OptionRule]) -> Mapping[str, Opti
 
 
 def _option_number(key: str, text: object, rule: OptionRule) -> float:
-    parse = parse_count if rule.is_whole else parse_duration if key.endswith("_s") else parse_number
+    if rule.is_whole:
+        parse: Callable[[Any, str], float] = parse_count
+    elif key.endswith("_s"):
+        parse = parse_duration
+    else:
+        parse = parse_number
     return parse(text, f"options.{key}")

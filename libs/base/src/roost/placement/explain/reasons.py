@@ -30,7 +30,12 @@ def reason(fleet: Fleet, request: PlacementRequest, chosen: Candidate, because: 
 
 def with_cached(text: str, cached: CachedPrompt) -> str:
     """Add to a routing explanation how many of the prompt's tokens are expected to be cached, and where."""
-    where = f"saved on {cached.peer}, to be copied" if cached.peer else "saved there" if cached.is_saved else "cached there"
+    if cached.peer:
+        where = f"saved on {cached.peer}, to be copied"
+    elif cached.is_saved:
+        where = "saved there"
+    else:
+        where = "cached there"
     return f"{text}; about {cached.tokens} prompt tokens are {where}"
 
 

@@ -80,7 +80,9 @@ class ModelQueue:
     def first(self, now: float) -> Ticket | None:
         """Return the next request, or None if empty. Tenants take turns by fair queueing; a tenant's requests go by priority and age."""
         firsts = [first[1] for queue in self._queues.values() if (first := queue.first(now)) is not None]
-        return min(firsts, key=lambda ticket: self.fair_share_key(ticket, now)) if len(firsts) > 1 else firsts[0] if firsts else None
+        if len(firsts) > 1:
+            return min(firsts, key=lambda ticket: self.fair_share_key(ticket, now))
+        return firsts[0] if firsts else None
 
     def serving_key(self, now: float) -> tuple[float, float]:
         """Return the sort key that decides which model's queue is served first: by its next request's aged priority, then arrival time."""

@@ -89,8 +89,10 @@ class PriorityQueue(Generic[T]):
     def first(self, now: float) -> tuple[QueueHandle, T] | None:
         """Return the first item's handle and the item without removing it, or None if the queue is empty."""
         self._promote(now)
-        number = self._top[0] if self._top else self._aging[0][1] if self._aging else None
-        return None if number is None else (QueueHandle(number), self._waiting[number].item)
+        if not (self._top or self._aging):
+            return None
+        number = self._top[0] if self._top else self._aging[0][1]
+        return QueueHandle(number), self._waiting[number].item
 
     def remove(self, handle: QueueHandle) -> bool:
         """Remove an item. Return False if it is no longer queued."""

@@ -89,7 +89,8 @@ class Rerouter:
             is_for_slot = status.is_ready or status.queued > own.state.slots
             return _Gain(gained_s, model, 1, other.node_id) if gained_s > 0 and is_for_slot else None
         free, ahead = other.free_slots_for(model), self._longer_queues(own, other, model)
-        remote_s = choice.cost.total_s if choice.cost is not None else 0.0 if free > 0 else math.inf
+        unpriced_s = 0.0 if free > 0 else math.inf
+        remote_s = unpriced_s if choice.cost is None else choice.cost.total_s
         gained_s = local_s - self._tuning.reroute_pause_s - self._tuning.migration_margin * remote_s
         if gained_s <= 0 or (free <= ahead and other.entry.age_s(now) < self._tuning.reroute_stagger_s * ahead):
             return None

@@ -133,6 +133,7 @@ def state_from_json(fields: Fields, before: WorkerState | None, catalogue: tuple
         _check_footprints(models, "models.footprint", pools)
     if stored is not known.stored or len(pools) != len(known.pools):
         _check_footprints(stored, "stored.footprint", pools)
+    counters = None if cache is None else counters_from_json(cache)
     return WorkerState(
         node_id=cast("str", fields["node_id"]),
         **scalars,
@@ -145,7 +146,7 @@ def state_from_json(fields: Fields, before: WorkerState | None, catalogue: tuple
         catalogue=catalogue,
         outcomes=outcomes_from_json(fields.get("outcomes", ())),
         failing=_failing(fields["failing"]) if "failing" in fields else known.failing,
-        cache=known.cache if "cache" not in fields else None if cache is None else counters_from_json(cache),
+        cache=counters if "cache" in fields else known.cache,
     )
 
 

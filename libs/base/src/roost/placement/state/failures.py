@@ -165,7 +165,8 @@ def _is_probing(candidate: Candidate, model: str) -> bool:
 
 def _describe_failure(failing: ModelFailure) -> str:
     loads, calls = failing.failed_loads, failing.lost_calls
-    what = f"{loads} consecutive load{'s' * (loads != 1)} failed" if loads else f"{calls} consecutive requests failed"
+    noun = "load" if loads == 1 else "loads"
+    what = f"{loads} consecutive {noun} failed" if loads else f"{calls} consecutive requests failed"
     return f"{what} ({failing.why})" if failing.why else what
 
 

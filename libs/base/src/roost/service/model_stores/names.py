@@ -123,8 +123,13 @@ def _lm_studio_names(sources: Sequence[str]) -> dict[str, list[str]]:
         usual = min(models, key=lambda each: (*PREFERRED, each[0]).index(each[0]))[1]
         uses = Counter(tag for tag, _ in models)
         for tag, source in models:
-            full = [f"{key}@{tag.lower()}"] * bool(tag and uses[tag] == 1)
-            names[source] = [key, *full] if len(models) == 1 else [*full, *[key] * (source == usual)]
+            full = [f"{key}@{tag.lower()}"] if tag and uses[tag] == 1 else []
+            if len(models) == 1:
+                names[source] = [key, *full]
+            elif source == usual:
+                names[source] = [*full, key]
+            else:
+                names[source] = full
     return names
 
 

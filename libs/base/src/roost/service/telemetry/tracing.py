@@ -86,7 +86,12 @@ class Spans:
         from opentelemetry.trace import SpanKind  # noqa: PLC0415 - there is a tracer, so it is installed
 
         began = None if at_s is None else int(at_s * _NS)
-        kind = SpanKind.SERVER if is_server else SpanKind.CLIENT if is_client else SpanKind.INTERNAL
+        if is_server:
+            kind = SpanKind.SERVER
+        elif is_client:
+            kind = SpanKind.CLIENT
+        else:
+            kind = SpanKind.INTERNAL
         span = self._tracer.start_span(name, _context(parent), kind=kind, start_time=began)
         return OpenSpan(span) if span.is_recording() else None
 

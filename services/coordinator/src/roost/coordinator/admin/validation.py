@@ -56,7 +56,12 @@ class WriteRules:
 
     def warnings(self, stored: Stored, entry: ConfigEntry) -> list[str]:
         """Warn of a valid write that names a new tenant, if that looks like a typo. `stored` is from before the write."""
-        name = entry.name if entry.kind == TENANT else entry.settings.get("tenant") if entry.kind == KEY else ""
+        if entry.kind == TENANT:
+            name = entry.name
+        elif entry.kind == KEY:
+            name = entry.settings.get("tenant", "")
+        else:
+            name = ""
         if not name or name in self._tenants(stored):
             return []
         nearest = nearest_names(name, self._tenants(stored, entry) - {OTHERS})

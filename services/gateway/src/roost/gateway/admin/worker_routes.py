@@ -93,7 +93,9 @@ def _where(size_bytes: int, states: Sequence[WorkerState]) -> str:
     able = [state for state in states if needed_bytes <= state.memory_capacity_bytes]
     if any(needed_bytes <= sum(pool.capacity_bytes for pool in state.pools[1:]) for state in able):
         return "gpu"
-    return "gpu_and_ram" if any(state.pools[1:] for state in able) else "ram" if able else ""
+    if any(state.pools[1:] for state in able):
+        return "gpu_and_ram"
+    return "ram" if able else ""
 
 
 def _worker_json(worker: WorkerSnapshot) -> Json:

@@ -148,7 +148,8 @@ def read_completion(body: Body) -> BuiltinRequest:
         if body[name] not in (*_NEUTRAL.get(name, ()), {}, []):
             raise InvalidField(name, "is not supported for completions; use /v1/chat/completions")
     prompt = body.get("prompt")
-    prompts = [one for one in prompt if isinstance(one, str)] if isinstance(prompt, list) else [prompt] if isinstance(prompt, str) else []
+    listed = prompt if isinstance(prompt, list) else [prompt]
+    prompts = [one for one in listed if isinstance(one, str)]
     if not prompts or (isinstance(prompt, list) and len(prompts) < len(prompt)):
         raise InvalidField("prompt", "must be a string or a list of strings; this engine does not accept token ids")
     return _generation_request(body, *prompts)

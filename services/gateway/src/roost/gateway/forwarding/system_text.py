@@ -44,7 +44,15 @@ def with_one_system_message(messages: list[_Message]) -> list[_Message]:
             runs.append([message])
     if late:
         _add_user_text(runs, late)
-    return [_merged(run, "system" if run is leading else "user" if run[0]["role"] in SYSTEM_ROLES else run[0]["role"]) for run in runs]
+    merged = []
+    for run in runs:
+        role = run[0]["role"]
+        if run is leading:
+            role = "system"
+        elif role in SYSTEM_ROLES:
+            role = "user"
+        merged.append(_merged(run, role))
+    return merged
 
 
 def _add_user_text(runs: list[list[_Message]], messages: list[_Message]) -> None:

@@ -176,5 +176,10 @@ def api_error_of(error: RoostError) -> ApiError:
         status, kind = 429, _BUSY
     is_too_long = isinstance(error, InvalidField) and _TOO_LONG in error.problem  # agents shorten their conversation on this code
     code = CONTEXT_EXCEEDED if is_too_long else _CODES.get(type(error), error.reason.lower())
-    param = error.field[:MAX_MODEL_NAME] if isinstance(error, InvalidField) else "model" if isinstance(error, UnknownModel) else None
+    if isinstance(error, InvalidField):
+        param = error.field[:MAX_MODEL_NAME]
+    elif isinstance(error, UnknownModel):
+        param = "model"
+    else:
+        param = None
     return ApiError(status, kind, code, truncate_utf8(str(error), MAX_TEXT_BYTES), param, retry_after_s(error))

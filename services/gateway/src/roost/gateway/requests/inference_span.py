@@ -64,8 +64,12 @@ def begin_inference_span(spans: Spans, parent: str, model: str, prompt: Input | 
     """Start an OpenTelemetry GenAI span, such as `chat MODEL`. Return None unless the request is a traced chat, completion or embedding."""
     if isinstance(prompt, Forward):
         operation = _OPERATIONS.get(prompt.http.path, "")
+    elif isinstance(prompt, Embedding):
+        operation = "embeddings"
+    elif isinstance(prompt, str):
+        operation = "text_completion"
     else:
-        operation = "embeddings" if isinstance(prompt, Embedding) else "text_completion" if isinstance(prompt, str) else "chat"
+        operation = "chat"
     if not operation or (span := spans.begin(f"{operation} {model}", parent, is_client=True)) is None:
         return None
     sampling = {f"gen_ai.request.{name}": value for name in _SAMPLING if isinstance(value := options.get(name), int | float) and value}

@@ -66,7 +66,14 @@ async def find_gpus(environment: Mapping[str, str], *, always_probes: bool = Tru
         is_builtin_on_gpu, problem = False, OTHER_BUILD
     amdgpu = await asyncio.to_thread(AmdgpuReader, environment)
     has_only_amdgpu = bool(amdgpu.cards) and not (is_builtin_on_gpu or is_unified)  # a server such as vLLM brings its own ROCm
-    reader = nvml if has_nvidia else ggml if ggml.cards else amdgpu if has_only_amdgpu else None
+    if has_nvidia:
+        reader: GpuReader | None = nvml
+    elif ggml.cards:
+        reader = ggml
+    elif has_only_amdgpu:
+        reader = amdgpu
+    else:
+        reader = None
     for each in (nvml, ggml, amdgpu):
         if each is not None and each is not reader:
             await each.close()

@@ -58,7 +58,12 @@ class EntryChanges:
         """Take a new or changed entry. Unless the model is ready, is loading or has a pending change, there is nothing to keep up."""
         name, plans = entry.name, self._plans
         before, running = self.pending.pop(name, None), plans.running.get(name)
-        worked = before.worked if before is not None else running.entry if running is not None and (is_ready or is_loading) else entry
+        if before is not None:
+            worked = before.worked
+        elif running is not None and (is_ready or is_loading):
+            worked = running.entry  # a load may yet succeed, and its requests must not fail for the change
+        else:
+            worked = entry
         if not differences(worked, entry):
             plans.set_entry(entry)
             return

@@ -50,8 +50,9 @@ class PreflightChecks:
         limit = spec.context_limit
         least = 0 if engine is None or not limit else engine.min_tokens(text)
         if least >= limit > 0:
+            field = "input" if isinstance(prompt, Embedding) else "prompt"
             raise InvalidField(
-                "messages" if isinstance(prompt, Chat) else "input" if isinstance(prompt, Embedding) else "prompt",
+                "messages" if isinstance(prompt, Chat) else field,
                 f"has {len(text)} characters, {least} tokens or more; the context holds {limit}, prompt and completion",
             )
 

@@ -112,7 +112,8 @@ class Conversations:
             if not is_same_run:  # its first request may have been sent before the worker had measured anything
                 kv_token_bytes, found.token_s = kv_token_bytes or _kv_token_bytes(best, model), found.token_s or visit.token_s
             if kv_token_bytes and self._is_worth_saving(tokens, visit):
-                keeper = node_id if is_same_run else "" if found.saved else self._heir_of(node_id)
+                heir = "" if is_same_run or found.saved else self._heir_of(node_id)
+                keeper = node_id if is_same_run else heir
                 if keeper:
                     found.kv_token_bytes = kv_token_bytes
                     found.saved.setdefault(keeper, tokens)

@@ -59,7 +59,9 @@ class ExpectedWait(Policy):
             ready, best = best, self._best(request, considered, EMPTY_QUEUE if queue_state is None else queue_state, best)
             if best is not None and not best[0].has_or_loads(request.model):
                 is_due = queue_state is not None and queue_state.is_due
-                rule = "queue-replica" if ready is not None else "starvation-deadline" if is_due else ""
+                rule = "starvation-deadline" if is_due else ""
+                if ready is not None:
+                    rule = "queue-replica"
         if best is None:
             return None
         if request.prefix or request.session:

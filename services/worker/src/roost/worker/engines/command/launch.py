@@ -69,12 +69,13 @@ def launch_of(spec: ModelSpec, line: CommandLine, context: EngineContext) -> Lau
 def placeholder_values(spec: ModelSpec, context: EngineContext, file: Path | None, port: int, key: str) -> dict[str, str]:
     """Return the values to substitute for the placeholders, such as `{port}`, in the server's command line."""
     repository = hub_file(spec.source) if file is None and is_hub_repository(spec.source) else None
+    on_hub = repository.repository if repository else ""
     setup = spec.gpu_setup or GpuSetup()
     values = {
         "host": host_of(spec),
         "port": port,
         "name": spec.name,
-        "file": file.absolute() if file else repository.repository if repository else "",
+        "file": file.absolute() if file else on_hub,
         "revision": repository.revision if repository else "main",
         "devices": ",".join(setup.devices),
         "gpus": len(setup.devices),

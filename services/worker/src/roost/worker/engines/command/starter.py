@@ -162,7 +162,7 @@ class ServerStarter:
         began_at = time.monotonic()
         if self.spares is not None and VllmSpeedup.SPARE in speedups and (spare := await self.spares.take(without_key(launch))) is None:
             clock.discount(clock.elapsed_s)
-        origin = "" if spare is None else " from a spare" if spare.use_by(began_at).ahead_s else " from a new spare"
+        origin = "" if spare is None else _origin_of(spare.use_by(began_at))
         output = self._context.logs.begin_run(spec.name, request.line.command[0] + origin)
         if spare is None:
             ready = ReadyServer(launch.start((*arguments, *connector), output, request.held))
@@ -214,3 +214,7 @@ class ServerStarter:
             await self.spares.drop()
         if self.cache is not None:
             await self.cache.close()
+
+
+def _origin_of(use: SpareUse) -> str:
+    return " from a spare" if use.ahead_s else " from a new spare"

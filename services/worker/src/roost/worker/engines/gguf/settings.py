@@ -83,7 +83,9 @@ def _read_flags(arguments: tuple[str, ...], variables: tuple[tuple[str, str], ..
 
 
 def _as_option(value: str) -> Option:
-    return ALL_LAYERS if value == "all" else int(value) if value.isdecimal() else value
+    if value == "all":
+        return ALL_LAYERS
+    return int(value) if value.isdecimal() else value
 
 
 def batch_tokens_of(spec: ModelSpec, header: Header | None = None) -> int:

@@ -214,7 +214,12 @@ class LlamaServerModel(GgufModel, ServesAdapters, ServerOwner):
         return self._running().forward(request, request_id, resume)
 
     async def mode_for(self, prompt: Input | UpstreamBody) -> bool | None:
-        route = prompt.route if isinstance(prompt, UpstreamBody) else EMBEDDINGS if isinstance(prompt, Embedding) else CHAT
+        if isinstance(prompt, UpstreamBody):
+            route = prompt.route
+        elif isinstance(prompt, Embedding):
+            route = EMBEDDINGS
+        else:
+            route = CHAT
         if not self._embeds:
             must_switch = route is EMBEDDINGS
         elif route is INFILL:

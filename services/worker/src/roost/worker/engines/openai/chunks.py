@@ -91,11 +91,12 @@ def _llama_chunk(event: Mapping[str, object]) -> Chunk:
     """Parse an event of llama-server's native /completion. Each has one token with its id, except the last, which has none."""
     ids, text = event.get("tokens"), event.get("content")
     is_last = event.get("stop") is True
+    reason = "length" if event.get("stop_type") == "limit" else "stop"
     return Chunk(
         text=text if isinstance(text, str) else "",
         id=token_count(ids[-1]) if isinstance(ids, list) and ids else -1,
         delta="" if is_last else logprobs.merge_delta({}, event.get("completion_probabilities")),
-        finish_reason=("length" if event.get("stop_type") == "limit" else "stop") if is_last else "",
+        finish_reason=reason if is_last else "",
         prompt_tokens=token_count(event.get("tokens_evaluated")),
         completion_tokens=token_count(event.get("tokens_predicted")),
         is_done=is_last,

@@ -186,5 +186,12 @@ class ModelProcess:
         self._client.fail_pending()
 
     def __repr__(self) -> str:
-        state = "lost" if self._lost.done() else "closed" if self._is_closed else "ready" if self.is_ready else "loading"
+        if self._lost.done():
+            state = "lost"
+        elif self._is_closed:
+            state = "closed"
+        elif self.is_ready:
+            state = "ready"
+        else:
+            state = "loading"
         return f"<ModelProcess {self._spec.name} {state}, pid {self.pid}>"
