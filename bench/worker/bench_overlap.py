@@ -71,7 +71,7 @@ def tokens_per_s(callers: int, tokens: int, url: str, number: int) -> float:
 
 
 def beside_idle(idle_tokens: int, url: str, number: int) -> float:
-    list(stream(url, SENTENCE * (idle_tokens // SENTENCE_TOKENS + number), 1))
+    list(stream(url, SENTENCE * (idle_tokens // SENTENCE_TOKENS) + "a " * number, 1))  # if it outgrew the cache, llama.cpp would prefill again
     return tokens_per_s(1, 200, url, number)
 
 
