@@ -47,6 +47,7 @@ from roost.flow.stream_events import (
 from roost.flow.transcript import ResumeState
 from roost.flow.transitions import TABLE, FlowState, InvalidTransition, Trigger, diagram, markdown_table
 from roost.flow.worker_failures import failure_kind_of
+from roost.relay.messages import HttpChunk
 
 
 @dataclass(frozen=True)
@@ -538,6 +539,22 @@ def test_failovers_after_the_first_token_ignore_the_attempt_limit_but_are_bounde
     error = error_of(effect)
     assert isinstance(error, GenerationInterrupted)
     assert (error.text, calls) == ("Hello", MAX_RESUMES)
+
+
+@pytest.mark.parametrize(("new_tokens", "calls"), [(0, 3), (1, 1 + MAX_RESUMES)])
+def test_an_engine_that_keeps_failing_at_one_point_of_a_stream_is_soon_given_up(new_tokens, calls):
+    flow, now, made = flow_of(FlowConfig(600.0, max_attempts=1)), 0.0, 0
+    while True:
+        made += 1
+        flow.handle_event(Decided(To(f"w{made}")), now)
+        flow.handle_event(replace(ACCEPTED, worker_id=f"w{made}"), now)
+        flow.handle_event(HttpChunk(b"data: {}\n\n", new_tokens, is_stream=True, status=200, is_continuation=made > 1), now)
+        effect = flow.handle_event(declined(EngineFailed("m", "the output cannot be parsed")), now)
+        if not isinstance(effect, Pause):
+            break
+        flow.handle_timer(now := flow.next_timer())
+    assert isinstance(error_of(effect), GenerationInterrupted)
+    assert made == calls
 
 
 def test_a_stream_that_finds_no_worker_fails_at_its_deadline_with_the_text_so_far() -> None:

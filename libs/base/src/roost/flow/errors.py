@@ -65,7 +65,7 @@ class GenerationInterrupted(RoostError):
     reason = "GENERATION_INTERRUPTED"
 
     def __init__(self, worker_id: str, why: str, tokens: Sequence[Token], count: int | None = None, *, is_timeout: bool = False) -> None:
-        what = "the request ran out of time" if is_timeout else f"{worker_id} was lost"
+        what = "the request ran out of time" if is_timeout else "the response broke off"
         super().__init__(f"{what} after {len(tokens) if count is None else count} tokens: {why}")
         self.is_timeout = is_timeout
         self.worker_id = worker_id

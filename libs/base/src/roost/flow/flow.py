@@ -19,7 +19,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import replace
 from typing import Final, Generic
 
-from roost.cluster.errors import HandedOver, NoCapacity, NoWorkers, Preempted, RoostError
+from roost.cluster.errors import EngineFailed, HandedOver, NoCapacity, NoWorkers, Preempted, RoostError
 from roost.cluster.limits import MAX_WAITED_S
 from roost.cluster.tracking.run_times import UNKNOWN_RUN, RunEstimate
 from roost.flow.config import MAX_FETCH_S, MAX_RESUMES, MIN_SILENCE_S, RESUME_WAIT_S, FlowConfig, SilenceLimit
@@ -406,6 +406,8 @@ class Flow(Generic[TargetT, DecisionT]):
         self._transcript.on_worker_left(self._lost_worker, now if is_handed_over else None)
         if isinstance(event, WorkerRejected) and isinstance(event.error, Preempted):  # it has run, so it is not going in circles
             self._searching_since, self._retries = now, 0
+        if isinstance(event, WorkerRejected) and isinstance(event.error, EngineFailed):
+            self._failures.record_broken_stream(self._transcript.relayed_tokens or self._transcript.tokens.count)
         return self._exclude_worker(event, now)
 
     def _exclude_worker(self, event: FlowEvent[DecisionT] | None, now: float) -> Effect[TargetT, DecisionT]:

@@ -55,6 +55,7 @@ _RAISED_AS_IS: Final = frozenset({FailureKind.CANNOT_LOAD, FailureKind.TOO_SMALL
 _NO_RESPONSE: Final = frozenset({FailureKind.LOST, FailureKind.SILENT})
 _MODEL_FAILURES: Final = frozenset({FailureKind.BUSY, FailureKind.LOST, FailureKind.CANNOT_LOAD, FailureKind.TOO_SMALL})
 MAX_TOO_SMALL: Final = 2  # workers to try with an oversized request; each try may cost a model load
+MAX_SAME_ENGINE_FAILURES: Final = 3  # at one point of a stream, such as a tool call that the server cannot parse
 _WORKER_SPECIFIC_FIELDS: Final = frozenset({"input", "max_tokens", "messages", "prompt", "request"})  # their limits differ between workers
 _ERROR_BYTES: Final = 600  # hold a server's message; what follows may quote the request
 _ABILITY: Final = re.compile(r"tool|function.?call|image|vision|audio|video|multi.?modal", re.IGNORECASE)
@@ -103,6 +104,8 @@ class WorkerFailures:
     __slots__ = (
         "_busy",
         "_busy_retry_after_s",
+        "_engine_failed_at",
+        "_engine_failures",
         "_last_retry_after_s",
         "_latest",
         "_worker_error",
@@ -119,6 +122,8 @@ class WorkerFailures:
         self.failed_models: tuple[str, ...] = ()
         self._busy = 0  # failures of kind BUSY
         self._busy_retry_after_s: float | None = None
+        self._engine_failed_at = -1  # the tokens that the stream had then
+        self._engine_failures = 0  # at that point
         self._last_retry_after_s = 0.0
         self._worker_error: RoostError | None = None
         self._latest: dict[str, FailureKind] = {}  # each worker's latest failure, even after it is eligible again
@@ -130,8 +135,8 @@ class WorkerFailures:
 
     @property
     def is_over(self) -> bool:
-        """Whether to stop retrying: the attempts are used up, or 2 workers have rejected the request as too large."""
-        return self.count >= self.limit or self._is_too_large
+        """Whether to stop retrying: the attempts are used up, the request is too large for 2 workers, or its stream fails repeatably."""
+        return self.count >= self.limit or self._is_too_large or self._engine_failures >= MAX_SAME_ENGINE_FAILURES
 
     @property
     def _is_too_large(self) -> bool:
@@ -151,6 +156,11 @@ class WorkerFailures:
         if kind is FailureKind.BUSY:
             self._busy, self._last_retry_after_s = self._busy + 1, retry_after_s
             self._busy_retry_after_s = retry_after_s if self._busy_retry_after_s is None else min(retry_after_s, self._busy_retry_after_s)
+
+    def record_broken_stream(self, tokens: int) -> None:
+        """Record that an engine has failed in a stream that it was generating, of which the caller had this many tokens."""
+        self._engine_failures = 1 if tokens > self._engine_failed_at else self._engine_failures + 1
+        self._engine_failed_at = tokens
 
     def record_model_failure(self, model: str, failure: Failure) -> None:
         """Record that a group's model failed the request. That uses up no attempt, and the worker may serve another model."""
