@@ -147,7 +147,7 @@ class NativeChannel:
         )
         try:
             async with asyncio.timeout(CONNECT_TIMEOUT_S):
-                await asyncio.get_running_loop().create_connection(lambda: connection, self._host, self._port, ssl=context)
+                await connection.open(self._host, self._port, context)
                 self._connections.add(connection)
                 await connection.ready
             self._connection = connection

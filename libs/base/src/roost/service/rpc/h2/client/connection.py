@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import ssl
 from collections.abc import Callable, Mapping, Sequence
 from typing import Final, TypeVar, cast
 
@@ -55,6 +56,7 @@ class ClientConnection(ClientCallTransport):
         self._h2 = ngh2.Connection(ngh2.Role.CLIENT, _CONFIGURATION)
         self._calls: dict[int, NativeResponseStream[object]] = {}
         self._is_flush_due = self._is_paused = self._is_lost = False
+        self._is_made = False
         self._loop = asyncio.get_running_loop()
         self._flushed = asyncio.Event()
         self.ready: asyncio.Future[None] = self._loop.create_future()
@@ -71,6 +73,17 @@ class ClientConnection(ClientCallTransport):
             },
         )
 
+    async def open(self, host: str, port: int, context: ssl.SSLContext | None) -> None:
+        """Connect to a server. Raises OSError."""
+        try:
+            await self._loop.create_connection(lambda: self, host, port, ssl=context)
+        except asyncio.CancelledError:  # uvloop then closes the transport without calling `connection_lost`
+            self._is_lost = True
+            self.ready.cancel()
+            if self._is_made:
+                self._keepalive.stop()
+            raise
+
     # --- asyncio.Protocol -------------------------------------------------------------------------
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
@@ -78,6 +91,7 @@ class ClientConnection(ClientCallTransport):
         self._h2.initiate_connection(_SETTINGS)
         self._h2.set_local_window_size(CONNECTION_WINDOW_BYTES)
         self._keepalive = Keepalive(self._ping, self._transport.abort)
+        self._is_made = True
         self._flush()
 
     def data_received(self, data: bytes) -> None:
