@@ -272,3 +272,12 @@ def test_the_innermost_mount_decides_whether_a_file_is_on_a_network():
     mounts = "/dev/a / ext4 rw 0 0\nnas:/x /my\\040home nfs4 rw 0 0\n/dev/b /my\\040home/local xfs rw 0 0\n"
     paths = ("/var/roost.db", "/my home/a/roost.db", "/my home/local/roost.db")
     assert [network_file_system(Path(each), mounts) for each in paths] == ["", "nfs4", ""]
+
+
+async def test_writes_to_a_new_file_are_durable_from_the_first(tmp_path):
+    def sync_mode(connection):
+        return connection.exec_driver_sql("PRAGMA synchronous").scalar()
+
+    with closing(Database(str(tmp_path / "roost.db"))) as database:
+        modes = await asyncio.gather(*(database.run(sync_mode, writes=True) for _ in range(8)))
+    assert set(modes) == {2}  # FULL

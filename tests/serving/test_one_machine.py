@@ -45,6 +45,15 @@ def test_a_truncated_file_is_not_listed_until_it_is_whole(served):
     eventually(lambda: "later" in served.models())
 
 
+def test_a_model_is_listed_again_once_a_bad_setting_is_reset(served):
+    write_tiny_gguf(served.folder / "models/edited.gguf")
+    eventually(lambda: "edited" in served.models())
+    served.roost("models", "set", "edited", "limits.context_tokens=9000", "--force")
+    eventually(lambda: "edited" not in served.models())
+    served.roost("models", "set", "edited", "limits.context_tokens=")
+    eventually(lambda: "edited" in served.models())
+
+
 def test_a_request_for_a_skipped_file_gets_the_reason(served):
     response = served.complete("split")
     assert response.status_code == 404
@@ -86,6 +95,7 @@ def test_a_killed_pull_lists_nothing_and_the_next_one_lists_its_model_for_good(t
                 pulling.kill()
             assert served.models() == {"whole"}
         with serving(tmp_path, tmp_path / "whole.gguf", **hub.environment(tmp_path)) as served:
+            served.roost("models", "set", name, "limits.parallel=2")
             assert served.models() == {"whole"}
             hub.stalls_at = 0
             served.roost("pull", f"hf:{name}")

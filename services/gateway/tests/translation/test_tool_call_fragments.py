@@ -21,6 +21,8 @@ STREAMS = {
     "one index": [fragment("f", {"a": 1}, index=0, id="1"), fragment("g", "{}", index=0, id="2")],
     "one index and no ids": [fragment("f", '{"a": 1}', index=0), fragment("g", "{}", index=0)],
     "no index": [fragment("f", '{"a"'), fragment(None, ": 1}"), fragment("g", "{}")],
+    "one id and no index": [fragment("f", '{"a": 1}', id="1"), fragment("g", "{}", id="1")],
+    "one index and a bare name": [fragment("f", '{"a": 1}', index=0), fragment("g", "", index=0), fragment(None, "{}", index=0)],
     "one id": [fragment("f", '{"a": 1}', index=0, id="1"), fragment("g", "{", index=1, id="1"), fragment(None, "}", index=1, id="1")],
 }
 
@@ -54,3 +56,12 @@ def test_calls_are_separate_whole_and_have_their_own_ids(stream, join):
     first, second = join([*events, {"choices": [{"delta": {}, "finish_reason": "tool_calls"}]}])
     assert (first[1:], second[1:]) == (("f", {"a": 1}), ("g", {}))
     assert first[0] != second[0]
+
+
+def test_a_custom_tools_call_keeps_its_form():
+    response = JoinedResponse(is_chat=True)
+    for call in ({"id": "1", "type": "custom", "custom": {"name": "sh", "input": "l"}}, {"custom": {"input": "s"}}):
+        response.add({"choices": [{"delta": {"tool_calls": [{"index": 0, **call}]}}]})
+    assert response.whole()["choices"][0]["message"]["tool_calls"] == [
+        {"id": "1", "type": "custom", "custom": {"name": "sh", "input": "ls"}}
+    ]

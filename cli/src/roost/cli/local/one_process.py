@@ -177,7 +177,7 @@ def _unusable_models(specs: Iterable[ModelSpec], budget_bytes: int) -> Iterator[
 
 
 async def _find_damaged_files(running: RunningWorker, unusable: set[str]) -> None:
-    """Check the whole header of each model that is found, now or later. That is too slow to delay the start for."""
+    """Check the whole header of each model's file, also of those that come later. That is too slow to delay the start for."""
     plans = running.runtime.preparation.plans
     unchecked: asyncio.Queue[str] = asyncio.Queue()
     plans.watch_entries(unchecked.put_nowait)
@@ -187,7 +187,7 @@ async def _find_damaged_files(running: RunningWorker, unusable: set[str]) -> Non
     while True:
         name = await unchecked.get()
         try:
-            if name in plans and plans[name].entry.is_found and plans[name].entry.has_file and not plans.is_damaged(name):
+            if name in plans and plans[name].facts.file is not None and not plans.is_damaged(name):
                 await running.reload.check_model(name)
         except ModelLoadFailed as error:
             get_logger().warning("model_cannot_load", model=name, why=error.why)

@@ -73,7 +73,7 @@ class ToolCallJoiner:
         call = None if is_whole else self._continued_call(place, server_id, name, arguments)
         if call is None:
             call = self._start_call(server_id)
-            repaired |= {"id": call.id, "type": "function"}
+            repaired |= {"id": call.id, "type": fragment.get("type") or "function"}
         self._latest[place] = call
         call.server_id = call.server_id or server_id
         if name not in ("", call.name):
@@ -81,21 +81,21 @@ class ToolCallJoiner:
             function["name"] = name
         if arguments:
             call.fragments.append(arguments)
+        if "custom" in fragment:  # a custom tool's call has its name and input there
+            return {"index": call.index, **repaired}
         return {"index": call.index, **repaired, "function": {**function, "arguments": arguments}}
 
     def _continued_call(self, place: int, server_id: str, name: str, arguments: str) -> JoinedCall | None:
         """Return the call that a fragment continues, or None if it starts one. Some servers give every call the same index or id."""
         latest = self._latest.get(place)
+        if latest is not None and name not in ("", latest.name) and latest.is_complete:
+            return None
         if latest is not None and server_id and latest.server_id == server_id:
             return latest
         same = next((call for call in self.calls if server_id and call.server_id == server_id), None)
         if same is not None and not (name and latest is None):
             return same
-        if latest is None or not name:
-            return latest
-        if server_id:
-            return None if latest.server_id else latest
-        if place == _NO_INDEX or (arguments and latest.is_complete):
+        if latest is not None and name and _names_another(latest, place, server_id, arguments):
             return None
         return latest
 
@@ -106,6 +106,13 @@ class ToolCallJoiner:
             call_id = hashlib.blake2b(f"{self._request_id}/{index}".encode()).hexdigest()[:ID_LENGTH]
         self.calls.append(JoinedCall(index, call_id))
         return self.calls[index]
+
+
+def _names_another(latest: JoinedCall, place: int, server_id: str, arguments: str) -> bool:
+    """Return whether a fragment that has a name starts a call, although it has the index of `latest`."""
+    if server_id:
+        return bool(latest.server_id)
+    return place == _NO_INDEX or (bool(arguments) and latest.is_complete)
 
 
 def _as_text(arguments: object) -> str:

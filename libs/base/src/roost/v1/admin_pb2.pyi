@@ -243,7 +243,7 @@ class PutEntryRequest(_message.Message):
     force: _builtins.bool
     """True: store a change of a served model even if no connected worker could then serve it."""
     is_pending: _builtins.bool
-    """True: a pull is adding this model. Listings leave it out until a worker has its file, or it is put again without this."""
+    """True: a pull is adding this model. Listings leave it out until a worker has its file, or this is set to false. Unset: no change."""
     def __init__(
         self,
         *,
@@ -252,13 +252,15 @@ class PutEntryRequest(_message.Message):
         settings_json: _builtins.str = ...,
         revision: _builtins.int = ...,
         force: _builtins.bool = ...,
-        is_pending: _builtins.bool = ...,
+        is_pending: _builtins.bool | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_is_pending", b"_is_pending", "is_pending", b"is_pending"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["force", b"force", "is_pending", b"is_pending", "kind", b"kind", "name", b"name", "revision", b"revision", "settings_json", b"settings_json"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_is_pending", b"_is_pending", "force", b"force", "is_pending", b"is_pending", "kind", b"kind", "name", b"name", "revision", b"revision", "settings_json", b"settings_json"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
+    _WhichOneofReturnType__is_pending: _TypeAlias = _typing.Literal["is_pending"]  # noqa: Y015
+    _WhichOneofArgType__is_pending: _TypeAlias = _typing.Literal["_is_pending", b"_is_pending"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__is_pending) -> _WhichOneofReturnType__is_pending | None: ...
 
 Global___PutEntryRequest: _TypeAlias = PutEntryRequest  # noqa: Y015
 

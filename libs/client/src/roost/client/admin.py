@@ -101,18 +101,26 @@ class AdminClient:
         return entry_from_wire((await self.call("ListEntries", wire.ListEntriesRequest(kind=kind, name=name))).entries[0])
 
     async def put(
-        self, kind: str, name: str, settings: Mapping[str, object], *, revision: int = 0, force: bool = False, is_pending: bool = False
+        self,
+        kind: str,
+        name: str,
+        settings: Mapping[str, object],
+        *,
+        revision: int = 0,
+        force: bool = False,
+        is_pending: bool | None = None,
     ) -> WriteResult:
         """Create an entry or, given the `revision` that was read, replace it. Raises EditConflict if it exists or has changed since.
 
         Without `force`, raises InvalidField for a change that would leave a served model with no worker. With `is_pending`, a model
-        is not listed until its file has arrived.
+        is not listed until its file has arrived; None keeps that as it is.
         """
         try:
             request = wire.PutEntryRequest(kind=kind, name=name, settings_json=json.dumps(dict(settings)), revision=revision, force=force)
         except (TypeError, ValueError) as error:
             raise InvalidField("settings", f"cannot be sent: {error}") from error
-        request.is_pending = is_pending
+        if is_pending is not None:
+            request.is_pending = is_pending
         response = await self.call("PutEntry", request, WRITE_TIMEOUT_S)
         return WriteResult(entry_from_wire(response.entry), response.secret, tuple(response.warnings))
 

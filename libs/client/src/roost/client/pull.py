@@ -63,7 +63,7 @@ async def _confirm(client: RoostClient, name: str, on_behalf_of: str) -> None:
     with suppress(UnknownEntry, EditConflict):  # another pull or an edit was faster
         entry = await admin.get(MODEL, owners_of(await client.models()).get(name, name))
         if entry.details.get(PENDING):
-            await admin.put(MODEL, entry.name, entry.settings, revision=entry.revision, force=True)
+            await admin.put(MODEL, entry.name, entry.settings, revision=entry.revision, force=True, is_pending=False)
 
 
 async def _withdraw(admin: AdminClient, adding: Awaitable[tuple[str, ConfigEntry | None]]) -> None:
@@ -103,7 +103,7 @@ async def _add(admin: AdminClient, source: str, *, is_pending: bool) -> ConfigEn
         if is_earlier_pull and other.details.get("file_id") == entry.details["file_id"]:
             await admin.delete(MODEL, name, revision=entry.revision)
             settings = {**other.settings, "aliases": [*other.settings["aliases"], name, *aliases]}
-            await admin.put(MODEL, other.name, settings, revision=other.revision, is_pending=PENDING in other.details)
+            await admin.put(MODEL, other.name, settings, revision=other.revision)
             return None
     return entry
 
@@ -114,7 +114,7 @@ async def _add_aliases(admin: AdminClient, name: str, aliases: list[str]) -> Non
         entry = await admin.get(MODEL, name)
         if entry.origin == API and not overrides_model(entry):
             settings = {**entry.settings, "aliases": [*entry.settings.get("aliases", ()), *aliases]}
-            await admin.put(MODEL, name, settings, revision=entry.revision, is_pending=PENDING in entry.details)
+            await admin.put(MODEL, name, settings, revision=entry.revision)
 
 
 async def _load(client: RoostClient, name: str, on_behalf_of: str) -> None:

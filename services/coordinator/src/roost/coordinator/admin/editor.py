@@ -48,11 +48,11 @@ class ConfigEditor:
         self._config = config
         self._uploads = uploads
 
-    async def put(self, entry: ConfigEntry, *, force: bool = False, is_pending: bool = False) -> Written:
+    async def put(self, entry: ConfigEntry, *, force: bool = False, is_pending: bool | None = None) -> Written:
         """Create or replace an entry, whose `revision` is that of the one that it replaces.
 
         Without `force`, a model that workers serve keeps its entry if none of them would serve the new one. `is_pending` marks a model
-        whose pull has not finished.
+        whose pull has not finished, and None keeps that mark as it is.
         """
         await self._config.refresh()
         entry = self._config.rules().normalized(entry)
@@ -83,7 +83,7 @@ class ConfigEditor:
         warnings = await self.delete((MODEL, entry.name), entry.revision) if entry.revision else []
         return written or Written(ConfigEntry(MODEL, entry.name, origin=FOUND), "", warnings)
 
-    async def _put(self, entry: ConfigEntry, *, force: bool, is_pending: bool = False) -> Written:
+    async def _put(self, entry: ConfigEntry, *, force: bool, is_pending: bool | None = None) -> Written:
         config, which, secret = self._config, (entry.kind, entry.name), ""
         warnings: list[str] = []
         rules, checked = config.rules(), config.stored
@@ -247,8 +247,8 @@ class ConfigEditor:
         return [f"These {role}s {what}: {', '.join(truncate_names(names))}." for what, names in sentences if names]
 
 
-def _marked(entry: ConfigEntry, *, is_pending: bool) -> ConfigEntry:
-    if entry.kind != MODEL:
+def _marked(entry: ConfigEntry, *, is_pending: bool | None) -> ConfigEntry:
+    if entry.kind != MODEL or is_pending is None:
         return entry
     details = {key: value for key, value in entry.details.items() if key != PENDING}
     if is_pending:

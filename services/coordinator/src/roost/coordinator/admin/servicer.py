@@ -87,7 +87,8 @@ class ConfigServicer(admin_pb2_grpc.AdminServicer):
         self._check_leads()
         operator = "" if (identity := caller.get()) is None else identity.name
         entry = ConfigEntry(check_kind(request.kind), request.name, request.settings_json, revision=request.revision, updated_by=operator)
-        written = await self._editor.put(entry, force=request.force, is_pending=request.is_pending)
+        is_pending = request.is_pending if request.HasField("is_pending") else None
+        written = await self._editor.put(entry, force=request.force, is_pending=is_pending)
         return wire.PutEntryResponse(entry=_shown(written.entry), secret=written.secret, warnings=written.warnings)
 
     async def DeleteEntry(self, request: wire.DeleteEntryRequest, context: Context) -> wire.DeleteEntryResponse:

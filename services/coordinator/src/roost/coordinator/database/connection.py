@@ -7,7 +7,7 @@ import tempfile
 import threading
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, closing
+from contextlib import ExitStack, closing, suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Final, TypeVar
@@ -153,8 +153,13 @@ class Database:
                 self._transact(self._migrate, job, writes=True)
                 self._on_file(SqliteFile.migrated)
                 self._is_migrated = True
+                self._flush_soon()
         if job.writes:
             self._on_file(SqliteFile.flush)
+
+    def _flush_soon(self) -> None:
+        with suppress(RuntimeError):  # it is closing, which flushes too
+            self._threads.submit(self._on_file, SqliteFile.flush)
 
     def _on_file(self, step: Callable[[SqliteFile], None]) -> None:
         try:

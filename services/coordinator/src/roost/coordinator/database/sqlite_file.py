@@ -23,8 +23,8 @@ _DAMAGE: Final = (sqlite3.SQLITE_CORRUPT, sqlite3.SQLITE_NOTADB)
 class SqliteFile:
     """A database file, which is created if it is missing. Its methods block. Raises OSError.
 
-    A new file gets its schema without fsync, and is flushed before its first write. Right after a model's download, an fsync waits seconds
-    for that file's pages, and the start would wait with it.
+    A new file gets its schema without fsync, and is flushed in the background and before its first write.
+    Right after a model's download, an fsync waits seconds for that file's pages, and the start would wait with it.
     """
 
     def __init__(self, path: Path, lock_timeout_s: float) -> None:

@@ -73,9 +73,11 @@ class CatalogueReload:
 
     async def check_model(self, name: str) -> None:
         """Raise ModelLoadFailed if a model's file is damaged, and have listings leave that model out."""
+        plan = self._plans[name]
         try:
             await self._plans.validate_files(name)
         except ModelLoadFailed:
+            self._plans.set_damaged(plan)
             self._driver.catalogue_changed()
             raise
 

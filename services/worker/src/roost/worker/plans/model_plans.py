@@ -8,7 +8,6 @@ from itertools import islice
 from typing import Final, Protocol
 
 from roost.cluster.catalogue import LiveCatalogue
-from roost.cluster.errors import ModelLoadFailed
 from roost.cluster.model_spec import DEFAULT_CONTEXT_TOKENS, AdapterFile, ModelSpec
 from roost.cluster.models.differences import differences
 from roost.service.telemetry.logs import get_logger
@@ -52,7 +51,7 @@ class ModelPlans:
         self._quantized: dict[str, set[str]] = {}  # the models that are quantized from each model
         self._causes: dict[str, Cause | None] = {}  # of `restart_cause`, which each request asks for
         self._options: dict[str, tuple[ModelSpec, Facts, Machine, ModelOptions]] = {}  # with what they were computed from
-        self._damaged: dict[str, object] = {}  # the versions of the files that were unusable
+        self._damaged: set[str] = set()
         self._entry_watchers: list[Callable[[str], None]] = []
         self._plan_watchers: list[Callable[[str], None]] = []
 
@@ -121,7 +120,7 @@ class ModelPlans:
         self._unlink(self._wanted.pop(name).entry)
         self._causes.pop(name, None)
         self._options.pop(name, None)
-        self._damaged.pop(name, None)
+        self._damaged.discard(name)
         self.catalogue.remove(name)
         self._ram.forget(name)
         for watcher in self._entry_watchers:
@@ -147,18 +146,18 @@ class ModelPlans:
 
     async def validate_files(self, name: str) -> None:
         """Raise ModelLoadFailed if a file of the model is on disk and unusable, such as a truncated one."""
-        plan = self._wanted[name]
-        try:
-            await self._store.check(plan.spec)
-        except ModelLoadFailed:
-            if plan.facts.file is not None and self._wanted.get(name) is plan:
-                self._damaged[name] = plan.facts.versions
-                self._set(plan.entry, plan.facts)
-            raise
+        await self._store.check(self._wanted[name].spec)
+
+    def set_damaged(self, checked: ModelPlan) -> None:
+        """Record that `validate_files` has failed for this plan, unless its entry or its files have changed since."""
+        plan = self._wanted.get(checked.entry.name)
+        if plan is not None and plan.entry is checked.entry and plan.facts.versions == checked.facts.versions:
+            self._damaged.add(plan.entry.name)
+            self.catalogue.put(plan.spec)
 
     def is_damaged(self, name: str) -> bool:
-        """Return whether `validate_files` has failed for the model's present files."""
-        return self._damaged.get(name) == self._wanted[name].facts.versions
+        """Return whether `validate_files` has failed for the model's present entry and files."""
+        return name in self._damaged
 
     def has_files(self, name: str) -> bool:
         """Return whether a loaded model could start again. If one of its files has gone, its server has the only content."""
@@ -244,6 +243,7 @@ class ModelPlans:
         self._causes.pop(name, None)
         self.catalogue.put(plan.spec)
         if is_new_entry:
+            self._damaged.discard(name)
             if DEFAULT_CONTEXT_TOKENS != entry.context_tokens > plan.spec.context_tokens:
                 log.warning("context_shortened", model=name, context_tokens=plan.spec.context_tokens, stated=entry.context_tokens)
             for watcher in self._entry_watchers:
