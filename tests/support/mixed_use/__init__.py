@@ -1,0 +1,1 @@
+"""The parts of tests/mixed_use: models, deployments, clients, events and the invariants."""

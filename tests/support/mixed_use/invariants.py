@@ -1,0 +1,143 @@
+"""What must hold whatever has happened. Each function yields a line for each violation."""
+
+import math
+from collections import Counter
+
+from mixed_use.apis import CANCELLED
+from mixed_use.deployments import CONVERSATION_BYTES, GPU_BYTES, GPU_SHARE
+from mixed_use.models import FILES
+from roost.v1.records_pb2 import RecordFilter
+
+QUOTA_TOKENS = 3000
+SCOPE = ("dense", "hybrid")
+FORBIDDEN = ("not_allowed", "403")
+OVER_QUOTA = ("insufficient_quota", "quota_exceeded", "429", "in_stream")
+TIMED_OUT = ("timed_out", "deadline_impossible", "504", "in_stream")
+UNFINISHED_FILES = ("*.fetching", "*.partial", "*.tmp", "*.damaged")
+
+
+def _is_expected(request):
+    """Return whether the request has brought its error on itself."""
+    if request.key == "scoped" and request.model not in SCOPE and request.error in FORBIDDEN:
+        return True
+    if request.key == "quota" and request.error in OVER_QUOTA and "quota" in request.message:
+        return True
+    return request.error == CANCELLED or bool(request.timeout_s and request.error in TIMED_OUT)
+
+
+def check_ending(run, request):
+    if request.error:
+        if not (_is_expected(request) or any(each.explains(request) for each in run.history.circumstances)):
+            yield "nothing explains this error"
+        return
+    if len(request.text.split()) != request.max_tokens:
+        yield "the answer is not whole"
+    if request.key == "scoped" and request.model not in SCOPE:
+        yield "the key may not use this model"
+    if request.sent_at > run.revoked_at.get(request.key, math.inf):
+        yield "the key was revoked"
+
+
+def check_answer(run, request):
+    """Compare with plain llama.cpp, and note the prompt's tokens. An answer that broke off must be right as far as it goes."""
+    if request.vector:
+        if math.dist(request.vector, run.plain.embedding(request.prompt)) > 0.01:
+            yield "the vector differs from llama.cpp's"
+    elif request.text:
+        verdicts = []
+        for file in FILES[request.model]:
+            run.prompt_tokens[request.id], why = run.plain.judge(file, request, request.text.split())
+            if not why:
+                return
+            verdicts.append(why)
+        yield "; ".join(verdicts)
+
+
+def check_quota(run):
+    """Yield the requests that were served although those before them had used the day's quota."""
+    history = run.history
+    served = [each for each in history.requests if each.key == "quota" and not each.error and each.id in run.prompt_tokens]
+    for request in served:
+        past = [each for each in run.midnights if each.began_at <= request.ended_at]
+        losses = [each for each in history.circumstances if each.loses_records and each.began_at <= request.ended_at]
+        since = max((each.ended_at for each in (*past, *losses)), default=0.0)
+        before = [each for each in served if since < each.sent_at and each.ended_at < request.sent_at]
+        if (used := sum(run.prompt_tokens[each.id] + each.max_tokens for each in before)) >= QUOTA_TOKENS:
+            yield f"{request}: its key had used {used} tokens"
+
+
+def read_records(run):
+    async def read(client):
+        return [each async for each in client.records.requests(RecordFilter())], await client.records.usage(RecordFilter(), by=["key"])
+
+    return run.deployment.call(read)
+
+
+def unrecorded(run, records):
+    """Return the served requests that have no record, although nothing that loses records has happened in their round."""
+    recorded = {each.request_id for each in records}
+    losses = [each for each in run.history.circumstances if each.loses_records]
+    served = [each for each in run.history.requests if not each.error and each.api != "batch" and each.id not in recorded]
+    return [each for each in served if not any(loss.overlaps(each.sent_at, run.round_ends[each.id]) for loss in losses)]
+
+
+def check_usage(run, records, totals):
+    counts = Counter(each.request_id for each in records)
+    by_id = {each.request_id: each for each in records}
+    for request in unrecorded(run, records):
+        yield f"{request}: it has no record"
+    for request in run.history.requests:
+        if counts[request.id] > 1:
+            yield f"{request}: it has {counts[request.id]} records"
+        if request.error or request.id not in by_id or request.id not in run.prompt_tokens:
+            continue
+        record = by_id[request.id]
+        recorded = record.prompt_tokens, record.output_tokens
+        done = run.prompt_tokens[request.id], request.max_tokens
+        was_rerun = request.is_background and recorded[0] >= done[0] and recorded[1] >= done[1]
+        if record.key != request.key or (recorded != done and not was_rerun):
+            yield f"{request}: {done} tokens were recorded as {recorded} for {record.key}, with estimate={record.is_estimate}"
+    sums = Counter()
+    for each in records:
+        sums[each.key] += each.prompt_tokens + each.output_tokens
+    if +sums != +Counter({each.key: each.prompt_tokens + each.output_tokens for each in totals}):
+        yield f"the daily totals {totals} are not the records' sums {sums}"
+
+
+def check_gpus(deployment):
+    for name, gpus in deployment.gpus.items():
+        used_bytes = sum(size for pid, size in gpus.holders(0).items() if pid != 1)
+        if used_bytes > GPU_SHARE * GPU_BYTES:
+            yield f"the models of {name} hold {used_bytes} bytes of its GPU"
+
+
+def check_budgets(deployment):
+    for worker in deployment.call(lambda client: client.state()).workers:
+        state = worker.state
+        if sum(model.size_bytes for model in state.models.values()) > state.memory_capacity_bytes:
+            yield f"{state.node_id} is over its memory: {state.models}"
+    for name in deployment.workers:
+        if (size_bytes := _bytes_in(deployment.disk / f"{name}-models", "*conversations*/**/*")) > CONVERSATION_BYTES:
+            yield f"the conversations of {name} take {size_bytes} bytes"
+
+
+def _bytes_in(folder, pattern):
+    total = 0
+    for path in folder.glob(pattern):
+        try:
+            total += path.stat().st_size if path.is_file() else 0
+        except FileNotFoundError:
+            continue
+    return total
+
+
+def check_nothing_is_left(deployment):
+    left = [*(deployment.folder / "temporary").iterdir(), *(path for each in UNFINISHED_FILES for path in deployment.disk.rglob(each))]
+    for path in left:
+        yield f"{path} was left behind"
+    for name in deployment.workers:
+        if size_bytes := _bytes_in(deployment.disk / f"{name}-models", "*conversations*/**/*"):
+            yield f"{size_bytes} bytes of the conversations of {name} were left behind"
+    for line in deployment.logs().splitlines():
+        if "Traceback" in line or "internal error" in line:
+            yield f"a log has: {line[:300]}"
