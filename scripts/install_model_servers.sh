@@ -2,7 +2,8 @@
 # install_model_servers.sh [SERVER...]: install the model servers that tests/real_servers and bench/worker/bench_swapping.py run.
 # Servers: ollama llama.cpp whisper.cpp (with micromamba), transformers mlserver (from PyPI).
 # smolvlm is a model with its projector, which llama.cpp's converter makes from the Hugging Face hub; it needs transformers.
-# Coding agents, as their clients: codex opencode (with npm). The default is all of them, about 4 GB, without the agents if npm is missing.
+# Clients: inspect, grpcurl, and the coding agents codex opencode (with npm).
+# The default is all of them, about 4 GB, without the agents if npm is missing.
 # Each gets its own prefix, because their libraries conflict. The programs are linked into $ROOST_TEST_SERVERS/bin.
 set -euo pipefail
 folder=${ROOST_TEST_SERVERS:-$HOME/.cache/roost/test-servers}
@@ -55,7 +56,7 @@ install() {
 }
 
 if [ $# -eq 0 ]; then
-  set -- ollama llama.cpp whisper.cpp transformers mlserver smolvlm inspect
+  set -- ollama llama.cpp whisper.cpp transformers mlserver smolvlm inspect grpcurl
   if command -v npm >/dev/null; then set -- "$@" codex opencode; fi
 fi
 for server in "$@"; do
@@ -67,8 +68,9 @@ for server in "$@"; do
     mlserver) install mlserver from_pypi mlserver==1.7.0 mlserver-sklearn==1.7.1 scikit-learn==1.9.1 ;;
     smolvlm) install smolvlm from_hub HuggingFaceTB/SmolVLM-256M-Instruct xllamacpp==2026.10.11549 sentencepiece==0.2.3 ;;
     inspect) install inspect from_pypi inspect-ai==0.3.298 openai==3.76.1 ;;
+    grpcurl) install grpcurl from_conda_forge grpcurl=1.9.3 ;;
     codex) install codex from_npm @openai/codex@0.177.3 ;;
     opencode) install opencode from_npm opencode-ai@1.19.5 ;;
-    *) echo "unknown server: $server; choose from ollama, llama.cpp, whisper.cpp, transformers, mlserver, smolvlm, inspect, codex and opencode" >&2; exit 2 ;;
+    *) echo "unknown server: $server; choose from ollama, llama.cpp, whisper.cpp, transformers, mlserver, smolvlm, inspect, grpcurl, codex and opencode" >&2; exit 2 ;;
   esac
 done

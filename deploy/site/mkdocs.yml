@@ -33,6 +33,7 @@ nav:
       - A hub model on a desktop GPU: docs/guides/desktop-gpu.md
       - Evaluations and batches: docs/guides/background.md
       - Slow requests: docs/guides/slow-requests.md
+      - HTTP API: docs/http-api.md
       - Clients: docs/clients.md
       - Compose and Kubernetes: docs/deployment.md
       - Operations: docs/operations.md
@@ -40,7 +41,8 @@ nav:
   - Concepts:
       - Overview: docs/concepts.md
       - Scheduling: docs/scheduling.md
-      - Models and engines: docs/models.md
+      - Models: docs/models.md
+      - llama.cpp: docs/llama-cpp.md
       - Model servers: docs/servers.md
       - GPUs: docs/gpus.md
       - Model files: docs/storage.md
@@ -56,8 +58,10 @@ nav:
   - Reference:
       - Commands: docs/commands.md
       - Configuration: docs/configuration.md
+      - Model settings: docs/model-settings.md
       - Engine options: docs/options.md
-      - HTTP API: docs/http-api.md
+      - vLLM and SGLang: docs/vllm.md
+      - HTTP reference: docs/http-reference.md
       - gRPC API: docs/api.md
       - Metrics: docs/metrics.md
       - Benchmarks: docs/benchmarks.md

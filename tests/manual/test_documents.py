@@ -17,11 +17,13 @@ from typing import TypeAlias
 
 import httpx
 import pytest
+from example_cluster import needs
 from foreground import Foreground
 from hang_timeout import HANG_TIMEOUT_S
+from installed_servers import SEARCH_PATH
 from local_cluster import clean_environment
 from tiny_gguf import write_tiny_gguf
-from unique_ports import free_gateway_port, free_port, free_ports
+from unique_ports import GATEWAY_GRPC_OFFSET, free_gateway_port, free_port, free_ports
 
 pytestmark = pytest.mark.slow
 ROOT = Path(__file__).parents[2]
@@ -29,11 +31,13 @@ PAGES = (ROOT / "README.md").read_text("utf-8") + (ROOT / "docs/quickstart.md").
 COMMANDS = [line for block in re.findall(r"^```sh\n(.*?)^```", PAGES, re.DOTALL | re.MULTILINE) for line in block.splitlines() if line]
 INSTALL = 'uv tool install ".[all]"'  # test_distribution.py installs Roost as a uv tool
 UP = "roost up --model smollm2-135m-instruct"  # `make run` calls it
+COMPOSE = "docker compose --profile observe up --build --detach --wait"  # tests/containers run that stack
 UP_GOSSIP = "roost up --mode gossip --workers 5"
 SERVE = [command for command in COMMANDS if command.startswith("roost serve")]
 WITHOUT_COORDINATOR = [command for command in COMMANDS if "--coordinator 127.0.0.1:78" in command]
 WITH_COORDINATOR = [command for command in COMMANDS if re.match("roost (?!up |serve)", command) and "--coordinator" not in command]
 CURL = [command for command in COMMANDS if command.startswith("curl ")]
+GRPCURL = [command for command in COMMANDS if command.startswith("grpcurl ")]
 Running: TypeAlias = tuple[subprocess.Popen[str], dict[str, str], list[str]]  # process, client environment, output lines
 FIRST_ANSWER_S = 300.0  # the first run prepares the model
 MODEL = "smollm2-135m-instruct"  # the model that the pages use
@@ -152,6 +156,18 @@ def test_the_readme_curl_request_returns_a_completion(command: str, running: Run
 
 @pytest.mark.xdist_group("make run")
 @needs_real_model
+@needs("grpcurl")
+@pytest.mark.timeout(900)
+@pytest.mark.parametrize("command", GRPCURL)
+def test_the_readme_grpc_call_names_a_worker_and_completes(command: str, running: Running) -> None:
+    port = int(running[1]["GATEWAY"].rpartition(":")[2]) + GATEWAY_GRPC_OFFSET
+    output = succeeds(with_available_model(command).replace(":9080", f":{port}"), running[1] | {"PATH": SEARCH_PATH})
+    assert re.search(r"worker-[123]", output)
+    assert '"completion"' in output
+
+
+@pytest.mark.xdist_group("make run")
+@needs_real_model
 @pytest.mark.timeout(900)
 def test_the_first_model_takes_tools_and_the_fields_that_agents_and_benchmarks_send(running: Running) -> None:
     if not has_model():
@@ -220,7 +236,8 @@ def test_a_documented_roost_serve_starts_and_stops(command: str, tmp_path: Path)
 
 
 def test_every_command_on_these_pages_is_covered() -> None:
-    assert set(COMMANDS) == {*WITH_COORDINATOR, *WITHOUT_COORDINATOR, *CURL, *SERVE, INSTALL, UP, UP_GOSSIP, "make run", "make test"}
+    calls = {*WITH_COORDINATOR, *WITHOUT_COORDINATOR, *CURL, *GRPCURL}
+    assert set(COMMANDS) == {*calls, *SERVE, INSTALL, COMPOSE, UP, UP_GOSSIP, "make run", "make test"}
 
 
 @pytest.mark.xdist_group("make run")

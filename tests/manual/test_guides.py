@@ -17,7 +17,8 @@ from local_cluster import clean_environment
 from unique_ports import free_gateway_port, free_port
 
 pytestmark = pytest.mark.slow
-GUIDES = Path(__file__).parents[2] / "docs/guides"
+DOCS = Path(__file__).parents[2] / "docs"
+GUIDES = [*sorted(DOCS.glob("guides/*.md")), DOCS / "models.md", DOCS / "http-api.md"]
 BLOCK = re.compile(r"^(.*)\n\n```console\n((?s:.*?))^```$", re.MULTILINE)
 STEP = re.compile(r"^\$ (.*)\n((?:(?!\$ ).*\n)*)", re.MULTILINE)
 OLLAMA = shutil.which("ollama", path=SEARCH_PATH)
@@ -99,11 +100,11 @@ def headings(lines):
     return [line.split() for line in lines if line.isupper() and not re.search(r"\d", line)]
 
 
-@pytest.mark.parametrize("guide", sorted(GUIDES.glob("*.md")), ids=lambda path: path.stem)
+@pytest.mark.parametrize("guide", GUIDES, ids=lambda path: path.stem)
 def test_a_guides_commands_succeed_and_print_what_it_shows(guide, weights, tmp_path):
     text = rewritten = guide.read_text("utf-8")
     steps = [step for block in BLOCK.finditer(text) if "need a GPU" not in block[1] for step in STEP.finditer(block[2])]
-    assert steps
+    assert steps or "No test runs these steps" in text
     if "--adopt" in text and OLLAMA is None:
         pytest.skip("ollama is not installed: scripts/install_model_servers.sh")
     (tmp_path / "models").mkdir()
