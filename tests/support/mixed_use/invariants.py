@@ -13,7 +13,8 @@ SCOPE = ("dense", "hybrid")
 FORBIDDEN = ("not_allowed", "403")
 OVER_QUOTA = ("insufficient_quota", "quota_exceeded", "429", "in_stream")
 TIMED_OUT = ("timed_out", "deadline_impossible", "504", "in_stream")
-UNFINISHED_FILES = ("*.fetching", "*.partial", "*.tmp", "*.damaged")
+CONVERSATIONS = ".slots-*"
+UNFINISHED_FILES = (CONVERSATIONS, "*.fetching", "*.partial", "*.tmp", "*.damaged")
 
 
 def _is_expected(request):
@@ -117,7 +118,7 @@ def check_budgets(deployment):
         if sum(model.size_bytes for model in state.models.values()) > state.memory_capacity_bytes:
             yield f"{state.node_id} is over its memory: {state.models}"
     for name in deployment.workers:
-        if (size_bytes := _bytes_in(deployment.disk / f"{name}-models", "*conversations*/**/*")) > CONVERSATION_BYTES:
+        if (size_bytes := _bytes_in(deployment.disk / f"{name}-models", f"{CONVERSATIONS}/**/*")) > CONVERSATION_BYTES:
             yield f"the conversations of {name} take {size_bytes} bytes"
 
 
@@ -135,9 +136,6 @@ def check_nothing_is_left(deployment):
     left = [*(deployment.folder / "temporary").iterdir(), *(path for each in UNFINISHED_FILES for path in deployment.disk.rglob(each))]
     for path in left:
         yield f"{path} was left behind"
-    for name in deployment.workers:
-        if size_bytes := _bytes_in(deployment.disk / f"{name}-models", "*conversations*/**/*"):
-            yield f"{size_bytes} bytes of the conversations of {name} were left behind"
     for line in deployment.logs().splitlines():
         if "Traceback" in line or "internal error" in line:
             yield f"a log has: {line[:300]}"
