@@ -28,7 +28,7 @@ MARK = "GPU_TEST_RUN"  # workers pass GPU_* on to model processes
 RAM_BYTES = 150 * MB  # of each worker; it holds about 3 of the 7 models
 GPU_BYTES = 80 * MB
 GPU_SHARE = 0.9
-CONVERSATION_BYTES = 20 * MB
+CONVERSATION_BYTES = 4 * MB
 DISK_BYTES = 20_000 * MB  # only what is written takes memory
 
 
@@ -169,7 +169,7 @@ class Deployment:
         found = []
         for process in self.running_processes():
             with suppress(psutil.Error):
-                if any(each.path.endswith(".gguf") for each in process.memory_maps()) or "--loaded" in process.cmdline():
+                if any(each.path.endswith(".gguf") for each in process.memory_maps()):
                     found.append(process)
         return found
 

@@ -2,6 +2,8 @@
 
 import math
 from collections import Counter
+from contextlib import suppress
+from pathlib import Path
 
 from mixed_use.apis import CANCELLED
 from mixed_use.deployments import CONVERSATION_BYTES, GPU_BYTES, GPU_SHARE
@@ -118,18 +120,20 @@ def check_budgets(deployment):
         if sum(model.size_bytes for model in state.models.values()) > state.memory_capacity_bytes:
             yield f"{state.node_id} is over its memory: {state.models}"
     for name in deployment.workers:
-        if (size_bytes := _bytes_in(deployment.disk / f"{name}-models", f"{CONVERSATIONS}/**/*")) > CONVERSATION_BYTES:
+        if (size_bytes := _saved_bytes(deployment, name)) > CONVERSATION_BYTES:
             yield f"the conversations of {name} take {size_bytes} bytes"
 
 
-def _bytes_in(folder, pattern):
-    total = 0
-    for path in folder.glob(pattern):
-        try:
-            total += path.stat().st_size if path.is_file() else 0
-        except FileNotFoundError:
-            continue
-    return total
+def _saved_bytes(deployment, worker):
+    """Return the size of a worker's saved conversations. They are open files without a name, which only Linux lists."""
+    process = deployment.processes.get(worker) or deployment.processes[deployment.gateway]
+    sizes = {}
+    for link in Path(f"/proc/{process.popen.pid}/fd").glob("*"):
+        with suppress(FileNotFoundError):
+            if link.readlink().parent.match(CONVERSATIONS):
+                found = link.stat()
+                sizes[found.st_ino] = found.st_size
+    return sum(sizes.values())
 
 
 def check_nothing_is_left(deployment):
