@@ -28,7 +28,7 @@ MARK = "GPU_TEST_RUN"  # workers pass GPU_* on to model processes
 RAM_BYTES = 150 * MB  # of each worker; it holds about 3 of the 7 models
 GPU_BYTES = 80 * MB
 GPU_SHARE = 0.9
-CONVERSATION_BYTES = 4 * MB
+CONVERSATION_BYTES = 2 * MB  # about 4,000 tokens
 DISK_BYTES = 20_000 * MB  # only what is written takes memory
 
 

@@ -10,7 +10,7 @@ from mixed_use.deployments import CONVERSATION_BYTES, GPU_BYTES, GPU_SHARE
 from mixed_use.models import FILES
 from roost.v1.records_pb2 import RecordFilter
 
-QUOTA_TOKENS = 3000
+QUOTA_TOKENS = 1500
 SCOPE = ("dense", "hybrid")
 FORBIDDEN = ("not_allowed", "403")
 OVER_QUOTA = ("insufficient_quota", "quota_exceeded", "429", "in_stream")

@@ -144,7 +144,8 @@ class Run:
 
     async def _ask_every_model(self):
         for model in FILES:
-            await self.ask("chat", model, "solo", max_tokens=5, messages=[{"role": "user", "content": "ba be"}])
+            for key in ("solo", "quota"):  # long enough to fill the saved conversations' budget, and to use up the quota
+                await self.ask("chat", model, key, max_tokens=5, messages=[{"role": "user", "content": text(self.rng, 1000)}])
         await self.ask("embedding", EMBEDDER, "solo", prompt="ba be")
 
     def _stays_quiet(self):
