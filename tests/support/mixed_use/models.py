@@ -41,7 +41,8 @@ def write_models(folder):
     write_tiny_gguf(folder / "dense.gguf", seed=1, chat_template=TEMPLATE, **common)
     write_tiny_gguf(folder / "draft.gguf", seed=1, blocks=1, **common)
     write_tiny_gguf(folder / "window.gguf", seed=2, window=128, chat_template=TEMPLATE, **common)
-    write_tiny_gguf(folder / "moe.gguf", seed=3, experts=8, chat_template=TEMPLATE, **common)
+    # Both experts are always used. A near tie in the choice among more would change the output, and no API shows such a tie.
+    write_tiny_gguf(folder / "moe.gguf", seed=3, experts=2, chat_template=TEMPLATE, **common)
     write_tiny_hybrid_gguf(folder / "hybrid.gguf", seed=4, **common)
     write_tiny_bert(folder / f"{EMBEDDER}.gguf", pooling=gguf.PoolingType.MEAN)
 
