@@ -71,7 +71,8 @@ def tokens_per_s(callers: int, tokens: int, url: str, number: int) -> float:
 
 
 def beside_idle(idle_tokens: int, url: str, number: int) -> float:
-    list(stream(url, SENTENCE * (idle_tokens // SENTENCE_TOKENS) + "a " * number, 1))  # if it outgrew the cache, llama.cpp would prefill again
+    new_words = "a " * number  # few, because llama.cpp would prefill it all again if it outgrew the cache
+    list(stream(url, SENTENCE * (idle_tokens // SENTENCE_TOKENS) + new_words, 1))
     return tokens_per_s(1, 200, url, number)
 
 
