@@ -122,7 +122,7 @@ SECOND = worker("worker-2", address="10.0.0.2:8001")
         (
             cluster_of(worker(), models=(model(GB, PassedOverWorker("worker-1", "2 loads in a row failed", 3.0)),)),
             FindingSeverity.BROKEN,
-            "gemma fails on worker-1: 2 loads in a row failed",
+            "gemma fails: 2 loads in a row failed",
         ),
         (
             cluster_of(worker(cache=CacheCounters(hits=20, cold_starts=80, evictions=70))),

@@ -258,7 +258,7 @@ def test_a_worker_that_gains_memory_can_take_the_larger_model() -> None:
 
 def test_a_worker_that_gets_a_catalogue_can_take_what_is_in_it() -> None:
     case = case_of(worker("w", catalogue=()))
-    with pytest.raises(NoWorkers, match="1 without llama-7b in its catalogue"):
+    with pytest.raises(NoWorkers, match="models show llama-7b"):
         case.decide()
     case.view.apply(worker("w", sequence=2, catalogue=MODELS), 0.1, is_streamed=True)
     assert case.decide().worker_id == "w"

@@ -99,6 +99,8 @@ class StandInWorker(UnimplementedRpcs, WorkerServicer):
             await self._hang()
         if script.rejection is not None:
             await reject(context, script.rejection)
+        if script.hangs_after is not None:  # a cancel may arrive while the last token is written, before the hang begins
+            context.add_done_callback(lambda _: self.cancelled.set())
         resumed_from = 0 if script.cannot_resume else request.generated.tokens
         yield worker_pb2.GenerateResponse(
             accepted=worker_pb2.GenerationAccepted(

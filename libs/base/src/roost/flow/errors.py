@@ -64,8 +64,19 @@ class GenerationInterrupted(RoostError):
 
     reason = "GENERATION_INTERRUPTED"
 
-    def __init__(self, worker_id: str, why: str, tokens: Sequence[Token], count: int | None = None, *, is_timeout: bool = False) -> None:
-        what = "the request ran out of time" if is_timeout else "the response broke off"
+    def __init__(
+        self,
+        worker_id: str,
+        why: str,
+        tokens: Sequence[Token],
+        count: int | None = None,
+        *,
+        is_timeout: bool = False,
+        is_worker_lost: bool = True,
+    ) -> None:
+        what = f"{worker_id} was lost" if is_worker_lost else "the response broke off"
+        if is_timeout:
+            what = "the request ran out of time"
         super().__init__(f"{what} after {len(tokens) if count is None else count} tokens: {why}")
         self.is_timeout = is_timeout
         self.worker_id = worker_id

@@ -474,7 +474,9 @@ class Flow(Generic[TargetT, DecisionT]):
     def _interrupt(self, _: FlowEvent[DecisionT] | None, __: float) -> Fail:
         assert self._failures is not None  # noqa: S101  # a worker was lost
         last = self._failures.failures[-1] if self._failures.failures else Failure(self._lost_worker, str(self._cause))
-        return Fail(GenerationInterrupted(last.who, last.why, self._transcript.tokens.unpacked(), self._transcript.relayed_tokens))
+        tokens = self._transcript.tokens.unpacked()
+        is_lost = not self._failures.fails_repeatably
+        return Fail(GenerationInterrupted(last.who, last.why, tokens, self._transcript.relayed_tokens, is_worker_lost=is_lost))
 
     def _failed(self, error: RoostError) -> Fail:
         """Fail with `error`. After the first token, wrap it in GenerationInterrupted with the output so far."""

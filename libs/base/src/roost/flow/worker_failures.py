@@ -136,7 +136,12 @@ class WorkerFailures:
     @property
     def is_over(self) -> bool:
         """Whether to stop retrying: the attempts are used up, the request is too large for 2 workers, or its stream fails repeatably."""
-        return self.count >= self.limit or self._is_too_large or self._engine_failures >= MAX_SAME_ENGINE_FAILURES
+        return self.count >= self.limit or self._is_too_large or self.fails_repeatably
+
+    @property
+    def fails_repeatably(self) -> bool:
+        """Whether the engines keep failing at one point of the stream."""
+        return self._engine_failures >= MAX_SAME_ENGINE_FAILURES
 
     @property
     def _is_too_large(self) -> bool:
