@@ -6,6 +6,7 @@ import json
 import pytest
 from browsers import IN_BROWSER, MARKUP, complaints, keep, open_page
 from engine_subjects import needs_xllamacpp
+from foreground import eventually
 from managed_cluster import SIMULATED, managed_cluster
 from tiny_gguf import write_tiny_gguf
 
@@ -70,6 +71,9 @@ async def test_a_model_is_added_loaded_pinned_read_changed_and_removed(cluster, 
         assert "workers" not in (await asyncio.to_thread(cluster.admin, "get", "model", name)).settings
         await page.get_by_role("button", name="Save anyway").click()
         await page.locator("[name=workers][value=nope]").wait_for()
+        await asyncio.to_thread(eventually, lambda: "workers" in cluster.admin("get", "model", name).settings)
+        revision = (await asyncio.to_thread(cluster.admin, "get", "model", name)).revision
+        await page.locator(f"#model-actions [data-revision='{revision}']").wait_for()  # an older button's removal would be refused
         await press(page, "Remove", name)
         await page.locator("#model-table").wait_for()
         await row.wait_for(state="detached")

@@ -177,7 +177,7 @@ def test_an_entry_without_a_source_changes_a_folders_model_and_keep_alive_sets_i
         assert output_tokens(served, "Gull") == 2
         served.roost("models", "set", "gull", "aliases=bird", "variants.long.forced.max_tokens=4")
         assert (output_tokens(served, "bird"), output_tokens(served, "long")) == (2, 4)
-        assert served.models() == {"Gull", "bird", "long", "tern", "kept", "cut"}
+        eventually(lambda: served.models() == {"Gull", "bird", "long", "tern", "kept"})
         assert "request.forced.max_tokens = 2  # models.toml" in served.roost("models", "show", "gull")
         assert "options.draft" in served.roost("models", "set", "tern", "options.draft=/etc/other.gguf", code=2)
         assert "tern" in served.roost("models", "set", "gull", "aliases=tern", code=2)

@@ -56,7 +56,7 @@ tests:
           - exp_labels: {severity: warning, instance: coordinator, file: tokens}
             exp_annotations:
               summary: The tokens file of coordinator is missing or has an error.
-              description: Only valid lines of a tokens file count; a tenants file keeps its last valid limits. The log names the error.
+              description: Only valid lines of a tokens file count; a models or tenants file keeps its last valid content. The log names the error.
               runbook_url: docs/operations.md#when-requests-are-rejected-or-fail
 
   - name: a coordinator that is down fires after 15 s, whatever its job is called; unrelated targets do not
