@@ -174,7 +174,7 @@ async def test_usage_and_history_show_who_used_what(cluster, tmp_path):
         assert ",ci,,coder,1," in (await (await download.value).path()).read_text()
 
         await page.get_by_role("link", name="History").click()
-        await page.locator("#event-table").get_by_text("by the operator").first.wait_for()
+        await page.locator("#event-table").get_by_text("by command").first.wait_for()
         await page.locator("#timeline").get_by_text("w · writer").wait_for()
         await page.screenshot(path=tmp_path / "history.png", full_page=True)
         await fill(page, "past-form", "Show", key="shop", model="writer")

@@ -3,6 +3,7 @@
 import os
 import re
 import subprocess
+import sys
 
 import pytest
 from engine_subjects import needs_xllamacpp
@@ -12,7 +13,22 @@ from stub_hub import stub_hub
 from tiny_gguf import write_tiny_gguf
 
 pytestmark = [pytest.mark.slow, needs_xllamacpp, pytest.mark.xdist_group("one-machine")]
-CLUSTER_WORDS = re.compile(r"worker|coordinator|catalogue|cluster|scheduler|replica|operator", re.IGNORECASE)
+CLUSTER_WORDS = re.compile(r"(?<!_)worker|coordinator|catalogue|cluster|scheduler|replica|operator", re.IGNORECASE)  # but in codes
+FAILING_SERVER = """
+import http.server, sys
+class Handler(http.server.BaseHTTPRequestHandler):
+    def do_GET(self):
+        self.send_response(200)
+        self.end_headers()
+        self.wfile.write(b'{"data": [{"id": "m"}]}')
+    def do_POST(self):
+        if b"later" in self.rfile.read(int(self.headers["Content-Length"])):
+            self.send_response(200)
+            self.send_header("Content-Type", "text/event-stream")
+            self.end_headers()
+            self.wfile.write(b'data: {"choices": [{"index": 0, "text": "a"}]}\\n\\n')
+http.server.HTTPServer(("127.0.0.1", int(sys.argv[1])), Handler).serve_forever()
+"""
 
 
 def write_truncated(path):
@@ -75,12 +91,34 @@ def test_commands_name_no_worker(served):
         ("models", "set", pulled, "options.speculative=mtp"),
         ("models", "show", pulled),
         ("models", "show"),
+        ("generate", "good", "Hi", "--max-tokens=1", "--request-id=warm"),
+        ("state",),
+        ("top",),
+        ("top", "--gpus"),
+        ("models",),
         ("unload", "good"),
+        ("generate", "good", "Hi", "--max-tokens=1", "--request-id=cold"),
+        ("models", "history"),
+        ("requests",),
+        ("requests", "--running"),
+        ("explain",),
+        ("explain", "warm"),
+        ("explain", "cold"),
+        ("logs", "cut"),
         ("doctor",),
     ):
         text = said(*words)
         assert text
         assert CLUSTER_WORDS.findall(text) == [], text
+
+
+def test_the_errors_of_a_server_that_keeps_failing_name_no_worker(tmp_path):
+    (tmp_path / "server.py").write_text(FAILING_SERVER)
+    (tmp_path / "models.toml").write_text(f'[models.m]\ncommand = ["{sys.executable}", "{tmp_path}/server.py", "{{port}}"]\nsize = "1MB"\n')
+    with serving(tmp_path, tmp_path / "models.toml") as served:
+        for words, code in ((["before the first token"], 5), (["later", "--resume=never"], 1), (["later", "--timeout=5"], 1)):
+            said = served.roost("generate", "m", *words, code=code)
+            assert CLUSTER_WORDS.findall(said) == [], said
 
 
 def test_a_killed_pull_lists_nothing_and_the_next_one_lists_its_model_for_good(tmp_path):

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import copy
 import sys
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from itertools import islice
 from typing import Final, TextIO
@@ -79,7 +79,7 @@ def gpu_total_text(state: ClusterState) -> str:
 def table(*columns: str, right: Sequence[str] = ()) -> Table:
     new_table = Table(box=SIMPLE_HEAD, pad_edge=False)
     for column in columns:
-        may_wrap = "MODELS" in column or column.endswith(" ON") or column == "ENGINE"
+        may_wrap = "MODELS" in column or column.endswith(" ON") or column in ("ENGINE", "STATE")
         new_table.add_column(column, justify="right" if column in right else "left", overflow="fold", no_wrap=not may_wrap)
     return new_table
 
@@ -98,7 +98,7 @@ class ResponsiveTable:
         fitting, dropped = self.table, 0
         while dropped < len(self.optional_columns) and _min_width(fitting, console, options) > options.max_width:
             dropped += 1
-            fitting = _without_columns(self.table, self.optional_columns[:dropped])
+            fitting = without_columns(self.table, self.optional_columns[:dropped])
         yield fitting
         if dropped:
             yield Text(f"hidden to fit {options.max_width} columns: {', '.join(self.optional_columns[:dropped])}", style="dim")
@@ -114,7 +114,7 @@ def _min_width(new_table: Table, console: Console, options: ConsoleOptions) -> i
     return columns
 
 
-def _without_columns(new_table: Table, headers: Sequence[str]) -> Table:
+def without_columns(new_table: Table, headers: Sequence[str]) -> Table:
     smaller = copy.copy(new_table)
     smaller.columns = [
         replace(column, _index=at) for at, column in enumerate(column for column in new_table.columns if column.header not in headers)
@@ -160,7 +160,7 @@ def _resident(model: ModelStatus) -> str:
     return text
 
 
-def _residents(worker: WorkerSnapshot) -> str:
+def residents_text(worker: WorkerSnapshot) -> str:
     names = [_resident(model) for model in sorted(worker.state.models.values(), key=lambda model: model.name)]
     return ", ".join(names) or "-"
 
@@ -181,7 +181,7 @@ def workers_table(workers: Sequence[WorkerSnapshot]) -> ResponsiveTable:
             Text(state.node_id),
             _liveness(worker),
             f"{worker.age_s:.1f} s",
-            Text(_residents(worker)),
+            Text(residents_text(worker)),
             f"{state.busy_slots}/{state.slots}",
             str(state.queue_depth),
             *(percent_text(worker.measured_gpu_utilization) for _ in gpu),
@@ -223,9 +223,15 @@ def state_view(state: ClusterState) -> Group:
     with_gpus = [worker for worker in running if worker.state.pools]
     tiers = (tiers_table(running),) if any(worker.state.stored for worker in running) else ()
     pools = (pools_table(with_gpus),) if with_gpus else ()
-    waiting = _waiting_line("Requests that wait for a worker", {each.model.name: each.queued for each in state.models})
+    waiting = waiting_lines(state, "Requests that wait for a worker")
+    return Group(Text(totals_line(state)), workers_table(state.workers), *pools, *tiers, *waiting)
+
+
+def waiting_lines(state: ClusterState, label: str) -> list[Text]:
+    """Return a line for the queued requests and one for the queued background requests, if there are any."""
+    waiting = _waiting_line(label, {each.model.name: each.queued for each in state.models})
     background = _waiting_line("Background requests that wait", {each.model.name: each.background_queued for each in state.models})
-    return Group(Text(totals_line(state)), workers_table(state.workers), *pools, *tiers, *waiting, *background)
+    return [*waiting, *background]
 
 
 def _waiting_line(label: str, counts: dict[str, int]) -> list[Text]:
@@ -234,9 +240,21 @@ def _waiting_line(label: str, counts: dict[str, int]) -> list[Text]:
 
 
 def models_table(models: Sequence[ModelSnapshot]) -> ResponsiveTable:
-    """Build a table with one row per model. It marks simulated models and lists workers on which a model fails."""
+    """Build a table with one row per model. It lists the workers that have a model, and those on which it fails."""
     fails = ("FAILS ON",) if any(snapshot.passed_over for snapshot in models) else ()
-    new_table = table("MODEL", "ENGINE", "SIZE", "READY ON", "LOADING ON", *fails, right=("SIZE",))
+
+    def workers_of(snapshot: ModelSnapshot) -> list[str]:
+        cells = [", ".join(snapshot.ready_on), ", ".join(snapshot.loading_on)]
+        if fails:
+            cells.append("; ".join(map(backoff_text, snapshot.passed_over)))
+        return cells
+
+    return ResponsiveTable(model_list(models, ("READY ON", "LOADING ON", *fails), workers_of), ("SIZE", "LOADING ON"))
+
+
+def model_list(models: Sequence[ModelSnapshot], columns: Sequence[str], cells_of: Callable[[ModelSnapshot], list[str]]) -> Table:
+    """Build a table of each model's names, engine and size, followed by `columns`. It marks simulated models."""
+    new_table = table("MODEL", "ENGINE", "SIZE", *columns, right=("SIZE",))
     for snapshot in models:
         engine = Text(snapshot.model.engine)
         if snapshot.model.group is not None:
@@ -249,11 +267,9 @@ def models_table(models: Sequence[ModelSnapshot]) -> ResponsiveTable:
             Text(", ".join(snapshot.names)),
             engine,
             size_text(snapshot.model.file_bytes or snapshot.model.size_bytes),
-            Text(", ".join(snapshot.ready_on) or "-"),
-            Text(", ".join(snapshot.loading_on) or "-"),
-            *(Text("; ".join(map(backoff_text, snapshot.passed_over)) or "-") for _ in fails),
+            *(Text(cell or "-") for cell in cells_of(snapshot)),
         )
-    return ResponsiveTable(new_table, ("SIZE", "LOADING ON"))
+    return new_table
 
 
 def backoff_text(worker: PassedOverWorker) -> str:

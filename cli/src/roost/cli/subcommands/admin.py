@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Callable
 from contextlib import aclosing, suppress
 from functools import partial
 from typing import Annotated
 
 import typer
+from rich.console import Group
 from rich.live import Live
 
 from roost.cli import completion
@@ -17,6 +19,7 @@ from roost.cli.exits import ExitCode
 from roost.cli.model_names import in_any_case
 from roost.cli.options import OPERATE, USE, AsJson, Interval, LongTimeout, Timeout, Watch, examples, finite
 from roost.cli.output.json_views import outcomes_json, planned_json, state_json
+from roost.cli.output.one_machine import machine_view
 from roost.cli.output.tables import console_for_stdout, planned_table, state_view, table
 from roost.cli.runner import error_text, print_json, print_stderr, run
 from roost.cli.storage.fetch_progress import with_fetch_progress
@@ -61,7 +64,8 @@ def state(
             if watch:
                 await _watch(client, interval, as_json=as_json)
             else:
-                _show(await client.state(), as_json=as_json)
+                cluster = await client.state()
+                _show(cluster, await _view_of(client), as_json=as_json)
                 await _warn_of_outdated(client)
 
     run(main, as_json=as_json)
@@ -78,16 +82,21 @@ async def _warn_of_outdated(client: RoostClient) -> None:
             print_stderr(f"warning: behind revision {status.revision} of the configuration: {', '.join(truncate_names(behind))}")
 
 
-def _show(cluster: ClusterState, *, as_json: bool) -> None:
+async def _view_of(client: RoostClient) -> Callable[[ClusterState], Group]:
+    return machine_view if await client.admin.is_one_machine() else state_view
+
+
+def _show(cluster: ClusterState, view: Callable[[ClusterState], Group], *, as_json: bool) -> None:
     if as_json:
         print_json(state_json(cluster))
     else:
-        console_for_stdout().print(state_view(cluster))
+        console_for_stdout().print(view(cluster))
 
 
 async def _watch(client: RoostClient, interval_s: float, *, as_json: bool) -> None:
     """Print state updates until cancelled. Raise if the first call fails; report later disconnects once and reconnect."""
     console = console_for_stdout()
+    view = await _view_of(client)
     with Live(console=console, auto_refresh=False, screen=False) as live:
         has_connected = is_disconnected = False
         while True:
@@ -96,9 +105,9 @@ async def _watch(client: RoostClient, interval_s: float, *, as_json: bool) -> No
                     async for cluster in states:
                         has_connected, is_disconnected = True, False
                         if as_json or not console.is_terminal:
-                            _show(cluster, as_json=as_json)
+                            _show(cluster, view, as_json=as_json)
                         else:
-                            live.update(state_view(cluster), refresh=True)
+                            live.update(view(cluster), refresh=True)
             except ClusterUnreachable as error:
                 if not has_connected:
                     raise

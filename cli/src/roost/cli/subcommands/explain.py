@@ -15,10 +15,12 @@ from roost.cli.completion import requests
 from roost.cli.connection import Connection, calls_cluster
 from roost.cli.options import OPERATE, AsJson, Timeout, examples
 from roost.cli.output.json_views import decision_json
+from roost.cli.output.one_machine import without_workers
 from roost.cli.output.tables import backoff_text, console_for_stdout, percent_text, size_text, table
 from roost.cli.recordings import explain_from
 from roost.cli.runner import Json, print_json, print_stderr, run
 from roost.cli.subcommands.replay import warnings_of
+from roost.client.client import RoostClient
 from roost.client.explain import ConsideredWorker, ExplainedDecision
 from roost.cluster.values import attributes
 from roost.cluster.worker_state import CacheResult, PromptCacheUse
@@ -27,7 +29,7 @@ OUTCOMES = {
     CacheResult.HIT: "the model was already loaded",
     CacheResult.COLD_START: "the request caused a cold start",
     CacheResult.JOIN: "the request joined a load in progress",
-    CacheResult.REFUSED: "it rejected the request",
+    CacheResult.REFUSED: "the request was rejected",
 }
 
 
@@ -73,25 +75,31 @@ def explain(
         raise typer.BadParameter("is required with --file", param_hint="REQUEST_ID")
 
     async def main() -> None:
-        decisions = await _fetch_decisions(connection, request_id, timeout) if file is None else _decisions_from_file(file, request_id)
+        if file is None:
+            async with connection.client(timeout_s=timeout) as client:
+                decisions = await _fetch_decisions(client, request_id)
+                is_one_machine = await client.admin.is_one_machine()
+        else:
+            decisions = _decisions_from_file(file, request_id)
+            is_one_machine = False
         if as_json:
             print_json({"request_id": request_id, "decisions": [explained_json(decision) for decision in decisions]})
             return
         console = console_for_stdout()
         if not request_id:
-            console.print(recent_decisions_table(decisions))
+            rows = recent_decisions_table(decisions)
+            console.print(without_workers(rows) if is_one_machine else rows)
             return
         for number, decision in enumerate(decisions, 1):
-            console.print(describe_decision(decision, number, len(decisions)), soft_wrap=True)
-            if decision.considered:
+            console.print(describe_decision(decision, number, len(decisions), is_one_machine=is_one_machine), soft_wrap=True)
+            if decision.considered and not is_one_machine:
                 console.print(candidates_table(decision))
 
     run(main, as_json=as_json)
 
 
-async def _fetch_decisions(connection: Connection, request_id: str, timeout_s: float) -> Sequence[ExplainedDecision]:
-    async with connection.client(timeout_s=timeout_s) as client:
-        decisions = await client.explain(request_id)
+async def _fetch_decisions(client: RoostClient, request_id: str) -> Sequence[ExplainedDecision]:
+    decisions = await client.explain(request_id)
     # An older coordinator samples its sidecars with dry runs under real request ids. Those explain nothing about the request.
     return [each for each in decisions if each.decision is None or not each.decision.is_dry_run] or decisions
 
@@ -116,33 +124,41 @@ def recent_decisions_table(decisions: Sequence[ExplainedDecision]) -> Table:
     return result_table
 
 
-def describe_decision(explained: ExplainedDecision, number: int, count: int) -> str:
+def describe_decision(explained: ExplainedDecision, number: int, count: int, *, is_one_machine: bool = False) -> str:
     """Describe one routing decision in prose, headed "Decision `number` of `count`". A request that was retried has several decisions."""
     at = datetime.fromtimestamp(explained.decided_at, UTC).strftime("%Y-%m-%d %H:%M:%S.%f")[:-3]
-    request_text = "background" if explained.is_background else f"priority {explained.priority}"
-    if explained.asked_priority:
-        request_text += f" (lowered from {explained.asked_priority} by its tenant's limit)"
-    if explained.tenant:
-        request_text += f", for tenant {explained.tenant}"
-    if explained.deadline_s:
-        request_text += f", deadline {explained.deadline_s:g} s"
-    if explained.excluded:
-        request_text += f", excluding {', '.join(explained.excluded)}"
-    head = f"Decision {number} of {count} for {explained.request_id} at {at} UTC: {explained.model}, {request_text}."
+    head = f"Decision {number} of {count} for {explained.request_id} at {at} UTC: {explained.model}, {_describe_request(explained)}."
     if explained.waited_s:
-        head += f"\nThe request was queued in the scheduler for {explained.waited_s:.3f} s."
+        head += f"\nThe request was queued for {explained.waited_s:.3f} s."
     decision = explained.decision
-    head += "".join(f"\nSkipped: {backoff_text(each)}." for each in explained.passed_over)
+    if not is_one_machine:
+        head += "".join(f"\nSkipped: {backoff_text(each)}." for each in explained.passed_over)
     if decision is None:
         return f"{head}\nRejected: {explained.refusal} [{explained.refusal_reason}]"
-    chosen = f"{decision.worker_id} ({decision.action.name}), expected to start in {decision.estimated_wait_time:.3f} s: {decision.reason}."
-    by = f"Decided by policy {decision.policy} in the {decision.plane.value} plane, from worker state {decision.view_age_s:.1f} s old."
-    text = f"{head}\n{chosen}\n{by} {_describe_outcome(explained)}"
+    if is_one_machine:
+        text = head if explained.outcome is None else f"{head}\n{OUTCOMES[explained.outcome].capitalize()}."
+    else:
+        chosen = f"{decision.worker_id} ({decision.action.name}), expected to start in {decision.estimated_wait_time:.3f} s"
+        by = f"Decided by policy {decision.policy} in the {decision.plane.value} plane, from worker state {decision.view_age_s:.1f} s old."
+        text = f"{head}\n{chosen}: {decision.reason}.\n{by} {_describe_outcome(explained)}"
     if (use := explained.prompt_cache) is None:
         return text
     text += f"\nPrompt cache: {use.cached_tokens:,} of {use.prompt_tokens:,} tokens were cached."
     if (miss := use.miss) is not None:
         text += f" About {miss.tokens:,} were recomputed in {miss.lost_s:.2f} s, because {miss.why}."
+    return text
+
+
+def _describe_request(explained: ExplainedDecision) -> str:
+    text = "background" if explained.is_background else f"priority {explained.priority}"
+    if explained.asked_priority:
+        text += f" (lowered from {explained.asked_priority} by its tenant's limit)"
+    if explained.tenant:
+        text += f", for tenant {explained.tenant}"
+    if explained.deadline_s:
+        text += f", deadline {explained.deadline_s:g} s"
+    if explained.excluded:
+        text += f", excluding {', '.join(explained.excluded)}"
     return text
 
 

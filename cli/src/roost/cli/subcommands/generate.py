@@ -234,6 +234,8 @@ def _explain_choice(event: Scheduled, waited_s: float) -> None:
 def resumed_line(event: Resumed) -> str:
     """Describe a failover or migration: both workers, the token index, and whether the output may differ."""
     how = f" (approximately: {event.approximate_because})" if event.exactness is Exactness.APPROXIMATE else ""
+    if event.from_worker == event.to_worker:
+        return f"roost: the response broke off, and resumes from token {event.index}{how}"
     why = "migrated the request" if event.was_handed_over else "was lost"
     return f"roost: {event.from_worker} {why}; {event.to_worker} resumes from token {event.index}{how}"
 

@@ -222,7 +222,8 @@ class ClusterLogs:
             print_stderr(f"roost: no log of {self._model}: the cluster has no workers")
         if not any(log.has_log for log in self._logs.values()):
             for why, names in by_reason.items():
-                print_stderr(f"roost: no log of {self._model} on {', '.join(names)}: {why}")
+                place = f" on {', '.join(names)}" if len(self._logs) > 1 else ""
+                print_stderr(f"roost: no log of {self._model}{place}: {why}")
 
 
 def _print_new_error(log: WorkerLog) -> None:

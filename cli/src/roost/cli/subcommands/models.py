@@ -20,6 +20,7 @@ from roost.cli.exits import ExitCode
 from roost.cli.llama_swap.convert import ImportedConfig, ImportHost, convert
 from roost.cli.options import USE, AsJson, Timeout, examples
 from roost.cli.output.json_views import model_json
+from roost.cli.output.one_machine import machine_models_table
 from roost.cli.output.tables import console_for_stdout, models_table
 from roost.cli.runner import print_json, print_stderr, run
 from roost.cli.storage.model_files import delete_files_of, files, prune
@@ -102,11 +103,12 @@ def models(
     async def main() -> None:
         async with connection.client(timeout_s=timeout) as client:
             known = await client.models()
+            is_one_machine = not as_json and await client.admin.is_one_machine()
         count, known = len(known), known if shows_all else tuple(listed(known))
         if as_json:
             print_json({"models": [model_json(snapshot) for snapshot in known]})
         else:
-            console_for_stdout().print(models_table(known))
+            console_for_stdout().print(machine_models_table(known) if is_one_machine else models_table(known))
             if hidden := count - len(known):
                 print_stderr(f"{hidden} built-in or unusable models are not shown; --all lists them.")
 

@@ -12,6 +12,7 @@ import typer
 
 from roost.cli.connection import Connection, calls_cluster
 from roost.cli.options import OPERATE, AsJson, examples
+from roost.cli.output.one_machine import without_workers
 from roost.cli.output.tables import console_for_stdout, table
 from roost.cli.runner import print_json, print_stderr, run
 from roost.cli.subcommands.cluster_entries import show_warnings
@@ -28,8 +29,8 @@ _WHEN: Final = "a duration before now such as 15m, 12h or 30d, or a date or time
 _REASONS: Final = {
     "request": "a request needed it",
     "evicted": "evicted to load",
-    "operator": "by the operator",
-    "scheduler": "by the scheduler",
+    "operator": "by command",
+    "scheduler": "automatically",
 }
 _NO_NAMES: Final = ("operator", "unnamed")  # of `roost init`'s certificate, and of a caller without a credential
 
@@ -148,6 +149,7 @@ def requests(
             return
         async with connection.client() as client:
             found = [each async for each in client.records.requests(chosen, outcome=outcome.lower(), min_wait_s=min_wait, limit=limit)]
+            is_one_machine = await client.admin.is_one_machine()
         if not found and outcome and outcome.lower() not in _outcomes():
             print_stderr(f"warning: no request has the outcome {outcome!r:.80}; the usual ones are {', '.join(_outcomes())}")
         if as_json or as_csv:
@@ -165,7 +167,7 @@ def requests(
             tokens = f"{'~' if each.is_estimate else ''}{each.prompt_tokens}+{each.output_tokens}"
             times = map(seconds_text, (each.queued_s, each.load_s, each.prefill_s, each.decode_s))
             rows.add_row(_time_text(each.at), *(name or "-" for name in names), tokens, *times)
-        console_for_stdout().print(rows)
+        console_for_stdout().print(without_workers(rows) if is_one_machine else rows)
 
     run(main, as_json=as_json)
 
@@ -173,6 +175,7 @@ def requests(
 async def _show_running(connection: Connection, chosen: RecordFilter, limit: int, *, as_csv: bool, as_json: bool) -> None:
     async with connection.client() as client:
         found = await client.admin.running(chosen, limit=limit)
+        is_one_machine = await client.admin.is_one_machine()
     if as_json or as_csv:
         _print_data("requests", fields_of(RunningRequest()), list(map(fields_of, found.requests)), as_json=as_json)
     else:
@@ -182,7 +185,7 @@ async def _show_running(connection: Connection, chosen: RecordFilter, limit: int
             kind = "background" if each.is_background else f"priority {each.priority}"
             names = (each.request_id, each.key, each.model, each.worker, kind, each.phase)
             rows.add_row(*(name or "-" for name in names), seconds_text(each.age_s), "-" if each.phase == "running" else str(each.tokens))
-        console_for_stdout().print(rows)
+        console_for_stdout().print(without_workers(rows) if is_one_machine else rows)
     if found.total > len(found.requests):
         print_stderr(f"These are the oldest {len(found.requests)} of {found.total}; see --limit.")
     show_warnings(found.warnings)
@@ -231,6 +234,7 @@ def history(
     async def main() -> None:
         async with connection.client() as client:
             events = [each async for each in client.records.model_events(filter_of(since, until, model=name), limit=limit)]
+            is_one_machine = await client.admin.is_one_machine()
         if as_json:
             print_json({"events": list(map(fields_of, events))})
             return
@@ -238,7 +242,7 @@ def history(
         rows.columns[-1].no_wrap = False
         for each in events:
             rows.add_row(_time_text(each.at), each.model, each.worker, _event_text(each), _why(each))
-        console_for_stdout().print(rows)
+        console_for_stdout().print(without_workers(rows) if is_one_machine else rows)
 
     run(main, as_json=as_json)
 

@@ -45,11 +45,12 @@ def top(
     timeout: Timeout = 10.0,
 ) -> None:
     """Show a live view of workers, loaded models, queues and request rates. Press `?` for the keys."""
-    view = ViewState(shows_models=models, shows_gpus=gpus)
 
     async def main() -> None:
         console = console_for_stdout()
         async with connection.client(timeout_s=timeout) as client:
+            is_one_machine = await client.admin.is_one_machine()
+            view = ViewState(shows_models=models or is_one_machine, shows_gpus=gpus, is_one_machine=is_one_machine)
             if once or not (console.is_terminal and sys.stdin.isatty()):
                 console.print(await _one_screen(client, view))
             else:
@@ -91,8 +92,10 @@ class TopSnapshot:
 
     def rows(self, view: ViewState) -> list[TopRow]:
         if view.shows_gpus:
-            return gpu_rows(self._state)
-        return model_rows(self._state) if view.shows_models else worker_rows(self._state, self._activity)
+            return gpu_rows(self._state, is_one_machine=view.is_one_machine)
+        if view.shows_models:
+            return model_rows(self._state, is_one_machine=view.is_one_machine)
+        return worker_rows(self._state, self._activity)
 
     def draw(self, view: ViewState, height: int | None = None) -> RenderableType:
         """Render a screen of `height` lines, or all rows if `height` is None."""

@@ -47,9 +47,12 @@ def _totals(state: ClusterState, rate_per_s: float, view: ViewState) -> Text:
     rate = "-" if rate_per_s < 0 else f"{rate_per_s:.1f}"
     hits = f"{state.cache_hit_rate:.0%}" if state.cache_hits + state.cold_starts + state.joins else "-"
     line = Text(no_wrap=True, overflow="ellipsis")
-    line.append(f"{state.active_workers}/{len(state.workers)} workers", style="green" if state.active_workers else "red")
-    line.append(f" · {rate} req/s · hits {hits} · queue {state.total_queue_depth}{gpu_total_text(state)}")
-    line.append(f" · {state.plane.value}")
+    if not view.is_one_machine:
+        line.append(f"{state.active_workers}/{len(state.workers)} workers", style="green" if state.active_workers else "red")
+        line.append(" · ")
+    line.append(f"{rate} req/s · hits {hits} · queue {state.total_queue_depth}{gpu_total_text(state)}")
+    if not view.is_one_machine:
+        line.append(f" · {state.plane.value}")
     if view.is_paused:
         line.append(" · paused", style="yellow")
     return line
@@ -58,7 +61,7 @@ def _totals(state: ClusterState, rate_per_s: float, view: ViewState) -> Text:
 def _table(state: ClusterState, rows: Sequence[TopRow], view: ViewState, selected: int | None = None) -> RenderableType:
     """Build the table. In interactive mode (`selected` is set) it expands to the terminal's width."""
     if view.shows_gpus and not any(worker.state.pools for worker in state.workers):
-        return Text("No worker reports a GPU.")
+        return Text("No GPU is in use.")
     table = Table(box=None, pad_edge=False, expand=selected is not None, header_style="bold")
     for number, column in enumerate(columns_of(state, view)):
         is_name = number == 0 or column in {"MODELS", "STATE"}

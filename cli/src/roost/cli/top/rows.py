@@ -108,15 +108,16 @@ def _resident(model: ModelStatus, gpus: Sequence[str]) -> str:
     return f"{model.name}: {phase}{pinned}, {size_text(model.size_bytes)}, {model.in_flight} running, {model.queued} queued{where}"
 
 
-def gpu_rows(state: ClusterState) -> list[TopRow]:
-    return [_gpu_row(worker, use, at) for worker in state.workers for at, use in enumerate(worker.pools) if use.is_gpu]
+def gpu_rows(state: ClusterState, *, is_one_machine: bool = False) -> list[TopRow]:
+    pools = [(worker, use, position) for worker in state.workers for position, use in enumerate(worker.pools)]
+    return [_gpu_row(worker, use, position, is_one_machine=is_one_machine) for worker, use, position in pools if use.is_gpu]
 
 
-def _gpu_row(worker: WorkerSnapshot, use: PoolUse, position: int) -> TopRow:
+def _gpu_row(worker: WorkerSnapshot, use: PoolUse, position: int, *, is_one_machine: bool) -> TopRow:
     pool, node_id = use.pool, worker.state.node_id
     order = f"{node_id} {position:02}"  # by name, gpu10 would come before gpu2
     cells = (
-        Cell(f"{node_id} {pool.name}", order),
+        Cell(pool.name if is_one_machine else f"{node_id} {pool.name}", order),
         _percent(pool.utilization),
         *(Cell(size_text(size_bytes), size_bytes) for size_bytes in (pool.used_bytes, pool.capacity_bytes, pool.other_bytes)),
         _names([status for status, _ in use.models]),
@@ -131,11 +132,11 @@ def _gpu_row(worker: WorkerSnapshot, use: PoolUse, position: int) -> TopRow:
     return TopRow(order, cells, details, is_unhealthy=worker.liveness.value != "live")
 
 
-def model_rows(state: ClusterState) -> list[TopRow]:
-    return [_model_row(model, state.workers) for model in state.models]
+def model_rows(state: ClusterState, *, is_one_machine: bool = False) -> list[TopRow]:
+    return [_model_row(model, state.workers, is_one_machine=is_one_machine) for model in state.models]
 
 
-def _model_row(snapshot: ModelSnapshot, workers: Sequence[WorkerSnapshot]) -> TopRow:
+def _model_row(snapshot: ModelSnapshot, workers: Sequence[WorkerSnapshot], *, is_one_machine: bool) -> TopRow:
     name = snapshot.model.name
     statuses = [status for worker in workers if (status := worker.state.models.get(name)) is not None]
     running, queued = sum(status.in_flight for status in statuses), sum(status.queued for status in statuses)
@@ -148,12 +149,17 @@ def _model_row(snapshot: ModelSnapshot, workers: Sequence[WorkerSnapshot]) -> To
         Cell(size_text(snapshot.model.size_bytes), snapshot.model.size_bytes),
         Cell(str(len(snapshot.passed_over)), len(snapshot.passed_over)),
     )
-    details = (
-        f"engine {snapshot.model.engine}{', simulated' if snapshot.model.is_simulated else ''}",
-        *((f"{'variant' if snapshot.model.is_variant else 'adapter'} of {snapshot.model.base}",) if snapshot.model.base else ()),
+    places = [
         f"ready on {', '.join(snapshot.ready_on) or 'no worker'}",
         f"loading on {', '.join(snapshot.loading_on) or 'no worker'}",
         *(f"{use.label} on {stored_text(use.models)}" for use in tier_uses(stored)),
         *(f"fails on {each.worker_id}: {each.why}" for each in snapshot.passed_over),
+    ]
+    if is_one_machine:
+        places = [*(use.label for use in tier_uses(stored)), *(f"fails: {each.why}" for each in snapshot.passed_over)]
+    details = (
+        f"engine {snapshot.model.engine}{', simulated' if snapshot.model.is_simulated else ''}",
+        *((f"{'variant' if snapshot.model.is_variant else 'adapter'} of {snapshot.model.base}",) if snapshot.model.base else ()),
+        *places,
     )
     return TopRow(name, cells, details, is_unhealthy=bool(snapshot.passed_over))

@@ -28,6 +28,7 @@ class ViewState:
     shows_help: bool = False
     should_quit: bool = False
     shows_gpus: bool = False
+    is_one_machine: bool = False  # only the worker view then names the worker
 
     def handle_key(self, key: str, columns: int, names: Sequence[str]) -> ViewState:
         """Return the display settings of `roost top` after a key press, given the column count and the visible row names in order."""

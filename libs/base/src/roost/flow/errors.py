@@ -48,8 +48,9 @@ class NoWorkerTookIt(RoostError):
 
     reason = "NO_WORKER_TOOK_IT"
 
-    def __init__(self, failures: Sequence[Failure], last: str, retry_after_s: float = 0.0) -> None:
-        distinct = dict.fromkeys(map(str, failures))  # retries often repeat the same failure
+    def __init__(self, failures: Sequence[Failure], last: str, retry_after_s: float = 0.0, *, names_workers: bool = True) -> None:
+        texts = [str(failure) if names_workers else failure.why for failure in failures]
+        distinct = dict.fromkeys(texts)  # retries often repeat the same failure
         super().__init__(f"the request was not accepted ({'; '.join(distinct)}); {last}")
         self.failures = tuple(failures)
         self.retry_after_s = retry_after_s

@@ -381,7 +381,7 @@ class Flow(Generic[TargetT, DecisionT]):
             if (failures.is_unservable and not will_try) or (self._transcript.has_output and failures.are_all_permanent and is_late):
                 return self._step(Trigger.GAVE_UP, None, now)
             retry_after_s = failures.readmit() or retry_after_s
-            cause = failures.no_worker_error("no other worker is available")  # more detail than the scheduler has
+            cause = failures.no_worker_error("nothing else can serve it now")  # more detail than the scheduler has
         elif isinstance(event.error, NoWorkers):
             self._may_wait = False
         elif self._config.background_wait_s and failures is not None and failures.exclusions:
@@ -475,7 +475,7 @@ class Flow(Generic[TargetT, DecisionT]):
         assert self._failures is not None  # noqa: S101  # a worker was lost
         last = self._failures.failures[-1] if self._failures.failures else Failure(self._lost_worker, str(self._cause))
         tokens = self._transcript.tokens.unpacked()
-        is_lost = not self._failures.fails_repeatably
+        is_lost = self._failures.was_worker_lost
         return Fail(GenerationInterrupted(last.who, last.why, tokens, self._transcript.relayed_tokens, is_worker_lost=is_lost))
 
     def _failed(self, error: RoostError) -> Fail:
@@ -484,7 +484,9 @@ class Flow(Generic[TargetT, DecisionT]):
         if decision is None or not transcript.has_output:
             return Fail(error)
         tokens, is_timeout = transcript.tokens.unpacked(), is_deadline_miss(error)
-        interrupted = GenerationInterrupted(decision.worker_id, str(error), tokens, transcript.relayed_tokens, is_timeout=is_timeout)
+        is_lost = self._failures is None or self._failures.was_worker_lost
+        count = transcript.relayed_tokens
+        interrupted = GenerationInterrupted(decision.worker_id, str(error), tokens, count, is_timeout=is_timeout, is_worker_lost=is_lost)
         interrupted.__cause__ = error
         return Fail(interrupted)
 

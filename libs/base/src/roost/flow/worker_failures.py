@@ -108,6 +108,7 @@ class WorkerFailures:
         "_engine_failures",
         "_last_retry_after_s",
         "_latest",
+        "_rejections",
         "_worker_error",
         "exclusions",
         "failed_models",
@@ -125,6 +126,7 @@ class WorkerFailures:
         self._engine_failed_at = -1  # the tokens that the stream had then
         self._engine_failures = 0  # at that point
         self._last_retry_after_s = 0.0
+        self._rejections: set[Failure] = set()  # the failures that a worker reported itself
         self._worker_error: RoostError | None = None
         self._latest: dict[str, FailureKind] = {}  # each worker's latest failure, even after it is eligible again
 
@@ -136,11 +138,10 @@ class WorkerFailures:
     @property
     def is_over(self) -> bool:
         """Whether to stop retrying: the attempts are used up, the request is too large for 2 workers, or its stream fails repeatably."""
-        return self.count >= self.limit or self._is_too_large or self.fails_repeatably
+        return self.count >= self.limit or self._is_too_large or self._fails_repeatably
 
     @property
-    def fails_repeatably(self) -> bool:
-        """Whether the engines keep failing at one point of the stream."""
+    def _fails_repeatably(self) -> bool:
         return self._engine_failures >= MAX_SAME_ENGINE_FAILURES
 
     @property
@@ -151,13 +152,20 @@ class WorkerFailures:
     def excluded(self) -> frozenset[str]:
         return frozenset(self.exclusions)
 
+    @property
+    def was_worker_lost(self) -> bool:
+        """Whether the last failure was the worker's own, and not one that it reported, such as its model's crash."""
+        return not self.failures or self.failures[-1] not in self._rejections
+
     def record_rejection(self, worker_id: str, error: RoostError, kind: FailureKind, retry_after_s: float) -> None:
         """Record a worker's rejection of the request, and exclude it. `retry_after_s` is the wait to use if no other worker is left."""
         if kind in _RAISED_AS_IS:
             self._worker_error = error
         if isinstance(error, HandedOver):  # workers that migrated it earlier may be available again
             self.exclusions = {each: why for each, why in self.exclusions.items() if why is not FailureKind.REFUSED}
-        self.record_failure(Failure(worker_id, str(error)), kind)
+        failure = Failure(worker_id, str(error))
+        self._rejections.add(failure)
+        self.record_failure(failure, kind)
         if kind is FailureKind.BUSY:
             self._busy, self._last_retry_after_s = self._busy + 1, retry_after_s
             self._busy_retry_after_s = retry_after_s if self._busy_retry_after_s is None else min(retry_after_s, self._busy_retry_after_s)
@@ -170,6 +178,7 @@ class WorkerFailures:
     def record_model_failure(self, model: str, failure: Failure) -> None:
         """Record that a group's model failed the request. That uses up no attempt, and the worker may serve another model."""
         self.failures.append(failure)
+        self._rejections.add(failure)
         self.failed_models += (model,)
         self.limit += 1
 
@@ -216,7 +225,10 @@ class WorkerFailures:
 
     def no_worker_error(self, last: str) -> NoWorkerTookIt:
         """Build the error that lists every failed attempt at the request. `last` explains why there is no further attempt."""
-        return NoWorkerTookIt(self.failures, last, self._last_retry_after_s if self._busy == self.count else 0.0)
+        retry_after_s = self._last_retry_after_s if self._busy == self.count else 0.0
+        is_one_worker = len({failure.who for failure in self.failures}) == 1
+        names_workers = not (is_one_worker and self._rejections.issuperset(self.failures))
+        return NoWorkerTookIt(self.failures, last, retry_after_s, names_workers=names_workers)
 
     def __repr__(self) -> str:
         return f"<WorkerFailures {self.count}/{self.limit}, without {', '.join(sorted(self.exclusions)) or '-'}>"

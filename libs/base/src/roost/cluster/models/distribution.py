@@ -29,7 +29,7 @@ from roost.cluster.values import Table
 
 _SOURCE_KINDS: Final = ("hf", "https", "upload", "path", "quantize", "published")
 _PLAIN_WORD: Final = re.compile(r"\w")  # a server would read a word that starts otherwise as a flag or a local path
-_FIX: Final = "put it in a models.toml on the machine that runs it, or set ROOST_WORKER_CLUSTER_MODELS=trusted (--cluster-models) there"
+_FIX: Final = "put it in a models.toml on the machine that runs it, or set ROOST_WORKER_CLUSTER_MODELS=trusted there"
 
 Check = Callable[[ModelSpec], tuple[str, ...]]
 """Raises InvalidField to leave a distributed model out. Returns the folders that the model is confined to, if it is not trusted."""

@@ -6,7 +6,7 @@ import { MAX_ROWS, admin, drawTable, latest, report, withoutEmpty } from "./mana
 import { explain } from "./requests.js";
 import { site } from "./site.js";
 
-const REASONS = { request: "a request needed it", evicted: "evicted to load", operator: "by the operator", scheduler: "by the scheduler" };
+const REASONS = { request: "a request needed it", evicted: "evicted to load", operator: "by command", scheduler: "automatically" };
 const PHASES = { queued_s: "queued", load_s: "loading the model", prefill_s: "prefill", decode_s: "decode" };
 
 const PHONE_ROWS = 20; // of past requests on a page, where each takes several lines

@@ -1,0 +1,56 @@
+"""The tables of `roost serve`, which has one worker and therefore names none."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from rich.console import Group, RenderableType
+from rich.table import Table
+from rich.text import Text
+
+from roost.cli.output.tables import (
+    ResponsiveTable,
+    gpu_total_text,
+    model_list,
+    pools_table,
+    residents_text,
+    size_text,
+    tiers_table,
+    waiting_lines,
+    without_columns,
+)
+from roost.client.results import ClusterState, ModelSnapshot
+from roost.cluster.names import printable
+
+
+def without_workers(rows: Table) -> Table:
+    """Return a table without its WORKER column."""
+    return without_columns(rows, ("WORKER",))
+
+
+def machine_view(state: ClusterState) -> Group:
+    """Render the totals, the loaded models and their memory and, where applicable, tables of GPU memory and of stored models."""
+    totals = f"{state.total_requests} requests · hit rate {state.cache_hit_rate:.1%} · {state.cold_starts} cold starts"
+    parts: list[RenderableType] = [Text(f"{totals} · queue {state.total_queue_depth}{gpu_total_text(state)}")]
+    for worker in state.workers:
+        used = size_text(worker.state.memory_used_bytes) if worker.state.memory_used_bytes else "0"
+        parts.append(Text(f"Loaded: {residents_text(worker)}"))
+        parts.append(Text(f"Memory: {used} of {size_text(worker.state.memory_capacity_bytes)}"))
+        tables = [pools_table([worker])] if worker.state.pools else []
+        if worker.state.stored:
+            tables.append(tiers_table([worker]))
+        parts += [ResponsiveTable(without_workers(each.table), each.optional_columns) for each in tables]
+    return Group(*parts, *waiting_lines(state, "Requests that wait"))
+
+
+def machine_models_table(models: Sequence[ModelSnapshot]) -> ResponsiveTable:
+    """Build a table with one row per model, which says whether it is loaded, and why it fails."""
+    return ResponsiveTable(model_list(models, ("STATE",), lambda snapshot: [_state_text(snapshot)]), ("SIZE",))
+
+
+def _state_text(snapshot: ModelSnapshot) -> str:
+    if snapshot.passed_over:
+        return f"fails: {printable(snapshot.passed_over[0].why)}"
+    if snapshot.ready_on:
+        return "loaded"
+    return "loading" if snapshot.loading_on else "-"
