@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Final
 
 from roost.cli.local.cluster import start
-from roost.cli.local.plan import plan_cluster
+from roost.cli.local.process_specs import cluster_processes
 from roost.cli.local.processes import local_processes
 from roost.client import RoostClient
 from roost.lab.chaos.cluster import HOST, ChaosSetup, prepare_cluster
@@ -36,8 +36,8 @@ async def running_cluster(
             models_file.write_text(catalogue)
             tenants_file.write_text(tenants)
             memory = memory or setup.options.memory
-            plans = plan_cluster(replace(setup.options, policy=DEFAULT_POLICY, models=str(models_file), memory=memory, slots=slots))
+            specs = cluster_processes(replace(setup.options, policy=DEFAULT_POLICY, models=str(models_file), memory=memory, slots=slots))
             flags = {"roost.coordinator": ("--tenants", str(tenants_file))} if tenants else {}
-            await start(processes, tuple(replace(plan, arguments=(*plan.arguments, *flags.get(plan.module, ()))) for plan in plans), HOST)
+            await start(processes, tuple(replace(spec, arguments=(*spec.arguments, *flags.get(spec.module, ()))) for spec in specs), HOST)
             await FaultTarget(setup, processes, client).wait_until_healthy()
             yield setup, client

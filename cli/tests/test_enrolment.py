@@ -31,7 +31,7 @@ from roost.cli.enrolment.commands import INIT_DEFAULTS, stored_database
 from roost.cli.enrolment.issuer import CertificateIssuer
 from roost.cli.enrolment.join_token import parse_join_token
 from roost.cli.enrolment.server import EnrolmentLimits, EnrolmentServer, listening_socket
-from roost.cli.enrolment.services import plan_first_machine, tls_files
+from roost.cli.enrolment.services import first_machine_processes, tls_files
 from roost.cli.enrolment.state import StateFolder, WorkerFlags
 from roost.cli.enrolment.systemd import systemd_unit
 from roost.client.transport.channels import ChannelCache
@@ -364,8 +364,8 @@ async def test_a_second_init_keeps_the_tenant_limits(roost, tmp_path, given_by):
     flags, env = (["--tenants", str(tenants)], {}) if given_by == "flag" else ([], {"ROOST_GATEWAY_TENANTS": str(tenants)})
     init = ("init", "--no-start", "--host", "gpu-0", "--dir", str(folder.path))
     assert [(await roost(*init, *flags, env=env)).code, (await roost(*init)).code] == [0, 0]
-    plans = plan_first_machine(folder.path, first_machine.saved_config(folder))
-    assert [plan.name for plan in plans if str(tenants) in plan.arguments] == ["coordinator", "gateway"]
+    specs = first_machine_processes(folder.path, first_machine.saved_config(folder))
+    assert [spec.name for spec in specs if str(tenants) in spec.arguments] == ["coordinator", "gateway"]
     assert str(tenants) in (await roost("init", "--print-unit", *flags, env=env)).out
     tenants.write_text("")
     assert (await roost(*init)).code == 2
@@ -374,8 +374,8 @@ async def test_a_second_init_keeps_the_tenant_limits(roost, tmp_path, given_by):
 URL = "postgresql://roost:hunter2@db.test/roost"
 
 
-def database_of(plans):
-    return dict(plans[0].environment)["ROOST_COORDINATOR_DATABASE"]
+def database_of(specs):
+    return dict(specs[0].environment)["ROOST_COORDINATOR_DATABASE"]
 
 
 @pytest.mark.parametrize("words", [["--no-start", "--host=gpu-0"], ["--print-unit"]], ids=["set-up", "unit"])
@@ -385,16 +385,16 @@ async def test_a_second_init_keeps_the_database_and_shows_its_password_to_nobody
     flags, env = (["--database", URL], {}) if given_by == "flag" else ([], {"ROOST_COORDINATOR_DATABASE": URL})
     given = await roost("init", f"--dir={folder.path}", *words, *flags, env=env)
     plain = await roost("init", f"--dir={folder.path}", "--no-start", "--host=gpu-0", env={"ROOST_COORDINATOR_DATABASE": ""})
-    plans = plan_first_machine(folder.path, first_machine.saved_config(folder))
-    assert (given.code, plain.code, database_of(plans), stored_database(folder.path)) == (0, 0, URL, (URL, folder.path))
-    assert "hunter2" not in f"{given} {plain} {plans}"
+    specs = first_machine_processes(folder.path, first_machine.saved_config(folder))
+    assert (given.code, plain.code, database_of(specs), stored_database(folder.path)) == (0, 0, URL, (URL, folder.path))
+    assert "hunter2" not in f"{given} {plain} {specs}"
     assert {file.stat().st_mode & 0o777 for file in folder.path.iterdir() if file.is_file() and "hunter2" in file.read_text()} == {0o600}
 
 
 def test_a_machine_waits_for_the_drain_timeouts_that_its_services_have(first, monkeypatch):
     def drains(**given):
         config = first_machine.merged_config(first.folder, INIT_DEFAULTS, {"has_worker": True, **given})
-        return {plan.name: plan.drain_s for plan in plan_first_machine(first.folder.path, config) if plan.drain_s is not None}
+        return {spec.name: spec.drain_s for spec in first_machine_processes(first.folder.path, config) if spec.drain_s is not None}
 
     assert drains() == {"gateway": GatewaySettings().drain_timeout_s, "worker": 30}
     monkeypatch.setenv("ROOST_GATEWAY_DRAIN_TIMEOUT_S", "7200")

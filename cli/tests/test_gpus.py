@@ -17,7 +17,7 @@ from vllm_stand_in import StandInVllm
 from roost.cli.doctor.findings import FindingSeverity
 from roost.cli.doctor.gpu_findings import TrialLoad, check_load, check_spare
 from roost.cli.local.gpus import assign_gpus, divide_gpus
-from roost.cli.local.plan import WorkerGpus
+from roost.cli.local.process_specs import WorkerGpus
 from roost.worker.gpu.check_model import write_check_model
 from roost.worker.gpu.compute_check import CpuCannotCompare, GpuMiscomputes, compare_with_cpu
 

@@ -24,7 +24,7 @@ pytestmark = [
 ]
 
 
-async def test_the_preset_answers_from_a_moe_model_with_experts_in_ram_and_within_its_plan(tmp_path, monkeypatch):
+async def test_the_preset_answers_from_a_moe_model_with_experts_in_ram_and_within_its_recipe(tmp_path, monkeypatch):
     StandInGpus(tmp_path / "gpus", [40 * MB], vendor="Vulkan").install(monkeypatch)
     monkeypatch.setenv("VK_ICD_FILENAMES", str(DRIVER))
     path = write_tiny_gguf(tmp_path / "m.gguf", experts=64, blocks=8, trained=4096, only_words=True)

@@ -6,7 +6,7 @@ import pytest
 from engine_subjects import needs_cyllama, needs_xllamacpp
 from example_cluster import ONE_AT_A_TIME, WORKER, example_cluster, needs, ok
 from installed_servers import SEARCH_PATH, eventually
-from planning import estimate_file_memory, planned_spec
+from recipe_makers import estimate_file_memory, fitted_spec
 from tiny_gguf import write_tiny_gguf
 
 from roost.cluster.catalogue import parse_catalogue
@@ -31,7 +31,7 @@ def letters(tokens):
 
 
 def default_spec(file):
-    return planned_spec(parse_catalogue(entry(file), "").get("m"), file)
+    return fitted_spec(parse_catalogue(entry(file), "").get("m"), file)
 
 
 def complete(roost, tokens, model="m", **fields):
@@ -93,7 +93,7 @@ def test_models_that_fit_together_with_the_default_context_still_do(file, tmp_pa
 
 def test_the_listed_context_is_what_the_memory_holds(file, tmp_path):
     keys = "limits = { parallel = 1, context_tokens = 6144 }"
-    spec = planned_spec(parse_catalogue(entry(file, keys=keys), "").get("m"), file)
+    spec = fitted_spec(parse_catalogue(entry(file, keys=keys), "").get("m"), file)
     with example_cluster(tmp_path, entry(file, keys=""), "--memory", str(estimate_file_memory(file, spec).total(1))) as roost:
         assert eventually(lambda: listed(roost)) == spec.context_tokens
         assert ok(roost.http.get("/v1/models"))["data"][0]["meta"]["n_ctx"] == spec.context_tokens

@@ -8,7 +8,7 @@ from types import SimpleNamespace
 import pytest
 
 from roost.cli.local import state_database
-from roost.cli.local.plan import ClusterOptions, plan_cluster
+from roost.cli.local.process_specs import ClusterOptions, cluster_processes
 from roost.cli.local.serve_settings import ServeOptions, serve_settings
 from roost.cli.local.state_database import DATABASE_VARIABLE, LOCATION_FILE, choose_database, remember_database
 from roost.cluster.errors import InvalidField
@@ -18,7 +18,7 @@ URL = "postgresql://roost:hunter2@db.test/roost"
 
 
 def of_up(folder):
-    coordinator = plan_cluster(ClusterOptions(1, "127.0.0.1", 9000, 8000, None, state_dir=str(folder)))[0]
+    coordinator = cluster_processes(ClusterOptions(1, "127.0.0.1", 9000, 8000, None, state_dir=str(folder)))[0]
     assert "hunter2" not in repr(coordinator)
     return dict(coordinator.environment)[DATABASE_VARIABLE]
 

@@ -13,7 +13,7 @@ from hang_timeout import HANG_TIMEOUT_S
 from roost.cli.local import supervisor
 from roost.cli.local.cluster import StartFailed
 from roost.cli.local.lifecycle import StopSignalHandler
-from roost.cli.local.plan import ProcessPlan
+from roost.cli.local.process_specs import ProcessSpec
 from roost.cli.local.processes import local_processes
 
 
@@ -23,7 +23,7 @@ class Finished(Exception):
 
 def stand_in(folder, source):
     (folder / "stand_in_service.py").write_text(source)
-    return [ProcessPlan("service", "stand_in_service", (), (), (("PYTHONPATH", str(folder)),))]
+    return [ProcessSpec("service", "stand_in_service", (), (), (("PYTHONPATH", str(folder)),))]
 
 
 def until(condition):
@@ -79,21 +79,21 @@ note("draining")
 time.sleep(float(sys.argv[3]))
 note("drained")
 """
-    [plan], events = stand_in(tmp_path, source), tmp_path / "events"
-    plans = [
-        replace(plan, name=name, arguments=(str(events), name, takes_s), drain_s=drain_s)
+    [spec], events = stand_in(tmp_path, source), tmp_path / "events"
+    specs = [
+        replace(spec, name=name, arguments=(str(events), name, takes_s), drain_s=drain_s)
         for name, takes_s, drain_s in (("gateway", "0.5", HANG_TIMEOUT_S), ("worker", "0", HANG_TIMEOUT_S), ("stuck", "3600", 0))
     ]
     with pytest.raises(Finished):
-        await supervisor.supervise(plans, tmp_path, until(lambda: events.exists() and events.read_text().count("started") == 3))
+        await supervisor.supervise(specs, tmp_path, until(lambda: events.exists() and events.read_text().count("started") == 3))
     assert events.read_text().splitlines()[3:7] == ["gateway draining", "gateway drained", "worker draining", "worker drained"]
 
 
 async def test_a_large_log_is_rotated_and_a_failed_background_job_stops_the_services(tmp_path, monkeypatch):
     monkeypatch.setattr(supervisor, "MAX_LOG_BYTES", 100)
-    plans = stand_in(tmp_path, "import os, signal; os.write(1, str(os.getpid()).ljust(200).encode()); signal.pause()")
+    specs = stand_in(tmp_path, "import os, signal; os.write(1, str(os.getpid()).ljust(200).encode()); signal.pause()")
     log, older = tmp_path / "service.log", tmp_path / "service.log.1"
     with pytest.raises(Finished):
-        await supervisor.supervise(plans, tmp_path, until(lambda: older.exists() and not log.stat().st_size))
+        await supervisor.supervise(specs, tmp_path, until(lambda: older.exists() and not log.stat().st_size))
     with pytest.raises(ProcessLookupError):
         os.kill(int(older.read_text()), 0)

@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from roost.cli.local.plan import ClusterOptions, Mode, plan_cluster
+from roost.cli.local.process_specs import ClusterOptions, Mode, cluster_processes
 from roost.cluster.errors import InvalidField
 from roost.service.catalogue_file import read_catalogue
 
@@ -13,8 +13,8 @@ URL = "http://127.0.0.1:1"
 
 
 def values_of(flag, **options):
-    plans = plan_cluster(ClusterOptions(host="127.0.0.1", coordinator_port=9000, base_worker_port=8000, metrics_port=None, **options))
-    return {plan.name: plan.arguments[plan.arguments.index(flag) + 1] for plan in plans if flag in plan.arguments}
+    specs = cluster_processes(ClusterOptions(host="127.0.0.1", coordinator_port=9000, base_worker_port=8000, metrics_port=None, **options))
+    return {spec.name: spec.arguments[spec.arguments.index(flag) + 1] for spec in specs if flag in spec.arguments}
 
 
 def test_only_the_first_worker_adopts():

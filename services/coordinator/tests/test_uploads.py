@@ -11,7 +11,7 @@ import pytest
 
 from roost.cluster.config_entries import ConfigEntry
 from roost.cluster.errors import InvalidField
-from roost.coordinator.admin.uploads import SPARE_BYTES, Uploads
+from roost.coordinator.admin.uploads import MARGIN_BYTES, Uploads
 from roost.v1.admin_pb2 import UploadedFile
 
 
@@ -72,7 +72,7 @@ async def test_an_upload_in_progress_keeps_its_space_and_its_files_but_a_killed_
             await upload(uploads, b"b" * 60)
         await asyncio.to_thread(uploads.prune, [])
 
-    monkeypatch.setattr(shutil, "disk_usage", lambda _: SimpleNamespace(free=SPARE_BYTES + 100))
+    monkeypatch.setattr(shutil, "disk_usage", lambda _: SimpleNamespace(free=MARGIN_BYTES + 100))
     (killed := tmp_path / "partial-killed").mkdir()
     (killed / "a.gguf").write_bytes(b"half")
     uploads = Uploads(tmp_path)

@@ -14,7 +14,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from local_cluster import clean_environment
 
-from roost.cli.local.plan import ETCD_MEMBERS
+from roost.cli.local.process_specs import ETCD_MEMBERS
 from roost.cluster.errors import InvalidField
 from roost.lab.chaos.command import select_scenarios
 from roost.lab.chaos.core.report import ScenarioResult, Trial, render_report

@@ -11,10 +11,10 @@ from pathlib import Path
 import pytest
 
 from roost.lab.experiments import evenness, faults, performance, reality
-from roost.lab.experiments.plan import CENTRAL, GOSSIP, HYBRID, RunPlan, Setup
 from roost.lab.experiments.reporting.report import write
 from roost.lab.experiments.reporting.result import ExperimentResult, distribution
 from roost.lab.experiments.reporting.statistics import Verdict
+from roost.lab.experiments.run_spec import CENTRAL, GOSSIP, HYBRID, RunSpec, Setup
 from roost.lab.experiments.runners import simulated
 from roost.lab.experiments.runners.simulated import simulate_all
 from roost.sim.load.clients import Delays
@@ -24,22 +24,22 @@ SETUP = Setup(workers=3, models=6, rate=4.0, duration_s=8.0, slots=2)
 PLANES = (CENTRAL, GOSSIP, HYBRID)
 
 
-def synthetic_run(plan: RunPlan) -> RunRecord:
+def synthetic_run(spec: RunSpec) -> RunRecord:
     """Build a synthetic run in which gossip is slightly worse in every measure and requests to a dead coordinator fail."""
-    worse = 0.3 if plan.plane == GOSSIP else 0.0
-    down = [fault for fault in plan.faults if fault.victim == faults.COORDINATOR and plan.plane == CENTRAL]
+    worse = 0.3 if spec.plane == GOSSIP else 0.0
+    down = [fault for fault in spec.faults if fault.victim == faults.COORDINATOR and spec.plane == CENTRAL]
     requests, samples = [], []
     for number in range(600):
         at_s = number / 10
         is_lost = any(fault.at_s <= at_s < fault.at_s + fault.restart_after_s for fault in down)
-        ttft_s = 0.0 if is_lost else 0.2 + worse + (number * plan.seed % 7) / 100
+        ttft_s = 0.0 if is_lost else 0.2 + worse + (number * spec.seed % 7) / 100
         result = FAILED if is_lost else HIT if number % 10 > 3 * worse * 10 else "cold_start"
         requests.append(RequestRecord(number, at_s, "sim-01", "worker-1", "SERVE", result, ttft_s / 2, ttft_s, 2 * ttft_s, 1, 0.0, 0.0))
     for number in range(120):
         for worker in range(3):
             busy = (number + worker) % 3 * (1 + worse)
             samples.append(WorkerSample(number / 2, f"worker-{worker + 1}", int(busy * 2), int(busy), 4, busy / 4))
-    return RunRecord(plan.plane, "made-up", plan.seed, 60.0, SETUP.worker_names, tuple(requests), tuple(samples))
+    return RunRecord(spec.plane, "made-up", spec.seed, 60.0, SETUP.worker_names, tuple(requests), tuple(samples))
 
 
 def outcomes() -> list[ExperimentResult]:
@@ -51,12 +51,12 @@ def outcomes() -> list[ExperimentResult]:
     ]
 
 
-def test_a_live_run_matches_the_simulation_only_if_hits_and_times_are_close_and_plan_differences_are_reported() -> None:
-    def live(plan: RunPlan) -> tuple[RunRecord, Delays]:
-        return synthetic_run(plan), Delays()
+def test_a_live_run_matches_the_simulation_only_if_hits_and_times_are_close_and_spec_differences_are_reported() -> None:
+    def live(spec: RunSpec) -> tuple[RunRecord, Delays]:
+        return synthetic_run(spec), Delays()
 
-    def worse(plan: RunPlan, _delays: Delays, _variant: int) -> RunRecord:
-        return synthetic_run(replace(plan, plane=GOSSIP))
+    def worse(spec: RunSpec, _delays: Delays, _variant: int) -> RunRecord:
+        return synthetic_run(replace(spec, plane=GOSSIP))
 
     progress: list[str] = []
     outcome = reality.run(live, worse, SETUP, (1, 2, 3), progress.append)
@@ -68,30 +68,30 @@ def test_a_live_run_matches_the_simulation_only_if_hits_and_times_are_close_and_
 
 
 def test_equal_seeds_give_equal_requests_in_every_mode() -> None:
-    one, other = RunPlan(CENTRAL, SETUP, 7), RunPlan(GOSSIP, SETUP, 7)
+    one, other = RunSpec(CENTRAL, SETUP, 7), RunSpec(GOSSIP, SETUP, 7)
     assert one.requests() == other.requests()
     assert one.requests() != replace(one, seed=8).requests()
-    counts = Counter(request.model for request in RunPlan(CENTRAL, replace(SETUP, rate=200.0), 7).requests())
+    counts = Counter(request.model for request in RunSpec(CENTRAL, replace(SETUP, rate=200.0), 7).requests())
     assert counts["sim-01"] > counts["sim-06"] > 0
     assert all(0 < request.arrival_s < SETUP.duration_s for request in one.requests())
 
 
 def test_the_planned_runs_cover_everything_that_the_conclusions_use() -> None:
     seeds = (1, 2)
-    executed: set[RunPlan] = set()
+    executed: set[RunSpec] = set()
 
-    def run_plan(plan: RunPlan) -> RunRecord:
-        executed.add(plan)
-        return synthetic_run(plan)
+    def runner(spec: RunSpec) -> RunRecord:
+        executed.add(spec)
+        return synthetic_run(spec)
 
-    performance.conclude(run_plan, SETUP, seeds)
-    assert executed == set(performance.plans(SETUP, seeds))
+    performance.conclude(runner, SETUP, seeds)
+    assert executed == set(performance.specs(SETUP, seeds))
     executed.clear()
-    faults.conclude(run_plan, SETUP, seeds, PLANES)
-    assert executed == set(faults.plans(SETUP, seeds, PLANES))
+    faults.conclude(runner, SETUP, seeds, PLANES)
+    assert executed == set(faults.specs(SETUP, seeds, PLANES))
     executed.clear()
-    evenness.conclude(run_plan, SETUP, seeds)
-    assert executed == set(evenness.plans(SETUP, seeds))
+    evenness.conclude(runner, SETUP, seeds)
+    assert executed == set(evenness.specs(SETUP, seeds))
 
 
 def test_verdicts_follow_from_the_runs() -> None:
@@ -99,20 +99,20 @@ def test_verdicts_follow_from_the_runs() -> None:
     for topic in ("higher hit rate", "Fallback sidecars", "Instantaneous load"):
         assert [finding.verdict for finding in findings if topic in finding.hypothesis] == [Verdict.SUPPORTED], topic
     worse = {
-        plan: synthetic_run(replace(plan, plane=GOSSIP if plan.plane == CENTRAL else CENTRAL))
-        for plan in performance.plans(SETUP, (1, 2, 3))
+        spec: synthetic_run(replace(spec, plane=GOSSIP if spec.plane == CENTRAL else CENTRAL))
+        for spec in performance.specs(SETUP, (1, 2, 3))
     }
     turned = performance.conclude(worse.__getitem__, SETUP, (1, 2, 3))
     assert turned.findings[0].verdict.value == "contradicted", "the modes' roles were exchanged"
 
 
 def test_recovery_ends_with_the_last_affected_request() -> None:
-    plan = faults.SCENARIOS[0].plan(SETUP, 1)
-    measured = faults.measures_of(synthetic_run(plan))
+    spec = faults.SCENARIOS[0].spec(SETUP, 1)
+    measured = faults.measures_of(synthetic_run(spec))
     assert measured["recovery_s"] == pytest.approx(faults.RESTART_AFTER_S, abs=0.11)
     assert measured["success_rate_while_down"] == 0.0
     assert measured["failed"] == 100
-    assert faults.measures_of(synthetic_run(replace(plan, faults=())))["recovery_s"] == 0.0
+    assert faults.measures_of(synthetic_run(replace(spec, faults=())))["recovery_s"] == 0.0
 
 
 @pytest.mark.slow
@@ -138,20 +138,20 @@ def test_a_distribution_rises_from_the_smallest_to_the_largest() -> None:
 
 
 @pytest.mark.parametrize("plane", [CENTRAL, GOSSIP])
-def test_the_same_plan_gives_the_same_record(plane: str) -> None:
-    plan = RunPlan(plane, SETUP, 3)
-    one, other = simulated.simulate_plan(plan), simulated.simulate_plan(plan)
+def test_the_same_spec_gives_the_same_record(plane: str) -> None:
+    spec = RunSpec(plane, SETUP, 3)
+    one, other = simulated.simulate_spec(spec), simulated.simulate_spec(spec)
     assert one.requests == other.requests
     assert one.samples == other.samples
-    assert len(one.requests) == len(plan.requests())
+    assert len(one.requests) == len(spec.requests())
     assert all(request.is_served for request in one.requests)
 
 
 @pytest.mark.slow
 def test_parallel_runs_equal_sequential_runs() -> None:
-    plans = [RunPlan(CENTRAL, SETUP, seed) for seed in (1, 2, 3)]
+    specs = [RunSpec(CENTRAL, SETUP, seed) for seed in (1, 2, 3)]
     counts: list[int] = []
-    assert simulate_all(plans, 2, lambda count, _: counts.append(count)) == simulate_all(plans, 1, lambda *_: None)
+    assert simulate_all(specs, 2, lambda count, _: counts.append(count)) == simulate_all(specs, 1, lambda *_: None)
     assert counts == [1, 2, 3]
 
 
@@ -161,7 +161,7 @@ def test_a_dead_coordinator_costs_time_and_no_requests_and_sidecars_behind_it_sa
     """The effect shows in the tail. The medians of one run can be in either order."""
     setup = replace(SETUP, duration_s=40.0)  # which its workers can serve
     central, hybrid = (
-        faults.measures_of(simulated.simulate_plan(faults.Scenario("x", plane, faults.COORDINATOR, "x").plan(setup, seed)))
+        faults.measures_of(simulated.simulate_spec(faults.Scenario("x", plane, faults.COORDINATOR, "x").spec(setup, seed)))
         for plane in (CENTRAL, HYBRID)
     )
     assert central["success_rate_while_down"] == hybrid["success_rate_while_down"] == 1.0, "clients retry"

@@ -7,7 +7,6 @@ from pathlib import Path
 import pytest
 
 from roost.lab.experiments import foresight
-from roost.lab.experiments.plan import Setup
 from roost.lab.experiments.reporting.report import write
 from roost.lab.experiments.rules import workloads
 from roost.lab.experiments.rules.keep_alive import (
@@ -23,6 +22,7 @@ from roost.lab.experiments.rules.keep_alive import (
     least_recently_used,
 )
 from roost.lab.experiments.rules.replicas import MeanRule, PeakRule, SlotSpan, clairvoyant_s, evaluate_autoscaling
+from roost.lab.experiments.run_spec import Setup
 from roost.worker.core.cache.eviction import EVICTIONS
 
 ARRIVALS: ModelArrivals = [(0.0, "a"), (10.0, "a"), (15.0, "b"), (110.0, "a"), (120.0, "b")]

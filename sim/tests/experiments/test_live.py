@@ -1,4 +1,4 @@
-"""A plan on real processes."""
+"""A run on real processes."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from hang_timeout import HANG_TIMEOUT_S
 from typer.testing import CliRunner
 
 from roost.lab.experiments.command import experiment
-from roost.lab.experiments.plan import CENTRAL, GOSSIP, HYBRID, PlannedFault, RunPlan, Setup
+from roost.lab.experiments.run_spec import CENTRAL, GOSSIP, HYBRID, RunSpec, Setup, TimedFault
 from roost.lab.experiments.runners.live import CannotRun, run_measured
 from roost.sim.summary import summarize
 
@@ -23,10 +23,10 @@ SETUP = Setup(workers=2, models=3, rate=5.0, duration_s=6.0, slots=2)
 
 @pytest.mark.parametrize("plane", [pytest.param(CENTRAL, marks=pytest.mark.theory), GOSSIP])
 @pytest.mark.sweep(1)
-async def test_every_request_of_the_plan_is_sent_and_served(plane: str) -> None:
-    plan = RunPlan(plane, SETUP, 1)
-    record, delays = await run_measured(plan)
-    assert [request.model for request in record.requests] == [request.model for request in plan.requests()]
+async def test_every_request_of_the_spec_is_sent_and_served(plane: str) -> None:
+    spec = RunSpec(plane, SETUP, 1)
+    record, delays = await run_measured(spec)
+    assert [request.model for request in record.requests] == [request.model for request in spec.requests()]
     found = summarize(record)
     assert found.success_rate == 1.0
     assert 0.0 < found.hit_rate < 1.0
@@ -36,15 +36,15 @@ async def test_every_request_of_the_plan_is_sent_and_served(plane: str) -> None:
 
 
 async def test_a_fault_is_injected_and_recorded() -> None:
-    record, _ = await run_measured(RunPlan(CENTRAL, SETUP, 1, (PlannedFault(2.0, "worker-2", 1.0),)))
+    record, _ = await run_measured(RunSpec(CENTRAL, SETUP, 1, (TimedFault(2.0, "worker-2", 1.0),)))
     assert [what for _, what in record.events] == ["worker-2 killed", "worker-2 restarted"]
     assert record.events[0][0] >= 2.0
     assert sum(request.is_served for request in record.requests) >= len(record.requests) - 4, "what ran there is lost, the rest is not"
 
 
-async def test_an_unrunnable_plan_is_rejected() -> None:
+async def test_an_unrunnable_spec_is_rejected() -> None:
     with pytest.raises(CannotRun, match="hybrid"):
-        await run_measured(RunPlan(HYBRID, SETUP, 1))
+        await run_measured(RunSpec(HYBRID, SETUP, 1))
 
 
 def test_the_command_rejects_a_policy_that_does_not_exist() -> None:

@@ -17,8 +17,8 @@ from roost.lab.experiments.migration import (
     outcome,
     run_episode,
 )
-from roost.lab.experiments.plan import CENTRAL, GOSSIP
 from roost.lab.experiments.reporting.statistics import Verdict
+from roost.lab.experiments.run_spec import CENTRAL, GOSSIP
 
 
 @pytest.mark.parametrize("plane", [CENTRAL, GOSSIP])

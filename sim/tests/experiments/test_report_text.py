@@ -4,9 +4,9 @@ import csv
 
 import pytest
 
-from roost.lab.experiments.plan import Setup
 from roost.lab.experiments.reporting.report import write
 from roost.lab.experiments.reporting.result import Chart, Curve, ExperimentResult, Figure, Table
+from roost.lab.experiments.run_spec import Setup
 
 NUMBERS = ("-1.5", "+3.0 ± 1.2%", "-")
 

@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 from engine_subjects import needs_cyllama, needs_xllamacpp
-from planning import planned_spec
+from recipe_makers import fitted_spec
 from server_worker import eventually, ready, worker_with
 from structlog.testing import capture_logs
 from tiny_gguf import write_tiny_gguf
@@ -27,7 +27,7 @@ def entries(file, names, keys=""):
 
 
 def memory_for(file, models, more_tokens):
-    return str(models * planned_spec(parse_catalogue(entries(file, "m"), "").get("m"), file).memory_bytes + more_tokens * TOKEN_BYTES)
+    return str(models * fitted_spec(parse_catalogue(entries(file, "m"), "").get("m"), file).memory_bytes + more_tokens * TOKEN_BYTES)
 
 
 async def generate(running, model, prompt_tokens=2, max_tokens=3, **fields):
@@ -36,7 +36,7 @@ async def generate(running, model, prompt_tokens=2, max_tokens=3, **fields):
 
 
 def cache(running, model):
-    spec = running.runtime.preparation.plans.running[model].spec
+    spec = running.runtime.preparation.recipes.running[model].spec
     return spec.total_context_tokens, spec.max_parallel
 
 
@@ -89,7 +89,7 @@ async def test_a_high_limit_costs_no_memory_up_front(file, tmp_path):
 async def test_an_answer_that_outgrows_the_cache_goes_on_after_a_restart_that_evicts(file, tmp_path, keys):
     catalogue = entries(file, "a", keys) + entries(file, "b")
     specs = parse_catalogue(catalogue, "")
-    memory = sum(planned_spec(spec, file).memory_bytes for spec in specs)
+    memory = sum(fitted_spec(spec, file).memory_bytes for spec in specs)
     async with worker_with(tmp_path, catalogue, memory=str(memory), threads=1) as running:
         await generate(running, "b")
         assert len(await generate(running, "a", 1500, 1200)) == 1200

@@ -10,7 +10,7 @@ from types import SimpleNamespace
 import pytest
 from engine_subjects import needs_xllamacpp
 from installed_servers import SEARCH_PATH
-from planning import planned_spec
+from recipe_makers import fitted_spec
 from server_worker import worker_with
 from structlog.testing import capture_logs
 from tiny_gguf import TINY_KINDS
@@ -194,7 +194,7 @@ async def test_text_that_is_withheld_for_a_stop_string_at_a_pause_is_not_lost(tm
 async def test_prompts_and_choices_that_do_not_fit_together_take_turns(tmp_path):
     path = TINY_KINDS["dense"](tmp_path / "m.gguf", only_words=True)
     entry = f'[models.m]\nsource = "path:{path}"\n{EXACT}'
-    memory = planned_spec(parse_catalogue(entry, "").get("m"), path).memory_bytes
+    memory = fitted_spec(parse_catalogue(entry, "").get("m"), path).memory_bytes
     async with worker_with(tmp_path, entry, memory=str(memory), threads=1) as running:
         fields = {"max_tokens": 300, "temperature": 0}
         results, _ = await post(running, COMPLETIONS, prompt=[words(900, seed) for seed in range(4)], **fields)
@@ -244,7 +244,7 @@ async def test_a_paused_stream_does_not_go_on_with_other_weights(tmp_path, short
         while not isinstance(await anext(stream), HttpChunk):
             pass
         TINY_KINDS["dense"](tmp_path / "new.gguf", only_words=True, seed=2).rename(tmp_path / "m.gguf")
-        running.runtime.preparation.plans.check_files("m")
+        running.runtime.preparation.recipes.check_files("m")
         running.runtime.core.cache.get("m").is_growing = True  # as if another request waited for a larger cache
         with pytest.raises(HandedOver):
             async for _ in stream:

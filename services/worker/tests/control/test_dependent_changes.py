@@ -171,7 +171,7 @@ async def test_a_quantized_model_follows_a_source_whose_change_had_to_wait(tmp_p
 async def test_a_model_does_not_start_with_an_adapter_that_was_removed(tmp_path, monkeypatch):
     async with member_in(tmp_path, monkeypatch) as member:
         await member.send(a=member.file("a"), lora=member.file("lora", base="a"))
-        member.runtime.preparation.plans.set_adapters("a", (AdapterFile("lora", str(tmp_path / "lora.gguf"), MB, "digest"),))
+        member.runtime.preparation.recipes.set_adapters("a", (AdapterFile("lora", str(tmp_path / "lora.gguf"), MB, "digest"),))
         await member.send(a=member.file("a"))
         await member.until(lambda: "lora" not in member.runtime.core.catalogue)
         spec = await member.ask("a")

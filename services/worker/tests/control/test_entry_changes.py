@@ -1,4 +1,4 @@
-"""Whatever happens meanwhile, a loaded model ends up with the plan of its entry, or with its last working one and a reported failure."""
+"""Whatever happens meanwhile, a loaded model ends up with the recipe of its entry, or with its last working one and a reported failure."""
 
 import asyncio
 import os
@@ -110,7 +110,7 @@ async def test_a_request_during_the_close_gets_the_new_entry_and_the_history_nam
         assert (unloaded.reason, "options.threads" in unloaded.detail, machine.engine.loads["a"]) == ("changed", True, 2)
 
 
-async def test_a_sole_replica_returns_to_its_working_plan_and_fails_no_request(tmp_path):
+async def test_a_sole_replica_returns_to_its_working_recipe_and_fails_no_request(tmp_path):
     async with machine_in(tmp_path) as machine:
         await machine.runtime.load("a", is_pinned=True)
         await machine.edit("a", threads=BROKEN, alias=1)
@@ -163,7 +163,7 @@ async def test_a_removed_model_is_not_kept_although_its_last_change_has_failed(t
 
 
 @pytest.mark.parametrize("seed", range(8))
-async def test_once_it_is_quiet_every_loaded_model_has_the_plan_of_its_entry_or_a_reported_failure(tmp_path, seed):
+async def test_once_it_is_quiet_every_loaded_model_has_the_recipe_of_its_entry_or_a_reported_failure(tmp_path, seed):
     async def request(name, words):
         with suppress(UnknownModel, ModelLoadFailed):  # it was removed, or had no working settings when it broke
             spec = await machine.ask(name, words)

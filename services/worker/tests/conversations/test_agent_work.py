@@ -18,7 +18,7 @@ from roost.relay.sse import split_events
 from roost.worker.conversations import store
 from roost.worker.core.memory import resizer
 from roost.worker.engines.slots import server_slots
-from roost.worker.plans import options
+from roost.worker.recipes import options
 from roost.worker.requests.generation import GenerationRequest
 
 pytestmark = [needs_xllamacpp, pytest.mark.slow]

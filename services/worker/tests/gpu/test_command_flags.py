@@ -6,12 +6,12 @@ from types import SimpleNamespace
 import pytest
 
 from roost.cluster.model_spec import ModelSpec
-from roost.worker.plans.facts import Facts
-from roost.worker.plans.gpu_placement import place_on_gpus, uses_gpu
-from roost.worker.plans.layouts import GpuSpace
+from roost.worker.recipes.facts import Facts
+from roost.worker.recipes.gpu_placement import place_on_gpus, uses_gpu
+from roost.worker.recipes.layouts import GpuSpace
 
 
-def planned(command, size, **keys):
+def intended(command, size, **keys):
     """Return the footprint on 3 GPUs that each hold 95 bytes of weights, or None on the CPU."""
     card = SimpleNamespace(total_bytes=100, context_bytes=5, margin_bytes=0, is_mig=False)
     space = GpuSpace.of([card] * 3, runs_builtin=True)
@@ -43,19 +43,19 @@ def planned(command, size, **keys):
     ],
 )
 def test_a_command_that_splits_or_spills_fits(command, size, gpus, host_bytes):
-    footprint = planned(command, size)
+    footprint = intended(command, size)
     assert (footprint.gpus, footprint.host_bytes) == (gpus, host_bytes)
     assert footprint.gpu_bytes <= 100
 
 
 def test_variables_count_as_flags_and_the_entrys_gpus_win():
-    assert planned("server", 50, options={"env.LLAMA_ARG_TENSOR_SPLIT": "1,1"}).gpus == 2
-    assert planned("server -sm row", 50, gpus=2).gpus == 2
+    assert intended("server", 50, options={"env.LLAMA_ARG_TENSOR_SPLIT": "1,1"}).gpus == 2
+    assert intended("server -sm row", 50, gpus=2).gpus == 2
 
 
 def test_a_command_without_gpu_layers_runs_on_the_cpu():
-    assert planned("llama-server -ngl 0", 150) is None
+    assert intended("llama-server -ngl 0", 150) is None
 
 
 def test_a_server_that_cannot_spill_needs_its_whole_size():
-    assert planned("server", 150).gpu_bytes > 100
+    assert intended("server", 150).gpu_bytes > 100

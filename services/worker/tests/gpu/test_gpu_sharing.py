@@ -155,7 +155,7 @@ async def test_in_a_container_a_models_own_growth_is_not_taken_for_another_progr
     server_gpus(CARD, hides_pids=True)
     async with gpu_worker(tmp_path, server("a", tmp_path, 85)) as running:
         await complete(running, "a")
-        await eventually(lambda: running.runtime.preparation.plans["a"].facts.gpu.measured)
+        await eventually(lambda: running.runtime.preparation.recipes["a"].facts.gpu.measured)
         await asyncio.sleep(0.3)
         await complete(running, "a", "vram=9")
         await asyncio.sleep(0.5)

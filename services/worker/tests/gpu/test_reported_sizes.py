@@ -1,4 +1,4 @@
-"""Plans follow the sizes that the real llama.cpp reports. The GPUs are stand-ins."""
+"""Recipes follow the sizes that the real llama.cpp reports. The GPUs are stand-ins."""
 
 import asyncio
 import os
@@ -22,13 +22,13 @@ from roost.worker.engines.process.child_process import ChildProcess
 from roost.worker.engines.process.sandbox import sandboxed_command
 from roost.worker.engines.sizes import parse_sizes
 from roost.worker.gpu.ggml import CHILD
-from roost.worker.plans import gpu_needs
-from roost.worker.plans.facts import Facts, Machine
-from roost.worker.plans.file_facts import read_gguf
-from roost.worker.plans.layouts import GpuSpace
-from roost.worker.plans.memory import estimate_file_memory
-from roost.worker.plans.plan import plan_for
-from roost.worker.plans.reported import after_report
+from roost.worker.recipes import gpu_needs
+from roost.worker.recipes.facts import Facts, Machine
+from roost.worker.recipes.file_facts import read_gguf
+from roost.worker.recipes.layouts import GpuSpace
+from roost.worker.recipes.memory import estimate_file_memory
+from roost.worker.recipes.recipe import recipe_for
+from roost.worker.recipes.reported import after_report
 from roost.worker.requests.generation import GenerationRequest
 
 pytestmark = pytest.mark.slow
@@ -38,7 +38,7 @@ MACHINES = {"the CPU": [], "one card": [24 * GB], "a small card": [6 * GB], "two
 
 
 async def report_for(spec, path):
-    """Return llama.cpp's sizes for a plan. No size keeps to limits of 0, so nothing is loaded."""
+    """Return llama.cpp's sizes for a recipe. No size keeps to limits of 0, so nothing is loaded."""
     setup = spec.gpu_setup
     gpus = len(setup.layers_per_gpu) if setup else 0
     spec = replace(
@@ -62,14 +62,14 @@ async def test_a_real_sized_model_is_planned_within_a_tenth_above_the_report(mod
     entry, space = read_model("m", {"source": f"path:{path}"}), GpuSpace(cards, CONTEXT_BYTES) if cards else None
     file = read_gguf(path, entry)
 
-    def planned():
-        return plan_for(entry, Facts(file=file, cache_tokens=32_768), Machine(64 * GB + sum(cards), 64 * GB, space)).spec
+    def intended():
+        return recipe_for(entry, Facts(file=file, cache_tokens=32_768), Machine(64 * GB + sum(cards), 64 * GB, space)).spec
 
     for _ in range(3):  # as a worker does, until the report leaves the placement as it is
-        before = planned()
+        before = intended()
         report = await report_for(before, path)
         file = replace(file, reported=after_report(file, before, report, has_loaded=False))
-        if (spec := planned()).gpu_setup == before.gpu_setup:
+        if (spec := intended()).gpu_setup == before.gpu_setup:
             break
     assert spec.gpu_setup == before.gpu_setup
     if cards:

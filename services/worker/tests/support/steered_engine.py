@@ -24,7 +24,7 @@ from roost.worker.engines.interface import (
     Sampling,
     Stalled,
 )
-from roost.worker.engines.replay import plan_replay
+from roost.worker.engines.replay import choose_replay
 
 MB = 1_000_000
 STATE = b"all that is known"
@@ -63,7 +63,7 @@ class SteeredModel:
         engine.most_running = max(engine.most_running, self.running)
         engine.samplings.append(sampling)
         try:
-            replay = plan_replay(resume, self.fingerprint)
+            replay = choose_replay(resume, self.fingerprint)
             has_kv_cache = resume is not None and resume.state is not None and b"".join(resume.state.take(self.fingerprint)) == STATE
             engine.kv_caches_used += has_kv_cache
             leaving = asyncio.Event()

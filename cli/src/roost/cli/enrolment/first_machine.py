@@ -25,12 +25,12 @@ from roost.cli.enrolment.issuer import CertificateIssuer
 from roost.cli.enrolment.join_token import new_join_token
 from roost.cli.enrolment.messages import TRUST_DOMAIN
 from roost.cli.enrolment.server import EnrolmentServer, listening_socket
-from roost.cli.enrolment.services import enter_directory_of, local_host, plan_first_machine, tls_files
+from roost.cli.enrolment.services import enter_directory_of, first_machine_processes, local_host, tls_files
 from roost.cli.enrolment.state import AUTHORITY_FILE, GOSSIP_KEYS_FILE, LOG_FOLDER, FirstMachineConfig, StateFolder
 from roost.cli.exits import ExitCode
 from roost.cli.local.cluster import StartFailed, is_listening
 from roost.cli.local.lifecycle import example_model
-from roost.cli.local.plan import PlannedPort, ProcessPlan
+from roost.cli.local.process_specs import PortSpec, ProcessSpec
 from roost.cli.local.processes import find_port_error
 from roost.cli.local.state_database import remember_once_used
 from roost.cli.local.supervisor import supervise
@@ -122,20 +122,20 @@ async def run_first_machine(folder: StateFolder, config: FirstMachineConfig, dat
 
     `database` is remembered once the coordinator uses it, so that a mistyped one does not replace the right one.
     """
-    plans, host = plan_first_machine(folder.path, config, database), bind_address(config.hosts)
-    enrolment = ProcessPlan("the enrolment server", "", (), (PlannedPort(config.port, "--join-port"),))
-    if problem := find_port_error(host, [enrolment, *plans]):
+    specs, host = first_machine_processes(folder.path, config, database), bind_address(config.hosts)
+    enrolment = ProcessSpec("the enrolment server", "", (), (PortSpec(config.port, "--join-port"),))
+    if problem := find_port_error(host, [enrolment, *specs]):
         raise StartFailed(problem)
     issuer = set_up(folder, config)
     configure("init", verbose=False, log_format="console", log_file=None)
     enter_directory_of(config.worker_flags)
     own = replace(tls_files(folder.path, "coordinator"), authority=None)  # joining machines have no client certificate yet
     server = EnrolmentServer(issuer, server_context(own, "http/1.1"))
-    print(f"Starting {', '.join(plan.name for plan in plans)}; state and logs in {folder.path}", flush=True)
+    print(f"Starting {', '.join(spec.name for spec in specs)}; state and logs in {folder.path}", flush=True)
     database_checked = asyncio.Event()
     with listening_socket(host, config.port) as listener:
         return await supervise(
-            plans,
+            specs,
             folder.path / LOG_FOLDER,
             partial(server.serve, listener),
             partial(keep_renewed, folder.path / f"{OPERATOR}.pem", issuer.renew_own),

@@ -15,7 +15,7 @@ from roost.cli.enrolment.client import EnrolmentClient
 from roost.cli.enrolment.errors import NotAMember
 from roost.cli.enrolment.hosts import canonical_hosts
 from roost.cli.enrolment.join_token import JoinToken
-from roost.cli.enrolment.services import NODE_KEY_FILE, WORKER_FOLDER, enter_directory_of, plan_joined_machine, tls_files
+from roost.cli.enrolment.services import NODE_KEY_FILE, WORKER_FOLDER, enter_directory_of, joined_machine_processes, tls_files
 from roost.cli.enrolment.state import AUTHORITY_FILE, GOSSIP_KEYS_FILE, LOG_FOLDER, JoinedMachineConfig, StateFolder, WorkerFlags
 from roost.cli.exits import ExitCode
 from roost.cli.local.supervisor import supervise
@@ -95,10 +95,10 @@ async def run_joined_machine(folder: StateFolder, config: JoinedMachineConfig) -
             raise
         print_stderr(f"roost: starting with the saved certificate, because it cannot be renewed now: {error}")
     enter_directory_of(config.worker_flags)
-    plans = plan_joined_machine(folder.path, config)
-    print(f"Starting {', '.join(plan.name for plan in plans)}; state and logs in {folder.path}", flush=True)
+    specs = joined_machine_processes(folder.path, config)
+    print(f"Starting {', '.join(spec.name for spec in specs)}; state and logs in {folder.path}", flush=True)
     renewing = partial(keep_renewed, folder.path / WORKER_CERTIFICATE, partial(renew, folder, config))
-    return await supervise(plans, folder.path / LOG_FOLDER, renewing, partial(_announce, folder, config))
+    return await supervise(specs, folder.path / LOG_FOLDER, renewing, partial(_announce, folder, config))
 
 
 def _hosts_for(server: EnrolmentClient, advertise: Sequence[str]) -> tuple[str, ...]:

@@ -1,4 +1,4 @@
-"""Plan the service processes that `roost init` and `roost join` run, each with its TLS files. Starts nothing."""
+"""Describe the service processes that `roost init` and `roost join` run, each with its TLS files. Starts nothing."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Final
 
 from roost.cli.enrolment.hosts import bind_address
 from roost.cli.enrolment.state import AUDIT_FILE, AUTHORITY_FILE, GOSSIP_KEYS_FILE, FirstMachineConfig, JoinedMachineConfig, WorkerFlags
-from roost.cli.local.plan import GATEWAY_GRPC_OFFSET, WILDCARDS, WORKER_MODULE, PlannedPort, ProcessPlan, flags_of
+from roost.cli.local.process_specs import GATEWAY_GRPC_OFFSET, WILDCARDS, WORKER_MODULE, PortSpec, ProcessSpec, flags_of
 from roost.cli.local.state_database import DATABASE_VARIABLE, remembered_database
 from roost.cli.subcommands.credentials import TOKENS
 from roost.client.transport.targets import SCHEME
@@ -81,8 +81,8 @@ def local_host(config: FirstMachineConfig) -> str:
     return WILDCARDS.get(bound, bound)
 
 
-def plan_first_machine(folder: Path, config: FirstMachineConfig, database: str = "") -> list[ProcessPlan]:
-    """Plan the processes of `roost init`: a coordinator, a gateway and, if configured, a gossip sidecar and a worker.
+def first_machine_processes(folder: Path, config: FirstMachineConfig, database: str = "") -> list[ProcessSpec]:
+    """Describe the processes of `roost init`: a coordinator, a gateway and, if configured, a gossip sidecar and a worker.
 
     `database` is by default the one that `folder` remembers.
     """
@@ -102,23 +102,23 @@ def plan_first_machine(folder: Path, config: FirstMachineConfig, database: str =
         *_tenants_flag(config, "GATEWAY"),
         *flags_of(state_dir=str(folder / "gateway")),
     ]
-    gateway_ports = tuple(PlannedPort(port, "--gateway-port") for port in (config.gateway_port, grpc_port))
-    coordinator_ports = (PlannedPort(config.coordinator_port, "--coordinator-port"),)
+    gateway_ports = tuple(PortSpec(port, "--gateway-port") for port in (config.gateway_port, grpc_port))
+    coordinator_ports = (PortSpec(config.coordinator_port, "--coordinator-port"),)
     environment = ((DATABASE_VARIABLE, database or remembered_database(folder)),)
-    plans = [
-        ProcessPlan("coordinator", "roost.coordinator", tuple(coordinator), coordinator_ports, environment),
-        ProcessPlan("gateway", "roost.gateway", tuple(gateway), gateway_ports, drain_s=_drain_s(GatewaySettings, gateway, "gateway")),
+    specs = [
+        ProcessSpec("coordinator", "roost.coordinator", tuple(coordinator), coordinator_ports, environment),
+        ProcessSpec("gateway", "roost.gateway", tuple(gateway), gateway_ports, drain_s=_drain_s(GatewaySettings, gateway, "gateway")),
     ]
     if config.has_sidecars:  # the first machine's sidecar is every other sidecar's seed, even without a worker beside it
-        plans.append(_sidecar(machine, config.gossip_port, config.sidecar_port, flags_of(models=config.models)))
+        specs.append(_sidecar(machine, config.gossip_port, config.sidecar_port, flags_of(models=config.models)))
     if config.has_worker:
         own = [
             *flags_of(advertise=config.hosts[0], sidecar=sidecar, models=config.models),
             *_tenants_flag(config, "WORKER"),
             *config.worker_flags.words,
         ]
-        plans.append(_worker(machine, local_host(config), config.coordinator_port, own))
-    return plans
+        specs.append(_worker(machine, local_host(config), config.coordinator_port, own))
+    return specs
 
 
 def _tenants_flag(config: FirstMachineConfig, service: str) -> list[str]:
@@ -126,8 +126,8 @@ def _tenants_flag(config: FirstMachineConfig, service: str) -> list[str]:
     return [] if os.environ.get(f"ROOST_{service}_TENANTS") else flags_of(tenants=config.tenants)
 
 
-def plan_joined_machine(folder: Path, config: JoinedMachineConfig) -> list[ProcessPlan]:
-    """Plan the processes of `roost join`: a worker and, if the cluster has them, a gossip sidecar."""
+def joined_machine_processes(folder: Path, config: JoinedMachineConfig) -> list[ProcessSpec]:
+    """Describe the processes of `roost join`: a worker and, if the cluster has them, a gossip sidecar."""
     machine, granted = _Machine(folder, config.name, config.hosts, NODE_KEY_FILE), config.grant.sidecar
     # The worker dials its sidecar at the advertised host, because a joined machine's certificates hold no loopback names.
     sidecar = "" if granted is None else join(config.hosts[0], granted.grpc_port)
@@ -138,7 +138,7 @@ def plan_joined_machine(folder: Path, config: JoinedMachineConfig) -> list[Proce
     return [_sidecar(machine, granted.gossip_port, granted.grpc_port, flags_of(seeds=",".join(granted.seeds))), worker]
 
 
-def _worker(machine: _Machine, coordinator_host: str, coordinator_port: int, own: Sequence[str]) -> ProcessPlan:
+def _worker(machine: _Machine, coordinator_host: str, coordinator_port: int, own: Sequence[str]) -> ProcessSpec:
     from roost.worker.settings import WorkerSettings  # noqa: PLC0415 - needs the worker extra
 
     arguments = [
@@ -147,7 +147,7 @@ def _worker(machine: _Machine, coordinator_host: str, coordinator_port: int, own
         *machine.tls_flags("worker"),
         *own,
     ]
-    return ProcessPlan("worker", WORKER_MODULE, tuple(arguments), (), drain_s=_drain_s(WorkerSettings, arguments, "worker"))
+    return ProcessSpec("worker", WORKER_MODULE, tuple(arguments), (), drain_s=_drain_s(WorkerSettings, arguments, "worker"))
 
 
 def _drain_s(kind: type[GatewaySettings | WorkerSettings], arguments: Sequence[str], service: str) -> float:
@@ -160,12 +160,12 @@ def _drain_s(kind: type[GatewaySettings | WorkerSettings], arguments: Sequence[s
         return 0.0
 
 
-def _sidecar(machine: _Machine, gossip_port: int, grpc_port: int, own: Sequence[str]) -> ProcessPlan:
+def _sidecar(machine: _Machine, gossip_port: int, grpc_port: int, own: Sequence[str]) -> ProcessSpec:
     arguments = [
         *flags_of(node_id=machine.name, host=bind_address(machine.hosts), port=gossip_port, grpc_port=grpc_port),
         *flags_of(advertise=join(machine.hosts[0], gossip_port), key_file=str(machine.folder / GOSSIP_KEYS_FILE)),
         *machine.tls_flags("sidecar"),
         *own,
     ]
-    ports = (PlannedPort(gossip_port, "--gossip-port"), PlannedPort(grpc_port, "--sidecar-port"))
-    return ProcessPlan("sidecar", "roost.gossip", tuple(arguments), ports)
+    ports = (PortSpec(gossip_port, "--gossip-port"), PortSpec(grpc_port, "--sidecar-port"))
+    return ProcessSpec("sidecar", "roost.gossip", tuple(arguments), ports)

@@ -1,1 +1,1 @@
-"""Plan, start, monitor and stop a cluster of local processes, for `roost up`."""
+"""Describe, start, monitor and stop a cluster of local processes, for `roost up`."""

@@ -11,7 +11,7 @@ from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import replace
 
-from roost.cli.local.plan import ETCD_MODULE, ProcessPlan
+from roost.cli.local.process_specs import ETCD_MODULE, ProcessSpec
 from roost.cli.local.processes import Child, Processes, find_port_error
 from roost.client.client import RoostClient
 from roost.client.errors import ClusterUnreachable
@@ -35,29 +35,29 @@ class StartFailed(RoostError):
         self.log_tail = log_tail
 
 
-async def start(processes: Processes, plans: Sequence[ProcessPlan], host: str) -> None:
+async def start(processes: Processes, specs: Sequence[ProcessSpec], host: str) -> None:
     """Start the local cluster's processes. Unless `host` is a loopback address, the gossip processes get a new encryption key.
 
     Raises StartFailed, before starting anything, if a port is unavailable.
     """
-    problem = find_port_error(host, plans)
+    problem = find_port_error(host, specs)
     if problem:
         raise StartFailed(problem)
     key_file = processes.log_dir / "gossip.key"
     if not is_loopback_host(host):
         write_file(key_file, base64.b64encode(secrets.token_bytes(32)).decode(), 0o600)
-    for plan in plans:
-        if plan.module == ETCD_MODULE:  # discard the election state of any previous run
-            await asyncio.to_thread(shutil.rmtree, processes.log_dir / plan.name, ignore_errors=True)
-        is_exposed = plan.module == "roost.gossip" and not is_loopback_host(host)
-        await processes.start(replace(plan, arguments=(*plan.arguments, "--key-file", str(key_file))) if is_exposed else plan)
+    for spec in specs:
+        if spec.module == ETCD_MODULE:  # discard the election state of any previous run
+            await asyncio.to_thread(shutil.rmtree, processes.log_dir / spec.name, ignore_errors=True)
+        is_exposed = spec.module == "roost.gossip" and not is_loopback_host(host)
+        await processes.start(replace(spec, arguments=(*spec.arguments, "--key-file", str(key_file))) if is_exposed else spec)
 
 
 async def wait_registered(
     processes: Processes, client: RoostClient, *, timeout_s: float, on_progress: Callable[[int], None]
 ) -> ClusterState:
     """Wait until the scheduler sees all workers as live, and return the cluster state. Raises StartFailed on timeout or process exit."""
-    names = {child.plan.name for child in processes.children if child.plan.is_worker}
+    names = {child.spec.name for child in processes.children if child.spec.is_worker}
     live: set[str] = set()
     try:
         async with asyncio.timeout(timeout_s):
@@ -72,7 +72,7 @@ async def wait_registered(
                         return state
                 await asyncio.sleep(POLL_S)
     except TimeoutError as error:
-        late = next((child for child in processes.children if child.plan.name in names - live), processes.children[0])
+        late = next((child for child in processes.children if child.spec.name in names - live), processes.children[0])
         message = f"{', '.join(sorted(names - live))} did not register within {timeout_s:g} s; the log is {late.log}"
         raise StartFailed(message, late.tail()) from error
 
@@ -109,7 +109,7 @@ async def state_or_none(client: RoostClient) -> ClusterState | None:
 
 
 def _exit_error(child: Child) -> StartFailed:
-    return StartFailed(f"{child.plan.name} {child.status_text()} while the cluster was starting; the log is {child.log}", child.tail())
+    return StartFailed(f"{child.spec.name} {child.status_text()} while the cluster was starting; the log is {child.log}", child.tail())
 
 
 @asynccontextmanager

@@ -9,7 +9,7 @@ import random
 import socket
 from dataclasses import replace
 
-from roost.cli.local.plan import GATEWAY_GRPC_OFFSET, GATEWAY_METRICS_OFFSET, ClusterOptions, plan_cluster
+from roost.cli.local.process_specs import GATEWAY_GRPC_OFFSET, GATEWAY_METRICS_OFFSET, ClusterOptions, cluster_processes
 from roost.cli.local.processes import probe_port
 
 MAX_PORT = 65535
@@ -46,16 +46,16 @@ def with_free_gateway_ports(options: ClusterOptions) -> tuple[ClusterOptions, li
 
     Return the updated options, and a message for the user about each changed port.
     """
-    planned = {each.port for plan in plan_cluster(replace(options, gateway_port=0)) for each in plan.ports}
+    wanted = {each.port for spec in cluster_processes(replace(options, gateway_port=0)) for each in spec.ports}
     messages: list[str] = []
 
     def choose(endpoint: str, default: int) -> int:
         port = default
         for _ in range(MAX_TRIES):  # if none is free, the start reports the last one
-            if port <= MAX_PORT and port not in planned and not _is_in_use(options.host, port):
+            if port <= MAX_PORT and port not in wanted and not _is_in_use(options.host, port):
                 break
             port = free_ports(1)
-        planned.add(port)
+        wanted.add(port)
         if port != default:
             messages.append(f"Port {default} is not available; the gateway serves {endpoint} on port {port} instead")
         return port

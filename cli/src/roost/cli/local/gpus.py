@@ -8,14 +8,14 @@ from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
 
-from roost.cli.local.plan import MAX_WORKERS, WorkerGpus
+from roost.cli.local.process_specs import MAX_WORKERS, WorkerGpus
 from roost.cluster.model_spec import COMMAND, LLAMA_SERVER, GpuSetup, ModelSpec
 from roost.service.catalogue_file import read_catalogue
 from roost.service.process.startup import CannotStart
 from roost.worker.gpu.devices import GpuDevice, setup_on
 from roost.worker.gpu.discovery import FoundGpus, find_gpus
-from roost.worker.plans.gpu_placement import uses_gpu
-from roost.worker.plans.layouts import GpuSpace
+from roost.worker.recipes.gpu_placement import uses_gpu
+from roost.worker.recipes.layouts import GpuSpace
 
 _NO_GPU = WorkerGpus(share=0)
 
@@ -34,7 +34,7 @@ class GpuDivision(NamedTuple):
 async def divide_gpus(models: Path | None, workers: int | None, default_workers: int, *, is_simulated: bool, adopts: bool) -> GpuDivision:
     """Divide this machine's GPUs among the workers of `roost up`. `workers` defaults to 1 for GPU models, else to `default_workers`."""
     count = default_workers if workers is None else workers
-    if not 1 <= count <= MAX_WORKERS or (adopts and models is None):  # the cluster's plan rejects a bad count
+    if not 1 <= count <= MAX_WORKERS or (adopts and models is None):  # the cluster's spec rejects a bad count
         return GpuDivision(count, (), [])
     if is_simulated:
         return GpuDivision(count, (_NO_GPU,) * count, [])

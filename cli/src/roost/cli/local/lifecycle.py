@@ -17,7 +17,7 @@ from pathlib import Path
 from roost.cli.exits import ExitCode
 from roost.cli.extras import with_package_installed
 from roost.cli.local.cluster import StartFailed, preparing, start, state_or_none, wait_listening, wait_registered
-from roost.cli.local.plan import METRICS_TOKEN_FILE, SIDECAR_METRICS_OFFSET, WILDCARDS, ClusterOptions, ProcessPlan
+from roost.cli.local.process_specs import METRICS_TOKEN_FILE, SIDECAR_METRICS_OFFSET, WILDCARDS, ClusterOptions, ProcessSpec
 from roost.cli.local.processes import Child, Processes, local_processes
 from roost.cli.local.state_database import choose_database, remember_once_used
 from roost.cli.output.json_views import generation_json, state_json
@@ -108,11 +108,11 @@ def ensure_folder(folder: Path, option: str, mode: int = FOLDER) -> Path:
 
 
 class ClusterLifecycle:
-    """Run a planned local cluster from startup to the final summary."""
+    """Run a local cluster from startup to the final summary."""
 
-    def __init__(self, cluster: ClusterOptions, plans: tuple[ProcessPlan, ...], options: UpOptions) -> None:
+    def __init__(self, cluster: ClusterOptions, specs: tuple[ProcessSpec, ...], options: UpOptions) -> None:
         self._cluster = cluster
-        self._plans = plans
+        self._specs = specs
         self._options = options
         self._run_summary = UpSummary()
         self._console = console_for(sys.stderr if options.as_json else sys.stdout)
@@ -167,7 +167,7 @@ class ClusterLifecycle:
 
     @property
     def _all_exited(self) -> bool:
-        return len(self._run_summary.ended_early) == len(self._plans)
+        return len(self._run_summary.ended_early) == len(self._specs)
 
     async def _start_and_watch(self, processes: Processes) -> None:
         async with RoostClient(self._cluster.targets, timeout_s=STATE_TIMEOUT_S) as client:
@@ -204,7 +204,7 @@ class ClusterLifecycle:
     async def _start(self, processes: Processes, client: RoostClient) -> None:
         workers = self._cluster.workers
         self._print_line(f"Starting {self._schedulers_text} and {workers} worker{'' if workers == 1 else 's'}; logs in {processes.log_dir}")
-        await start(processes, self._plans, self._cluster.host)
+        await start(processes, self._specs, self._cluster.host)
         with self._console.status(f"0 of {workers} workers have registered") as status:
             state = self._run_summary.state = await wait_registered(
                 processes,
@@ -266,7 +266,7 @@ class ClusterLifecycle:
             await asyncio.sleep(min(POLL_INTERVAL_S, max(0.0, ends_at - time.monotonic())))
 
     def _report_exit(self, child: Child, screen: Screen) -> None:
-        text = f"{child.plan.name} {child.status_text()}; it will not be restarted; the log is {child.log}"
+        text = f"{child.spec.name} {child.status_text()}; it will not be restarted; the log is {child.log}"
         self._run_summary.ended_early.append(text)
         screen.line(text)
 

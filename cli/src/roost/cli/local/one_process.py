@@ -22,7 +22,7 @@ from prometheus_client import CollectorRegistry
 
 from roost.cli.local.cluster import state_or_none
 from roost.cli.local.lifecycle import example_model
-from roost.cli.local.plan import LOOPBACK, WILDCARDS
+from roost.cli.local.process_specs import LOOPBACK, WILDCARDS
 from roost.cli.local.serve_settings import ServeOptions, ServeSettings, serve_settings
 from roost.cli.local.served_models import FILE, ServedModels
 from roost.cli.local.state_database import remember_once_used
@@ -178,16 +178,16 @@ def _unusable_models(specs: Iterable[ModelSpec], budget_bytes: int) -> Iterator[
 
 async def _find_damaged_files(running: RunningWorker, unusable: set[str]) -> None:
     """Check the whole header of each model's file, also of those that come later. That is too slow to delay the start for."""
-    plans = running.runtime.preparation.plans
+    recipes = running.runtime.preparation.recipes
     unchecked: asyncio.Queue[str] = asyncio.Queue()
-    plans.watch_entries(unchecked.put_nowait)
-    for spec in plans.catalogue:
+    recipes.watch_entries(unchecked.put_nowait)
+    for spec in recipes.catalogue:
         if spec.name not in unusable:
             unchecked.put_nowait(spec.name)
     while True:
         name = await unchecked.get()
         try:
-            if name in plans and plans[name].facts.file is not None and not plans.is_damaged(name):
+            if name in recipes and recipes[name].facts.file is not None and not recipes.is_damaged(name):
                 await running.reload.check_model(name)
         except ModelLoadFailed as error:
             get_logger().warning("model_cannot_load", model=name, why=error.why)

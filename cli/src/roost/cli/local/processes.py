@@ -14,7 +14,7 @@ from pathlib import Path
 
 from roost.cli.local import orphan_guard
 from roost.cli.local.orphan_guard import signal_group
-from roost.cli.local.plan import LOG_DIR_PLACEHOLDER, PlannedPort, ProcessPlan
+from roost.cli.local.process_specs import LOG_DIR_PLACEHOLDER, PortSpec, ProcessSpec
 from roost.cluster.prefix import MAX_KEEP_S
 from roost.service.files import PRIVATE, open_file
 from roost.service.process.addresses import join
@@ -30,8 +30,8 @@ TAIL_BYTES = 8192
 class Child:
     """A child process in its own process group, with a log file."""
 
-    def __init__(self, plan: ProcessPlan, process: asyncio.subprocess.Process, log: Path) -> None:
-        self.plan = plan
+    def __init__(self, spec: ProcessSpec, process: asyncio.subprocess.Process, log: Path) -> None:
+        self.spec = spec
         self.log = log
         self._process = process
         self._is_reaped = False  # once set, the group ID may have been reused and must not be signalled
@@ -88,19 +88,19 @@ class Processes:
         self.log_dir = log_dir
         self._guard = guard_process
 
-    async def start(self, plan: ProcessPlan) -> Child:
+    async def start(self, spec: ProcessSpec) -> Child:
         """Start a process, with its output appended to LOG_DIR/NAME.log."""
-        log = self.log_dir / f"{plan.name}.log"
+        log = self.log_dir / f"{spec.name}.log"
         with os.fdopen(open_file(log, os.O_WRONLY | os.O_APPEND, PRIVATE), "ab") as output:
             process = await asyncio.create_subprocess_exec(
-                *python_module(plan.module, *(argument.replace(LOG_DIR_PLACEHOLDER, str(self.log_dir)) for argument in plan.arguments)),
+                *python_module(spec.module, *(argument.replace(LOG_DIR_PLACEHOLDER, str(self.log_dir)) for argument in spec.arguments)),
                 stdin=asyncio.subprocess.DEVNULL,
                 stdout=output,
                 stderr=asyncio.subprocess.STDOUT,
-                env=os.environ | dict(plan.environment) | {"PYTHONUNBUFFERED": "1"},
+                env=os.environ | dict(spec.environment) | {"PYTHONUNBUFFERED": "1"},
                 process_group=0,  # Ctrl-C reaches only the parent, which stops the children in order
             )
-        child = Child(plan, process, log)
+        child = Child(spec, process, log)
         self.children.append(child)
         self._notify_guard(f"+{child.group}\n")
         return child
@@ -121,9 +121,9 @@ class Processes:
 
     async def stop(self, workers_s: float = WORKERS_STOP_S, others_s: float = SCHEDULERS_STOP_S) -> None:
         """Stop the workers first, so that they can deregister, then the other services. Kill any that outlast the timeouts."""
-        workers = [child for child in self.children if child.plan.is_worker]
-        await _terminate_all(workers, workers_s + max((keeping_s(child.plan) for child in workers), default=0.0))
-        await _terminate_all([child for child in self.children if not child.plan.is_worker], others_s)
+        workers = [child for child in self.children if child.spec.is_worker]
+        await _terminate_all(workers, workers_s + max((keeping_s(child.spec) for child in workers), default=0.0))
+        await _terminate_all([child for child in self.children if not child.spec.is_worker], others_s)
         self.kill()
         await _wait_for_exit(self.children, KILL_S)
         self.reap()
@@ -138,11 +138,11 @@ class Processes:
             self._guard.stdin.write(line.encode())
 
 
-def keeping_s(plan: ProcessPlan) -> float:
+def keeping_s(spec: ProcessSpec) -> float:
     """Return the time that a process may need at its stop to keep its conversations."""
-    setting = (os.environ | dict(plan.environment)).get("ROOST_WORKER_KEEP_CONVERSATIONS", "")
-    keeps = "--keep-conversations" in plan.arguments or setting.lower() in ("1", "on", "t", "true", "y", "yes")
-    return MAX_KEEP_S if plan.is_worker and keeps else 0.0
+    setting = (os.environ | dict(spec.environment)).get("ROOST_WORKER_KEEP_CONVERSATIONS", "")
+    keeps = "--keep-conversations" in spec.arguments or setting.lower() in ("1", "on", "t", "true", "y", "yes")
+    return MAX_KEEP_S if spec.is_worker and keeps else 0.0
 
 
 async def _terminate_all(children: Sequence[Child], timeout_s: float) -> None:
@@ -180,13 +180,13 @@ async def local_processes(log_dir: Path) -> AsyncIterator[Processes]:
                 await guard_process.wait()
 
 
-def find_port_error(host: str, plans: Sequence[ProcessPlan]) -> str:
-    """Return an error message for the first planned port that cannot be bound, or "" if all can."""
-    for plan in plans:
-        for planned in plan.ports:
-            problem = _bind_error(host, planned)
+def find_port_error(host: str, specs: Sequence[ProcessSpec]) -> str:
+    """Return an error message for the first port that cannot be bound, or "" if all can."""
+    for spec in specs:
+        for wanted in spec.ports:
+            problem = _bind_error(host, wanted)
             if problem:
-                return f"{plan.name} cannot listen on {join(host, planned.port)}: {problem}"
+                return f"{spec.name} cannot listen on {join(host, wanted.port)}: {problem}"
     return ""
 
 
@@ -198,13 +198,13 @@ def probe_port(host: str, port: int) -> None:
         probe.bind(address)
 
 
-def _bind_error(host: str, planned: PlannedPort) -> str:
+def _bind_error(host: str, wanted: PortSpec) -> str:
     """Try to bind a port. Return the cause of failure and a fix, or "" on success."""
     try:
-        probe_port(host, planned.port)
+        probe_port(host, wanted.port)
     except (OSError, UnicodeError) as error:
         number, why = (error.errno, error.strerror or str(error)) if isinstance(error, OSError) else (0, "no such host")
         if number in (errno.EADDRINUSE, errno.EACCES):
-            return f"{'the port is in use' if number == errno.EADDRINUSE else why}; choose another with {planned.option}"
+            return f"{'the port is in use' if number == errno.EADDRINUSE else why}; choose another with {wanted.option}"
         return f"{why}; give an address of this machine with --host"
     return ""

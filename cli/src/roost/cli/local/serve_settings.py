@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from roost.cli.local.plan import GATEWAY_GRPC_OFFSET, LOOPBACK, METRICS_TOKEN_FILE
+from roost.cli.local.process_specs import GATEWAY_GRPC_OFFSET, LOOPBACK, METRICS_TOKEN_FILE
 from roost.cli.local.served_models import FILE, ServedModels
 from roost.cli.local.state_database import choose_database
 from roost.coordinator.settings import CoordinatorSettings

@@ -16,7 +16,7 @@ from typing import Final
 from roost.cli.exits import ExitCode
 from roost.cli.local.cluster import StartFailed
 from roost.cli.local.lifecycle import StopSignalHandler, ensure_folder
-from roost.cli.local.plan import ProcessPlan
+from roost.cli.local.process_specs import ProcessSpec
 from roost.cli.local.processes import Child, Processes, keeping_s, local_processes
 from roost.cli.runner import handle_signals, print_stderr
 from roost.service.files import PRIVATE, PRIVATE_FOLDER, open_file
@@ -34,42 +34,42 @@ MAX_LOG_BYTES: Final = 50_000_000  # per process; one older file of this size is
 class _Service:
     """A process that is restarted when it exits. While it is down, `child` is None and `start_at` is its next start (monotonic time)."""
 
-    plan: ProcessPlan
+    spec: ProcessSpec
     child: Child | None = None
     start_at: float = 0.0
     backoff_s: float = FIRST_BACKOFF_S
     restarts: int = 0
 
 
-async def supervise(plans: Sequence[ProcessPlan], log_dir: Path, *background_jobs: Callable[[], Coroutine[None, None, None]]) -> ExitCode:
-    """Run the planned processes, restarting any that exit, and the background jobs until SIGINT, SIGTERM or SIGHUP.
+async def supervise(specs: Sequence[ProcessSpec], log_dir: Path, *background_jobs: Callable[[], Coroutine[None, None, None]]) -> ExitCode:
+    """Run the processes, restarting any that exit, and the background jobs until SIGINT, SIGTERM or SIGHUP.
 
-    Processes with requests stop one at a time, in the order of `plans`, so that each can still use the others while it drains.
+    Processes with requests stop one at a time, in the order of `specs`, so that each can still use the others while it drains.
     If a job raises, stop the processes and raise its error. Raises StartFailed if a process rejects its settings at its first start.
     """
     async with local_processes(ensure_folder(log_dir, "dir", PRIVATE_FOLDER)) as processes:
-        running = asyncio.ensure_future(_run_together([_keep_running(processes, plans), *(job() for job in background_jobs)]))
+        running = asyncio.ensure_future(_run_together([_keep_running(processes, specs), *(job() for job in background_jobs)]))
         handler = StopSignalHandler(running, processes)
         with handle_signals(handler, signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
             await asyncio.wait([running])
             if handler.count == 1:
-                limit_s = sum((plan.drain_s or 0) + keeping_s(plan) for plan in plans)
+                limit_s = sum((spec.drain_s or 0) + keeping_s(spec) for spec in specs)
                 print_stderr(f"Stopping when the running requests have finished, or in {limit_s:g} s. A second Ctrl-C stops at once.")
-            for plan in plans:
-                await _drain(processes, plan)
+            for spec in specs:
+                await _drain(processes, spec)
             await processes.stop(EXIT_S, EXIT_S)
     if not running.cancelled():
         running.result()
     return ExitCode.INTERRUPTED if handler.count > 1 else ExitCode.OK
 
 
-async def _drain(processes: Processes, plan: ProcessPlan) -> None:
+async def _drain(processes: Processes, spec: ProcessSpec) -> None:
     """Stop a process that has requests to finish, and kill it if it outlasts its own timeout."""
-    child = next((each for each in processes.children if each.plan is plan), None)
-    if child is not None and plan.drain_s is not None:
+    child = next((each for each in processes.children if each.spec is spec), None)
+    if child is not None and spec.drain_s is not None:
         child.terminate()
         with suppress(TimeoutError):
-            await asyncio.wait_for(child.wait(), plan.drain_s + keeping_s(plan) + EXIT_S)
+            await asyncio.wait_for(child.wait(), spec.drain_s + keeping_s(spec) + EXIT_S)
         child.kill()
 
 
@@ -83,17 +83,17 @@ async def _run_together(coroutines: Sequence[Coroutine[None, None, None]]) -> No
         raise errors.exceptions[0] from None
 
 
-async def _keep_running(processes: Processes, plans: Sequence[ProcessPlan]) -> None:
-    services = {plan.name: _Service(plan) for plan in plans}
+async def _keep_running(processes: Processes, specs: Sequence[ProcessSpec]) -> None:
+    services = {spec.name: _Service(spec) for spec in specs}
     while True:
         for child in processes.reap():
             processes.forget(child)
-            _schedule_restart(services[child.plan.name], child)
+            _schedule_restart(services[child.spec.name], child)
         for service in services.values():
             if service.child is not None:
                 await _rotate_if_large(service.child.log)
             elif time.monotonic() >= service.start_at:
-                service.child, service.start_at = await processes.start(service.plan), time.monotonic()
+                service.child, service.start_at = await processes.start(service.spec), time.monotonic()
         await asyncio.sleep(POLL_S)
 
 
@@ -101,10 +101,10 @@ def _schedule_restart(service: _Service, child: Child) -> None:
     now = time.monotonic()
     if child.exit_status == EXIT_CANNOT_START and not service.restarts:
         print_stderr(child.tail())
-        raise StartFailed(f"{child.plan.name} cannot start; the log is {child.log}")
+        raise StartFailed(f"{child.spec.name} cannot start; the log is {child.log}")
     if now - service.start_at >= STABLE_S:
         service.backoff_s = FIRST_BACKOFF_S
-    print_stderr(f"{child.plan.name} {child.status_text()}; restarting it in {service.backoff_s:g} s; the log is {child.log}")
+    print_stderr(f"{child.spec.name} {child.status_text()}; restarting it in {service.backoff_s:g} s; the log is {child.log}")
     service.child, service.start_at = None, now + service.backoff_s
     service.backoff_s = min(2 * service.backoff_s, MAX_BACKOFF_S)
     service.restarts += 1

@@ -14,8 +14,8 @@ from roost.cli.extras import missing_extra
 from roost.cli.local import etcd
 from roost.cli.local.gateway_ports import with_free_gateway_ports
 from roost.cli.local.lifecycle import ClusterLifecycle, UpOptions
-from roost.cli.local.plan import BASE_ETCD_PORT, BASE_GOSSIP_PORT, BASE_SIDECAR_PORT, ClusterOptions, Mode, plan_cluster
 from roost.cli.local.preconditions import check_installed, checked_models
+from roost.cli.local.process_specs import BASE_ETCD_PORT, BASE_GOSSIP_PORT, BASE_SIDECAR_PORT, ClusterOptions, Mode, cluster_processes
 from roost.cli.options import START, examples, not_negative, positive
 from roost.cli.runner import print_stderr, run
 from roost.cluster.models.builtin_models import builtin_catalogue
@@ -329,7 +329,7 @@ def up(
                 if cluster.state_dir:
                     make_folder(Path(cluster.state_dir), PRIVATE_FOLDER)
                     held.enter_context(locked(Path(cluster.state_dir, "running.lock")))
-            return await ClusterLifecycle(cluster, plan_cluster(cluster), options).run()
+            return await ClusterLifecycle(cluster, cluster_processes(cluster), options).run()
 
     run(main, as_json=as_json)
 

@@ -419,7 +419,7 @@ class Flow(Generic[TargetT, DecisionT]):
         worker_id = self._decision.worker_id
         if isinstance(event, WorkerRejected) and event.kind is FailureKind.MODEL_FAILED:
             failures.record_model_failure(self._decision.model, Failure(worker_id, str(event.error)))
-            return self._back_off(0.0, now, is_planned=True)
+            return self._back_off(0.0, now, is_expected=True)
         if isinstance(event, WorkerRejected) and event.kind is not None:
             failures.record_rejection(worker_id, event.error, event.kind, event.retry_after_s)
             if isinstance(event.error, HandedOver):  # a migration or re-route does not use up an attempt
@@ -429,12 +429,14 @@ class Flow(Generic[TargetT, DecisionT]):
             failures.record_failure(Failure(worker_id, event.why), event.kind)
         self._cause = None
         self._searching_since, self._retries = now, failures.count - 1
-        return self._back_off(0.0, now, is_planned=isinstance(event, WorkerRejected) and isinstance(event.error, HandedOver))
+        return self._back_off(0.0, now, is_expected=isinstance(event, WorkerRejected) and isinstance(event.error, HandedOver))
 
-    def _back_off(self, retry_after_s: float, now: float, *, is_planned: bool = False) -> Effect[TargetT, DecisionT]:
+    def _back_off(self, retry_after_s: float, now: float, *, is_expected: bool = False) -> Effect[TargetT, DecisionT]:
         """Pause before the next try, or give up if no attempt or time is left. A planned migration needs no backoff."""
         waited_for = now - self._searching_since
-        wait_s = 0.0 if is_planned else self._config.backoff.wait_s(self._retries, self._rng, age_s=waited_for, retry_after_s=retry_after_s)
+        wait_s = (
+            0.0 if is_expected else self._config.backoff.wait_s(self._retries, self._rng, age_s=waited_for, retry_after_s=retry_after_s)
+        )
         self._retries += 1
         self._round.restart()
         self._pause_until = now + wait_s

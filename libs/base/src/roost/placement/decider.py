@@ -361,7 +361,7 @@ class Decider:
         if not applied.is_accepted:
             return False
         self.placer.settle(state.node_id, state.outcomes, now)
-        self.background.spare.confirm(state.node_id, state.outcomes, now - self.config.reservation_bound_s)
+        self.background.capacity.confirm(state.node_id, state.outcomes, now - self.config.reservation_bound_s)
         if self.config.is_view_shared:
             self.placer.statistics.set_counters(applied.entry.counters)
         self._on_entry_changed(applied.before, applied.entry, now)
@@ -376,7 +376,7 @@ class Decider:
         applied = view.apply(state, written_at, is_streamed=True)
         if applied.is_accepted and liveness is _LIVE:
             self.placer.confirm_reservations(name, event.arrived_before)
-            self.background.spare.confirm(name, made_before=event.arrived_before)
+            self.background.capacity.confirm(name, made_before=event.arrived_before)
         view.set_liveness(name, liveness, now)
         self._on_entry_changed(before, view.entries[name], now)
         return applied.is_accepted

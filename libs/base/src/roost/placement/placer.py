@@ -364,7 +364,7 @@ class Placer:
         if estimate.load_s is not None:
             action, is_join = _COLD_START, estimate.is_loading or request.model in chosen.reserved.by_model
             if cost is not None and not is_join:
-                spare_copies = self._eviction.spare_replicas(chosen, request.model)
+                spare_copies = self._eviction.surplus_replicas(chosen, request.model)
         if moves:
             action = _MIGRATE
         records = self.records

@@ -137,6 +137,6 @@ class Planner:
     def _start_load(self, load: PlannedLoad, now: float) -> None:
         context = self._placer.plan_context
         target = context.fleet.get(load.node_id)
-        spare_copies = () if load.in_place_of or target is None else context.eviction.spare_replicas(target, load.model)
+        spare_copies = () if load.in_place_of or target is None else context.eviction.surplus_replicas(target, load.model)
         self._placer.record_load_command(load.node_id, load.model, now)
         self._emit(LoadEffect(load.node_id, load.model, load.why, Victims(load.in_place_of, spare_copies, load.evicts_no_other)))

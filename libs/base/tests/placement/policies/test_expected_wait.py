@@ -137,7 +137,7 @@ def test_a_replica_is_not_spare_on_a_worker_with_a_queue_whose_models_gossip_omi
     fleet, costs, _ = placer.plan_context
     candidate = fleet.get("w")
     assert candidate is not None
-    assert (costs.eviction.plan_for(candidate, "llama-7b").eviction_s > 0) is is_missed
+    assert (costs.eviction.forecast_for(candidate, "llama-7b").eviction_s > 0) is is_missed
 
 
 def test_without_measured_service_times_a_model_loads_into_free_memory_whatever_the_other_demand() -> None:
@@ -181,7 +181,7 @@ def test_evicting_one_of_three_lightly_used_replicas_has_a_cost_if_they_have_few
     there = fleet.get("a")
     assert there is not None
     assert (costs.eviction.eviction_cost_s(there, "phi-2") > 0) == is_missed
-    assert costs.eviction.spare_replicas(there, "llama-7b") == (() if is_missed else ("phi-2",))
+    assert costs.eviction.surplus_replicas(there, "llama-7b") == (() if is_missed else ("phi-2",))
 
 
 @st.composite

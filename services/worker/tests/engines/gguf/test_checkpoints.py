@@ -4,14 +4,14 @@ from dataclasses import replace
 
 import pytest
 from engine_subjects import llama_server_spec
-from planning import estimate_file_memory
+from recipe_makers import estimate_file_memory
 from tiny_gguf import write_tiny_hybrid_gguf
 
 from roost.cluster.model_spec import COMMAND
 from roost.worker.engines.command.command_line import template_of
-from roost.worker.plans.file_facts import read_gguf
-from roost.worker.plans.gpu_needs import llama_needs
-from roost.worker.plans.llama_layout import ON_ONE_GPU, device_uses
+from roost.worker.recipes.file_facts import read_gguf
+from roost.worker.recipes.gpu_needs import llama_needs
+from roost.worker.recipes.llama_layout import ON_ONE_GPU, device_uses
 
 STATE = 4 * 64 * 2  # of the tiny model's recurrent block
 VARIABLE = "LLAMA_ARG_CTX_CHECKPOINTS"

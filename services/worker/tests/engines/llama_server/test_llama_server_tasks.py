@@ -15,7 +15,7 @@ from typing import Any
 import gguf
 import pytest
 from engine_subjects import llama_server_spec, needs_xllamacpp
-from planning import planned_spec
+from recipe_makers import fitted_spec
 from stub_hub import stub_hub
 from tiny_encoders import write_tiny_bert, write_tiny_projector
 from tiny_gguf import write_tiny_gguf
@@ -140,7 +140,7 @@ async def test_a_projector_beside_the_model_makes_the_reply_depend_on_the_image(
 async def test_a_missing_or_wrong_projector_fails_the_check(served: Served, tiny_model: Path, name: str) -> None:
     spec = ModelSpec("tiny", "llama-server", f"path:{tiny_model}", options={"mmproj": name})
     with pytest.raises(ModelLoadFailed, match=r"options\.mmproj"):
-        await served.engine.check(planned_spec(spec, tiny_model))
+        await served.engine.check(fitted_spec(spec, tiny_model))
 
 
 @pytest.mark.parametrize("name", ["hf:org/repo/mmproj.gguf", "a\0.gguf"])
@@ -151,8 +151,8 @@ def test_a_projector_must_be_a_path(tiny_model: Path, name: str) -> None:
 
 def test_a_projector_counts_against_the_memory_budget(tiny_model: Path, tmp_path: Path) -> None:
     projector, spec = write_tiny_projector(tmp_path / "mmproj.gguf"), llama_server_spec(tiny_model, size_bytes=0)
-    plan = partial(planned_spec, path=tiny_model)
-    assert plan(replace(spec, options={"mmproj": str(projector)})).memory_bytes > plan(spec).memory_bytes + projector.stat().st_size
+    recipe = partial(fitted_spec, path=tiny_model)
+    assert recipe(replace(spec, options={"mmproj": str(projector)})).memory_bytes > recipe(spec).memory_bytes + projector.stat().st_size
 
 
 @pytest.mark.parametrize("source", ["{hub}/org/repo/resolve/main/tiny.gguf", "hf:org/repo/tiny.gguf"])

@@ -46,7 +46,7 @@ async def test_a_new_date_restarts_no_model_but_new_content_does(tmp_path):
             os.utime(draft, (seconds, seconds))
             assert running.runtime.preparation.restart_cause("m") is None
         change_one_tensor(path)
-        await running.runtime.preparation.plans.sample_files("m")
+        await running.runtime.preparation.recipes.sample_files("m")
         assert running.runtime.preparation.restart_cause("m") is not None
 
 

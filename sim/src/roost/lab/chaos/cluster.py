@@ -14,7 +14,16 @@ from typing import Final
 
 from roost.cli.local import etcd
 from roost.cli.local.gateway_ports import free_ports
-from roost.cli.local.plan import COORDINATOR, ETCD_MEMBERS, ETCD_MODULE, ClusterOptions, Mode, PlannedPort, ProcessPlan, plan_cluster
+from roost.cli.local.process_specs import (
+    COORDINATOR,
+    ETCD_MEMBERS,
+    ETCD_MODULE,
+    ClusterOptions,
+    Mode,
+    PortSpec,
+    ProcessSpec,
+    cluster_processes,
+)
 from roost.cluster.catalogue import default_catalogue_text, parse_catalogue
 from roost.cluster.errors import ModelLoadFailed
 from roost.lab.chaos.core.scenario import PROXY, SERVER, ChaosBackend, ChaosScenario, FaultKind
@@ -58,10 +67,10 @@ class MissingPrerequisite(Exception):
 
 @dataclass(frozen=True)
 class ChaosSetup:
-    """A chaos test's cluster before it starts. `plans` describes each process to launch; `folder` holds logs and workers' files."""
+    """A chaos test's cluster before it starts. `specs` describes each process to launch; `folder` holds logs and workers' files."""
 
     options: ClusterOptions
-    plans: tuple[ProcessPlan, ...]
+    specs: tuple[ProcessSpec, ...]
     folder: Path
     model_file: Path | None
 
@@ -91,8 +100,8 @@ async def prepare_cluster(scenario: ChaosScenario, folder: Path) -> AsyncIterato
     model_file = await _real_file() if scenario.backend is ChaosBackend.REAL else None
     async with _disk(folder, is_small=scenario.backend is ChaosBackend.SMALL_DISK):
         options = _options(scenario, folder)
-        plans = _with_helpers(scenario, plan_cluster(options), options, folder)
-        setup = ChaosSetup(options, plans, folder, model_file)
+        specs = _with_helpers(scenario, cluster_processes(options), options, folder)
+        setup = ChaosSetup(options, specs, folder, model_file)
         await asyncio.to_thread(_write_files, setup, scenario)
         yield setup
 
@@ -122,43 +131,43 @@ def _options(scenario: ChaosScenario, folder: Path) -> ClusterOptions:
 
 
 def _with_helpers(
-    scenario: ChaosScenario, plans: tuple[ProcessPlan, ...], options: ClusterOptions, folder: Path
-) -> tuple[ProcessPlan, ...]:
+    scenario: ChaosScenario, specs: tuple[ProcessSpec, ...], options: ClusterOptions, folder: Path
+) -> tuple[ProcessSpec, ...]:
     """Add the helper processes that a chaos scenario injects faults into: a gRPC proxy or a fake model server for each worker."""
     port = options.base_sidecar_port + scenario.workers
-    helpers: list[ProcessPlan] = []
-    changed: list[ProcessPlan] = []
-    for plan in plans:
-        if not plan.is_worker:
-            changed.append(_with_own_etcd_address(plan, options))
+    helpers: list[ProcessSpec] = []
+    changed: list[ProcessSpec] = []
+    for spec in specs:
+        if not spec.is_worker:
+            changed.append(_with_own_etcd_address(spec, options))
             continue
-        number = int(plan.name.rpartition("-")[2])
+        number = int(spec.name.rpartition("-")[2])
         flags = [*scenario.worker_flags, "--models", str(_catalogue(folder, number))]
-        helper_port = PlannedPort(port + number, "--base-sidecar-port")
+        helper_port = PortSpec(port + number, "--base-sidecar-port")
         if scenario.backend is ChaosBackend.PROXIES:
             flags += ["--advertise", f"{HOST}:{helper_port.port}"]
-            arguments = (str(helper_port.port), f"{HOST}:{plan.ports[0].port}")
-            helpers.append(ProcessPlan(f"{PROXY}-{number}", "roost.lab.chaos.stand_ins.proxy", arguments, (helper_port,)))
+            arguments = (str(helper_port.port), f"{HOST}:{spec.ports[0].port}")
+            helpers.append(ProcessSpec(f"{PROXY}-{number}", "roost.lab.chaos.stand_ins.proxy", arguments, (helper_port,)))
         elif scenario.backend is ChaosBackend.SERVERS:
             helpers.append(
-                ProcessPlan(f"{SERVER}-{number}", "roost.lab.chaos.stand_ins.model_server", (str(helper_port.port),), (helper_port,))
+                ProcessSpec(f"{SERVER}-{number}", "roost.lab.chaos.stand_ins.model_server", (str(helper_port.port),), (helper_port,))
             )
-        changed.append(replace(plan, arguments=(*plan.arguments, *flags)))
+        changed.append(replace(spec, arguments=(*spec.arguments, *flags)))
     return (*helpers, *changed)
 
 
-def _with_own_etcd_address(plan: ProcessPlan, options: ClusterOptions) -> ProcessPlan:
+def _with_own_etcd_address(spec: ProcessSpec, options: ClusterOptions) -> ProcessSpec:
     """Make each coordinator reach etcd at a different IP address, so that a firewall rule can cut off just one coordinator."""
-    addresses = [etcd_address_for(coordinator.name) for coordinator in coordinators_of(plan_cluster(options))]
-    if plan.module == ETCD_MODULE:
-        port = plan.ports[0].port
+    addresses = [etcd_address_for(coordinator.name) for coordinator in coordinators_of(cluster_processes(options))]
+    if spec.module == ETCD_MODULE:
+        port = spec.ports[0].port
         further = ("--listen-client-urls", ",".join(f"http://{address}:{port}" for address in (HOST, *addresses)))
-    elif plan.name.startswith(COORDINATOR) and options.has_etcd:
+    elif spec.name.startswith(COORDINATOR) and options.has_etcd:
         ports = range(options.base_etcd_port, options.base_etcd_port + 2 * ETCD_MEMBERS, 2)
-        further = ("--etcd", ",".join(f"{etcd_address_for(plan.name)}:{port}" for port in ports))
+        further = ("--etcd", ",".join(f"{etcd_address_for(spec.name)}:{port}" for port in ports))
     else:
-        return plan
-    return replace(plan, arguments=(*plan.arguments, *further))
+        return spec
+    return replace(spec, arguments=(*spec.arguments, *further))
 
 
 def _write_files(setup: ChaosSetup, scenario: ChaosScenario) -> None:

@@ -13,7 +13,7 @@ from typing import Final
 
 from roost.cli.local.cluster import wait_listening, wait_registered
 from roost.cli.local.orphan_guard import signal_group
-from roost.cli.local.plan import ProcessPlan
+from roost.cli.local.process_specs import ProcessSpec
 from roost.cli.local.processes import Child, Processes
 from roost.client.client import RoostClient
 from roost.lab.chaos.cluster import HOST, MODEL, ChaosSetup, apply_file_fault, fill_disk, free_disk
@@ -50,20 +50,20 @@ class FaultTarget:
         await wait_registered(self.processes, self.client, timeout_s=START_TIMEOUT_S, on_progress=lambda _: None)
         if self.setup.options.has_etcd:
             async with asyncio.timeout(START_TIMEOUT_S):
-                await wait_for_etcd_leader(self.setup.plans)
-                await wait_for_leader(coordinators_of(self.setup.plans))
+                await wait_for_etcd_leader(self.setup.specs)
+                await wait_for_leader(coordinators_of(self.setup.specs))
 
-    async def process(self, name: str) -> ProcessPlan:
+    async def process(self, name: str) -> ProcessSpec:
         """Return the launch settings of the process that a fault targets.
 
         `name` is a process name, LEADER for the current leading coordinator, or ETCD_LEADER for the current etcd leader.
         """
         async with asyncio.timeout(START_TIMEOUT_S):
             if name == LEADER:
-                return await wait_for_leader(coordinators_of(self.setup.plans))
+                return await wait_for_leader(coordinators_of(self.setup.specs))
             if name == ETCD_LEADER:
-                return await wait_for_etcd_leader(self.setup.plans)
-        return next(plan for plan in self.setup.plans if plan.name == name)
+                return await wait_for_etcd_leader(self.setup.specs)
+        return next(spec for spec in self.setup.specs if spec.name == name)
 
 
 async def inject_faults(faults: Sequence[ScheduledFault], target: FaultTarget, rng: random.Random, begins: float) -> None:
@@ -72,7 +72,7 @@ async def inject_faults(faults: Sequence[ScheduledFault], target: FaultTarget, r
     Raises TimeoutError if a terminated process does not exit.
     """
     loop = asyncio.get_running_loop()
-    by_name: dict[str, ProcessPlan] = {}
+    by_name: dict[str, ProcessSpec] = {}
     async with network() as network_faults:
         for fault in faults:
             await asyncio.sleep(begins + fault.at_s - loop.time())
@@ -81,54 +81,54 @@ async def inject_faults(faults: Sequence[ScheduledFault], target: FaultTarget, r
             await _inject_fault(fault.kind, by_name[fault.process], target, network_faults, rng)
 
 
-async def _inject_fault(kind: FaultKind, plan: ProcessPlan, target: FaultTarget, network_faults: NetworkFaults, rng: random.Random) -> None:
+async def _inject_fault(kind: FaultKind, spec: ProcessSpec, target: FaultTarget, network_faults: NetworkFaults, rng: random.Random) -> None:
     if kind is FaultKind.HEAL:
         await network_faults.heal()
     elif kind.is_network_fault:
-        await network_faults.drop_packets(kind, plan)
+        await network_faults.drop_packets(kind, spec)
     elif kind is FaultKind.GARBAGE:
-        await send_garbage(plan, rng)
+        await send_garbage(spec, rng)
     elif kind is FaultKind.MISBEHAVING_CLIENTS:
-        await run_misbehaving_clients(plan, MODEL)
+        await run_misbehaving_clients(spec, MODEL)
     elif kind is FaultKind.DRAIN:
-        await target.client.drain_worker(plan.name, grace_s=0.0)
+        await target.client.drain_worker(spec.name, grace_s=0.0)
     elif kind is FaultKind.UNDRAIN:
         await target.wait_until_healthy()
-        await target.client.drain_worker(plan.name, resume=True)
+        await target.client.drain_worker(spec.name, resume=True)
     elif kind in DISK_ACTIONS:
         await asyncio.to_thread(DISK_ACTIONS[kind], target.setup.folder)
     elif kind in {FaultKind.CORRUPT, FaultKind.REMOVE, FaultKind.RESTORE}:
-        await asyncio.to_thread(apply_file_fault, kind, target.setup, int(plan.name.rpartition("-")[2]))
+        await asyncio.to_thread(apply_file_fault, kind, target.setup, int(spec.name.rpartition("-")[2]))
     else:
-        await _signal(kind, plan, target.processes)
+        await _signal(kind, spec, target.processes)
     if kind is FaultKind.RESTART_AND_WAIT:
-        await wait_listening(target.processes, (HOST, plan.ports[0].port), timeout_s=START_TIMEOUT_S)
+        await wait_listening(target.processes, (HOST, spec.ports[0].port), timeout_s=START_TIMEOUT_S)
         await target.wait_until_healthy()
 
 
-async def _signal(kind: FaultKind, plan: ProcessPlan, processes: Processes) -> None:
+async def _signal(kind: FaultKind, spec: ProcessSpec, processes: Processes) -> None:
     """Start, stop or signal a process, according to the fault kind."""
     match kind:
         case FaultKind.START:
-            await processes.start(plan)
+            await processes.start(spec)
         case FaultKind.RESTART | FaultKind.RESTART_AND_WAIT | FaultKind.CLOCK_AHEAD | FaultKind.CLOCK_BEHIND:
-            await _signal_and_wait(_child(processes, plan), signal.SIGTERM, processes)
-            await processes.start(_with_clock_shift(plan, kind))
+            await _signal_and_wait(_child(processes, spec), signal.SIGTERM, processes)
+            await processes.start(_with_clock_shift(spec, kind))
         case FaultKind.KILL:
-            await _signal_and_wait(_child(processes, plan), SIGNALS[kind], processes)
+            await _signal_and_wait(_child(processes, spec), SIGNALS[kind], processes)
         case FaultKind.STOP_ENGINE:
-            for started in await asyncio.to_thread(_child_pids, _child(processes, plan).group):
+            for started in await asyncio.to_thread(_child_pids, _child(processes, spec).group):
                 os.kill(started, signal.SIGSTOP)
         case _:
-            signal_group(_child(processes, plan).group, SIGNALS[kind])
+            signal_group(_child(processes, spec).group, SIGNALS[kind])
 
 
-def _with_clock_shift(plan: ProcessPlan, kind: FaultKind) -> ProcessPlan:
+def _with_clock_shift(spec: ProcessSpec, kind: FaultKind) -> ProcessSpec:
     """Return a process's launch settings with its wall clock shifted by 1 hour for a clock fault, otherwise unchanged."""
     if kind not in {FaultKind.CLOCK_AHEAD, FaultKind.CLOCK_BEHIND}:
-        return plan
+        return spec
     shift_s = HOUR_S if kind is FaultKind.CLOCK_AHEAD else -HOUR_S
-    return replace(plan, module=CLOCK_MODULE, arguments=(str(shift_s), plan.module, *plan.arguments))
+    return replace(spec, module=CLOCK_MODULE, arguments=(str(shift_s), spec.module, *spec.arguments))
 
 
 def _child_pids(process: int) -> list[int]:
@@ -136,9 +136,9 @@ def _child_pids(process: int) -> list[int]:
     return [int(pid) for file in Path(f"/proc/{process}/task").glob("*/children") for pid in file.read_text().split()]
 
 
-def _child(processes: Processes, plan: ProcessPlan) -> Child:
-    """Return the most recently started instance of the process that `plan` describes."""
-    return next(child for child in reversed(processes.children) if child.plan.name == plan.name)
+def _child(processes: Processes, spec: ProcessSpec) -> Child:
+    """Return the most recently started instance of the process that `spec` describes."""
+    return next(child for child in reversed(processes.children) if child.spec.name == spec.name)
 
 
 async def _signal_and_wait(child: Child, number: int, processes: Processes) -> None:

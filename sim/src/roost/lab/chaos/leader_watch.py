@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
-from roost.cli.local.plan import COORDINATOR, ETCD_MODULE, ProcessPlan
+from roost.cli.local.process_specs import COORDINATOR, ETCD_MODULE, ProcessSpec
 from roost.client.client import RoostClient
 from roost.cluster.errors import RoostError
 from roost.service.health_probe import is_serving
@@ -24,18 +24,18 @@ COMMAND_INTERVAL_S: Final = 0.5
 _COMMAND_DONE: Final = re.compile(r"command_done .*\bterm=(\d+)")
 
 
-def coordinators_of(plans: Sequence[ProcessPlan]) -> tuple[ProcessPlan, ...]:
-    return tuple(plan for plan in plans if plan.name.startswith(COORDINATOR))
+def coordinators_of(specs: Sequence[ProcessSpec]) -> tuple[ProcessSpec, ...]:
+    return tuple(spec for spec in specs if spec.name.startswith(COORDINATOR))
 
 
-async def leader_of(coordinators: Sequence[ProcessPlan]) -> ProcessPlan | None:
+async def leader_of(coordinators: Sequence[ProcessSpec]) -> ProcessSpec | None:
     """Return the coordinator that reports itself as leader, or None."""
-    probes = (asyncio.to_thread(is_serving, f"{HOST}:{plan.ports[0].port}", SCHEDULER, PROBE_TIMEOUT_S) for plan in coordinators)
+    probes = (asyncio.to_thread(is_serving, f"{HOST}:{spec.ports[0].port}", SCHEDULER, PROBE_TIMEOUT_S) for spec in coordinators)
     results = await asyncio.gather(*probes)
-    return next((plan for plan, is_leading in zip(coordinators, results, strict=True) if is_leading), None)
+    return next((spec for spec, is_leading in zip(coordinators, results, strict=True) if is_leading), None)
 
 
-async def wait_for_leader(coordinators: Sequence[ProcessPlan]) -> ProcessPlan:
+async def wait_for_leader(coordinators: Sequence[ProcessSpec]) -> ProcessSpec:
     """Wait until a coordinator is leader and return it."""
     while True:
         leader = await leader_of(coordinators)
@@ -44,13 +44,13 @@ async def wait_for_leader(coordinators: Sequence[ProcessPlan]) -> ProcessPlan:
         await asyncio.sleep(POLL_INTERVAL_S)
 
 
-async def wait_for_etcd_leader(plans: Sequence[ProcessPlan]) -> ProcessPlan:
+async def wait_for_etcd_leader(specs: Sequence[ProcessSpec]) -> ProcessSpec:
     """Wait until etcd has a leader and return that member."""
-    servers = [plan for plan in plans if plan.module == ETCD_MODULE]
+    servers = [spec for spec in specs if spec.module == ETCD_MODULE]
     while True:
-        for plan in servers:
-            if await asyncio.to_thread(_is_leading_etcd, plan.ports[0].port):
-                return plan
+        for spec in servers:
+            if await asyncio.to_thread(_is_leading_etcd, spec.ports[0].port):
+                return spec
         await asyncio.sleep(POLL_INTERVAL_S)
 
 
@@ -68,7 +68,7 @@ def _is_leading_etcd(port: int) -> bool:
 class LeaderWatch:
     """Track the longest interval without a leading coordinator, in seconds."""
 
-    coordinators: Sequence[ProcessPlan]
+    coordinators: Sequence[ProcessSpec]
     longest_s: float = 0.0
 
     async def poll(self) -> None:

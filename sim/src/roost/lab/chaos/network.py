@@ -11,7 +11,7 @@ from typing import Final
 
 import grpc
 
-from roost.cli.local.plan import ProcessPlan
+from roost.cli.local.process_specs import ProcessSpec
 from roost.lab.chaos.core.scenario import FaultKind
 from roost.v1 import worker_pb2
 from roost.v1.worker_pb2_grpc import WorkerStub
@@ -31,9 +31,9 @@ def etcd_address_for(coordinator: str) -> str:
     return f"127.0.0.{10 + int(coordinator.partition('-')[2] or 1)}"
 
 
-def _rules(kind: FaultKind, plan: ProcessPlan) -> list[list[str]]:
+def _rules(kind: FaultKind, spec: ProcessSpec) -> list[list[str]]:
     """Return the iptables rules that drop a process's packets for this kind of network fault."""
-    port = str(plan.ports[0].port)  # for a sidecar, its gossip port
+    port = str(spec.ports[0].port)  # for a sidecar, its gossip port
     match kind:
         case FaultKind.DROP_RESPONSES:
             return [["OUTPUT", "-p", "tcp", "--sport", port, "-j", "DROP"]]
@@ -47,7 +47,7 @@ def _rules(kind: FaultKind, plan: ProcessPlan) -> list[list[str]]:
         case FaultKind.DROP_TCP:
             return [["INPUT", "-p", "tcp", "--dport", port, "-j", "DROP"]]
         case FaultKind.DROP_ETCD:
-            return [["OUTPUT", "-d", etcd_address_for(plan.name), "-j", "DROP"]]
+            return [["OUTPUT", "-d", etcd_address_for(spec.name), "-j", "DROP"]]
     raise AssertionError(f"{kind} drops nothing")
 
 
@@ -57,8 +57,8 @@ class NetworkFaults:
     def __init__(self) -> None:
         self._rules: list[list[str]] = []
 
-    async def drop_packets(self, kind: FaultKind, plan: ProcessPlan) -> None:
-        for rule in _rules(kind, plan):
+    async def drop_packets(self, kind: FaultKind, spec: ProcessSpec) -> None:
+        for rule in _rules(kind, spec):
             await run_program(_IPTABLES, "--wait", "--append", *rule)
             self._rules.append(rule)
 
@@ -86,19 +86,19 @@ async def run_program(*command: str) -> None:
         raise OSError(f"{' '.join(command)} failed")
 
 
-async def send_garbage(plan: ProcessPlan, rng: random.Random) -> None:
+async def send_garbage(spec: ProcessSpec, rng: random.Random) -> None:
     """Send random bytes over UDP and TCP to each of a process's ports for GARBAGE_S seconds."""
     loop = asyncio.get_running_loop()
     ends = loop.time() + GARBAGE_S
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as datagrams:
         datagrams.setblocking(False)
         while loop.time() < ends:
-            for planned in plan.ports:
+            for wanted in spec.ports:
                 for _ in range(BATCH):
                     with suppress(OSError):  # ignore a full buffer or a port without a UDP listener
-                        datagrams.sendto(rng.randbytes(rng.randrange(1, 1400)), (HOST, planned.port))
-                await _garbled_connection(planned.port, rng)
-            await asyncio.sleep(BATCH * len(plan.ports) / PACKETS_PER_S)
+                        datagrams.sendto(rng.randbytes(rng.randrange(1, 1400)), (HOST, wanted.port))
+                await _garbled_connection(wanted.port, rng)
+            await asyncio.sleep(BATCH * len(spec.ports) / PACKETS_PER_S)
 
 
 async def _garbled_connection(port: int, rng: random.Random) -> None:
@@ -110,12 +110,12 @@ async def _garbled_connection(port: int, rng: random.Random) -> None:
             await writer.wait_closed()
 
 
-async def run_misbehaving_clients(plan: ProcessPlan, model: str) -> None:
+async def run_misbehaving_clients(spec: ProcessSpec, model: str) -> None:
     """Call a worker with misbehaving clients that disconnect after the first message, stop reading, or read slowly."""
     ends = asyncio.get_running_loop().time() + MISBEHAVE_S
     async with asyncio.TaskGroup() as tasks:
         for number in range(3 * MISBEHAVING_CLIENTS):
-            tasks.create_task(_misbehaving_client(plan.ports[0].port, model, ends, reads_every_s=(0.0, MISBEHAVE_S, 0.3)[number % 3]))
+            tasks.create_task(_misbehaving_client(spec.ports[0].port, model, ends, reads_every_s=(0.0, MISBEHAVE_S, 0.3)[number % 3]))
 
 
 async def _misbehaving_client(port: int, model: str, ends: float, *, reads_every_s: float) -> None:

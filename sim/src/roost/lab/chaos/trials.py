@@ -78,7 +78,7 @@ async def cluster_for(scenario: ChaosScenario) -> AsyncIterator[ChaosCluster]:
             RoostClient(setup.options.targets) as client,
             httpx.AsyncClient(base_url=f"http://{HOST}:{setup.options.gateway_port}", trust_env=False) as http,
         ):
-            await start(processes, setup.plans, HOST)
+            await start(processes, setup.specs, HOST)
             target, caller = FaultTarget(setup, processes, client), CompletionsClient(http) if scenario.is_http else client
             await target.wait_until_healthy()
             if scenario.is_http:
@@ -111,7 +111,7 @@ class ChaosCluster:
             for number in range(scenario.callers):
                 tasks.create_task(callers.run_client(number, self.expected[number], is_over))
             loop.call_at(fault_at, lambda: callers.stalls.begin(loop.time()))
-            watch = LeaderWatch(coordinators_of(self.target.setup.plans))
+            watch = LeaderWatch(coordinators_of(self.target.setup.specs))
             background = self._start_leader_checks(watch, tasks)
             await inject_faults(faults, self.target, rng, begins)
             if scenario.is_overload:
@@ -129,7 +129,7 @@ class ChaosCluster:
 
     @property
     def _workers(self) -> tuple[str, ...]:
-        return tuple(plan.name for plan in self.target.setup.plans if plan.is_worker)
+        return tuple(spec.name for spec in self.target.setup.specs if spec.is_worker)
 
     def _start_leader_checks(self, watch: LeaderWatch, tasks: asyncio.TaskGroup) -> tuple[asyncio.Task[None], ...]:
         """Start the background tasks that check leader election during a chaos trial. Start none if there is only 1 coordinator."""

@@ -22,10 +22,10 @@ from rich.text import Text
 from roost.cli.output.tables import console_for
 from roost.cluster.errors import RoostError
 from roost.lab.experiments import evenness, faults, foresight, migration, performance, reality
-from roost.lab.experiments.plan import CENTRAL, GOSSIP, HYBRID, RunPlan, Setup
 from roost.lab.experiments.reporting.report import write
-from roost.lab.experiments.reporting.result import ExperimentResult, PlanRunner, Progress
+from roost.lab.experiments.reporting.result import ExperimentResult, Progress, SpecRunner
 from roost.lab.experiments.rules import workloads
+from roost.lab.experiments.run_spec import CENTRAL, GOSSIP, HYBRID, RunSpec, Setup
 from roost.lab.experiments.runners import simulated
 from roost.lab.experiments.runners.live import run_measured
 from roost.lab.experiments.runners.simulated import simulate_all
@@ -180,43 +180,43 @@ def _run_experiments(
     has_sweeps = is_simulated and not is_quick
     numbers = [number for number in (1, 2, 3) if which in (ExperimentChoice.ALL, str(number))]
     wanted = {
-        1: performance.plans(setup, seeds, has_sweeps=has_sweeps),
-        2: faults.plans(setup, seeds, planes),
-        3: evenness.plans(setup, seeds),
+        1: performance.specs(setup, seeds, has_sweeps=has_sweeps),
+        2: faults.specs(setup, seeds, planes),
+        3: evenness.specs(setup, seeds),
     }
-    all_plans = [plan for number in numbers for plan in wanted[number]]
-    run_plan = (
+    all_specs = [spec for number in numbers for spec in wanted[number]]
+    runner = (
         _live_runner(progress)
         if is_live
-        else simulate_all(all_plans, jobs, _progress_counter(len(dict.fromkeys(all_plans)), progress)).__getitem__
+        else simulate_all(all_specs, jobs, _progress_counter(len(dict.fromkeys(all_specs)), progress)).__getitem__
     )
     for number in numbers:
         if number == performance.NUMBER:
-            yield performance.conclude(run_plan, setup, seeds, has_sweeps=has_sweeps)
+            yield performance.conclude(runner, setup, seeds, has_sweeps=has_sweeps)
         elif number == faults.NUMBER:
-            yield faults.conclude(run_plan, setup, seeds, planes)
+            yield faults.conclude(runner, setup, seeds, planes)
         else:
-            yield evenness.conclude(run_plan, setup, seeds)
+            yield evenness.conclude(runner, setup, seeds)
     if which is ExperimentChoice.REALITY or (which is ExperimentChoice.ALL and is_live):
-        yield reality.run(lambda plan: asyncio.run(run_measured(plan)), simulated.simulate_plan, setup, seeds, progress)
+        yield reality.run(lambda spec: asyncio.run(run_measured(spec)), simulated.simulate_spec, setup, seeds, progress)
 
 
-def _live_runner(progress: Progress) -> PlanRunner:
+def _live_runner(progress: Progress) -> SpecRunner:
     """Return a function that executes an experiment run on real processes. It caches results, because experiments may share a run."""
 
     @cache
-    def run_plan(plan: RunPlan) -> RunRecord:
-        fault = f", {plan.faults[0].victim} dies" if plan.faults else ""
-        progress(f"{plan.plane}, seed {plan.seed}{fault}: {plan.setup.duration_s:g} s on real processes")
-        return asyncio.run(run_measured(plan))[0]
+    def runner(spec: RunSpec) -> RunRecord:
+        fault = f", {spec.faults[0].victim} dies" if spec.faults else ""
+        progress(f"{spec.plane}, seed {spec.seed}{fault}: {spec.setup.duration_s:g} s on real processes")
+        return asyncio.run(run_measured(spec))[0]
 
-    return run_plan
+    return runner
 
 
-def _progress_counter(total: int, progress: Progress) -> Callable[[int, RunPlan], None]:
-    def done(count: int, plan: RunPlan) -> None:
+def _progress_counter(total: int, progress: Progress) -> Callable[[int, RunSpec], None]:
+    def done(count: int, spec: RunSpec) -> None:
         if count % max(1, total // 20) == 0 or count == total:
-            progress(f"{count} of {total} runs; latest: {plan.plane}, {plan.setup.workers} workers, seed {plan.seed}")
+            progress(f"{count} of {total} runs; latest: {spec.plane}, {spec.setup.workers} workers, seed {spec.seed}")
 
     return done
 

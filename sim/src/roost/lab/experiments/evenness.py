@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Sequence
 from statistics import fmean, pstdev, pvariance
 
-from roost.lab.experiments.plan import CENTRAL, GOSSIP, RunPlan, Setup
-from roost.lab.experiments.reporting.result import Chart, Curve, ExperimentResult, Figure, HypothesisResult, PlanRunner, Table, distribution
+from roost.lab.experiments.reporting.result import Chart, Curve, ExperimentResult, Figure, HypothesisResult, SpecRunner, Table, distribution
 from roost.lab.experiments.reporting.statistics import Interval, column, interval, judge, paired
+from roost.lab.experiments.run_spec import CENTRAL, GOSSIP, RunSpec, Setup
 from roost.sim.records import RunRecord, WorkerSample
 from roost.sim.summary import jains_index, mean_by_worker, requests_by_worker
 
@@ -26,14 +26,14 @@ MEASURES = (
 )
 
 
-def plans(setup: Setup, seeds: Sequence[int]) -> tuple[RunPlan, ...]:
+def specs(setup: Setup, seeds: Sequence[int]) -> tuple[RunSpec, ...]:
     """Return the configuration of each run: every seed once with a central coordinator, and once with gossip sidecars scheduling."""
-    return tuple(RunPlan(plane, setup, seed) for seed in seeds for plane in PLANES)
+    return tuple(RunSpec(plane, setup, seed) for seed in seeds for plane in PLANES)
 
 
-def conclude(run_plan: PlanRunner, setup: Setup, seeds: Sequence[int]) -> ExperimentResult:
+def conclude(runner: SpecRunner, setup: Setup, seeds: Sequence[int]) -> ExperimentResult:
     """Evaluate the runs and return the experiment's hypotheses with verdicts, its tables and its figures."""
-    runs: dict[str, list[RunRecord]] = {plane: [run_plan(RunPlan(plane, setup, seed)) for seed in seeds] for plane in PLANES}
+    runs: dict[str, list[RunRecord]] = {plane: [runner(RunSpec(plane, setup, seed)) for seed in seeds] for plane in PLANES}
     measured = {plane: [measures_of(record) for record in records] for plane, records in runs.items()}
     return ExperimentResult(
         NUMBER, TITLE, QUESTION, _findings(measured), (_table(measured),), _figures(runs), LIMITS, {"by_seed": measured}

@@ -6,9 +6,9 @@ from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from roost.lab.experiments.plan import CENTRAL, GOSSIP, HYBRID, PlannedFault, RunPlan, Setup
-from roost.lab.experiments.reporting.result import Chart, Curve, ExperimentResult, Figure, HypothesisResult, PlanRunner, Table
+from roost.lab.experiments.reporting.result import Chart, Curve, ExperimentResult, Figure, HypothesisResult, SpecRunner, Table
 from roost.lab.experiments.reporting.statistics import at_most, column, interval, judge, paired
+from roost.lab.experiments.run_spec import CENTRAL, GOSSIP, HYBRID, RunSpec, Setup, TimedFault
 from roost.sim.records import RunRecord
 from roost.sim.summary import quantile, success_rate
 
@@ -28,9 +28,9 @@ class Scenario:
     victim: str  # empty: a worker chosen by the seed
     title: str
 
-    def plan(self, setup: Setup, seed: int) -> RunPlan:
+    def spec(self, setup: Setup, seed: int) -> RunSpec:
         victim = self.victim or setup.worker_names[seed % setup.workers]
-        return RunPlan(self.plane, setup, seed, (PlannedFault(KILL_AT_S, victim, RESTART_AFTER_S),))
+        return RunSpec(self.plane, setup, seed, (TimedFault(KILL_AT_S, victim, RESTART_AFTER_S),))
 
 
 SCENARIOS = (
@@ -41,15 +41,15 @@ SCENARIOS = (
 )
 
 
-def plans(setup: Setup, seeds: Sequence[int], planes: Sequence[str]) -> tuple[RunPlan, ...]:
+def specs(setup: Setup, seeds: Sequence[int], planes: Sequence[str]) -> tuple[RunSpec, ...]:
     """Return the configuration of every run that this experiment needs, for the scheduling modes listed in `planes`."""
-    return tuple(scenario.plan(setup, seed) for seed in seeds for scenario in SCENARIOS if scenario.plane in planes)
+    return tuple(scenario.spec(setup, seed) for seed in seeds for scenario in SCENARIOS if scenario.plane in planes)
 
 
-def conclude(run_plan: PlanRunner, setup: Setup, seeds: Sequence[int], planes: Sequence[str]) -> ExperimentResult:
+def conclude(runner: SpecRunner, setup: Setup, seeds: Sequence[int], planes: Sequence[str]) -> ExperimentResult:
     """Evaluate the runs and return the experiment's hypotheses with verdicts, its tables and its figures."""
     scenarios = tuple(scenario for scenario in SCENARIOS if scenario.plane in planes)
-    runs = {scenario.name: [run_plan(scenario.plan(setup, seed)) for seed in seeds] for scenario in scenarios}
+    runs = {scenario.name: [runner(scenario.spec(setup, seed)) for seed in seeds] for scenario in scenarios}
     measured = {name: [measures_of(record) for record in records] for name, records in runs.items()}
     return ExperimentResult(
         NUMBER, TITLE, QUESTION, _findings(measured), (_table(scenarios, measured, runs),), (_figure(scenarios, runs),), LIMITS,

@@ -12,9 +12,9 @@ from statistics import fmean
 from typing import Final
 
 from roost.lab.experiments.foresight import LOAD_S
-from roost.lab.experiments.plan import CENTRAL, GOSSIP
 from roost.lab.experiments.reporting.result import Chart, Curve, ExperimentResult, Figure, HypothesisResult, Progress, Table
 from roost.lab.experiments.reporting.statistics import Verdict, at_most, interval
+from roost.lab.experiments.run_spec import CENTRAL, GOSSIP
 from roost.lab.experiments.runners.simulated import LOOPBACK, TIMEOUT_S, parallel_map
 from roost.placement.plans.registry import DEFAULT_PLANS
 from roost.placement.tuning.values import DEFAULT_TUNING

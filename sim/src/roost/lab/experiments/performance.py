@@ -8,9 +8,9 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 
-from roost.lab.experiments.plan import CENTRAL, GOSSIP, RunPlan, Setup, summarized
-from roost.lab.experiments.reporting.result import Chart, Curve, ExperimentResult, Figure, HypothesisResult, PlanRunner, Table, distribution
+from roost.lab.experiments.reporting.result import Chart, Curve, ExperimentResult, Figure, HypothesisResult, SpecRunner, Table, distribution
 from roost.lab.experiments.reporting.statistics import Interval, Verdict, interval, judge, paired
+from roost.lab.experiments.run_spec import CENTRAL, GOSSIP, RunSpec, Setup, summarized
 from roost.sim.records import RunRecord
 from roost.sim.summary import Summary
 
@@ -31,25 +31,25 @@ MEASURES = (
 Sweep = dict[str, dict[float, list[Summary]]]  # plane -> swept value -> one summary per seed
 
 
-def plans(setup: Setup, seeds: Sequence[int], *, has_sweeps: bool = True) -> tuple[RunPlan, ...]:
+def specs(setup: Setup, seeds: Sequence[int], *, has_sweeps: bool = True) -> tuple[RunSpec, ...]:
     """Return the configuration of every run that this experiment needs. `has_sweeps` also varies report interval and cluster size."""
-    wanted = [RunPlan(plane, setup, seed) for seed in seeds for plane in PLANES]
+    wanted = [RunSpec(plane, setup, seed) for seed in seeds for plane in PLANES]
     if has_sweeps:
-        wanted += [_staleness_plan(setup, plane, every_s, seed) for plane in PLANES for every_s in REPORT_INTERVALS_S for seed in seeds]
+        wanted += [_staleness_spec(setup, plane, every_s, seed) for plane in PLANES for every_s in REPORT_INTERVALS_S for seed in seeds]
         wanted += [
-            RunPlan(plane, scaled(setup, size), seed) for size in SIZE_RUN_S for plane in PLANES for seed in _seeds_for_size(seeds, size)
+            RunSpec(plane, scaled(setup, size), seed) for size in SIZE_RUN_S for plane in PLANES for seed in _seeds_for_size(seeds, size)
         ]
     return tuple(wanted)
 
 
-def conclude(run_plan: PlanRunner, setup: Setup, seeds: Sequence[int], *, has_sweeps: bool = True) -> ExperimentResult:
-    """Compare the hit rate and latency of central and gossip scheduling, and return the report's content. `run_plan` executes one run."""
-    found: dict[str, list[RunRecord]] = {plane: [run_plan(RunPlan(plane, setup, seed)) for seed in seeds] for plane in PLANES}
+def conclude(runner: SpecRunner, setup: Setup, seeds: Sequence[int], *, has_sweeps: bool = True) -> ExperimentResult:
+    """Compare the hit rate and latency of central and gossip scheduling, and return the report's content. `runner` executes one run."""
+    found: dict[str, list[RunRecord]] = {plane: [runner(RunSpec(plane, setup, seed)) for seed in seeds] for plane in PLANES}
     base = {plane: [summarized(record) for record in records] for plane, records in found.items()}
     findings, tables, figures = list(_base_findings(base)), [_base_table(base)], [_base_figure(found)]
     measured: dict[str, object] = {"base": base}
     if has_sweeps:
-        ages, sizes = _sweep_staleness(run_plan, setup, seeds), _sweep_sizes(run_plan, setup, seeds)
+        ages, sizes = _sweep_staleness(runner, setup, seeds), _sweep_sizes(runner, setup, seeds)
         measured |= {"told_every_s": ages, "workers": sizes}
         tables += [_sweep_table(ages, "report interval, s", _interval_label), _sweep_table(sizes, "workers", lambda _, size: f"{size:g}")]
         figures += [_sweep_figure("staleness", "Effect of the report interval", ages, "report interval, s", is_age=True)]
@@ -75,27 +75,26 @@ def scaled(setup: Setup, workers: int) -> Setup:
     return replace(setup, workers=workers, models=models, rate=setup.rate * share, duration_s=SIZE_RUN_S[workers])
 
 
-def _staleness_plan(setup: Setup, plane: str, every_s: float, seed: int) -> RunPlan:
-    return RunPlan(plane, replace(setup, duration_s=SHORT_S), seed, report_interval_s=every_s)
+def _staleness_spec(setup: Setup, plane: str, every_s: float, seed: int) -> RunSpec:
+    return RunSpec(plane, replace(setup, duration_s=SHORT_S), seed, report_interval_s=every_s)
 
 
 def _seeds_for_size(seeds: Sequence[int], size: int) -> Sequence[int]:
     return seeds if size <= 100 else seeds[:3]
 
 
-def _sweep_staleness(run_plan: PlanRunner, setup: Setup, seeds: Sequence[int]) -> Sweep:
+def _sweep_staleness(runner: SpecRunner, setup: Setup, seeds: Sequence[int]) -> Sweep:
     return {
         plane: {
-            every_s: [summarized(run_plan(_staleness_plan(setup, plane, every_s, seed))) for seed in seeds]
-            for every_s in REPORT_INTERVALS_S
+            every_s: [summarized(runner(_staleness_spec(setup, plane, every_s, seed))) for seed in seeds] for every_s in REPORT_INTERVALS_S
         }
         for plane in PLANES
     }
 
 
-def _sweep_sizes(run_plan: PlanRunner, setup: Setup, seeds: Sequence[int]) -> Sweep:
+def _sweep_sizes(runner: SpecRunner, setup: Setup, seeds: Sequence[int]) -> Sweep:
     def at(plane: str, size: int) -> list[Summary]:
-        return [summarized(run_plan(RunPlan(plane, scaled(setup, size), seed))) for seed in _seeds_for_size(seeds, size)]
+        return [summarized(runner(RunSpec(plane, scaled(setup, size), seed))) for seed in _seeds_for_size(seeds, size)]
 
     return {plane: {float(size): at(plane, size) for size in SIZE_RUN_S} for plane in PLANES}
 

@@ -8,9 +8,9 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from dataclasses import asdict
 
-from roost.lab.experiments.plan import CENTRAL, GOSSIP, RunPlan, Setup, counted_hit_rate, summarized
 from roost.lab.experiments.reporting.result import Chart, Curve, ExperimentResult, Figure, HypothesisResult, Progress, Table, distribution
 from roost.lab.experiments.reporting.statistics import Verdict, paired
+from roost.lab.experiments.run_spec import CENTRAL, GOSSIP, RunSpec, Setup, counted_hit_rate, summarized
 from roost.sim.load.clients import Delays
 from roost.sim.records import RunRecord
 from roost.sim.summary import Summary, quantile
@@ -20,11 +20,11 @@ QUESTION = "Does the simulator match real processes?"
 PLANES = (CENTRAL, GOSSIP)
 HIT_POINTS = 0.02
 TTFT_SHARE = 0.15
-VARIANTS = 5  # simulated runs per plan; the order of simultaneous events varies, as in real runs
+VARIANTS = 5  # simulated runs per spec; the order of simultaneous events varies, as in real runs
 
-Live = Callable[[RunPlan], tuple[RunRecord, Delays]]
-Simulate = Callable[[RunPlan, Delays, int], RunRecord]  # the int selects a random variant of the plan
-Pair = tuple[RunRecord, list[RunRecord]]  # a real run and the simulated runs of the same plan
+Live = Callable[[RunSpec], tuple[RunRecord, Delays]]
+Simulate = Callable[[RunSpec, Delays, int], RunRecord]  # the int selects a random variant of the spec
+Pair = tuple[RunRecord, list[RunRecord]]  # a real run and the simulated runs of the same spec
 
 
 def run(
@@ -35,10 +35,10 @@ def run(
     for plane in planes:
         for seed in seeds:
             progress(f"reality: {plane}, seed {seed}, on real processes")
-            plan = RunPlan(plane, setup, seed)
-            real, delays = live(plan)
+            spec = RunSpec(plane, setup, seed)
+            real, delays = live(spec)
             progress(f"reality: {plane}, seed {seed}, simulated")
-            pairs[plane].append((real, [simulate(plan, delays, variant) for variant in range(VARIANTS)]))
+            pairs[plane].append((real, [simulate(spec, delays, variant) for variant in range(VARIANTS)]))
             measured[f"{plane} {seed}"] = {
                 "delays": asdict(delays), "real": summarized(real), "simulated": [summarized(run) for run in pairs[plane][-1][1]]
             }  # fmt: skip
@@ -70,10 +70,10 @@ def _finding(plane: str, pairs: Sequence[Pair]) -> HypothesisResult:
     points = abs(real[0] - simulated[0])
     shares = [simulated[number] / real[number] - 1.0 for number in (1, 2)]
     is_close = points <= HIT_POINTS and all(abs(share) <= TTFT_SHARE for share in shares)
-    by_plan = paired([100 * counted_hit_rate([one]) for one, _ in pairs], [100 * counted_hit_rate(others) for _, others in pairs])
+    by_spec = paired([100 * counted_hit_rate([one]) for one, _ in pairs], [100 * counted_hit_rate(others) for _, others in pairs])
     evidence = (
         f"Hit rate {real[0]:.3f} real and {simulated[0]:.3f} simulated ({100 * points:.1f} points apart; "
-        f"real minus simulated, paired by seed: {by_plan:.1f}); "
+        f"real minus simulated, paired by seed: {by_spec:.1f}); "
         f"median {real[1]:.3f} s and {simulated[1]:.3f} s ({shares[0]:+.1%}); "
         f"p95 {real[2]:.3f} s and {simulated[2]:.3f} s ({shares[1]:+.1%})."
     )

@@ -36,8 +36,8 @@ class SimGpus:
         """
         config, count = common.for_tier(tier), self.count if tier.gpus is None else tier.gpus
         gpu_bytes = round(self.gpu_bytes * tier.memory_factor)
-        planned = [_with_footprint(spec, count, gpu_bytes) for spec in specs]
-        holdings = [Holding(spec.memory_bytes, spec.footprint) for spec in planned]
+        placed = [_with_footprint(spec, count, gpu_bytes) for spec in specs]
+        holdings = [Holding(spec.memory_bytes, spec.footprint) for spec in placed]
         host_bytes = sum(each.host_bytes for each in holdings) if self.host_bytes is None else round(self.host_bytes * tier.memory_factor)
         if count:
             gpus = [MemoryPool(f"gpu{number}", gpu_bytes, total_bytes=gpu_bytes, device="simulated") for number in range(count)]
@@ -48,7 +48,7 @@ class SimGpus:
             config = replace(config, capacity=replace(config.capacity, memory_bytes=total))
         if config.warm and (count or self.host_bytes is not None or any(spec.gpus for spec in specs)):
             _check_all_fit(holdings, FreeMemory(config.capacity.memory_bytes, host_bytes, [gpu_bytes] * count))
-        return config, Catalogue(planned, groups)
+        return config, Catalogue(placed, groups)
 
 
 def _with_footprint(spec: ModelSpec, count: int, gpu_bytes: int) -> ModelSpec:

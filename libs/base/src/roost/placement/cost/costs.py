@@ -7,7 +7,7 @@ from dataclasses import replace
 
 from roost.placement.cost.demand import Demand
 from roost.placement.cost.eviction import EvictionCosts
-from roost.placement.cost.memory import EvictionPlan
+from roost.placement.cost.memory import EvictionForecast
 from roost.placement.cost.queueing_theory import mean_queue
 from roost.placement.decision import Cost
 from roost.placement.request import PlacementRequest
@@ -85,29 +85,29 @@ class CostModel:
         own_s = queue_s + load_s + memory_s + first_token_s
         if own_s >= at_most:
             return Cost(queue_s, load_s, memory_s, 0.0, first_token_s, 0.0), estimate
-        plan = self.eviction.plan_for(candidate, model)
-        memory_s = max(memory_s, plan.memory_s - estimate.fetch_s)
-        if plan.unload_s:  # counted as load time: unlike a wait for memory, it does not shrink while the request stays queued
-            ready_s = load_s + estimate.memory_s + plan.unload_s
-            queue_s, load_s = max(0.0, queue_s - plan.unload_s), load_s + plan.unload_s
+        forecast = self.eviction.forecast_for(candidate, model)
+        memory_s = max(memory_s, forecast.memory_s - estimate.fetch_s)
+        if forecast.unload_s:  # counted as load time: unlike a wait for memory, it does not shrink while the request stays queued
+            ready_s = load_s + estimate.memory_s + forecast.unload_s
+            queue_s, load_s = max(0.0, queue_s - forecast.unload_s), load_s + forecast.unload_s
             estimate = replace(estimate, wait_s=ready_s + queue_s, load_s=ready_s)
         own_s = queue_s + load_s + memory_s + first_token_s
-        eviction_s = plan.eviction_s
-        if plan.freed_slots and self.demand.queued_by_model:
-            backlog_s = self._backlog_delay_s(candidate, model, load_s - estimate.fetch_s, plan)
+        eviction_s = forecast.eviction_s
+        if forecast.freed_slots and self.demand.queued_by_model:
+            backlog_s = self._backlog_delay_s(candidate, model, load_s - estimate.fetch_s, forecast)
             if backlog_s and self._fleet.rules.apply("backlog-cost"):
                 eviction_s += backlog_s
         crowding_s = 0.0
         if own_s + eviction_s < at_most and self._fleet.rules.apply("crowding-cost"):
-            crowding_s = self.crowding_s(candidate, model, load_s, plan)
+            crowding_s = self.crowding_s(candidate, model, load_s, forecast)
         return Cost(queue_s, load_s, memory_s, eviction_s, first_token_s, crowding_s), estimate
 
-    def _backlog_delay_s(self, candidate: Candidate, model: str, load_s: float, plan: EvictionPlan) -> float:
+    def _backlog_delay_s(self, candidate: Candidate, model: str, load_s: float, forecast: EvictionForecast) -> float:
         """Estimate the total delay to other models' queued requests while this worker swaps models instead of serving them.
 
         The delay grows with the queues, so a busy cluster swaps models less often.
         """
-        idle_share = min(1.0, plan.freed_slots / candidate.state.slots) / len(self._fleet)  # share of the whole cluster
+        idle_share = min(1.0, forecast.freed_slots / candidate.state.slots) / len(self._fleet)  # share of the whole cluster
         return self._tuning.backlog_cost_weight * self._backlog.for_other_models(model, candidate, self.now) * idle_share * load_s
 
     def prompt_token_s(self, candidate: Candidate, model: str) -> float:
@@ -123,12 +123,12 @@ class CostModel:
     def load_charge_s(self, candidate: Candidate, model: str) -> float:
         """Return the seconds to add to a tenant's fair-share usage for a model load: the load time plus the delay from evictions."""
         load_s = min(self.estimates.full_load_s(candidate, model), self.estimates.disk_load_s(candidate, model))  # a fetch holds nothing
-        return load_s + self.eviction.plan_for(candidate, model).eviction_s
+        return load_s + self.eviction.forecast_for(candidate, model).eviction_s
 
-    def crowding_s(self, candidate: Candidate, model: str, load_s: float, plan: EvictionPlan) -> float:
+    def crowding_s(self, candidate: Candidate, model: str, load_s: float, forecast: EvictionForecast) -> float:
         """Estimate the delay from sharing this worker: the total time that requests for `model` would queue behind other models."""
         service_s, slots = self.estimates.model_service_s(candidate, model), candidate.state.slots
-        busy = max(0.0, self.eviction.utilization(candidate) - plan.freed_slots / slots)
+        busy = max(0.0, self.eviction.utilization(candidate) - forecast.freed_slots / slots)
         requests = self.demand.rate(model, self.eviction.now) * load_s
         # Other models' queued requests that still need this worker once the load has finished.
         late_s = max(0.0, self.other_queues_s(candidate, model) - load_s) if self.demand.queued_by_model else 0.0

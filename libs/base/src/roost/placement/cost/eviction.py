@@ -15,7 +15,7 @@ from roost.cluster.values import value
 from roost.cluster.worker_state import AgentTasks
 from roost.placement.cost.demand import eviction_delay_s, swap_delay_s
 from roost.placement.cost.estimates import WaitEstimator
-from roost.placement.cost.memory import EvictionCache, EvictionPlan, Residents, Victim
+from roost.placement.cost.memory import EvictionCache, EvictionForecast, Residents, Victim
 from roost.placement.cost.pooled_memory import ExpectedMemory
 from roost.placement.cost.queueing_theory import drain_s, finished_s, mean_waiting
 from roost.placement.cost.turns import TaskHold
@@ -36,7 +36,7 @@ class ModelUsage:
     replicas: int
 
 
-NO_EVICTION = EvictionPlan(0.0, 0.0, 0.0)
+NO_EVICTION = EvictionForecast(0.0, 0.0, 0.0)
 _new_tuple = tuple.__new__  # twice as fast as the NamedTuple constructor
 
 
@@ -83,12 +83,12 @@ class EvictionCosts:
         """Return the worker's free bytes, plus the bytes of its idle models whose eviction is expected to delay no request."""
         return self.free_bytes(candidate) + sum([each.size_bytes for each in self.costless_victims(candidate)])
 
-    def spare_replicas(self, candidate: Candidate, model: str) -> tuple[str, ...]:
+    def surplus_replicas(self, candidate: Candidate, model: str) -> tuple[str, ...]:
         """Return the worker's idle models to evict first to fit `model`: those whose replicas elsewhere can carry their traffic."""
         if self.fits_without_eviction(candidate, model):
             return ()
         # models with reservations last
-        return tuple(sorted(self._residents(candidate).spare, key=candidate.reserved.by_model.__contains__))
+        return tuple(sorted(self._residents(candidate).surplus, key=candidate.reserved.by_model.__contains__))
 
     def may_be_evicted(self, candidate: Candidate, model: str) -> bool:
         """Return whether a loaded model may be evicted to make room for a load that the scheduler has just assigned to this worker."""
@@ -100,7 +100,7 @@ class EvictionCosts:
             return False
         if not any(each.model not in models and self.now < each.made_at + LOAD_START_TIMEOUT_S for each in reserved.open.values()):
             return False
-        if reserved.loads:  # a plan may have chosen any victim
+        if reserved.loads:  # a forecast may have chosen any victim
             return True
         if evicted is not None:
             return model in evicted or any(each.is_protected for each in evicted.values())
@@ -117,59 +117,59 @@ class EvictionCosts:
                 break
         return False
 
-    def plan_for(self, candidate: Candidate, model: str) -> EvictionPlan:
+    def forecast_for(self, candidate: Candidate, model: str) -> EvictionForecast:
         """Return the wait for memory, and the delay to other requests, if the worker evicted models to make room for `model`."""
-        if model in candidate.sleepers and (waking := self._wake_plan_for(candidate, model)) is not None:
+        if model in candidate.sleepers and (waking := self._wake_forecast_for(candidate, model)) is not None:
             return waking
         if candidate.unpinned_pools:
-            return self._pooled_plan_for(candidate, model)
+            return self._pooled_forecast_for(candidate, model)
         size, is_replica = self.estimates.size_bytes(candidate, model), self._fleet.has_ready(model)
-        plans = self._cache_for(candidate).plans
-        plan = plans.get((size, is_replica))
-        if plan is None:
+        forecasts = self._cache_for(candidate).forecasts
+        forecast = forecasts.get((size, is_replica))
+        if forecast is None:
             missing_bytes = size - self.free_bytes(candidate)
             if missing_bytes <= 0 or not size:
-                plan = NO_EVICTION
+                forecast = NO_EVICTION
             else:
                 victims = self._eviction_order(candidate) if candidate.reserved.by_model else self.victims(candidate)
-                plan = self._plan_eviction(candidate, victims, missing_bytes, is_replica=is_replica)
-            plans[size, is_replica] = plan
-        return plan
+                forecast = self._forecast_eviction(candidate, victims, missing_bytes, is_replica=is_replica)
+            forecasts[size, is_replica] = forecast
+        return forecast
 
-    def _wake_plan_for(self, candidate: Candidate, model: str) -> EvictionPlan | None:
+    def _wake_forecast_for(self, candidate: Candidate, model: str) -> EvictionForecast | None:
         """Estimate the cost of evicting other models to wake `model` from sleep mode. None if evicting is unnecessary or not enough."""
         is_pooled = bool(candidate.unpinned_pools)
         order = self._pooled_order(candidate, self._expected_memory(candidate)) if is_pooled else self._eviction_order(candidate)
         victims = self.victims_for(candidate, model, order)
         if not victims:
             return None
-        plan = self._plan_eviction(candidate, victims, math.inf, is_replica=self._fleet.has_ready(model))
+        forecast = self._forecast_eviction(candidate, victims, math.inf, is_replica=self._fleet.has_ready(model))
         # Both the number of delayed requests and their wait shrink with the downtime, so the share is squared. A load from disk gets no
         # such discount, because it occupies the GPUs on which the evicted model must wake.
         share = max([self.estimates.downtime_share(candidate, victim.model, model) for victim in victims])
-        tasks_s = self.tasks_delay_s(plan.holds)  # already priced by the time to wake
-        eviction_s = tasks_s + max(0.0, plan.eviction_s - tasks_s) * share * share
-        return plan._replace(eviction_s=eviction_s, own_s=plan.own_s * share * share)
+        tasks_s = self.tasks_delay_s(forecast.holds)  # already priced by the time to wake
+        eviction_s = tasks_s + max(0.0, forecast.eviction_s - tasks_s) * share * share
+        return forecast._replace(eviction_s=eviction_s, own_s=forecast.own_s * share * share)
 
-    def _pooled_plan_for(self, candidate: Candidate, model: str) -> EvictionPlan:
+    def _pooled_forecast_for(self, candidate: Candidate, model: str) -> EvictionForecast:
         """Estimate the delay caused by evicting models so that `model` fits on a GPU worker, allowing for loads already assigned there."""
         wanted, is_replica = key = self.estimates.holding(candidate, model), self._fleet.has_ready(model)
-        plans = self._cache_for(candidate).plans
-        plan = plans.get(key)
-        if plan is not None:
-            return plan
+        forecasts = self._cache_for(candidate).forecasts
+        forecast = forecasts.get(key)
+        if forecast is not None:
+            return forecast
         expected = self._expected_memory(candidate)
         victims = expected.victims_for(wanted, self._pooled_order(candidate, expected)) if wanted.size_bytes else []
         if victims is None:
-            plan = self._plan_eviction(candidate, self.victims(candidate), math.inf, is_replica=is_replica)
+            forecast = self._forecast_eviction(candidate, self.victims(candidate), math.inf, is_replica=is_replica)
         elif victims:
-            plan = self._plan_eviction(candidate, [*expected.evicted.values(), *victims], math.inf, is_replica=is_replica)
+            forecast = self._forecast_eviction(candidate, [*expected.evicted.values(), *victims], math.inf, is_replica=is_replica)
         elif expected.evicted and wanted.size_bytes:  # it fits, but waits its turn behind the pending loads
-            plan = EvictionPlan(max([each.evictable_in_s for each in expected.evicted.values()]), 0.0, 0.0)
+            forecast = EvictionForecast(max([each.evictable_in_s for each in expected.evicted.values()]), 0.0, 0.0)
         else:
-            plan = NO_EVICTION
-        plans[key] = plan
-        return plan
+            forecast = NO_EVICTION
+        forecasts[key] = forecast
+        return forecast
 
     def _expected_memory(self, candidate: Candidate) -> ExpectedMemory:
         """Predict a GPU worker's memory use once its pending model loads have finished. The result is cached and updated incrementally."""
@@ -201,7 +201,9 @@ class EvictionCosts:
             cache = candidate.cache_eviction(EvictionCache(self.now))
         return cache
 
-    def _plan_eviction(self, candidate: Candidate, victims: Iterable[Victim], missing_bytes: float, *, is_replica: bool) -> EvictionPlan:
+    def _forecast_eviction(
+        self, candidate: Candidate, victims: Iterable[Victim], missing_bytes: float, *, is_replica: bool
+    ) -> EvictionForecast:
         """Return the cost of evicting `victims` from the worker, in order, until `missing_bytes` more bytes are free."""
         memory_s = eviction_s = freed_slots = unload_s = own_s = 0.0
         holds: tuple[TaskHold, ...] = ()
@@ -219,7 +221,7 @@ class EvictionCosts:
             unload_s = max(unload_s, self.estimates.unload_s(candidate, victim.model))  # victims unload in parallel
             if missing_bytes <= 0:
                 break
-        return EvictionPlan(memory_s, eviction_s, freed_slots, unload_s, own_s, holds)
+        return EvictionForecast(memory_s, eviction_s, freed_slots, unload_s, own_s, holds)
 
     def _delays_s(self, candidate: Candidate, victim: Victim) -> tuple[float, float]:
         """Split an eviction's cost into the delay to other users, and the delay to the user who waits for the load.
@@ -374,7 +376,7 @@ class EvictionCosts:
 
     def _count_residents(self, candidate: Candidate) -> Residents:
         victims: list[Victim] = []
-        spare: list[tuple[float, str]] = []
+        surplus: list[tuple[float, str]] = []
         busy: list[float] = []
         queued, has_bounds = self.demand.queued_by_model, bool(self._fleet.bounded_models())
         for model, status in candidate.state.models.items():
@@ -396,8 +398,8 @@ class EvictionCosts:
             cost_s = self._eviction_cost_s(candidate, model, usage)
             victims.append(_new_tuple(Victim, (is_protected, cost_s / size, model, size, cost_s, evictable_in_s, busy[-1])))
             if not is_protected and not cost_s and usage.replicas > 1:
-                spare.append((usage.rate / usage.replicas**2, model))
-        names = tuple([model for _, model in sorted(spare)[:MAX_NAMED_VICTIMS]])
+                surplus.append((usage.rate / usage.replicas**2, model))
+        names = tuple([model for _, model in sorted(surplus)[:MAX_NAMED_VICTIMS]])
         return Residents(self.now, tuple(sorted(victims)), math.fsum(busy), names)
 
     def resident_until(self, candidate: Candidate, model: str) -> float:

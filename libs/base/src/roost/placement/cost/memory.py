@@ -30,10 +30,10 @@ class Residents:
     as_of: float
     victims: tuple[Victim, ...]  # the evictable models, in eviction order
     busy_slots: float  # mean concurrent requests, estimated from request rates
-    spare: tuple[str, ...]  # idle models whose other replicas can carry their traffic, least used first
+    surplus: tuple[str, ...]  # idle models whose other replicas can carry their traffic, least used first
 
 
-class EvictionPlan(NamedTuple):
+class EvictionForecast(NamedTuple):
     """The predicted effect of evicting models for a load: the wait for memory, the delay to other requests, and the slots freed.
 
     `unload_s` is how long the evicted models then take to release their memory, for example by going to sleep. `own_s` is the part of
@@ -51,11 +51,11 @@ class EvictionPlan(NamedTuple):
 class EvictionCache:
     """Cached eviction costs for one worker, valid until it reports again or is assigned another request."""
 
-    __slots__ = ("as_of", "busy_slots", "plans")
+    __slots__ = ("as_of", "busy_slots", "forecasts")
 
     def __init__(self, as_of: float) -> None:
         self.as_of = as_of
-        self.plans: dict[tuple[int | Holding, bool], EvictionPlan] = {}  # by (memory needed, whether it is for an extra replica)
+        self.forecasts: dict[tuple[int | Holding, bool], EvictionForecast] = {}  # by (memory needed, whether it is for an extra replica)
         self.busy_slots: float | None = None  # mean concurrent requests, including those for models about to load
 
 

@@ -44,7 +44,7 @@ class EnforceReplicaBounds(Plan):
         """Return the worker that can load the model now at the lowest eviction cost, or "" if the load would have to wait for memory."""
         eviction = self._context.eviction
         options = [
-            (model in candidate.state.failing, *eviction.plan_for(candidate, model), eviction.utilization(candidate), candidate.node_id)
+            (model in candidate.state.failing, *eviction.forecast_for(candidate, model), eviction.utilization(candidate), candidate.node_id)
             for group in self._context.fleet.groups_for(model)
             for candidate in group.members
             if not candidate.has_or_loads(model)

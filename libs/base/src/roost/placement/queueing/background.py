@@ -22,8 +22,8 @@ from roost.placement.groups import with_member
 from roost.placement.placer import Placer
 from roost.placement.queueing.background_queue import BackgroundQueue, QueueKey, key_of
 from roost.placement.queueing.dispatcher import OUTAGE_S, Binding, Dispatcher
+from roost.placement.queueing.idle_capacity import IdleCapacity
 from roost.placement.queueing.model_queue import ModelQueueSnapshot, Ticket
-from roost.placement.queueing.spare_capacity import SpareCapacity
 from roost.placement.rejections import BACKGROUND_RETRY_S
 from roost.placement.request import PlacementRequest
 from roost.placement.state.candidate import Candidate
@@ -31,7 +31,7 @@ from roost.placement.state.candidate import Candidate
 MAX_BACKGROUND: Final = 10_000  # queued requests; each holds a call open
 MIN_RETRY_S: Final = 0.25  # of a queue that no report may wake; it waits half as long as it has stood still
 MAX_RETRY_S: Final = 8.0
-SETTLED_RETRY_S: Final = 60.0  # for the rare changes that `SpareCapacity.has_changed` leaves out, such as other programs' GPU memory
+SETTLED_RETRY_S: Final = 60.0  # for the rare changes that `IdleCapacity.has_changed` leaves out, such as other programs' GPU memory
 
 
 class BackgroundDispatcher:
@@ -46,7 +46,7 @@ class BackgroundDispatcher:
         self._foreground = foreground
         self._queues: dict[QueueKey, BackgroundQueue] = {}
         self._missing_since: dict[str, float] = {}  # for the models of groups that no worker is eligible for
-        self.spare = SpareCapacity(view, placer, foreground, self._queues, self.queued, confirm_s)
+        self.capacity = IdleCapacity(view, placer, foreground, self._queues, self.queued, confirm_s)
 
     def schedule(self, request: PlacementRequest, now: float) -> Decision | Ticket:
         """Choose a worker, or queue the request. Raises UnknownModel, ModelTooLarge, ModelLoadFailed, NoWorkers or NoCapacity."""
@@ -77,9 +77,9 @@ class BackgroundDispatcher:
             if not (first.may_queue and _may_outlast(queue.request, error)):
                 raise error
             queue.stuck_since = now
-        elif (chosen := self.spare.choose(queue, workers, now, is_continued=first.is_continued)) is not None:
-            return self.spare.place(queue.request, chosen, now)
-        self._plan_retry(queue, now)
+        elif (chosen := self.capacity.choose(queue, workers, now, is_continued=first.is_continued)) is not None:
+            return self.capacity.place(queue.request, chosen, now)
+        self._set_retry(queue, now)
         return None
 
     def _add(self, queue: BackgroundQueue, ticket: Ticket) -> None:
@@ -104,7 +104,7 @@ class BackgroundDispatcher:
         if not queue.tickets:
             del self._queues[key]
         if not self.count:  # no report is looked at from now on
-            self.spare.forget_reports()
+            self.capacity.forget_reports()
             self.next_timer = math.inf
         return True
 
@@ -124,14 +124,14 @@ class BackgroundDispatcher:
                 self._try_all_workers(queue, now, bound)
             self.next_timer = min([each.retry_at for each in self._queues.values()], default=math.inf)
         if self.count and (worker := self._placer.fleet.get(changed)) is not None:
-            has_changed = self.spare.has_changed(worker, now)
+            has_changed = self.capacity.has_changed(worker, now)
             for queue in self._in_order([each for each in self._queues.values() if has_changed or each.model in worker.state.models]):
                 self._try_worker(queue, worker, now, bound, has_changed=has_changed)
         return bound
 
     def _in_order(self, queues: list[BackgroundQueue]) -> list[BackgroundQueue]:
         """Sort the queues by age, but a model's first replica before another's second."""
-        return queues if len(queues) < 2 else sorted(queues, key=lambda each: (self.spare.has_replica(each.model), each.oldest.since))
+        return queues if len(queues) < 2 else sorted(queues, key=lambda each: (self.capacity.has_replica(each.model), each.oldest.since))
 
     def _try_all_workers(self, queue: BackgroundQueue, now: float, bound: list[Binding]) -> None:
         request, workers = self._choose_model(queue.oldest.request, queue.names, now)
@@ -144,27 +144,27 @@ class BackgroundDispatcher:
         else:
             self._reject_stuck(queue, now, bound)
         queue.retry_at = math.inf
-        self._plan_retry(queue, now)
+        self._set_retry(queue, now)
 
     def _try_worker(self, queue: BackgroundQueue, worker: Candidate, now: float, bound: list[Binding], *, has_changed: bool) -> None:
         if has_changed and (len(queue.names) > 1 or queue.stuck_since < math.inf or queue.model in worker.state.failing):
             self._retry_by(queue, now + MIN_RETRY_S)  # it may get another model, or be rejected
-        self.spare.changes_at, self.spare.is_unsettled = math.inf, False
-        self._bind_queue(queue, self.spare.eligible(queue.request, now, worker), now, bound)
-        self._plan_retry(queue, now)
+        self.capacity.changes_at, self.capacity.is_unsettled = math.inf, False
+        self._bind_queue(queue, self.capacity.eligible(queue.request, now, worker), now, bound)
+        self._set_retry(queue, now)
 
     def _choose_model(self, first: PlacementRequest, names: tuple[str, ...], now: float) -> tuple[PlacementRequest, list[Candidate]]:
         """Return the request for the first model that spare memory can hold, or else the first that has workers, with those workers."""
-        spare = self.spare
-        spare.changes_at, spare.is_unsettled = math.inf, False
+        capacity = self.capacity
+        capacity.changes_at, capacity.is_unsettled = math.inf, False
         if len(names) == 1:
             request = self._placer.resolve_alias(first)  # the catalogues may have changed since its arrival
-            return request, spare.eligible(request, now)
+            return request, capacity.eligible(request, now)
         options = []
         for name in names:
             request = with_member(self._placer, first, name)
-            workers = spare.eligible(request, now)
-            if self._may_be_back_soon(request, workers, now) or spare.has_memory_for(request.model, workers, now):
+            workers = capacity.eligible(request, now)
+            if self._may_be_back_soon(request, workers, now) or capacity.has_memory_for(request.model, workers, now):
                 return request, workers
             options.append((request, workers))
         return next((each for each in options if each[1]), options[0])
@@ -180,7 +180,7 @@ class BackgroundDispatcher:
         return is_recent and request.may_queue and self._view.is_out_of_service(request.model)
 
     def _bind_queue(self, queue: BackgroundQueue, workers: Sequence[Candidate], now: float, bound: list[Binding]) -> None:
-        while queue.tickets and (chosen := self.spare.choose(queue, workers, now, is_continued=queue.has_continued)) is not None:
+        while queue.tickets and (chosen := self.capacity.choose(queue, workers, now, is_continued=queue.has_continued)) is not None:
             ticket = queue.take_turn()
             self.remove(ticket)
             if len(queue.names) > 1:
@@ -188,24 +188,24 @@ class BackgroundDispatcher:
             else:
                 request = self._placer.resolve_alias(ticket.request)
             queue.placed_at = now
-            bound.append(Binding(ticket, self.spare.place(request, chosen, now)))
+            bound.append(Binding(ticket, self.capacity.place(request, chosen, now)))
 
     def _reject_stuck(self, queue: BackgroundQueue, now: float, bound: list[Binding]) -> None:
         """Fail the requests of a queue that no worker is eligible for, unless a worker may be back soon."""
         error = self._placer.rejection(queue.request, now)
-        is_being_tried = isinstance(error, NoWorkers) and error.will_try and self.spare.has_replica(queue.model)
+        is_being_tried = isinstance(error, NoWorkers) and error.will_try and self.capacity.has_replica(queue.model)
         queue.stuck_since = now if is_being_tried else min(queue.stuck_since, now)
         if now - queue.stuck_since >= OUTAGE_S or not _may_outlast(queue.request, error):
             bound += [Binding(ticket, self._placer.rejection(queue.request, now)) for ticket in list(queue.tickets) if self.remove(ticket)]
 
-    def _plan_retry(self, queue: BackgroundQueue, now: float) -> None:
+    def _set_retry(self, queue: BackgroundQueue, now: float) -> None:
         """Set the timer of a queue that has just been tried."""
         wait_s = SETTLED_RETRY_S
         if queue.stuck_since < math.inf:
             wait_s = 4 * MIN_RETRY_S
-        elif self.spare.is_unsettled:
+        elif self.capacity.is_unsettled:
             wait_s = min(MAX_RETRY_S, max(MIN_RETRY_S, (now - queue.placed_at) / 2))
-        self._retry_by(queue, min(now + wait_s, self.spare.changes_at))
+        self._retry_by(queue, min(now + wait_s, self.capacity.changes_at))
 
     def _retry_by(self, queue: BackgroundQueue, at: float) -> None:
         queue.retry_at = min(queue.retry_at, at)
@@ -235,7 +235,7 @@ class BackgroundDispatcher:
         self._queues.clear()
         self.queued.clear()
         self._missing_since.clear()
-        self.spare.reset()
+        self.capacity.reset()
         self.count, self.next_timer = 0, math.inf
         for saved in queues:
             queue = BackgroundQueue(saved.tickets[0].request, saved.tickets[0].since)

@@ -60,7 +60,7 @@ def check_queue_wait(
     if work_s <= slots * deadline_s:
         return
     others = [each for group in fleet.groups_for(model) for each in group.members if each.node_id not in holders]
-    added_s = math.fsum([_spare_slot_s(each, model, deadline_s, estimates) for each in others])
+    added_s = math.fsum([_free_slot_s(each, model, deadline_s, estimates) for each in others])
     if work_s - added_s > slots * deadline_s:
         raise DeadlineImpossible(deadline_s, (work_s - added_s) / slots)
 
@@ -75,7 +75,7 @@ def _competing_work_s(model: str, fleet: Fleet, estimates: WaitEstimator) -> flo
     return math.fsum(shares_s)
 
 
-def _spare_slot_s(candidate: Candidate, model: str, within_s: float, estimates: WaitEstimator) -> float:
+def _free_slot_s(candidate: Candidate, model: str, within_s: float, estimates: WaitEstimator) -> float:
     """Estimate how much work the worker could do for the model in the next `within_s` seconds.
 
     The result is the number of usable slots multiplied by the seconds left after loading the model.

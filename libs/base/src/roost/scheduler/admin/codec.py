@@ -83,8 +83,8 @@ def _action_from_wire(command: coordinator_pb2.Command) -> Action:  # noqa: PLR0
     match command.WhichOneof("action"):
         case "load_model":
             load = command.load_model
-            named, spare = check_victims(load.in_place_of, "in_place_of"), check_victims(load.spare_copies, "spare_copies")
-            return LoadModel(check_model_name(load.model), load.pin, Victims(named, spare, load.evicts_no_other), load.operator)
+            named, spare_copies = check_victims(load.in_place_of, "in_place_of"), check_victims(load.spare_copies, "spare_copies")
+            return LoadModel(check_model_name(load.model), load.pin, Victims(named, spare_copies, load.evicts_no_other), load.operator)
         case "unload_model":
             unload = command.unload_model
             return UnloadModel(

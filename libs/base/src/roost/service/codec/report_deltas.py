@@ -37,7 +37,7 @@ from roost.service.codec.workers import (
 from roost.service.rpc.channels import MAX_REPORT_BYTES
 from roost.v1 import messages_pb2
 
-SPARE_BYTES: Final = 64 * 1024  # reserved for the message that wraps a report
+MARGIN_BYTES: Final = 64 * 1024  # reserved for the message that wraps a report
 ENTRY_BYTES: Final = 6  # maximum encoding overhead per list entry
 
 T = TypeVar("T")
@@ -46,7 +46,7 @@ T = TypeVar("T")
 class CatalogueParts:
     """Splits a worker's list of available models across several state reports if the list is too large for one gRPC message."""
 
-    def __init__(self, max_bytes: int = MAX_REPORT_BYTES - SPARE_BYTES) -> None:
+    def __init__(self, max_bytes: int = MAX_REPORT_BYTES - MARGIN_BYTES) -> None:
         self._max_bytes = max_bytes
         self._unsent: Sequence[messages_pb2.CatalogueModel] = ()
 

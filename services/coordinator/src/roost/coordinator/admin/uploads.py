@@ -34,7 +34,7 @@ from roost.v1.worker_pb2 import CopyFileResponse, FileHeader
 UNUSED: Final = ".unused"  # an empty file, whose time says since when
 IN_PROGRESS: Final = ".lock"  # held while a partial folder is written
 KEEP_DAYS: Final = 7.0
-SPARE_BYTES: Final = 200_000_000  # of the disk, which the database may share
+MARGIN_BYTES: Final = 200_000_000  # of the disk, which the database may share
 
 
 class Uploads:
@@ -86,7 +86,7 @@ class Uploads:
 
     def _reserve(self, upload: object, size_bytes: int) -> None:
         root, expected = self._root(), sum(self._expected_bytes.values())
-        if size_bytes > (free := max(0, shutil.disk_usage(root).free - SPARE_BYTES - expected)):
+        if size_bytes > (free := max(0, shutil.disk_usage(root).free - MARGIN_BYTES - expected)):
             others = " beside the uploads in progress" if expected else ""
             fix = f"free some space; no model needs a folder there that has a file {UNUSED}"
             raise InvalidField("files", f"have {format_size(size_bytes)}, but {root} has room for {format_size(free)}{others}; {fix}")

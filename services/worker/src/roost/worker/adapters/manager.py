@@ -27,7 +27,7 @@ from roost.worker.driver import EffectDriver
 from roost.worker.engines.adapter_model import NO_ADAPTERS, AdapterModel, ServesAdapters
 from roost.worker.engines.context import FileSource
 from roost.worker.hosting.model_host import ModelHost
-from roost.worker.plans.model_plans import ModelPlans
+from roost.worker.recipes.model_recipes import ModelRecipes
 
 DEFAULT_START_ADAPTERS: Final = 128  # of options.max_adapters; each adds about 10 ms to the start of llama-server
 
@@ -37,12 +37,12 @@ log = get_logger()
 class AdapterManager:
     """Loads and unloads one worker's LoRA adapters. In its methods, `spec` is an adapter's configuration and `base` its base model's."""
 
-    def __init__(self, driver: EffectDriver, host: ModelHost, plans: ModelPlans, files: FileSource) -> None:
+    def __init__(self, driver: EffectDriver, host: ModelHost, recipes: ModelRecipes, files: FileSource) -> None:
         self._driver = driver
         self._core = driver.core
         self._host = host
-        self._plans = plans
-        self._catalogue = plans.catalogue
+        self._recipes = recipes
+        self._catalogue = recipes.catalogue
         self._files = AdapterFiles(files)
         # Comparing entries by identity expires these 2 tables when an entry changes.
         self._used: dict[str, tuple[ModelSpec, AdapterFile]] = {}  # least recently used first
@@ -140,8 +140,8 @@ class AdapterManager:
                 if file is not None and file.size_bytes <= free_bytes:
                     chosen.append(file)
                     free_bytes -= file.size_bytes
-        if name in self._plans:
-            self._plans.set_adapters(name, tuple(chosen))
+        if name in self._recipes:
+            self._recipes.set_adapters(name, tuple(chosen))
 
     async def _recheck(self, spec: ModelSpec, base: ModelSpec) -> AdapterFile | None:
         """Return the adapter's file as it is on disk now, or None if it is absent or unusable."""

@@ -1,4 +1,4 @@
-"""Build everything that plans, fetches and runs a worker's models. It needs neither gRPC nor a scheduler."""
+"""Build everything that sizes, fetches and runs a worker's models. It needs neither gRPC nor a scheduler."""
 
 from __future__ import annotations
 
@@ -55,11 +55,11 @@ from roost.worker.metrics import WorkerMetrics
 from roost.worker.model_files.peers.file_server import FileServer
 from roost.worker.model_files.peers.peer_copy import PeerCopier
 from roost.worker.model_files.store.model_store import ModelStore
-from roost.worker.plans.entry_changes import EntryChanges
-from roost.worker.plans.facts import Machine
-from roost.worker.plans.layouts import GpuSpace
-from roost.worker.plans.model_plans import ModelPlans
-from roost.worker.plans.runnable import cannot_run
+from roost.worker.recipes.entry_changes import EntryChanges
+from roost.worker.recipes.facts import Machine
+from roost.worker.recipes.layouts import GpuSpace
+from roost.worker.recipes.model_recipes import ModelRecipes
+from roost.worker.recipes.runnable import cannot_run
 from roost.worker.requests.preflight import PreflightChecks
 from roost.worker.settings import WorkerSettings
 
@@ -81,7 +81,7 @@ class Surroundings:
 
 
 def machine_of(settings: WorkerSettings, gpus: FoundGpus, monitor: GpuMonitor | None) -> Machine:
-    """Return the limits within which the worker plans."""
+    """Return the limits that the worker's recipes keep to."""
     host_bytes, hides_gpus = settings.memory_budget_bytes, not settings.gpu_share
     if monitor is None:
         return Machine(host_bytes, host_bytes, None, gpus.has_unified_memory, hides_gpus)
@@ -112,8 +112,8 @@ class WorkerModels:
             catalogue, models_dir, packages=settings.allowed_packages, budget_bytes=settings.disk_budget, stall_s=settings.fetch_stall_s
         )
         self._sizes = ModelSizes(models_dir, machine, self._estimate_bytes)
-        plans = self._plans = ModelPlans(catalogue, store, self._sizes, machine)
-        changes = EntryChanges(plans)
+        recipes = self._recipes = ModelRecipes(catalogue, store, self._sizes, machine)
+        changes = EntryChanges(recipes)
         pools = () if monitor is None else monitor.pools
         capacity = Capacity(
             machine.total_bytes,
@@ -125,10 +125,10 @@ class WorkerModels:
             settings.max_sleepers,
             settings.protect_s,
         )
-        core = WorkerCore(settings.name, catalogue, capacity, unmeasured_load_s=self._unmeasured_load_s, options_of=plans.options_of)
+        core = WorkerCore(settings.name, catalogue, capacity, unmeasured_load_s=self._unmeasured_load_s, options_of=recipes.options_of)
         driver = self._driver = EffectDriver(core)
-        catalogue.cannot_run = partial(cannot_run, plans, store, driver.core.cache.budget, cluster)
-        catalogue.file_findings = partial(file_findings, plans)
+        catalogue.cannot_run = partial(cannot_run, recipes, store, driver.core.cache.budget, cluster)
+        catalogue.file_findings = partial(file_findings, recipes)
         self.conversations = ConversationStore(
             models_dir, settings.conversation_disk, driver.core.times.record_saving, self._fetch_conversation, metrics.conversation_event
         )
@@ -146,30 +146,30 @@ class WorkerModels:
         )
 
         history, self.file_server = ModelHistory(metrics, clock, around.on_event), FileServer(store)
-        self._fetcher = Fetcher(driver, store, self.file_server, plans, history, self._peer_copier(settings, cluster))
-        self._load_times = SavedLoadTimes(driver, plans, self._fetcher.cached_bytes, models_dir, (pool.device for pool in pools[1:]))
-        gpus = None if monitor is None or machine.gpus is None else GpuLoads(monitor, plans, machine.gpus, logs)
+        self._fetcher = Fetcher(driver, store, self.file_server, recipes, history, self._peer_copier(settings, cluster))
+        self._load_times = SavedLoadTimes(driver, recipes, self._fetcher.cached_bytes, models_dir, (pool.device for pool in pools[1:]))
+        gpus = None if monitor is None or machine.gpus is None else GpuLoads(monitor, recipes, machine.gpus, logs)
         reports = LoadReports(history, metrics, logs, self._load_times.loaded)
-        host = ModelHost(driver, self.engines, plans, changes, gpus, reports, clock=clock, load_timeout_s=settings.load_timeout_s)
+        host = ModelHost(driver, self.engines, recipes, changes, gpus, reports, clock=clock, load_timeout_s=settings.load_timeout_s)
         if monitor is not None:
             monitor.watch(host.set_pools)
 
         checks = PreflightChecks(self.engines, clock=clock)
         checks.add_observer(history.check_failed)
-        preparation = ModelPreparation(driver, host, plans, checks, AdapterManager(driver, host, plans, store))
+        preparation = ModelPreparation(driver, host, recipes, checks, AdapterManager(driver, host, recipes, store))
         has_own_folder = settings.state_dir is not None or settings.port != 0  # workers on "any free port" share their default folder
         pins = SavedPins(pins_file(cluster.folder, settings.node_id) if has_own_folder else None)
         runtime = self.runtime = Runtime(driver, host, preparation, metrics, clock=clock, pins=pins)
-        self._memory_review = MemoryReview(driver, plans, gpus, clock)
+        self._memory_review = MemoryReview(driver, recipes, gpus, clock)
         self._read_ahead = ReadAhead(driver, self._fetcher.weight_files, self.conversations)
         command = self.engines.get(COMMAND)
-        self.spare_keeper = SpareKeeper(driver, plans, host, command.starter) if isinstance(command, CommandEngine) else None
+        self.spare_keeper = SpareKeeper(driver, recipes, host, command.starter) if isinstance(command, CommandEngine) else None
 
-        self._sync = ServerSync(servers, plans, driver, runtime, on_memory=self._measured, find_peer_owner=self.ownership.find_owner)
+        self._sync = ServerSync(servers, recipes, driver, runtime, on_memory=self._measured, find_peer_owner=self.ownership.find_owner)
         self._adoption = Adoption(settings.adopt.split(",") if settings.adopt else (), os.environ, cluster.file.adopt)
         self._check = cluster.check
-        self.reconciler = Reconciler(runtime, plans, changes, self._fetcher)
-        self.reload = CatalogueReload(cluster.file, driver, plans, changes, self.reconciler, self._forget_failures)
+        self.reconciler = Reconciler(runtime, recipes, changes, self._fetcher)
+        self.reload = CatalogueReload(cluster.file, driver, recipes, changes, self.reconciler, self._forget_failures)
         self._cluster_models = ClusterModels(settings, cluster, runtime, changes, self.reconciler, self.reload)
         self.reload.add_all()
 
@@ -211,7 +211,7 @@ class WorkerModels:
             on_context=self._set_server_context,
             on_memory=self._measured,
             on_download=lambda spec, seconds: self.runtime.host.discount_download(spec.name, seconds),
-            allowed_bytes=lambda spec: (self._plans.running.get(spec.name) or self._plans[spec.name]).allowed_bytes,
+            allowed_bytes=lambda spec: (self._recipes.running.get(spec.name) or self._recipes[spec.name]).allowed_bytes,
             weights_bytes=lambda spec: self._load_times.weights_bytes(spec),  # noqa: PLW0108 - it is built from the engines
             weight_files=lambda spec: self._fetcher.weight_files(spec),  # noqa: PLW0108 - likewise
             uses_spare=settings.vllm_spare,
@@ -242,17 +242,17 @@ class WorkerModels:
         return engine if engine_kind(name).is_external and isinstance(engine, ExternalEngine) else None
 
     def _measured(self, spec: ModelSpec, use: MemoryUse) -> None:
-        if spec.name not in self._plans:
+        if spec.name not in self._recipes:
             return
-        before = self._plans[spec.name].spec.memory_bytes
+        before = self._recipes[spec.name].spec.memory_bytes
         if self._sizes.record(spec, use):
             self.runtime.host.shed_memory(spec.name)
-        self._plans.replan(spec.name)
-        if (size_bytes := self._plans[spec.name].spec.memory_bytes) != before:
+        self._recipes.refresh(spec.name)
+        if (size_bytes := self._recipes[spec.name].spec.memory_bytes) != before:
             log.info("model_measured", model=spec.name, size_bytes=size_bytes)
 
     def _set_server_context(self, spec: ModelSpec, tokens: int) -> None:
-        if self._plans.catalogue.set_server_context(spec, tokens):
+        if self._recipes.catalogue.set_server_context(spec, tokens):
             self._driver.catalogue_changed()
 
     def _forget_failures(self) -> None:
@@ -260,9 +260,9 @@ class WorkerModels:
             engine.forget_failures()
         self._check.forget()
         self._fetcher.forget_failures()
-        self._plans.forgive()
+        self._recipes.forgive()
         for name in self._sizes.too_large():
-            self._plans.read_files(name)
+            self._recipes.read_files(name)
         self.runtime.core.failures.clear()
 
 

@@ -15,10 +15,10 @@ from roost.service.process.startup import CannotStart
 from roost.service.telemetry.logs import get_logger
 from roost.worker.control.reconciler import Reconciler
 from roost.worker.driver import EffectDriver
-from roost.worker.plans.entry_changes import EntryChanges
-from roost.worker.plans.model_plans import ModelPlans
+from roost.worker.recipes.entry_changes import EntryChanges
+from roost.worker.recipes.model_recipes import ModelRecipes
 
-SLICE_S: Final = 0.01  # of planning, before requests get the event loop again
+SLICE_S: Final = 0.01  # of making recipes, before requests get the event loop again
 
 log = get_logger()
 
@@ -33,14 +33,14 @@ class CatalogueReload:
         self,
         file: CatalogueFile,
         driver: EffectDriver,
-        plans: ModelPlans,
+        recipes: ModelRecipes,
         changes: EntryChanges,
         reconciler: Reconciler,
         forget_failures: Callable[[], None],
     ) -> None:
         self._file = file
         self._driver = driver
-        self._plans = plans
+        self._recipes = recipes
         self._changes = changes
         self._reconciler = reconciler
         self._forget_failures = forget_failures
@@ -52,7 +52,7 @@ class CatalogueReload:
         self._watchers.append(watcher)
 
     def add_all(self) -> None:
-        """Plan the models that the worker starts with. Blocks."""
+        """Make the recipes of the models that the worker starts with. Blocks."""
         for _ in self._apply(self._file.catalogue, CatalogueChanges(added=self._file.catalogue.names), takes_turns=False):
             pass
 
@@ -60,24 +60,24 @@ class CatalogueReload:
         """Return whether the file or the adopted models have changed since they were last read. Also look for missing files."""
         if self._reloading.locked():
             return False
-        if self._plans.check_missing_files():  # listings leave such a model out, so no request would notice its file
+        if self._recipes.check_missing_files():  # listings leave such a model out, so no request would notice its file
             self._driver.catalogue_changed()
         return await asyncio.to_thread(self._file.has_changed)
 
     def report_again(self, names: Collection[str]) -> None:
         """Send the schedulers a new verdict on these models, whose entries have not changed."""
         for name in names:
-            if name in self._plans:
-                self._plans.catalogue.put(self._plans[name].spec)
+            if name in self._recipes:
+                self._recipes.catalogue.put(self._recipes[name].spec)
                 self._driver.catalogue_changed()
 
     async def check_model(self, name: str) -> None:
         """Raise ModelLoadFailed if a model's file is damaged, and have listings leave that model out."""
-        plan = self._plans[name]
+        recipe = self._recipes[name]
         try:
-            await self._plans.validate_files(name)
+            await self._recipes.validate_files(name)
         except ModelLoadFailed:
-            self._plans.set_damaged(plan)
+            self._recipes.set_damaged(recipe)
             self._driver.catalogue_changed()
             raise
 
@@ -114,7 +114,7 @@ class CatalogueReload:
             except CannotStart as error:
                 log.error("catalogue_not_reloaded", why=str(error))  # noqa: TRY400  # a config error needs no traceback
                 return None
-            await self._plans.sample_files(*self._plans.catalogue.names if forgives else ())
+            await self._recipes.sample_files(*self._recipes.catalogue.names if forgives else ())
             self._file.apply(found)
             steps, pause_at = self._apply(found, changes, takes_turns=takes_turns), time.monotonic() + SLICE_S
             for _ in chain(steps, self._refresh()) if forgives else steps:
@@ -133,8 +133,8 @@ class CatalogueReload:
     def _refresh(self) -> Iterator[None]:
         """Give every model a fresh start and look at its files, and yield after each."""
         self._forget_failures()
-        for name in self._plans.catalogue.names:
-            self._plans.check_files(name)
+        for name in self._recipes.catalogue.names:
+            self._recipes.check_files(name)
             yield
         self._driver.dispatch()
 
@@ -144,7 +144,7 @@ class CatalogueReload:
             is_distributed = self._file.is_builtin or name not in self._file.own
             self._reconciler.put(found.get(name), waits_for_turn=takes_turns and is_distributed)
             yield
-        self._plans.catalogue.set_names(found)
+        self._recipes.catalogue.set_names(found)
         for name in changes.removed:
             self._reconciler.remove(name)
             yield

@@ -35,7 +35,7 @@ from roost.worker.model_files.download.hub_names import list_repository
 from roost.worker.model_files.download.inspection import ReadStart, inspect_source, read_from_web
 from roost.worker.model_files.peers.uploads import UploadReader
 from roost.worker.model_files.store.removal import delete_files, files_only_of
-from roost.worker.plans.entry_changes import EntryChanges
+from roost.worker.recipes.entry_changes import EntryChanges
 from roost.worker.settings import WorkerSettings
 
 LOG_LINES: Final = 200
@@ -111,9 +111,9 @@ class ClusterModels:
         self._reload = reload
         self._is_applying = False
         self._refusals: dict[str, str] = {}
-        self._plans = runtime.preparation.plans
+        self._recipes = runtime.preparation.recipes
         headers = SourceHeaders(lambda entry: self._reader_of(entry.source, is_confined=entry.is_confined))
-        self._fits = ModelFits(self._plans, runtime.core.cache.budget, headers, cluster.details_of)
+        self._fits = ModelFits(self._recipes, runtime.core.cache.budget, headers, cluster.details_of)
         changes.watch(self._confirm)
         reload.watch(self._find_refusals)
 
@@ -126,7 +126,10 @@ class ClusterModels:
         """Put a snapshot into effect. A failed change is tried again if its entry was written again."""
         cluster, takes_turns = self._cluster, self._cluster.follower.gives_turns
         before = {each.name: each.revision for each in cluster.entries if self._model_of(each) in self._changes.pending}
-        working = [*(plan.entry for plan in self._plans.running.values()), *(change.worked for change in self._changes.pending.values())]
+        working = [
+            *(recipe.entry for recipe in self._recipes.running.values()),
+            *(change.worked for change in self._changes.pending.values()),
+        ]
         incomplete = cluster.incomplete_pulls
         self._is_applying = True  # the snapshot's own receipt follows
         try:

@@ -23,7 +23,7 @@ from roost.worker.checksums import short_digest
 from roost.worker.control.model_sizes import FOLDER, identity_of
 from roost.worker.core.effects import Effect, StartLoad
 from roost.worker.driver import EffectDriver
-from roost.worker.plans.model_plans import ModelPlans
+from roost.worker.recipes.model_recipes import ModelRecipes
 
 VERSION: Final = 1
 
@@ -45,10 +45,10 @@ class SavedLoadTimes:
     """
 
     def __init__(
-        self, driver: EffectDriver, plans: ModelPlans, cached_bytes: Callable[[ModelSpec], int], models_dir: Path, gpus: Iterable[str]
+        self, driver: EffectDriver, recipes: ModelRecipes, cached_bytes: Callable[[ModelSpec], int], models_dir: Path, gpus: Iterable[str]
     ) -> None:
         self._times = driver.core.times
-        self._plans = plans
+        self._recipes = recipes
         self._cached_bytes = cached_bytes
         self._folder = models_dir / FOLDER / "loads"
         self._gpus = sorted(set(gpus))
@@ -58,15 +58,15 @@ class SavedLoadTimes:
         self._unsaved: dict[_LoadKey, float] = {}
         self._has_unsaved = asyncio.Event()
         driver.add_observer(self._handle_effect)
-        plans.watch_entries(self._entry_changed)
+        recipes.watch_entries(self._entry_changed)
 
     def weights_bytes(self, spec: ModelSpec) -> int:
         """Return the size of a model's weights on disk, else its configured `size`, else 0."""
         return self._weights_bytes.get(spec.name, 0)
 
     def _entry_changed(self, name: str) -> None:
-        if name in self._plans:
-            self._refresh(self._plans[name].entry)
+        if name in self._recipes:
+            self._refresh(self._recipes[name].entry)
         elif self._keys.pop(name, None) is not None:
             del self._weights_bytes[name]
             self._loading.pop(name, None)
@@ -77,7 +77,7 @@ class SavedLoadTimes:
         if configured.is_simulated or configured.base:
             return
         name, cached_bytes = configured.name, self._cached_bytes(configured)
-        versions = filter(None, self._plans[name].facts.versions.values())
+        versions = filter(None, self._recipes[name].facts.versions.values())
         files = sorted((each.size_bytes, each.modified_ns) for each in versions)
         self._weights_bytes[name] = cached_bytes + sum(size for size, _ in files) or configured.size_bytes
         identity = f"{identity_of(configured)} {configured.has_adapters} {self._gpus}"

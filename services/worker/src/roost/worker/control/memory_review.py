@@ -11,24 +11,24 @@ from roost.worker.core.memory.resizer import GpuPressure
 from roost.worker.driver import EffectDriver
 from roost.worker.gpu import monitor
 from roost.worker.hosting.gpu_loads import GpuLoads
-from roost.worker.plans.model_plans import ModelPlans
-from roost.worker.plans.options import can_leave_gpus
+from roost.worker.recipes.model_recipes import ModelRecipes
+from roost.worker.recipes.options import can_leave_gpus
 
 GROWTH_SAMPLES: Final = 4  # after a request, in which the memory that it has added to its server shows
 
 
 class MemoryReview:
-    """Calls `ModelResizer.review`, and keeps the plans of unloaded encoders on the device that they would get. `gpus` may be None."""
+    """Calls `ModelResizer.review`, and keeps the recipes of unloaded encoders on the device that they would get. `gpus` may be None."""
 
-    def __init__(self, driver: EffectDriver, plans: ModelPlans, gpus: GpuLoads | None, clock: Callable[[], float]) -> None:
+    def __init__(self, driver: EffectDriver, recipes: ModelRecipes, gpus: GpuLoads | None, clock: Callable[[], float]) -> None:
         self._driver = driver
         self._core = driver.core
-        self._plans = plans
+        self._recipes = recipes
         self._gpus = gpus
         self._clock = clock
         self._encoders: set[str] = set()
         self._placed_for: object = None
-        plans.watch_entries(self._entry_changed)
+        recipes.watch_entries(self._entry_changed)
 
     async def run(self) -> None:
         """Keep doing so until cancelled."""
@@ -42,21 +42,21 @@ class MemoryReview:
     def _entry_changed(self, name: str) -> None:
         self._placed_for = None
         self._encoders.discard(name)
-        if name not in self._plans:
+        if name not in self._recipes:
             self._core.sizer.forget(name)
-        elif can_leave_gpus(self._plans[name], self._plans.machine):
+        elif can_leave_gpus(self._recipes[name], self._recipes.machine):
             self._encoders.add(name)
 
     def _place_encoders(self) -> None:
         sizer, cache = self._core.sizer, self._core.cache
-        state = sizer.encoders.last_on_gpus, self._plans.machine, [each.key for each in cache.resident]
+        state = sizer.encoders.last_on_gpus, self._recipes.machine, [each.key for each in cache.resident]
         if not self._encoders or state == self._placed_for:
             return
         self._placed_for = state
         for name in list(self._encoders):
             is_out = cache.get(name) is None and cache.find(name) is CacheResult.COLD_START
-            if is_out and (options := self._plans.options_of(name)) is not None:
-                self._plans.set_on_cpu(name, is_on_cpu=sizer.least(name, options, self._clock()).is_on_cpu)
+            if is_out and (options := self._recipes.options_of(name)) is not None:
+                self._recipes.set_on_cpu(name, is_on_cpu=sizer.least(name, options, self._clock()).is_on_cpu)
 
     def _pressure(self) -> dict[str, GpuPressure]:
         if self._gpus is None:

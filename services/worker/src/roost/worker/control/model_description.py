@@ -15,12 +15,12 @@ from roost.v1 import admin_pb2
 from roost.worker.engines.gguf.pooling import RANK
 from roost.worker.execution.runtime import Runtime
 from roost.worker.model_files.store.paths import ModelPaths
-from roost.worker.plans.model_plans import ModelPlans
+from roost.worker.recipes.model_recipes import ModelRecipes
 
 
-def file_findings(plans: ModelPlans, spec: ModelSpec) -> dict[str, Any]:
+def file_findings(recipes: ModelRecipes, spec: ModelSpec) -> dict[str, Any]:
     """Return the fields of a CatalogueModel that only the model's GGUF file can give."""
-    file = plans[spec.name].facts.file if spec.name in plans else None
+    file = recipes[spec.name].facts.file if spec.name in recipes else None
     if file is None or file.is_unquantized:
         return {}
     is_embedder = spec.is_encoder or file.header.get_int("pooling_type") > 0
@@ -30,11 +30,11 @@ def file_findings(plans: ModelPlans, spec: ModelSpec) -> dict[str, Any]:
 
 def describe(name: str, file: CatalogueFile, runtime: Runtime, models_dir: Path) -> admin_pb2.DescribeModelResponse | None:
     """Describe a model under one of its names. Return None if this worker does not have it."""
-    plans, model = runtime.preparation.plans, file.catalogue.resolve_alias(name)
-    if model not in file.catalogue or model not in plans:
+    recipes, model = runtime.preparation.recipes, file.catalogue.resolve_alias(name)
+    if model not in file.catalogue or model not in recipes:
         return None
-    entry, plan = file.catalogue.get(model), plans[model]
-    description = admin_pb2.DescribeModelResponse(is_reranker=plan.spec.options.get("pooling") == RANK)
+    entry, recipe = file.catalogue.get(model), recipes[model]
+    description = admin_pb2.DescribeModelResponse(is_reranker=recipe.spec.options.get("pooling") == RANK)
     for path in ModelPaths(file.catalogue, models_dir).files_of(entry)[:1]:
         description.file = str(path).encode(errors="replace").decode()
     for key, value, origin in settings_of(entry, name, _origin_of(entry, file)):

@@ -21,8 +21,8 @@ from roost.worker.checksums import short_digest
 from roost.worker.core.cache.peaks import HEADROOM, MemoryPeaks
 from roost.worker.engines.command.presets import BATCHING_PARALLEL
 from roost.worker.engines.context import RUN_ENDED, MemoryUse
-from roost.worker.plans.facts import Machine, ServerRam
-from roost.worker.plans.gpu_placement import uses_gpu
+from roost.worker.recipes.facts import Machine, ServerRam
+from roost.worker.recipes.gpu_placement import uses_gpu
 
 FOLDER: Final = "measured"
 FORMER_PARALLEL: Final = 16  # earlier releases saved measurements under this default of `limits.parallel`
@@ -44,7 +44,7 @@ class _Server:
 
 
 class ModelSizes:
-    """Supplies the plans with `ServerRam`. `estimate_bytes` returns None for a model without such a server."""
+    """Supplies the recipes with `ServerRam`. `estimate_bytes` returns None for a model without such a server."""
 
     def __init__(self, models_dir: Path, machine: Machine, estimate_bytes: Callable[[ModelSpec], int | None]) -> None:
         self._folder = models_dir / FOLDER

@@ -21,7 +21,7 @@ from roost.worker.driver import EffectDriver
 
 STEP_BYTES: Final = 16 * 1024 * 1024  # between checks for the end of the wait
 MAX_CONVERSATIONS: Final = 4  # the model's most recent ones, as many as it usually has slots
-SPARE_SHARE: Final = 0.9  # of the RAM that nothing uses
+USABLE_SHARE: Final = 0.9  # of the RAM that nothing uses
 
 
 class ReadAhead:
@@ -77,7 +77,7 @@ class ReadAhead:
         try:
             # The kernel counts mapped weights as available, but reading over them would stall the models that are still running.
             unused_bytes = min(psutil.virtual_memory().available, machine_memory_bytes()) - held_bytes
-            left_bytes = int(SPARE_SHARE * unused_bytes)
+            left_bytes = int(USABLE_SHARE * unused_bytes)
             left_bytes -= read_files(self._weight_files(spec), left_bytes, stop)
             for descriptor in saved:
                 left_bytes -= _read_file(descriptor, left_bytes, stop)

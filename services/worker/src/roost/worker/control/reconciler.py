@@ -14,8 +14,8 @@ from roost.cluster.worker_state import CacheResult
 from roost.worker.core.cache.residency import Cause, Stage
 from roost.worker.execution.runtime import Runtime
 from roost.worker.hosting.fetcher import Fetcher
-from roost.worker.plans.entry_changes import ChangeStage, EntryChanges
-from roost.worker.plans.model_plans import ModelPlans
+from roost.worker.recipes.entry_changes import ChangeStage, EntryChanges
+from roost.worker.recipes.model_recipes import ModelRecipes
 from roost.worker.tasks import task_scope
 
 RETRY_S: Final = 1.0  # for an unload that has failed, or a model that is still being downloaded
@@ -24,10 +24,10 @@ RETRY_S: Final = 1.0  # for an unload that has failed, or a model that is still 
 class Reconciler:
     """Has at most one task for each model, which a later edit of that model replaces."""
 
-    def __init__(self, runtime: Runtime, plans: ModelPlans, changes: EntryChanges, fetcher: Fetcher) -> None:
+    def __init__(self, runtime: Runtime, recipes: ModelRecipes, changes: EntryChanges, fetcher: Fetcher) -> None:
         self._runtime = runtime
         self._core = runtime.core
-        self._plans = plans
+        self._recipes = recipes
         self._changes = changes
         self._fetcher = fetcher
         self._group: asyncio.TaskGroup | None = None
@@ -52,7 +52,7 @@ class Reconciler:
         """
         name, resident = entry.name, self._core.cache.get(entry.name)
         is_ready, is_loading = resident is not None and resident.stage is Stage.READY, self._core.cache.find(name) is CacheResult.JOIN
-        is_known, is_returning = name in self._plans, self._is_at(name, ChangeStage.FAILED) and name in self._tasks
+        is_known, is_returning = name in self._recipes, self._is_at(name, ChangeStage.FAILED) and name in self._tasks
         if name in self._core.catalogue.retired:  # it is added again before it has left, and its old entry is not to be kept
             is_ready = is_loading = False
             self._cancel(name)
@@ -63,7 +63,7 @@ class Reconciler:
         if (change := self._changes.pending.get(name)) is None:
             if is_known and entry.base:
                 self._start(name, self._unload_adapter(name))
-            elif self._plans.restart_cause(name) is not None:
+            elif self._recipes.restart_cause(name) is not None:
                 self._restart(name)
         elif change.stage is ChangeStage.PREPARING or (change.stage is ChangeStage.WAITING and (is_returning or not waits_for_turn)):
             self._prepare(name)
@@ -72,11 +72,11 @@ class Reconciler:
         """Unload a model that the catalogue has retired once its requests have ended, and then forget it."""
         self._changes.withdraw(name)
         self._runtime.pins.discard(name)
-        if self._plans[name].entry.base or self._is_needed(name):
+        if self._recipes[name].entry.base or self._is_needed(name):
             self._start(name, self._retire(name))
         else:
             self._cancel(name)
-            self._plans.remove(name)
+            self._recipes.remove(name)
 
     def begin(self, name: str) -> None:
         """Begin a model's change, if it is waiting."""
@@ -98,7 +98,7 @@ class Reconciler:
             case ChangeStage.PREPARING:
                 return config_entries.DOWNLOADING
             case ChangeStage.ON_TRIAL:
-                return config_entries.DRAINING if self._plans.restart_cause(name) else config_entries.LOADING
+                return config_entries.DRAINING if self._recipes.restart_cause(name) else config_entries.LOADING
         return config_entries.FAILED
 
     def _prepare(self, name: str) -> None:
@@ -129,7 +129,7 @@ class Reconciler:
             self._changes.complete(name)
             self._restart(name)
             return
-        holding = self._plans.preview(wanted).holding
+        holding = self._recipes.preview(wanted).holding
         if (error := cache.budget.too_large(name, holding)) is not None:
             self._changes.advance(name, ChangeStage.FAILED, str(error))
         elif not cache.fits_beside_pinned(name, holding):
@@ -139,15 +139,15 @@ class Reconciler:
             self._restart(name)
 
     def _restart(self, name: str) -> None:
-        resident, cause = self._core.cache.get(name), self._plans.restart_cause(name)
+        resident, cause = self._core.cache.get(name), self._recipes.restart_cause(name)
         if resident is not None and resident.stage is Stage.ASLEEP and cause is not None:
             self._runtime.host.mark_lost(resident, cause.detail, cause.reason)
         elif name in self._changes.pending or self._core.cache.find(name) is not CacheResult.COLD_START:
             self._start(name, self._settle(name))
 
     async def _settle(self, name: str) -> None:
-        """Drain and restart a model until it runs as it is planned. The host sees the result of each load."""
-        while (cause := self._plans.restart_cause(name)) is not None or self._is_on_trial(name):
+        """Drain and restart a model until it runs by its recipe. The host sees the result of each load."""
+        while (cause := self._recipes.restart_cause(name)) is not None or self._is_on_trial(name):
             try:
                 await self._runtime.reload(name, cause)
             except WorkerDraining:  # the drain may be called off
@@ -161,10 +161,10 @@ class Reconciler:
                     return
                 self._changes.advance(name, ChangeStage.FAILED, str(error))
                 with suppress(RoostError):
-                    await self._runtime.reload(name, self._plans.restart_cause(name))
+                    await self._runtime.reload(name, self._recipes.restart_cause(name))
             else:
-                if self._is_on_trial(name) and name in self._plans.running:
-                    self._changes.load_succeeded(self._plans.running[name])
+                if self._is_on_trial(name) and name in self._recipes.running:
+                    self._changes.load_succeeded(self._recipes.running[name])
 
     def _is_on_trial(self, name: str) -> bool:
         return self._is_at(name, ChangeStage.ON_TRIAL)
@@ -183,15 +183,15 @@ class Reconciler:
             if not self._is_needed(name):
                 break
             await asyncio.sleep(RETRY_S)
-        self._plans.remove(name)
+        self._recipes.remove(name)
 
     def _is_needed(self, name: str) -> bool:
         """Return whether a removed model must stay known: it is in memory, or another model's files or server depend on it."""
-        if self._is_held(name) or self._plans.quantized_of(name):
+        if self._is_held(name) or self._recipes.quantized_of(name):
             return True
         if any(each.worked.quantized_from and each.worked.quantized_from[0] == name for each in self._changes.pending.values()):
             return True
-        return self._plans[name].entry.has_adapters and bool(self._core.catalogue.adapters_of(name))
+        return self._recipes[name].entry.has_adapters and bool(self._core.catalogue.adapters_of(name))
 
     def _is_held(self, name: str) -> bool:
         cache = self._core.cache

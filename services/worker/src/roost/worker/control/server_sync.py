@@ -27,7 +27,7 @@ from roost.worker.engines.managed.endpoints import ServerModelState
 from roost.worker.engines.managed.managed_server import ManagedServer, ManagedServers, endpoints_of
 from roost.worker.engines.upstream.server import Server
 from roost.worker.execution.runtime import Runtime
-from roost.worker.plans.model_plans import ModelPlans
+from roost.worker.recipes.model_recipes import ModelRecipes
 from roost.worker.tasks import task_scope, wait_at_most
 
 SYNC_S: Final = 2.0
@@ -49,7 +49,7 @@ class ServerSync:
     def __init__(
         self,
         servers: ManagedServers,
-        plans: ModelPlans,
+        recipes: ModelRecipes,
         driver: EffectDriver,
         runtime: Runtime,
         *,
@@ -57,8 +57,8 @@ class ServerSync:
         find_peer_owner: Callable[[ManagedServer], Awaitable[str]],
     ) -> None:
         self._servers = servers
-        self._plans = plans
-        self._catalogue = plans.catalogue
+        self._recipes = recipes
+        self._catalogue = recipes.catalogue
         self._runtime = runtime
         self._on_memory = on_memory
         self._driver = driver
@@ -69,11 +69,11 @@ class ServerSync:
         self._withheld: dict[ManagedServer, list[str]] = {}
         self._problems: dict[str, str] = {}  # the last one logged, by server
         self._has_synced = asyncio.Event()
-        plans.watch_entries(self._entry_changed)
+        recipes.watch_entries(self._entry_changed)
 
     def _entry_changed(self, name: str) -> None:
         self._specs.pop(name, None)
-        if name in self._plans and endpoints_of(entry := self._plans[name].entry) is not None:
+        if name in self._recipes and endpoints_of(entry := self._recipes[name].entry) is not None:
             self._specs[name] = entry
             self._sized.clear()
 

@@ -1,4 +1,4 @@
-"""Read a GGUF model's headers from its source, so that it can be planned before its download."""
+"""Read a GGUF model's headers from its source, so that it can be sized before its download."""
 
 from __future__ import annotations
 
@@ -17,8 +17,8 @@ from roost.service.gguf.header import MAGIC, BadGguf, read_header, shards_of
 from roost.worker.engines.gguf.engine import projector_of
 from roost.worker.model_files.download.hub_access import Uninspected
 from roost.worker.model_files.download.inspection import ReadStart
-from roost.worker.plans.facts import GgufFile
-from roost.worker.plans.file_facts import read_gguf
+from roost.worker.recipes.facts import GgufFile
+from roost.worker.recipes.file_facts import read_gguf
 
 HEADER_BYTES: Final = (2**18, 2**24, 2**26)  # tried in turn: a header without a vocabulary, a usual one, and the limit
 MAX_REMEMBERED: Final = 256

@@ -16,7 +16,7 @@ from roost.worker.engines.command.launch import Launch
 from roost.worker.engines.command.starter import ServerStarter, VllmSpeedup, is_own_vllm
 from roost.worker.engines.command.vllm.spares import Spares
 from roost.worker.hosting.model_host import ModelHost
-from roost.worker.plans.model_plans import ModelPlans
+from roost.worker.recipes.model_recipes import ModelRecipes
 from roost.worker.tasks import wait_at_most
 
 CHECK_S: Final = 1.0
@@ -28,11 +28,11 @@ log = get_logger()
 class SpareKeeper:
     """Prepares and drops the idle spare, has its models priced with it, and starts LMCache ahead of the first load."""
 
-    def __init__(self, driver: EffectDriver, plans: ModelPlans, host: ModelHost, starter: ServerStarter) -> None:
+    def __init__(self, driver: EffectDriver, recipes: ModelRecipes, host: ModelHost, starter: ServerStarter) -> None:
         self._driver = driver
         self._cache = driver.core.cache
         self._times = driver.core.times
-        self._plans = plans
+        self._recipes = recipes
         self._host = host
         self._starter = starter
         self._policy = driver.core.spare_process
@@ -41,10 +41,10 @@ class SpareKeeper:
         self._seen: object = None
         self._wake = asyncio.Event()
         driver.add_observer(self._handle_effect)
-        plans.watch_entries(self._entry_changed)
+        recipes.watch_entries(self._entry_changed)
 
     def _entry_changed(self, name: str) -> None:
-        if name in self._plans and is_own_vllm(self._plans[name].entry):
+        if name in self._recipes and is_own_vllm(self._recipes[name].entry):
             self._policy.models.setdefault(name)
         elif name in self._policy.models:
             del self._policy.models[name]
@@ -125,16 +125,16 @@ class SpareKeeper:
         return (
             name in self._policy.models
             and not (held and held.awake)
-            and VllmSpeedup.SPARE in self._starter.speedups_for(self._plans[name].spec)
+            and VllmSpeedup.SPARE in self._starter.speedups_for(self._recipes[name].spec)
         )
 
     def _launch_of(self, name: str) -> Launch:
-        plan, held = self._plans[name], self._cache.get(name)
+        recipe, held = self._recipes[name], self._cache.get(name)
         if held is not None and held.stage is Stage.LOADING:
             cards = held.footprint.cards if held.footprint else ()
         else:
-            cards = self._cache.likely_gpus(plan.holding, time.monotonic())
-        return self._starter.spare_launch(self._host.expected_spec(plan, cards))
+            cards = self._cache.likely_gpus(recipe.holding, time.monotonic())
+        return self._starter.spare_launch(self._host.expected_spec(recipe, cards))
 
     def _price(self, spares: Spares, loading: list[str]) -> None:
         """Report the load time from a spare for the models that the idle one suits. A load keeps the price with which it began."""

@@ -121,22 +121,22 @@ def choose_slot(  # noqa: PLR0913
     """
     shared = {number: 0 if each.conversation is None else each.conversation.shared_tokens(owner, text) for number, each in free.items()}
     best = max(free, key=lambda number: (shared[number], not free[number].is_doubtful))
-    spare = _spare_slot(free, text, can_save=can_save, prefilling=prefilling)
+    fresh = _fresh_slot(free, text, can_save=can_save, prefilling=prefilling)
     if 0 < shared[best] < MIN_SAVED_TOKENS:  # little is lost by leaving it
-        is_misplaced = best == 0 if is_long_prefill(text) else prefilling is not None and spare < prefilling < best
-        best = spare if is_misplaced else best
+        is_misplaced = best == 0 if is_long_prefill(text) else prefilling is not None and fresh < prefilling < best
+        best = fresh if is_misplaced else best
     if saved_tokens >= MIN_SAVED_TOKENS + (0 if free[best].is_doubtful else shared[best]):
-        return SlotChoice(spare, saved_tokens, restores=True)
+        return SlotChoice(fresh, saved_tokens, restores=True)
     content = free[best].conversation
     if content is None or not shared[best]:
-        best = spare
+        best = fresh
     elif prefix is not None and _is_better_left(content, prefix, text):
-        return SlotChoice(spare, saved_tokens, restores=True)
+        return SlotChoice(fresh, saved_tokens, restores=True)
     elif shared[best] < content.tokens:  # the request would overwrite the rest
         lost = free[best].unsaved_tokens - shared[best]
-        is_costly = lost > shared[best] + free[spare].unsaved_tokens and not (can_save and shared[best] >= MIN_SAVED_TOKENS)
+        is_costly = lost > shared[best] + free[fresh].unsaved_tokens and not (can_save and shared[best] >= MIN_SAVED_TOKENS)
         if is_costly or common_prefix_length(text, content.text) < MIN_PREFIX_SHARE * len(text):
-            best = spare
+            best = fresh
     return SlotChoice(best, shared[best], restores=False)
 
 
@@ -145,7 +145,7 @@ def _is_better_left(held: Conversation, prefix: Conversation, text: bytes) -> bo
     return lost_tokens >= MIN_SAVED_TOKENS and prefix.rank_for(prefix.owner, text) >= held.rank_for(prefix.owner, text)
 
 
-def _spare_slot(free: Mapping[int, SlotContent], text: bytes, *, can_save: bool, prefilling: int | None) -> int:
+def _fresh_slot(free: Mapping[int, SlotContent], text: bytes, *, can_save: bool, prefilling: int | None) -> int:
     """Return the slot for a request that continues none of them."""
     # A short side request, such as for a title, leaves the long conversations alone. A long one can afford to wait for a save.
     protects_long = not (can_save and len(text) >= MIN_SAVED_TOKENS * TOKEN_BYTES)

@@ -26,7 +26,7 @@ class Concurrency(NamedTuple):
 
 
 def concurrency_of(resident: Iterable[Residency], catalogue: Catalogue) -> Concurrency:
-    """Return the slots of a worker with these models. A loading model counts already, so that schedulers can plan for it."""
+    """Return the slots of a worker with these models. A loading model counts already, so that schedulers can count on it."""
     own_slots, on_cpu = 0, {}
     for each in resident:
         if each.stage in (Stage.LOADING, Stage.READY) and each.name in catalogue:

@@ -220,7 +220,7 @@ class WorkerCore:
     def review_turns(self, now: float) -> None:
         """Start the loads that waited for an agent which has not returned, or whose turn is over."""
         if self.cache.has_waiting:
-            self._dispatcher.apply_cache_effects(self.cache.replan(now))
+            self._dispatcher.apply_cache_effects(self.cache.advance_loads(now))
             self._dispatcher.advance(now)
 
     def expect_load(self, name: str) -> None:

@@ -1,4 +1,4 @@
-"""Plan how to prefill a generation's earlier output after a failover, and decide whether the continuation will be identical.
+"""Choose how to prefill a generation's earlier output after a failover, and decide whether the continuation will be identical.
 
 A model's output depends on its batch shapes. Prefilling the prompt in the original chunks and replaying generated tokens one by one
 restores the exact state. Prefilling everything in chunks is several times faster, but occasionally changes the output.
@@ -37,7 +37,7 @@ class TokenReplay:
 NO_REPLAY: Final = TokenReplay()
 
 
-def plan_replay(resume: Resume | None, fingerprint: str) -> TokenReplay:
+def choose_replay(resume: Resume | None, fingerprint: str) -> TokenReplay:
     """Decide how to rebuild a request's KV cache after a failover: token by token (exact) or in batches (faster).
 
     If the previous worker had different weights, its token ids are unusable and its output text is needed. Raises InvalidField if that text
@@ -72,10 +72,10 @@ def too_slow_reason(tokens: int, seconds: float) -> str:
     return f"replaying {tokens} tokens one by one would take about {seconds:.1f} s; set resume_policy EXACT to force it"
 
 
-class PrefillPlan:
+class PrefillBatches:
     """Splits a prompt, plus any tokens generated before a failover, into prefill batches of at most `batch_tokens`.
 
-    Batch sizes affect the output, so the plan repeats those of the original run: full batches for the prompt, then 1 generated token at a
+    Batch sizes affect the output, so these repeat those of the original run: full batches for the prompt, then 1 generated token at a
     time. If that is too slow, it batches the generated tokens too.
 
     The first `known` tokens are skipped because they are already in a restored KV cache. Such a cache must cover the whole prompt.
@@ -126,4 +126,4 @@ class PrefillPlan:
 
     def __repr__(self) -> str:
         how = "one by one" if self._is_one_by_one else "in chunks"
-        return f"<PrefillPlan {self.done}/{self.total} read, generated tokens {how}>"
+        return f"<PrefillBatches {self.done}/{self.total} read, generated tokens {how}>"

@@ -246,14 +246,14 @@ class RequestAttempts:
         self._resizer.resumed(run.job, self._clock())
 
     async def _reconcile(self, run: AdmittedRequest) -> None:
-        """Restart the request's model if it does not run as planned."""
+        """Restart the request's model if it does not run by its recipe."""
         if (cause := self._preparation.restart_cause(run.job.model)) is not None:
             await self._restart_for(run, cause)
 
     async def _ready_model(self, run: AdmittedRequest) -> LoadedModel | AdapterModel:
         """Return the model or adapter to send a request to, after any restart for the settings, adapter or mode that it needs."""
-        job, plans = run.job, self._preparation.plans
-        if plans.restart_cause(job.model) is not None:
+        job, recipes = run.job, self._preparation.recipes
+        if recipes.restart_cause(job.model) is not None:
             await self._reconcile(run)
         while True:
             if job.adapter and run.adapter is None:
@@ -263,11 +263,11 @@ class RequestAttempts:
                     continue
             if not boundary.has_modes(base := self._host.model(job)) or (embeds := await base.mode_for(run.engine_input)) is None:
                 return run.adapter or self._host.model(job)
-            plans.set_embeds(job.model, embeds=embeds)
+            recipes.set_embeds(job.model, embeds=embeds)
             await self._reconcile(run)
 
     async def _restart_for(self, run: AdmittedRequest, cause: Cause) -> None:
-        """Restart the request's model with its present plan, and wait until the request may run again."""
+        """Restart the request's model with its present recipe, and wait until the request may run again."""
         run.release_adapter()
         self._core.restart_for(run.job, self._clock(), cause)
         await self._wait_in_queue(run)

@@ -13,7 +13,7 @@ from roost.worker.core.cache.residency import Cause, Stage
 from roost.worker.driver import EffectDriver
 from roost.worker.engines.upstream.request_body import UpstreamBody
 from roost.worker.hosting.model_host import ModelHost
-from roost.worker.plans.model_plans import ModelPlans
+from roost.worker.recipes.model_recipes import ModelRecipes
 from roost.worker.requests.preflight import PreflightChecks
 
 
@@ -24,11 +24,11 @@ class ModelPreparation:
         self,
         driver: EffectDriver,
         host: ModelHost,
-        plans: ModelPlans,
+        recipes: ModelRecipes,
         checks: PreflightChecks,
         adapters: AdapterManager,
     ) -> None:
-        self.plans = plans
+        self.recipes = recipes
         self.adapters = adapters
         self._host = host
         self._driver = driver
@@ -44,7 +44,7 @@ class ModelPreparation:
         if spec.base:
             await self.adapters.check(spec)
             spec, adapter = self._core.catalogue.get(spec.base), spec.name
-        await self.plans.sample_files(spec.name)
+        await self.recipes.sample_files(spec.name)
         if self._core.cache.find(spec.name) is CacheResult.COLD_START and not self._core.is_draining:
             cause = self.restart_cause(spec.name)
             if cause is not None and (sleeper := self._core.cache.get(spec.name)) is not None and sleeper.stage is Stage.ASLEEP:
@@ -57,8 +57,8 @@ class ModelPreparation:
 
     def restart_cause(self, name: str) -> Cause | None:
         """Return why a model in memory must restart, given its files as they are now."""
-        self.plans.check_files(name)
-        return self.plans.restart_cause(name)
+        self.recipes.check_files(name)
+        return self.recipes.restart_cause(name)
 
     def _on_preflight_failure(self, error: ModelLoadFailed) -> None:
         self._core.failures.load_failed(error.name, error)

@@ -1,1 +1,1 @@
-"""A worker's GPUs: find them, plan which models go on them, and measure their memory."""
+"""A worker's GPUs: find them, choose which models go on them, and measure their memory."""

@@ -95,7 +95,7 @@ def visible(setting: str | None, uuids: Sequence[str], instances: Mapping[int, S
     return list(dict.fromkeys(selected))
 
 
-def setup_on(chosen: Sequence[int], planned: GpuSetup, cards: Sequence[GpuDevice], variable: str) -> GpuSetup:
+def setup_on(chosen: Sequence[int], intended: GpuSetup, cards: Sequence[GpuDevice], variable: str) -> GpuSetup:
     """Return launch settings that let a model's process use only the GPUs whose indexes are in `chosen`, or none if that is empty."""
     ids = tuple(cards[at].id for at in chosen)
     environment = {variable: ",".join(ids) or _NO_DEVICE[variable]} if variable else {}
@@ -103,7 +103,7 @@ def setup_on(chosen: Sequence[int], planned: GpuSetup, cards: Sequence[GpuDevice
         environment["CUDA_DEVICE_ORDER"] = "PCI_BUS_ID"  # the order of NVML and nvidia-smi
     elif variable == HIP_VARIABLE:
         environment[CUDA_VARIABLE] = environment[variable]  # HIP honours both, and vLLM exits if they differ
-    fraction = min((planned.reserved_bytes / cards[at].total_bytes for at in chosen), default=0.0)
-    shares = dict(zip(chosen, planned.layers_per_gpu, strict=True)) if len(planned.layers_per_gpu) > 1 else dict.fromkeys(chosen, 1)
+    fraction = min((intended.reserved_bytes / cards[at].total_bytes for at in chosen), default=0.0)
+    shares = dict(zip(chosen, intended.layers_per_gpu, strict=True)) if len(intended.layers_per_gpu) > 1 else dict.fromkeys(chosen, 1)
     split = tuple(shares.get(at, 0) for at in (chosen if variable else range(len(cards))))
-    return replace(planned, devices=ids, environment=tuple(environment.items()), fraction=min(1.0, fraction), split=split)
+    return replace(intended, devices=ids, environment=tuple(environment.items()), fraction=min(1.0, fraction), split=split)

@@ -26,8 +26,8 @@ from roost.worker.model_files.peers.file_server import FileServer
 from roost.worker.model_files.store.inventory import FileLease
 from roost.worker.model_files.store.model_store import ModelStore
 from roost.worker.model_files.store.paths import is_built
-from roost.worker.plans.file_facts import weight_files_of
-from roost.worker.plans.model_plans import ModelPlans
+from roost.worker.recipes.file_facts import weight_files_of
+from roost.worker.recipes.model_recipes import ModelRecipes
 
 MAX_RUNNING: Final = 4  # further fetches wait
 PROGRESS_S: Final = 0.5
@@ -44,7 +44,13 @@ class Fetcher:
     """
 
     def __init__(
-        self, driver: EffectDriver, store: ModelStore, server: FileServer, plans: ModelPlans, history: ModelHistory, peers: PeerFiles | None
+        self,
+        driver: EffectDriver,
+        store: ModelStore,
+        server: FileServer,
+        recipes: ModelRecipes,
+        history: ModelHistory,
+        peers: PeerFiles | None,
     ) -> None:
         self._peers = peers
         self._driver = driver
@@ -52,7 +58,7 @@ class Fetcher:
         self._store = store
         self._hub_cache = HubCache(os.environ)
         self._server = server
-        self._plans = plans
+        self._recipes = recipes
         self._history = history
         self._entries: dict[str, ModelSpec] = {}
         self._specs: dict[str, ModelSpec] = {}  # those of them that may need a fetch
@@ -64,11 +70,11 @@ class Fetcher:
         self._running = asyncio.Semaphore(MAX_RUNNING)
         self._threads = ThreadPoolExecutor(2 * MAX_RUNNING, "fetch")  # not the default pool, which a long download would starve
         driver.add_observer(self._handle_effect)
-        plans.watch_entries(self._entry_changed)
+        recipes.watch_entries(self._entry_changed)
 
     def _entry_changed(self, name: str) -> None:
         """Record whether a model's files are on disk."""
-        entry, before = self._plans[name].entry if name in self._plans else None, self._entries.pop(name, None)
+        entry, before = self._recipes[name].entry if name in self._recipes else None, self._entries.pop(name, None)
         self._has_dropped |= before not in (None, entry)
         self._version += 1
         if entry is not None:
@@ -158,7 +164,7 @@ class Fetcher:
         if changed:
             for name, files in changed.items():
                 if files.is_on_disk and self._core.cache.get(name) is None:
-                    self._plans.read_files(name)
+                    self._recipes.read_files(name)
             self._set_files(changed)
             self._driver.catalogue_changed()
 
@@ -213,7 +219,7 @@ class Fetcher:
             size_bytes = (spec and self._keeper_of(spec).size_on_disk(spec)) or 0
             if name in self._specs:
                 self._set_files({name: ModelFiles(is_on_disk=True, size_bytes=size_bytes)})
-            self._plans.read_files(name)
+            self._recipes.read_files(name)
             self._check_fits(name)
             core.fetches.fetched(residency, size_bytes, time.monotonic())
             if name not in self._specs:

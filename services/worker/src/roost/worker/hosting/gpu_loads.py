@@ -24,10 +24,10 @@ from roost.worker.engines.sizes import SizesExceedLimits
 from roost.worker.gpu.devices import setup_on
 from roost.worker.gpu.monitor import GpuMonitor, ModelGpuUsage
 from roost.worker.gpu.shares import with_share
-from roost.worker.plans.gpu_placement import NO_FILE_YET, after_measurement, after_out_of_memory, after_start
-from roost.worker.plans.layouts import GpuSpace
-from roost.worker.plans.model_plans import ModelPlans
-from roost.worker.plans.plan import ModelPlan
+from roost.worker.recipes.gpu_placement import NO_FILE_YET, after_measurement, after_out_of_memory, after_start
+from roost.worker.recipes.layouts import GpuSpace
+from roost.worker.recipes.model_recipes import ModelRecipes
+from roost.worker.recipes.recipe import ModelRecipe
 
 # As CUDA, HIP, Vulkan, PyTorch, llama.cpp, vLLM and SGLang word it. A context that is too long for the model's `size` is left out,
 # since no eviction helps it.
@@ -60,27 +60,27 @@ class WrongMemoryEstimate(Exception):
 class GpuLoads:
     """Wraps model loads and unloads on a worker with GPUs, to assign GPUs, measure their memory and handle out-of-memory errors."""
 
-    def __init__(self, monitor: GpuMonitor, plans: ModelPlans, space: GpuSpace, logs: ModelLogs) -> None:
+    def __init__(self, monitor: GpuMonitor, recipes: ModelRecipes, space: GpuSpace, logs: ModelLogs) -> None:
         self._monitor = monitor
-        self._plans = plans
+        self._recipes = recipes
         self._space = space
         self._logs = logs
         self._usages: dict[int, ModelGpuUsage] = {}  # by the key of the model's cache entry
 
     def set_pools(self, pools: tuple[MemoryPool, ...]) -> None:
-        """Plan with a new measurement of the memory available to models."""
+        """Take in a new measurement of the memory available to models."""
         self._space = self._space.with_pools(pools)
-        self._plans.set_machine(replace(self._plans.machine, gpus=self._space))
+        self._recipes.set_machine(replace(self._recipes.machine, gpus=self._space))
 
-    async def load(self, residency: Residency, plan: ModelPlan, load: Callable[[ModelSpec], Awaitable[LoadedModel]]) -> LoadedModel:
+    async def load(self, residency: Residency, recipe: ModelRecipe, load: Callable[[ModelSpec], Awaitable[LoadedModel]]) -> LoadedModel:
         """Load a model onto the GPUs assigned to it. The callback `load` does the loading, and gets a `spec` limited to those GPUs.
 
         Raises ModelLoadFailed, or WrongMemoryEstimate if the memory reserved for the model must be corrected first.
         """
-        spec, held = plan.spec, residency.footprint or NO_FILE_YET
+        spec, held = recipe.spec, residency.footprint or NO_FILE_YET
         cards, wanted = held.cards, spec.footprint or NO_FILE_YET
-        if wanted.gpus != len(cards) or (any(map(gt, wanted.gpu_sizes, held.gpu_sizes)) and not residency.is_retry):  # a new plan
-            raise WrongMemoryEstimate(self._plans[spec.name].holding, is_retry=residency.is_retry)
+        if wanted.gpus != len(cards) or (any(map(gt, wanted.gpu_sizes, held.gpu_sizes)) and not residency.is_retry):  # a new recipe
+            raise WrongMemoryEstimate(self._recipes[spec.name].holding, is_retry=residency.is_retry)
         spec = self.on_cards(spec, cards, is_retry=residency.is_retry)
         if not cards:
             if spec.footprint not in (None, NO_FILE_YET):
@@ -90,16 +90,16 @@ class GpuLoads:
         capacities = self._monitor.capacities(cards)
         await self._monitor.sample()
         if not residency.is_retry and any(map(lt, self._monitor.capacities(cards), capacities)):  # another program has just taken memory
-            self._plans.replan(spec.name)
-            raise WrongMemoryEstimate(self._plans[spec.name].holding, is_retry=False)
+            self._recipes.refresh(spec.name)
+            raise WrongMemoryEstimate(self._recipes[spec.name].holding, is_retry=False)
         free_bytes = min(self._monitor.free_bytes(cards)) - self._space.context_bytes
-        setup = with_share(spec, spec.gpu_setup or GpuSetup(), free_bytes, is_whole=plan.takes_whole_gpus)
+        setup = with_share(spec, spec.gpu_setup or GpuSetup(), free_bytes, is_whole=recipe.takes_whole_gpus)
         return await self._load_on(residency, replace(spec, gpu_setup=setup), cards, load)
 
     def on_cards(self, spec: ModelSpec, cards: tuple[int, ...], *, is_retry: bool = False) -> ModelSpec:
         """Return `spec` limited to the GPUs with these indexes."""
-        planned, reader = replace(spec.gpu_setup or GpuSetup(), is_retry=is_retry), self._monitor.reader
-        return replace(spec, gpu_setup=setup_on(cards, planned, reader.cards, reader.variable))
+        intended, reader = replace(spec.gpu_setup or GpuSetup(), is_retry=is_retry), self._monitor.reader
+        return replace(spec, gpu_setup=setup_on(cards, intended, reader.cards, reader.variable))
 
     async def _load_on(
         self, residency: Residency, spec: ModelSpec, cards: tuple[int, ...], load: Callable[[ModelSpec], Awaitable[LoadedModel]]
@@ -122,7 +122,7 @@ class GpuLoads:
                 await self._monitor.wait_released(usage)
             await self._monitor.sample()
             if isinstance(error, SizesExceedLimits):
-                self._plans.set_gpu_history(spec.name, replace(self._plans[spec.name].facts.gpu, started=None))
+                self._recipes.set_gpu_history(spec.name, replace(self._recipes[spec.name].facts.gpu, started=None))
             elif isinstance(error, ModelLoadFailed) and self._is_out_of_memory(error.why, spec.name, first_line):
                 raise self._after_out_of_memory(residency, spec, cards, error) from error
             raise
@@ -132,12 +132,12 @@ class GpuLoads:
         return model
 
     def _measured(self, started: ModelSpec, peaks: tuple[int, ...], is_complete: bool) -> None:  # noqa: FBT001
-        history = self._plans[started.name].facts.gpu
-        self._plans.set_gpu_history(started.name, after_measurement(history, started, peaks, is_complete=is_complete))
+        history = self._recipes[started.name].facts.gpu
+        self._recipes.set_gpu_history(started.name, after_measurement(history, started, peaks, is_complete=is_complete))
 
     def _set_started(self, spec: ModelSpec) -> None:
-        if self._plans.describes_running(spec.name):
-            self._plans.set_gpu_history(spec.name, after_start(self._plans[spec.name].facts.gpu, spec))
+        if self._recipes.describes_running(spec.name):
+            self._recipes.set_gpu_history(spec.name, after_start(self._recipes[spec.name].facts.gpu, spec))
 
     def _is_out_of_memory(self, why: str, name: str, first_line: int) -> bool:
         """Return whether a server ran out of GPU memory, judging by its error `why`, and by its log if that goes beyond `first_line`."""
@@ -152,20 +152,20 @@ class GpuLoads:
         GPUs, gives ModelLoadFailed.
         """
         free_bytes, names = self._record_out_of_memory(spec, cards, was_retry=residency.is_retry)
-        planned = self._plans[spec.name].spec
-        footprint, space = planned.footprint, self._space
+        intended = self._recipes[spec.name].spec
+        footprint, space = intended.footprint, self._space
         if residency.is_retry or footprint is None or footprint.gpu_bytes > space.capacity_of(footprint.gpus):
             fix = "raise its `size` or `gpus`, or lower its context length or n_gpu_layers"
             return ModelLoadFailed(spec.name, f"out of memory on {names}, with {format_size(free_bytes)} free; {fix}: {error.why}")
         # The true size is unknown, so evict all it could need. The rest holds no model, and lets the capacity vary while the retry waits.
         capacities = space.capacities if footprint.shares else [space.capacity_of(footprint.gpus)] * footprint.gpus
         sizes = [max(size, capacity - space.context_bytes // 2) for size, capacity in zip(footprint.gpu_sizes, capacities, strict=False)]
-        return WrongMemoryEstimate(Holding(planned.memory_bytes, Footprint.of(sizes, footprint.host_bytes)), is_retry=True)
+        return WrongMemoryEstimate(Holding(intended.memory_bytes, Footprint.of(sizes, footprint.host_bytes)), is_retry=True)
 
     def _record_out_of_memory(self, spec: ModelSpec, cards: tuple[int, ...], *, was_retry: bool) -> tuple[int, str]:
-        """Correct the plan of a model whose server has ended. Return the least free memory on its GPUs, and their names."""
+        """Correct the recipe of a model whose server has ended. Return the least free memory on its GPUs, and their names."""
         free_bytes, names = self._monitor.free_bytes(cards), ", ".join(self._monitor.reader.cards[gpu].name for gpu in cards)
-        self._plans.set_gpu_history(spec.name, after_out_of_memory(self._plans[spec.name].facts.gpu, spec, free_bytes))
+        self._recipes.set_gpu_history(spec.name, after_out_of_memory(self._recipes[spec.name].facts.gpu, spec, free_bytes))
         log.warning("gpu_out_of_memory", model=spec.name, gpus=names, free_bytes=min(free_bytes), was_retry=was_retry)
         return min(free_bytes), names
 
@@ -192,7 +192,7 @@ class GpuLoads:
             await close()
             await self._monitor.wait_released(usage)
         await self._monitor.sample()  # growth that could not be measured was counted as another program's
-        cause, started = residency.unload_cause, self._plans[residency.name].facts.gpu.started
+        cause, started = residency.unload_cause, self._recipes[residency.name].facts.gpu.started
         if cause is not None and cause.reason == "crashed" and started and self._is_out_of_memory(cause.detail, residency.name, 0):
             self._record_out_of_memory(started, usage.cards, was_retry=False)
 

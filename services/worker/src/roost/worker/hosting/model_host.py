@@ -30,11 +30,11 @@ from roost.worker.hosting.gpu_turns import GpuTurns
 from roost.worker.hosting.model_history import ModelHistory
 from roost.worker.hosting.model_sleep import ModelSleep, SleepSignals
 from roost.worker.metrics import WorkerMetrics
-from roost.worker.plans.entry_changes import EntryChanges
-from roost.worker.plans.file_facts import overwritten
-from roost.worker.plans.model_plans import ModelPlans
-from roost.worker.plans.plan import ModelPlan
-from roost.worker.plans.reported import size_limits
+from roost.worker.recipes.entry_changes import EntryChanges
+from roost.worker.recipes.file_facts import overwritten
+from roost.worker.recipes.model_recipes import ModelRecipes
+from roost.worker.recipes.recipe import ModelRecipe
+from roost.worker.recipes.reported import size_limits
 from roost.worker.tasks import task_scope, until
 
 CLOSE_TIMEOUT_S = MAX_UNLOAD_SAVE_S + 10.0  # killing a child process takes milliseconds. An external engine has its own limits
@@ -58,7 +58,7 @@ class LoadReports:
 class _HostedModel:
     """A loaded model, and the signals that control the asyncio task that owns the model."""
 
-    plan: ModelPlan
+    recipe: ModelRecipe
     end: asyncio.Event = field(default_factory=asyncio.Event)  # set to unload the model
     closing: asyncio.Future[str] = field(default_factory=lambda: asyncio.get_running_loop().create_future())  # the unload error, or ""
     model: LoadedModel | None = None
@@ -66,7 +66,7 @@ class _HostedModel:
 
     @property
     def spec(self) -> ModelSpec:
-        return self.plan.spec
+        return self.recipe.spec
 
     def request_close(self) -> None:
         self.end.set()
@@ -74,10 +74,10 @@ class _HostedModel:
             self.sleep.interrupt.set()
 
 
-def _log_cache(residency: Residency, plan: ModelPlan) -> None:
+def _log_cache(residency: Residency, recipe: ModelRecipe) -> None:
     """Log a load whose KV cache has been made smaller for others."""
     if residency.is_frugal and residency.load_cause is not None:
-        cache_tokens = plan.spec.total_context_tokens
+        cache_tokens = recipe.spec.total_context_tokens
         log.info("spare_memory_returned", model=residency.name, why=residency.load_cause.detail, cache_tokens=cache_tokens)
 
 
@@ -88,7 +88,7 @@ class ModelHost:
         self,
         driver: EffectDriver,
         engines: Mapping[str, Engine],
-        plans: ModelPlans,
+        recipes: ModelRecipes,
         changes: EntryChanges,
         gpus: GpuLoads | None,
         reports: LoadReports,
@@ -99,10 +99,10 @@ class ModelHost:
         self.logs = reports.logs
         self.history = reports.history
         self.gpus = gpus
-        self._plans = plans
+        self._recipes = recipes
         self._changes = changes
         self._on_timed = reports.on_timed
-        self._shares_ram = plans.machine.has_unified_memory and gpus is None
+        self._shares_ram = recipes.machine.has_unified_memory and gpus is None
         self._turns = GpuTurns()
         self._driver = driver
         self._core = driver.core
@@ -114,7 +114,7 @@ class ModelHost:
         self._loading: dict[Residency, asyncio.Timeout] = {}
         self._tasks: asyncio.TaskGroup | None = None
         driver.add_observer(self._handle_effect)
-        plans.watch_plans(self._plan_changed)
+        recipes.watch_recipes(self._recipe_changed)
 
     @asynccontextmanager
     async def running(self) -> AsyncIterator[None]:
@@ -174,20 +174,20 @@ class ModelHost:
         """Keep stopping the models whose files are written to while they run requests. llama.cpp maps them, so that corrupts output."""
         while True:
             await asyncio.sleep(FILE_CHECK_S)
-            await self._plans.sample_files(*self._plans.running)
-            for residency in [each for each in self._core.cache.resident if each.running and each.name in self._plans.running]:
-                if (path := overwritten(self._plans.running[residency.name].facts.versions)) is not None:
-                    self._plans.check_files(residency.name)
+            await self._recipes.sample_files(*self._recipes.running)
+            for residency in [each for each in self._core.cache.resident if each.running and each.name in self._recipes.running]:
+                if (path := overwritten(self._recipes.running[residency.name].facts.versions)) is not None:
+                    self._recipes.check_files(residency.name)
                     self.mark_lost(residency, f"{path} was overwritten while in use; write a new file and rename it instead", "changed")
 
-    def _plan_changed(self, name: str) -> None:
+    def _recipe_changed(self, name: str) -> None:
         self._reserve(name)
         self._driver.catalogue_changed()
 
     def _reserve(self, name: str) -> None:
-        """Reserve the memory of a model's plan, which may evict other models. An outdated server keeps what it has."""
-        is_for_next = not self._plans.describes_running(name)
-        self._core.lifecycle.resize(name, self._plans[name].holding, self._clock(), is_for_next=is_for_next)
+        """Reserve the memory of a model's recipe, which may evict other models. An outdated server keeps what it has."""
+        is_for_next = not self._recipes.describes_running(name)
+        self._core.lifecycle.resize(name, self._recipes[name].holding, self._clock(), is_for_next=is_for_next)
 
     def shed_memory(self, name: str) -> None:
         """Stop a model's server once its running requests have ended. Its queued requests wait for a new server."""
@@ -208,7 +208,7 @@ class ModelHost:
                 timeout.reschedule((timeout.when() or 0.0) + seconds)
 
     def set_pools(self, pools: tuple[MemoryPool, ...]) -> None:
-        """Pass newly measured host RAM and GPU memory capacities to the plans and the model cache."""
+        """Pass newly measured host RAM and GPU memory capacities to the recipes and the model cache."""
         if self.gpus is not None:
             self.gpus.set_pools(pools)  # first, so that a waiting load gets fewer layers instead of an error
         self._core.lifecycle.set_pools(pools, self._clock())
@@ -230,15 +230,15 @@ class ModelHost:
         if self._tasks is None:
             self._core.lifecycle.failed(residency, ModelLoadFailed(residency.name, "the worker is stopping"), self._clock())
             return
-        hosted = self._hosted[residency.key] = _HostedModel(self._plans.start(residency.name, residency.option))
-        _log_cache(residency, hosted.plan)
-        self._changes.load_began(hosted.plan)
+        hosted = self._hosted[residency.key] = _HostedModel(self._recipes.start(residency.name, residency.option))
+        _log_cache(residency, hosted.recipe)
+        self._changes.load_began(hosted.recipe)
         self._tasks.create_task(self._run_model(residency, hosted), name=f"model {residency.name}")
 
     async def _run_model(self, residency: Residency, hosted: _HostedModel) -> None:
         """Load the model, wait until the model is unloaded or crashes, then release its memory."""
         try:
-            hosted.model = None if hosted.end.is_set() else await until(hosted.end, self._load(residency, hosted.plan))
+            hosted.model = None if hosted.end.is_set() else await until(hosted.end, self._load(residency, hosted.recipe))
         except WrongMemoryEstimate as needs:
             self._remove(residency, hosted)
             self._core.lifecycle.requeue(residency, needs.holding, self._clock(), is_retry=needs.is_retry)
@@ -248,11 +248,11 @@ class ModelHost:
             self._metrics.load_ended(residency.name, is_ok=False, seconds=0.0)
             log.warning("model_load_failed", model=residency.name, why=error.why)
             self.history.load_failed(residency, error.why)
-            self._changes.load_failed(hosted.plan.entry, error.why)
+            self._changes.load_failed(hosted.recipe.entry, error.why)
             self._remove(residency, hosted)
-            if self._plans.restart_cause(residency.name) is None:
+            if self._recipes.restart_cause(residency.name) is None:
                 self._core.lifecycle.failed(residency, error, self._clock())
-            else:  # its requests wait for the plan that has replaced this one
+            else:  # its requests wait for the recipe that has replaced this one
                 self._requeue(residency)
             self._ended(residency)
             return
@@ -260,8 +260,8 @@ class ModelHost:
             is_timed = not (isinstance(model, Adoptable) and model.was_resident)
             can_sleep = isinstance(model, Sleepable) and model.can_sleep
             asleep = self.gpus.asleep_estimate(residency, hosted.spec) if self.gpus is not None and can_sleep else None
-            self._plans.started(residency.name)
-            self._changes.load_succeeded(hosted.plan)
+            self._recipes.started(residency.name)
+            self._changes.load_succeeded(hosted.recipe)
             if residency.is_retry:  # it had its GPUs to itself
                 self._reserve(residency.name)
             self.history.loaded(residency, model.max_parallel)
@@ -281,12 +281,12 @@ class ModelHost:
         self._ended(residency)
 
     def _requeue(self, residency: Residency) -> None:
-        self._core.lifecycle.requeue(residency, self._plans[residency.name].holding, self._clock(), is_retry=False)
+        self._core.lifecycle.requeue(residency, self._recipes[residency.name].holding, self._clock(), is_retry=False)
 
     def _ended(self, residency: Residency) -> None:
         if self.gpus is not None:
             self.gpus.ended(residency)
-        self._plans.stopped(residency.name)
+        self._recipes.stopped(residency.name)
         self._driver.dispatch()
 
     @asynccontextmanager
@@ -300,32 +300,32 @@ class ModelHost:
                 residency.load_started_at = self._clock()
             yield
 
-    def expected_spec(self, plan: ModelPlan, cards: tuple[int, ...]) -> ModelSpec:
+    def expected_spec(self, recipe: ModelRecipe, cards: tuple[int, ...]) -> ModelSpec:
         """Return the settings that a model's engine would get for a load on these GPUs, apart from its share of their memory."""
-        return self._host_spec(plan) if self.gpus is None else self.gpus.on_cards(plan.spec, cards)
+        return self._host_spec(recipe) if self.gpus is None else self.gpus.on_cards(recipe.spec, cards)
 
-    def _host_spec(self, plan: ModelPlan) -> ModelSpec:
-        if self._plans.machine.hides_gpus:
-            return replace(plan.spec, gpu_setup=WITHOUT_GPUS)
-        return on_unified_memory(plan.spec, plan.allowed_bytes) if self._shares_ram else plan.spec
+    def _host_spec(self, recipe: ModelRecipe) -> ModelSpec:
+        if self._recipes.machine.hides_gpus:
+            return replace(recipe.spec, gpu_setup=WITHOUT_GPUS)
+        return on_unified_memory(recipe.spec, recipe.allowed_bytes) if self._shares_ram else recipe.spec
 
-    async def _load(self, residency: Residency, plan: ModelPlan) -> LoadedModel:
-        async with self._turn(residency, plan.spec, is_start=True):
-            return await self._load_now(residency, plan)
+    async def _load(self, residency: Residency, recipe: ModelRecipe) -> LoadedModel:
+        async with self._turn(residency, recipe.spec, is_start=True):
+            return await self._load_now(residency, recipe)
 
-    async def _load_now(self, residency: Residency, plan: ModelPlan) -> LoadedModel:
-        started, spec = self._clock(), self._host_spec(plan)
+    async def _load_now(self, residency: Residency, recipe: ModelRecipe) -> LoadedModel:
+        started, spec = self._clock(), self._host_spec(recipe)
         engine = self._engines.get(spec.engine)
         if engine is None:
             raise ModelLoadFailed(spec.name, f"this worker has no engine named {spec.engine}")
         try:
             async with asyncio.timeout(self._load_timeout_s) as self._loading[residency]:
-                load = partial(self._load_within_limits, engine, residency, plan)
-                model = await (load(spec) if self.gpus is None else self.gpus.load(residency, plan, load))
+                load = partial(self._load_within_limits, engine, residency, recipe)
+                model = await (load(spec) if self.gpus is None else self.gpus.load(residency, recipe, load))
         except SizesExceedLimits as error:
-            self._plans.set_size_report(plan, error.report, has_loaded=False)
+            self._recipes.set_size_report(recipe, error.report, has_loaded=False)
             log.info("load_replanned", model=spec.name, reported_bytes=[sum(each) for each in error.report])
-            raise WrongMemoryEstimate(self._plans[spec.name].holding, is_retry=False) from error
+            raise WrongMemoryEstimate(self._recipes[spec.name].holding, is_retry=False) from error
         except TimeoutError:
             why, output = f"the load timed out after {self._load_timeout_s:g} s (--load-timeout)", self.logs.get(spec.name)
             raise ModelLoadFailed(spec.name, why if output is None else output.with_last_lines(why)) from None
@@ -337,13 +337,13 @@ class ModelHost:
         log.info("model_loaded", model=residency.name, elapsed_s=round(elapsed_s, 3), size_bytes=residency.size_bytes, **sizes)
         return model
 
-    async def _load_within_limits(self, engine: Engine, residency: Residency, plan: ModelPlan, spec: ModelSpec) -> LoadedModel:
+    async def _load_within_limits(self, engine: Engine, residency: Residency, recipe: ModelRecipe, spec: ModelSpec) -> LoadedModel:
         """Load a model, unless its engine reports sizes that the free memory cannot hold. Raises SizesExceedLimits then."""
         cards = residency.footprint.cards if residency.footprint else ()
-        limits = () if residency.is_retry else size_limits(plan, self._plans.machine, self._core.cache.budget.unreserved(cards))
+        limits = () if residency.is_retry else size_limits(recipe, self._recipes.machine, self._core.cache.budget.unreserved(cards))
         model = await boundary.load(engine, replace(spec, size_limits=limits) if limits else spec)
         if isinstance(model, ReportsSizes):
-            self._plans.set_size_report(plan, model.size_report, has_loaded=True)
+            self._recipes.set_size_report(recipe, model.size_report, has_loaded=True)
         return model
 
     async def _hold_then_close(self, residency: Residency, hosted: _HostedModel, model: LoadedModel) -> None:

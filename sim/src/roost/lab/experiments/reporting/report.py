@@ -13,8 +13,8 @@ from typing import Any
 
 import matplotlib as mpl
 
-from roost.lab.experiments.plan import Setup
 from roost.lab.experiments.reporting.result import ExperimentResult, Table
+from roost.lab.experiments.run_spec import Setup
 
 mpl.use("agg")  # headless backend; must be set before importing pyplot
 

@@ -5,12 +5,12 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 
-from roost.lab.experiments.plan import RunPlan
 from roost.lab.experiments.reporting.statistics import Verdict
+from roost.lab.experiments.run_spec import RunSpec
 from roost.sim.records import RunRecord
 
-PlanRunner = Callable[[RunPlan], RunRecord]
-"""Run a plan, in the simulator or on real processes."""
+SpecRunner = Callable[[RunSpec], RunRecord]
+"""Run a spec, in the simulator or on real processes."""
 
 Progress = Callable[[str], None]
 

@@ -17,14 +17,14 @@ from pathlib import Path
 from statistics import median
 
 from roost.cli.local.cluster import start, state_or_none, wait_registered
-from roost.cli.local.plan import ClusterOptions, Mode, ProcessPlan, plan_cluster
+from roost.cli.local.process_specs import ClusterOptions, Mode, ProcessSpec, cluster_processes
 from roost.cli.local.processes import Child, Processes, local_processes
 from roost.client.client import RoostClient
 from roost.client.results import Accepted, Completed, Event, Scheduled, Token
 from roost.cluster.errors import NoCapacity, RoostError
 from roost.cluster.values import copy_as
 from roost.cluster.worker_state import CacheResult
-from roost.lab.experiments.plan import (
+from roost.lab.experiments.run_spec import (
     CENTRAL,
     DECISIONS,
     GOSSIP,
@@ -33,10 +33,10 @@ from roost.lab.experiments.plan import (
     PROFILE,
     SAMPLE_S,
     TIER,
-    PlannedFault,
-    PlannedRequest,
-    RunPlan,
+    RunSpec,
     Setup,
+    TimedFault,
+    TimedRequest,
 )
 from roost.sim.load.clients import Delays
 from roost.sim.records import COLD_START, FAILED, HIT, JOIN, REFUSED, RequestRecord, RunRecord, WorkerSample
@@ -89,32 +89,32 @@ def _is_free(port: int) -> bool:
 class Cluster:
     """The processes of a live run, with methods to kill and restart them."""
 
-    def __init__(self, processes: Processes, plans: tuple[ProcessPlan, ...], targets: tuple[str, ...]) -> None:
+    def __init__(self, processes: Processes, specs: tuple[ProcessSpec, ...], targets: tuple[str, ...]) -> None:
         self.targets = targets
         self._processes = processes
-        self._plans = plans
+        self._specs = specs
 
-    def _plans_of(self, victim: str) -> list[ProcessPlan]:
+    def _specs_of(self, victim: str) -> list[ProcessSpec]:
         """Return the launch settings of the processes to kill or restart: the coordinator, or the worker `victim` and its sidecar."""
         names = {victim, victim.replace("worker", "sidecar")}
-        return [plan for plan in self._plans if plan.name in names]
+        return [spec for spec in self._specs if spec.name in names]
 
     def kill(self, victim: str) -> None:
-        plans = self._plans_of(victim)
+        specs = self._specs_of(victim)
         for child in self._processes.children:
-            if child.plan in plans and child.is_running:
+            if child.spec in specs and child.is_running:
                 child.kill()
 
     async def restart(self, victim: str) -> list[Child]:
-        return [await self._processes.start(plan) for plan in self._plans_of(victim)]
+        return [await self._processes.start(spec) for spec in self._specs_of(victim)]
 
 
 @asynccontextmanager
-async def cluster(plan: RunPlan, folder: Path) -> AsyncIterator[Cluster]:
+async def cluster(spec: RunSpec, folder: Path) -> AsyncIterator[Cluster]:
     """Run an experiment's local cluster for the duration of the block. Raises StartFailed or CannotRun."""
-    if plan.plane not in (CENTRAL, GOSSIP):
-        raise CannotRun(f"only {CENTRAL} and {GOSSIP} can be started as processes (got {plan.plane})")
-    setup = plan.setup
+    if spec.plane not in (CENTRAL, GOSSIP):
+        raise CannotRun(f"only {CENTRAL} and {GOSSIP} can be started as processes (got {spec.plane})")
+    setup = spec.setup
     base = free_base(3 * setup.workers + 4)
     options = ClusterOptions(
         workers=setup.workers,
@@ -126,16 +126,16 @@ async def cluster(plan: RunPlan, folder: Path) -> AsyncIterator[Cluster]:
         policy=setup.policy,
         memory=str(setup.memory_bytes),
         slots=setup.slots,
-        mode=Mode(plan.plane),
+        mode=Mode(spec.plane),
         base_gossip_port=base + setup.workers,
         base_sidecar_port=base + 2 * setup.workers,
     )
-    plans = plan_cluster(options)
+    specs = cluster_processes(options)
     async with local_processes(folder) as processes:
-        await start(processes, plans, HOST)
+        await start(processes, specs, HOST)
         async with RoostClient(options.targets) as client:
             await wait_registered(processes, client, timeout_s=START_TIMEOUT_S, on_progress=lambda _: None)
-        yield Cluster(processes, plans, options.targets)
+        yield Cluster(processes, specs, options.targets)
 
 
 @dataclass(slots=True)
@@ -166,15 +166,15 @@ class LiveClients:
         self._rotation = itertools.cycle(clients)
         self._clock = clock
 
-    async def send(self, planned: tuple[PlannedRequest, ...], began_at: float) -> None:
+    async def send(self, timed: tuple[TimedRequest, ...], began_at: float) -> None:
         """Send each request at its arrival time and wait for all to finish."""
         async with asyncio.TaskGroup() as requests:
-            for number, request in enumerate(planned):
+            for number, request in enumerate(timed):
                 await asyncio.sleep(max(0.0, began_at + request.arrival_s - self._clock()))
                 requests.create_task(self._request(number, request, next(self._rotation)))
         self.records.sort(key=lambda record: record.request_id)
 
-    async def _request(self, number: int, request: PlannedRequest, client: RoostClient) -> None:
+    async def _request(self, number: int, request: TimedRequest, client: RoostClient) -> None:
         observed, sent_at = _RequestProgress(), self._clock()
         prompt = "x" * (4 * request.prompt_tokens)
         try:
@@ -218,16 +218,16 @@ def rotations_of(targets: tuple[str, ...]) -> list[tuple[str, ...]]:
     return [targets[turn:] + targets[:turn] for turn in range(len(targets))]
 
 
-async def run_measured(plan: RunPlan) -> tuple[RunRecord, Delays]:
+async def run_measured(spec: RunSpec) -> tuple[RunRecord, Delays]:
     """Execute an experiment run on real local processes, and also return the measured RPC delays. Raises StartFailed or CannotRun."""
     with tempfile.TemporaryDirectory(prefix="roost-experiment-") as folder:
-        async with cluster(plan, Path(folder)) as running, AsyncExitStack() as stack:
+        async with cluster(spec, Path(folder)) as running, AsyncExitStack() as stack:
             clients = [await stack.enter_async_context(RoostClient(targets)) for targets in rotations_of(running.targets)]
             await asyncio.sleep(SETTLE_S)
-            return await _execute(plan, running, clients)
+            return await _execute(spec, running, clients)
 
 
-async def _execute(plan: RunPlan, running: Cluster, clients: list[RoostClient]) -> tuple[RunRecord, Delays]:
+async def _execute(spec: RunSpec, running: Cluster, clients: list[RoostClient]) -> tuple[RunRecord, Delays]:
     clock = asyncio.get_running_loop().time
     began_at = clock()
     senders = LiveClients(clients, clock)
@@ -235,17 +235,17 @@ async def _execute(plan: RunPlan, running: Cluster, clients: list[RoostClient]) 
     call_times_s: list[float] = []
     events: list[tuple[float, str]] = []
     background = [asyncio.create_task(_sample(clients[-1], samples, call_times_s, clock, began_at))]
-    background += [asyncio.create_task(_inject_fault(running, fault, events, clock, began_at)) for fault in plan.faults]
+    background += [asyncio.create_task(_inject_fault(running, fault, events, clock, began_at)) for fault in spec.faults]
     try:
-        await senders.send(plan.requests(), began_at)
+        await senders.send(spec.requests(), began_at)
     finally:
         for task in background:
             task.cancel()
         await asyncio.gather(*background, return_exceptions=True)
-    totals = await _scheduler_totals(clients) if plan.plane == CENTRAL else {}
-    setup, requests = plan.setup, tuple(senders.records)
+    totals = await _scheduler_totals(clients) if spec.plane == CENTRAL else {}
+    setup, requests = spec.setup, tuple(senders.records)
     kept = tuple(sample for sample in samples if sample.at_s <= setup.duration_s)
-    record = RunRecord(plan.plane, setup.policy, plan.seed, setup.duration_s, setup.worker_names, requests, kept, tuple(events), totals)
+    record = RunRecord(spec.plane, setup.policy, spec.seed, setup.duration_s, setup.worker_names, requests, kept, tuple(events), totals)
     return record, _delays(call_times_s, senders.round_trips_s)
 
 
@@ -288,7 +288,7 @@ async def _sample(
 
 
 async def _inject_fault(
-    running: Cluster, fault: PlannedFault, events: list[tuple[float, str]], clock: Callable[[], float], began_at: float
+    running: Cluster, fault: TimedFault, events: list[tuple[float, str]], clock: Callable[[], float], began_at: float
 ) -> None:
     await asyncio.sleep(max(0.0, began_at + fault.at_s - clock()))
     running.kill(fault.victim)

@@ -11,7 +11,7 @@ from dataclasses import replace
 from typing import TypeVar
 
 from roost.cluster.catalogue import ModelSpec
-from roost.lab.experiments.plan import CENTRAL, GOSSIP, MODEL_BYTES, PROFILE, SAMPLE_S, TIER, PlannedFault, RunPlan, Setup
+from roost.lab.experiments.run_spec import CENTRAL, GOSSIP, MODEL_BYTES, PROFILE, SAMPLE_S, TIER, RunSpec, Setup, TimedFault
 from roost.sim.faults import Fault as SimulatedFault
 from roost.sim.faults import kill_coordinator, kill_worker, restart_coordinator, restart_worker
 from roost.sim.load.clients import Delays
@@ -20,7 +20,7 @@ from roost.sim.records import RunRecord
 from roost.sim.simulation import Simulation
 from roost.sim.workload import Ask
 
-VARIANT_SEED_STEP = 1_000_003  # larger than any plan's seed
+VARIANT_SEED_STEP = 1_000_003  # larger than any spec's seed
 TIMEOUT_S = 60.0  # same as the live runner's client timeout
 # Loopback RPC delays between CPython processes on an idle machine, as measured by `roost experiment reality`.
 LOOPBACK = Delays(ask_s=0.003, send_s=0.002, reply_s=0.001)
@@ -28,36 +28,36 @@ ItemT = TypeVar("ItemT", bound=Hashable)
 ResultT = TypeVar("ResultT")
 
 
-def simulate_plan(plan: RunPlan, delays: Delays = LOOPBACK, variant: int = 0, *, granted: tuple[str, ...] = ()) -> RunRecord:
+def simulate_spec(spec: RunSpec, delays: Delays = LOOPBACK, variant: int = 0, *, granted: tuple[str, ...] = ()) -> RunRecord:
     """Run one experiment configuration in the simulator. The result is deterministic.
 
     A non-zero `variant` repeats the same requests with a different random seed. `granted` names the kinds of cluster state that schedulers
     see instantly instead of through gossip; see `roost.sim.planes.oracles`.
     """
-    setup = plan.setup
-    uses_snapshots = plan.plane == CENTRAL and plan.report_interval_s > 0
+    setup = spec.setup
+    uses_snapshots = spec.plane == CENTRAL and spec.report_interval_s > 0
     simulation = Simulation(
         workers=setup.workers,
         slots=setup.slots,
-        trace=_requests(plan),
+        trace=_requests(spec),
         policy=setup.policy,
-        plane=plan.plane,
-        seed=plan.seed + VARIANT_SEED_STEP * variant,
+        plane=spec.plane,
+        seed=spec.seed + VARIANT_SEED_STEP * variant,
         models=_models(setup),
         memory_bytes=setup.memory_bytes,
         warm=False,
-        staleness_s=plan.report_interval_s if uses_snapshots else 0.0,
-        gossip_interval_s=plan.report_interval_s if plan.plane == GOSSIP else 0.0,
+        staleness_s=spec.report_interval_s if uses_snapshots else 0.0,
+        gossip_interval_s=spec.report_interval_s if spec.plane == GOSSIP else 0.0,
         reports=None if uses_snapshots else Reports(delay_s=delays.send_s),  # one inter-process message
         delays=delays,
         may_queue=True,
         timeout_s=TIMEOUT_S,
-        faults=[step for fault in plan.faults for step in _steps(setup, fault)],
+        faults=[step for fault in spec.faults for step in _steps(setup, fault)],
         sample_s=SAMPLE_S,
         granted=granted,
     )
     record = simulation.run(duration_s=setup.duration_s).record()
-    return replace(record, seed=plan.seed)
+    return replace(record, seed=spec.seed)
 
 
 def _models(setup: Setup) -> tuple[ModelSpec, ...]:
@@ -68,13 +68,13 @@ def _models(setup: Setup) -> tuple[ModelSpec, ...]:
     )
 
 
-def _requests(plan: RunPlan) -> Iterator[Ask]:
-    number_of = {name: number for number, name in enumerate(plan.setup.model_names)}
-    for request in plan.requests():
+def _requests(spec: RunSpec) -> Iterator[Ask]:
+    number_of = {name: number for number, name in enumerate(spec.setup.model_names)}
+    for request in spec.requests():
         yield Ask(request.arrival_s, number_of[request.model], request.prompt_tokens, request.output_tokens)
 
 
-def _steps(setup: Setup, fault: PlannedFault) -> Iterator[SimulatedFault]:
+def _steps(setup: Setup, fault: TimedFault) -> Iterator[SimulatedFault]:
     back_at_s = fault.at_s + fault.restart_after_s
     if fault.victim in setup.worker_names:
         number = setup.worker_names.index(fault.victim)
@@ -85,10 +85,10 @@ def _steps(setup: Setup, fault: PlannedFault) -> Iterator[SimulatedFault]:
         yield from restart_coordinator(back_at_s)
 
 
-def simulate_all(plans: Sequence[RunPlan], jobs: int, on_done: Callable[[int, RunPlan], None]) -> dict[RunPlan, RunRecord]:
+def simulate_all(specs: Sequence[RunSpec], jobs: int, on_done: Callable[[int, RunSpec], None]) -> dict[RunSpec, RunRecord]:
     """Simulate all experiment runs in `jobs` parallel processes, and return each run's results."""
-    longest_first = sorted(plans, key=lambda plan: -plan.setup.workers)  # avoids one long run finishing alone
-    return parallel_map(simulate_plan, longest_first, jobs, on_done)
+    longest_first = sorted(specs, key=lambda spec: -spec.setup.workers)  # avoids one long run finishing alone
+    return parallel_map(simulate_spec, longest_first, jobs, on_done)
 
 
 def parallel_map(

@@ -22,9 +22,9 @@ from collections.abc import Collection, Sequence
 from typing import Final
 
 from roost.placement.plans.plan import Plan, PlanContext, PlannedLoad
+from roost.placement.plans.replication.extra_replicas import ExtraReplicas
 from roost.placement.plans.replication.model_balance import ModelBalance
 from roost.placement.plans.replication.queueing_delay import QueueingDelay, QueueingDelays
-from roost.placement.plans.replication.spare_replicas import SpareReplicas
 from roost.placement.policies.policy import Choice, Deferral
 from roost.placement.request import PlacementRequest
 from roost.placement.state.candidate import Candidate
@@ -41,30 +41,30 @@ class ReplicaController(Plan):
     def __init__(self, context: PlanContext, plans: Collection[str] = REPLICATION_PLANS) -> None:
         self._fleet, self._tuning, self._rules = context.fleet, context.fleet.tuning, context.fleet.rules
         self._follows_policy = "copies" in plans
-        self._uses_spare_memory = "spare-memory" in plans
+        self._uses_surplus_memory = "spare-memory" in plans
         self._rebalances = "housing" in plans
         self._delays = QueueingDelays(context)
-        self._spare = SpareReplicas(context)
+        self._extra = ExtraReplicas(context)
         self._balance = ModelBalance(context)
         self._last_command: dict[str, tuple[float, str]] = {}  # time and worker of each model's last `queue-replica`
 
     def on_hit(self, request: PlacementRequest, now: float) -> PlannedLoad | None:
-        if not (self._uses_spare_memory and self._spare.lacks_headroom(request.model, now)):
+        if not (self._uses_surplus_memory and self._extra.lacks_headroom(request.model, now)):
             return None
-        target = self._spare.target(request, "", now, may_replace=False)
+        target = self._extra.target(request, "", now, may_replace=False)
         if target is None or not self._rules.apply("headroom-replica"):
             return None
-        return self._in_spare_memory(target, request.model, "its workers are nearly out of slots, and memory is free", now)
+        return self._in_surplus_memory(target, request.model, "its workers are nearly out of slots, and memory is free", now)
 
     def on_wait(self, request: PlacementRequest, choice: Choice | Deferral, backlog: int, now: float) -> Sequence[PlannedLoad]:
-        if not (self._uses_spare_memory or self._rebalances):
+        if not (self._uses_surplus_memory or self._rebalances):
             return ()
-        model, spare, load = request.model, self._spare, None
+        model, extra, load = request.model, self._extra, None
         delay = self._delays.add(request, choice, backlog, now)
-        if self._uses_spare_memory and isinstance(choice, Choice) and spare.is_burst(model, choice.candidate, backlog, now):
-            target = spare.target(request, "", now, may_replace=False)
+        if self._uses_surplus_memory and isinstance(choice, Choice) and extra.is_burst(model, choice.candidate, backlog, now):
+            target = extra.target(request, "", now, may_replace=False)
             if target is not None and self._rules.apply("burst-replica"):
-                load = self._in_spare_memory(target, model, "a burst is waiting for its first load; memory is free", now)
+                load = self._in_surplus_memory(target, model, "a burst is waiting for its first load; memory is free", now)
         elif delay is not None and now >= delay.next_check_at:
             load = self._for_delay(request, delay, choice.replicate_to if isinstance(choice, Deferral) else "", backlog, now)
         return () if load is None else (load,)
@@ -92,12 +92,12 @@ class ReplicaController(Plan):
         """
         model = request.model
         load_s = self._delays.load_s(model)
-        if delay.total_s < self._tuning.free_replica_loads * load_s or not self._spare.is_short_of_slots(model, backlog, now):
+        if delay.total_s < self._tuning.free_replica_loads * load_s or not self._extra.is_short_of_slots(model, backlog, now):
             return None
         delay.next_check_at = now + RECHECK_S
-        target = self._spare.target(request, proposed, now, may_replace=delay.total_s >= load_s) if self._uses_spare_memory else None
+        target = self._extra.target(request, proposed, now, may_replace=delay.total_s >= load_s) if self._uses_surplus_memory else None
         if target is not None and self._rules.apply("spare-replica"):
-            return self._in_spare_memory(target, model, f"{delay.describe(now)}, a load takes {load_s:.1f} s", now)
+            return self._in_surplus_memory(target, model, f"{delay.describe(now)}, a load takes {load_s:.1f} s", now)
         if not self._rebalances or proposed or delay.total_s < load_s:
             return None
         load = self._balance.replica_within(request, delay.total_s)
@@ -109,7 +109,7 @@ class ReplicaController(Plan):
                 self._delays.reset(neighbour, now)
         return load._replace(why=why)
 
-    def _in_spare_memory(self, target: Candidate, model: str, why: str, now: float) -> PlannedLoad:
+    def _in_surplus_memory(self, target: Candidate, model: str, why: str, now: float) -> PlannedLoad:
         self._delays.reset(model, now)
-        self._spare.invalidate()
+        self._extra.invalidate()
         return PlannedLoad(target.node_id, model, why, evicts_no_other=True)

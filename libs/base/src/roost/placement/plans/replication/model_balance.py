@@ -81,7 +81,7 @@ class ModelBalance:
         evicted = eviction.victims_for(candidate, model, allowed)
         if evicted is None:
             return None
-        plan = eviction.plan_for(candidate, model)
+        plan = eviction.forecast_for(candidate, model)
         return _BalanceOption(
             (load_s + plan.memory_s + plan.eviction_s + plan.freed_slots + plan.unload_s + plan.own_s) / avoided_share,
             PlannedLoad(candidate.node_id, model, in_place_of=tuple([each.model for each in evicted])),

@@ -74,7 +74,7 @@ class LateBinding:
 
         Only the wait since the agents' model became ready counts, so that each model gets a turn. The turn is bounded.
         """
-        holds = [hold for hold in self._costs.eviction.plan_for(candidate, request.model).holds if hold.priority >= request.priority]
+        holds = [hold for hold in self._costs.eviction.forecast_for(candidate, request.model).holds if hold.priority >= request.priority]
         if not holds:
             return None
         estimates, turn_loads = self._costs.estimates, self._tuning.turn_loads
@@ -180,7 +180,7 @@ class LateBinding:
         """
         if candidate.queue_depth or _has_loads(candidate) or queue_state.waited_s < self._break_even_s(model, queue_state, candidate, cost):
             return False
-        has_had_turn = bool(self._costs.eviction.plan_for(candidate, model).holds)
+        has_had_turn = bool(self._costs.eviction.forecast_for(candidate, model).holds)
         if queue_state.waited_s < queue_state.weight * cost.memory_s and not has_had_turn:
             return False
         return not self._costs.other_queues_s(candidate, model)
@@ -193,8 +193,10 @@ class LateBinding:
         """
         ready_in_s = cost.memory_s + cost.load_s
         ahead_s = (queue_state.weight + self._costs.demand.rate(model, self._costs.now) * ready_in_s / 2.0) * ready_in_s
-        plan = self._costs.eviction.plan_for(candidate, model)
-        others_s = cost.eviction_s - plan.own_s - self._costs.eviction.tasks_delay_s(plan.holds)  # `_defer_for_turn` waits for those
+        forecast = self._costs.eviction.forecast_for(candidate, model)
+        others_s = (
+            cost.eviction_s - forecast.own_s - self._costs.eviction.tasks_delay_s(forecast.holds)
+        )  # `_defer_for_turn` waits for those
         return self._tuning.deferral_factor * others_s - ahead_s - self._remote_wait_s(model, queue_state)
 
     def _remote_wait_s(self, model: str, queue_state: QueueState) -> float:

@@ -84,7 +84,7 @@ class AntiEntropy:
         if parameters.is_enabled:
             count = (
                 parameters.push_fanout(len(self._members.member_ids) + 1)
-                if self.rate_limiter.has_spare_budget(now)
+                if self.rate_limiter.has_budget_left(now)
                 else parameters.min_push_fanout
             )
             for member in self._members.pick(count, self._context.rng):

@@ -42,7 +42,7 @@ class RateLimiter:
         self._filled_at = now
         return self._tokens > 0
 
-    def has_spare_budget(self, now: float) -> bool:
+    def has_budget_left(self, now: float) -> bool:
         """Return whether enough bandwidth is left to gossip an update now, without slowing the regular periodic gossip."""
         budget = self._parameters.bytes_per_s
         return self.rate_bytes_per_s < _LOW * budget and self.has_budget(now) and self._tokens > _LOW * budget * _BURST_S

@@ -132,14 +132,21 @@ class JobArrivals:
             raise slots.queue_full_error(self._queue_space_in_s(now))
 
     def _acquire(  # noqa: PLR0913, PLR0917
-        self, spec: ModelSpec, adapter: str, spare: tuple[str, ...], tenant: Tenant | None, priority: int, need: CacheNeed, now: float
+        self,
+        spec: ModelSpec,
+        adapter: str,
+        spare_copies: tuple[str, ...],
+        tenant: Tenant | None,
+        priority: int,
+        need: CacheNeed,
+        now: float,
     ) -> Acquired:
         """Take a lease on a model, or on the download that a request must wait for. Raises ModelTooLarge."""
         if adapter and self._fetches.must_fetch(adapter):
             return self._fetches.tiers.join(adapter, now)
         if self._fetches.must_fetch(spec.name):
             return self._fetches.join_fetch(spec, now)
-        first_victims = spare and self._cache.evictable_of(spare)  # untrusted: only reorders idle models that are not kept
+        first_victims = spare_copies and self._cache.evictable_of(spare_copies)  # untrusted: only reorders idle models that are not kept
         return self._cache.acquire(
             spec.name, spec.memory_bytes, now, first_victims, spec.footprint, tenant=tenant, priority=priority, need=need
         )

@@ -107,13 +107,13 @@ class Evictor:
         """Return whether background work must leave the model in memory: other requests use it, did so lately, or it is kept."""
         return now < residency.recent_until or self._keeps(residency.name) or residency.urgency != BACKGROUND
 
-    def has_spare_memory_for(self, head: Residency, now: float) -> bool:
+    def has_free_memory_for(self, head: Residency, now: float) -> bool:
         """Return whether a load for background requests fits after evicting only idle models that are not protected."""
         resident = self._table.resident.get(head.name)
-        spare = [each for each in self._victims(now) if each is not resident and not (each.is_in_use or self.is_protected(each, now))]
-        spare += [each for each in self._table.resident.values() if each.stage is Stage.CLOSING and not each.is_stuck]
+        evictable = [each for each in self._victims(now) if each is not resident and not (each.is_in_use or self.is_protected(each, now))]
+        evictable += [each for each in self._table.resident.values() if each.stage is Stage.CLOSING and not each.is_stuck]
         holder = self._table.port_holder(head.name)
-        return (holder is None or holder in spare) and self._budget.fits_after(needs_of(head, resident), spare, Holding(0))
+        return (holder is None or holder in evictable) and self._budget.fits_after(needs_of(head, resident), evictable, Holding(0))
 
     def _less_urgent(self, candidates: list[Residency], wanted: Holding, urgency: int, now: float) -> list[Residency]:
         """Remove the models of more urgent requests from `candidates`, as far as the load fits beside them.

@@ -11,7 +11,7 @@ model has at most one residency with memory, and at most one in the FIFO queue o
 - A load for background requests evicts only idle models that nothing else has used lately, and is dropped for any other load.
 - Every lease is either released by its holder or rejected.
 
-`ResidencyTable` holds the entries, `LoadPlanner` decides which loads start, `ModelSizer` how large they are, and `Evictor` frees memory.
+`ResidencyTable` holds the entries, `LoadStarter` decides which loads start, `ModelSizer` how large they are, and `Evictor` frees memory.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ from roost.cluster.worker_state import CacheResult
 from roost.placement.queueing.fairness import Tenant
 from roost.worker.core.cache.budget import MemoryBudget
 from roost.worker.core.cache.evictor import Evictor, TasksOf
-from roost.worker.core.cache.load_planner import LoadPlanner
+from roost.worker.core.cache.load_starter import LoadStarter
 from roost.worker.core.cache.residency import CacheEffect, Cause, Lease, Residency, Stage
 from roost.worker.core.cache.sleep import on_gpus_of
 from roost.worker.core.cache.table import ResidencyTable, move_leases, reject_leases
@@ -99,12 +99,12 @@ class ModelCache:
         self._table = ResidencyTable(self.budget, port_of)
         self._evictor = Evictor(self._table, self._order, keeps, max_sleepers, tasks_of)
         self.sizer = None if models is None else ModelSizer(self._table, models, self._evictor.is_protected)
-        self._planner = LoadPlanner(self._table, self._evictor, self.sizer, aging_s)
+        self._starter = LoadStarter(self._table, self._evictor, self.sizer, aging_s)
         self._uses = itertools.count(1)
 
     def share_fairly(self, fair: FairLoads) -> None:
         """Order loads and limit evictions by tenant from now on. Call this before the first request that has a tenant."""
-        self.fair = self._planner.fair = self._evictor.fair = fair
+        self.fair = self._starter.fair = self._evictor.fair = fair
 
     # --- reading --------------------------------------------------------------------------------
 
@@ -220,7 +220,7 @@ class ModelCache:
             self._order.used(name, size_bytes, now)
             residency.last_use = next(self._uses)
         may_reorder = result is _JOIN and self._table.has_priorities
-        return Acquired(lease, result, self._planner.plan(now) if result is _COLD_START or may_reorder else ())
+        return Acquired(lease, result, self._starter.advance(now) if result is _COLD_START or may_reorder else ())
 
     def take_over(self, fetched: Residency, holding: Holding, now: float) -> tuple[CacheEffect, ...]:
         """Queue a newly downloaded model for loading, if any request still waits for it. `holding` is the memory that the model needs."""
@@ -231,7 +231,7 @@ class ModelCache:
             self._order.used(fresh.name, fresh.size_bytes, now)
             move_leases(list(fetched.leases), fetched, fresh)
             self._table.has_priorities |= any(lease.priority for lease in fresh.leases)
-        return self._planner.plan(now)
+        return self._starter.advance(now)
 
     def start(self, lease: Lease) -> None:
         """Count a request as running on its model. The model must be ready and below its concurrency limit."""
@@ -263,17 +263,17 @@ class ModelCache:
         if residency.stage is _WAITING and not residency.is_in_use:
             self._table.stop_waiting(residency)
             residency.stage = Stage.GONE
-        return self._planner.plan(now)
+        return self._starter.advance(now)
 
-    def replan(self, now: float) -> tuple[CacheEffect, ...]:
+    def advance_loads(self, now: float) -> tuple[CacheEffect, ...]:
         """Start the loads that only had to wait for time to pass."""
-        return self._planner.plan(now)
+        return self._starter.advance(now)
 
     def pin(self, lease: Lease, now: float) -> tuple[CacheEffect, ...]:
         """Protect a model from eviction until it is unpinned or unloaded. `lease` is the caller's reference to the model."""
         lease.residency.is_pinned = True
         self._table.changed[lease.residency.name] = None
-        return self._planner.plan(now)
+        return self._starter.advance(now)
 
     def unpin(self, name: str, now: float) -> tuple[CacheEffect, ...] | None:
         """Make a pinned model evictable. Return None if it was not pinned."""
@@ -282,14 +282,14 @@ class ModelCache:
             return None
         resident.is_pinned = False
         self._table.changed[name] = None
-        return self._planner.plan(now)
+        return self._starter.advance(now)
 
     def stop_load(self, name: str, now: float) -> tuple[CacheEffect, ...]:
         """Cancel the model's load if no request or load command is waiting for it."""
         resident = self._table.resident.get(name)
         if resident is None or resident.stage is not Stage.LOADING or resident.is_in_use:
             return ()
-        return (self._table.close(resident, is_eviction=False), *self._planner.plan(now))
+        return (self._table.close(resident, is_eviction=False), *self._starter.advance(now))
 
     def unload(self, name: str, now: float, cause: Cause | None = None) -> Unloaded:
         """Unload an idle model, even if pinned. Raises ModelInUse."""
@@ -303,7 +303,7 @@ class ModelCache:
         if resident.stage is Stage.CLOSING:
             resident.asleep = None  # if it is going to sleep, it is closed afterwards
             return Unloaded(resident, ())
-        return Unloaded(resident, (self._table.close(resident, is_eviction=False, cause=cause), *self._planner.plan(now)))
+        return Unloaded(resident, (self._table.close(resident, is_eviction=False, cause=cause), *self._starter.advance(now)))
 
     # --- results of effects ---
 
@@ -318,7 +318,7 @@ class ModelCache:
         residency.max_parallel = max_parallel
         residency.ready_at = residency.idle_since = now
         self._table.changed[residency.name] = None
-        return self._planner.plan(now)
+        return self._starter.advance(now)
 
     def idle(self) -> Iterator[Residency]:
         """Yield the ready models that are neither in use nor pinned."""
@@ -337,7 +337,7 @@ class ModelCache:
         """Free a failed load's memory and reject everything that waits for the model with `error`."""
         rejection = reject_leases(residency, error)
         self._table.drop(residency)
-        return (rejection, *self._planner.plan(now)) if rejection.leases else self._planner.plan(now)
+        return (rejection, *self._starter.advance(now)) if rejection.leases else self._starter.advance(now)
 
     def lost(self, residency: Residency, now: float, cause: Cause | None = None) -> tuple[CacheEffect, ...]:
         """Unload a model that has crashed or hung. The model's queued requests wait for it to load again."""
@@ -347,20 +347,20 @@ class ModelCache:
         stranded = [lease for lease in residency.leases if not lease.is_running]
         if stranded:
             move_leases(stranded, residency, self._table.queue_reload(residency))
-        return (close, *self._planner.plan(now))
+        return (close, *self._starter.advance(now))
 
     def restart(self, residency: Residency, now: float, cause: Cause) -> tuple[CacheEffect, ...]:
         """Stop a ready model that has no running request, and load it again for those that wait."""
-        return (self._table.restart(residency, cause), *self._planner.plan(now))
+        return (self._table.restart(residency, cause), *self._starter.advance(now))
 
     def restart_idle(self, residency: Residency, now: float, cause: Cause, need: CacheNeed, *, is_frugal: bool) -> tuple[CacheEffect, ...]:
         """Stop an idle model, and load it again for `need`. With `is_frugal`, it gets no more than that."""
-        return (*self._table.restart_idle(residency, cause, need, is_frugal=is_frugal), *self._planner.plan(now))
+        return (*self._table.restart_idle(residency, cause, need, is_frugal=is_frugal), *self._starter.advance(now))
 
     def closed(self, residency: Residency, now: float) -> tuple[CacheEffect, ...]:
         """Record that a model has finished unloading: free its memory, and start the waiting loads that now fit."""
         self._table.drop(residency)
-        return self._planner.plan(now)
+        return self._starter.advance(now)
 
     def slept(self, residency: Residency, holding: Holding, now: float) -> tuple[CacheEffect, ...]:
         """Record that an evicted model has moved its weights to host RAM. `holding` is the memory that the sleeping model still uses."""
@@ -369,7 +369,7 @@ class ModelCache:
         residency.stage, residency.is_evicted, residency.asleep = Stage.ASLEEP, False, on_gpus_of(residency.holding, holding)
         self.budget.change(residency, residency.asleep)
         self._table.changed[residency.name] = None
-        return self._planner.plan(now)
+        return self._starter.advance(now)
 
     def close_failed(self, residency: Residency, now: float, *, is_usable: bool) -> tuple[CacheEffect, ...]:
         """Record that a model failed to unload, and reject the queued model loads that needed its memory.
@@ -381,14 +381,14 @@ class ModelCache:
         if is_usable:
             residency.stage, residency.is_evicted = Stage.READY, False
         self._table.changed[residency.name] = None
-        return self._planner.plan(now)
+        return self._starter.advance(now)
 
     def allow_eviction(self, residency: Residency, now: float) -> tuple[CacheEffect, ...]:
         """Let a ready model whose unload failed be evicted again."""
         if residency.stage is Stage.READY:
             residency.is_stuck = False
             self._table.changed[residency.name] = None
-        return self._planner.plan(now)
+        return self._starter.advance(now)
 
     def resize(self, name: str, holding: Holding, now: float, *, is_for_next: bool = False) -> tuple[CacheEffect, ...]:
         """Set a model's memory requirement to `holding`, and evict models if that exceeds the budget. A loaded model stays on its GPUs.
@@ -406,7 +406,7 @@ class ModelCache:
             else:
                 resident.awake = placed
         self._table.changed[name] = None
-        return self._planner.plan(now)
+        return self._starter.advance(now)
 
     def requeue(self, residency: Residency, holding: Holding, now: float, *, is_retry: bool) -> tuple[CacheEffect, ...]:
         """Abort a load whose memory estimate was wrong, and queue it again ahead of other loads. `holding` is the corrected estimate."""
@@ -417,18 +417,18 @@ class ModelCache:
             fresh.is_retry, fresh.is_pinned = is_retry, fresh.is_pinned or residency.is_pinned
             move_leases(list(residency.leases), residency, fresh)
             self._table.waiting = {fresh.name: fresh, **self._table.waiting}
-        return self._planner.plan(now)
+        return self._starter.advance(now)
 
     def set_pools(self, pools: tuple[MemoryPool, ...], now: float) -> tuple[CacheEffect, ...] | None:
         """Update the memory capacities of host RAM and each GPU, and return the resulting actions. Return None if no capacity changed."""
-        return self._planner.plan(now) if self.budget.set_pools(pools) else None
+        return self._starter.advance(now) if self.budget.set_pools(pools) else None
 
     def check_capacity(self, name: str, wanted: Holding, tenant: Tenant | None = None) -> None:
         """Check that a load of the model could be queued. `wanted` is the memory that it needs. Raises ModelTooLarge, NoCapacity.
 
         For fairness, a tenant with no other queued model load may exceed the queue's length limit.
         """
-        self._planner.check_fit(name, wanted)
+        self._starter.check_fit(name, wanted)
         if len(self._table.waiting) >= self._max_waiting_loads and (
             tenant is None or any(lease.tenant == tenant for each in self.waiting for lease in each.leases)
         ):

@@ -57,7 +57,7 @@ class Residency:
     asleep: Holding | None = None  # what it would keep while asleep; None if it cannot sleep
     awake: Holding | None = None  # what it has when ready; set only from going to sleep until it has woken
     closing_since: float = 0.0
-    is_outdated: bool = False  # its plan has changed, so it starts no request and restarts once the running ones have ended
+    is_outdated: bool = False  # its recipe has changed, so it starts no request and restarts once the running ones have ended
     is_growing: bool = False  # that restart is for a larger KV cache, so its running responses pause for it
     option: RunOption | None = None  # the KV cache and device that were chosen for its load; None for a model without such a choice
     is_frugal: bool = False  # memory is being shared out, so its load takes no more than it needs

@@ -1,4 +1,4 @@
-"""Hold the model cache's entries, and move them between stages. The decisions are made by `LoadPlanner` and `Evictor`."""
+"""Hold the model cache's entries, and move them between stages. The decisions are made by `LoadStarter` and `Evictor`."""
 
 from __future__ import annotations
 

@@ -24,7 +24,7 @@ class Claim(NamedTuple):
     is_worth_a_swap: bool = False
 
 
-class SpareCache(NamedTuple):
+class SurplusCache(NamedTuple):
     """An idle model that holds `holding`, and whose recent requests need only the option `smaller`."""
 
     name: str
@@ -37,14 +37,14 @@ class MemoryView(NamedTuple):
 
     - `free`: what the loaded and the waiting models leave.
     - `reclaimable`: what is free once every model that may be evicted has gone.
-    - `spares`: the models that could shrink, least recently used first.
+    - `surpluses`: the models that could shrink, least recently used first.
     - `unloaded`: the least memory of the catalogue's other models that are not loaded.
     - `beside_rival`: for an encoder, what is free beside the larger model that needs the GPUs next. None if there is no such model.
     """
 
     free: FreeMemory
     reclaimable: FreeMemory
-    spares: Sequence[SpareCache] = ()
+    surpluses: Sequence[SurplusCache] = ()
     unloaded: Sequence[Holding] = ()
     beside_rival: FreeMemory | None = None
 
@@ -53,7 +53,7 @@ class MemoryChoice(NamedTuple):
     """How a model runs, and the models that restart with a smaller cache for it. With `evicts`, the eviction policy frees its memory."""
 
     option: RunOption
-    shrunk: Sequence[SpareCache] = ()
+    shrunk: Sequence[SurplusCache] = ()
     evicts: bool = False
 
 
@@ -157,23 +157,23 @@ def _beside_unloaded(memory: MemoryView, option: RunOption) -> tuple[FreeMemory,
     return left, companions
 
 
-def _fewest_to_shrink(wanted: Holding, memory: MemoryView) -> list[SpareCache] | None:
+def _fewest_to_shrink(wanted: Holding, memory: MemoryView) -> list[SurplusCache] | None:
     """Return the models that must shrink for `wanted`, or None if all of them are not enough. The least recently used go first."""
-    shrunk = list(memory.spares)
+    shrunk = list(memory.surpluses)
     if memory.free.has_space_for(wanted):
         return []
     if not _after_shrinking(memory.free, shrunk).has_space_for(wanted):
         return None
-    for spare in reversed(memory.spares):
-        without = [each for each in shrunk if each is not spare]
+    for surplus in reversed(memory.surpluses):
+        without = [each for each in shrunk if each is not surplus]
         if _after_shrinking(memory.free, without).has_space_for(wanted):
             shrunk = without
     return shrunk
 
 
-def _after_shrinking(free: FreeMemory, shrunk: Sequence[SpareCache]) -> FreeMemory:
+def _after_shrinking(free: FreeMemory, shrunk: Sequence[SurplusCache]) -> FreeMemory:
     after = free.copy()
-    for spare in shrunk:
-        after.give(spare.holding)
-        after.claim(spare.smaller.holding)
+    for surplus in shrunk:
+        after.give(surplus.holding)
+        after.claim(surplus.smaller.holding)
     return after

@@ -218,7 +218,7 @@ class ModelResizer:
 
     def _relieve(self, residency: Residency, pressure: GpuPressure, now: float) -> bool:
         self._dispatcher.drop_parked(residency.name, now)
-        smaller = self._sizer.without_spare(residency, now)
+        smaller = self._sizer.without_surplus(residency, now)
         running = residency.option
         may_stay = pressure is GpuPressure.TIGHT or residency.is_pinned
         if smaller is not None and running is not None and may_stay and smaller.offloaded_bytes <= running.offloaded_bytes:

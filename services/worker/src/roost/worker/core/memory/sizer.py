@@ -16,7 +16,7 @@ from roost.cluster.names import BACKGROUND
 from roost.worker.core.cache.residency import Residency, Stage
 from roost.worker.core.cache.sleep import needs_of
 from roost.worker.core.cache.table import ResidencyTable
-from roost.worker.core.memory.choice import Claim, MemoryChoice, MemoryView, SpareCache, choose, sizes_for
+from roost.worker.core.memory.choice import Claim, MemoryChoice, MemoryView, SurplusCache, choose, sizes_for
 from roost.worker.core.memory.demand import RecentDemand
 from roost.worker.core.memory.encoders import EncoderWork
 from roost.worker.core.memory.options import NO_NEED, CacheNeed, ModelOptions, RunOption
@@ -74,7 +74,7 @@ class ModelSizer:
         demand = self.demand.get(name)
         return 0 if demand is None else demand.tokens(now, self._restart_s(name))
 
-    def without_spare(self, residency: Residency, now: float) -> RunOption | None:
+    def without_surplus(self, residency: Residency, now: float) -> RunOption | None:
         """Return the option that an idle model could shrink to, or None if it has no spare cache."""
         running = residency.option
         if running is None or residency.stage is not Stage.READY or residency.is_in_use or residency.is_stuck:
@@ -111,13 +111,13 @@ class ModelSizer:
         if is_background:
             kept += [each for each in others if each not in kept and self._is_protected(each, now)]
             shrinkable = [each for each in others if each not in kept]
-        spares = []
+        surpluses = []
         for each in sorted(shrinkable, key=lambda each: each.last_use):
-            smaller = self.without_spare(each, now)
+            smaller = self.without_surplus(each, now)
             if smaller is not None:
-                spares.append(SpareCache(each.name, each.holding, smaller))
+                surpluses.append(SurplusCache(each.name, each.holding, smaller))
         unloaded = self._unloaded(name) if options.start_tokens else []
-        return MemoryView(free, budget.free_beside(kept), spares, unloaded, self._beside_rival(options, free))
+        return MemoryView(free, budget.free_beside(kept), surpluses, unloaded, self._beside_rival(options, free))
 
     def _least_of_waiting(self, waiting: Residency) -> Holding:
         """Return the memory that a waiting load needs. Its own `holding` may be that of the larger server which it replaces."""

@@ -157,7 +157,7 @@ def _check_sizes(command: Message, pipe: Pipe) -> tuple[list[tuple[int, int, int
         os._exit(1)
 
     sizes = measure(parameters_of(command), fail, is_speculative=bool(command["draft"] or command["speculative"]))
-    if len(sizes) != len(limits):  # llama.cpp has other devices than the plan, such as a GPU that shares the host's memory
+    if len(sizes) != len(limits):  # llama.cpp has other devices than the recipe, such as a GPU that shares the host's memory
         return [], True
     return sizes, all(sum(own) <= limit for own, limit in zip(sizes, limits, strict=True))
 

@@ -33,7 +33,7 @@ from roost.worker.engines.logs import ModelLogs
 from roost.worker.engines.process.frames import PAYLOAD, Message, Value, get_int, get_payload, get_str
 from roost.worker.engines.process.launcher import ChildLauncher
 from roost.worker.engines.process.model_process import ModelProcess
-from roost.worker.engines.replay import TokenReplay, plan_replay
+from roost.worker.engines.replay import TokenReplay, choose_replay
 
 SILENCE_TIMEOUT_S: Final = 300.0  # longer than any single step of a model that fits on one machine
 
@@ -88,7 +88,7 @@ class LlamaCppModel(GgufModel):
         _check_surrogates("prompt", text_of_prompt(prompt))
         if not (self._process.is_ready and self.is_open):
             raise self._process.failure()
-        replay = plan_replay(resume, self.fingerprint)
+        replay = choose_replay(resume, self.fingerprint)
         _check_surrogates("generated.text", replay.text)
         self._last_id += 1
         generation_id = self._last_id

@@ -16,7 +16,7 @@ from roost.worker.engines.llamacpp.bindings import UNFINISHED, LlamaContext, Sam
 from roost.worker.engines.llamacpp.kv_cache import ExportedContext, pack_context, restore_prefix
 from roost.worker.engines.logprobs import logprobs_delta
 from roost.worker.engines.process.frames import Message, get_float, get_int, get_ints, get_payload, get_str, get_strs
-from roost.worker.engines.replay import PrefillPlan, TokenReplay
+from roost.worker.engines.replay import PrefillBatches, TokenReplay
 from roost.worker.engines.text import MAX_CHARACTERS_PER_TOKEN, TokenEmitter
 
 SAMPLED_CHARACTERS_PER_TOKEN: Final = 8  # about twice the ratio of ordinary text
@@ -132,7 +132,7 @@ class LlamaGeneration:
         self.context = context
         self._weights = weights
         self._past = past
-        self._plan = PrefillPlan(past.prompt, past.replay, batch_tokens=weights.batch_tokens, known=known)
+        self._batches = PrefillBatches(past.prompt, past.replay, batch_tokens=weights.batch_tokens, known=known)
         self._used_kv_cache = known > 0
         self._generated: list[int] = []
         self._index = past.first_index
@@ -178,18 +178,18 @@ class LlamaGeneration:
             yield self._prefill_done_message()
             yield from self._finish(FinishReason.STOP if self._emitter.is_stopped else FinishReason.LENGTH)
         else:
-            self.context.process(self._plan.next_batch(now))
+            self.context.process(self._batches.next_batch(now))
             yield from self._after_prefill_batch(now)
 
     def _after_prefill_batch(self, now: float) -> Iterator[Message]:
-        if self._plan.is_done:
+        if self._batches.is_done:
             yield self._prefill_done_message()
             yield from self._emit_next_token()
         elif self._progress_sent_at is None:
             self._progress_sent_at = now
         elif now - self._progress_sent_at >= PREFILL_PROGRESS_S:
             self._progress_sent_at = now
-            yield {"is": "prefill_progress", "id": self.id, "done": self._plan.done, "total": self._plan.total}
+            yield {"is": "prefill_progress", "id": self.id, "done": self._batches.done, "total": self._batches.total}
 
     def _emit_next_token(self) -> Iterator[Message]:
         token = self.context.next_token(self._sampler, self._index)
@@ -231,7 +231,7 @@ class LlamaGeneration:
             "is": "prefill_done",
             "id": self.id,
             "tokens": self._past.prompt_tokens,
-            "approximate_because": self._plan.approximate_because,
+            "approximate_because": self._batches.approximate_because,
             "used_kv_cache": self._used_kv_cache,
         }
 

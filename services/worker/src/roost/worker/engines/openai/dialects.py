@@ -13,7 +13,7 @@ from roost.relay.routes import Route, StreamFormat, Task
 from roost.relay.stream_rules import Continues, request_continues, server_continues
 from roost.worker.engines.interface import NO_CHAT_TEMPLATE, Resume, Sampling
 from roost.worker.engines.openai.wire import continued, request_body, route_of
-from roost.worker.engines.replay import TokenReplay, plan_replay
+from roost.worker.engines.replay import TokenReplay, choose_replay
 from roost.worker.engines.seeds import token_seed
 from roost.worker.engines.upstream.llama_fields import chat_fields
 from roost.worker.engines.upstream.server import Server
@@ -67,7 +67,7 @@ class Completions:
             return UpstreamRequest(route, request_body(self._server.model, prompt, sampling), can_continue=is_continued)
         if not resume.text:
             raise InvalidField("generated.text", "is required: this engine resumes from text, not token ids")
-        approximate_because = plan_replay(resume, self.fingerprint).approximate_because
+        approximate_because = choose_replay(resume, self.fingerprint).approximate_because
         if not is_continued:
             return UpstreamRequest(route, request_body(self._server.model, prompt, sampling), "", approximate_because, can_continue=False)
         body = request_body(self._server.model, continued(prompt, resume.text), remaining_sampling(sampling, resume))
@@ -89,7 +89,7 @@ class LlamaServer:
             return self._chat_request(prompt, sampling, resume)
         if resume is None or not resume.first_index:
             return UpstreamRequest(LLAMA_COMPLETION, completion_body(prompt, sampling))
-        replay = plan_replay(resume, self.fingerprint)
+        replay = choose_replay(resume, self.fingerprint)
         for at, token in enumerate(replay.ids):
             if not 0 <= token < self._vocabulary:
                 raise InvalidField(f"generated.ids[{at}]", f"is {token}, which is not a token of this model")

@@ -25,7 +25,7 @@ from roost.worker.engines.interface import (
     Resume,
     Sampling,
 )
-from roost.worker.engines.replay import TokenReplay, plan_replay, too_slow_reason
+from roost.worker.engines.replay import TokenReplay, choose_replay, too_slow_reason
 from roost.worker.engines.text import TokenEmitter
 
 MARK: Final = "[simulated]"
@@ -128,7 +128,7 @@ class SimulatedModel:
             prompt.refuse_all_but_text("simulated")
             prompt = "".join(f"{message.role}: {message.content}\n" for message in prompt.messages)
         prompt_tokens = self._checked_length(prompt)
-        replay = plan_replay(resume, self.fingerprint)
+        replay = choose_replay(resume, self.fingerprint)
         text = SimulatedText(self._spec.name, self._seed, prompt + replay.text, sampling)
         emitter = TokenEmitter(sampling.stop)
         if resume is not None:

@@ -78,11 +78,11 @@ def quantize_file(source: Path, destination: Path, quantization: str, threads: i
     kernels, reader = GgmlKernels(), gguf.GGUFReader(source)
     if _number(reader, "split.count") > 1:
         raise ValueError("a model in several files cannot be quantized without cyllama; use a source that is already quantized")
-    planned = list(zip(reader.tensors, _tensor_types(reader, quantization), strict=True))
+    typed_tensors = list(zip(reader.tensors, _tensor_types(reader, quantization), strict=True))
     writer = gguf.GGUFWriter(destination, _architecture(reader))
     try:
         _copy_metadata(reader, writer, quantization)
-        for tensor, kind in planned:
+        for tensor, kind in typed_tensors:
             block_weights, block_bytes = gguf.GGML_QUANT_SIZES[kind]
             shape = [int(length) for length in reversed(tensor.shape)]
             writer.add_tensor_info(tensor.name, shape, np.dtype(np.float32), tensor.n_elements // block_weights * block_bytes, kind)
@@ -90,7 +90,7 @@ def quantize_file(source: Path, destination: Path, quantization: str, threads: i
         writer.write_kv_data_to_file()
         writer.write_ti_data_to_file()
         with ThreadPoolExecutor(threads) as pool:
-            for tensor, kind in planned:
+            for tensor, kind in typed_tensors:
                 writer.write_tensor_data(tensor.data if kind == tensor.tensor_type else _requantized(tensor, kind, kernels, pool))
     finally:
         writer.close()

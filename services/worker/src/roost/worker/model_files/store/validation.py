@@ -112,7 +112,7 @@ def why_file_unsupported(spec: ModelSpec, header: Header) -> str:
 
 def why_source_unsupported(spec: ModelSpec, details: Mapping[str, Any]) -> str:
     """Return the same for a file that the worker does not have yet, from what the coordinator has read of its source."""
-    trained_tokens = 0 if spec.context_tokens == DEFAULT_CONTEXT_TOKENS else details.get("context_tokens", 0)  # a plan caps the default
+    trained_tokens = 0 if spec.context_tokens == DEFAULT_CONTEXT_TOKENS else details.get("context_tokens", 0)  # a recipe caps the default
     return why_unsupported(spec, details.get("architecture", ""), trained_tokens)
 
 

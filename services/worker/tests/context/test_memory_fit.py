@@ -12,7 +12,7 @@ import tiny_gguf
 from engine_subjects import llamacpp_spec, needs_cyllama, needs_xllamacpp
 from hypothesis import given
 from hypothesis import strategies as st
-from planning import estimate_file_memory, planned_spec
+from recipe_makers import estimate_file_memory, fitted_spec
 
 from roost.cluster.catalogue import Catalogue, LiveCatalogue, ModelSpec, parse_catalogue
 from roost.service.gguf.header import Array, BadGguf, Header, read_header, read_shape, shards_of
@@ -24,8 +24,8 @@ from roost.worker.engines.llama_server.engine import LlamaServerModel
 from roost.worker.engines.llamacpp.engine import LlamaCppModel
 from roost.worker.engines.registry import build_engines
 from roost.worker.model_files.store.model_store import ModelStore
-from roost.worker.plans.facts import Machine
-from roost.worker.plans.model_plans import ModelPlans
+from roost.worker.recipes.facts import Machine
+from roost.worker.recipes.model_recipes import ModelRecipes
 
 MB = 1_000_000
 
@@ -34,12 +34,12 @@ def spec(**changes: object) -> ModelSpec:
     return llamacpp_spec(Path("/m.gguf"), **{"size_bytes": 0, "max_parallel": 8, **changes})
 
 
-def plans_of(entries, folder):
+def recipes_of(entries, folder):
     catalogue, machine = LiveCatalogue(), Machine(10**9, 10**9)
-    plans = ModelPlans(catalogue, ModelStore(catalogue, folder), ModelSizes(folder, machine, lambda _: None), machine)
+    recipes = ModelRecipes(catalogue, ModelStore(catalogue, folder), ModelSizes(folder, machine, lambda _: None), machine)
     for entry in entries:
-        plans.set_entry(entry)
-    return plans
+        recipes.set_entry(entry)
+    return recipes
 
 
 def shape(**values: Array | int) -> Header:
@@ -51,37 +51,37 @@ def tiny(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return tiny_gguf.write_tiny_gguf(tmp_path_factory.mktemp("models") / "tiny.gguf")
 
 
-def planned(path: Path, budget_bytes: int, **changes: object) -> ModelSpec:
-    return planned_spec(spec(context_tokens=512, max_tokens=512, **changes), path, budget_bytes)
+def intended(path: Path, budget_bytes: int, **changes: object) -> ModelSpec:
+    return fitted_spec(spec(context_tokens=512, max_tokens=512, **changes), path, budget_bytes)
 
 
 def test_weights_contexts_and_process_count(tiny: Path) -> None:
-    plan = planned(tiny, 10_000 * MB, max_parallel=2)
-    needs = estimate_file_memory(tiny, plan)
-    assert (plan.size_bytes, plan.max_parallel) == (tiny.stat().st_size, 2)
-    assert plan.memory_bytes == needs.weights + 2 * needs.context + needs.process
+    recipe = intended(tiny, 10_000 * MB, max_parallel=2)
+    needs = estimate_file_memory(tiny, recipe)
+    assert (recipe.size_bytes, recipe.max_parallel) == (tiny.stat().st_size, 2)
+    assert recipe.memory_bytes == needs.weights + 2 * needs.context + needs.process
 
 
 @pytest.mark.parametrize(("contexts", "parallel"), [(100, 8), (8, 8), (7.9, 7), (2, 2), (1.5, 1), (0.9, 1)])
 def test_as_many_contexts_are_made_as_the_budget_holds(tiny: Path, contexts: float, parallel: int) -> None:
-    needs = estimate_file_memory(tiny, planned(tiny, 10_000 * MB))
+    needs = estimate_file_memory(tiny, intended(tiny, 10_000 * MB))
     budget_bytes = needs.total(0) + round(contexts * needs.context)
-    plan = planned(tiny, budget_bytes)
-    assert (plan.max_parallel, plan.memory_bytes) == (parallel, min(needs.total(parallel), budget_bytes))
+    recipe = intended(tiny, budget_bytes)
+    assert (recipe.max_parallel, recipe.memory_bytes) == (parallel, min(needs.total(parallel), budget_bytes))
 
 
 @given(st.integers(1, 64), st.integers(1, 100 * MB))
 def test_a_model_is_charged_its_full_need_or_the_whole_budget(tiny: Path, parallel: int, budget: int) -> None:
-    plan = planned(tiny, budget, max_parallel=parallel)
-    needs = estimate_file_memory(tiny, plan)
-    assert 1 <= plan.max_parallel <= parallel
-    assert plan.memory_bytes in (needs.total(plan.max_parallel), budget)
-    assert (plan.memory_bytes <= budget) == (needs.weights + needs.context <= budget)
+    recipe = intended(tiny, budget, max_parallel=parallel)
+    needs = estimate_file_memory(tiny, recipe)
+    assert 1 <= recipe.max_parallel <= parallel
+    assert recipe.memory_bytes in (needs.total(recipe.max_parallel), budget)
+    assert (recipe.memory_bytes <= budget) == (needs.weights + needs.context <= budget)
 
 
 def test_the_catalogue_size_is_used_if_it_exceeds_the_file_size(tiny: Path) -> None:
-    assert planned(tiny, 24_000 * MB, size_bytes=20_000 * MB).size_bytes == 20_000 * MB
-    assert planned(tiny, 24_000 * MB, size_bytes=1).size_bytes == tiny.stat().st_size
+    assert intended(tiny, 24_000 * MB, size_bytes=20_000 * MB).size_bytes == 20_000 * MB
+    assert intended(tiny, 24_000 * MB, size_bytes=1).size_bytes == tiny.stat().st_size
 
 
 @pytest.mark.parametrize(
@@ -95,15 +95,15 @@ def test_the_catalogue_size_is_used_if_it_exceeds_the_file_size(tiny: Path) -> N
 )
 def test_the_least_cache_is_one_context_unless_the_entry_names_its_slots(tmp_path: Path, keys: str, slots: int, cache_tokens: int) -> None:
     path = tiny_gguf.write_tiny_gguf(tmp_path / "m.gguf", trained=8192)
-    plan = planned_spec(parse_catalogue(f'[models.m]\nsource = "path:{path}"\n{keys}', "").get("m"), path)
-    assert (plan.max_parallel, plan.total_context_tokens) == (slots, cache_tokens)
+    recipe = fitted_spec(parse_catalogue(f'[models.m]\nsource = "path:{path}"\n{keys}', "").get("m"), path)
+    assert (recipe.max_parallel, recipe.total_context_tokens) == (slots, cache_tokens)
 
 
 @pytest.mark.parametrize(("kind", "costs_more"), [("dense", False), ("sliding-window", True), ("hybrid", True)])
 def test_slots_cost_memory_only_for_their_windows_and_recurrent_states(tmp_path: Path, kind: str, *, costs_more: bool) -> None:
     path = tiny_gguf.TINY_KINDS[kind](tmp_path / "m.gguf")
     entries = parse_catalogue(f'[models.four]\nsource = "path:{path}"\n[models.one]\nsource = "path:{path}"\nlimits.parallel = 1', "")
-    four, one = (planned_spec(entries.get(name), path).memory_bytes for name in ("four", "one"))
+    four, one = (fitted_spec(entries.get(name), path).memory_bytes for name in ("four", "one"))
     assert (four > one) if costs_more else (four == one)
 
 
@@ -154,22 +154,22 @@ engine = "llamacpp"
 source = "path:later.gguf"
 limits = {{ context_tokens = 256 }}
 """
-    plans = plans_of(parse_catalogue(text, "models.toml"), tmp_path)
-    catalogue = plans.catalogue
+    recipes = recipes_of(parse_catalogue(text, "models.toml"), tmp_path)
+    catalogue = recipes.catalogue
     here = catalogue.get("here")
     assert here.size_bytes == tiny.stat().st_size
     assert here.memory_bytes == estimate_file_memory(tiny, here).total(2)
     assert [model.size_bytes for model in catalogue.catalogue_models()] == [here.memory_bytes]
     assert catalogue.get("later").memory_bytes == 0
     (tmp_path / "later.gguf").write_bytes(tiny.read_bytes())
-    plans.check_files("later")
+    recipes.check_files("later")
     assert catalogue.get("later").size_bytes == tiny.stat().st_size
     assert [spec.name for spec in catalogue] == ["here", "later"]
 
 
 def test_the_default_context_is_the_training_context(tiny: Path) -> None:
     stated = [ModelSpec("m", "llama-server", f"path:{tiny}"), llamacpp_spec(tiny, context_tokens=4096)]
-    assert [planned_spec(entry, tiny).context_tokens for entry in stated] == [tiny_gguf.CONTEXT_TOKENS, 4096]
+    assert [fitted_spec(entry, tiny).context_tokens for entry in stated] == [tiny_gguf.CONTEXT_TOKENS, 4096]
 
 
 def test_a_context_is_shortened_to_leave_memory_for_its_process(tiny: Path) -> None:
@@ -177,16 +177,16 @@ def test_a_context_is_shortened_to_leave_memory_for_its_process(tiny: Path) -> N
     whole = estimate_file_memory(tiny, entry).total(1)
     for share in (0.80, 0.85, 0.90, 0.95, 0.99):
         budget = int(share * whole)
-        planned = planned_spec(entry, tiny, budget)
-        assert estimate_file_memory(tiny, planned).total(1) <= 1.08 * budget
-        assert (planned.context_tokens < 8192) == (whole > 1.08 * budget)
-    assert planned_spec(entry, tiny, whole).context_tokens == 8192
+        intended = fitted_spec(entry, tiny, budget)
+        assert estimate_file_memory(tiny, intended).total(1) <= 1.08 * budget
+        assert (intended.context_tokens < 8192) == (whole > 1.08 * budget)
+    assert fitted_spec(entry, tiny, whole).context_tokens == 8192
 
 
 def test_an_invalid_file_leaves_the_entry_unchanged(tmp_path: Path) -> None:
     (tmp_path / "m.gguf").write_bytes(b"GGUF")
     entry = llamacpp_spec(tmp_path / "m.gguf")
-    assert plans_of([entry], tmp_path)[entry.name].spec == entry
+    assert recipes_of([entry], tmp_path)[entry.name].spec == entry
 
 
 @needs_cyllama

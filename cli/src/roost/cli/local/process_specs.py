@@ -1,4 +1,4 @@
-"""Plan a local cluster's processes, ports and arguments, without starting anything."""
+"""Describe a local cluster's processes, ports and arguments, without starting anything."""
 
 from __future__ import annotations
 
@@ -185,7 +185,7 @@ class ClusterOptions:
 
 
 @dataclass(frozen=True, slots=True)
-class PlannedPort:
+class PortSpec:
     """A port that a process will listen on, and the `roost up` option that sets it."""
 
     port: int
@@ -193,7 +193,7 @@ class PlannedPort:
 
 
 @dataclass(frozen=True, slots=True)
-class ProcessPlan:
+class ProcessSpec:
     """A process to start: its name, Python module, arguments, ports and further environment variables, which may hold secrets.
 
     `drain_s` is how long the process lets its requests finish after SIGTERM, or None if it has none to finish.
@@ -202,7 +202,7 @@ class ProcessPlan:
     name: str
     module: str
     arguments: tuple[str, ...]
-    ports: tuple[PlannedPort, ...]
+    ports: tuple[PortSpec, ...]
     environment: tuple[tuple[str, str], ...] = field(default=(), repr=False)
     drain_s: float | None = None
 
@@ -211,8 +211,8 @@ class ProcessPlan:
         return self.module == WORKER_MODULE
 
 
-def plan_cluster(options: ClusterOptions) -> tuple[ProcessPlan, ...]:
-    """Plan the processes in start order: etcd, coordinators, sidecars, workers, gateway. Raises InvalidField on a port conflict."""
+def cluster_processes(options: ClusterOptions) -> tuple[ProcessSpec, ...]:
+    """Describe the processes in start order: etcd, coordinators, sidecars, workers, gateway. Raises InvalidField on a port conflict."""
     numbers = range(1, options.workers + 1)
     etcds = tuple(_etcd(options, number) for number in range(1, ETCD_MEMBERS + 1)) if options.has_etcd else ()
     coordinators = (
@@ -220,17 +220,17 @@ def plan_cluster(options: ClusterOptions) -> tuple[ProcessPlan, ...]:
     )
     sidecars = tuple(_sidecar(options, number) for number in numbers) if options.mode.has_sidecars else ()
     gateways = (_gateway(options),) if options.gateway_port else ()
-    plans = (*etcds, *coordinators, *sidecars, *(_worker(options, number) for number in numbers), *gateways)
+    specs = (*etcds, *coordinators, *sidecars, *(_worker(options, number) for number in numbers), *gateways)
     owners: dict[int, str] = {}
-    for plan in plans:
-        for planned in plan.ports:
-            if planned.port in owners:
+    for spec in specs:
+        for wanted in spec.ports:
+            if wanted.port in owners:
                 raise InvalidField(
-                    planned.option.removeprefix("--"),
-                    f"gives {plan.name} the port {planned.port}, which {owners[planned.port]} already uses",
+                    wanted.option.removeprefix("--"),
+                    f"gives {spec.name} the port {wanted.port}, which {owners[wanted.port]} already uses",
                 )
-            owners[planned.port] = plan.name
-    return plans
+            owners[wanted.port] = spec.name
+    return specs
 
 
 def flags_of(**values: str | float | None) -> list[str]:
@@ -238,21 +238,21 @@ def flags_of(**values: str | float | None) -> list[str]:
     return [text for name, value in values.items() if value not in {"", None} for text in (f"--{name.replace('_', '-')}", str(value))]
 
 
-def _shared_flags(options: ClusterOptions, number: int) -> tuple[list[str], tuple[PlannedPort, ...]]:
+def _shared_flags(options: ClusterOptions, number: int) -> tuple[list[str], tuple[PortSpec, ...]]:
     flags = ["--verbose"] if options.is_verbose else []
     if options.requires_keys:
         flags += ["--owner-only", *flags_of(metrics_token_file=options.state_dir and str(PurePath(options.state_dir, METRICS_TOKEN_FILE)))]
     if options.metrics_port is None:
         return ["--metrics-port", "0", *flags], ()
     port = options.metrics_port + number
-    return [*flags_of(metrics_host=options.host, metrics_port=port), *flags], (PlannedPort(port, "--base-metrics-port"),)
+    return [*flags_of(metrics_host=options.host, metrics_port=port), *flags], (PortSpec(port, "--base-metrics-port"),)
 
 
 def _recording(options: ClusterOptions, scheduler: str) -> list[str]:
     return flags_of(record=str(PurePath(options.record_dir, f"{scheduler}.jsonl"))) if options.record_dir else []
 
 
-def _etcd(options: ClusterOptions, number: int) -> ProcessPlan:
+def _etcd(options: ClusterOptions, number: int) -> ProcessSpec:
     """Build the command line of one local etcd member. etcd listens only on loopback, because it runs without authentication."""
     name, ports = f"etcd-{number}", [_etcd_port(options, each) for each in range(1, ETCD_MEMBERS + 1)]
     port = ports[number - 1]
@@ -262,16 +262,14 @@ def _etcd(options: ClusterOptions, number: int) -> ProcessPlan:
         *flags_of(listen_peer_urls=f"http://{LOOPBACK}:{port + 1}", initial_advertise_peer_urls=f"http://{LOOPBACK}:{port + 1}"),
         *flags_of(initial_cluster=",".join(f"etcd-{each}=http://{LOOPBACK}:{first + 1}" for each, first in enumerate(ports, 1))),
     ]
-    return ProcessPlan(
-        name, ETCD_MODULE, tuple(arguments), (PlannedPort(port, "--base-etcd-port"), PlannedPort(port + 1, "--base-etcd-port"))
-    )
+    return ProcessSpec(name, ETCD_MODULE, tuple(arguments), (PortSpec(port, "--base-etcd-port"), PortSpec(port + 1, "--base-etcd-port")))
 
 
 def _etcd_port(options: ClusterOptions, number: int) -> int:
     return options.base_etcd_port + 2 * (number - 1)
 
 
-def _coordinator(options: ClusterOptions, number: int) -> ProcessPlan:
+def _coordinator(options: ClusterOptions, number: int) -> ProcessSpec:
     shared, metrics_ports = _shared_flags(options, 0 if number == 1 else COORDINATOR_METRICS_OFFSET + number)
     name, port = COORDINATOR if number == 1 else f"{COORDINATOR}-{number}", options.coordinator_port + number - 1
     servers = [join(LOOPBACK, _etcd_port(options, each)) for each in range(1, ETCD_MEMBERS + 1)] if options.has_etcd else []
@@ -282,12 +280,12 @@ def _coordinator(options: ClusterOptions, number: int) -> ProcessPlan:
         *_recording(options, name),
         *shared,
     ]
-    ports = (PlannedPort(port, "--coordinator-port"), *metrics_ports)
+    ports = (PortSpec(port, "--coordinator-port"), *metrics_ports)
     environment = ((DATABASE_VARIABLE, choose_database(Path(options.state_dir))),) if options.state_dir else ()
-    return ProcessPlan(name, "roost.coordinator", tuple(arguments), ports, environment)
+    return ProcessSpec(name, "roost.coordinator", tuple(arguments), ports, environment)
 
 
-def _worker(options: ClusterOptions, number: int) -> ProcessPlan:
+def _worker(options: ClusterOptions, number: int) -> ProcessSpec:
     shared, metrics_ports = _shared_flags(options, number)
     name, port = f"worker-{number}", options.base_worker_port + number
     gpus = options.gpus[number - 1] if options.gpus else WorkerGpus()
@@ -300,7 +298,7 @@ def _worker(options: ClusterOptions, number: int) -> ProcessPlan:
         *flags_of(state_dir=options.state_dir and str(PurePath(options.state_dir, name))),
         *shared,
     ]
-    return ProcessPlan(name, WORKER_MODULE, tuple(arguments), (PlannedPort(port, "--base-worker-port"), *metrics_ports), gpus.environment)
+    return ProcessSpec(name, WORKER_MODULE, tuple(arguments), (PortSpec(port, "--base-worker-port"), *metrics_ports), gpus.environment)
 
 
 def _report_target_flags(options: ClusterOptions, number: int) -> list[str]:
@@ -313,7 +311,7 @@ def _report_target_flags(options: ClusterOptions, number: int) -> list[str]:
     ]
 
 
-def _gateway(options: ClusterOptions) -> ProcessPlan:
+def _gateway(options: ClusterOptions) -> ProcessSpec:
     moved = options.gateway_metrics_port
     shared, metrics_ports = _shared_flags(options, moved - (options.metrics_port or 0) if moved else GATEWAY_METRICS_OFFSET)
     port, grpc_port = options.gateway_port, options.gateway_grpc_port or options.gateway_port + GATEWAY_GRPC_OFFSET
@@ -324,11 +322,11 @@ def _gateway(options: ClusterOptions) -> ProcessPlan:
         *(["--require-keys"] if options.requires_keys else []),
         *shared,
     ]
-    ports = (PlannedPort(port, "--gateway-port"), PlannedPort(grpc_port, "--gateway-port"), *metrics_ports)
-    return ProcessPlan("gateway", "roost.gateway", tuple(arguments), ports)
+    ports = (PortSpec(port, "--gateway-port"), PortSpec(grpc_port, "--gateway-port"), *metrics_ports)
+    return ProcessSpec("gateway", "roost.gateway", tuple(arguments), ports)
 
 
-def _sidecar(options: ClusterOptions, number: int) -> ProcessPlan:
+def _sidecar(options: ClusterOptions, number: int) -> ProcessSpec:
     shared, metrics_ports = _shared_flags(options, SIDECAR_METRICS_OFFSET + number)
     name, port, grpc_port = f"sidecar-{number}", options.base_gossip_port + number, options.base_sidecar_port + number
     arguments = [
@@ -338,5 +336,5 @@ def _sidecar(options: ClusterOptions, number: int) -> ProcessPlan:
         *_recording(options, name),
         *shared,
     ]
-    ports = (PlannedPort(port, "--base-gossip-port"), PlannedPort(grpc_port, "--base-sidecar-port"), *metrics_ports)
-    return ProcessPlan(name, "roost.gossip", tuple(arguments), ports)
+    ports = (PortSpec(port, "--base-gossip-port"), PortSpec(grpc_port, "--base-sidecar-port"), *metrics_ports)
+    return ProcessSpec(name, "roost.gossip", tuple(arguments), ports)

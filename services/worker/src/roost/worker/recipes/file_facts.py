@@ -18,7 +18,7 @@ from roost.worker.engines.gguf.engine import draft_of, projector_of
 from roost.worker.engines.gguf.memory import projector_compute_bytes
 from roost.worker.engines.gguf.pooling import is_reranker
 from roost.worker.model_files.store.model_store import ModelStore
-from roost.worker.plans.facts import GgufFile, Versions
+from roost.worker.recipes.facts import GgufFile, Versions
 from roost.worker.weights_sample import content_version
 
 _WEIGHTS: Final = (".bin", ".gguf", ".joblib", ".onnx", ".pt", ".pth", ".safetensors")  # in a model's folder

@@ -14,7 +14,7 @@ from roost.placement.state.fleet import Fleet
 CACHE_TTL_S = 0.25
 
 
-class SpareMemory:
+class SurplusMemory:
     """Decides whether an extra replica would take memory that a model with no replica is likely to need."""
 
     def __init__(self, fleet: Fleet, eviction: EvictionCosts) -> None:

@@ -10,14 +10,14 @@ from roost.cluster.models.differences import describe, differences
 from roost.worker.core.cache.residency import Cause
 from roost.worker.engines.command.command_line import reserves_gpu_memory, reserves_ram
 from roost.worker.engines.gguf.pooling import pooling_of
-from roost.worker.plans.facts import Facts, Machine, ServerRam
-from roost.worker.plans.gpu_placement import place_on_gpus, uses_gpu
-from roost.worker.plans.layouts import GpuSpace
-from roost.worker.plans.memory import with_cache, with_memory
+from roost.worker.recipes.facts import Facts, Machine, ServerRam
+from roost.worker.recipes.gpu_placement import place_on_gpus, uses_gpu
+from roost.worker.recipes.layouts import GpuSpace
+from roost.worker.recipes.memory import with_cache, with_memory
 
 
 @dataclass(frozen=True, slots=True, eq=False)
-class ModelPlan:
+class ModelRecipe:
     """How to run the model of `entry`, given `facts`.
 
     - `spec`: what its engine gets: the settings, context, memory and placement.
@@ -37,16 +37,16 @@ class ModelPlan:
         return Holding(self.spec.memory_bytes, self.spec.footprint)
 
 
-def plan_for(entry: ModelSpec, facts: Facts, machine: Machine) -> ModelPlan:
-    """Return the plan for a catalogue entry.
+def recipe_for(entry: ModelSpec, facts: Facts, machine: Machine) -> ModelRecipe:
+    """Return the recipe for a catalogue entry.
 
     1. The KV cache is the one that the core has chosen, or else the least that the entry allows.
     2. A GGUF model gets as many of its slots as the budget holds.
     3. A server that is not part of Roost counts with its measured RAM, or else with an estimate, or else with the whole budget.
     4. A model that can use GPUs takes the fewest that hold it. llama.cpp keeps in RAM what does not fit.
     """
-    if entry.base:  # a LoRA adapter runs within the plan of its base model
-        return ModelPlan(entry, facts, entry, 0)
+    if entry.base:  # a LoRA adapter runs within the recipe of its base model
+        return ModelRecipe(entry, facts, entry, 0)
     spec = settings_for(entry, facts, machine)
     allowed_bytes, space = spec.size_bytes or machine.host_bytes, machine.gpus
     if space is not None and not uses_gpu(spec, space):
@@ -56,15 +56,15 @@ def plan_for(entry: ModelSpec, facts: Facts, machine: Machine) -> ModelPlan:
     if facts.adapters or facts.embeds is not None:
         spec = replace(spec, adapter_files=facts.adapters, embeds=facts.embeds)
     if space is None:
-        return ModelPlan(entry, facts, _on_host(spec, facts.ram, machine), allowed_bytes)
+        return ModelRecipe(entry, facts, _on_host(spec, facts.ram, machine), allowed_bytes)
     if spec.embeds is None and spec.engine == LLAMA_SERVER and facts.file is not None and not pooling_of(spec, facts.file.header):
         spec = replace(spec, embeds=False)  # for embeddings, llama.cpp reserves the logits of a whole batch on the GPU
     is_whole = facts.ram is not None and not spec.size_bytes and reserves_gpu_memory(spec)
-    return ModelPlan(entry, facts, _on_gpus(spec, facts, machine, space, is_whole=is_whole), allowed_bytes, is_whole)
+    return ModelRecipe(entry, facts, _on_gpus(spec, facts, machine, space, is_whole=is_whole), allowed_bytes, is_whole)
 
 
 def settings_for(entry: ModelSpec, facts: Facts, machine: Machine) -> ModelSpec:
-    """Return the settings of a model's plan that do not depend on its server's RAM."""
+    """Return the settings of a model's recipe that do not depend on its server's RAM."""
     spec = replace(entry, gpus=0) if facts.is_on_cpu else entry
     return with_cache(spec, facts.file, facts.cache_tokens, _budget_for(spec, machine))
 
@@ -100,7 +100,7 @@ def _on_gpus(spec: ModelSpec, facts: Facts, machine: Machine, space: GpuSpace, *
     return replace(spec, size_bytes=max(1, size_bytes))
 
 
-def restart_cause(loaded: ModelPlan, wanted: ModelPlan) -> Cause | None:
+def restart_cause(loaded: ModelRecipe, wanted: ModelRecipe) -> Cause | None:
     """Return why a model that runs as `loaded` must restart to run as `wanted`, or None.
 
     The core decides about the cache's size and the placement, so they are no reason. Neither is a file that has gone: the server still

@@ -5,23 +5,23 @@ from __future__ import annotations
 import math
 from collections.abc import Iterable
 
-from roost.placement.cost.spare_memory import SpareMemory
+from roost.placement.cost.surplus_memory import SurplusMemory
 from roost.placement.plans.plan import PlanContext
 from roost.placement.request import PlacementRequest
 from roost.placement.state.candidate import Candidate
 
 
-class SpareReplicas:
+class ExtraReplicas:
     """Checks whether a model could use another replica, and finds a worker with unused memory for it."""
 
     def __init__(self, context: PlanContext) -> None:
         self._tuning = context.fleet.tuning
         self._fleet, self._eviction = context.fleet, context.eviction
-        self._spare = SpareMemory(context.fleet, context.eviction)
+        self._surplus = SurplusMemory(context.fleet, context.eviction)
 
     def invalidate(self) -> None:
         """Discard the cached count of spare memory. Call it after ordering a replica."""
-        self._spare.invalidate()
+        self._surplus.invalidate()
 
     def lacks_headroom(self, model: str, now: float) -> bool:
         """Return whether the workers that serve the model are nearly out of request slots."""
@@ -35,7 +35,7 @@ class SpareReplicas:
     def is_burst(self, model: str, chosen: Candidate, backlog: int, now: float) -> bool:
         """Return whether a burst of requests justifies a second replica while worker `chosen` is still loading the first."""
         is_first = model in chosen.loading and not self._fleet.has_ready(model)
-        return is_first and self._spare.fits_all_models(chosen) and self.is_short_of_slots(model, backlog, now)
+        return is_first and self._surplus.fits_all_models(chosen) and self.is_short_of_slots(model, backlog, now)
 
     def is_short_of_slots(self, model: str, backlog: int, now: float) -> bool:
         """Return whether a model with queued requests needs the request slots that another replica would add.
@@ -55,7 +55,7 @@ class SpareReplicas:
 
     def _queue_growth(self, model: str, first: Candidate, now: float) -> float:
         """Estimate the factor by which a model's queue will grow before its first replica, on worker `first`, finishes loading."""
-        if not self._spare.fits_all_models(first):
+        if not self._surplus.fits_all_models(first):
             return self._tuning.min_queue_growth
         load_s = self._eviction.estimates.full_load_s(first, model)
         elapsed_s = load_s - first.state.models[model].ready_in_s + first.entry.age_s(now)
@@ -78,7 +78,7 @@ class SpareReplicas:
             for each in group.members
             if not (each.node_id in request.excluded or each.node_id == already_chosen or each.reserved.loads or each.has_or_loads(model))
             and (eviction.fits_without_eviction(each, model) or (may_replace and self._may_replace(each, model, rate, replicas)))
-            and self._spare.allows(each, eviction.estimates.size_bytes(each, model), now)
+            and self._surplus.allows(each, eviction.estimates.size_bytes(each, model), now)
         ]
         return min(targets, key=eviction.utilization, default=None)
 

@@ -17,19 +17,19 @@ from roost.worker.engines.command.command_line import can_share_cache
 from roost.worker.engines.gguf.memory import CONTEXT_STEP, MemoryNeeds, estimate_memory
 from roost.worker.engines.gguf.pooling import pooling_of, takes_whole_inputs, with_tasks
 from roost.worker.engines.gguf.settings import batch_tokens_of, server_needs, with_draft_in_checkpoints
-from roost.worker.plans.facts import GgufFile, ReportedSizes
+from roost.worker.recipes.facts import GgufFile, ReportedSizes
 
 SLACK: Final = 0.08  # share by which a sole model may exceed the budget; about 10% with estimation error
 FIRST_ENCODER_TOKENS: Final = 512
 
 
 def cache_tokens_of(spec: ModelSpec) -> int:
-    """Return the size of a planned model's cache."""
+    """Return the size of a fitted model's cache."""
     return spec.cache_tokens or spec.context_tokens
 
 
 def most_cache_tokens(spec: ModelSpec) -> int:
-    """Return the largest cache that a planned model's requests could fill."""
+    """Return the largest cache that a fitted model's requests could fill."""
     return spec.context_limit * (spec.max_parallel if spec.cache_tokens else 1)
 
 

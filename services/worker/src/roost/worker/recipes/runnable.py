@@ -11,7 +11,7 @@ from roost.worker.core.cache.budget import MemoryBudget
 from roost.worker.engines.gguf.installed import is_installed
 from roost.worker.model_files.store.model_store import ModelStore
 from roost.worker.model_files.store.validation import why_file_unsupported, why_source_unsupported
-from roost.worker.plans.model_plans import ModelPlans
+from roost.worker.recipes.model_recipes import ModelRecipes
 
 
 class StoredDetails(Protocol):
@@ -23,20 +23,20 @@ class StoredDetails(Protocol):
         """Return what was read of a source when its model was added."""
 
 
-def cannot_run(plans: ModelPlans, store: ModelStore, budget: MemoryBudget, stored: StoredDetails, spec: ModelSpec) -> bool:
+def cannot_run(recipes: ModelRecipes, store: ModelStore, budget: MemoryBudget, stored: StoredDetails, spec: ModelSpec) -> bool:
     """Return whether a model is too large, unsupported or damaged, or lacks its engine, its file or its package. No file is read."""
-    if spec.base or spec.name not in plans:
+    if spec.base or spec.name not in recipes:
         return False
     if budget.too_large(spec.name, Holding(spec.memory_bytes, spec.footprint)):
         return True
     if not spec.has_file:
         return False
-    if not is_installed(spec.engine) or plans.is_damaged(spec.name):
+    if not is_installed(spec.engine) or recipes.is_damaged(spec.name):
         return True
-    if (file := plans[spec.name].facts.file) is not None:
-        return bool(why_file_unsupported(plans[spec.name].spec, file.header))
-    is_unsupported = bool(why_source_unsupported(plans[spec.name].spec, stored.details_of(spec.source)))
+    if (file := recipes[spec.name].facts.file) is not None:
+        return bool(why_file_unsupported(recipes[spec.name].spec, file.header))
+    is_unsupported = bool(why_source_unsupported(recipes[spec.name].spec, stored.details_of(spec.source)))
     base = (spec.quantized_from or ("",))[0]
-    origin = plans[base].entry if base in plans else spec
+    origin = recipes[base].entry if base in recipes else spec
     lacks_file = origin.source.startswith("path:") or origin.name in stored.incomplete_pulls
     return is_unsupported or lacks_file or store.lacks_package(origin)

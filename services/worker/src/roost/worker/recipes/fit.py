@@ -1,15 +1,15 @@
-"""Say where a planned model's memory is, for its operator. No IO."""
+"""Say where a fitted model's memory is, for its operator. No IO."""
 
 from __future__ import annotations
 
 from typing import NamedTuple
 
 from roost.cluster.model_spec import LLAMACPP
-from roost.worker.plans.gpu_needs import input_bytes, llama_needs
-from roost.worker.plans.gpu_placement import placement_of
-from roost.worker.plans.llama_layout import ON_ONE_GPU, DeviceUse, device_uses
-from roost.worker.plans.memory import estimate_file_memory
-from roost.worker.plans.plan import ModelPlan
+from roost.worker.recipes.gpu_needs import input_bytes, llama_needs
+from roost.worker.recipes.gpu_placement import placement_of
+from roost.worker.recipes.llama_layout import ON_ONE_GPU, DeviceUse, device_uses
+from roost.worker.recipes.memory import estimate_file_memory
+from roost.worker.recipes.recipe import ModelRecipe
 
 
 class Fit(NamedTuple):
@@ -24,21 +24,21 @@ class Fit(NamedTuple):
     host_expert_bytes: int = 0
 
 
-def offloaded_bytes(plan: ModelPlan) -> int:
+def offloaded_bytes(recipe: ModelRecipe) -> int:
     """Return the bytes of the weights that a model on a worker with GPUs keeps in RAM. It is 0 if all its layers are there in full."""
-    if plan.spec.footprint is None:
+    if recipe.spec.footprint is None:
         return 0
-    fit = fit_of(plan)
+    fit = fit_of(recipe)
     is_complete = fit.gpu_layers == fit.layers and not fit.host_expert_bytes
     return 0 if is_complete else fit.devices[-1].weights
 
 
-def fit_of(plan: ModelPlan, *, reads_tensors: bool = False) -> Fit:
-    """Return the parts of a plan's memory. What is reserved beyond the estimated parts, such as a GPU's context, counts as buffers.
+def fit_of(recipe: ModelRecipe, *, reads_tensors: bool = False) -> Fit:
+    """Return the parts of a recipe's memory. What is reserved beyond the estimated parts, such as a GPU's context, counts as buffers.
 
     `reads_tensors` gives the true size of the token embeddings, and may block.
     """
-    spec, file, holding = plan.spec, plan.facts.file, plan.holding
+    spec, file, holding = recipe.spec, recipe.facts.file, recipe.holding
     reserved = [*(spec.footprint.gpu_sizes if spec.footprint else ()), holding.host_bytes]
     if file is None or file.is_unquantized:
         return Fit(tuple(DeviceUse(at < len(reserved) - 1, size_bytes) for at, size_bytes in enumerate(reserved)))

@@ -17,10 +17,10 @@ from roost.worker.engines.gguf.memory import ALL_LAYERS
 from roost.worker.engines.gguf.settings import stated_layers
 from roost.worker.gpu.command_flags import GpuFlags, gpu_flags_of
 from roost.worker.gpu.devices import HEADROOM, VARIABLES
-from roost.worker.plans.facts import Facts, GpuHistory
-from roost.worker.plans.gpu_needs import llama_needs
-from roost.worker.plans.layouts import GpuSpace, server_gpus
-from roost.worker.plans.llama_layout import ON_HOST, LlamaNeeds, Placement, device_uses, place, spread
+from roost.worker.recipes.facts import Facts, GpuHistory
+from roost.worker.recipes.gpu_needs import llama_needs
+from roost.worker.recipes.layouts import GpuSpace, server_gpus
+from roost.worker.recipes.llama_layout import ON_HOST, LlamaNeeds, Placement, device_uses, place, spread
 
 OOM_FACTOR: Final = 1.25  # at least, on the estimate of a model that ran out of GPU memory
 WITH_KV_CACHE: Final = 1.25  # times its weights, for the number of GPUs of a server that fills them
@@ -39,7 +39,7 @@ def uses_gpu(spec: ModelSpec, space: GpuSpace) -> bool:
 
 
 def placement_of(spec: ModelSpec) -> Placement:
-    """Return where a planned model's tensors are. A server whose layers are unknown counts as having none on each of its GPUs."""
+    """Return where a fitted model's tensors are. A server whose layers are unknown counts as having none on each of its GPUs."""
     setup, gpus = spec.gpu_setup or GpuSetup(), spec.footprint.gpus if spec.footprint else 0
     return Placement(setup.layers_per_gpu or (0,) * gpus, setup.host_experts)
 

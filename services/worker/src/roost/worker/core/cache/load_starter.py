@@ -25,8 +25,8 @@ from roost.worker.core.memory.sizer import ModelSizer
 PINNED_RETRY_S = 5.0  # only an operator removes pins, so retrying sooner does not help
 
 
-class LoadPlanner:
-    """Serves the queue of loads in `table`. Call `plan` after every change that may let a load start."""
+class LoadStarter:
+    """Serves the queue of loads in `table`. Call `advance` after every change that may let a load start."""
 
     def __init__(self, table: ResidencyTable, evictor: Evictor, sizer: ModelSizer | None, aging_s: float) -> None:
         self._sizer = sizer
@@ -37,7 +37,7 @@ class LoadPlanner:
         self._budget = table.budget
         self._evictor = evictor
 
-    def plan(self, now: float) -> tuple[CacheEffect, ...]:
+    def advance(self, now: float) -> tuple[CacheEffect, ...]:
         """Start queued model loads in order while they fit in memory, then evict models for the first load that does not fit."""
         if not self._table.waiting and not self._table.draining and not self._budget.is_exceeded:
             return ()
@@ -51,7 +51,7 @@ class LoadPlanner:
         while self._table.waiting:
             head, tenant = self._next_load(now)
             self._size(head, effects, now)
-            if self._table.has_priorities and head.urgency == BACKGROUND and not self._evictor.has_spare_memory_for(head, now):
+            if self._table.has_priorities and head.urgency == BACKGROUND and not self._evictor.has_free_memory_for(head, now):
                 self._reject(head, Preempted(), effects)
                 continue
             if not self._advance(head, effects, now):
@@ -92,10 +92,10 @@ class LoadPlanner:
             head.size_bytes, head.footprint = head.option.holding
         priority = min(0, head.urgency)
         cause = Cause("restarted", f"to give its spare memory to {head.name}")
-        for spare in choice.shrunk:
+        for surplus in choice.shrunk:
             head.is_frugal = True
-            need = CacheNeed(required=spare.smaller.tokens)
-            effects += self._table.restart_idle(self._table.resident[spare.name], cause, need, is_frugal=True, priority=priority)
+            need = CacheNeed(required=surplus.smaller.tokens)
+            effects += self._table.restart_idle(self._table.resident[surplus.name], cause, need, is_frugal=True, priority=priority)
 
     def _next_load(self, now: float) -> tuple[Residency, Tenant | None]:
         """Return the queued model load to start next, and the tenant to charge for its load time (None without tenants)."""

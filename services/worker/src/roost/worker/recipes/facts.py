@@ -1,4 +1,4 @@
-"""What a worker knows of a model and of its machine. These values are immutable, and are all that a plan depends on."""
+"""What a worker knows of a model and of its machine. These values are immutable, and are all that a recipe depends on."""
 
 from __future__ import annotations
 
@@ -10,8 +10,8 @@ from roost.cluster.model_spec import AdapterFile, ModelSpec
 from roost.service.gguf.header import Header
 from roost.worker.checksums import FileVersion
 from roost.worker.engines.context import MemoryUse
-from roost.worker.plans.layouts import GpuSpace
-from roost.worker.plans.llama_layout import Correction, Placement, PlacementKind
+from roost.worker.recipes.layouts import GpuSpace
+from roost.worker.recipes.llama_layout import Correction, Placement, PlacementKind
 
 Versions = Mapping[Path, FileVersion | None]  # None: the file is missing
 

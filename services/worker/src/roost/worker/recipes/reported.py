@@ -1,7 +1,7 @@
 """Correct a model's estimates by the sizes that llama.cpp reports just before a load. No IO.
 
-A plan must weigh thousands of cache sizes and placements, so it starts from the header's estimate. The model's process then asks llama.cpp
-for the sizes of the chosen one. If they fit the free memory, the load goes on and its plan follows them. Otherwise it is planned again.
+A recipe weighs thousands of cache sizes and placements, so it starts from the header's estimate. The model's process then asks llama.cpp
+for the sizes of the chosen one. If they fit the free memory, the load goes on and its recipe follows them. Otherwise it is made again.
 """
 
 from __future__ import annotations
@@ -12,24 +12,24 @@ from typing import Final
 
 from roost.cluster.model_spec import LLAMA_SERVER, ModelSpec
 from roost.worker.engines.sizes import DeviceSizes, SizeReport
-from roost.worker.plans.facts import GgufFile, Machine, ReportedSizes
-from roost.worker.plans.gpu_needs import llama_needs, mtp_context
-from roost.worker.plans.gpu_placement import placement_of
-from roost.worker.plans.llama_layout import ON_HOST, Correction, DeviceUse, PlacementKind, device_uses
-from roost.worker.plans.memory import estimate_file_memory
-from roost.worker.plans.plan import ModelPlan
+from roost.worker.recipes.facts import GgufFile, Machine, ReportedSizes
+from roost.worker.recipes.gpu_needs import llama_needs, mtp_context
+from roost.worker.recipes.gpu_placement import placement_of
+from roost.worker.recipes.llama_layout import ON_HOST, Correction, DeviceUse, PlacementKind, device_uses
+from roost.worker.recipes.memory import estimate_file_memory
+from roost.worker.recipes.recipe import ModelRecipe
 
 MAX_REFUSALS: Final = 3  # in a row; the next load then begins unchecked
 MAX_LOADS: Final = 256  # that are remembered
-SPARE_SHARE: Final = 0.02  # on top of reported buffers, since they differ a little between placements
+MARGIN_SHARE: Final = 0.02  # on top of reported buffers, since they differ a little between placements
 
 
-def size_limits(plan: ModelPlan, machine: Machine, free_bytes: Sequence[int]) -> tuple[int, ...]:
+def size_limits(recipe: ModelRecipe, machine: Machine, free_bytes: Sequence[int]) -> tuple[int, ...]:
     """Return the most that llama.cpp may report for a load on each of its GPUs and then in RAM, or () if it need not be asked.
 
     `free_bytes` is what no model has reserved there.
     """
-    spec, file, placement = plan.spec, plan.facts.file, placement_of(plan.spec)
+    spec, file, placement = recipe.spec, recipe.facts.file, placement_of(recipe.spec)
     if spec.engine != LLAMA_SERVER or file is None or file.is_unquantized:
         return ()
     if _settings_of(spec) in file.reported.loads or file.reported.refusals >= MAX_REFUSALS:
@@ -43,7 +43,7 @@ def size_limits(plan: ModelPlan, machine: Machine, free_bytes: Sequence[int]) ->
     uses = zip(spec.footprint.gpu_sizes, device_uses(needs, placement), _reported_parts(file, spec), strict=False)
     beside = machine.gpus.context_bytes - machine.gpus.margin_bytes  # the margin is there for small errors
     held = [size - beside - (whole.total - part.total) for size, whole, part in uses]
-    return tuple(size + max(0, free) for size, free in zip([*held, plan.holding.host_bytes], free_bytes, strict=True))
+    return tuple(size + max(0, free) for size, free in zip([*held, recipe.holding.host_bytes], free_bytes, strict=True))
 
 
 def after_report(file: GgufFile, spec: ModelSpec, report: SizeReport, *, has_loaded: bool) -> ReportedSizes:
@@ -69,12 +69,12 @@ def after_report(file: GgufFile, spec: ModelSpec, report: SizeReport, *, has_loa
 
 
 def _difference(reported: DeviceSizes, estimated: DeviceUse) -> DeviceUse:
-    buffers = round((1 + SPARE_SHARE) * reported.buffers)
+    buffers = round((1 + MARGIN_SHARE) * reported.buffers)
     return DeviceUse(True, reported.weights - estimated.weights, reported.kv_cache - estimated.kv_cache, buffers - estimated.buffers)
 
 
 def _reported_parts(file: GgufFile, spec: ModelSpec) -> list[DeviceUse]:
-    """Return the planned bytes of what a report covers, on each device."""
+    """Return the recipe's bytes of what a report covers, on each device."""
     needs = llama_needs(replace(file, draft=None, projector_bytes=0, projector_compute_bytes=0), spec)
     checkpoints = estimate_file_memory(replace(file, draft=None), spec).checkpoints * spec.max_parallel
     uses = device_uses(replace(needs, host=needs.host.plus(kv_cache=-checkpoints)), placement_of(spec))

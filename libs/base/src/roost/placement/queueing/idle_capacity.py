@@ -35,7 +35,7 @@ MAX_PREFETCH: Final = 4  # times the model's slots
 MAX_WORKER_QUEUE: Final = 128  # per model; half of a worker's default capacity
 
 
-class SpareCapacity:
+class IdleCapacity:
     """Chooses workers for the requests in `queues`, of which `queued` has the number for each model. The caller changes both.
 
     Each refusal also records when the answer could change without a report: at `changes_at`, or at any time if `is_unsettled`.
@@ -115,7 +115,7 @@ class SpareCapacity:
         if model in self._placer.demand.queued_by_model:
             self.is_unsettled = True
             return None
-        workers = [each for each in workers if self._has_spare_time(each, model)]
+        workers = [each for each in workers if self._has_idle_time(each, model)]
         holders = [each for each in workers if self._holds(each, model)]
         free = {each: self._free_slots(each, model, now) for each in holders if not self._owes_turn(each, model, now)}
         best = max(free, key=lambda each: (free[each] > 0 and model in each.ready, free[each]), default=None)
@@ -133,7 +133,7 @@ class SpareCapacity:
             places += best.slots_for(model)
         return best if -free[best] < places else None
 
-    def _has_spare_time(self, worker: Candidate, model: str) -> bool:
+    def _has_idle_time(self, worker: Candidate, model: str) -> bool:
         """Return whether no other request waits for what a background request would use on the worker."""
         if not worker.state.preempts_background:
             self.is_unsettled = True

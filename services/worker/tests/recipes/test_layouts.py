@@ -6,8 +6,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from roost.worker.plans.layouts import GpuSpace, server_gpus
-from roost.worker.plans.llama_layout import ON_HOST, ON_ONE_GPU, DeviceUse, Layer, LlamaNeeds, Placement, device_uses, place
+from roost.worker.recipes.layouts import GpuSpace, server_gpus
+from roost.worker.recipes.llama_layout import ON_HOST, ON_ONE_GPU, DeviceUse, Layer, LlamaNeeds, Placement, device_uses, place
 
 HOST = DeviceUse(False, 40, 0, 7)
 NOTHING = DeviceUse(True, 0)

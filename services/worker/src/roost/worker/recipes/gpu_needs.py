@@ -25,8 +25,8 @@ from roost.worker.engines.gguf.settings import (
     server_needs,
     with_draft_in_checkpoints,
 )
-from roost.worker.plans.facts import GgufFile
-from roost.worker.plans.llama_layout import DeviceUse, Layer, LlamaNeeds
+from roost.worker.recipes.facts import GgufFile
+from roost.worker.recipes.llama_layout import DeviceUse, Layer, LlamaNeeds
 
 INPUT_BYTES: Final = 2  # at most, per weight of the token embeddings
 DRAFTED_TOKENS: Final = 64  # at most, that speculative decoding checks at a time

@@ -75,7 +75,7 @@ class Setup:
 
 
 @dataclass(frozen=True, slots=True)
-class PlannedRequest:
+class TimedRequest:
     """A request and its arrival time."""
 
     arrival_s: float
@@ -85,7 +85,7 @@ class PlannedRequest:
 
 
 @dataclass(frozen=True, slots=True)
-class PlannedFault:
+class TimedFault:
     """A crash to inject into an experiment: kill `victim` at `at_s`, and restart it `restart_after_s` later.
 
     `victim` is "coordinator" or a worker's name. A worker's gossip sidecar is killed with it.
@@ -97,7 +97,7 @@ class PlannedFault:
 
 
 @dataclass(frozen=True, slots=True)
-class RunPlan:
+class RunSpec:
     """The configuration of one experiment run, whether simulated or on real processes.
 
     - `plane`: the scheduling mode: central, gossip or hybrid.
@@ -108,18 +108,18 @@ class RunPlan:
     plane: str
     setup: Setup
     seed: int
-    faults: tuple[PlannedFault, ...] = ()
+    faults: tuple[TimedFault, ...] = ()
     report_interval_s: float = 0.0
 
-    def requests(self) -> tuple[PlannedRequest, ...]:
+    def requests(self) -> tuple[TimedRequest, ...]:
         """Generate the run's requests in arrival order. They depend only on the seed and the setup, not on the scheduling mode."""
         setup = self.setup
         rng = random.Random(f"asks {self.seed}")  # noqa: S311 - seeded on purpose
         popularity = ModelMix(setup.model_names, setup.zipf)
-        requests: list[PlannedRequest] = []
+        requests: list[TimedRequest] = []
         at_s = next_arrival_s(setup.rate, rng)
         while at_s < setup.duration_s:
-            requests.append(PlannedRequest(at_s, popularity.choose(rng), setup.prompt_tokens, setup.output_tokens))
+            requests.append(TimedRequest(at_s, popularity.choose(rng), setup.prompt_tokens, setup.output_tokens))
             at_s += next_arrival_s(setup.rate, rng)
         return tuple(requests)
 

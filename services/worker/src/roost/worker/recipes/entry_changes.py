@@ -1,4 +1,4 @@
-"""Keep a working model up while its entry changes. No IO but that of `ModelPlans`.
+"""Keep a working model up while its entry changes. No IO but that of `ModelRecipes`.
 
 A change that needs a restart is WAITING until the worker begins it, and meanwhile the working entry stays in effect. It is then ON_TRIAL
 until a load succeeds. If that load fails, the change has FAILED, and the working entry is in effect again.
@@ -13,8 +13,8 @@ from dataclasses import dataclass
 from roost.cluster.model_spec import ModelSpec
 from roost.cluster.models.differences import differences, with_live_settings
 from roost.service.telemetry.logs import get_logger
-from roost.worker.plans.model_plans import ModelPlans
-from roost.worker.plans.plan import ModelPlan
+from roost.worker.recipes.model_recipes import ModelRecipes
+from roost.worker.recipes.recipe import ModelRecipe
 
 log = get_logger()
 
@@ -43,11 +43,11 @@ class EntryChange:
 
 
 class EntryChanges:
-    """Decides which entry of each model is in effect in `plans`. `pending` has the changes that have not succeeded yet, by model."""
+    """Decides which entry of each model is in effect in `recipes`. `pending` has the changes that have not succeeded yet, by model."""
 
-    def __init__(self, plans: ModelPlans) -> None:
+    def __init__(self, recipes: ModelRecipes) -> None:
         self.pending: dict[str, EntryChange] = {}
-        self._plans = plans
+        self._recipes = recipes
         self._watchers: list[Callable[[], None]] = []
 
     def watch(self, watcher: Callable[[], None]) -> None:
@@ -56,8 +56,8 @@ class EntryChanges:
 
     def offer(self, entry: ModelSpec, *, is_ready: bool, is_loading: bool) -> None:
         """Take a new or changed entry. Unless the model is ready, is loading or has a pending change, there is nothing to keep up."""
-        name, plans = entry.name, self._plans
-        before, running = self.pending.pop(name, None), plans.running.get(name)
+        name, recipes = entry.name, self._recipes
+        before, running = self.pending.pop(name, None), recipes.running.get(name)
         if before is not None:
             worked = before.worked
         elif running is not None and (is_ready or is_loading):
@@ -65,7 +65,7 @@ class EntryChanges:
         else:
             worked = entry
         if not differences(worked, entry):
-            plans.set_entry(entry)
+            recipes.set_entry(entry)
             return
         change = self.pending[name] = EntryChange(
             with_live_settings(worked, entry), entry, is_ready if before is None else before.is_proven
@@ -74,7 +74,7 @@ class EntryChanges:
             change.stage, change.error = before.stage, before.error
         elif before is not None and before.stage in (ChangeStage.PREPARING, ChangeStage.ON_TRIAL):
             change.stage = ChangeStage.PREPARING
-        plans.set_entry(with_live_settings(plans[name].entry, entry))
+        recipes.set_entry(with_live_settings(recipes[name].entry, entry))
 
     def withdraw(self, name: str) -> None:
         """Forget the change of a model that was removed, or that the worker now refuses."""
@@ -87,28 +87,28 @@ class EntryChanges:
         if stage is ChangeStage.FAILED:
             log.error("model_change_failed", model=name, why=error, fix="it keeps its previous settings; correct or undo the change")
         entry = change.wanted if stage is ChangeStage.ON_TRIAL else change.worked
-        if stage is not ChangeStage.PREPARING and differences(self._plans[name].entry, entry):
-            self._plans.set_entry(entry)
+        if stage is not ChangeStage.PREPARING and differences(self._recipes[name].entry, entry):
+            self._recipes.set_entry(entry)
         self._notify()
 
     def complete(self, name: str) -> None:
         """Put a change into effect without a trial, because the model is not in memory."""
-        self._plans.set_entry(self.pending.pop(name).wanted)
+        self._recipes.set_entry(self.pending.pop(name).wanted)
         self._notify()
 
-    def load_began(self, plan: ModelPlan) -> None:
+    def load_began(self, recipe: ModelRecipe) -> None:
         """Report that a model's load has begun."""
-        if plan.entry.name in self.pending:
+        if recipe.entry.name in self.pending:
             self._notify()
 
-    def load_succeeded(self, plan: ModelPlan) -> None:
-        """Record that a model works with this plan."""
-        if (change := self.pending.get(plan.entry.name)) is None:
+    def load_succeeded(self, recipe: ModelRecipe) -> None:
+        """Record that a model works with this recipe."""
+        if (change := self.pending.get(recipe.entry.name)) is None:
             return
-        if differences(plan.entry, change.wanted):
-            change.worked, change.is_proven = with_live_settings(plan.entry, change.wanted), True
+        if differences(recipe.entry, change.wanted):
+            change.worked, change.is_proven = with_live_settings(recipe.entry, change.wanted), True
         else:
-            self.complete(plan.entry.name)
+            self.complete(recipe.entry.name)
 
     def load_failed(self, entry: ModelSpec, error: str) -> None:
         """Record that a model did not load with this entry, and return to the one that has worked."""
@@ -119,8 +119,8 @@ class EntryChanges:
                 self.complete(entry.name)
         elif not differences(entry, change.wanted):
             self.advance(entry.name, ChangeStage.FAILED, error)
-        elif not differences(entry, self._plans[entry.name].entry):  # it was of a change that a later one has overtaken
-            self._plans.set_entry(change.worked)
+        elif not differences(entry, self._recipes[entry.name].entry):  # it was of a change that a later one has overtaken
+            self._recipes.set_entry(change.worked)
 
     def _notify(self) -> None:
         for watcher in self._watchers:

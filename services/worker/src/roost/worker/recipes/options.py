@@ -10,11 +10,11 @@ from roost.cluster.memory.pools import Holding
 from roost.worker.core.memory.options import CacheSizes, ModelOptions, RunOption
 from roost.worker.engines.gguf.pooling import pooling_of
 from roost.worker.engines.gguf.settings import stated_layers
-from roost.worker.plans.facts import Facts, GgufFile, GpuHistory, Machine
-from roost.worker.plans.fit import offloaded_bytes
-from roost.worker.plans.gpu_placement import uses_gpu
-from roost.worker.plans.memory import cache_tokens_of, estimate_file_memory, most_cache_tokens
-from roost.worker.plans.plan import ModelPlan, plan_for
+from roost.worker.recipes.facts import Facts, GgufFile, GpuHistory, Machine
+from roost.worker.recipes.fit import offloaded_bytes
+from roost.worker.recipes.gpu_placement import uses_gpu
+from roost.worker.recipes.memory import cache_tokens_of, estimate_file_memory, most_cache_tokens
+from roost.worker.recipes.recipe import ModelRecipe, recipe_for
 
 # In RAM, a cache is cleared at every load and competes with the page cache. So the first one is in proportion to the weights.
 START_SHARE: Final = 0.25  # of the weights
@@ -23,14 +23,14 @@ MIN_START_TOKENS: Final = 4096
 MAX_START_TOKENS: Final = 32_768
 
 
-def options_for(least: ModelPlan, file: GgufFile, machine: Machine) -> ModelOptions:
-    """Return the options of a model. `least` is its plan with the least cache, on the GPUs if it can use them."""
+def options_for(least: ModelRecipe, file: GgufFile, machine: Machine) -> ModelOptions:
+    """Return the options of a model. `least` is its recipe with the least cache, on the GPUs if it can use them."""
     spec = least.spec
     sizes = _sizes(least, file, machine)
     context_tokens = max(spec.context_limit, spec.context_tokens)
     on_cpu = None
     if can_leave_gpus(least, machine):
-        on_cpu = _sizes(plan_for(least.entry, replace(least.facts, is_on_cpu=True), machine), file, machine)
+        on_cpu = _sizes(recipe_for(least.entry, replace(least.facts, is_on_cpu=True), machine), file, machine)
     if spec.footprint is not None and spec.footprint.gpus and not pooling_of(spec, file.header):
         start_tokens = context_tokens
     else:
@@ -44,35 +44,35 @@ def with_option(facts: Facts, cache_tokens: int | None, *, is_on_cpu: bool) -> F
     return replace(facts, cache_tokens=cache_tokens, is_on_cpu=is_on_cpu, gpu=gpu)
 
 
-def _sizes(least: ModelPlan, file: GgufFile, machine: Machine) -> CacheSizes:
+def _sizes(least: ModelRecipe, file: GgufFile, machine: Machine) -> CacheSizes:
     least_tokens = cache_tokens_of(least.spec)
 
     @cache
     def option_for(tokens: int) -> RunOption:
         is_on_cpu = least.facts.is_on_cpu
-        plan = least
+        recipe = least
         if tokens > least_tokens:
-            plan = plan_for(least.entry, with_option(least.facts, tokens, is_on_cpu=is_on_cpu), machine)
-        holding = _holding(plan, least, file, machine)
-        return RunOption(tokens, holding, plan.spec.max_parallel, offloaded_bytes(plan), is_on_cpu)
+            recipe = recipe_for(least.entry, with_option(least.facts, tokens, is_on_cpu=is_on_cpu), machine)
+        holding = _holding(recipe, least, file, machine)
+        return RunOption(tokens, holding, recipe.spec.max_parallel, offloaded_bytes(recipe), is_on_cpu)
 
     return CacheSizes(least_tokens, max(least_tokens, most_cache_tokens(least.spec)), option_for)
 
 
-def _holding(plan: ModelPlan, least: ModelPlan, file: GgufFile, machine: Machine) -> Holding:
-    """Return the memory of a plan. Only the least cache may count as less than its estimate in order to fit the budget."""
-    spec = plan.spec
-    if plan is least:
-        return plan.holding
+def _holding(recipe: ModelRecipe, least: ModelRecipe, file: GgufFile, machine: Machine) -> Holding:
+    """Return the memory of a recipe. Only the least cache may count as less than its estimate in order to fit the budget."""
+    spec = recipe.spec
+    if recipe is least:
+        return recipe.holding
     estimate_bytes = estimate_file_memory(file, spec).total(spec.max_parallel)
     if spec.has_file or spec.footprint is not None:
-        return plan.holding._replace(size_bytes=estimate_bytes) if estimate_bytes > machine.total_bytes else plan.holding
+        return recipe.holding._replace(size_bytes=estimate_bytes) if estimate_bytes > machine.total_bytes else recipe.holding
     # A server that is not part of Roost has been measured or estimated only with its least cache.
     least_bytes = estimate_file_memory(file, least.spec).total(least.spec.max_parallel)
     return Holding(max(1, least.holding.size_bytes + estimate_bytes - least_bytes))
 
 
-def _start_tokens_in_ram(least: ModelPlan, file: GgufFile) -> int:
+def _start_tokens_in_ram(least: ModelRecipe, file: GgufFile) -> int:
     spec = least.spec
     longer = replace(spec, context_tokens=MAX_START_TOKENS, cache_tokens=MAX_START_TOKENS if spec.cache_tokens else 0)
     more_bytes = estimate_file_memory(file, longer).total(spec.max_parallel) - estimate_file_memory(file, spec).total(spec.max_parallel)
@@ -82,9 +82,9 @@ def _start_tokens_in_ram(least: ModelPlan, file: GgufFile) -> int:
     return max(MIN_START_TOKENS, round(MAX_START_TOKENS * allowed_bytes / more_bytes))
 
 
-def can_leave_gpus(plan: ModelPlan, machine: Machine) -> bool:
+def can_leave_gpus(recipe: ModelRecipe, machine: Machine) -> bool:
     """Return whether the model is an embedder or reranker whose entry leaves its GPUs to the worker."""
-    entry, file = plan.entry, plan.facts.file
+    entry, file = recipe.entry, recipe.facts.file
     if file is None or machine.gpus is None or entry.gpus is not None or stated_layers(entry) is not None:
         return False
-    return uses_gpu(entry, machine.gpus) and bool(pooling_of(plan.spec, file.header))
+    return uses_gpu(entry, machine.gpus) and bool(pooling_of(recipe.spec, file.header))

@@ -1,1 +1,0 @@
-"""Decide how each model runs: from its entry and the facts to one immutable plan."""

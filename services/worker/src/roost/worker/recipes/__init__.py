@@ -1,0 +1,1 @@
+"""Decide how each model runs: from its entry and the facts to one immutable recipe."""
