@@ -35,7 +35,8 @@ from roost.placement.inputs import Reported
 from roost.placement.request import PlacementRequest
 from roost.scheduler.shell import DeciderShell
 from roost.scheduler.sidecars import Sidecars
-from roost.service.codec.workers import catalogue_to_wire, state_to_wire
+from roost.service.codec.catalogue import catalogue_to_wire
+from roost.service.codec.workers import state_to_wire
 from roost.service.rpc.channels import open_channel
 from roost.v1 import gossip_pb2, gossip_pb2_grpc
 

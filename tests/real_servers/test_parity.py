@@ -27,7 +27,7 @@ from tiny_gguf import TINY_KINDS, write_tiny_gguf, write_tiny_hybrid_gguf
 
 from roost.cluster.model_spec import ModelSpec
 from roost.service.gguf.header import read_header
-from roost.worker.engines.llama_server.engine import load_command
+from roost.worker.engines.llama_server.model import load_command
 
 pytestmark = [pytest.mark.slow, needs_xllamacpp, pytest.mark.xdist_group("parity")]
 CHAT, COMPLETIONS = "/v1/chat/completions", "/v1/completions"

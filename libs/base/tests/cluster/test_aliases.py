@@ -19,7 +19,7 @@ from roost.placement.decision import Decision
 from roost.placement.effects import ResultEffect
 from roost.placement.inputs import Reported
 from roost.placement.queueing.model_queue import Ticket
-from roost.placement.recording.state_json import catalogue_from_json, catalogue_to_json
+from roost.placement.recording.catalogue_json import catalogue_from_json, catalogue_to_json
 from roost.placement.request import PlacementRequest
 
 ENTRY = 'source = "path:x.gguf"\n'

@@ -16,10 +16,11 @@ from roost.placement.decider import Decider
 from roost.placement.effects import LoadEffect, ResultEffect
 from roost.placement.inputs import Reported, StreamLost
 from roost.placement.queueing.model_queue import Ticket
-from roost.placement.recording.state_json import catalogue_from_json, catalogue_to_json, request_from_json, request_to_json
+from roost.placement.recording.catalogue_json import catalogue_from_json, catalogue_to_json
+from roost.placement.recording.request_json import request_from_json, request_to_json
 from roost.placement.registry import policy_names
 from roost.placement.request import PlacementRequest
-from roost.service.codec.workers import catalogue_from_wire, catalogue_to_wire
+from roost.service.codec.catalogue import catalogue_from_wire, catalogue_to_wire
 
 GB = 10**9
 LOAD_S = 60.0

@@ -20,7 +20,7 @@ from roost.worker.control.model_sizes import ModelSizes
 from roost.worker.engines.context import EngineContext
 from roost.worker.engines.gguf.memory import estimate_memory, kv_cache_bytes
 from roost.worker.engines.interface import Sampling
-from roost.worker.engines.llama_server.engine import LlamaServerModel
+from roost.worker.engines.llama_server.model import LlamaServerModel
 from roost.worker.engines.llamacpp.engine import LlamaCppModel
 from roost.worker.engines.registry import build_engines
 from roost.worker.model_files.store.model_store import ModelStore

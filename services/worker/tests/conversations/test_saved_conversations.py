@@ -107,7 +107,7 @@ async def test_a_conversation_survives_an_unload_and_gives_the_same_answer(tmp_p
 @pytest.mark.parametrize("is_stream", [False, True])
 async def test_an_error_on_a_restored_slot_costs_its_file_and_a_prefill(tmp_path, monkeypatch, stores, is_stream):
     """A draft model that keeps a token of the slot's last prompt fails on the restored conversation."""
-    monkeypatch.setattr("roost.worker.engines.llama_server.engine.DRAFT_CONTEXT_TOKENS", 0)
+    monkeypatch.setattr("roost.worker.engines.llama_server.model.DRAFT_CONTEXT_TOKENS", 0)
     monkeypatch.setattr(slot_calls.SlotCalls, "reset", lambda self, number, _: self.prefill(number, [0], {"cache_prompt": False}))
     async with serving(tmp_path, 'options.draft = "m.gguf"') as running:
         talk = Talk()

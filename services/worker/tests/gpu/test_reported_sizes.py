@@ -17,7 +17,7 @@ from roost.cluster.errors import ModelLoadFailed
 from roost.cluster.models.toml_entries import read_model
 from roost.service.gguf import header
 from roost.worker.engines.gguf import memory
-from roost.worker.engines.llama_server.engine import load_command
+from roost.worker.engines.llama_server.model import load_command
 from roost.worker.engines.process.child_process import ChildProcess
 from roost.worker.engines.process.sandbox import sandboxed_command
 from roost.worker.engines.sizes import parse_sizes

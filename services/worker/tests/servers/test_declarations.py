@@ -7,7 +7,7 @@ import textwrap
 import pytest
 
 from roost.cluster.catalogue import CatalogueError, parse_catalogue
-from roost.service.codec.workers import catalogue_model_from_wire, catalogue_model_to_wire
+from roost.service.codec.catalogue import catalogue_model_from_wire, catalogue_model_to_wire
 from roost.worker.engines.logs import MAX_LINE_BYTES, MAX_LINES, ModelLog
 
 

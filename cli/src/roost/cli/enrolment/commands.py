@@ -1,4 +1,4 @@
-"""`roost init`, `roost join`, `roost join-token` and `roost nodes`: run one TLS cluster on several machines.
+"""`roost init` and `roost join`: run one TLS cluster on several machines.
 
 The modules that do the work need the services' dependencies, so each subcommand imports them after checking the installed extras.
 """
@@ -11,7 +11,6 @@ import getpass
 import os
 import signal
 import sys
-import time
 from collections.abc import Sequence
 from functools import partial
 from itertools import takewhile
@@ -20,7 +19,8 @@ from typing import TYPE_CHECKING, Annotated, Final, NoReturn
 
 import typer
 
-from roost.cli.certificates import utc_text
+from roost.cli.enrolment import member_commands
+from roost.cli.enrolment.arguments import CLUSTER_DIR, ClusterDir, absolute_folder, duration_s, state_folder
 from roost.cli.enrolment.errors import EnrolmentRejected, EnrolmentUnreachable, NotAMember
 from roost.cli.enrolment.hosts import canonical_host, default_node_name
 from roost.cli.enrolment.join_token import JOIN_PREFIX, parse_join_token
@@ -34,10 +34,9 @@ from roost.cli.local.state_database import (
     remember_database,
     remembered_database,
 )
-from roost.cli.options import MACHINES, AsJson, examples
-from roost.cli.runner import Json, print_json, print_secret, print_stderr, require_extras, run, show_error
+from roost.cli.options import MACHINES, examples
+from roost.cli.runner import print_stderr, require_extras, run, show_error
 from roost.cluster.errors import InvalidField
-from roost.cluster.quantities import parse_duration
 from roost.service.process.startup import python_module
 
 if TYPE_CHECKING:
@@ -45,10 +44,8 @@ if TYPE_CHECKING:
 
 JOIN_PORT: Final = 9443
 TOKEN_VARIABLE: Final = "ROOST_JOIN_TOKEN"  # noqa: S105 - a variable's name
-CLUSTER_DIR: Final = Path("~/.local/state/roost/cluster")
 NODE_DIR: Final = Path("~/.local/state/roost/node")
 MIN_LIFETIME_S: Final = 10
-MAX_DURATION_S: Final = 825 * 86400  # the longest certificate lifetime that common TLS libraries accept
 INIT_DEFAULTS: Final = {
     "port": JOIN_PORT,
     "coordinator_port": 9000,
@@ -59,9 +56,6 @@ INIT_DEFAULTS: Final = {
 }
 _WITH_WORKER_FLAGS: Final = {"ignore_unknown_options": True}
 
-ClusterDir = Annotated[
-    Path, typer.Option("--dir", metavar="DIR", envvar="ROOST_CLUSTER_DIR", help="The first machine's state folder, which holds the CA.")
-]
 NodeId = Annotated[
     str | None, typer.Option("--node-id", metavar="NAME", help="This machine's name. Default: its host name.", show_default=False)
 ]
@@ -75,15 +69,7 @@ def register(app: typer.Typer) -> None:
     saved = "\n\nFlags are saved, and apply to later runs until you give them again."
     app.command(rich_help_panel=MACHINES, context_settings=_WITH_WORKER_FLAGS, epilog=init_examples + saved)(init)
     app.command(rich_help_panel=MACHINES, context_settings=_WITH_WORKER_FLAGS, epilog=join_examples + saved)(join)
-    tokens = typer.Typer(no_args_is_help=True, help="Create, list and revoke the tokens for `roost join`, on the first machine.")
-    tokens.command(name="create", epilog=examples("roost join-token create --ttl 1h"))(create_token)
-    tokens.command(name="list", epilog=examples("roost join-token list"))(list_tokens)
-    tokens.command(name="revoke", epilog=examples("roost join-token revoke 3f9a1c07"))(revoke_token)
-    app.add_typer(tokens, name="join-token", rich_help_panel=MACHINES)
-    nodes = typer.Typer(no_args_is_help=True, help="List and remove the machines that have joined, on the first machine.")
-    nodes.command(name="list", epilog=examples("roost nodes list"))(list_nodes)
-    nodes.command(name="remove", epilog=examples("roost nodes remove gpu-1"))(remove_node)
-    app.add_typer(nodes, name="nodes", rich_help_panel=MACHINES)
+    member_commands.register(app)
 
 
 def _port(flag: str, text: str, setting: str, highest: int = 65535) -> object:
@@ -186,7 +172,7 @@ def init(
             "models": models and str(models.absolute()),
             "tenants": tenants and str(tenants.absolute()),
             "worker_flags": _worker_flags(words or ()),
-            "certificate_lifetime_s": _seconds(certificate_lifetime, "certificate-lifetime", MIN_LIFETIME_S)
+            "certificate_lifetime_s": duration_s(certificate_lifetime, "certificate-lifetime", MIN_LIFETIME_S)
             if certificate_lifetime
             else None,
             "port": join_port,
@@ -195,7 +181,7 @@ def init(
             "gossip_port": gossip_port,
             "sidecar_port": sidecar_port,
         }
-        state = _state_folder(folder)
+        state = state_folder(folder)
         with state.exclusive():
             config = first_machine.merged_config(state, INIT_DEFAULTS, {key: value for key, value in given.items() if value is not None})
             location = choose_database(state.path, database)
@@ -215,7 +201,7 @@ def stored_database(folder: Path | None = None) -> tuple[str, Path] | None:
 
     Return None if the folder has no database. The folders of `roost up` and `roost serve` work too.
     """
-    path = _absolute(folder or Path(os.environ.get("ROOST_CLUSTER_DIR") or CLUSTER_DIR))
+    path = absolute_folder(folder or Path(os.environ.get("ROOST_CLUSTER_DIR") or CLUSTER_DIR))
     is_state_folder = any(os.path.lexists(path / name) for name in ("cluster.json", LOCATION_FILE, SQLITE_FILE))
     return (remembered_database(path), path) if is_state_folder else None
 
@@ -228,8 +214,8 @@ def _hide_database(url: str) -> NoReturn:
 
 async def _print_init_unit(folder: Path, tenants: Path | None, database: str) -> None:
     if database or os.environ.get(DATABASE_VARIABLE):  # the unit does not name it
-        remember_database(_absolute(folder), choose_database(_absolute(folder), database))
-        print_stderr(f"The database is remembered in {_absolute(folder)}, not in the unit.")
+        remember_database(absolute_folder(folder), choose_database(absolute_folder(folder), database))
+        print_stderr(f"The database is remembered in {absolute_folder(folder)}, not in the unit.")
     _print_unit("init", folder, *(() if tenants is None else ("--tenants", str(tenants))))
 
 
@@ -276,7 +262,7 @@ def join(
     async def main() -> ExitCode:
         if any(word.startswith(JOIN_PREFIX) for word in (*credentials[:1], *words[len(credentials) :])):
             raise InvalidField("token", "must follow ADDRESS, before the worker's flags: roost join ADDRESS TOKEN [FLAGS]")
-        flags, state = _worker_flags(words[len(credentials) :]), _state_folder(folder)
+        flags, state = _worker_flags(words[len(credentials) :]), state_folder(folder)
         with state.exclusive():
             saved = state.read(joined_machine.NODE_FILE, JoinedMachineConfig)
             if credentials:
@@ -299,106 +285,6 @@ def join(
             return ExitCode.USAGE if isinstance(error, NotAMember) else ExitCode.UNREACHABLE  # systemd does not restart after USAGE
 
     run(main_with_exit_codes)
-
-
-def create_token(
-    *,
-    ttl: Annotated[str, typer.Option("--ttl", metavar="TIME", help="How long machines can join with it, such as 30m or 7d.")] = "24h",
-    folder: ClusterDir = CLUSTER_DIR,
-) -> None:
-    """Create a join token and print the `roost join` line. Any number of machines can use it until it expires."""
-
-    async def main() -> None:
-        state = _cluster_folder(folder)
-        from roost.cli.enrolment.first_machine import create_join_line
-
-        print_secret(create_join_line(state, _seconds(ttl, "ttl", 1)))
-
-    run(main)
-
-
-def list_tokens(*, folder: ClusterDir = CLUSTER_DIR, as_json: AsJson = False) -> None:
-    """List the join tokens, without their secrets."""
-
-    async def main() -> None:
-        with _cluster_folder(folder).registry() as registry:
-            rows = [(key, each.status(time.time()), utc_text(each.expires_at)) for key, each in registry.tokens.items()]
-        _print_rows("tokens", ("id", "status", "expires"), rows, as_json=as_json)
-
-    run(main, as_json=as_json)
-
-
-def revoke_token(
-    token_id: Annotated[str, typer.Argument(metavar="ID", help="The ID from `roost join-token list`, or the token.", show_default=False)],
-    *,
-    folder: ClusterDir = CLUSTER_DIR,
-) -> None:
-    """Revoke a join token. Machines that have joined with it stay; see `roost nodes`."""
-
-    async def main() -> None:
-        key, state = token_id.removeprefix(JOIN_PREFIX).partition(".")[0], _cluster_folder(folder)
-        with state.registry() as registry:
-            if key not in registry.tokens:
-                raise InvalidField("id", f"there is no join token {key[:8]!r}; see `roost join-token list`")
-            registry.tokens[key].is_revoked = True
-            state.audit("join_token_revoked", token_id=key)
-        print(f"Revoked the join token {key}.")
-
-    run(main)
-
-
-def list_nodes(*, folder: ClusterDir = CLUSTER_DIR, as_json: AsJson = False) -> None:
-    """List the machines that have joined, with the token that each used and its certificate's expiry."""
-
-    async def main() -> None:
-        with _cluster_folder(folder).registry() as registry:
-            rows = [(name, ",".join(each.hosts), each.token_id, utc_text(each.expires_at)) for name, each in registry.nodes.items()]
-        _print_rows("nodes", ("name", "hosts", "token_id", "expires"), rows, as_json=as_json)
-
-    run(main, as_json=as_json)
-
-
-def remove_node(
-    name: Annotated[str, typer.Argument(metavar="NAME", help="The name from `roost nodes list`.", show_default=False)],
-    *,
-    folder: ClusterDir = CLUSTER_DIR,
-) -> None:
-    """Remove a machine, so that it cannot renew its certificate. The current certificate stays valid until it expires."""
-
-    async def main() -> None:
-        state = _cluster_folder(folder)
-
-        with state.registry() as registry:
-            node = registry.nodes.pop(name, None)
-            if node is None:
-                raise InvalidField("name", f"no machine has joined as {name[:80]!r}; see `roost nodes list`")
-            state.audit("node_removed", node=name, expires=utc_text(node.expires_at))
-            token = registry.tokens.get(node.token_id)
-        print(f"Removed {name}. Its certificate is valid until {utc_text(node.expires_at)}; to stop its requests now: roost drain {name}")
-        if token is not None and token.status(time.time()) == "valid":
-            print(f"It can join again until you run: roost join-token revoke {node.token_id}")
-
-    run(main)
-
-
-def _absolute(folder: Path) -> Path:
-    return Path(os.path.expanduser(folder)).absolute()  # noqa: PTH111 - Path.expanduser raises for a user without a home
-
-
-def _state_folder(folder: Path) -> StateFolder:
-    from roost.cli.enrolment.state import StateFolder
-
-    return StateFolder(_absolute(folder))
-
-
-def _cluster_folder(folder: Path) -> StateFolder:
-    """Open the state folder of `roost init`. Raises InvalidField if the folder holds no cluster."""
-    require_extras("roost.coordinator")
-    from roost.cli.enrolment.first_machine import saved_config
-
-    state = _state_folder(folder)
-    saved_config(state)
-    return state
 
 
 def _worker_flags(words: Sequence[str]) -> WorkerFlags | None:
@@ -452,23 +338,5 @@ def _with_new_flags(
     return config
 
 
-def _seconds(text: str, field: str, min_s: int) -> int:
-    """Parse a duration such as 30m into seconds. Raises InvalidField."""
-    if not min_s <= (seconds := parse_duration(text, field)) <= MAX_DURATION_S:
-        raise InvalidField(field, f"must be from {min_s}s to 825d (got {text[:40]!r})")
-    return round(seconds)
-
-
 def _print_unit(subcommand: str, folder: Path, *flags: str) -> None:
-    print(systemd_unit(subcommand, python_module("roost.cli"), str(_absolute(folder)), getpass.getuser(), flags, os.environ), end="")
-
-
-def _print_rows(key: str, columns: Sequence[str], rows: Sequence[Sequence[str]], *, as_json: bool) -> None:
-    if as_json:
-        objects: list[Json] = [dict(zip(columns, row, strict=True)) for row in rows]
-        print_json({key: objects})
-        return
-    lines = [[column.upper() for column in columns], *rows]
-    widths = [max(map(len, column)) for column in zip(*lines, strict=True)]
-    for line in lines:
-        print("  ".join(cell.ljust(width) for cell, width in zip(line, widths, strict=True)).rstrip())
+    print(systemd_unit(subcommand, python_module("roost.cli"), str(absolute_folder(folder)), getpass.getuser(), flags, os.environ), end="")

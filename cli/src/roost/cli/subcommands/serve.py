@@ -12,6 +12,15 @@ import typer
 from roost.cli.local.login_units import launchd_agent, systemd_user_unit
 from roost.cli.local.preconditions import check_installed, checked_models
 from roost.cli.options import START, examples
+from roost.cli.subcommands.start_options import (
+    Adopt,
+    RequireKeys,
+    host_option,
+    memory_option,
+    port_option,
+    state_dir_option,
+    threads_option,
+)
 from roost.cluster.errors import InvalidField
 from roost.cluster.model_spec import MAX_IDLE_S
 from roost.cluster.models.sources import hub_source
@@ -20,7 +29,6 @@ from roost.service.model_folder import is_model_path
 from roost.service.process.startup import python_module
 
 DEFAULT_IDLE = "30m"
-PORTS_PANEL = "Addresses and ports"
 _SOURCE_VARIABLES = ("ROOST_WORKER_MODELS", "ROOST_WORKER_ADOPT")
 
 
@@ -39,10 +47,6 @@ def register(app: typer.Typer) -> None:
     )(serve)
 
 
-def _port(flag: str, text: str) -> object:
-    return typer.Option(flag, metavar="PORT", min=0, max=65535, help=text, show_default=False, rich_help_panel=PORTS_PANEL)
-
-
 def serve(
     models: Annotated[
         list[str] | None,
@@ -55,30 +59,11 @@ def serve(
         ),
     ] = None,
     *,
-    adopt: Annotated[
-        list[str] | None,
-        typer.Option(
-            "--adopt",
-            metavar="URL",
-            help="A running server, such as Ollama, whose models to serve instead of the built-in ones; repeatable.",
-            show_default=False,
-        ),
-    ] = None,
+    adopt: Adopt = None,
     memory: Annotated[
-        str | None,
-        typer.Option(
-            "--memory",
-            metavar="SIZE",
-            help="Memory for models, GPUs included, such as 12GB. Default: the GPUs and 60% of the RAM.",
-            show_default=False,
-        ),
+        str | None, memory_option("Memory for models, GPUs included, such as 12GB. Default: the GPUs and 60% of the RAM.")
     ] = None,
-    threads: Annotated[
-        int | None,
-        typer.Option(
-            "--threads", metavar="N", min=1, max=256, help="CPU threads per model. Default: the usable physical cores.", show_default=False
-        ),
-    ] = None,
+    threads: Annotated[int | None, threads_option("the usable physical cores")] = None,
     idle_unload: Annotated[
         str,
         typer.Option(
@@ -91,43 +76,23 @@ def serve(
             "--print-unit", metavar="", help="Print a systemd user unit, or on macOS a launchd agent, that runs this command at login."
         ),
     ] = False,
-    require_keys: Annotated[
-        bool,
-        typer.Option(
-            "--require-keys", metavar="", help="Reject callers without a key from `roost api-keys`, and let no other user manage it."
-        ),
-    ] = False,
+    require_keys: RequireKeys = False,
     allow_pull: Annotated[
         bool, typer.Option("--allow-pull", metavar="", help="Let callers without a key add and remove hub models, as with `ollama pull`.")
     ] = False,
-    state_dir: Annotated[
-        Path | None,
-        typer.Option(
-            "--state-dir",
-            metavar="DIR",
-            file_okay=False,
-            resolve_path=True,
-            help="Folder for the log and the database of added models, keys and usage. Default: ~/.local/state/roost/serve.",
-            show_default=False,
-        ),
-    ] = None,
+    state_dir: Annotated[Path | None, state_dir_option("the log and the database", "serve")] = None,
     verbose: Annotated[bool, typer.Option("--verbose", "-v", metavar="", help="Log at debug level, and also to the terminal.")] = False,
     host: Annotated[
         str | None,
-        typer.Option(
-            "--host",
-            metavar="ADDRESS",
-            help="Bind address of the HTTP API; 0.0.0.0 admits other machines. Default: 127.0.0.1, where all other ports stay.",
-            show_default=False,
-            rich_help_panel=PORTS_PANEL,
-        ),
+        host_option("Bind address of the HTTP API; 0.0.0.0 admits other machines. Default: 127.0.0.1, where all other ports stay."),
     ] = None,
-    port: Annotated[int | None, _port("--port", "Port of the HTTP API; 0: any free port. Default: 8080.")] = None,
+    port: Annotated[int | None, port_option("--port", "Port of the HTTP API; 0: any free port. Default: 8080.")] = None,
     console_port: Annotated[
-        int | None, _port("--console-port", "Port of the web console and /metrics. Default: 9180, or a free port if that is in use.")
+        int | None, port_option("--console-port", "Port of the web console and /metrics. Default: 9180, or a free port if that is in use.")
     ] = None,
     coordinator_port: Annotated[
-        int | None, _port("--coordinator-port", "Port that other `roost` commands call. Default: 9000, or a free port if that is in use.")
+        int | None,
+        port_option("--coordinator-port", "Port that other `roost` commands call. Default: 9000, or a free port if that is in use."),
     ] = None,
 ) -> None:
     """Serve models from this machine, with all its memory, cores and GPUs, until Ctrl-C.

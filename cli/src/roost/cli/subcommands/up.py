@@ -18,6 +18,16 @@ from roost.cli.local.preconditions import check_installed, checked_models
 from roost.cli.local.process_specs import BASE_ETCD_PORT, BASE_GOSSIP_PORT, BASE_SIDECAR_PORT, ClusterOptions, Mode, cluster_processes
 from roost.cli.options import START, examples, not_negative, positive
 from roost.cli.runner import print_stderr, run
+from roost.cli.subcommands.start_options import (
+    PORTS_PANEL,
+    Adopt,
+    RequireKeys,
+    host_option,
+    memory_option,
+    port_option,
+    state_dir_option,
+    threads_option,
+)
 from roost.cluster.models.builtin_models import builtin_catalogue
 from roost.service.files import PRIVATE_FOLDER, locked, make_folder, state_home
 from roost.service.process.addresses import reachable_host
@@ -32,7 +42,6 @@ SIMULATED_MEMORY = "80GB"  # matches the GPUs on which the published speeds were
 PROMPT = "Once upon a time"
 MAX_TOKENS = 32  # keeps the first request short
 FIRST_REQUEST_PANEL = "First request"
-PORTS_PANEL = "Addresses and ports"
 
 
 def register(app: typer.Typer) -> None:
@@ -48,10 +57,6 @@ def register(app: typer.Typer) -> None:
         )
         + "\n\nCtrl-C stops everything within 5 s and exits with 0; a second one kills immediately and exits with 130.",
     )(up)
-
-
-def _port(flag: str, text: str) -> object:
-    return typer.Option(flag, metavar="PORT", help=text, rich_help_panel=PORTS_PANEL)
 
 
 def up(
@@ -93,15 +98,7 @@ def up(
             help="A catalogue (models.toml), a folder of GGUF files or one such file, to serve instead of the built-in models.",
         ),
     ] = None,
-    adopt: Annotated[
-        list[str] | None,
-        typer.Option(
-            "--adopt",
-            metavar="URL",
-            help="A running server, such as Ollama, whose models the first worker serves instead of the built-in ones; repeatable.",
-            show_default=False,
-        ),
-    ] = None,
+    adopt: Adopt = None,
     simulated: Annotated[
         bool,
         typer.Option(
@@ -112,24 +109,9 @@ def up(
     ] = False,
     memory: Annotated[
         str,
-        typer.Option(
-            "--memory",
-            metavar="SIZE",
-            help="Model memory per worker, GPUs included, such as 300MB. By default the workers share the GPUs and 60% of the RAM.",
-            show_default=False,
-        ),
+        memory_option("Model memory per worker, GPUs included, such as 300MB. By default the workers share the GPUs and 60% of the RAM."),
     ] = "",
-    threads: Annotated[
-        int | None,
-        typer.Option(
-            "--threads",
-            metavar="N",
-            min=1,
-            max=256,
-            help="CPU threads per model. By default the workers share the usable physical cores.",
-            show_default=False,
-        ),
-    ] = None,
+    threads: Annotated[int | None, threads_option("each worker's share of the usable physical cores")] = None,
     slots: Annotated[
         int | None,
         typer.Option(
@@ -156,27 +138,8 @@ def up(
             show_default=False,
         ),
     ] = None,
-    state_dir: Annotated[
-        Path | None,
-        typer.Option(
-            "--state-dir",
-            metavar="DIR",
-            file_okay=False,
-            resolve_path=True,
-            help="Folder for the database of added models and keys, which later runs keep. Default: ~/.local/state/roost/up-PORT.",
-            show_default=False,
-        ),
-    ] = None,
-    require_keys: Annotated[
-        bool,
-        typer.Option(
-            "--require-keys",
-            metavar="",
-            envvar="ROOST_GATEWAY_REQUIRE_KEYS",
-            show_envvar=False,
-            help="Reject callers without a key from `roost api-keys`, and let no other user manage the cluster.",
-        ),
-    ] = False,
+    state_dir: Annotated[Path | None, state_dir_option("the database", "up-PORT")] = None,
+    require_keys: RequireKeys = False,
     record: Annotated[
         Path | None,
         typer.Option(
@@ -208,13 +171,7 @@ def up(
         ),
     ] = MAX_TOKENS,
     host: Annotated[
-        str,
-        typer.Option(
-            "--host",
-            metavar="ADDRESS",
-            help="Bind address of all processes. 0.0.0.0 admits other machines, without authentication.",
-            rich_help_panel=PORTS_PANEL,
-        ),
+        str, host_option("Bind address of all processes. 0.0.0.0 admits other machines, without authentication.")
     ] = "127.0.0.1",
     advertise: Annotated[
         str,
@@ -228,27 +185,23 @@ def up(
         ),
     ] = "",
     coordinator_port: Annotated[
-        int, _port("--coordinator-port", "gRPC port of the coordinator; further coordinators use the following ports.")
+        int, port_option("--coordinator-port", "gRPC port of the coordinator; further coordinators use the following ports.")
     ] = COORDINATOR_PORT,
     gateway_port: Annotated[
         int | None,
-        typer.Option(
+        port_option(
             "--gateway-port",
-            metavar="PORT",
-            help="Gateway port for the OpenAI API; gRPC uses PORT + 1000. 0: no gateway. "
-            f"Default: {GATEWAY_PORT}, or a free port if that is in use.",
-            show_default=False,
-            rich_help_panel=PORTS_PANEL,
+            f"Port of the HTTP API; gRPC uses PORT + 1000. 0: no gateway. Default: {GATEWAY_PORT}, or a free port if that is in use.",
         ),
     ] = None,
-    base_worker_port: Annotated[int, _port("--base-worker-port", "Worker i (from 1) listens on PORT + i.")] = BASE_WORKER_PORT,
+    base_worker_port: Annotated[int, port_option("--base-worker-port", "Worker i (from 1) listens on PORT + i.")] = BASE_WORKER_PORT,
     base_metrics_port: Annotated[
-        int, _port("--base-metrics-port", "Metrics port of the coordinator; worker i uses PORT + i, its sidecar PORT + 100 + i.")
+        int, port_option("--base-metrics-port", "Metrics port of the coordinator; worker i uses PORT + i, its sidecar PORT + 100 + i.")
     ] = BASE_METRICS_PORT,
-    base_gossip_port: Annotated[int, _port("--base-gossip-port", "Sidecar i (from 1) gossips on PORT + i.")] = BASE_GOSSIP_PORT,
-    base_sidecar_port: Annotated[int, _port("--base-sidecar-port", "Sidecar i serves gRPC on PORT + i.")] = BASE_SIDECAR_PORT,
+    base_gossip_port: Annotated[int, port_option("--base-gossip-port", "Sidecar i (from 1) gossips on PORT + i.")] = BASE_GOSSIP_PORT,
+    base_sidecar_port: Annotated[int, port_option("--base-sidecar-port", "Sidecar i serves gRPC on PORT + i.")] = BASE_SIDECAR_PORT,
     base_etcd_port: Annotated[
-        int, _port("--base-etcd-port", "First port of the 3 local etcd members, used with several coordinators.")
+        int, port_option("--base-etcd-port", "First port of the 3 local etcd members, used with several coordinators.")
     ] = BASE_ETCD_PORT,
     metrics: Annotated[
         bool,

@@ -16,16 +16,9 @@ from roost.placement.explain.records import Considered, DecisionRecord
 from roost.placement.placer import Placer
 from roost.placement.state.failures import SkippedWorker
 from roost.placement.statistics import PlacementStatistics
+from roost.service.codec.catalogue import catalogue_model_to_wire
 from roost.service.codec.decisions import decision_to_wire, request_to_wire
-from roost.service.codec.workers import (
-    CACHE_RESULTS,
-    GPU_SOURCES,
-    LIVENESSES,
-    PHASES,
-    cache_use_to_wire,
-    catalogue_model_to_wire,
-    state_to_wire,
-)
+from roost.service.codec.workers import CACHE_RESULTS, GPU_SOURCES, LIVENESSES, PHASES, cache_use_to_wire, state_to_wire
 from roost.service.errors import to_refusal
 from roost.v1 import scheduler_pb2, state_pb2
 

@@ -17,7 +17,7 @@ from roost.placement.decider import Decider
 from roost.placement.decision import Decision
 from roost.placement.effects import Effect, LoadEffect, MigrateEffect
 from roost.placement.inputs import Reported, TimePassed
-from roost.placement.recording.state_json import catalogue_from_json, catalogue_to_json
+from roost.placement.recording.catalogue_json import catalogue_from_json, catalogue_to_json
 from roost.placement.request import PlacementRequest
 
 LOADS = timings(llama_7b=(10.0, 0.1), phi_2=(10.0, 0.1))

@@ -23,7 +23,8 @@ from roost.placement.decision import Decision
 from roost.placement.inputs import Reported
 from roost.placement.plans.background import owner_of
 from roost.placement.queueing.fairness import Tenant
-from roost.placement.recording.state_json import request_from_json, request_to_json, state_from_json, state_to_json
+from roost.placement.recording.request_json import request_from_json, request_to_json
+from roost.placement.recording.state_json import state_from_json, state_to_json
 from roost.placement.request import PlacementRequest
 from roost.placement.state.prefixes import MAX_HOLDERS, PrefixIndex, Visit
 from roost.service.codec.decisions import decision_from_wire, decision_to_wire, request_from_wire, request_to_wire

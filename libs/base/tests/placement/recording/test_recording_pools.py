@@ -11,8 +11,9 @@ from recorded_histories import History, entries_of
 from roost.cluster.errors import InvalidField
 from roost.cluster.memory.pools import Footprint
 from roost.cluster.worker_state import CatalogueModel
+from roost.placement.recording.catalogue_json import catalogue_from_json, catalogue_to_json
 from roost.placement.recording.replay import verify
-from roost.placement.recording.state_json import catalogue_from_json, catalogue_to_json, state_from_json, state_to_json
+from roost.placement.recording.state_json import state_from_json, state_to_json
 from roost.placement.registry import policy_names
 
 STATE = gpu_worker("w", 4)

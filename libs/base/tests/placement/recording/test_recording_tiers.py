@@ -11,8 +11,9 @@ from roost.cluster.errors import InvalidField
 from roost.cluster.memory.pools import Footprint, MemoryPool
 from roost.cluster.models.tiers import FetchRates, StorageTier, StoredModel
 from roost.cluster.worker_state import CatalogueModel, ModelTiming, WorkerState
+from roost.placement.recording.catalogue_json import catalogue_from_json, catalogue_to_json
 from roost.placement.recording.replay import verify
-from roost.placement.recording.state_json import catalogue_from_json, catalogue_to_json, state_from_json, state_to_json
+from roost.placement.recording.state_json import state_from_json, state_to_json
 
 STORED = {
     "adapter": StoredModel(StorageTier.READY),

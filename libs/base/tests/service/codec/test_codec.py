@@ -32,8 +32,9 @@ from roost.placement.placer import Placer
 from roost.placement.queueing.fairness import Tenant
 from roost.placement.request import PlacementRequest
 from roost.scheduler.state_codec import SchedulerState, cluster_state_to_wire
+from roost.service.codec.catalogue import catalogue_from_wire, catalogue_to_wire
 from roost.service.codec.decisions import decision_from_wire, decision_to_wire, request_from_wire, request_to_wire
-from roost.service.codec.workers import catalogue_from_wire, catalogue_to_wire, state_from_wire, state_to_wire
+from roost.service.codec.workers import state_from_wire, state_to_wire
 from roost.v1 import scheduler_pb2, state_pb2
 
 UINT32, UINT64 = st.integers(0, 2**32 - 1), st.integers(0, 2**64 - 1)

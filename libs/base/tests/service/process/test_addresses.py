@@ -7,7 +7,7 @@ import ipaddress
 import pytest
 
 from roost.cluster.errors import InvalidField
-from roost.service.codec.workers import check_address
+from roost.service.codec.addresses import check_address
 from roost.service.process.addresses import is_wildcard_address, plain_host, reachable_host
 
 

@@ -28,8 +28,9 @@ from roost.cluster.worker_state import MODEL_FLAGS, CacheResult, CatalogueModel,
 from roost.flow.stream_events import Exactness, Phase, ResumePolicy, Started
 from roost.flow.transcript import ResumeState
 from roost.placement.decision import Action, Move
+from roost.service.codec.catalogue import group_from_wire
 from roost.service.codec.decisions import ACTION_OF
-from roost.service.codec.workers import LIVENESSES, group_from_wire, state_from_wire
+from roost.service.codec.workers import LIVENESSES, state_from_wire
 from roost.service.process.slices import collect_in_slices
 from roost.v1 import coordinator_pb2, scheduler_pb2, state_pb2, worker_pb2
 

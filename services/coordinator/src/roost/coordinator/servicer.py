@@ -16,8 +16,9 @@ from roost.scheduler.admin.servicer import AdminServicer
 from roost.scheduler.admin.streams import WorkerMessage
 from roost.scheduler.sidecars import Sidecars
 from roost.service.auth.callers import check_worker_identity
+from roost.service.codec.addresses import check_address
 from roost.service.codec.report_deltas import ReportReader
-from roost.service.codec.workers import check_address, state_from_wire
+from roost.service.codec.workers import state_from_wire
 from roost.service.rpc.eager import eager
 from roost.service.rpc.incoming import Incoming
 from roost.service.rpc.streams import open_writer

@@ -15,7 +15,7 @@ from pydantic_settings import NoDecode, SettingsConfigDict
 from roost.cluster.errors import InvalidField
 from roost.cluster.names import MAX_WORKER_NAME, check_worker_name
 from roost.cluster.sizes import MAX_SIZE_BYTES, format_size, parse_size
-from roost.service.codec.workers import check_address
+from roost.service.codec.addresses import check_address
 from roost.service.process.addresses import join, plain_host, reachable_host
 from roost.service.process.memory_limit import model_memory_bytes
 from roost.service.settings import ServiceSettings

@@ -20,7 +20,8 @@ from roost.cluster.catalogue import Catalogue
 from roost.cluster.chat import Chat, ChatMessage, Prompt
 from roost.cluster.errors import EngineFailed, InvalidField
 from roost.worker.engines.interface import Finished, PrefillDone, Resume, Sampling
-from roost.worker.engines.llama_server.engine import LlamaServerEngine, LlamaServerModel
+from roost.worker.engines.llama_server.engine import LlamaServerEngine
+from roost.worker.engines.llama_server.model import LlamaServerModel
 from roost.worker.engines.openai.dialects import BATCHED, completion_body, remaining_sampling
 from roost.worker.model_files.store.model_store import ModelStore
 

@@ -23,7 +23,8 @@ from tiny_gguf import write_tiny_gguf
 from roost.cluster.catalogue import Catalogue, ModelSpec
 from roost.cluster.errors import InvalidField, ModelLoadFailed
 from roost.relay.messages import HttpChunk, HttpRequest
-from roost.worker.engines.llama_server.engine import LlamaServerEngine, LlamaServerModel
+from roost.worker.engines.llama_server.engine import LlamaServerEngine
+from roost.worker.engines.llama_server.model import LlamaServerModel
 from roost.worker.engines.upstream.request_body import UpstreamBody
 from roost.worker.model_files.store.model_store import ModelStore
 

@@ -15,15 +15,9 @@ from roost.placement.cost.demand import Rates
 from roost.placement.decision import Decision, Move
 from roost.placement.queueing.model_queue import ModelQueueSnapshot
 from roost.placement.recording import events, format1
-from roost.placement.recording.state_json import (
-    ACTION,
-    LIVENESS,
-    Fields,
-    catalogue_from_json,
-    outcomes_from_json,
-    request_from_json,
-    state_from_json,
-)
+from roost.placement.recording.catalogue_json import catalogue_from_json
+from roost.placement.recording.request_json import request_from_json
+from roost.placement.recording.state_json import ACTION, LIVENESS, Fields, outcomes_from_json, state_from_json
 
 ParserTable = Mapping[str, Callable[[dict[str, Any]], events.Event | format1.Event]]
 

@@ -18,18 +18,10 @@ from roost.placement.placer import PlacerSnapshot
 from roost.placement.queueing.fairness import EMPTY_SHARES, SharesSnapshot
 from roost.placement.queueing.model_queue import ModelQueueSnapshot, Ticket
 from roost.placement.recording import events, format1
+from roost.placement.recording.catalogue_json import catalogue_from_json
 from roost.placement.recording.line_parser import LineParser, number, pairs_from_json
-from roost.placement.recording.state_json import (
-    LIVENESS,
-    Fields,
-    Json,
-    Rows,
-    catalogue_from_json,
-    counters_from_json,
-    failing_from_json,
-    request_from_json,
-    state_from_json,
-)
+from roost.placement.recording.request_json import request_from_json
+from roost.placement.recording.state_json import LIVENESS, Fields, Json, Rows, counters_from_json, failing_from_json, state_from_json
 from roost.placement.recording.writer import FORMAT, MARK
 from roost.placement.state.failures import ModelBackoff
 from roost.placement.state.reservations import Reservation

@@ -1,4 +1,4 @@
-"""Convert worker reports, model lists and requests to and from JSON for the scheduler's replay log, omitting unchanged values.
+"""Convert worker reports to and from JSON for the scheduler's replay log, omitting unchanged values.
 
 Frequent records are stored as arrays (rows). Every key and position is explicit, here or in `roost.cluster.report_fields`, so reordering
 Python fields cannot change the format. Add a new column at the end of its row, with a default for older files.
@@ -12,13 +12,10 @@ from typing import Any, Final, Generic, TypeVar, cast
 
 from roost.cluster.memory.pool_checks import check_footprint, check_pools
 from roost.cluster.memory.pools import Footprint, MemoryPool
-from roost.cluster.models.groups import ModelGroup
 from roost.cluster.models.tier_checks import check_rates, check_stored
 from roost.cluster.models.tiers import NOTHING_STORED, FetchRates, StorageTier, StoredModel
 from roost.cluster.report_fields import WIRE_NAMES, scalar_values
-from roost.cluster.values import attributes
 from roost.cluster.worker_state import (
-    MODEL_FLAGS,
     NOTHING_FAILS,
     AgentTasks,
     CacheCounters,
@@ -36,8 +33,6 @@ from roost.cluster.worker_state import (
     WorkerState,
 )
 from roost.placement.decision import Action
-from roost.placement.queueing.fairness import Tenant
-from roost.placement.request import GroupChoice, PlacementRequest
 
 E = TypeVar("E")
 Json = None | bool | int | float | str | Sequence["Json"] | Mapping[str, "Json"]
@@ -158,7 +153,7 @@ def columns(row: object, *defaults: object) -> Sequence[Any]:
 
 
 def _optional_status_columns(status: ModelStatus) -> tuple[Json, ...]:
-    footprint = None if status.footprint is None else _footprint_to_json(status.footprint)
+    footprint = None if status.footprint is None else footprint_to_json(status.footprint)
     if (tasks := status.tasks) is not None:
         row = tasks.announced, tasks.inferred, tasks.priority, tasks.reload_s, tasks.prefill_s, tasks.return_share
         return footprint, status.background, status.is_protected, row
@@ -185,7 +180,7 @@ def _models(rows: Json) -> Mapping[str, ModelStatus]:
             background=background,
             is_protected=is_protected,
             tasks=None if tasks is None else AgentTasks(*columns(tasks)),
-            footprint=None if footprint is None else _footprint_from_json(footprint),
+            footprint=None if footprint is None else footprint_from_json(footprint),
         )
     return models
 
@@ -223,7 +218,7 @@ def _stored_to_json(stored: Mapping[str, StoredModel], before: Mapping[str, Stor
 
 
 def _stored_row(name: str, model: StoredModel) -> Json:
-    footprint = () if model.footprint is None else (_footprint_to_json(model.footprint),)
+    footprint = () if model.footprint is None else (footprint_to_json(model.footprint),)
     return (name, TIER.write(model.tier), model.size_bytes, model.done_bytes, *footprint)
 
 
@@ -240,7 +235,7 @@ def _stored_from_json(fields: Fields, before: Mapping[str, StoredModel]) -> Mapp
         if tier is None:
             stored.pop(name, None)
         else:
-            footprint = None if footprint is None else _footprint_from_json(footprint)
+            footprint = None if footprint is None else footprint_from_json(footprint)
             model = StoredModel(tier=TIER.read(tier), size_bytes=index(size_bytes), done_bytes=index(done_bytes), footprint=footprint)
             stored[name] = check_stored(name, model)
     return stored or NOTHING_STORED
@@ -257,12 +252,12 @@ def _check_footprints(models: Mapping[str, ModelStatus | StoredModel], field: st
             check_footprint(model.footprint, field, len(pools[1:]))
 
 
-def _footprint_to_json(footprint: Footprint) -> Json:
+def footprint_to_json(footprint: Footprint) -> Json:
     row = (footprint.gpus, footprint.gpu_bytes, footprint.host_bytes, footprint.cards)
     return (*row, footprint.shares) if footprint.shares else row
 
 
-def _footprint_from_json(row: object) -> Footprint:
+def footprint_from_json(row: object) -> Footprint:
     gpus, gpu_bytes, host_bytes, cards, shares = columns(row, 0, 0, 0, (), ())
     return Footprint(index(gpus), index(gpu_bytes), index(host_bytes), tuple(map(index, cards)), tuple(map(index, shares)))
 
@@ -351,127 +346,3 @@ def counters_to_json(counters: CacheCounters) -> Json:
 def counters_from_json(row: Json) -> CacheCounters:
     hits, cold_starts, joins, loads, evictions = columns(row, 0, 0, 0, 0, 0)
     return CacheCounters(hits=hits, cold_starts=cold_starts, joins=joins, loads=loads, evictions=evictions)
-
-
-def catalogue_to_json(catalogue: Sequence[CatalogueModel]) -> Json:
-    return [
-        (
-            each.name,
-            each.engine,
-            each.size_bytes,
-            each.is_simulated,
-            each.context_tokens,
-            each.load_time_s,
-            *each.aliases,
-            *_replica_bounds(each),
-            *_named_columns(each),
-        )
-        for each in catalogue
-    ]
-
-
-def _replica_bounds(model: CatalogueModel) -> Sequence[tuple[float, ...]]:
-    """Encode a model's minimum and maximum replica counts and its cold start cost for the replay log; empty if none is set."""
-    bounds = (model.min_copies, model.max_copies, model.cold_start_worth_s)
-    return [bounds if bounds[2] else bounds[:2]] if any(bounds) else []
-
-
-def _named_columns(model: CatalogueModel) -> Sequence[Fields]:
-    """Encode a model's optional settings for the replay log: its GPU memory use, download size and LoRA base model."""
-    footprint = None if model.footprint is None else _footprint_to_json(model.footprint)
-    optional: Fields = {
-        "footprint": footprint,
-        "download_bytes": model.download_bytes,
-        **attributes(model, "file_bytes", "chosen_aliases"),
-        "base": model.base,
-        **attributes(model, *MODEL_FLAGS),
-        "group": None if model.group is None else (model.group.models, model.group.max_wait_s, model.group.weights),
-    }
-    named: Fields = {key: value for key, value in optional.items() if value}
-    return [named] if named else []
-
-
-def catalogue_from_json(rows: Json) -> tuple[CatalogueModel, ...]:
-    return tuple(map(_model_from_json, cast("Rows", rows)))
-
-
-def _model_from_json(row: Sequence[Any]) -> CatalogueModel:
-    name, engine, size_bytes, is_simulated, context_tokens, load_time_s, *aliases = columns(row, "", "", 0, False, 0, 0.0)
-    named = aliases.pop() if aliases and isinstance(aliases[-1], dict) else {}
-    footprint = _footprint_from_json(named["footprint"]) if "footprint" in named else None
-    bounds = aliases.pop() if aliases and not isinstance(aliases[-1], str) else ()
-    min_copies, max_copies, cold_start_worth_s = columns(bounds, 0, 0, 0.0)
-    flags: dict[str, Any] = {flag: bool(named.get(flag)) for flag in MODEL_FLAGS}
-    return CatalogueModel(
-        name=name,
-        engine=engine,
-        size_bytes=size_bytes,
-        is_simulated=is_simulated,
-        context_tokens=context_tokens,
-        load_time_s=load_time_s,
-        aliases=tuple(aliases),
-        min_copies=min_copies,
-        max_copies=max_copies,
-        cold_start_worth_s=cold_start_worth_s,
-        footprint=None if footprint is None else check_footprint(footprint, "catalogue.footprint", 0),
-        download_bytes=index(named.get("download_bytes", 0)),
-        file_bytes=index(named.get("file_bytes", 0)),
-        chosen_aliases=tuple(map(str, named.get("chosen_aliases", ()))),
-        base=str(named.get("base", "")),
-        **flags,
-        group=ModelGroup(tuple(group[0]), group[1], tuple(group[2])) if (group := named.get("group")) else None,
-    )
-
-
-def request_to_json(request: PlacementRequest) -> Fields:
-    tenant = request.tenant
-    optional: Fields = {
-        "priority": request.priority,
-        "prompt_tokens": request.prompt_tokens,
-        "max_tokens": request.max_tokens,
-        "deadline_s": request.deadline_s,
-        "may_queue": request.may_queue,
-        "background": request.is_background,
-        "continued": request.is_continued,
-        "asked_priority": request.requested_priority,
-        "excluded": sorted(request.excluded),
-        "prefix": request.prefix,
-        "prefix_bytes": request.prefix_bytes,
-        "session": request.session,
-        "adapter": request.adapter,
-        "lacking_adapter": sorted(request.lacking_adapter),
-        "failed_models": request.failed_models,
-        "group": request.group,
-        "tenant": None if tenant is None else (tenant.name, tenant.weight, tenant.max_queued),
-    }
-    return {"id": request.request_id, "model": request.model, **{key: value for key, value in optional.items() if value}}
-
-
-def request_from_json(value: Json) -> PlacementRequest:
-    fields = dict(cast("Mapping[str, Any]", value))
-    return PlacementRequest(
-        request_id=fields["id"],
-        model=fields["model"],
-        priority=fields.get("priority", 0),
-        prompt_tokens=fields.get("prompt_tokens", 0),
-        max_tokens=fields.get("max_tokens", 0),
-        deadline_s=fields.get("deadline_s", 0.0),
-        may_queue=fields.get("may_queue", False),
-        is_background=fields.get("background", False),
-        is_continued=fields.get("continued", False),
-        requested_priority=fields.get("asked_priority", 0),
-        excluded=frozenset(fields.get("excluded", ())),
-        prefix=tuple(fields.get("prefix", ())),
-        prefix_bytes=fields.get("prefix_bytes", 0),
-        session=fields.get("session", 0),
-        adapter=fields.get("adapter", ""),
-        lacking_adapter=frozenset(fields.get("lacking_adapter", ())),
-        failed_models=tuple(fields.get("failed_models", ())),
-        group=GroupChoice(group[0], group[1], group[2], tuple(group[3])) if (group := fields.get("group")) else None,
-        tenant=None if fields.get("tenant") is None else _tenant(fields["tenant"]),
-    )
-
-
-def _tenant(row: object) -> Tenant:
-    name, weight, max_queued = columns(row, "", 1.0, 0)
-    return Tenant(name=name, weight=weight, max_queued=max_queued)

@@ -18,17 +18,9 @@ from roost.placement.decision import Decision
 from roost.placement.placer import PlacerSnapshot
 from roost.placement.queueing.model_queue import ModelQueueSnapshot
 from roost.placement.recording import events
-from roost.placement.recording.state_json import (
-    ACTION,
-    LIVENESS,
-    Fields,
-    Json,
-    catalogue_to_json,
-    counters_to_json,
-    failing_to_json,
-    request_to_json,
-    state_to_json,
-)
+from roost.placement.recording.catalogue_json import catalogue_to_json
+from roost.placement.recording.request_json import request_to_json
+from roost.placement.recording.state_json import ACTION, LIVENESS, Fields, Json, counters_to_json, failing_to_json, state_to_json
 
 FORMAT: Final = 2
 MARK: Final = "roost_recording"  # the first key of the first line

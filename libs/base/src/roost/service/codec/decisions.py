@@ -12,7 +12,7 @@ from roost.cluster.names import check_model_name, check_priority, check_worker_n
 from roost.placement.decision import Action, Decision, Move
 from roost.placement.queueing.fairness import Tenant
 from roost.placement.request import MAX_EXCLUDED, NO_WORKERS, PlacementRequest
-from roost.service.codec.workers import check_length
+from roost.service.codec.lengths import check_length
 from roost.v1 import scheduler_pb2
 
 ACTIONS: Final[Mapping[Action, scheduler_pb2.Action.ValueType]] = {

@@ -17,15 +17,13 @@ from roost.cluster.models.tiers import NOTHING_STORED, UNMEASURED_RATES
 from roost.cluster.names import check_model_name
 from roost.cluster.tracking.table_versions import edited
 from roost.cluster.worker_state import MAX_RESIDENT_MODELS, CatalogueModel, ModelStatus, ReportDelta, WorkerState
+from roost.service.codec.addresses import check_addresses
+from roost.service.codec.lengths import MAX_CATALOGUE, bounded_list, check_length
 from roost.service.codec.memory_pools import pools_from_wire
 from roost.service.codec.storage import rates_from_wire, storage_to_wire, stored_from_wire
 from roost.service.codec.workers import (
-    MAX_CATALOGUE,
     MAX_TIMINGS,
-    bounded_list,
     build_state,
-    check_addresses,
-    check_length,
     common_fields_to_wire,
     model_to_wire,
     models_from_wire,

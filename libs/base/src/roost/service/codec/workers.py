@@ -6,31 +6,23 @@
 from __future__ import annotations
 
 import math
-import re
-from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import asdict
-from functools import lru_cache
+from collections.abc import Mapping
 from types import MappingProxyType
-from typing import Final, TypeVar
+from typing import Final
 
 from roost.cluster.errors import InvalidField
 from roost.cluster.memory.pools import MemoryPool
-from roost.cluster.models.groups import ModelGroup
 from roost.cluster.models.tiers import NOTHING_STORED, UNMEASURED_RATES, FetchRates, StoredModel
-from roost.cluster.names import MAX_REQUEST_ID, NAME_CACHE_SIZE, PRIORITIES, check_model_name
+from roost.cluster.names import MAX_REQUEST_ID, PRIORITIES, check_model_name
 from roost.cluster.report_fields import WIRE_NAMES, scalar_values, state_copier
-from roost.cluster.sizes import MAX_SIZE_BYTES
-from roost.cluster.values import attributes
 from roost.cluster.worker_state import (
     MAX_FAILING,
     MAX_OUTCOMES,
     MAX_RESIDENT_MODELS,
-    MODEL_FLAGS,
     NOTHING_FAILS,
     AgentTasks,
     CacheCounters,
     CacheResult,
-    CatalogueModel,
     DecisionOutcome,
     GpuSource,
     Liveness,
@@ -43,19 +35,17 @@ from roost.cluster.worker_state import (
     ReportDelta,
     WorkerState,
 )
+from roost.service.codec.addresses import check_addresses
+from roost.service.codec.catalogue import catalogue_from_wire, catalogue_to_wire
+from roost.service.codec.lengths import bounded_list, check_length
 from roost.service.codec.memory_pools import footprint_from_wire, footprint_to_wire, pool_to_wire, pools_from_wire
 from roost.service.codec.storage import rates_from_wire, storage_to_wire, stored_from_wire
-from roost.service.process.addresses import is_wildcard_address
-from roost.v1 import gossip_pb2, scheduler_pb2, state_pb2
+from roost.v1 import scheduler_pb2, state_pb2
 
-MAX_CATALOGUE: Final = 10_000  # same as the limit on resident models
 MAX_TIMINGS: Final = 256
 MAX_MISS_TEXT: Final = 200
 MAX_COUNT: Final = 2**32 - 1  # of a uint32; a server may report any number of tokens
-MAX_ADDRESS: Final = 300  # a host name has at most 253 characters, a port 5
-MAX_ENGINE_NAME: Final = 64
 # an IPv6 address has at least 2 colons
-_HOST: Final = re.compile(r"[A-Za-z0-9._-]+|\[(?=[^\]]*:[^\]]*:)[0-9A-Fa-f:.]+(?:%[A-Za-z0-9._-]+)?\]")
 
 PHASES: Final[Mapping[ModelPhase, state_pb2.ModelPhase.ValueType]] = {
     ModelPhase.LOADING: state_pb2.MODEL_PHASE_LOADING,
@@ -80,21 +70,6 @@ LIVENESSES: Final[Mapping[Liveness, scheduler_pb2.Liveness.ValueType]] = {
 PHASE_OF: Final = {number: phase for phase, number in PHASES.items()}
 GPU_SOURCE_OF: Final = {number: source for source, number in GPU_SOURCES.items()}
 CACHE_RESULT_OF: Final = {number: result for result, number in CACHE_RESULTS.items()}
-
-T = TypeVar("T")
-
-
-def check_length(field: str, length: int, at_most: int) -> None:
-    if length > at_most:
-        raise InvalidField(field, f"has {length} entries; at most {at_most} are allowed")
-
-
-def bounded_list(field: str, entries: Sequence[T], at_most: int) -> Sequence[T]:
-    """Check a repeated field's length and copy it to a list, which is twice as fast to iterate. Raises InvalidField."""
-    length = len(entries)
-    if length > at_most:
-        check_length(field, length, at_most)
-    return entries[:] if length else ()
 
 
 # --- models ---------------------------------------------------------------------------------------
@@ -160,68 +135,6 @@ def model_from_wire(wire: state_pb2.ModelStatus, pool_count: int = 0) -> ModelSt
         wire.protected,
         _tasks_from_wire(wire.tasks) if wire.HasField("tasks") else None,
     )
-
-
-def catalogue_model_to_wire(model: CatalogueModel) -> state_pb2.CatalogueModel:
-    return state_pb2.CatalogueModel(
-        name=model.name,
-        engine=model.engine,
-        size_bytes=model.size_bytes,
-        simulated=model.is_simulated,
-        context_tokens=model.context_tokens,
-        load_time_s=model.load_time_s,
-        aliases=model.aliases,
-        footprint=None if model.footprint is None else footprint_to_wire(model.footprint),
-        download_bytes=model.download_bytes,
-        file_bytes=model.file_bytes,
-        chosen_aliases=model.chosen_aliases,
-        base=model.base,
-        **attributes(model, *MODEL_FLAGS),
-        group=None if model.group is None else state_pb2.ModelGroup(**asdict(model.group)),
-    )
-
-
-def catalogue_model_from_wire(wire: state_pb2.CatalogueModel) -> CatalogueModel:
-    """Decode one model definition from protobuf. Raises InvalidField."""
-    if len(wire.engine) > MAX_ENGINE_NAME:
-        raise InvalidField("catalogue.engine", f"has {len(wire.engine)} characters; at most {MAX_ENGINE_NAME} are allowed")
-    if wire.download_bytes > MAX_SIZE_BYTES:
-        raise InvalidField("catalogue.download_bytes", f"must be 0 to {MAX_SIZE_BYTES} bytes")
-    return CatalogueModel(
-        wire.name,
-        wire.engine,
-        wire.size_bytes,
-        wire.simulated,
-        wire.context_tokens,
-        wire.load_time_s,
-        tuple(wire.aliases),
-        footprint=footprint_from_wire(wire.footprint, "catalogue.footprint", 0) if wire.HasField("footprint") else None,
-        download_bytes=wire.download_bytes,
-        file_bytes=wire.file_bytes,
-        chosen_aliases=tuple(wire.chosen_aliases),
-        base=wire.base and check_model_name(wire.base, "catalogue.base"),
-        **attributes(wire, *MODEL_FLAGS),
-        group=group_from_wire(wire),
-    )
-
-
-def group_from_wire(wire: state_pb2.CatalogueModel) -> ModelGroup | None:
-    """Decode the group of a catalogue entry, or return None if it is a model. Raises InvalidField."""
-    return ModelGroup(tuple(wire.group.models), wire.group.max_wait_s, tuple(wire.group.weights)) if wire.HasField("group") else None
-
-
-def catalogue_to_wire(models: Iterable[CatalogueModel]) -> state_pb2.Catalogue:
-    """Encode the list of model definitions (the catalogue) as protobuf, ordered by name."""
-    return state_pb2.Catalogue(models=map(catalogue_model_to_wire, sorted(models, key=lambda model: model.name)))
-
-
-def catalogue_from_wire(wire: state_pb2.Catalogue) -> tuple[CatalogueModel, ...]:
-    """Decode the list of model definitions (the catalogue), ordered by name. Raises InvalidField for a duplicate name."""
-    check_length("catalogue.models", len(wire.models), MAX_CATALOGUE)
-    models = {model.name: model for model in map(catalogue_model_from_wire, wire.models)}
-    if len(models) != len(wire.models):
-        raise InvalidField("catalogue.models", "names a model twice")
-    return tuple(models[name] for name in sorted(models))
 
 
 # --- a worker's report ----------------------------------------------------------------------------
@@ -308,25 +221,6 @@ def build_state(  # noqa: PLR0913, PLR0917
         counters_from_wire(wire.cache) if wire.HasField("cache") else None,
         _failing_from_wire(wire) if wire.failing else NOTHING_FAILS,
     )
-
-
-@lru_cache(NAME_CACHE_SIZE)
-def check_address(address: str, field: str = "address") -> None:
-    """Require a plain host:port, because clients dial the address and gRPC would interpret other syntax. Raises InvalidField."""
-    if not address:
-        return
-    host, _, port = address.rpartition(":")
-    if len(address) > MAX_ADDRESS or not _HOST.fullmatch(host) or not (port.isascii() and port.isdecimal()) or not 0 < int(port) < 65536:
-        raise InvalidField(field, f"must be host:port as clients reach it, or empty (got {address[:80]!r})")
-    if is_wildcard_address(host):
-        raise InvalidField(field, f"is a wildcard address, which cannot be dialled; use one that clients can reach (got {address!r})")
-
-
-def check_addresses(wire: state_pb2.WorkerLoadReport | gossip_pb2.WorkerRecord) -> None:
-    """Validate all addresses in a report or gossip record. Raises InvalidField."""
-    check_address(wire.address)
-    check_address(wire.http_address, "http_address")
-    check_address(wire.peer_address, "peer_address")
 
 
 def _depths_from_wire(wire: state_pb2.WorkerLoadReport) -> tuple[int, ...]:

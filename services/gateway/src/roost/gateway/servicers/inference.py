@@ -16,7 +16,7 @@ from roost.gateway.builtin.response import decode_embedding
 from roost.gateway.codec import InferenceRequestMessage, event_to_wire, gateway_request_from_wire
 from roost.gateway.errors import REQUEST_MEMORY_FACTOR, translate_errors, with_translated_errors
 from roost.gateway.requests.generations import Generations
-from roost.service.codec.workers import catalogue_model_to_wire
+from roost.service.codec.catalogue import catalogue_model_to_wire
 from roost.service.telemetry.tracing import enter_trace
 from roost.v1 import inference_pb2, inference_pb2_grpc
 

@@ -31,15 +31,14 @@ from roost.gossip.core.records import (
     SidecarRecord,
     WorkerRecord,
 )
+from roost.service.codec.addresses import check_addresses
+from roost.service.codec.catalogue import catalogue_model_from_wire, catalogue_model_to_wire
 from roost.service.codec.memory_pools import footprint_to_wire, pool_from_wire, pool_to_wire
 from roost.service.codec.storage import rates_from_wire, rates_to_wire, stored_model_from_wire, stored_model_to_wire
 from roost.service.codec.workers import (
     GPU_SOURCE_OF,
     GPU_SOURCES,
     PHASES,
-    catalogue_model_from_wire,
-    catalogue_model_to_wire,
-    check_addresses,
     counters_from_wire,
     counters_to_wire,
     model_from_wire,

@@ -30,8 +30,7 @@ from roost.worker.control.reconciler import Reconciler
 from roost.worker.control.source_headers import SourceHeaders
 from roost.worker.engines.command.presets import PRESETS
 from roost.worker.execution.runtime import Runtime
-from roost.worker.model_files.download.hub_access import Uninspected
-from roost.worker.model_files.download.hub_names import list_repository
+from roost.worker.model_files.download.hub_access import Uninspected, list_repository
 from roost.worker.model_files.download.inspection import ReadStart, inspect_source, read_from_web
 from roost.worker.model_files.peers.uploads import UploadReader
 from roost.worker.model_files.store.removal import delete_files, files_only_of

@@ -15,8 +15,8 @@ import grpc
 
 from roost.cluster.errors import WorkerSuperseded
 from roost.cluster.worker_state import WorkerState
+from roost.service.codec.catalogue import catalogue_model_to_wire
 from roost.service.codec.report_deltas import CatalogueParts, delta_to_wire
-from roost.service.codec.workers import catalogue_model_to_wire
 from roost.service.errors import from_rpc_error
 from roost.service.process.slices import collect_in_slices
 from roost.service.rpc.channels import open_channel

@@ -12,7 +12,8 @@ from roost.cluster.errors import InvalidField
 from roost.cluster.names import check_model_name
 from roost.scheduler.admin.codec import grace_from_wire
 from roost.service.auth.callers import caller_name
-from roost.service.codec.workers import catalogue_model_to_wire, model_to_wire, state_to_wire
+from roost.service.codec.catalogue import catalogue_model_to_wire
+from roost.service.codec.workers import model_to_wire, state_to_wire
 from roost.service.process.request_memory import RequestMemory
 from roost.service.telemetry.tracing import Spans
 from roost.v1 import worker_pb2, worker_pb2_grpc

@@ -1,16 +1,24 @@
-"""The address and the token of the Hugging Face hub, and the error for a source that cannot be read."""
+"""The Hugging Face hub's addresses, token and file lists. This does not import huggingface_hub, which takes 1 s."""
 
 from __future__ import annotations
 
 import re
+import time
 from collections.abc import Mapping
 from contextlib import suppress
 from pathlib import Path
 from typing import Final
+from urllib.parse import quote
 
+import httpx
+
+from roost.cluster.errors import message_of
+from roost.cluster.models.sources import HubFile
 from roost.cluster.redaction import without_secrets
+from roost.worker.redirects import redirect_hooks
 
 TIMEOUT_S: Final = 10.0
+MAX_PAGES: Final = 20  # of 1,000 files each
 _RESET: Final = re.compile(r"\bt=(\d{1,9})")  # in the RateLimit header: seconds until the limit resets
 
 
@@ -40,8 +48,13 @@ def hub_url(environment: Mapping[str, str], path: str) -> str:
     return f"{(environment.get('HF_ENDPOINT') or 'https://huggingface.co').rstrip('/')}/{path}"
 
 
+def file_url(environment: Mapping[str, str], file: HubFile) -> str:
+    """Return the URL of a file's content."""
+    return hub_url(environment, f"{file.repository}/resolve/{quote(file.revision, safe='')}/{quote(file.path)}")
+
+
 def hub_headers(environment: Mapping[str, str]) -> dict[str, str]:
-    """Return the header with the token, which is found as huggingface_hub does. That takes 1 s to import.
+    """Return the header with the token, which is found as huggingface_hub does.
 
     httpx drops the header on a redirect to another host.
     """
@@ -50,3 +63,42 @@ def hub_headers(environment: Mapping[str, str]) -> dict[str, str]:
     with suppress(OSError, ValueError, RuntimeError):
         token = token or Path(environment.get("HF_TOKEN_PATH") or f"{home}/token").expanduser().read_text()
     return {"Authorization": f"Bearer {token}"} if (token := "".join(token.split())) else {}
+
+
+def list_repository(
+    file: HubFile, environment: Mapping[str, str], timeout_s: float = TIMEOUT_S, headers: Mapping[str, str] | None = None
+) -> dict[str, int]:
+    """Return the size of each file in a repository. Blocks. Raises Uninspected."""
+    if is_offline(environment):
+        raise Uninspected(f"the files of hf:{file.repository} cannot be listed while HF_HUB_OFFLINE is set")
+    first = hub_url(environment, f"api/models/{file.repository}/tree/{quote(file.revision, safe='')}")
+    query, sizes = b"recursive=true", dict[str, int]()
+    hooks = {"request": redirect_hooks(first, is_confined=True)}
+    headers = headers or hub_headers(environment)
+    try:
+        with httpx.Client(headers=headers, follow_redirects=True, timeout=timeout_s, event_hooks=hooks) as client:
+            for _ in range(MAX_PAGES):
+                # Only the query of a next page is used, so the token stays with this host.
+                response = _get(client, httpx.URL(first, query=query), timeout_s)
+                if response.status_code in (401, 403, 404):
+                    raise Uninspected(
+                        f"hf:{file.repository} does not exist, or needs a token (HF_TOKEN, where Roost runs)", is_invalid=True
+                    )
+                sizes |= {str(each["path"]): int(each["size"]) for each in response.raise_for_status().json() if each["type"] == "file"}
+                if "next" not in response.links:
+                    break
+                query = httpx.URL(response.links["next"]["url"]).query
+    except (httpx.HTTPError, httpx.InvalidURL, OSError, ValueError, LookupError, TypeError) as error:
+        raise Uninspected(
+            f"the files of hf:{file.repository} cannot be listed at {hub_url(environment, '')} (HF_ENDPOINT): {message_of(error)}"
+        ) from error
+    return sizes
+
+
+def _get(client: httpx.Client, url: httpx.URL, timeout_s: float) -> httpx.Response:
+    """Send a request, and once more after a rate limit that ends within `timeout_s`."""
+    response = client.get(url)
+    if response.status_code == httpx.codes.TOO_MANY_REQUESTS and (wait_s := rate_limit_s(response.headers, 1)) <= timeout_s:
+        time.sleep(wait_s)
+        return client.get(url)
+    return response

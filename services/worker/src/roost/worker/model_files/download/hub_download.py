@@ -1,8 +1,7 @@
 """Download from the Hugging Face Hub: a single file, or the files needed to convert a model to GGUF.
 
-huggingface_hub locates the files, and reads HF_TOKEN, HF_TOKEN_PATH, HF_ENDPOINT, HF_HUB_* and proxies from the environment. Roost does the
-transfers itself, because the library cannot resume after its process exits. Config files come first, so that no weights are downloaded for
-an unsupported model. A file in the user's Hugging Face cache is hard-linked or copied instead, and that cache is never changed.
+Config files come first, so that no weights are downloaded for an unsupported model. A file in the user's Hugging Face cache is hard-linked
+or copied instead, and that cache is never changed.
 """
 
 from __future__ import annotations
@@ -11,19 +10,17 @@ import itertools
 import os
 import re
 import shutil
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
+from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 from typing import Final
 
 from httpx2 import TransportError
-from huggingface_hub import constants, get_hf_file_metadata, get_session, hf_hub_download, hf_hub_url, try_to_load_from_cache
-from huggingface_hub.errors import GatedRepoError, HfHubHTTPError, OfflineModeIsEnabled, RepositoryNotFoundError, RevisionNotFoundError
+from huggingface_hub import hf_hub_download, try_to_load_from_cache
+from huggingface_hub.errors import HfHubHTTPError, OfflineModeIsEnabled
 from huggingface_hub.file_download import HfFileMetadata
-from huggingface_hub.utils import build_hf_headers  # type: ignore[attr-defined]  # it is public by the library's documents
 
-from roost.cluster.errors import message_of
 from roost.cluster.models.sources import HubFile
 from roost.cluster.values import Table, table
 from roost.worker.checksums import hash_file, short_digest
@@ -32,76 +29,45 @@ from roost.worker.model_files.convert.model_config import UnsupportedModel, pars
 from roost.worker.model_files.convert.pre_tokenizer import pre_tokenizer
 from roost.worker.model_files.download.cached_files import cached_files
 from roost.worker.model_files.download.http_download import (
-    DownloadFailed,
-    RateLimit,
-    Unconvertible,
     check_disk_space,
-    download_client,
     emit_json,
-    fetch_file,
-    request_hooks,
 )
+from roost.worker.model_files.download.hub_client import file_metadata, hub_session, metadata_or_none, needs_library, sha256_in, transfer
 
 Fetched = tuple[Path, str]  # the path and its sha256, or "" if the Hub has none
 
-_NOT_FOUND: Final = 404
-_TOO_MANY_REQUESTS: Final = 429
-_SHA256: Final = re.compile(r"[0-9a-f]{64}")
 _WEIGHTS: Final = "model.safetensors"
 _PART: Final = re.compile(r"[\w.-]+\.safetensors")
 _Q8_SIZE_RATIO: Final = 17 / 32  # size of Q8_0 relative to 16-bit weights
-_WITHOUT_HUB: Final = (
-    "offline, use a local GGUF file (path:FILE.gguf) or gemma-3-270m, which is a Python package (make run MODEL=gemma-3-270m)"
-)
 
 
 def from_hub(file: HubFile, folder: Path) -> list[Fetched]:
     """Download one Hub file, or a whole model if `file` has no path. Raises DownloadFailed, OSError, ValueError."""
-    get_session().event_hooks["request"] += request_hooks(constants.ENDPOINT)  # for the library's own transfers
-    with _hub_errors(file.repository):
+    with hub_session(file.repository):
         if not file.path:
             return _download_model(file, folder)
         try:
-            metadata = _metadata(file)
+            metadata = file_metadata(file)
         except (TransportError, OfflineModeIsEnabled, HfHubHTTPError) as error:
             is_refusal = isinstance(error, HfHubHTTPError) and not error.response.is_server_error
             if is_refusal or (cached := _cached(file, file.revision) or _cached_earlier(file)) is None:
                 raise
-            return [(_link(cached, folder / cached.name), _sha256_in(_blob_name(cached)))]
+            return [(_link(cached, folder / cached.name), sha256_in(_blob_name(cached)))]
         emit_json(size=metadata.size or 0)
         return [_download(file, metadata, folder)]
 
 
-@contextmanager
-def _hub_errors(repository: str) -> Iterator[None]:
-    """Convert Hub and conversion errors to DownloadFailed, with a suggested fix."""
-    try:
-        yield
-    except GatedRepoError as error:
-        raise DownloadFailed(
-            f"{repository} is gated: accept its terms on the hub, and put a token in the file that HF_TOKEN_PATH names"
-        ) from error
-    except HfHubHTTPError as error:
-        raise DownloadFailed(str(error).replace("\n", " ")) from error
-    except OfflineModeIsEnabled as error:
-        raise DownloadFailed(f"{repository} is not in the Hugging Face cache, and HF_HUB_OFFLINE is set") from error
-    except TransportError as error:
-        raise DownloadFailed(f"the hub {constants.ENDPOINT} cannot be reached ({message_of(error)}); {_WITHOUT_HUB}") from error
-    except UnsupportedModel as error:
-        raise Unconvertible(f"it {error}") from error
-
-
 def _download_model(model: HubFile, folder: Path) -> list[Fetched]:
     """Download a model's files from a single commit. Raises Hub errors, or UnsupportedModel before any weights are fetched."""
-    config = _metadata_or_none(replace(model, path="config.json"))
+    config = metadata_or_none(replace(model, path="config.json"))
     model = replace(model, revision=config.commit_hash or model.revision) if config else model
     described = [
         _download_required(model, "config.json", folder, llama_shape),
         _download_required(model, "tokenizer.json", folder, pre_tokenizer),
         *filter(None, (_download_optional(model, name, folder) for name in ("tokenizer_config.json", "chat_template.jinja"))),
     ]
-    whole = _metadata_or_none(replace(model, path=_WEIGHTS))
-    weights = {_WEIGHTS: whole} if whole else {part: _metadata(replace(model, path=part)) for part in _shard_names(model, folder)}
+    whole = metadata_or_none(replace(model, path=_WEIGHTS))
+    weights = {_WEIGHTS: whole} if whole else {part: file_metadata(replace(model, path=part)) for part in _shard_names(model, folder)}
     size_bytes = sum(metadata.size or 0 for metadata in weights.values())
     emit_json(size=size_bytes + sum(path.stat().st_size for path, _ in described))
     existing_bytes = sum(path.stat().st_size for path in folder.rglob("*") if path.is_file())
@@ -120,7 +86,7 @@ def _download_required(model: HubFile, name: str, folder: Path, check: Callable[
 
 def _download_optional(model: HubFile, name: str, folder: Path) -> Fetched | None:
     file = replace(model, path=name)
-    metadata = _metadata_or_none(file)
+    metadata = metadata_or_none(file)
     return _download(file, metadata, folder) if metadata else None
 
 
@@ -134,52 +100,22 @@ def _shard_names(model: HubFile, folder: Path) -> list[str]:
     return sorted(parts)
 
 
-def _metadata(file: HubFile) -> HfFileMetadata:
-    """Return a file's Hub metadata, waiting out the Hub's rate limit."""
-    rate_limit, pause_s = RateLimit(), 1
-    while True:
-        try:
-            return get_hf_file_metadata(hf_hub_url(file.repository, file.path, revision=file.revision))
-        except HfHubHTTPError as error:
-            if error.response.status_code != _TOO_MANY_REQUESTS:
-                raise
-            rate_limit.wait(error.response.headers, pause_s)
-            pause_s *= 2
-
-
-def _metadata_or_none(file: HubFile) -> HfFileMetadata | None:
-    """Return a file's Hub metadata, or None if the repository has no such file."""
-    try:
-        return _metadata(file)
-    except (RepositoryNotFoundError, RevisionNotFoundError):
-        raise
-    except HfHubHTTPError as error:
-        if error.response.status_code == _NOT_FOUND:
-            return None
-        raise
-
-
 def _download(file: HubFile, metadata: HfFileMetadata, folder: Path) -> Fetched:
     """Download one file into a per-commit folder, so that partial files of different commits never mix."""
     commit = metadata.commit_hash or file.revision
     into = folder / short_digest(commit.encode())
     into.mkdir(exist_ok=True)
     path = into / file.path.rpartition("/")[2]
-    sha256 = _sha256_in(metadata.etag or "")
+    sha256 = sha256_in(metadata.etag or "")
     if (cached := _cached(file, commit) or _cached(file, file.revision, sha256 or "-")) and _is_intact(cached, metadata.size, sha256):
         return _link(cached, path), sha256
     if path.exists() and path.stat().st_nlink > 1:  # never write through a link into the user's cache
         path.unlink()
-    if (metadata.size or 0) > constants.MAX_HTTP_DOWNLOAD_SIZE:  # the Hub serves such files only through its own library
+    if needs_library(metadata.size or 0):
         path = Path(hf_hub_download(file.repository, file.path, revision=commit, local_dir=into))
     else:
-        with download_client(constants.ENDPOINT, constants.HF_HUB_DOWNLOAD_TIMEOUT, build_hf_headers()) as client:
-            fetch_file(client, hf_hub_url(file.repository, file.path, revision=commit), path)
+        transfer(replace(file, revision=commit), path)
     return path, sha256
-
-
-def _sha256_in(etag: str) -> str:
-    return etag if _SHA256.fullmatch(etag) else ""
 
 
 def _cached(file: HubFile, revision: str, blob: str = "") -> Path | None:

@@ -17,61 +17,24 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Final
 
-import httpx
-
-from roost.cluster.errors import InvalidField, message_of
+from roost.cluster.errors import InvalidField
 from roost.cluster.model_spec import COMMAND, LLAMA_SERVER, ModelSpec
 from roost.cluster.models.hub_choice import Quantization, choose, has_tag, quantizations, source_of
-from roost.cluster.models.sources import HubFile, hub_file, needs_file_choice
+from roost.cluster.models.sources import hub_file, needs_file_choice
 from roost.service.files import SHARED, make_folder, write_file
 from roost.worker.checksums import short_digest
 from roost.worker.engines.command.command_line import preset_of
 from roost.worker.model_files.download.cached_files import cached_files
-from roost.worker.model_files.download.hub_access import TIMEOUT_S, Uninspected, hub_headers, hub_url, is_offline, rate_limit_s
-from roost.worker.redirects import redirect_hooks
+from roost.worker.model_files.download.hub_access import (
+    TIMEOUT_S,
+    Uninspected,
+    list_repository,
+)
 
 VERSION: Final = 2  # of a saved choice
 FOLDER: Final = "hub-names"
 RETRY_S: Final = 15.0
-MAX_PAGES: Final = 20  # of 1,000 files each
 RENEW_TIMEOUT_S: Final = 3.0  # a start without a network waits this long
-
-
-def list_repository(file: HubFile, environment: Mapping[str, str], timeout_s: float = TIMEOUT_S) -> dict[str, int]:
-    """Return the size of each file in a repository. Blocks. Raises Uninspected."""
-    if is_offline(environment):
-        raise Uninspected(f"the files of hf:{file.repository} cannot be listed while HF_HUB_OFFLINE is set")
-    first = hub_url(environment, f"api/models/{file.repository}/tree/{file.revision}")
-    query, sizes = b"recursive=true", dict[str, int]()
-    hooks = {"request": redirect_hooks(first, is_confined=True)}
-    try:
-        with httpx.Client(headers=hub_headers(environment), follow_redirects=True, timeout=timeout_s, event_hooks=hooks) as client:
-            for _ in range(MAX_PAGES):
-                response = _get(
-                    client, httpx.URL(first, query=query), timeout_s
-                )  # only the query of a next page is used, so the token stays here
-                if response.status_code in (401, 403, 404):
-                    raise Uninspected(
-                        f"hf:{file.repository} does not exist, or needs a token (HF_TOKEN, where Roost runs)", is_invalid=True
-                    )
-                sizes |= {str(each["path"]): int(each["size"]) for each in response.raise_for_status().json() if each["type"] == "file"}
-                if "next" not in response.links:
-                    break
-                query = httpx.URL(response.links["next"]["url"]).query
-    except (httpx.HTTPError, httpx.InvalidURL, OSError, ValueError, LookupError, TypeError) as error:
-        raise Uninspected(
-            f"the files of hf:{file.repository} cannot be listed at {hub_url(environment, '')} (HF_ENDPOINT): {message_of(error)}"
-        ) from error
-    return sizes
-
-
-def _get(client: httpx.Client, url: httpx.URL, timeout_s: float) -> httpx.Response:
-    """Send a request, and once more after a rate limit that ends within `timeout_s`."""
-    response = client.get(url)
-    if response.status_code == httpx.codes.TOO_MANY_REQUESTS and (wait_s := rate_limit_s(response.headers, 1)) <= timeout_s:
-        time.sleep(wait_s)
-        return client.get(url)
-    return response
 
 
 def choose_on_hub(source: str, environment: Mapping[str, str], earlier: Quantization | None = None) -> Quantization | None:

@@ -13,7 +13,6 @@ from contextlib import suppress
 from functools import lru_cache
 from pathlib import Path
 from typing import Final
-from urllib.parse import quote
 
 import httpx
 
@@ -28,7 +27,7 @@ from roost.worker.checksums import short_digest
 from roost.worker.model_files.convert.llama_shape import llama_shape
 from roost.worker.model_files.convert.model_config import UnsupportedModel
 from roost.worker.model_files.convert.pre_tokenizer import pre_tokenizer
-from roost.worker.model_files.download.hub_access import TIMEOUT_S, Uninspected, hub_headers, hub_url
+from roost.worker.model_files.download.hub_access import TIMEOUT_S, Uninspected, file_url, hub_headers
 from roost.worker.model_files.download.hub_names import choose_on_hub
 from roost.worker.redirects import RedirectRefused, async_redirect_hooks
 
@@ -160,8 +159,7 @@ async def read_from_web(environment: Mapping[str, str], source: str, count: int,
     """Read the start of a hub file or a URL. See `ReadStart`."""
     url, headers = source, {"Accept-Encoding": "identity", "Range": f"bytes=0-{count - 1}"}
     if source.startswith("hf:"):
-        file = hub_file(source)
-        url = hub_url(environment, f"{file.repository}/resolve/{file.revision}/{quote(file.path)}")
+        url = file_url(environment, hub_file(source))
         headers |= hub_headers(environment)
     try:
         hooks = async_redirect_hooks(url, is_confined=is_confined)

@@ -1,0 +1,64 @@
+"""Convert requests to and from the JSON of a recording. `state_json` has the rules of the format."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any, cast
+
+from roost.placement.queueing.fairness import Tenant
+from roost.placement.recording.state_json import Fields, Json, columns
+from roost.placement.request import GroupChoice, PlacementRequest
+
+
+def request_to_json(request: PlacementRequest) -> Fields:
+    tenant = request.tenant
+    optional: Fields = {
+        "priority": request.priority,
+        "prompt_tokens": request.prompt_tokens,
+        "max_tokens": request.max_tokens,
+        "deadline_s": request.deadline_s,
+        "may_queue": request.may_queue,
+        "background": request.is_background,
+        "continued": request.is_continued,
+        "asked_priority": request.requested_priority,
+        "excluded": sorted(request.excluded),
+        "prefix": request.prefix,
+        "prefix_bytes": request.prefix_bytes,
+        "session": request.session,
+        "adapter": request.adapter,
+        "lacking_adapter": sorted(request.lacking_adapter),
+        "failed_models": request.failed_models,
+        "group": request.group,
+        "tenant": None if tenant is None else (tenant.name, tenant.weight, tenant.max_queued),
+    }
+    return {"id": request.request_id, "model": request.model, **{key: value for key, value in optional.items() if value}}
+
+
+def request_from_json(value: Json) -> PlacementRequest:
+    fields = dict(cast("Mapping[str, Any]", value))
+    return PlacementRequest(
+        request_id=fields["id"],
+        model=fields["model"],
+        priority=fields.get("priority", 0),
+        prompt_tokens=fields.get("prompt_tokens", 0),
+        max_tokens=fields.get("max_tokens", 0),
+        deadline_s=fields.get("deadline_s", 0.0),
+        may_queue=fields.get("may_queue", False),
+        is_background=fields.get("background", False),
+        is_continued=fields.get("continued", False),
+        requested_priority=fields.get("asked_priority", 0),
+        excluded=frozenset(fields.get("excluded", ())),
+        prefix=tuple(fields.get("prefix", ())),
+        prefix_bytes=fields.get("prefix_bytes", 0),
+        session=fields.get("session", 0),
+        adapter=fields.get("adapter", ""),
+        lacking_adapter=frozenset(fields.get("lacking_adapter", ())),
+        failed_models=tuple(fields.get("failed_models", ())),
+        group=GroupChoice(group[0], group[1], group[2], tuple(group[3])) if (group := fields.get("group")) else None,
+        tenant=None if fields.get("tenant") is None else _tenant(fields["tenant"]),
+    )
+
+
+def _tenant(row: object) -> Tenant:
+    name, weight, max_queued = columns(row, "", 1.0, 0)
+    return Tenant(name=name, weight=weight, max_queued=max_queued)

@@ -1,0 +1,345 @@
+"""One GGUF model in its own llama.cpp server, which listens on loopback with an API key that only this worker knows."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import re
+import secrets
+import ssl
+from collections.abc import Awaitable, Mapping
+from contextlib import suppress
+from dataclasses import replace
+from functools import partial
+from pathlib import Path
+from typing import Final
+
+import httpx
+
+from roost.cluster.catalogue import ModelSpec
+from roost.cluster.chat import Prompt
+from roost.cluster.embedding import Embedding, Input
+from roost.cluster.errors import EngineFailed, InvalidField, ModelLoadFailed, NotServedHere, RoostError
+from roost.cluster.fingerprints import ADAPTER
+from roost.cluster.model_spec import AdapterFile
+from roost.relay.routes import CHAT, EMBEDDINGS, INFILL, MESSAGES, Route, Task
+from roost.service.gguf.header import CHAT_TEMPLATE, Header, read_header, read_shape
+from roost.worker.conversations.files import SlotFolder
+from roost.worker.conversations.store import ConversationStore
+from roost.worker.engines.adapter_model import NO_ADAPTERS, AdapterModel, ServesAdapters
+from roost.worker.engines.gguf.engine import GgufModel, draft_of, projector_of
+from roost.worker.engines.gguf.installed import ADOPT_ADVICE
+from roost.worker.engines.gguf.memory import full_attention_token_bytes, mtp_token_bytes, saved_state_bytes
+from roost.worker.engines.gguf.pooling import RANK, has_classifier, is_reranker, pooling_of, with_tasks
+from roost.worker.engines.gguf.settings import (
+    MTP,
+    batch_tokens_of,
+    cache_types_of,
+    checkpoint_tokens_of,
+    checkpoints_of,
+    host_override,
+    mtp_tokens_of,
+)
+from roost.worker.engines.interface import Events, Resume, Sampling
+from roost.worker.engines.logs import ModelLogs
+from roost.worker.engines.openai.dialects import LlamaServer
+from roost.worker.engines.openai.model import OpenAIModel
+from roost.worker.engines.openai.wire import route_of
+from roost.worker.engines.process.frames import Message, get_str
+from roost.worker.engines.process.launcher import ChildLauncher
+from roost.worker.engines.process.model_process import ModelProcess
+from roost.worker.engines.process.stall_detection import CHECK_S
+from roost.worker.engines.sizes import SizeReport, parse_sizes
+from roost.worker.engines.slots.calls import SlotCalls
+from roost.worker.engines.slots.pool import AdapterSlots
+from roost.worker.engines.slots.server_slots import ServerSlots, SlotLayout
+from roost.worker.engines.upstream.client import ServerOwner
+from roost.worker.engines.upstream.pool import CONNECT_TIMEOUT_S, ConnectionPool
+from roost.worker.engines.upstream.request_body import UpstreamBody
+from roost.worker.engines.upstream.server import Server
+from roost.worker.engines.upstream.watch import ServerWatch
+
+_UNREADABLE: Final = re.compile(r"error loading model: (?!(?:unable|failed) to allocate)")
+DRAFT_CONTEXT_TOKENS: Final = 1024  # of a restored conversation that a draft model sees; its guesses depend mostly on recent text
+KEY_BYTES: Final = 32
+MAX_WAIT_S: Final = 3600.0  # for one token; the stall detector handles hangs
+
+
+def adapter_fields(index: int | None) -> Mapping[str, object]:
+    """Return the request body fields that make llama-server apply LoRA adapter number `index`, or no adapter if that is None.
+
+    "No adapter" is sent as adapter 0 with scale 0. With an empty list, llama.cpp would reuse the previous adapter's KV cache.
+    """
+    return {"lora": [{"id": index or 0, "scale": 0.0 if index is None else 1.0}]}
+
+
+class LlamaServerModel(GgufModel, ServesAdapters, ServerOwner):
+    """A model served by a llama-server child process, accessed through an OpenAI-compatible client.
+
+    With embeddings enabled, llama.cpp cuts the text of an /infill to one small batch. So the two need different starts.
+    """
+
+    def __init__(
+        self,
+        spec: ModelSpec,
+        store: ConversationStore,
+        *,
+        stall_timeout_s: float,
+        logs: ModelLogs | None,
+        launcher: ChildLauncher,
+    ) -> None:
+        self._spec = spec
+        self._process = ModelProcess(spec, self, launcher, stall_timeout_s=stall_timeout_s, logs=logs or ModelLogs())
+        self._client: httpx.AsyncClient | None = None
+        self._upstream: OpenAIModel | None = None
+        self._store = store
+        self._embeds = self._generates_with_embeddings = True
+        self._is_reranker = self._has_pooling = False
+        self._folder: SlotFolder | None = None
+        self._slots: ServerSlots | None = None
+        self._adapter_models: dict[AdapterFile, OpenAIModel] = {}
+        self._loaded_adapters = NO_ADAPTERS
+        self.size_report: SizeReport = ()
+        self.rejected_adapters: Mapping[AdapterFile, str] = {}  # those that the server could not start with, and why
+
+    @property
+    def fingerprint(self) -> str:
+        return "engine=llama-server" if self._upstream is None else self._upstream.fingerprint
+
+    @property
+    def has_served(self) -> bool:
+        """Whether the model's measured GPU memory is final. Always False, because llama.cpp's buffers grow with longer prompts."""
+        return False
+
+    async def open(self, path: Path, weights_id: Awaitable[str], threads: int) -> None:
+        """Start the server and wait until the model is loaded. Raises ModelLoadFailed."""
+        key = secrets.token_urlsafe(KEY_BYTES)
+        try:
+            header = await asyncio.to_thread(read_header, path)
+            self._spec = with_tasks(self._spec, header, is_reranker=await asyncio.to_thread(is_reranker, path, header))
+            lacks_head = self._spec.options.get("pooling") == RANK and not await asyncio.to_thread(has_classifier, path)
+            draft_token_bytes = await asyncio.to_thread(_draft_token_bytes, self._spec, path, header)
+        except (ValueError, OSError) as error:
+            raise ModelLoadFailed(self._spec.name, f"{path}: {error}") from error
+        if lacks_head:
+            raise ModelLoadFailed(self._spec.name, f'{path}: options.pooling is "{RANK}", but a reranker needs a classification head')
+        self._is_reranker = self._spec.options.get("pooling") == RANK
+        try:
+            self._folder = folder = self._store.new_folder()
+        except OSError as error:
+            raise ModelLoadFailed(self._spec.name, f"cannot create a folder for its KV caches: {error}") from error
+        command = load_command(self._spec, path, header, threads)
+        self._has_pooling, self._generates_with_embeddings = bool(command["pooling"]), bool(command["embeds"])
+        self._embeds = self._has_pooling or (self._generates_with_embeddings if self._spec.embeds is None else self._spec.embeds)
+        try:
+            ready = await self._process.open({**command, "embeds": self._embeds, "key": key, "slot_folder": f"{folder.path}/"}, weights_id)
+        except ModelLoadFailed as error:
+            if self._spec.source.startswith("path:") and not self._spec.adapter_files and _UNREADABLE.search(error.why):
+                raise ModelLoadFailed(self._spec.name, f"{error.why}; {ADOPT_ADVICE}") from error
+            if self._spec.mmproj and "mtmd_init_from_file" in error.why:
+                fix = 'if it belongs to another model, move it away, or give a found model the setting options.mmproj=""'
+                raise ModelLoadFailed(self._spec.name, f"its projector {self._spec.mmproj} does not load; {fix} ({error.why})") from error
+            raise
+        address, self.size_report = get_str(ready, "address"), parse_sizes(get_str(ready, "sizes"))
+        self._client = httpx.AsyncClient(
+            base_url=address,
+            headers={"Accept-Encoding": "identity", "Authorization": f"Bearer {key}"},
+            timeout=httpx.Timeout(MAX_WAIT_S, connect=CONNECT_TIMEOUT_S),
+            limits=httpx.Limits(max_connections=None, max_keepalive_connections=self._spec.max_parallel),
+            trust_env=False,  # never use a proxy to reach the child
+            verify=ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT),  # the child uses no TLS, and reading the default CA certificates takes 20 ms
+        )
+        server = replace(Server.of(self._spec, source=f"{address}/v1#{self._spec.name}"), timeout_s=MAX_WAIT_S)
+        can_chat = bool(self._spec.options.get("chat_template") or header.metadata.get(CHAT_TEMPLATE))
+        dialect = LlamaServer(server, get_str(ready, "fingerprint"), header.vocabulary, can_chat=can_chat)
+        pool = ConnectionPool(address, (("authorization", f"Bearer {key}"),), shares_cores=not _is_on_gpu(self._spec))
+        files = self._spec.adapter_files
+        if files:
+            server = replace(server, fields=adapter_fields(None))
+        watch = ServerWatch(server, self._client)
+        if "pooling" not in self._spec.options:
+            lend = partial(self._process.lend_file, Path(get_str(ready, "borrowed_path")))
+            calls = SlotCalls(self._spec.name, folder, self._client, address, watch, lend)
+            self._slots = ServerSlots(self._spec.name, self._store, calls, _slot_layout(self._spec, header, draft_token_bytes))
+        cache_fingerprint = f"{dialect.fingerprint};speculative={MTP}" if mtp_tokens_of(self._spec) else dialect.fingerprint
+        slots = None if self._slots is None else AdapterSlots(self._slots, cache_fingerprint, server.fields)
+        self._upstream = OpenAIModel(self._spec, server, self._client, dialect, slots=slots, pool=pool, watch=watch)
+        self._upstream.set_owner(self)
+        for index, file in enumerate(files):
+            fields = adapter_fields(index)
+            slots = None if self._slots is None else AdapterSlots(self._slots, f"{cache_fingerprint};{ADAPTER}={file.digest}", fields)
+            self._adapter_models[file] = self._upstream.with_adapter(file.digest, fields, slots)
+        self._loaded_adapters = {file.name: file for file in files} or NO_ADAPTERS
+
+    @property
+    def loaded_adapters(self) -> Mapping[str, AdapterFile]:
+        return self._loaded_adapters
+
+    async def acquire_adapter(self, file: AdapterFile) -> AdapterModel | None:
+        """Return a handle to the LoRA adapter if the server started with it, else None. Raises ModelLoadFailed if llama.cpp rejected it."""
+        if file in self.rejected_adapters:
+            raise ModelLoadFailed(file.name, f"llama.cpp cannot load it into {self._spec.name}: {self.rejected_adapters[file]}")
+        if (upstream := self._adapter_models.get(file)) is None:
+            return None
+        if file.name not in self._loaded_adapters:
+            self._loaded_adapters = {**self._loaded_adapters, file.name: file}
+        return AdapterModel(upstream, release=None)
+
+    async def unload_adapter(self, name: str) -> bool:
+        """Stop reporting a LoRA adapter as loaded, and return whether it was. llama.cpp frees its memory only when the server exits."""
+        before = self._loaded_adapters
+        self._loaded_adapters = {other: file for other, file in before.items() if other != name}
+        return name in before
+
+    def generate(self, prompt: Prompt, sampling: Sampling, resume: Resume | None = None) -> Events:
+        self._check_task(route_of(prompt))
+        return self._running().generate(prompt, sampling, resume)
+
+    def embed(self, embedding: Embedding, request_id: str) -> Events:
+        self._check_task(EMBEDDINGS)
+        return self._running().embed(embedding, request_id)
+
+    def forward(self, request: UpstreamBody, request_id: str, resume: Resume | None) -> Events:
+        if self._adapter_models and request.route is MESSAGES:  # the catalogue may no longer list the adapters that this server has
+            raise NotServedHere(f"llama.cpp cannot select a LoRA adapter on {MESSAGES.path}", f"forward to {CHAT.path}")
+        self._check_task(request.route)
+        return self._running().forward(request, request_id, resume)
+
+    async def mode_for(self, prompt: Input | UpstreamBody) -> bool | None:
+        if isinstance(prompt, UpstreamBody):
+            route = prompt.route
+        elif isinstance(prompt, Embedding):
+            route = EMBEDDINGS
+        else:
+            route = CHAT
+        if not self._embeds:
+            must_switch = route is EMBEDDINGS
+        elif route is INFILL:
+            must_switch = await self._can_infill()
+        else:
+            must_switch = route.task is Task.GENERATE and not self._generates_with_embeddings
+        return not self._embeds if must_switch else None
+
+    async def _can_infill(self) -> bool:
+        """Ask the server whether the model has fill-in-the-middle tokens. It checks that before it reads the body."""
+        with suppress(httpx.HTTPError, RuntimeError):  # the request itself then finds out what is wrong
+            if self._client is not None and not self._has_pooling:
+                return (await self._client.post(INFILL.path)).status_code != httpx.codes.NOT_IMPLEMENTED
+        return False
+
+    def _check_task(self, route: Route) -> None:
+        """Raise InvalidField for a request that came before the file showed whether this is a reranker, and that it cannot serve."""
+        if route.task in ((Task.GENERATE, Task.EMBED) if self._is_reranker else (Task.RERANK,)):
+            what = "is a reranker; use /v1/rerank" if self._is_reranker else "is not a reranker"
+            raise InvalidField("model", f"{self._spec.name} does not support {route.task.value}: it {what}")
+
+    def _running(self) -> OpenAIModel:
+        if self._upstream is None:
+            raise self._process.failure()
+        return self._upstream
+
+    async def diagnose(self, error: RoostError | None) -> None:
+        """Raise an error that marks the model as crashed, if its process has died."""
+        if isinstance(error, EngineFailed) and await self._process.is_gone():
+            raise self._process.failure() from error
+
+    async def close(self) -> None:
+        try:
+            if self._slots is not None and self.is_open:
+                await self._slots.save_idle()
+        finally:
+            if self._slots is not None:
+                self._slots.close()
+            await super().close()
+            if self._client is not None:
+                await self._client.aclose()
+            if self._folder is not None:
+                self._folder.close()
+
+    # --- ProcessClient ---
+
+    def has_pending(self) -> bool:
+        if self._upstream is None:
+            return False
+        watch = self._upstream.watch
+        if watch.is_copying:  # a process that waits for its disk uses no CPU
+            return self._process.is_stopped()
+        return watch.has_side_call or (watch.silent_s >= CHECK_S and self._upstream.is_waiting)
+
+    def batch_s(self) -> float:
+        return 0.0 if self._slots is None else self._slots.token_s * batch_tokens_of(self._spec)
+
+    def receive(self, message: Message) -> None:
+        """Ignore a pipe message from the child process: once the model is loaded, llama-server responds only over HTTP."""
+
+    def fail_pending(self) -> None:
+        if self._upstream is not None:
+            self._upstream.abort()
+
+    def __repr__(self) -> str:
+        return f"<LlamaServerModel {self._process}>"
+
+
+def _is_on_gpu(spec: ModelSpec) -> bool:
+    return bool(spec.gpu_setup and spec.gpu_setup.devices)
+
+
+def _draft_token_bytes(spec: ModelSpec, path: Path, header: Header) -> int:
+    """Return the bytes per token of the KV cache of a draft model or MTP head, or 0. Blocking. Raises BadGguf, OSError."""
+    if (draft := draft_of(spec, path)) is not None:
+        return round(full_attention_token_bytes(read_shape(draft)))
+    return mtp_token_bytes(header) if mtp_tokens_of(spec) else 0
+
+
+def _slot_layout(spec: ModelSpec, header: Header, draft_token_bytes: int) -> SlotLayout:
+    checkpoint_tokens = checkpoint_tokens_of(spec, header)
+    # A model with checkpoints could not be cut back by a few tokens, and its checkpoints hold the drafter's cache.
+    lacks_draft_cache = ("draft" in spec.options or mtp_tokens_of(spec) > 0) and not checkpoint_tokens
+    return SlotLayout(
+        spec.max_parallel,
+        spec.total_context_tokens,
+        spec.context_tokens,
+        spec.context_limit,
+        partial(saved_state_bytes, header, cache_types_of(spec), checkpoints_of(spec, header), draft_token_bytes=draft_token_bytes),
+        checkpoint_tokens=checkpoint_tokens,
+        is_on_gpu=_is_on_gpu(spec),
+        draft_tokens=DRAFT_CONTEXT_TOKENS if lacks_draft_cache else 0,
+    )
+
+
+def load_command(spec: ModelSpec, path: Path, header: Header, threads: int) -> Message:
+    """Return the settings from which the child process builds llama.cpp's parameters."""
+    (keys, values), setup, pooling = cache_types_of(spec), spec.gpu_setup, pooling_of(spec, header)
+    # An image or an input must fit in one batch, and a small batch has too few tokens for each expert.
+    needs_whole_batch = pooling or spec.mmproj or header.get_int("expert_count")
+    batch_tokens = batch_tokens_of(spec, header)
+    if pooling:  # llama.cpp aborts while it loads an encoder whose batch does not divide among its slots
+        batch_tokens += -batch_tokens % spec.max_parallel
+    return {
+        "do": "load",
+        "path": str(path),
+        "mmproj": str(projector_of(spec, path) or ""),
+        "adapters": json.dumps([file.path for file in spec.adapter_files]),
+        "parallel": spec.max_parallel,
+        "context_tokens": spec.context_tokens,
+        "cache_tokens": spec.cache_tokens,
+        "checkpoints": checkpoints_of(spec, header),
+        "grows_context": spec.grows_context,
+        "batch_tokens": batch_tokens,
+        "may_shrink_batch": not (needs_whole_batch or "batch_tokens" in spec.options),
+        "threads": int(spec.options.get("threads", threads)),
+        "chat_template": str(spec.options.get("chat_template", "")),
+        "n_gpu_layers": int(spec.options.get("n_gpu_layers", 0 if spec.gpus == 0 else -1)) if setup is None else setup.layers,
+        "split": ",".join(map(str, setup.split if setup else ())),
+        "host_override": host_override(setup.host_experts if setup else ()),
+        "draft": str(draft_of(spec, path) or ""),
+        "draft_tokens": int(spec.options.get("draft_tokens", 0)),
+        "speculative": str(spec.options.get("speculative", "")),
+        "flash_attn": str(spec.options.get("flash_attn", "auto")),
+        "cache_type_k": keys,
+        "cache_type_v": values,
+        "pooling": pooling,
+        "size_limits": json.dumps(spec.size_limits),
+        # With embeddings enabled, llama.cpp crashes in a chat with an LFM2 model that has its own output layer.
+        "embeds": bool(pooling) or not (header.get_int("shortconv.l_cache") and "output.weight" in header.tensor_bytes),
+    }
