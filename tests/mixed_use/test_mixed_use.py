@@ -15,6 +15,7 @@ from stub_hub import stub_hub
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(1800), needs_xllamacpp]
 ROUNDS = 5
+SHORT_ROUNDS = 3
 
 
 def seeds():
@@ -23,7 +24,7 @@ def seeds():
 
 
 @pytest.mark.parametrize("seed", seeds())
-def test_every_request_ends_well_and_all_limits_hold(tmp_path, seed):
+def test_every_request_ends_well_and_all_limits_hold(tmp_path, pytestconfig, seed):
     kind = HybridCluster if seed % 2 else OneMachine
     has_gpus = random.Random(seed).random() < 0.5
     write_models(models := tmp_path / "models")
@@ -32,7 +33,7 @@ def test_every_request_ends_well_and_all_limits_hold(tmp_path, seed):
         run = Run(seed, deployment, plain)
         try:
             run.set_up()
-            for _ in range(ROUNDS):
+            for _ in range(SHORT_ROUNDS if pytestconfig.getoption("short_sweeps") else ROUNDS):
                 run.play_round()
             run.finish()
         except BaseException:

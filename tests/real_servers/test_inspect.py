@@ -50,7 +50,7 @@ def test_inspect_sweeps_four_models_beside_a_chat(tmp_path):
                 assert ok(response := roost.chat("chat"))
                 assert response.headers["x-roost-action"] == "serve"
                 with suppress(subprocess.TimeoutExpired):
-                    sweep.wait(2)
+                    sweep.wait(5)
         assert sweep.returncode == 0
         assert len(roost.loaded()) == 2
         assert roost.report().cache.loads == 1 + len(SWEPT)

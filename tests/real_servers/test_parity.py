@@ -152,7 +152,8 @@ def test_a_tiny_model_generates_the_same(roost, models, plain, name):
     assert ok(roost.chat(name))["choices"]
 
 
-@pytest.mark.parametrize("kind", ["dense", "sliding-window", "hybrid"])
+@pytest.mark.sweep(1)
+@pytest.mark.parametrize("kind", ["hybrid", "dense", "sliding-window"])
 def test_long_and_overlapping_answers_are_those_that_llama_cpp_gives_one_at_a_time(tmp_path, plain, kind):
     """The answers do not fit the cache together, so each is paused."""
     file = TINY_KINDS[kind](tmp_path / "m.gguf", trained=2048, only_words=True)

@@ -14,10 +14,10 @@ from roost.cli.local.preconditions import check_installed, checked_models
 from roost.cli.options import START, examples
 from roost.cli.subcommands.start_options import (
     Adopt,
-    RequireKeys,
     host_option,
     memory_option,
     port_option,
+    require_keys_option,
     state_dir_option,
     threads_option,
 )
@@ -76,7 +76,7 @@ def serve(
             "--print-unit", metavar="", help="Print a systemd user unit, or on macOS a launchd agent, that runs this command at login."
         ),
     ] = False,
-    require_keys: RequireKeys = False,
+    require_keys: Annotated[bool, require_keys_option()] = False,
     allow_pull: Annotated[
         bool, typer.Option("--allow-pull", metavar="", help="Let callers without a key add and remove hub models, as with `ollama pull`.")
     ] = False,

@@ -17,16 +17,11 @@ Adopt = Annotated[
         show_default=False,
     ),
 ]
-RequireKeys = Annotated[
-    bool,
-    typer.Option(
-        "--require-keys",
-        metavar="",
-        envvar="ROOST_GATEWAY_REQUIRE_KEYS",
-        show_envvar=False,
-        help="Reject callers without a key from `roost api-keys`, and let no other user manage Roost.",
-    ),
-]
+
+
+def require_keys_option(variable: str | None = None) -> object:
+    text = "Reject callers without a key from `roost api-keys`, and let no other user manage Roost."
+    return typer.Option("--require-keys", metavar="", envvar=variable, show_envvar=False, help=text)
 
 
 def memory_option(text: str) -> object:

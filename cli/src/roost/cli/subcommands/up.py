@@ -21,10 +21,10 @@ from roost.cli.runner import print_stderr, run
 from roost.cli.subcommands.start_options import (
     PORTS_PANEL,
     Adopt,
-    RequireKeys,
     host_option,
     memory_option,
     port_option,
+    require_keys_option,
     state_dir_option,
     threads_option,
 )
@@ -139,7 +139,7 @@ def up(
         ),
     ] = None,
     state_dir: Annotated[Path | None, state_dir_option("the database", "up-PORT")] = None,
-    require_keys: RequireKeys = False,
+    require_keys: Annotated[bool, require_keys_option("ROOST_GATEWAY_REQUIRE_KEYS")] = False,
     record: Annotated[
         Path | None,
         typer.Option(
