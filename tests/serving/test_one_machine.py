@@ -61,6 +61,21 @@ def test_a_truncated_file_is_not_listed_until_it_is_whole(served):
     eventually(lambda: "later" in served.models())
 
 
+def test_an_entrys_file_is_listed_once_it_has_been_written_to_its_end(tmp_path):
+    write_truncated(tmp_path / "m.gguf")
+    write_tiny_gguf(tmp_path / "good.gguf")
+    (tmp_path / "models.toml").write_text('[models.m]\nsource = "path:m.gguf"\n[models.good]\nsource = "path:good.gguf"\n')
+    with serving(tmp_path, tmp_path / "models.toml") as served:
+        eventually(lambda: served.models() == {"good"})
+        write_tiny_gguf(tmp_path / "m.gguf")
+        eventually(lambda: served.models() == {"good", "m"})
+
+        assert "--resume" not in served.roost("state")
+        served.roost("drain", "worker-1")
+        assert "--resume" in served.roost("state")
+        assert "--resume" in served.roost("top")
+
+
 def test_a_model_is_listed_again_once_a_bad_setting_is_reset(served):
     write_tiny_gguf(served.folder / "models/edited.gguf")
     eventually(lambda: "edited" in served.models())
@@ -119,6 +134,7 @@ def test_the_errors_of_a_server_that_keeps_failing_name_no_worker(tmp_path):
         for words, code in ((["before the first token"], 5), (["later", "--resume=never"], 1), (["later", "--timeout=5"], 1)):
             said = served.roost("generate", "m", *words, code=code)
             assert CLUSTER_WORDS.findall(said) == [], said
+        assert CLUSTER_WORDS.findall(served.complete("m").json()["error"]["message"]) == []
 
 
 def test_a_killed_pull_lists_nothing_and_the_next_one_lists_its_model_for_good(tmp_path):
@@ -135,7 +151,10 @@ def test_a_killed_pull_lists_nothing_and_the_next_one_lists_its_model_for_good(t
         with serving(tmp_path, tmp_path / "whole.gguf", **hub.environment(tmp_path)) as served:
             served.roost("models", "set", name, "limits.parallel=2")
             assert served.models() == {"whole"}
+            assert "incomplete" in served.roost("models", "show")
             hub.stalls_at = 0
+            assert served.complete(name).is_success
+            eventually(lambda: "incomplete" not in served.roost("models", "show"))
             served.roost("pull", f"hf:{name}")
         for file in (tmp_path / "store").glob("fetched-*/*.gguf"):
             file.unlink()

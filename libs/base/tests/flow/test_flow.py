@@ -522,6 +522,23 @@ def test_a_stream_with_resume_disabled_fails_with_the_text_so_far(trouble: AnEve
     assert (error.text, error.worker_id) == ("Hello", "a")
 
 
+@pytest.mark.parametrize(
+    ("trouble", "is_lost"),
+    [(WorkerLost("gone"), True), (declined(EngineFailed("m", "died")), False), (declined(InvalidField("x", "y")), False)],
+)
+def test_only_a_lost_worker_is_blamed_for_a_broken_stream(trouble, is_lost):
+    error = error_of(streaming(FlowConfig(20.0, resume=ResumePolicy.NEVER)).handle_event(trouble, 0.2))
+    assert str(error).startswith(f"{error.worker_id} ") is is_lost
+
+
+@pytest.mark.parametrize("names_workers", [True, False])
+def test_the_only_worker_that_was_tried_is_named_unless_that_is_switched_off(names_workers):
+    flow = flow_of(FlowConfig(20.0, max_attempts=1, names_workers=names_workers))
+    flow.handle_event(Decided(To("gpu-7")), 0.1)
+    error = error_of(flow.handle_event(declined(EngineFailed("m", "died")), 0.2))
+    assert ("gpu-7" in str(error)) is names_workers
+
+
 def test_a_stream_that_no_worker_can_resume_fails_with_the_text_so_far() -> None:
     error = error_of(streaming().handle_event(declined(InvalidField("x", "y")), 0.2))
     assert isinstance(error, GenerationInterrupted)

@@ -21,6 +21,7 @@ from roost.cli.output.tables import (
 )
 from roost.client.results import ClusterState, ModelSnapshot
 from roost.cluster.names import printable
+from roost.cluster.worker_state import Liveness
 
 
 def without_workers(rows: Table) -> Table:
@@ -28,10 +29,22 @@ def without_workers(rows: Table) -> Table:
     return without_columns(rows, ("WORKER",))
 
 
+def why_not_serving(state: ClusterState) -> str:
+    """Return why no request can start, or ""."""
+    live = [worker for worker in state.workers if worker.liveness is Liveness.LIVE]
+    if not live:
+        return "Not serving: starting, restarting or stuck; see the log"
+    if all(worker.state.is_draining for worker in live):
+        return f"Not serving: draining; `roost drain {live[0].state.node_id} --resume` ends that"
+    return ""
+
+
 def machine_view(state: ClusterState) -> Group:
     """Render the totals, the loaded models and their memory and, where applicable, tables of GPU memory and of stored models."""
     totals = f"{state.total_requests} requests · hit rate {state.cache_hit_rate:.1%} · {state.cold_starts} cold starts"
     parts: list[RenderableType] = [Text(f"{totals} · queue {state.total_queue_depth}{gpu_total_text(state)}")]
+    if problem := why_not_serving(state):
+        parts.append(Text(problem, style="red"))
     for worker in state.workers:
         used = size_text(worker.state.memory_used_bytes) if worker.state.memory_used_bytes else "0"
         parts.append(Text(f"Loaded: {residents_text(worker)}"))

@@ -65,7 +65,7 @@ def state(
                 await _watch(client, interval, as_json=as_json)
             else:
                 cluster = await client.state()
-                _show(cluster, await _view_of(client), as_json=as_json)
+                _show(cluster, await _view_of(client, as_json=as_json), as_json=as_json)
                 await _warn_of_outdated(client)
 
     run(main, as_json=as_json)
@@ -82,8 +82,8 @@ async def _warn_of_outdated(client: RoostClient) -> None:
             print_stderr(f"warning: behind revision {status.revision} of the configuration: {', '.join(truncate_names(behind))}")
 
 
-async def _view_of(client: RoostClient) -> Callable[[ClusterState], Group]:
-    return machine_view if await client.admin.is_one_machine() else state_view
+async def _view_of(client: RoostClient, *, as_json: bool) -> Callable[[ClusterState], Group]:
+    return machine_view if not as_json and await client.admin.is_one_machine() else state_view
 
 
 def _show(cluster: ClusterState, view: Callable[[ClusterState], Group], *, as_json: bool) -> None:
@@ -96,7 +96,7 @@ def _show(cluster: ClusterState, view: Callable[[ClusterState], Group], *, as_js
 async def _watch(client: RoostClient, interval_s: float, *, as_json: bool) -> None:
     """Print state updates until cancelled. Raise if the first call fails; report later disconnects once and reconnect."""
     console = console_for_stdout()
-    view = await _view_of(client)
+    view = await _view_of(client, as_json=as_json)
     with Live(console=console, auto_refresh=False, screen=False) as live:
         has_connected = is_disconnected = False
         while True:

@@ -23,9 +23,11 @@ from roost.cli.runner import print_json, print_stderr, run
 from roost.cli.subcommands.cluster_entries import Assignments, assigned, show_warnings, show_written, time_text
 from roost.cli.subcommands.model_changes import describe, follow, has_failed
 from roost.client.admin import AdminClient, uploaded_name
+from roost.client.client import RoostClient
 from roost.client.removal import find_entry, remove_model
 from roost.cluster.config_entries import API, BUILT_IN, FOUND, GROUP, MODEL, PENDING, WORKER, ConfigEntry
 from roost.cluster.errors import EditConflict, InvalidField, RoostError, UnknownEntry
+from roost.cluster.models.listing import listed
 from roost.cluster.models.sources import hub_source
 from roost.cluster.names import printable
 from roost.cluster.sizes import format_size
@@ -124,6 +126,8 @@ def show(
             description = await admin.describe(model) if model else DescribeModelResponse()
             missing = await _missing_uploads(admin, entries)
             is_one_machine = await admin.is_one_machine()
+            if not as_json:
+                entries = await _with_finished_pulls(client, entries)
         if as_json and name:
             print_json(entry_json(entries[0]) | ({"fits": list(map(fit_json, fits)), **description_json(description)} if model else {}))
         elif as_json:
@@ -158,6 +162,14 @@ def show(
         show_warnings(f"The coordinator lacks the uploaded files of {each}. See `roost database status`." for each in missing)
 
     run(main, as_json=as_json)
+
+
+async def _with_finished_pulls(client: RoostClient, entries: list[ConfigEntry]) -> list[ConfigEntry]:
+    """Return the entries without the mark of a killed pull, for those whose download a request has finished."""
+    if not any(entry.details.get(PENDING) for entry in entries):
+        return entries
+    whole = {each.model.name for each in listed(await client.models())}
+    return [replace(entry, details={**entry.details, PENDING: 0}) if entry.name in whole else entry for entry in entries]
 
 
 def _origin_text(entry: ConfigEntry, *, is_one_machine: bool) -> str:

@@ -78,7 +78,7 @@ def explain(
         if file is None:
             async with connection.client(timeout_s=timeout) as client:
                 decisions = await _fetch_decisions(client, request_id)
-                is_one_machine = await client.admin.is_one_machine()
+                is_one_machine = not as_json and await client.admin.is_one_machine()
         else:
             decisions = _decisions_from_file(file, request_id)
             is_one_machine = False

@@ -142,6 +142,7 @@ def generate(
     async def main() -> ExitCode:
         text = read_prompt(prompt)
         async with connection.client(timeout_s=min(timeout, 10.0)) as client:
+            client.names_workers = as_json or not await client.admin.is_one_machine()
             model_input = Chat((ChatMessage("user", text),)) if chat else text
             generation = await in_any_case(
                 client, model, lambda name: stream_text(client, name, model_input, options, is_shown=not as_json, is_explained=verbose)

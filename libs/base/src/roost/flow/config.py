@@ -72,6 +72,7 @@ class FlowConfig:
     - `path`: the URL path of a forwarded request.
     - `unfit_models`: if the request names a group, its models that cannot serve it.
     - `background_wait_s`: above 0 for a background request: how long after its arrival it may still queue.
+    - `names_workers`: an error says which worker failed. That says nothing on one machine.
     """
 
     timeout_s: float
@@ -86,6 +87,7 @@ class FlowConfig:
     path: str = ""
     unfit_models: tuple[str, ...] = ()
     background_wait_s: float = 0.0
+    names_workers: bool = True
 
     def __post_init__(self) -> None:
         if not 0 < self.timeout_s <= MAX_TIMEOUT_S:

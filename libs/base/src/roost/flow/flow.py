@@ -398,7 +398,7 @@ class Flow(Generic[TargetT, DecisionT]):
 
         The request gets MAX_RESUMES extra attempts, which is usually enough to keep retrying until its deadline.
         """
-        self._failures = self._failures or WorkerFailures(self._config.max_attempts)
+        self._failures = self._started_failures()
         self._failures.limit = self._config.max_attempts + MAX_RESUMES
         assert self._decision is not None  # noqa: S101  # a worker was called
         self._lost_worker = self._decision.worker_id
@@ -410,12 +410,15 @@ class Flow(Generic[TargetT, DecisionT]):
             self._failures.record_broken_stream(self._transcript.relayed_tokens or self._transcript.tokens.count)
         return self._exclude_worker(event, now)
 
+    def _started_failures(self) -> WorkerFailures:
+        return self._failures or WorkerFailures(self._config.max_attempts, names_workers=self._config.names_workers)
+
     def _exclude_worker(self, event: FlowEvent[DecisionT] | None, now: float) -> Effect[TargetT, DecisionT]:
         assert self._decision is not None  # noqa: S101  # a worker was called
         if isinstance(event, WorkerRejected) and isinstance(event.error, Preempted):
             self._cause = event.error
             return self._back_off(0.0, now)
-        failures = self._failures = self._failures or WorkerFailures(self._config.max_attempts)
+        failures = self._failures = self._started_failures()
         worker_id = self._decision.worker_id
         if isinstance(event, WorkerRejected) and event.kind is FailureKind.MODEL_FAILED:
             failures.record_model_failure(self._decision.model, Failure(worker_id, str(event.error)))
@@ -451,7 +454,7 @@ class Flow(Generic[TargetT, DecisionT]):
 
     def _fail(self, event: FlowEvent[DecisionT] | None, _: float) -> Fail:
         assert isinstance(event, SchedulerRejected | WorkerRejected)  # noqa: S101  # guaranteed by TABLE
-        return self._failed(event.error)
+        return self._failed(event.error, is_rejection=isinstance(event, WorkerRejected))
 
     def _time_out_queued(self, event: FlowEvent[DecisionT] | None, now: float) -> Fail:
         """End a request that is at its deadline before it has a worker. A background request gets the error of its wait limit."""
@@ -480,13 +483,13 @@ class Flow(Generic[TargetT, DecisionT]):
         is_lost = self._failures.was_worker_lost
         return Fail(GenerationInterrupted(last.who, last.why, tokens, self._transcript.relayed_tokens, is_worker_lost=is_lost))
 
-    def _failed(self, error: RoostError) -> Fail:
+    def _failed(self, error: RoostError, *, is_rejection: bool = False) -> Fail:
         """Fail with `error`. After the first token, wrap it in GenerationInterrupted with the output so far."""
         transcript, decision = self._transcript, self._decision
         if decision is None or not transcript.has_output:
             return Fail(error)
         tokens, is_timeout = transcript.tokens.unpacked(), is_deadline_miss(error)
-        is_lost = self._failures is None or self._failures.was_worker_lost
+        is_lost = not is_rejection and (self._failures is None or self._failures.was_worker_lost)
         count = transcript.relayed_tokens
         interrupted = GenerationInterrupted(decision.worker_id, str(error), tokens, count, is_timeout=is_timeout, is_worker_lost=is_lost)
         interrupted.__cause__ = error

@@ -108,6 +108,7 @@ class WorkerFailures:
         "_engine_failures",
         "_last_retry_after_s",
         "_latest",
+        "_names_workers",
         "_rejections",
         "_worker_error",
         "exclusions",
@@ -116,7 +117,8 @@ class WorkerFailures:
         "limit",
     )
 
-    def __init__(self, limit: int) -> None:
+    def __init__(self, limit: int, *, names_workers: bool = True) -> None:
+        self._names_workers = names_workers
         self.limit = limit
         self.failures: list[Failure] = []
         self.exclusions: dict[str, FailureKind] = {}
@@ -226,9 +228,7 @@ class WorkerFailures:
     def no_worker_error(self, last: str) -> NoWorkerTookIt:
         """Build the error that lists every failed attempt at the request. `last` explains why there is no further attempt."""
         retry_after_s = self._last_retry_after_s if self._busy == self.count else 0.0
-        is_one_worker = len({failure.who for failure in self.failures}) == 1
-        names_workers = not (is_one_worker and self._rejections.issuperset(self.failures))
-        return NoWorkerTookIt(self.failures, last, retry_after_s, names_workers=names_workers)
+        return NoWorkerTookIt(self.failures, last, retry_after_s, names_workers=self._names_workers)
 
     def __repr__(self) -> str:
         return f"<WorkerFailures {self.count}/{self.limit}, without {', '.join(sorted(self.exclusions)) or '-'}>"

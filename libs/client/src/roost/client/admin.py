@@ -28,6 +28,7 @@ from roost.v1 import admin_pb2 as wire
 from roost.v1.admin_pb2_grpc import AdminStub
 from roost.v1.records_pb2 import RecordFilter
 
+ONE_MACHINE_S: Final = 2.0
 WRITE_TIMEOUT_S: Final = 60.0  # a write may wait for a model's metadata and for the workers
 FIT_TIMEOUT_S: Final = 15.0  # the coordinator waits 10 s for the workers
 TRANSFER_TIMEOUT_S: Final = 86_400.0
@@ -149,10 +150,11 @@ class AdminClient:
         return response
 
     async def is_one_machine(self) -> bool:
-        """Return whether this is `roost serve`. False if that cannot be told."""
+        """Return whether this is `roost serve`. False if that cannot be told within 2 s, since a sidecar may serve the caller."""
         try:
-            return (await self.status()).is_one_machine
-        except RoostError:
+            async with asyncio.timeout(ONE_MACHINE_S):
+                return (await self.status()).is_one_machine
+        except (RoostError, TimeoutError):
             return False
 
     async def logs(self, model: str) -> dict[str, str]:

@@ -54,6 +54,8 @@ async def add_model(
         return name, await _add(admin, source, is_pending=is_pending)
     if known == name and (missing := [alias for alias in aliases if alias not in owners]):
         await _add_aliases(admin, owners[name], missing)
+    if not is_pending:
+        await _confirm(client, known, on_behalf_of)  # a killed pull may have added it
     return known, None
 
 

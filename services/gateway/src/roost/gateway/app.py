@@ -79,7 +79,7 @@ async def gateway(  # noqa: PLR0915 - it only connects the parts
 
     HTTP and gRPC requests share one grace period: `stop_grace_s`, or else `settings.drain_timeout_s`. Those still open after it end with
     ServerStopping. With `grpc_host`, gRPC listens there and only HTTP on `settings.host`. Its /metrics also has `other_metrics`.
-    `is_one_machine` gives it the console of `roost serve`.
+    `is_one_machine` gives it the console and the messages of `roost serve`.
 
     Raises CannotStart if a port is taken or a TLS file cannot be read. The cluster need not be reachable at startup.
     """
@@ -97,7 +97,7 @@ async def gateway(  # noqa: PLR0915 - it only connects the parts
     dial = partial(open_native_channel, tls=settings.cluster_tls) if settings.front == "native" else None
     async with contextlib.AsyncExitStack() as stack:
         client = await stack.enter_async_context(
-            RoostClient(settings.cluster, tls=settings.cluster_tls, dial_worker=dial, dial_decider=dial)
+            RoostClient(settings.cluster, tls=settings.cluster_tls, dial_worker=dial, dial_decider=dial, names_workers=not is_one_machine)
         )
         spans = stack.enter_context(export_spans("gateway"))
         models = ModelDirectory(client, time.monotonic)

@@ -136,8 +136,9 @@ class ModelRecipes:
         await resample([path for name in names if name in self._wanted for path in self._wanted[name].facts.versions])
 
     def check_missing_files(self) -> bool:
-        """Read the user's files that were missing or unreadable, and have changed since. Return whether there were any."""
-        local = (recipe for recipe in self._wanted.values() if recipe.facts.file is None and recipe.entry.source.startswith("path:"))
+        """Read the user's files that were missing, unreadable or damaged, and have changed since. Return whether there were any."""
+        unusable = (recipe for name, recipe in self._wanted.items() if recipe.facts.file is None or name in self._damaged)
+        local = (recipe for recipe in unusable if recipe.entry.source.startswith("path:"))
         lacking = islice((recipe for recipe in local if recipe.entry.has_file), MAX_POLLED)
         changed = [recipe.entry.name for recipe in lacking if have_changed(recipe.facts.versions)]
         for name in changed:

@@ -66,14 +66,19 @@ def hub_headers(environment: Mapping[str, str]) -> dict[str, str]:
 
 
 def list_repository(
-    file: HubFile, environment: Mapping[str, str], timeout_s: float = TIMEOUT_S, headers: Mapping[str, str] | None = None
+    file: HubFile,
+    environment: Mapping[str, str],
+    timeout_s: float = TIMEOUT_S,
+    *,
+    headers: Mapping[str, str] | None = None,
+    is_confined: bool = True,
 ) -> dict[str, int]:
     """Return the size of each file in a repository. Blocks. Raises Uninspected."""
     if is_offline(environment):
         raise Uninspected(f"the files of hf:{file.repository} cannot be listed while HF_HUB_OFFLINE is set")
     first = hub_url(environment, f"api/models/{file.repository}/tree/{quote(file.revision, safe='')}")
     query, sizes = b"recursive=true", dict[str, int]()
-    hooks = {"request": redirect_hooks(first, is_confined=True)}
+    hooks = {"request": redirect_hooks(first, is_confined=is_confined)}
     headers = headers or hub_headers(environment)
     try:
         with httpx.Client(headers=headers, follow_redirects=True, timeout=timeout_s, event_hooks=hooks) as client:

@@ -30,6 +30,7 @@ from roost.worker.model_files.download.http_download import (
     request_hooks,
 )
 from roost.worker.model_files.download.hub_access import file_url, list_repository
+from roost.worker.model_files.fetch_job import CONFINED_VARIABLE
 
 _NOT_FOUND: Final = 404
 _TOO_MANY_REQUESTS: Final = 429
@@ -90,7 +91,8 @@ def sha256_in(etag: str) -> str:
 
 def top_level_files(repository: HubFile) -> list[str]:
     """Return the names of the files that are in no folder. Raises Uninspected."""
-    sizes = list_repository(repository, os.environ, headers=build_hf_headers())
+    is_confined = bool(os.environ.get(CONFINED_VARIABLE))
+    sizes = list_repository(repository, os.environ, constants.HF_HUB_DOWNLOAD_TIMEOUT, headers=build_hf_headers(), is_confined=is_confined)
     return [name for name in sizes if "/" not in name]
 
 
