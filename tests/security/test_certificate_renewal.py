@@ -6,12 +6,12 @@ import json
 import os
 import signal
 import ssl
-import subprocess
 import sys
 import time
 from contextlib import ExitStack
 from pathlib import Path
 
+import fork_server
 import httpx
 import pytest
 from foreground import Foreground, eventually
@@ -28,7 +28,7 @@ ENVIRONMENT = clean_environment() | {f"ROOST_{service}_METRICS_PORT": "0" for se
 
 
 def roost(*words):
-    done = subprocess.run([*ROOST, *words], env=ENVIRONMENT, capture_output=True, text=True, timeout=HANG_TIMEOUT_S, check=False)
+    done = fork_server.run("roost.cli", *words, environment=ENVIRONMENT)
     return json.loads(done.stdout) if done.returncode == 0 and "--json" in words else done.returncode == 0
 
 

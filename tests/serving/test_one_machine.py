@@ -64,7 +64,7 @@ def test_a_truncated_file_is_not_listed_until_it_is_whole(served):
 def test_an_entrys_file_is_listed_once_it_has_been_written_to_its_end(tmp_path):
     write_truncated(tmp_path / "m.gguf")
     write_tiny_gguf(tmp_path / "good.gguf")
-    (tmp_path / "models.toml").write_text('[models.m]\nsource = "path:m.gguf"\n[models.good]\nsource = "path:good.gguf"\n')
+    (tmp_path / "models.toml").write_text("".join(f'[models.{name}]\nsource = "path:{tmp_path}/{name}.gguf"\n' for name in ("m", "good")))
     with serving(tmp_path, tmp_path / "models.toml") as served:
         eventually(lambda: served.models() == {"good"})
         write_tiny_gguf(tmp_path / "m.gguf")
@@ -93,7 +93,7 @@ def test_a_request_for_a_skipped_file_gets_the_reason(served):
 
 def test_commands_name_no_worker(served):
     def said(*words):
-        done = subprocess.run([*ROOST, *words], env=served.environment, capture_output=True, text=True, check=False)
+        done = served.run(*words)
         return done.stdout + done.stderr
 
     served.hub.publish("org/words-GGUF", "words-Q8_0.gguf", (served.folder / "models/good.gguf").read_bytes())

@@ -10,6 +10,7 @@ from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Self, TypeVar
 
+import fork_server
 from hang_timeout import HANG_TIMEOUT_S
 
 T = TypeVar("T")
@@ -25,11 +26,18 @@ def eventually(check: Callable[[], T], timeout_s: float = HANG_TIMEOUT_S) -> T:
 
 
 class Foreground:
-    """A command whose output goes to a file. Leaving the `with` block stops it with SIGTERM."""
+    """A command whose output goes to a file. Leaving the `with` block stops it with SIGTERM.
 
-    def __init__(self, command: Sequence[str], output: Path, environment: Mapping[str, str]) -> None:
+    With `is_forked`, a `python -m MODULE` command starts from the fork server, which saves its imports.
+    """
+
+    def __init__(self, command: Sequence[str], output: Path, environment: Mapping[str, str], *, is_forked: bool = False) -> None:
         self.output = output
+        self.process: subprocess.Popen[bytes] | fork_server.Program
         with output.open("wb") as file:
+            if is_forked:
+                self.process = fork_server.start(*command[2:], log=file, environment=environment, folder=output.parent)
+                return
             self.process = subprocess.Popen(
                 command, stdin=subprocess.DEVNULL, stdout=file, stderr=file, env=environment, cwd=output.parent, start_new_session=True
             )

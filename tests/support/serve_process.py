@@ -1,9 +1,9 @@
 """Run `roost serve` or `roost up` as a real process."""
 
-import subprocess
 import sys
 from contextlib import contextmanager
 
+import fork_server
 import httpx
 import psutil
 from foreground import Foreground
@@ -29,8 +29,11 @@ class Served:
     def models(self):
         return {each["id"] for each in self.http.get("/models").json()["data"]}
 
+    def run(self, *words):
+        return fork_server.run("roost.cli", *map(str, words), environment=self.environment)
+
     def roost(self, *words, code=0):
-        done = subprocess.run([*ROOST, *words], env=self.environment, capture_output=True, text=True, timeout=HANG_TIMEOUT_S, check=False)
+        done = self.run(*words)
         assert done.returncode == code, done.stdout + done.stderr
         if code and done.stderr:
             return done.stderr
@@ -42,13 +45,13 @@ def flags(folder):
 
 
 @contextmanager
-def running(folder, command, **variables):
+def running(folder, command, *, is_forked=False, **variables):
     port, coordinator = free_gateway_port(), free_port()
     environment = clean_environment() | {"ROOST_MODELS_DIR": str(folder / "store"), "ROOST_COORDINATOR": f"127.0.0.1:{coordinator}"}
     environment |= {name: str(folder / "absent") for name in ("OLLAMA_MODELS", "LLAMA_CACHE")}  # not this machine's own models
     words = [*map(str, command), f"--coordinator-port={coordinator}", f"--{'gateway-' * ('up' in command)}port={port}"]
     with (
-        Foreground(words, folder / "output", environment | variables) as server,
+        Foreground(words, folder / "output", environment | variables, is_forked=is_forked) as server,
         httpx.Client(base_url=f"http://127.0.0.1:{port}/v1", timeout=HANG_TIMEOUT_S, trust_env=False) as http,
     ):
         server.printed("Ready")
@@ -56,4 +59,4 @@ def running(folder, command, **variables):
 
 
 def serving(folder, *words, **variables):
-    return running(folder, [*ROOST, "serve", *words, *flags(folder)], **variables)
+    return running(folder, [*ROOST, "serve", *words, *flags(folder)], is_forked=True, **variables)

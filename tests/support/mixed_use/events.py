@@ -2,12 +2,11 @@
 
 import shutil
 import signal
-import subprocess
 import time
 from contextlib import suppress
 
+import fork_server
 import psutil
-from hang_timeout import HANG_TIMEOUT_S
 from stand_in_gpus import MB
 
 from mixed_use.apis import UNREACHABLE
@@ -64,8 +63,7 @@ def edit_entry(run, rng):
 
 def _roost(run, *words):
     deployment = run.deployment
-    command = deployment.command(*words)
-    done = subprocess.run(command, env=deployment.environment, capture_output=True, text=True, timeout=HANG_TIMEOUT_S, check=False)
+    done = fork_server.run("roost.cli", *map(str, words), environment=deployment.environment)
     assert done.returncode == 0, f"roost {words}: {done.stdout}{done.stderr}"
 
 

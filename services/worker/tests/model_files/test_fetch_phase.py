@@ -47,9 +47,7 @@ def catalogue(hub, tmp_path):
 async def cluster(folder, catalogue, count, **settings):
     """Run workers w0, w1, ..., each with its own models folder. Yield the workers and the coordinator's port."""
     async with contextlib.AsyncExitStack() as stack:
-        port = (
-            await stack.enter_async_context(coordinator(CoordinatorSettings(host="127.0.0.1", port=0, metrics_port=0, recipes="")))
-        ).port
+        port = (await stack.enter_async_context(coordinator(CoordinatorSettings(host="127.0.0.1", port=0, metrics_port=0, plans="")))).port
         workers = []
         for name in (f"w{number}" for number in range(count)):
             (folder / name).mkdir()
