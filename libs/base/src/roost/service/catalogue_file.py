@@ -126,6 +126,10 @@ class CatalogueFile:
         seen, self._seen = self._seen, self._current_version()
         return self._has_additions or (self._seen == seen and seen not in (None, self._version))
 
+    def is_stale(self) -> bool:
+        """Return whether the file or its folders differ from what was last read, without waiting for them to be stable. Blocks."""
+        return self._current_version() not in (None, self._version)
+
     def adopt(self, specs: Sequence[ModelSpec]) -> None:
         """Add models that were discovered on external model servers. They appear in the next `read()`; the file wins a name conflict."""
         self._adopted, self._has_additions = specs, True

@@ -64,6 +64,13 @@ class CatalogueReload:
             self._driver.catalogue_changed()
         return await asyncio.to_thread(self._file.has_changed)
 
+    async def catch_up(self) -> None:
+        """Reload the file now if it has changed. Another process may have noticed a new model before this one's next poll."""
+        async with self._reloading:  # a reload in progress may bring the change
+            is_stale = await asyncio.to_thread(self._file.is_stale)
+        if is_stale:
+            await self()
+
     def report_again(self, names: Collection[str]) -> None:
         """Send the schedulers a new verdict on these models, whose entries have not changed."""
         for name in names:

@@ -191,6 +191,8 @@ class ClusterModels:
         if self._settings.cluster_models == "off":
             return "it runs with --cluster-models off"
         entry = ConfigEntry(wire.kind, wire.name, wire.settings_json, wire.details_json)
+        if overrides_model(entry) and entry.name not in self._file.catalogue.all_names:
+            await self._reload.catch_up()
         others = [each for each in self._cluster.entries if (each.kind, each.name) != (entry.kind, entry.name)]
         catalogue, refusals = await asyncio.to_thread(self._file.overlay, [*others, entry])
         if entry.name in refusals:
