@@ -1,5 +1,6 @@
 """What the commands and the API of `roost serve` say about models that work and ones that do not. The hub is a stand-in."""
 
+import asyncio
 import os
 import re
 import subprocess
@@ -8,9 +9,16 @@ import sys
 import pytest
 from engine_subjects import needs_xllamacpp
 from foreground import eventually
+from hang_timeout import HANG_TIMEOUT_S
 from serve_process import ROOST, serving
+from server_worker import worker_with
 from stub_hub import stub_hub
 from tiny_gguf import write_tiny_gguf
+
+from roost.client import RoostClient
+from roost.cluster.config_entries import MODEL
+from roost.coordinator.app import coordinator
+from roost.coordinator.settings import CoordinatorSettings
 
 pytestmark = [pytest.mark.slow, needs_xllamacpp, pytest.mark.xdist_group("one-machine")]
 CLUSTER_WORDS = re.compile(r"(?<!_)worker|coordinator|catalogue|cluster|scheduler|replica|operator", re.IGNORECASE)  # but in codes
@@ -85,6 +93,21 @@ def test_a_model_is_listed_again_once_a_bad_setting_is_reset(served):
     eventually(lambda: "edited" in served.models())
 
 
+async def test_a_new_file_takes_settings_if_only_the_coordinator_has_noticed_it(tmp_path):
+    """Each polls the folder by itself. In this process, neither does."""
+    (folder := tmp_path / "own").mkdir()
+    write_tiny_gguf(folder / "old.gguf")
+    settings = CoordinatorSettings(host="127.0.0.1", port=0, metrics_port=0, models=folder, database=str(tmp_path / "roost.db"))
+    async with coordinator(settings, warmup_s=0) as scheduler, RoostClient(f"127.0.0.1:{scheduler.port}") as client:
+        link = {"coordinator_host": "127.0.0.1", "coordinator_port": scheduler.port, "state_dir": tmp_path / "state"}
+        async with worker_with(tmp_path, None, models=folder, **link), asyncio.timeout(HANG_TIMEOUT_S):
+            while not (await client.admin.status()).subscribers:  # noqa: ASYNC110
+                await asyncio.sleep(0.02)
+            write_tiny_gguf(folder / "new.gguf")
+            await scheduler.reload()
+            assert (await client.admin.put(MODEL, "new", {"idle_unload_s": 300})).entry.workers == ("w1",)
+
+
 def test_a_request_for_a_skipped_file_gets_the_reason(served):
     response = served.complete("split")
     assert response.status_code == 404
@@ -137,7 +160,8 @@ def test_the_errors_of_a_server_that_keeps_failing_name_no_worker(tmp_path):
         assert CLUSTER_WORDS.findall(served.complete("m").json()["error"]["message"]) == []
 
 
-def test_a_killed_pull_lists_nothing_and_the_next_one_lists_its_model_for_good(tmp_path):
+@pytest.mark.parametrize("finisher", ["request", "pull", "serve"])
+def test_a_killed_pull_lists_nothing_and_what_finishes_it_lists_its_model_for_good(tmp_path, finisher):
     content = write_tiny_gguf(tmp_path / "whole.gguf", blocks=40).read_bytes()
     name = "org/m-GGUF:Q8_0"
     with stub_hub() as hub:
@@ -153,9 +177,14 @@ def test_a_killed_pull_lists_nothing_and_the_next_one_lists_its_model_for_good(t
             assert served.models() == {"whole"}
             assert "incomplete" in served.roost("models", "show")
             hub.stalls_at = 0
-            assert served.complete(name).is_success
-            eventually(lambda: "incomplete" not in served.roost("models", "show"))
-            served.roost("pull", f"hf:{name}")
+            if finisher == "request":
+                assert served.complete(name).is_success
+                eventually(lambda: "incomplete" not in served.roost("models", "show"))
+            elif finisher == "pull":
+                served.roost("pull", f"hf:{name}")
+        if finisher == "serve":
+            with serving(tmp_path, f"hf:{name}", **hub.environment(tmp_path)) as served:
+                assert "incomplete" not in served.roost("models", "show")
         for file in (tmp_path / "store").glob("fetched-*/*.gguf"):
             file.unlink()
         with serving(tmp_path, tmp_path / "whole.gguf", **hub.environment(tmp_path)) as served:

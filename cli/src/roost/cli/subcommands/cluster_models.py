@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 import time
-from collections.abc import Container, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
@@ -23,11 +23,9 @@ from roost.cli.runner import print_json, print_stderr, run
 from roost.cli.subcommands.cluster_entries import Assignments, assigned, show_warnings, show_written, time_text
 from roost.cli.subcommands.model_changes import describe, follow, has_failed
 from roost.client.admin import AdminClient, uploaded_name
-from roost.client.client import RoostClient
 from roost.client.removal import find_entry, remove_model
 from roost.cluster.config_entries import API, BUILT_IN, FOUND, GROUP, MODEL, PENDING, WORKER, ConfigEntry
 from roost.cluster.errors import EditConflict, InvalidField, RoostError, UnknownEntry
-from roost.cluster.models.listing import listed
 from roost.cluster.models.sources import hub_source
 from roost.cluster.names import printable
 from roost.cluster.sizes import format_size
@@ -126,7 +124,6 @@ def show(
             description = await admin.describe(model) if model else DescribeModelResponse()
             missing = await _missing_uploads(admin, entries)
             is_one_machine = await admin.is_one_machine()
-            incomplete = await _incomplete_pulls(client, entries)
         if as_json and name:
             print_json(entry_json(entries[0]) | ({"fits": list(map(fit_json, fits)), **description_json(description)} if model else {}))
         elif as_json:
@@ -140,7 +137,7 @@ def show(
             is_own = entry.settings and entry.origin not in (FOUND, BUILT_IN) and not entry.details.get("overrides")
             text = entries_text({entry.name: entry.settings}, f"{entry.kind}s") if is_own else settings_text(entry.name, description)
             file = [f"# file: {description.file}"] if description.file else []
-            origin = _origin_text(entry, incomplete, is_one_machine=is_one_machine)
+            origin = _origin_text(entry, is_one_machine=is_one_machine)
             verdicts = _verdicts(entry, is_one_machine=is_one_machine)
             settings = "\n".join([f"# origin: {origin}{changed}", *file, text, *verdicts]).strip()
             print(printable("\n".join([settings, *fit_lines(fits, is_one_machine=is_one_machine)])))
@@ -153,9 +150,7 @@ def show(
                 else:
                     cells = [str(len(each)) if entry.workers or entry.refusals else "-" for each in (entry.workers, entry.refusals)]
                 size_bytes = entry.details.get("file_bytes") or entry.details.get("size_bytes", 0)
-                rows.add_row(
-                    entry.name, _origin_text(entry, incomplete, is_one_machine=is_one_machine), source, size_text(size_bytes), *cells
-                )
+                rows.add_row(entry.name, _origin_text(entry, is_one_machine=is_one_machine), source, size_text(size_bytes), *cells)
             console_for_stdout().print(rows)
             show_warnings(
                 f"The last change of {each.name} failed; see `roost models show {each.name}`." for each in entries if has_failed(each)
@@ -165,18 +160,10 @@ def show(
     run(main, as_json=as_json)
 
 
-async def _incomplete_pulls(client: RoostClient, entries: Sequence[ConfigEntry]) -> set[str]:
-    """Return the models whose pull was killed, unless a request has finished their download since."""
-    pending = {entry.name for entry in entries if entry.details.get(PENDING)}
-    if not pending:
-        return pending
-    return pending - {each.model.name for each in listed(await client.models())}
-
-
-def _origin_text(entry: ConfigEntry, incomplete: Container[str], *, is_one_machine: bool) -> str:
+def _origin_text(entry: ConfigEntry, *, is_one_machine: bool) -> str:
     if entry.details.get("overrides"):
         return f"{FOUND}, with settings"
-    if entry.name in incomplete:
+    if entry.details.get(PENDING):
         return "incomplete pull"
     if is_one_machine:
         return {API: "added", WORKER: "adopted"}.get(entry.origin, entry.origin)

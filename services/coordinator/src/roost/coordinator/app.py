@@ -18,6 +18,7 @@ from roost.cluster.errors import DatabaseUnavailable, NotLeading
 from roost.cluster.view import ClusterView
 from roost.console.pages import console
 from roost.coordinator.admin.config import ClusterConfig
+from roost.coordinator.admin.pulls import complete_pulls
 from roost.coordinator.admin.records_servicer import RecordsServicer
 from roost.coordinator.admin.servicer import ConfigServicer
 from roost.coordinator.admin.uploads import Uploads
@@ -124,6 +125,7 @@ async def coordinator(
                     parts.shadow_decisions.run(),
                     parts.config.run(is_alone=settings.is_alone),
                     parts.admin.run(),
+                    complete_pulls(parts.config, events.shell.view),
                     parts.records.run(),
                     *(election.run() for election in elections),
                     service_metrics.measure_event_loop_lag(),

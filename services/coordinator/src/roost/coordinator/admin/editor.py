@@ -9,12 +9,13 @@ import time
 from dataclasses import replace
 from typing import Final, NamedTuple
 
-from roost.cluster.config_entries import FOUND, GROUP, KEY, MODEL, PENDING, ConfigEntry, parse_settings
+from roost.cluster.config_entries import FOUND, GROUP, KEY, MODEL, ConfigEntry, parse_settings
 from roost.cluster.errors import InvalidField
 from roost.cluster.models.distribution import overrides_model
 from roost.cluster.models.overrides import pruned, split
 from roost.cluster.models.sources import is_fetched
 from roost.coordinator.admin.config import ClusterConfig
+from roost.coordinator.admin.pulls import marked
 from roost.coordinator.admin.served_edits import check_keeps_a_worker, is_served, refusal_by_all
 from roost.coordinator.admin.stored import EntryId, Stored
 from roost.coordinator.admin.subscribers import GATEWAY, NAME_GATEWAYS_S, REMEMBER_S, WORKER
@@ -102,7 +103,7 @@ class ConfigEditor:
             entry = replace(entry, details_json=details_json)
         elif spec is not None and is_fetched(spec.source):
             entry = replace(entry, details_json=await self._inspect(spec.source, warnings))
-        entry = _marked(entry, is_pending=is_pending)
+        entry = marked(entry, is_pending=is_pending)
 
         is_guarded = not force and (overrides_model(entry) if current is None else is_served(config.subscribers, current))
         if is_guarded:
@@ -245,15 +246,6 @@ class ConfigEditor:
                 unsaved.append(f"{each.hello.name} ({each.problem})")
         sentences = (("do not have the change yet", behind), ("may lose the change at a restart", unsaved))
         return [f"These {role}s {what}: {', '.join(truncate_names(names))}." for what, names in sentences if names]
-
-
-def _marked(entry: ConfigEntry, *, is_pending: bool | None) -> ConfigEntry:
-    if entry.kind != MODEL or is_pending is None:
-        return entry
-    details = {key: value for key, value in entry.details.items() if key != PENDING}
-    if is_pending:
-        details[PENDING] = True
-    return replace(entry, details_json=json.dumps(details))
 
 
 def _keys_listing(stored: Stored, model: ConfigEntry) -> list[str]:
