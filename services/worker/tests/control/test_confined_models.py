@@ -23,13 +23,16 @@ from tiny_gguf import write_tiny_gguf
 
 from roost.cluster.catalogue import Catalogue, parse_catalogue
 from roost.cluster.errors import EngineFailed, ModelLoadFailed
+from roost.cluster.models.sources import HubFile
 from roost.worker.adapters.files import AdapterFiles
 from roost.worker.engines.command.engine import CommandEngine
 from roost.worker.engines.context import EngineContext
 from roost.worker.engines.interface import Sampling
 from roost.worker.engines.openai.engine import OpenAIEngine
 from roost.worker.model_files.download.hub_access import Uninspected
+from roost.worker.model_files.download.hub_client import top_level_files
 from roost.worker.model_files.download.inspection import read_from_web
+from roost.worker.model_files.fetch_job import CONFINED_VARIABLE
 from roost.worker.model_files.store.model_store import ModelStore
 from roost.worker.redirects import RedirectRefused, redirect_hooks
 
@@ -114,6 +117,18 @@ async def test_a_source_cannot_redirect_its_inspection_or_download_to_the_worker
         await ModelStore(Catalogue(), tmp_path).file_of(spec)
     assert (source.paths, local.paths) == (["/a.gguf", "/b.gguf"] * 2, [])
     assert "SECRET" not in f"{uninspected.value} {failed.value}"
+
+
+@pytest.mark.parametrize("confinement", ["1", ""])
+def test_only_a_trusted_models_listing_follows_the_hub_to_the_workers_machine(serve, monkeypatch, confinement):
+    hub, local = serve("https"), serve("http")
+    hub.redirects = {"/api/models/o/r/tree/main": f"{local.url}/mirror"}
+    monkeypatch.setenv("HF_ENDPOINT", hub.url)
+    monkeypatch.delenv("HF_HUB_OFFLINE", raising=False)
+    monkeypatch.setenv(CONFINED_VARIABLE, confinement)
+    with pytest.raises(Uninspected):  # the mirror has no such repository
+        top_level_files(HubFile(repository="o/r", revision="main", path=""))
+    assert local.paths == ([] if confinement else ["/mirror"])
 
 
 def test_every_spelling_of_a_local_address_is_refused():

@@ -13,7 +13,10 @@ from stand_in_gpus import StandInGpus
 from stub_hub import stub_hub
 
 from roost.cluster.errors import ModelLoadFailed
+from roost.cluster.models.sources import HubFile
 from roost.cluster.models.tiers import StorageTier
+from roost.worker.model_files.download import http_download
+from roost.worker.model_files.download.hub_client import top_level_files
 from roost.worker.model_files.download.hub_weights import INDEX, has_all_shards, weight_files
 
 SHARDS = [f"model-0000{number}-of-00002.safetensors" for number in (1, 2)]
@@ -78,6 +81,14 @@ async def test_the_servers_weights_are_fetched_once_into_its_cache(tmp_path, hub
             assert ("a" in running.reporter.state().stored) == is_cached
             await complete(running, "a")
         assert (cached(tmp_path / cache), not hub.asked) == (taken, is_cached)
+
+
+def test_the_listing_waits_out_one_rate_limit_after_another(hub, monkeypatch):
+    waits = []
+    monkeypatch.setattr(http_download.time, "sleep", waits.append)
+    hub.refusals = [429] * 5
+    assert set(top_level_files(HubFile(repository="some/model", revision="main", path=""))) == set(FILES)
+    assert sum(waits) == 1 + 2 + 4 + 8 + 16
 
 
 @pytest.mark.slow

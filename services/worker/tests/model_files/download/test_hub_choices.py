@@ -58,7 +58,7 @@ def test_a_name_that_was_pulled_is_found_offline_in_another_spelling(hub, tmp_pa
 
 def test_a_short_rate_limit_is_waited_out(hub, tmp_path):
     hub.publish("o/r-GGUF", "m-Q4_K_M.gguf", b"1")
-    hub.refusals = [429]
+    hub.refusals = [429, 429]
     assert resolved(tmp_path, hub.environment(tmp_path), "hf:o/r-GGUF").source.endswith("m-Q4_K_M.gguf")
 
 

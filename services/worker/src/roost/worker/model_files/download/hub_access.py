@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import re
 import time
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 from typing import Final
 from urllib.parse import quote
@@ -20,6 +21,8 @@ from roost.worker.redirects import redirect_hooks
 TIMEOUT_S: Final = 10.0
 MAX_PAGES: Final = 20  # of 1,000 files each
 _RESET: Final = re.compile(r"\bt=(\d{1,9})")  # in the RateLimit header: seconds until the limit resets
+
+WaitOut = Callable[[Mapping[str, str], int], bool]  # gets a 429's headers and a default in seconds, and returns whether it has waited
 
 
 class Uninspected(Exception):
@@ -72,19 +75,21 @@ def list_repository(
     *,
     headers: Mapping[str, str] | None = None,
     is_confined: bool = True,
+    wait: WaitOut | None = None,
 ) -> dict[str, int]:
-    """Return the size of each file in a repository. Blocks. Raises Uninspected."""
+    """Return the size of each file in a repository. Without `wait`, wait out rate limits for `timeout_s`. Blocks. Raises Uninspected."""
     if is_offline(environment):
         raise Uninspected(f"the files of hf:{file.repository} cannot be listed while HF_HUB_OFFLINE is set")
     first = hub_url(environment, f"api/models/{file.repository}/tree/{quote(file.revision, safe='')}")
     query, sizes = b"recursive=true", dict[str, int]()
     hooks = {"request": redirect_hooks(first, is_confined=is_confined)}
     headers = headers or hub_headers(environment)
+    wait = wait or partial(_wait_until, time.monotonic() + timeout_s)
     try:
         with httpx.Client(headers=headers, follow_redirects=True, timeout=timeout_s, event_hooks=hooks) as client:
             for _ in range(MAX_PAGES):
                 # Only the query of a next page is used, so the token stays with this host.
-                response = _get(client, httpx.URL(first, query=query), timeout_s)
+                response = _get(client, httpx.URL(first, query=query), wait)
                 if response.status_code in (401, 403, 404):
                     raise Uninspected(
                         f"hf:{file.repository} does not exist, or needs a token (HF_TOKEN, where Roost runs)", is_invalid=True
@@ -100,10 +105,17 @@ def list_repository(
     return sizes
 
 
-def _get(client: httpx.Client, url: httpx.URL, timeout_s: float) -> httpx.Response:
-    """Send a request, and once more after a rate limit that ends within `timeout_s`."""
-    response = client.get(url)
-    if response.status_code == httpx.codes.TOO_MANY_REQUESTS and (wait_s := rate_limit_s(response.headers, 1)) <= timeout_s:
-        time.sleep(wait_s)
-        return client.get(url)
+def _get(client: httpx.Client, url: httpx.URL, wait: WaitOut) -> httpx.Response:
+    """Send a request, and again after each rate limit that `wait` has waited out."""
+    pause_s = 1
+    while (response := client.get(url)).status_code == httpx.codes.TOO_MANY_REQUESTS and wait(response.headers, pause_s):
+        pause_s *= 2
     return response
+
+
+def _wait_until(deadline: float, headers: Mapping[str, str], default_s: int) -> bool:
+    wait_s = rate_limit_s(headers, default_s)
+    if time.monotonic() + wait_s > deadline:
+        return False
+    time.sleep(wait_s)
+    return True

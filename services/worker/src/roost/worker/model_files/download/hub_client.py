@@ -90,9 +90,10 @@ def sha256_in(etag: str) -> str:
 
 
 def top_level_files(repository: HubFile) -> list[str]:
-    """Return the names of the files that are in no folder. Raises Uninspected."""
+    """Return the names of the files that are in no folder, waiting out the Hub's rate limit. Raises Uninspected, DownloadFailed."""
     is_confined = bool(os.environ.get(CONFINED_VARIABLE))
-    sizes = list_repository(repository, os.environ, constants.HF_HUB_DOWNLOAD_TIMEOUT, headers=build_hf_headers(), is_confined=is_confined)
+    timeout_s = constants.HF_HUB_DOWNLOAD_TIMEOUT
+    sizes = list_repository(repository, os.environ, timeout_s, headers=build_hf_headers(), is_confined=is_confined, wait=RateLimit().wait)
     return [name for name in sizes if "/" not in name]
 
 
