@@ -15,6 +15,7 @@ import pytest
 from engine_subjects import needs_cyllama, needs_xllamacpp
 from hang_timeout import HANG_TIMEOUT_S
 from local_cluster import LocalCluster, clean_environment
+from serve_process import flags, running
 from tiny_gguf import write_tiny_gguf
 from unique_ports import free_port
 
@@ -54,11 +55,11 @@ def cluster(tmp_path):
 
 def start_worker(cluster, python, name):
     port, metrics = cluster.worker_ports[name], cluster.metrics_ports[name] = free_port(), free_port()
-    flags = f"--node-id {name} --port {port} --metrics-port {metrics} --coordinator-host 127.0.0.1".split()
-    flags += ["--coordinator-port", str(cluster.port)]
-    flags += ["--models", cluster.models_file] if cluster.models_file else []
+    words = f"--node-id {name} --port {port} --metrics-port {metrics} --coordinator-host 127.0.0.1".split()
+    words += ["--coordinator-port", str(cluster.port)]
+    words += ["--models", cluster.models_file] if cluster.models_file else []
     with (cluster.folder / f"{name}.log").open("ab") as log:
-        cluster.workers[name] = subprocess.Popen([python, "-m", "roost.worker", *flags], stdout=log, stderr=log, env=clean_environment())
+        cluster.workers[name] = subprocess.Popen([python, "-m", "roost.worker", *words], stdout=log, stderr=log, env=clean_environment())
 
 
 def engine_on(cluster, name):
@@ -125,6 +126,16 @@ def test_a_users_exact_model_is_rejected_with_the_fix(cluster, python, tmp_path)
 
     with pytest.raises(RoostError, match=r"cyllama.*exact = true"):
         asyncio.run(generate())
+
+
+def test_a_json_schema_for_a_plain_prompt_is_refused_by_name_and_a_chat_takes_it(python, tmp_path):
+    template = "{% for message in messages %}{{ message.content }} {% endfor %}"
+    file = write_tiny_gguf(tmp_path / "m.gguf", chat_template=template)
+    wanted = {"model": "m", "max_tokens": 4, "response_format": {"type": "json_object"}}
+    with running(tmp_path, [python, "-m", "roost.cli", "serve", file, *flags(tmp_path)]) as served:
+        refused = served.http.post("/completions", json=wanted | {"prompt": "ba"})
+        assert (refused.status_code, refused.json()["error"]["param"]) == (400, "response_format")
+        assert served.http.post("/chat/completions", json=wanted | {"messages": [{"role": "user", "content": "ba"}]}).is_success
 
 
 def quantized(python, folder, source, quantizations):

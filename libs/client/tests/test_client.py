@@ -365,6 +365,13 @@ async def test_an_unreachable_cluster_is_reported_at_the_deadline(dead_address: 
             await client.generate_text("llama-7b", "Say hello", timeout_s=1.0)
 
 
+async def test_a_frozen_coordinator_is_not_taken_for_one_machine_and_does_not_hold_the_caller(monkeypatch) -> None:
+    monkeypatch.setattr("roost.client.admin.ONE_MACHINE_S", 0.05)
+    with socket.create_server(("127.0.0.1", 0)) as frozen:
+        async with RoostClient(f"127.0.0.1:{frozen.getsockname()[1]}", timeout_s=2 * HANG_TIMEOUT_S) as client:
+            assert not await asyncio.wait_for(client.admin.is_one_machine(), HANG_TIMEOUT_S)
+
+
 async def test_known_workers_are_called_while_no_scheduler_is_reachable(cluster: StandInCluster) -> None:
     await cluster.add_worker("worker-1")
     async with client_of(cluster) as client:
