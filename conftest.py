@@ -67,6 +67,7 @@ def pytest_collection_finish() -> None:
     """Exclude the collected modules and tests from garbage collection, because they live for the whole run."""
     gc.collect()
     gc.freeze()
+    gc.set_threshold(20_000)  # collect less often, as the services do
     gc.enable()
 
 

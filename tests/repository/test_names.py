@@ -11,6 +11,7 @@ from pathlib import Path
 
 import pytest
 
+pytestmark = pytest.mark.xdist_group("names")  # the source is parsed once
 ROOT = Path(__file__).parents[2]
 SHIPPED = ("libs", "services", "sim", "cli")
 _ADVICE = re.compile(r"(pip install|install the distribution|install)\s+['\"]?roost[-_.]\w+")
@@ -95,7 +96,8 @@ def test_every_public_definition_is_used_by_more_than_tests(defined: list[Defini
     used = {word for module in modules.values() for word in words_of(module)}
     used |= set(re.findall(r"\w+", (ROOT / "pyproject.toml").read_text("utf-8")))
     assert {each.name for each in defined} >= _USED_ONLY_BY_USERS
-    unused = (each for each in defined if each.name not in used | _USED_ONLY_BY_USERS and not is_discovered(each.path))
+    used |= _USED_ONLY_BY_USERS
+    unused = (each for each in defined if each.name not in used and not is_discovered(each.path))
     assert {each.name: str(each.path.relative_to(ROOT)) for each in unused} == {}
 
 
