@@ -1,10 +1,12 @@
 """What the commands and the API of `roost serve` say about models that work and ones that do not. The hub is a stand-in."""
 
 import asyncio
+import json
 import os
 import re
 import subprocess
 import sys
+import time
 
 import pytest
 from engine_subjects import needs_xllamacpp
@@ -16,7 +18,10 @@ from stub_hub import stub_hub
 from tiny_gguf import write_tiny_gguf
 
 from roost.client import RoostClient
+from roost.client.pull import add_model
 from roost.cluster.config_entries import MODEL
+from roost.cluster.errors import ModelLoadFailed
+from roost.coordinator.admin import pulls
 from roost.coordinator.app import coordinator
 from roost.coordinator.settings import CoordinatorSettings
 
@@ -72,11 +77,12 @@ def test_a_truncated_file_is_not_listed_until_it_is_whole(served):
 def test_an_entrys_file_is_listed_once_it_has_been_written_to_its_end(tmp_path):
     write_truncated(tmp_path / "m.gguf")
     write_tiny_gguf(tmp_path / "good.gguf")
-    (tmp_path / "models.toml").write_text("".join(f'[models.{name}]\nsource = "path:{tmp_path}/{name}.gguf"\n' for name in ("m", "good")))
+    entry = '[models.{0}]\nsource = "path:{1}/{0}.gguf"\n[models.{0}-q8]\nsource = "quantize:{0}:Q8_0"\n'
+    (tmp_path / "models.toml").write_text("".join(entry.format(name, tmp_path) for name in ("m", "good")))
     with serving(tmp_path, tmp_path / "models.toml") as served:
-        eventually(lambda: served.models() == {"good"})
+        eventually(lambda: served.models() == {"good", "good-q8"})
         write_tiny_gguf(tmp_path / "m.gguf")
-        eventually(lambda: served.models() == {"good", "m"})
+        eventually(lambda: served.models() == {"good", "good-q8", "m", "m-q8"})
 
         assert "--resume" not in served.roost("state")
         served.roost("drain", "worker-1")
@@ -106,6 +112,29 @@ async def test_a_new_file_takes_settings_if_only_the_coordinator_has_noticed_it(
             write_tiny_gguf(folder / "new.gguf")
             await scheduler.reload()
             assert (await client.admin.put(MODEL, "new", {"idle_unload_s": 300})).entry.workers == ("w1",)
+
+
+async def test_a_file_that_is_being_written_is_read_again_only_once_it_is_stable(tmp_path):
+    content = write_tiny_gguf(file := tmp_path / "m.gguf").read_bytes()
+    file.write_bytes(content[:-1000])
+    async with worker_with(tmp_path, f'[models.m]\nsource = "path:{file}"\n') as running:
+        recipes = running.runtime.preparation.recipes
+        with pytest.raises(ModelLoadFailed):
+            await running.reload.check_model("m")
+        for missing_bytes in (900, 800, 0):
+            file.write_bytes(content[: len(content) - missing_bytes])
+            await running.reload.is_due()
+            assert recipes.is_damaged("m")
+        await running.reload.is_due()
+        assert not recipes.is_damaged("m")
+
+
+async def test_a_worker_that_looks_for_a_new_file_does_not_read_a_half_written_models_toml(tmp_path):
+    entries = [f'[models.{name}]\nsource = "path:{write_tiny_gguf(tmp_path / f"{name}.gguf")}"\n' for name in "ab"]
+    async with worker_with(tmp_path, "".join(entries)) as running:
+        (tmp_path / "models.toml").write_text(entries[0])
+        await running.reload.catch_up()
+        assert "b" in running.runtime.preparation.recipes
 
 
 def test_a_request_for_a_skipped_file_gets_the_reason(served):
@@ -189,6 +218,24 @@ def test_a_killed_pull_lists_nothing_and_what_finishes_it_lists_its_model_for_go
             file.unlink()
         with serving(tmp_path, tmp_path / "whole.gguf", **hub.environment(tmp_path)) as served:
             assert served.models() == {"whole", name}
+
+
+def test_a_downloaded_model_keeps_its_mark_until_it_has_loaded(tmp_path):
+    """A pull removes its model by the entry's revision if the load fails, so nothing else may write that entry before."""
+    name = "org/bad-GGUF:Q8_0"
+    content = write_tiny_gguf(tmp_path / "good.gguf").read_bytes()
+
+    async def add(served):
+        async with RoostClient(served.coordinator) as client:
+            return (await add_model(client, f"hf:{name}", is_pending=True))[1].revision
+
+    with stub_hub() as hub:
+        hub.publish("org/bad-GGUF", "bad-Q8_0.gguf", content.replace(b"blk.0.attn_q.", b"blk.0.attn_x."))
+        with serving(tmp_path, tmp_path / "good.gguf", **hub.environment(tmp_path)) as served:
+            revision = asyncio.run(add(served))
+            assert not served.complete(name).is_success
+            time.sleep(pulls.IDLE_POLL_S + 2 * pulls.POLL_S)
+            assert json.loads(served.roost("models", "show", name, "--json"))["revision"] == revision
 
 
 def test_a_hub_model_that_0_3_0_has_served_last_still_answers(tmp_path):

@@ -5,10 +5,12 @@ from __future__ import annotations
 import asyncio
 import io
 import os
+import subprocess
 import sys
 
 import pytest
 from client_peers import Roost, StandInCluster, WorkerScript
+from hang_timeout import HANG_TIMEOUT_S
 from rich.text import Text
 
 from roost.cli.output.tables import console_for, table
@@ -43,6 +45,21 @@ async def test_explain_prints_request_ids_as_text(cluster: StandInCluster, roost
     await roost("generate", text, "Hi", "--request-id", text, *there)
     for done in (await roost("explain", *there), await roost("explain", text, *there)):
         assert (done.code, text in done.out) == (0, True), done
+
+
+NEVER_TOLD = """
+import asyncio, runpy
+from roost.client.admin import AdminClient
+AdminClient.is_one_machine = lambda _: asyncio.Event().wait()
+runpy.run_module("roost.cli", run_name="__main__")
+"""
+
+
+async def test_generate_does_not_wait_to_learn_whether_this_is_one_machine(cluster: StandInCluster) -> None:
+    await cluster.add_worker("worker-1")
+    command = [sys.executable, "-c", NEVER_TOLD, "generate", "llama-7b", "Hi", "--coordinator", cluster.scheduler.address]
+    printed = await asyncio.to_thread(subprocess.check_output, command, text=True, timeout=HANG_TIMEOUT_S)
+    assert printed.strip() == "Hello, world"
 
 
 def test_no_table_prints_escapes_or_reorders_text() -> None:

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import asyncio
 import sys
 import time
 from contextlib import aclosing
+from functools import partial
 from typing import Annotated
 
 import typer
@@ -17,6 +19,7 @@ from roost.cli.options import USE, AsJson, LongTimeout, Priority, RequestId, Tim
 from roost.cli.output.json_views import cache_json, decision_json, generation_json
 from roost.cli.runner import print_json, print_stderr, run
 from roost.cli.storage.fetch_progress import DownloadProgress
+from roost.client import NoWorkerTookIt
 from roost.client.client import RoostClient
 from roost.client.collector import EventCollector
 from roost.client.errors import ClusterUnreachable
@@ -142,11 +145,17 @@ def generate(
     async def main() -> ExitCode:
         text = read_prompt(prompt)
         async with connection.client(timeout_s=min(timeout, 10.0)) as client:
-            client.names_workers = as_json or not await client.admin.is_one_machine()
             model_input = Chat((ChatMessage("user", text),)) if chat else text
-            generation = await in_any_case(
-                client, model, lambda name: stream_text(client, name, model_input, options, is_shown=not as_json, is_explained=verbose)
-            )
+            asking = asyncio.ensure_future(client.admin.is_one_machine())  # it only decides the wording, so the request does not wait
+            stream = partial(stream_text, is_shown=not as_json, is_explained=verbose, is_one_machine=asking)
+            try:
+                generation = await in_any_case(client, model, lambda name: stream(client, name, model_input, options))
+            except NoWorkerTookIt as error:
+                if not as_json and await asking:
+                    raise error.without_names() from None
+                raise
+            finally:
+                asking.cancel()
         if as_json:
             print_json(generation_json(generation))
         elif not (generation.text or chat):
@@ -174,14 +183,21 @@ def read_prompt(prompt: str) -> str:
 
 
 async def stream_text(
-    client: RoostClient, model: str, prompt: Prompt, options: GenerateOptions, *, is_shown: bool, is_explained: bool
+    client: RoostClient,
+    model: str,
+    prompt: Prompt,
+    options: GenerateOptions,
+    *,
+    is_shown: bool,
+    is_explained: bool,
+    is_one_machine: asyncio.Future[bool] | None = None,
 ) -> Generation:
     """Run a generation. Optionally stream its text to stdout, with a final newline, and explain its routing on stderr."""
     collector, submitted_at = EventCollector(), time.monotonic()
     download_progress, worker = DownloadProgress(model), ""
     has_text, is_terminal = False, sys.stdout.isatty()  # piped output is not sanitized
     if is_shown:
-        options = {**options, "on_pause": WaitReporter().report}
+        options = {**options, "on_pause": WaitReporter(is_one_machine).report}
     try:
         async with aclosing(client.generate(model, prompt, **options)) as events:
             async for event in events:
@@ -208,18 +224,25 @@ async def stream_text(
 
 
 class WaitReporter:
-    """Report why a request is waiting, suppressing consecutive duplicates."""
+    """Report why a request is waiting, suppressing consecutive duplicates. On one machine, name no worker."""
 
-    def __init__(self) -> None:
+    def __init__(self, is_one_machine: asyncio.Future[bool] | None = None) -> None:
+        self._is_one_machine = is_one_machine
         self._last = ""
 
     def report(self, pause: Pause) -> None:
-        if pause.cause is None:  # worker failures are reported by the `attempt` lines
-            return
         if isinstance(pause.cause, ClusterUnreachable):
-            line = f"roost: waiting for a scheduler: {pause.cause}"
-        else:
-            line = f"roost: waiting: {pause.cause}"
+            self._show(f"roost: waiting for a scheduler: {pause.cause}")
+        elif isinstance(pause.cause, NoWorkerTookIt) and self._is_one_machine is not None:
+            self._is_one_machine.add_done_callback(partial(self._show_failures, pause.cause))
+        elif pause.cause is not None:  # worker failures are reported by the `attempt` lines
+            self._show(f"roost: waiting: {pause.cause}")
+
+    def _show_failures(self, error: NoWorkerTookIt, is_one_machine: asyncio.Future[bool]) -> None:
+        if not is_one_machine.cancelled():
+            self._show(f"roost: waiting: {error.without_names() if is_one_machine.result() else error}")
+
+    def _show(self, line: str) -> None:
         if line != self._last:
             self._last = line
             print_stderr(line)

@@ -54,6 +54,11 @@ class NoWorkerTookIt(RoostError):
         super().__init__(f"the request was not accepted ({'; '.join(distinct)}); {last}")
         self.failures = tuple(failures)
         self.retry_after_s = retry_after_s
+        self._last = last
+
+    def without_names(self) -> NoWorkerTookIt:
+        """Return this error with a message that names no worker."""
+        return NoWorkerTookIt(self.failures, self._last, self.retry_after_s, names_workers=False)
 
 
 class GenerationInterrupted(RoostError):

@@ -126,9 +126,12 @@ class CatalogueFile:
         seen, self._seen = self._seen, self._current_version()
         return self._has_additions or (self._seen == seen and seen not in (None, self._version))
 
-    def is_stale(self) -> bool:
-        """Return whether the file or its folders differ from what was last read, without waiting for them to be stable. Blocks."""
-        return self._current_version() not in (None, self._version)
+    def has_stale_folders(self) -> bool:
+        """Return whether only the folders differ from what was last read. A changed models.toml may be half written. Blocks."""
+        current = self._current_version()
+        if current is None or self._version is None or current == self._version:
+            return False
+        return not isinstance(current[0], Version) or current[0] == self._version[0]
 
     def adopt(self, specs: Sequence[ModelSpec]) -> None:
         """Add models that were discovered on external model servers. They appear in the next `read()`; the file wins a name conflict."""

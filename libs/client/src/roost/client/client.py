@@ -90,7 +90,7 @@ class RoostClient:
     - `tls`: used for both schedulers and workers. An unusable file raises `CannotStart`.
     - `draw_id`: generates a request's secret ID of 16 random bytes, which stays the same across retries.
     - `dial_worker`, `dial_decider`: custom gRPC channel factories for workers and for schedulers' routing streams.
-    - `names_workers`, also an attribute: whether a generation's error says which worker failed.
+    - `names_workers`: whether a generation's error says which worker failed.
 
     `admin` manages the cluster's models, keys and tenants. A server's rejection raises one of `roost.cluster.errors`, and any other gRPC
     status raises `RemoteError`. Client-side failures raise one of `roost.client.errors`.
@@ -109,7 +109,7 @@ class RoostClient:
         dial_decider: Callable[[str], grpc.aio.Channel] | None = None,
         names_workers: bool = True,
     ) -> None:
-        self.names_workers = names_workers
+        self._names_workers = names_workers
         self._schedulers = parse_schedulers(targets)
         self._model_lists = ModelListDecoder()
         self._timeout_s = timeout_s
@@ -236,7 +236,7 @@ class RoostClient:
             path="" if forward is None else forward.http.path,
             unfit_models=options.get("unfit_models", ()),
             background_wait_s=wait_s,
-            names_workers=self.names_workers,
+            names_workers=self._names_workers,
         )
 
         def recall(excluded: frozenset[str]) -> Decision | None:

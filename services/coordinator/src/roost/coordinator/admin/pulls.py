@@ -1,4 +1,4 @@
-"""Clear the mark of an incomplete pull once its model has been downloaded in another way, such as for a request."""
+"""Clear the mark of an incomplete pull once its model has been loaded in another way, such as for a request."""
 
 from __future__ import annotations
 
@@ -15,7 +15,8 @@ from roost.cluster.view import ClusterView
 from roost.coordinator.admin.config import ClusterConfig
 from roost.coordinator.admin.stored import Stored
 
-POLL_S: Final = 2.0
+POLL_S: Final = 0.25  # a model may stay loaded for only one request
+IDLE_POLL_S: Final = 2.0  # while no model is marked
 
 
 def marked(entry: ConfigEntry, *, is_pending: bool | None) -> ConfigEntry:
@@ -29,24 +30,17 @@ def marked(entry: ConfigEntry, *, is_pending: bool | None) -> ConfigEntry:
 
 
 async def complete_pulls(config: ClusterConfig, view: ClusterView) -> None:
-    """Keep clearing the marks, until cancelled."""
+    """Keep clearing the marks of loaded models, until cancelled. A file on disk is not enough: a pull removes a model that cannot load."""
     while config.optional_database is not None:
-        await asyncio.sleep(POLL_S)
-        for entry in config.stored.of_kind(MODEL) if config.is_ready() else ():
-            if PENDING in entry.details_json and _is_complete(view, entry):
+        pending = [entry.name for entry in config.stored.of_kind(MODEL) if PENDING in entry.details_json and entry.details.get(PENDING)]
+        residency = view.residency() if pending and config.is_ready() else {}
+        for name in pending:
+            if name in residency and residency[name].ready_on:
                 with suppress(DatabaseUnavailable):  # the next poll tries again
-                    await config.write((MODEL, entry.name), partial(_unmarked, entry))
+                    await config.write((MODEL, name), partial(_unmarked, name))
+        await asyncio.sleep(POLL_S if pending else IDLE_POLL_S)
 
 
-def _is_complete(view: ClusterView, entry: ConfigEntry) -> bool:
-    """Return whether a marked model is loaded, or on a disk and not loading. A running pull removes its model if the load fails."""
-    if not entry.details.get(PENDING):
-        return False
-    if (holders := view.residency().get(entry.name)) is not None:
-        return bool(holders.ready_on)
-    return view.storage.has_files(entry.name)
-
-
-def _unmarked(entry: ConfigEntry, stored: Stored) -> ConfigEntry | None:
-    current = stored.entries.get((MODEL, entry.name))
-    return marked(entry, is_pending=False) if current == entry else current
+def _unmarked(name: str, stored: Stored) -> ConfigEntry | None:
+    current = stored.entries.get((MODEL, name))
+    return None if current is None else marked(current, is_pending=False)

@@ -65,10 +65,11 @@ class CatalogueReload:
         return await asyncio.to_thread(self._file.has_changed)
 
     async def catch_up(self) -> None:
-        """Reload the file now if it has changed. Another process may have noticed a new model before this one's next poll."""
-        async with self._reloading:  # a reload in progress may bring the change
-            is_stale = await asyncio.to_thread(self._file.is_stale)
-        if is_stale:
+        """Read the folders now if they have changed. Another process may have noticed a new model before this one's next poll."""
+        for _ in range(2):  # a reload for adopted models reads no folder
+            async with self._reloading:  # one in progress may bring the change
+                if not await asyncio.to_thread(self._file.has_stale_folders):
+                    return
             await self()
 
     def report_again(self, names: Collection[str]) -> None:

@@ -10,6 +10,7 @@ from typing import Final, Protocol
 from roost.cluster.catalogue import LiveCatalogue
 from roost.cluster.model_spec import DEFAULT_CONTEXT_TOKENS, AdapterFile, ModelSpec
 from roost.cluster.models.differences import differences
+from roost.service.files import Version, version_of
 from roost.service.telemetry.logs import get_logger
 from roost.worker.core.cache.residency import Cause
 from roost.worker.core.memory.options import ModelOptions, RunOption
@@ -52,6 +53,7 @@ class ModelRecipes:
         self._causes: dict[str, Cause | None] = {}  # of `restart_cause`, which each request asks for
         self._options: dict[str, tuple[ModelSpec, Facts, Machine, ModelOptions]] = {}  # with what they were computed from
         self._damaged: set[str] = set()
+        self._polled: dict[str, list[Version | None]] = {}  # the files of each unusable model at the last poll
         self._entry_watchers: list[Callable[[str], None]] = []
         self._recipe_watchers: list[Callable[[str], None]] = []
 
@@ -136,11 +138,17 @@ class ModelRecipes:
         await resample([path for name in names if name in self._wanted for path in self._wanted[name].facts.versions])
 
     def check_missing_files(self) -> bool:
-        """Read the user's files that were missing, unreadable or damaged, and have changed since. Return whether there were any."""
+        """Read the user's files that were missing, unreadable or damaged, and have changed since. Return whether there were any.
+
+        A file that has also changed since the previous call is still being written, and is left for a later one.
+        """
         unusable = (recipe for name, recipe in self._wanted.items() if recipe.facts.file is None or name in self._damaged)
         local = (recipe for recipe in unusable if recipe.entry.source.startswith("path:"))
         lacking = islice((recipe for recipe in local if recipe.entry.has_file), MAX_POLLED)
-        changed = [recipe.entry.name for recipe in lacking if have_changed(recipe.facts.versions)]
+        before = self._polled
+        self._polled = {each.entry.name: list(map(version_of, each.facts.versions)) for each in lacking}
+        stable = [name for name, versions in self._polled.items() if versions == before.get(name)]
+        changed = [name for name in stable if have_changed(self._wanted[name].facts.versions)]
         for name in changed:
             self.read_files(name)
         return bool(changed)
@@ -155,6 +163,13 @@ class ModelRecipes:
         if recipe is not None and recipe.entry is checked.entry and recipe.facts.versions == checked.facts.versions:
             self._damaged.add(recipe.entry.name)
             self.catalogue.put(recipe.spec)
+            self._report_quantized(recipe.entry.name)
+
+    def _report_quantized(self, base: str) -> None:
+        """Have the schedulers hear again whether the models that are quantized from this one can run."""
+        for name in self._quantized.get(base, ()):
+            if name in self._wanted:
+                self.catalogue.put(self._wanted[name].spec)
 
     def is_damaged(self, name: str) -> bool:
         """Return whether `validate_files` has failed for the model's present entry and files."""
@@ -245,6 +260,7 @@ class ModelRecipes:
         self.catalogue.put(recipe.spec)
         if is_new_entry:
             self._damaged.discard(name)
+            self._report_quantized(name)
             if DEFAULT_CONTEXT_TOKENS != entry.context_tokens > recipe.spec.context_tokens:
                 log.warning("context_shortened", model=name, context_tokens=recipe.spec.context_tokens, stated=entry.context_tokens)
             for watcher in self._entry_watchers:

@@ -36,7 +36,14 @@ def cannot_run(recipes: ModelRecipes, store: ModelStore, budget: MemoryBudget, s
     if (file := recipes[spec.name].facts.file) is not None:
         return bool(why_file_unsupported(recipes[spec.name].spec, file.header))
     is_unsupported = bool(why_source_unsupported(recipes[spec.name].spec, stored.details_of(spec.source)))
+    return is_unsupported or _lacks_weights(recipes, store, stored, spec)
+
+
+def _lacks_weights(recipes: ModelRecipes, store: ModelStore, stored: StoredDetails, spec: ModelSpec) -> bool:
+    """Return whether a model without a file cannot get one, from its source or from the model that it is quantized from."""
     base = (spec.quantized_from or ("",))[0]
+    if base in recipes and recipes[base].facts.file is not None:
+        return recipes.is_damaged(base)
     origin = recipes[base].entry if base in recipes else spec
     lacks_file = origin.source.startswith("path:") or origin.name in stored.incomplete_pulls
-    return is_unsupported or lacks_file or store.lacks_package(origin)
+    return lacks_file or store.lacks_package(origin)
