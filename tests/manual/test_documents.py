@@ -31,7 +31,7 @@ PAGES = (ROOT / "README.md").read_text("utf-8") + (ROOT / "docs/quickstart.md").
 COMMANDS = [line for block in re.findall(r"^```sh\n(.*?)^```", PAGES, re.DOTALL | re.MULTILINE) for line in block.splitlines() if line]
 INSTALL = 'uv tool install ".[all]"'  # test_distribution.py installs Roost as a uv tool
 UP = "roost up --model smollm2-135m-instruct"  # `make run` calls it
-COMPOSE = "docker compose --profile observe up --build --detach --wait"  # tests/containers run that stack
+COMPOSE = ("docker compose --profile observe up --build --detach --wait", "docker compose --profile observe down")  # see tests/containers
 UP_GOSSIP = "roost up --mode gossip --workers 5"
 SERVE = [command for command in COMMANDS if command.startswith("roost serve")]
 WITHOUT_COORDINATOR = [command for command in COMMANDS if "--coordinator 127.0.0.1:78" in command]
@@ -237,7 +237,7 @@ def test_a_documented_roost_serve_starts_and_stops(command: str, tmp_path: Path)
 
 def test_every_command_on_these_pages_is_covered() -> None:
     calls = {*WITH_COORDINATOR, *WITHOUT_COORDINATOR, *CURL, *GRPCURL}
-    assert set(COMMANDS) == {*calls, *SERVE, INSTALL, COMPOSE, UP, UP_GOSSIP, "make run", "make test"}
+    assert set(COMMANDS) == {*calls, *SERVE, INSTALL, *COMPOSE, UP, UP_GOSSIP, "make run", "make test"}
 
 
 @pytest.mark.xdist_group("make run")

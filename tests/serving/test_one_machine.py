@@ -7,6 +7,7 @@ import re
 import subprocess
 import sys
 import time
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 from engine_subjects import needs_xllamacpp
@@ -17,13 +18,17 @@ from server_worker import worker_with
 from stub_hub import stub_hub
 from tiny_gguf import write_tiny_gguf
 
+from roost.cli.local import cluster as local_cluster
 from roost.client import RoostClient
 from roost.client.pull import add_model
+from roost.cluster.catalogue import parse_catalogue
 from roost.cluster.config_entries import MODEL
 from roost.cluster.errors import ModelLoadFailed
+from roost.cluster.models.tiers import StorageTier
 from roost.coordinator.admin import pulls
 from roost.coordinator.app import coordinator
 from roost.coordinator.settings import CoordinatorSettings
+from roost.worker.model_files.store.model_store import ModelStore
 
 pytestmark = [pytest.mark.slow, needs_xllamacpp, pytest.mark.xdist_group("one-machine")]
 CLUSTER_WORDS = re.compile(r"(?<!_)worker|coordinator|catalogue|cluster|scheduler|replica|operator", re.IGNORECASE)  # but in codes
@@ -218,6 +223,39 @@ def test_a_killed_pull_lists_nothing_and_what_finishes_it_lists_its_model_for_go
             file.unlink()
         with serving(tmp_path, tmp_path / "whole.gguf", **hub.environment(tmp_path)) as served:
             assert served.models() == {"whole", name}
+
+
+def test_the_terminal_shows_the_download_that_a_request_waits_for(served):
+    content = write_tiny_gguf(served.folder / "slow.gguf", blocks=40).read_bytes()
+    served.hub.publish("org/slow-GGUF", "slow-Q8_0.gguf", content)
+    served.roost("models", "add", "slow", "--cluster", "--source", "hf:org/slow-GGUF:Q8_0")
+    served.hub.stalls_at = len(content) * 3 // 4
+    with ThreadPoolExecutor(1) as pool:
+        response = pool.submit(served.complete, "slow")
+        try:
+            served.server.printed(r"slow: [\d.]+ \w?B of")
+        finally:
+            served.hub.stalls_at = 0
+        assert response.result().is_success
+
+
+async def test_roost_ups_first_request_waits_until_the_worker_has_noticed_the_prepared_file(tmp_path, monkeypatch):
+    monkeypatch.setattr(local_cluster, "NOTICE_FILES_S", HANG_TIMEOUT_S)
+    with stub_hub() as hub:
+        hub.files["/m.gguf"] = write_tiny_gguf(tmp_path / "m.gguf").read_bytes()
+        entry = f'[models.m]\nsource = "{hub.address}/m.gguf"\nsize = "1MB"\n'
+        async with (
+            coordinator(CoordinatorSettings(host="127.0.0.1", port=0, metrics_port=0), warmup_s=0) as scheduler,
+            worker_with(tmp_path, entry, coordinator_host="127.0.0.1", coordinator_port=scheduler.port),
+            RoostClient(f"127.0.0.1:{scheduler.port}") as client,
+            asyncio.timeout(HANG_TIMEOUT_S),
+        ):
+            while not (await client.state()).workers:  # noqa: ASYNC110
+                await asyncio.sleep(0.02)
+            catalogue = parse_catalogue(entry, "models.toml")
+            await asyncio.to_thread(ModelStore(catalogue, tmp_path / "files").prepare, catalogue.get("m"), print)
+            await local_cluster.wait_on_disk(client, "m")
+            assert (await client.state()).workers[0].state.stored["m"].tier is StorageTier.DISK
 
 
 def test_a_downloaded_model_keeps_its_mark_until_it_has_loaded(tmp_path):

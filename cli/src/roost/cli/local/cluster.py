@@ -8,7 +8,7 @@ import secrets
 import shutil
 from asyncio.subprocess import DEVNULL, PIPE
 from collections.abc import AsyncIterator, Callable, Sequence
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from dataclasses import replace
 
 from roost.cli.local.process_specs import ETCD_MODULE, ProcessSpec
@@ -17,12 +17,14 @@ from roost.client.client import RoostClient
 from roost.client.errors import ClusterUnreachable
 from roost.client.results import ClusterState
 from roost.cluster.errors import RoostError
+from roost.cluster.models.listing import owners_of
 from roost.cluster.worker_state import Liveness
 from roost.service.files import write_file
 from roost.service.process.addresses import is_loopback_host, join
 from roost.service.process.startup import python_module
 
 POLL_S = 0.1  # poll interval during startup
+NOTICE_FILES_S = 3.0
 
 
 class StartFailed(RoostError):
@@ -134,3 +136,14 @@ async def _lines(process: asyncio.subprocess.Process) -> AsyncIterator[str]:
     if process.stdout is not None:
         async for line in process.stdout:
             yield line.decode(errors="replace").rstrip()
+
+
+async def wait_on_disk(client: RoostClient, model: str) -> None:
+    """Wait briefly until every worker reports a model's files. Each notices those that another process has prepared at its next scan."""
+    with suppress(TimeoutError):
+        async with asyncio.timeout(NOTICE_FILES_S):
+            while (state := await state_or_none(client)) is not None:
+                name = owners_of(state.models).get(model, model)
+                if all(name in each.state.stored for each in state.workers):
+                    return
+                await asyncio.sleep(POLL_S)

@@ -16,7 +16,7 @@ from pathlib import Path
 
 from roost.cli.exits import ExitCode
 from roost.cli.extras import with_package_installed
-from roost.cli.local.cluster import StartFailed, preparing, start, state_or_none, wait_listening, wait_registered
+from roost.cli.local.cluster import StartFailed, preparing, start, state_or_none, wait_listening, wait_on_disk, wait_registered
 from roost.cli.local.process_specs import METRICS_TOKEN_FILE, SIDECAR_METRICS_OFFSET, WILDCARDS, ClusterOptions, ProcessSpec
 from roost.cli.local.processes import Child, Processes, local_processes
 from roost.cli.local.state_database import choose_database, remember_once_used
@@ -176,8 +176,12 @@ class ClusterLifecycle:
                 if self._options.model:
                     async with preparing(self._options.model, self._cluster.scheduler_models) as progress:
                         await self._start(processes, client)
+                        steps = 0
                         async for line in progress:
                             self._print_line(line)
+                            steps += 1
+                    if steps > 1:  # a model that was on disk already has only its result
+                        await wait_on_disk(client, self._options.model)
                     await self._first_request(client)
                 else:
                     await self._start(processes, client)

@@ -27,6 +27,7 @@ from roost.cli.local.serve_settings import ServeOptions, ServeSettings, serve_se
 from roost.cli.local.served_models import FILE, ServedModels
 from roost.cli.local.state_database import remember_once_used
 from roost.cli.runner import print_stderr
+from roost.cli.storage.fetch_progress import DownloadProgress
 from roost.client.client import RoostClient
 from roost.client.pull import add_model
 from roost.client.results import ClusterState
@@ -55,6 +56,7 @@ from roost.worker.tasks import until
 LOG_FILE: Final = "serve.log"
 MAX_LOG_BYTES: Final = 20_000_000  # about 80,000 requests
 LOG_CHECK_S: Final = 60.0
+DOWNLOAD_POLL_S: Final = 1.0
 READY_POLL_S: Final = 0.02
 RELOAD_WAIT_S: Final = 10.0
 RESTART_RETRY_S: Final = 2.0
@@ -147,10 +149,12 @@ async def _run_worker(
                 runtime.core.commands.default_idle_s = idle_unload_s
                 unusable.update(_unusable_models(runtime.core.catalogue, runtime.core.cache.budget_bytes))
                 checking = asyncio.create_task(_find_damaged_files(running, unusable))
+                showing = asyncio.create_task(_show_downloads(running))
                 try:
                     await until(stop, runtime.restart.wait_until_due(runtime.wait_idle))
                 finally:
                     checking.cancel()
+                    showing.cancel()
         except (CannotStart, InvalidField) as error:
             if not has_run:
                 raise
@@ -192,6 +196,18 @@ async def _find_damaged_files(running: RunningWorker, unusable: set[str]) -> Non
         except ModelLoadFailed as error:
             get_logger().warning("model_cannot_load", model=name, why=error.why)
             unusable.add(name)
+
+
+async def _show_downloads(running: RunningWorker) -> None:
+    """Print the progress of each download, since an HTTP client that waits for one sees nothing."""
+    lines: dict[str, DownloadProgress] = {}
+    while True:
+        await asyncio.sleep(DOWNLOAD_POLL_S)
+        lines = {name: lines.get(name) or DownloadProgress(name) for name in running.runtime.core.tiers.fetches}
+        for name, progress in lines.items():
+            if (stored := running.reporter.state().stored.get(name)) is not None:
+                with suppress(OSError):  # serving does not depend on a reader of stderr
+                    progress.show(running.node_id, stored.done_bytes, stored.size_bytes)
 
 
 async def _get_ready(settings: WorkerSettings, served: ServedModels, folder: Path) -> tuple[ClusterState, list[str]]:
