@@ -83,11 +83,12 @@ def test_an_entrys_file_is_listed_once_it_has_been_written_to_its_end(tmp_path):
     write_truncated(tmp_path / "m.gguf")
     write_tiny_gguf(tmp_path / "good.gguf")
     entry = '[models.{0}]\nsource = "path:{1}/{0}.gguf"\n[models.{0}-q8]\nsource = "quantize:{0}:Q8_0"\n'
+    entry += '[models.{0}-sized]\nsource = "quantize:{0}:Q4_0"\nsize = "50MB"\n'
     (tmp_path / "models.toml").write_text("".join(entry.format(name, tmp_path) for name in ("m", "good")))
     with serving(tmp_path, tmp_path / "models.toml") as served:
-        eventually(lambda: served.models() == {"good", "good-q8"})
+        eventually(lambda: served.models() == {"good", "good-q8", "good-sized"})
         write_tiny_gguf(tmp_path / "m.gguf")
-        eventually(lambda: served.models() == {"good", "good-q8", "m", "m-q8"})
+        eventually(lambda: served.models() == {"good", "good-q8", "good-sized", "m", "m-q8", "m-sized"})
 
         assert "--resume" not in served.roost("state")
         served.roost("drain", "worker-1")
@@ -104,18 +105,21 @@ def test_a_model_is_listed_again_once_a_bad_setting_is_reset(served):
     eventually(lambda: "edited" in served.models())
 
 
-async def test_a_new_file_takes_settings_if_only_the_coordinator_has_noticed_it(tmp_path):
+@pytest.mark.parametrize("has_adopted", [False, True])
+async def test_a_new_file_takes_settings_if_only_the_coordinator_has_noticed_it(tmp_path, has_adopted):
     """Each polls the folder by itself. In this process, neither does."""
     (folder := tmp_path / "own").mkdir()
     write_tiny_gguf(folder / "old.gguf")
     settings = CoordinatorSettings(host="127.0.0.1", port=0, metrics_port=0, models=folder, database=str(tmp_path / "roost.db"))
     async with coordinator(settings, warmup_s=0) as scheduler, RoostClient(f"127.0.0.1:{scheduler.port}") as client:
         link = {"coordinator_host": "127.0.0.1", "coordinator_port": scheduler.port, "state_dir": tmp_path / "state"}
-        async with worker_with(tmp_path, None, models=folder, **link), asyncio.timeout(HANG_TIMEOUT_S):
+        async with worker_with(tmp_path, None, models=folder, **link) as running, asyncio.timeout(HANG_TIMEOUT_S):
             while not (await client.admin.status()).subscribers:  # noqa: ASYNC110
                 await asyncio.sleep(0.02)
             write_tiny_gguf(folder / "new.gguf")
             await scheduler.reload()
+            if has_adopted:  # the next reload is for that alone
+                running.reload._file.adopt(())
             assert (await client.admin.put(MODEL, "new", {"idle_unload_s": 300})).entry.workers == ("w1",)
 
 
@@ -239,7 +243,7 @@ def test_the_terminal_shows_the_download_that_a_request_waits_for(served):
         assert response.result().is_success
 
 
-async def test_roost_ups_first_request_waits_until_the_worker_has_noticed_the_prepared_file(tmp_path, monkeypatch):
+async def test_wait_on_disk_returns_once_the_worker_has_noticed_a_file_that_another_process_prepared(tmp_path, monkeypatch):
     monkeypatch.setattr(local_cluster, "NOTICE_FILES_S", HANG_TIMEOUT_S)
     with stub_hub() as hub:
         hub.files["/m.gguf"] = write_tiny_gguf(tmp_path / "m.gguf").read_bytes()
@@ -272,6 +276,7 @@ def test_a_downloaded_model_keeps_its_mark_until_it_has_loaded(tmp_path):
         with serving(tmp_path, tmp_path / "good.gguf", **hub.environment(tmp_path)) as served:
             revision = asyncio.run(add(served))
             assert not served.complete(name).is_success
+            assert list((tmp_path / "store").glob("fetched-*/*.gguf"))
             time.sleep(pulls.IDLE_POLL_S + 2 * pulls.POLL_S)
             assert json.loads(served.roost("models", "show", name, "--json"))["revision"] == revision
 

@@ -26,7 +26,7 @@ from roost.cluster.errors import (
 from roost.cluster.tracking.run_times import RunEstimate
 from roost.flow.config import MAX_FETCH_S, MAX_RESUMES, RESUME_WAIT_S, SILENCE_S, WAITING_SILENCE_S, Backoff, FlowConfig
 from roost.flow.effects import CallScheduler, CallWorker, Effect, Emit, Fail, Pause
-from roost.flow.errors import CallTimedOut, ClusterUnreachable, Failure, GenerationInterrupted, NoWorkerTookIt
+from roost.flow.errors import CallTimedOut, ClusterUnreachable, Failure, GenerationInterrupted, NoWorkerTookIt, without_worker_names
 from roost.flow.events import Decided, FlowEvent, SchedulerRejected, Unreachable, WorkerLost, WorkerRejected
 from roost.flow.flow import Flow
 from roost.flow.schedulers import SchedulerPool
@@ -537,6 +537,11 @@ def test_the_only_worker_that_was_tried_is_named_unless_that_is_switched_off(nam
     flow.handle_event(Decided(To("gpu-7")), 0.1)
     error = error_of(flow.handle_event(declined(EngineFailed("m", "died")), 0.2))
     assert ("gpu-7" in str(error)) is names_workers
+    interrupted = GenerationInterrupted("gpu-7", str(error), (), is_worker_lost=False)
+    interrupted.__cause__ = error
+    for each in (error, interrupted):
+        assert "gpu-7" not in without_worker_names(each)
+        assert error.failures[0].why in without_worker_names(each)
 
 
 def test_a_stream_that_no_worker_can_resume_fails_with_the_text_so_far() -> None:

@@ -13,7 +13,7 @@ import signal
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import replace
-from functools import partial
+from functools import cache, partial
 from pathlib import Path
 from typing import Final
 
@@ -48,6 +48,7 @@ from roost.service.process.addresses import is_loopback_host, join, reachable_ho
 from roost.service.process.lifecycle import Signals, freeze_after_start, reloading, run
 from roost.service.process.startup import EXIT_CANNOT_START, CannotStart
 from roost.service.settings import warn_of_misspelt
+from roost.service.telemetry.log_sink import LogSink
 from roost.service.telemetry.logs import configure, get_logger
 from roost.worker.app import RunningWorker, worker
 from roost.worker.settings import WorkerSettings
@@ -203,11 +204,21 @@ async def _show_downloads(running: RunningWorker) -> None:
     lines: dict[str, DownloadProgress] = {}
     while True:
         await asyncio.sleep(DOWNLOAD_POLL_S)
-        lines = {name: lines.get(name) or DownloadProgress(name) for name in running.runtime.core.tiers.fetches}
+        lines = {name: lines.get(name) or DownloadProgress(name, _print_later) for name in running.runtime.core.tiers.fetches}
         for name, progress in lines.items():
-            if (stored := running.reporter.state().stored.get(name)) is not None:
-                with suppress(OSError):  # serving does not depend on a reader of stderr
-                    progress.show(running.node_id, stored.done_bytes, stored.size_bytes)
+            stored = running.reporter.state().stored.get(name)
+            if stored is not None and stored.done_bytes != stored.size_bytes:  # else it is being verified or converted
+                progress.show(running.node_id, stored.done_bytes, stored.size_bytes)
+
+
+def _print_later(line: str) -> None:
+    """Print on stderr from another thread, so that a stalled terminal does not stop the event loop."""
+    _stderr().write(printable(line))
+
+
+@cache
+def _stderr() -> LogSink:
+    return LogSink()
 
 
 async def _get_ready(settings: WorkerSettings, served: ServedModels, folder: Path) -> tuple[ClusterState, list[str]]:

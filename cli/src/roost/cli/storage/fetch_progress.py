@@ -27,8 +27,9 @@ T = TypeVar("T")
 class DownloadProgress:
     """Prints a model's download progress: one line when a worker starts downloading, then at most one per INTERVAL_S."""
 
-    def __init__(self, model: str) -> None:
+    def __init__(self, model: str, write: Callable[[str], None] = print_stderr) -> None:
         self._model = model
+        self._write = write
         self._printed_at: dict[str, float] = {}
 
     def show(self, worker: str, done_bytes: int, total_bytes: int) -> None:
@@ -38,7 +39,7 @@ class DownloadProgress:
             self._printed_at[worker] = now
             total = f" of {format_size(total_bytes)}" if total_bytes else ""
             where = f" on {worker}" if len(self._printed_at) > 1 else ""
-            print_stderr(f"roost: fetching {self._model}{where}: {format_size(done_bytes)}{total}")
+            self._write(f"roost: fetching {self._model}{where}: {format_size(done_bytes)}{total}")
 
 
 @contextmanager

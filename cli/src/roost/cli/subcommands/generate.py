@@ -19,7 +19,7 @@ from roost.cli.options import USE, AsJson, LongTimeout, Priority, RequestId, Tim
 from roost.cli.output.json_views import cache_json, decision_json, generation_json
 from roost.cli.runner import print_json, print_stderr, run
 from roost.cli.storage.fetch_progress import DownloadProgress
-from roost.client import NoWorkerTookIt
+from roost.client import GenerationInterrupted, NoWorkerTookIt
 from roost.client.client import RoostClient
 from roost.client.collector import EventCollector
 from roost.client.errors import ClusterUnreachable
@@ -30,6 +30,7 @@ from roost.cluster.errors import InvalidField
 from roost.cluster.names import printable
 from roost.flow.config import DEFAULT_TIMEOUT_S
 from roost.flow.effects import Pause
+from roost.flow.errors import without_worker_names
 
 MIN_REPORTED_WAIT_S = 1.0  # shorter waits may be only connection setup
 
@@ -150,9 +151,9 @@ def generate(
             stream = partial(stream_text, is_shown=not as_json, is_explained=verbose, is_one_machine=asking)
             try:
                 generation = await in_any_case(client, model, lambda name: stream(client, name, model_input, options))
-            except NoWorkerTookIt as error:
+            except (NoWorkerTookIt, GenerationInterrupted) as error:
                 if not as_json and await asking:
-                    raise error.without_names() from None
+                    error.args = (without_worker_names(error),)
                 raise
             finally:
                 asking.cancel()
@@ -240,7 +241,7 @@ class WaitReporter:
 
     def _show_failures(self, error: NoWorkerTookIt, is_one_machine: asyncio.Future[bool]) -> None:
         if not is_one_machine.cancelled():
-            self._show(f"roost: waiting: {error.without_names() if is_one_machine.result() else error}")
+            self._show(f"roost: waiting: {without_worker_names(error) if is_one_machine.result() else error}")
 
     def _show(self, line: str) -> None:
         if line != self._last:

@@ -6,6 +6,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 
 from roost.cluster.errors import DeadlineImpossible, RoostError
+from roost.cluster.redaction import without_secrets
 from roost.flow.stream_events import Token
 
 
@@ -49,16 +50,15 @@ class NoWorkerTookIt(RoostError):
     reason = "NO_WORKER_TOOK_IT"
 
     def __init__(self, failures: Sequence[Failure], last: str, retry_after_s: float = 0.0, *, names_workers: bool = True) -> None:
-        texts = [str(failure) if names_workers else failure.why for failure in failures]
-        distinct = dict.fromkeys(texts)  # retries often repeat the same failure
-        super().__init__(f"the request was not accepted ({'; '.join(distinct)}); {last}")
+        self.text_without_names = without_secrets(_not_accepted([failure.why for failure in failures], last))
+        super().__init__(_not_accepted(list(map(str, failures)), last) if names_workers else self.text_without_names)
         self.failures = tuple(failures)
         self.retry_after_s = retry_after_s
-        self._last = last
 
-    def without_names(self) -> NoWorkerTookIt:
-        """Return this error with a message that names no worker."""
-        return NoWorkerTookIt(self.failures, self._last, self.retry_after_s, names_workers=False)
+
+def _not_accepted(failures: Sequence[str], last: str) -> str:
+    distinct = dict.fromkeys(failures)  # retries often repeat the same failure
+    return f"the request was not accepted ({'; '.join(distinct)}); {last}"
 
 
 class GenerationInterrupted(RoostError):
@@ -88,6 +88,14 @@ class GenerationInterrupted(RoostError):
         self.worker_id = worker_id
         self.tokens = tuple(tokens)
         self.text = "".join(token.text for token in tokens)
+
+
+def without_worker_names(error: RoostError) -> str:
+    """Return an error's message, without the names of the workers that did not take its request."""
+    cause = error.__cause__ if isinstance(error, GenerationInterrupted) else error
+    if isinstance(cause, NoWorkerTookIt):
+        return str(error).replace(str(cause), cause.text_without_names)
+    return str(error)
 
 
 def is_deadline_miss(error: RoostError) -> bool:

@@ -33,12 +33,16 @@ async def complete_pulls(config: ClusterConfig, view: ClusterView) -> None:
     """Keep clearing the marks of loaded models, until cancelled. A file on disk is not enough: a pull removes a model that cannot load."""
     while config.optional_database is not None:
         pending = [entry.name for entry in config.stored.of_kind(MODEL) if PENDING in entry.details_json and entry.details.get(PENDING)]
-        residency = view.residency() if pending and config.is_ready() else {}
         for name in pending:
-            if name in residency and residency[name].ready_on:
+            if config.is_ready() and _is_loaded(view, name):
                 with suppress(DatabaseUnavailable):  # the next poll tries again
                     await config.write((MODEL, name), partial(_unmarked, name))
         await asyncio.sleep(POLL_S if pending else IDLE_POLL_S)
+
+
+def _is_loaded(view: ClusterView, name: str) -> bool:
+    statuses = (entry.state.models.get(name) for entry in view.entries.values())
+    return any(status is not None and status.is_ready for status in statuses)
 
 
 def _unmarked(name: str, stored: Stored) -> ConfigEntry | None:

@@ -151,6 +151,8 @@ class ModelRecipes:
         changed = [name for name in stable if have_changed(self._wanted[name].facts.versions)]
         for name in changed:
             self.read_files(name)
+            for quantized in self.quantized_of(name):  # until it is built, it is checked by its base's file
+                self.read_files(quantized)
         return bool(changed)
 
     async def validate_files(self, name: str) -> None:

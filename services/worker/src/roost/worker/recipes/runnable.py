@@ -42,8 +42,9 @@ def cannot_run(recipes: ModelRecipes, store: ModelStore, budget: MemoryBudget, s
 def _lacks_weights(recipes: ModelRecipes, store: ModelStore, stored: StoredDetails, spec: ModelSpec) -> bool:
     """Return whether a model without a file cannot get one, from its source or from the model that it is quantized from."""
     base = (spec.quantized_from or ("",))[0]
-    if base in recipes and recipes[base].facts.file is not None:
-        return recipes.is_damaged(base)
+    if base in recipes and (file := recipes[base].facts.file) is not None:
+        details = {"architecture": str(file.header.metadata.get("general.architecture", ""))}
+        return recipes.is_damaged(base) or bool(why_source_unsupported(spec, details))
     origin = recipes[base].entry if base in recipes else spec
     lacks_file = origin.source.startswith("path:") or origin.name in stored.incomplete_pulls
     return lacks_file or store.lacks_package(origin)
