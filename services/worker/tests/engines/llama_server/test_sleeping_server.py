@@ -51,6 +51,7 @@ async def test_a_server_that_sleeps_beyond_its_timeout_responds(tmp_path, monkey
     if is_preset and missing("llama-server"):
         pytest.skip("llama-server is not installed")
     monkeypatch.setenv("PATH", SEARCH_PATH)
+    monkeypatch.setattr(stall_detection, "BATCH_MULTIPLE", 1e9)  # or the limit would depend on this machine's speed
     flag = sleeping(tmp_path, monkeypatch, 8 if is_preset else 3)
     more = 'preset = "llama.cpp"\noptions.check_timeout_s = 2' if is_preset else ""
     catalogue = f'[models.m]\nsource = "path:{write_tiny_gguf(tmp_path / "m.gguf")}"\n{more}'

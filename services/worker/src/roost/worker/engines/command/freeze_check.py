@@ -91,7 +91,7 @@ class FreezeCheck:
             return True
         if now < watch.prefills_due_at():
             return False
-        if now - self._busy_at < wait_s:
+        if now - self._busy_at < wait_s or self._may_be_asleep(now):  # on a busy machine, samples come late
             return watch.has_stalled_stream and now - watch.owes_output_since >= self._server.timeout_s
         return self._is_visible or watch.has_stalled_stream
 
