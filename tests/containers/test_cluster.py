@@ -204,6 +204,7 @@ def test_workers_come_and_go_under_load_and_nothing_fails(stack: Stack) -> None:
 
 
 @pytest.mark.theory  # it waits for the health checks of ten containers, one after the other
+@pytest.mark.sweep(0)
 def test_images_are_upgraded_under_load_and_nothing_fails(stack: Stack) -> None:
     stack.compose("build", "--quiet", *LONG_RUNNING[:2], "sidecar-1", settings={"ROOST_REVISION": "next"}, deadline_s=BUILD_DEADLINE_S)
     before = {service: stack.inspect(service, "{{.Id}}") for service in (*LONG_RUNNING, *SIDECARS)}

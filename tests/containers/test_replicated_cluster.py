@@ -15,6 +15,7 @@ pytestmark = [
 ]  # the first test builds and starts the stack
 
 
+@pytest.mark.sweep(0)
 def test_every_coordinator_knows_every_worker(replicated_stack: Stack) -> None:
     for target in replicated_stack.targets:
         eventually(lambda target=target: all_live(replicated_stack, through=target), what=f"three workers at {target}")  # type: ignore[misc]
@@ -22,7 +23,7 @@ def test_every_coordinator_knows_every_worker(replicated_stack: Stack) -> None:
 
 
 @pytest.mark.parametrize("service", [*COORDINATORS, "etcd-1"])
-@pytest.mark.sweep(2)
+@pytest.mark.sweep(0)
 def test_the_others_keep_serving_whichever_one_dies(replicated_stack: Stack, service: str) -> None:
     replicated_stack.compose("kill", service)
     assert generate(replicated_stack, MODEL).completion_tokens == 16

@@ -120,6 +120,7 @@ def test_the_kubectl_manifests_are_up_to_date_with_the_chart() -> None:
     subprocess.run([sys.executable, ROOT / "scripts/generate_kubernetes.py", "--check"], check=True)
 
 
+@pytest.mark.sweep(0)
 def test_every_object_is_valid_for_kubernetes(tools: Tools) -> None:
     each_once = {json.dumps(each): each for which in RENDERINGS for each in manifests(rendering(which))}
     rendered = list(each_once.values())

@@ -106,6 +106,7 @@ async def edit_setting(page, served, folder):
     await look(page, "model", folder)
 
 
+@pytest.mark.sweep(0)
 async def test_an_operator_adds_chats_cancels_edits_uses_up_a_quota_and_drains(served, tmp_path):
     async with (
         open_page(served.console, {"permissions": ["clipboard-read", "clipboard-write"]}, is_refused=True) as page,

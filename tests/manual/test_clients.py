@@ -109,6 +109,7 @@ def test_the_node_example_prints_a_completion(workspace: Workspace) -> None:
 
 
 @pytest.mark.theory  # compiling takes about 30 s, so only the other examples call both gRPC servers
+@pytest.mark.sweep(0)
 def test_the_cpp_example_prints_a_completion(workspace: Workspace) -> None:
     need("protoc", "grpc_cpp_plugin", "g++", "pkg-config")
     assert SIMULATED_MARKER in workspace.run("bash", "build.sh")

@@ -111,7 +111,9 @@ ONCE = [(name, command) for name, command in RUNNABLE if command not in SERVERS]
 def cases(texts: Iterable[tuple[str, str]]) -> list[ParameterSet]:
     """Build test parameters from (page, command or program) pairs."""
     return [
-        pytest.param(name, text, id=f"{name}-{text.splitlines()[0][:60]}", marks=[pytest.mark.theory] if name == LONG else [])
+        pytest.param(
+            name, text, id=f"{name}-{text.splitlines()[0][:60]}", marks=[pytest.mark.theory, pytest.mark.sweep(0)] if name == LONG else []
+        )
         for name, text in texts
     ]
 

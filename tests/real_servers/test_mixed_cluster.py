@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 from example_cluster import ONE_AT_A_TIME, example, example_cluster, needs, ok, tensor
-from installed_servers import create_in_ollama, descendants, missing, ollama, pss_bytes, write_sklearn_model
+from installed_servers import create_in_ollama, descendants, ollama, pss_bytes, write_sklearn_model
 from whisper_model import write_whisper_tiny
 
 from roost.cluster.models.builtin_models import builtin_catalogue
@@ -17,7 +17,6 @@ from roost.worker.model_files.store.model_store import ModelStore
 
 pytestmark = [pytest.mark.slow, ONE_AT_A_TIME, needs("llama-server", "ollama", "whisper-server", "espeak-ng")]
 SENTENCE = "The capital of France is Paris."
-IS_COVERED = pytest.mark.skipif(not missing("transformers", "mlserver"), reason="the case with all 5 servers runs instead")
 CHATS = ("smollm2", "chat", "smollm2-transformers")  # on llama.cpp, Ollama and transformers
 
 
@@ -74,10 +73,11 @@ def sampling(measure):
 @pytest.mark.parametrize(
     "models",
     [
-        pytest.param(("smollm2", "chat", "whisper"), id="llama.cpp-ollama-whisper.cpp", marks=IS_COVERED),
+        pytest.param(("smollm2", "chat", "whisper"), id="llama.cpp-ollama-whisper.cpp"),
         pytest.param((*CHATS, "whisper", "iris"), id="with-transformers-and-mlserver", marks=needs("transformers", "mlserver")),
     ],
 )
+@pytest.mark.sweep(1)
 def test_models_swap_on_demand_and_their_real_memory_stays_within_the_budget(models, files, server, tmp_path):
     catalogue = example("llama-cpp", {"hf:HuggingFaceTB/SmolLM2-135M-Instruct": f"path:{files / 'smollm2.gguf'}"})
     catalogue += example("ollama", {"http://127.0.0.1:11434": server.url})

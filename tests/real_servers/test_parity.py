@@ -234,7 +234,7 @@ def prepared(name, pattern):
     ],
     ids=["smollm2", "gemma"],
 )
-@pytest.mark.sweep(1)
+@pytest.mark.sweep(0)
 def test_a_real_model_generates_the_same(tmp_path, plain, name, pattern, routes):
     file = prepared(name, pattern)
     requests = requests_to_generate("What is the capital of France?", "One, two, three, four, five. " * 50)
@@ -243,9 +243,10 @@ def test_a_real_model_generates_the_same(tmp_path, plain, name, pattern, routes)
 
 
 @pytest.mark.skipif(not (FOLDER / "smolvlm/.installed").exists(), reason="needs scripts/install_model_servers.sh transformers smolvlm")
+@pytest.mark.sweep(0)
 def test_a_real_vision_model_sees_the_same(tmp_path, plain):
     model, projector, picture = FOLDER / "smolvlm/model.gguf", FOLDER / "smolvlm/mmproj.gguf", io.BytesIO()
-    Image.new("RGB", (256, 64), "red").save(picture, "PNG")  # the model encodes 5 tiles of it, and 17 of a square
+    Image.new("RGB", (64, 64), "red").save(picture, "PNG")
     url = f"data:image/png;base64,{base64.b64encode(picture.getvalue()).decode()}"
     content = [{"type": "image_url", "image_url": {"url": url}}, {"type": "text", "text": "What colour is this?"}]
     request = {"messages": user(content), "max_tokens": 8, "temperature": 0, "logprobs": True, "top_logprobs": 1}

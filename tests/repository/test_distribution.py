@@ -228,6 +228,7 @@ def test_no_module_that_is_compiled_has_an_async_with() -> None:
 @pytest.mark.theory
 @pytest.mark.timeout(3 * BUILD_S + INSTALL_S)
 @pytest.mark.skipif(c_compiler() is None, reason="needs a C compiler and Python's headers")
+@pytest.mark.sweep(0)
 def test_compiled_cores_behave_like_plain_ones_and_accept_a_python_policy(tmp_path: Path) -> None:
     build = (sys.executable, "-m", "build", "--wheel", "--outdir", tmp_path, ROOT)
     compiler = ("CC=tcc", "LDSHARED=tcc -shared") if shutil.which("tcc") else ()  # it takes seconds where GCC takes minutes

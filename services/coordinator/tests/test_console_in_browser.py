@@ -202,6 +202,7 @@ async def test_storage_tiers_are_shown_only_if_a_worker_uses_them(tmp_path: Path
             assert await complaints(page) == []
 
 
+@pytest.mark.sweep(0)
 async def test_a_thousand_workers_fit_a_screen_and_each_can_be_reached(tmp_path: Path) -> None:
     shell = decider()
     for number in range(1000):

@@ -116,6 +116,7 @@ def test_recovery_ends_with_the_last_affected_request() -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.sweep(0)
 def test_a_report_has_every_finding_table_and_plot_and_the_same_bytes_each_time(tmp_path: Path) -> None:
     for outcome in outcomes():
         reports = [write(outcome, SETUP, (1, 2, 3), "roost experiment all", "the simulator", tmp_path / name) for name in ("a", "b")]

@@ -76,6 +76,7 @@ def test_the_oracle_keeps_a_second_replica_between_bursts_if_that_is_cheaper_tha
 
 @pytest.mark.slow
 @pytest.mark.theory
+@pytest.mark.sweep(0)
 def test_the_experiment_writes_the_same_results_each_time(tmp_path: Path) -> None:
     texts = []
     for folder in (tmp_path / "one", tmp_path / "other"):

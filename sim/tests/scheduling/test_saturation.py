@@ -130,6 +130,7 @@ def test_with_more_models_than_memory_a_queue_is_served_by_its_load_and_throughp
 
 @pytest.mark.slow
 @pytest.mark.theory
+@pytest.mark.sweep(0)
 def test_a_cluster_with_too_many_models_recovers_from_a_burst_of_twice_the_rate() -> None:
     simulation = Simulation(
         workers=5, slots=1, models=40, cache_models=4, popularity=zipf(40, 0.6), reports=Reports(), may_queue=True, warm=False,

@@ -102,7 +102,7 @@ def gi_m_1_root(rate: float, cv: float) -> float:
 @pytest.mark.slow
 @pytest.mark.theory
 @pytest.mark.parametrize("cv", [0.5, 2.0])
-@pytest.mark.sweep(1)
+@pytest.mark.sweep(0)
 def test_gamma_arrivals_at_one_server_wait_as_gi_m_1_says(cv: float) -> None:
     run = Simulation(arrivals=gamma(0.7, cv=cv), service=exponential(1.0), seed=7).run(requests=25_000)
     root = gi_m_1_root(0.7, cv)
@@ -118,7 +118,7 @@ def power_of_d(rate: float, choices: int) -> float:
 @pytest.mark.slow
 @pytest.mark.theory
 @pytest.mark.parametrize("choices", [2, 3])
-@pytest.mark.sweep(1)
+@pytest.mark.sweep(0)
 def test_power_of_d_choices_meets_its_fixed_point(choices: int) -> None:
     rate = 0.8
     simulation = Simulation(workers=100, arrivals=poisson(100 * rate), service=exponential(1.0), policy=f"power-of-{choices}", seed=11)
@@ -128,6 +128,7 @@ def test_power_of_d_choices_meets_its_fixed_point(choices: int) -> None:
 
 @pytest.mark.slow
 @pytest.mark.theory
+@pytest.mark.sweep(0)
 def test_one_choice_is_a_row_of_m_m_1_queues() -> None:
     run = Simulation(workers=50, arrivals=poisson(25.0), service=exponential(1.0), policy="random", seed=13).run(requests=12_000)
     assert fmean(settled(run.sojourns)) == pytest.approx(2.0, rel=0.1)
@@ -170,7 +171,7 @@ def reference_sojourn_s(choices: int, period_s: float, seed: int) -> float:
 @pytest.mark.slow
 @pytest.mark.theory
 @pytest.mark.parametrize(("policy", "choices"), [("least-loaded", 100), ("power-of-two", 2)])
-@pytest.mark.sweep(1)
+@pytest.mark.sweep(0)
 def test_stale_load_data_behaves_as_in_the_reference_model(policy: str, choices: int) -> None:
     seeds = (1, 2, 3)
     reference = fmean(reference_sojourn_s(choices, 5.0, seed) for seed in seeds)
@@ -179,6 +180,7 @@ def test_stale_load_data_behaves_as_in_the_reference_model(policy: str, choices:
 
 @pytest.mark.slow
 @pytest.mark.theory
+@pytest.mark.sweep(0)
 def test_least_loaded_herds_on_stale_data_and_two_choices_do_not() -> None:
     herding, drawing = stale("least-loaded", 5.0, counts_own=False), stale("power-of-two", 5.0, counts_own=False)
     assert herding > 2.0 * drawing
@@ -187,6 +189,7 @@ def test_least_loaded_herds_on_stale_data_and_two_choices_do_not() -> None:
 
 @pytest.mark.slow
 @pytest.mark.theory
+@pytest.mark.sweep(0)
 def test_counting_own_decisions_prevents_herding() -> None:
     assert stale("least-loaded", 5.0, counts_own=True) < stale("least-loaded", 5.0, counts_own=False) / 3.0
 
@@ -203,7 +206,7 @@ def che(shares: tuple[float, ...], places: int) -> float:
 
 @pytest.mark.parametrize(("alpha", "places"), [pytest.param(0.0, 10, marks=long), (0.8, 5), pytest.param(1.2, 10, marks=long)])
 @pytest.mark.slow
-@pytest.mark.sweep(1)
+@pytest.mark.sweep(0)
 def test_a_cache_of_k_equal_models_hits_as_che_says(alpha: float, places: int) -> None:
     popularity = zipf(50, alpha)
     simulation = Simulation(
