@@ -7,6 +7,8 @@ from dataclasses import dataclass
 
 from mixed_use.apis import UNREACHABLE
 
+REMOVAL = "remove the pulled model"
+
 
 @dataclass
 class Circumstance:
