@@ -243,6 +243,12 @@ def test_the_terminal_shows_the_download_that_a_request_waits_for(served):
         assert response.result().is_success
 
 
+def test_a_terminal_that_takes_no_output_does_not_block_a_downloads_progress():
+    program = "import os; from roost.cli.local.one_process import _print_later; _print_later('x' * 10**7); os._exit(7)"
+    with subprocess.Popen([sys.executable, "-c", program], stderr=subprocess.PIPE) as process:
+        assert process.wait(HANG_TIMEOUT_S) == 7
+
+
 async def test_wait_on_disk_returns_once_the_worker_has_noticed_a_file_that_another_process_prepared(tmp_path, monkeypatch):
     monkeypatch.setattr(local_cluster, "NOTICE_FILES_S", HANG_TIMEOUT_S)
     with stub_hub() as hub:
