@@ -21,9 +21,10 @@ ENV PIP_DISABLE_PIP_VERSION_CHECK=1 PIP_NO_CACHE_DIR=1
 WORKDIR /build
 COPY constraints.txt .
 RUN python -m venv tools && tools/bin/pip install --no-cache-dir --constraint constraints.txt hatchling uv
-# A metadata-only wheel puts third-party packages, which rarely change, in their own layer.
-COPY pyproject.toml README.md LICENSE source/
-RUN tools/bin/pip wheel --no-cache-dir --no-deps --no-build-isolation --wheel-dir metadata ./source
+# A metadata-only wheel puts third-party packages, which rarely change, in their own layer. Empty files keep the README out of its cache key.
+COPY pyproject.toml source/
+RUN touch source/README.md source/LICENSE && \
+    tools/bin/pip wheel --no-cache-dir --no-deps --no-build-isolation --wheel-dir metadata ./source
 
 # This stage does not depend on SERVICE, so all images with the same COMPILED share one build of the wheel.
 FROM tools AS code
@@ -37,6 +38,7 @@ RUN if grep -q true is-compiled; then \
     apt-get update && apt-get install --yes --no-install-recommends gcc libc6-dev && \
     { [ -e /usr/local/include/python3.13/Python.h ] || apt-get install --yes --no-install-recommends python3-dev; } && \
     rm -rf /var/lib/apt/lists/* && tools/bin/pip install --no-cache-dir --constraint constraints.txt mypy setuptools; fi
+COPY README.md LICENSE source/
 COPY scripts source/scripts
 COPY libs source/libs
 COPY services source/services
