@@ -32,6 +32,20 @@ from roost.worker.model_files.store.model_store import ModelStore
 
 pytestmark = [pytest.mark.slow, needs_xllamacpp, pytest.mark.xdist_group("one-machine")]
 CLUSTER_WORDS = re.compile(r"(?<!_)worker|coordinator|catalogue|cluster|scheduler|replica|operator", re.IGNORECASE)  # but in codes
+# Its one line of progress overfills a pipe. The program exits once the event loop has polled again.
+DOWNLOAD_WITH_LONG_NAME = """
+import asyncio, os, select
+from unittest.mock import Mock
+from roost.cli.local.one_process import _show_downloads
+def stored(name):
+    if not select.select([], [2], [], 0)[1]:
+        os._exit(0)
+    return Mock(done_bytes=1, size_bytes=2)
+running = Mock()
+running.runtime.core.tiers.fetches = ["x" * 10**7]
+running.reporter.state().stored.get = stored
+asyncio.run(_show_downloads(running))
+"""
 FAILING_SERVER = """
 import http.server, sys
 class Handler(http.server.BaseHTTPRequestHandler):
@@ -244,9 +258,12 @@ def test_the_terminal_shows_the_download_that_a_request_waits_for(served):
 
 
 def test_a_terminal_that_takes_no_output_does_not_block_a_downloads_progress():
-    program = "import os; from roost.cli.local.one_process import _print_later; _print_later('x' * 10**7); os._exit(7)"
-    with subprocess.Popen([sys.executable, "-c", program], stderr=subprocess.PIPE) as process:
-        assert process.wait(HANG_TIMEOUT_S) == 7
+    with subprocess.Popen([sys.executable, "-c", DOWNLOAD_WITH_LONG_NAME], stderr=subprocess.PIPE) as process:
+        try:
+            assert process.wait(HANG_TIMEOUT_S) == 0
+            assert process.stderr.read(1)
+        finally:
+            process.kill()
 
 
 async def test_wait_on_disk_returns_once_the_worker_has_noticed_a_file_that_another_process_prepared(tmp_path, monkeypatch):

@@ -531,13 +531,14 @@ def test_only_a_lost_worker_is_blamed_for_a_broken_stream(trouble, is_lost):
     assert str(error).startswith(f"{error.worker_id} ") is is_lost
 
 
+@pytest.mark.parametrize("is_lost", [True, False])
 @pytest.mark.parametrize("names_workers", [True, False])
-def test_the_only_worker_that_was_tried_is_named_unless_that_is_switched_off(names_workers):
+def test_the_only_worker_that_was_tried_is_named_unless_that_is_switched_off(names_workers, is_lost):
     flow = flow_of(FlowConfig(20.0, max_attempts=1, names_workers=names_workers))
     flow.handle_event(Decided(To("gpu-7")), 0.1)
     error = error_of(flow.handle_event(declined(EngineFailed("m", "died")), 0.2))
     assert ("gpu-7" in str(error)) is names_workers
-    interrupted = GenerationInterrupted("gpu-7", str(error), (), is_worker_lost=False)
+    interrupted = GenerationInterrupted("gpu-7", str(error), (), is_worker_lost=is_lost)
     interrupted.__cause__ = error
     for each in (error, interrupted):
         assert "gpu-7" not in without_worker_names(each)

@@ -4,10 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass
+from typing import Final
 
 from roost.cluster.errors import DeadlineImpossible, RoostError
 from roost.cluster.redaction import without_secrets
 from roost.flow.stream_events import Token
+
+_BROKE_OFF: Final = "the response broke off"
 
 
 @dataclass(frozen=True, slots=True)
@@ -80,7 +83,7 @@ class GenerationInterrupted(RoostError):
         is_timeout: bool = False,
         is_worker_lost: bool = True,
     ) -> None:
-        what = f"{worker_id} was lost" if is_worker_lost else "the response broke off"
+        what = f"{worker_id} was lost" if is_worker_lost else _BROKE_OFF
         if is_timeout:
             what = "the request ran out of time"
         super().__init__(f"{what} after {len(tokens) if count is None else count} tokens: {why}")
@@ -91,11 +94,15 @@ class GenerationInterrupted(RoostError):
 
 
 def without_worker_names(error: RoostError) -> str:
-    """Return an error's message, without the names of the workers that did not take its request."""
-    cause = error.__cause__ if isinstance(error, GenerationInterrupted) else error
+    """Return an error's message, without the names of the workers that were lost or did not take its request."""
+    message = str(error)
+    cause: BaseException | None = error
+    if isinstance(error, GenerationInterrupted):
+        message = message.replace(f"{error.worker_id} was lost", _BROKE_OFF, 1)
+        cause = error.__cause__
     if isinstance(cause, NoWorkerTookIt):
-        return str(error).replace(str(cause), cause.text_without_names)
-    return str(error)
+        message = message.replace(str(cause), cause.text_without_names)
+    return message
 
 
 def is_deadline_miss(error: RoostError) -> bool:
