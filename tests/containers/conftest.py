@@ -38,9 +38,9 @@ def models_archive(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
 
 
 @pytest.fixture(scope="module")
-def stack(engine: str) -> Iterator[Stack]:
+def stack(engine: str, models_archive: Path) -> Iterator[Stack]:
     """The compose stack without Grafana: built, started, healthy. Removed with its volumes and images when the module ends."""
-    yield from started(HYBRID)
+    yield from started(HYBRID, models_archive)
 
 
 @pytest.fixture(scope="module")
@@ -61,7 +61,7 @@ def secure_stack(engine: str, models_archive: Path) -> Iterator[Stack]:
     yield from started(SECURE, models_archive)
 
 
-def started(spec: StackSpec, models: Path | None = None) -> Iterator[Stack]:
+def started(spec: StackSpec, models: Path) -> Iterator[Stack]:
     if not hub_serves(MODEL):
         pytest.skip(f"the hub does not serve {MODEL}, which the compose files serve")
     stack = Stack(spec, overrides=("tests/containers/busy_machine.yml",))

@@ -144,11 +144,10 @@ class Stack:
         """Stdout of `docker compose ...`, which must succeed; `settings` are further variables of the compose file."""
         return succeed("docker", "compose", *arguments, deadline_s=deadline_s, environment={**self.environment, **(settings or {})})
 
-    def up(self, models: Path | None = None) -> None:
+    def up(self, models: Path) -> None:
         """Build and start the stack. Stacks that name the same archive in `models` prepare their models only once."""
         self.build()
-        if models is not None:
-            self.share_models(models)
+        self.share_models(models)
         start = ("docker", "compose", "up", "--detach", "--wait", "--no-build", *self.spec.services)
         for _ in range(STARTS - 1):  # on a busy machine a service answers later than its health check waits, and Compose gives up
             if run(*start, deadline_s=START_DEADLINE_S, environment=self.environment).returncode == 0:

@@ -25,7 +25,7 @@ from tests.containers.stack_client import (
 pytestmark = [
     pytest.mark.containers,
     pytest.mark.timeout(STACK_DEADLINE_S),
-    pytest.mark.xdist_group("other stacks"),
+    pytest.mark.xdist_group("stack"),
 ]  # the first test builds and starts the stack
 
 

@@ -11,7 +11,7 @@ pytestmark = [
     pytest.mark.containers,
     pytest.mark.theory,  # several coordinators as processes are among the slow tests
     pytest.mark.timeout(STACK_DEADLINE_S),
-    pytest.mark.xdist_group("other stacks"),
+    pytest.mark.xdist_group("stack"),
 ]  # the first test builds and starts the stack
 
 

@@ -22,7 +22,7 @@ pytestmark = [
     pytest.mark.containers,
     pytest.mark.theory,  # processes with certificates and tokens are among the slow tests
     pytest.mark.timeout(STACK_DEADLINE_S),
-    pytest.mark.xdist_group("other stacks"),
+    pytest.mark.xdist_group("stack"),
 ]  # the first test builds and starts the stack
 SECRETS = {
     "coordinator": {"own.key", "tokens"},

@@ -126,7 +126,7 @@ def test_the_server_stays_within_its_size_and_serves_the_models_whole_context(ro
 
 
 @pytest.mark.parametrize("fault", [signal.SIGKILL, signal.SIGSTOP], ids=["killed", "frozen"])
-@pytest.mark.sweep(0)
+@pytest.mark.sweep(1)
 async def test_the_streams_of_a_lost_engine_finish_with_the_right_text(roost, http, fault):
     undisturbed = await asyncio.gather(*(text_of(stream(http, prompt, 48)) for prompt in PROMPTS))
     engine, streams = engine_of(roost), [stream(http, prompt, 48) for prompt in PROMPTS]

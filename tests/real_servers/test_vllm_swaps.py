@@ -79,12 +79,13 @@ def swap_out(roost):
 
 
 @pytest.fixture(scope="module")
-def plain_text(roost):
-    return complete(roost, "plain")[0]
+def uncached_text(roost):
+    text, cached = complete(roost, "smol")
+    assert cached == 0
+    return text
 
 
-def test_a_conversation_returns_from_a_spare_with_its_cache_and_a_plain_servers_text(roost, plain_text):
-    assert complete(roost, "smol") == (plain_text, 0)
+def test_a_conversation_returns_from_a_spare_with_its_cache_and_the_same_text(roost, uncached_text):
     adapted = complete(roost, "lora")
     assert adapted[1] == 0
     roost.await_spare().kill()
@@ -92,7 +93,7 @@ def test_a_conversation_returns_from_a_spare_with_its_cache_and_a_plain_servers_
     spare = roost.await_spare()
     text, cached = complete(roost, "smol")
     assert spare.net_connections("tcp")
-    assert (text, cached > 0.75) == (plain_text, True)
+    assert (text, cached > 0.75) == (uncached_text, True)
     text, cached = complete(roost, "lora")
     assert (text, cached > 0.75) == (adapted[0], True)
     assert "vllm_starts_without" not in roost.cluster.log(WORKER)
@@ -104,12 +105,18 @@ def test_another_tenant_and_a_replaced_adapter_get_no_cached_token(roost):
     assert complete(roost, "lora")[1] == 0
 
 
-def test_a_killed_cache_server_costs_only_a_prefill(roost, plain_text):
+def test_a_killed_cache_server_costs_only_a_prefill(roost, uncached_text):
     [server] = processes(roost, "lmcache.cli.main")
     server.kill()
-    assert complete(roost, "smol", tenant="third") == (plain_text, 0)
+    assert complete(roost, "smol", tenant="third") == (uncached_text, 0)
     eventually(lambda: roost.cluster.log(WORKER).count("lmcache_ready") == 2)
-    assert complete(roost, "smol", tenant="fourth") == (plain_text, 0)
+    assert complete(roost, "smol", tenant="fourth") == (uncached_text, 0)
+
+
+@pytest.mark.sweep(0)
+def test_a_server_without_a_spare_or_a_cache_gives_the_same_text(roost, uncached_text):
+    assert complete(roost, "plain") == (uncached_text, 0)
+    assert complete(roost, "smol")[0] == uncached_text
 
 
 def test_a_killed_worker_leaves_no_spare_engine_or_cache_server(roost):

@@ -1,4 +1,4 @@
-"""Follow docs/cluster.md word for word on 4 machines, from an installed wheel, with a real model.
+"""Follow docs/cluster.md word for word on 4 machines, from an installed wheel, with a real model and a tiny one.
 
 Each machine is a network namespace with its own host name and home folder. A bridge joins them, and none reaches any other network.
 """
@@ -21,6 +21,7 @@ import pytest
 from foreground import Foreground, eventually
 from hang_timeout import HANG_TIMEOUT_S
 from local_cluster import clean_environment
+from tiny_gguf import write_tiny_gguf
 
 ROOT = Path(__file__).parents[2]
 INSTALL_S = 900.0
@@ -170,8 +171,7 @@ def test_one_command_on_another_machine_adds_a_model_to_every_worker(machines):
     operator, _, *chat = USE.splitlines()
     credentials, add, create_key, remove = ADD.replace("FIRST_MACHINE", "10.77.0.1").splitlines()
     state = first.home / ".local/state/roost/cluster"
-    weights = min(CACHE.glob("fetched-*/SmolLM2-135M-Instruct.gguf"))
-    (laptop.home / "mine.gguf").symlink_to(weights)
+    write_tiny_gguf(laptop.home / "mine.gguf", only_words=True)
 
     def answer(key):
         request = "\n".join([operator, f"ROOST_API_KEY={key}", *chat]).replace(MODEL, "mine")
