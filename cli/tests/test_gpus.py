@@ -65,6 +65,7 @@ def test_each_gap_between_count_and_measurement_is_judged(changes, severities):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("options", [{}, {"hides_pids": True}, {"vendor": "ROCm"}], ids=["nvidia", "container", "amd"])
+@pytest.mark.sweep(1)
 def test_the_gpu_check_loads_twice_and_finds_the_memory_counted_and_freed(roost_on, models, tmp_path, options):
     gpus = StandInGpus(tmp_path / "gpus", [400 * MB, 400 * MB], **options)
     gpus.take(0, 100 * MB)

@@ -217,6 +217,7 @@ async def test_a_terminated_worker_migrates_its_streams_and_exits_cleanly(cluste
     assert set(codes) == {0}
 
 
+@pytest.mark.sweep(1)
 async def test_a_drained_worker_migrates_its_streams_after_its_grace_period(cluster: LocalCluster) -> None:
     async with RoostClient(cluster.address) as client, asyncio.timeout(HANG_TIMEOUT_S):
         callers = Callers(client)

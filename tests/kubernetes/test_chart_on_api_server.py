@@ -66,7 +66,7 @@ def storage_commands(notes):
 
 
 @pytest.mark.parametrize("values", [*sorted((CHART.parent / "values").glob("*.yaml")), EVERY_VALUE], ids=lambda path: path.stem)
-@pytest.mark.sweep(2)
+@pytest.mark.sweep(1)
 def test_a_preset_installs_and_upgrades_to_the_defaults_without_warnings(namespace, values):
     namespace.run("helm", "install", "roost", CHART, "--values", values, *WITHOUT_CRDS)
     await_admitted_pods(namespace)

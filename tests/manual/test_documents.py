@@ -278,7 +278,7 @@ def test_make_help_lists_every_target() -> None:
         ),
     ],
 )
-@pytest.mark.sweep(2)
+@pytest.mark.sweep(1)
 def test_a_benchmark_prints_its_table(bench: str) -> None:
     name, *options = bench.split()
     command = [sys.executable, f"bench/{name}", "--json", *options]

@@ -15,7 +15,7 @@ from stub_hub import stub_hub
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(1800), needs_xllamacpp]
 ROUNDS = 5
-SHORT_ROUNDS = 3
+SHORT_ROUNDS = 2
 
 
 def seeds():

@@ -213,6 +213,7 @@ def test_the_errors_of_a_server_that_keeps_failing_name_no_worker(tmp_path):
 
 
 @pytest.mark.parametrize("finisher", ["request", "pull", "serve"])
+@pytest.mark.sweep(1)
 def test_a_killed_pull_lists_nothing_and_what_finishes_it_lists_its_model_for_good(tmp_path, finisher):
     content = write_tiny_gguf(tmp_path / "whole.gguf", blocks=40).read_bytes()
     name = "org/m-GGUF:Q8_0"

@@ -99,7 +99,7 @@ def install(installer, folder, index, environment):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("installer", ["pip", "pipx", "uv tool"])
+@pytest.mark.parametrize("installer", ["uv tool", "pip", "pipx"])
 @pytest.mark.sweep(1)
 def test_each_driver_gets_its_build_and_a_failed_check_puts_the_previous_one_back(installer, index, tmp_path):
     environment = {name: value for name, value in clean_environment().items() if not name.startswith(("PIP_", "UV_"))}

@@ -66,7 +66,7 @@ def test_faults_really_happened(reports: list[Report]) -> None:
 @pytest.mark.slow
 @pytest.mark.theory
 @pytest.mark.parametrize("first", range(0, MORE_SEEDS, AT_ONCE))
-@pytest.mark.sweep(1)
+@pytest.mark.sweep(0)
 def test_many_seeds_end_in_agreement(first: int) -> None:
     agreed = [simulate(seed).converged_after_s for seed in range(first, first + AT_ONCE)]
     assert len(agreed) == AT_ONCE

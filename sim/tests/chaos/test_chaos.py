@@ -201,7 +201,7 @@ def test_a_stream_marked_approximate_may_differ_in_text_but_loses_no_token() -> 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("scenario", [*CHEAPEST, *(pytest.param(scenario, marks=pytest.mark.theory) for scenario in CHEAP)])
-@pytest.mark.sweep(3)
+@pytest.mark.sweep(1)
 def test_no_token_and_no_request_is_lost_on_real_processes(scenario: str) -> None:
     done = run("roost.cli", "chaos", "--rows", scenario, "--duration", "4", "--json", environment=clean_environment())
     (view,) = json.loads(done.stdout)["rows"]

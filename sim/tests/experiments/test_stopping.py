@@ -57,7 +57,7 @@ def rest_of(process: subprocess.Popen[str]) -> str:
         for name, delivery in SIGNALS.items()
     ],
 )
-@pytest.mark.sweep(2)
+@pytest.mark.sweep(1)
 def test_a_stopped_experiment_ends_at_once_with_all_its_processes(
     options: tuple[str, ...], number: signal.Signals, send_signal: Callable[[int, int], None], code: int, tmp_path: Path
 ) -> None:

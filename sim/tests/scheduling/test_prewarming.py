@@ -43,6 +43,7 @@ def test_periodic_models_are_ready_when_they_are_requested() -> None:
 
 @pytest.mark.slow
 @pytest.mark.theory
+@pytest.mark.sweep(0)
 def test_sidecars_prewarm_too_although_each_sees_a_third_of_the_requests() -> None:
     without, prewarmed = (simulate(*plans, plane="gossip", lasts_s=900.0) for plans in ((), ("prewarm",)))
     assert prewarmed.hit_rate > without.hit_rate + 0.2

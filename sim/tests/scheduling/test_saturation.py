@@ -143,6 +143,7 @@ def test_a_cluster_with_too_many_models_recovers_from_a_burst_of_twice_the_rate(
 
 
 @pytest.mark.slow
+@pytest.mark.sweep(0)
 def test_a_burst_that_fits_the_workers_queues_keeps_its_order() -> None:
     regime = Regime(3, 4, 4, models=12, skew=0.6, service_s=0.05, load_s=0.3, busy=0.85, arrivals=BURST, sizes=UNEQUAL)
     outcome = simulate_policy(PolicyRun(regime, "expected-wait", seed=2))
@@ -150,6 +151,7 @@ def test_a_burst_that_fits_the_workers_queues_keeps_its_order() -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.sweep(0)
 def test_in_a_burst_quiet_models_do_not_swap_so_fast_that_the_busy_one_has_no_worker() -> None:
     regime = Regime(8, 1, 1, models=16, skew=1.2, service_s=0.05, load_s=0.3, busy=0.5, arrivals=BURST, sizes=UNEQUAL)
     ours, hashed = (simulate_policy(PolicyRun(regime, policy, seed=2)) for policy in ("expected-wait", "consistent-hash"))

@@ -64,6 +64,7 @@ def test_a_quiet_tenant_stays_isolated_when_the_coordinator_dies_before_the_floo
 
 @pytest.mark.parametrize("plane", ["central", "gossip"])
 @pytest.mark.slow
+@pytest.mark.sweep(1)
 def test_with_memory_for_one_model_a_quiet_tenant_waits_for_a_few_loads_and_not_for_the_backlog(plane):
     """The flood evicts the quiet tenant's model, and leaves a backlog of 60 s."""
     assert quiet_p95_s(plane, FLOODS["12 other models"], cache_models=1) <= 5 * LOAD_S

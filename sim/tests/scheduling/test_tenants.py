@@ -164,6 +164,7 @@ def test_a_quiet_tenant_waits_for_a_few_loads_and_not_for_anothers_burst(neighbo
 
 @pytest.mark.slow
 @pytest.mark.theory
+@pytest.mark.sweep(0)
 def test_a_quiet_tenant_is_also_isolated_in_random_clusters() -> None:
     pick, longest = Random(2612).choice, []
     for seed in range(8):

@@ -225,7 +225,7 @@ def goodput(rate: float, seed: int) -> float:
 @pytest.mark.slow
 @pytest.mark.theory
 @pytest.mark.parametrize("seed", [1, 2])
-@pytest.mark.sweep(1)
+@pytest.mark.sweep(0)
 def test_goodput_under_overload_with_deadlines_matches_the_best_load(seed: int) -> None:
     peak = max(goodput(rate, seed) for rate in (14.0, 16.0, 20.0))
     assert goodput(32.0, seed) >= 0.9 * peak

@@ -53,7 +53,7 @@ def settled(values: Sequence[float]) -> Sequence[float]:
 @pytest.mark.slow
 @pytest.mark.theory
 @pytest.mark.parametrize(("servers", "rate"), [(1, 0.5), (1, 0.8), (4, 3.2)])
-@pytest.mark.sweep(1)
+@pytest.mark.sweep(0)
 def test_one_queue_with_c_slots_waits_as_erlang_c_says(servers: int, rate: float) -> None:
     run = Simulation(workers=1, slots=servers, arrivals=poisson(rate), service=exponential(1.0), seed=3).run(requests=20_000)
     expected = erlang_c(servers, rate) / (servers - rate)

@@ -164,6 +164,7 @@ def test_where_models_just_fit_they_do_not_keep_evicting_each_other() -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.sweep(0)
 def test_a_model_that_outgrows_its_worker_gets_a_replica_although_all_memory_is_in_use() -> None:
     regime = Regime(workers=5, slots=2, spaces=2, models=10, skew=1.2, service_s=0.05, load_s=3.0, busy=0.85)
     assert simulate_policy(PolicyRun(regime, "expected-wait", 2)).p95 <= 4 * regime.load_s
@@ -185,6 +186,7 @@ def test_slots_serving_short_requests_do_not_idle_while_requests_wait_in_the_sch
 
 
 @pytest.mark.slow
+@pytest.mark.sweep(0)
 def test_sidecars_that_see_the_same_spare_memory_do_not_each_fill_it() -> None:
     """If workers accept every load command, these 2 runs have more than 200 loads."""
     regime = Regime(workers=20, slots=4, spaces=1, models=16, skew=0.6, service_s=0.2, load_s=0.3, busy=0.7, sizes="unequal")

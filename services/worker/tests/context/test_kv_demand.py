@@ -86,6 +86,7 @@ async def test_a_high_limit_costs_no_memory_up_front(file, tmp_path):
 
 
 @pytest.mark.parametrize("keys", ["", pytest.param('engine = "llamacpp"', marks=needs_cyllama)])
+@pytest.mark.sweep(1)
 async def test_an_answer_that_outgrows_the_cache_goes_on_after_a_restart_that_evicts(file, tmp_path, keys):
     catalogue = entries(file, "a", keys) + entries(file, "b")
     specs = parse_catalogue(catalogue, "")

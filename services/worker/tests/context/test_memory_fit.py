@@ -197,7 +197,7 @@ def test_an_invalid_file_leaves_the_entry_unchanged(tmp_path: Path) -> None:
     ("context_tokens", "parallel"),
     [pytest.param(512, 1, marks=pytest.mark.theory), (2048, 4), pytest.param(16_384, 2, marks=pytest.mark.theory)],
 )
-@pytest.mark.sweep(2)
+@pytest.mark.sweep(1)
 async def test_a_real_model_uses_the_memory_it_is_charged(engine_name: str, context_tokens: int, parallel: int) -> None:
     path = Path("~/.cache/roost/models/gemma3-270m-q4-k-m.gguf").expanduser()  # noqa: ASYNC240 - one call
     if not path.is_file():

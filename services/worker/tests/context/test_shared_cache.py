@@ -276,7 +276,7 @@ def random_request(rng, chats, most_choices):
 
 
 @pytest.mark.parametrize(("kind", "keys"), [("dense", ""), ("sliding-window", ""), ("hybrid", ""), ON_PRESET])
-@pytest.mark.sweep(2)
+@pytest.mark.sweep(1)
 async def test_no_request_fails_or_is_cut_however_the_cache_is_filled(tmp_path, monkeypatch, kind, keys):
     monkeypatch.setattr(server_slots, "SAVE_MULTIPLE", 0.0)
     rng, chats = random.Random(kind), [""] * 5

@@ -55,6 +55,7 @@ async def report_for(spec, path):
 
 @pytest.mark.parametrize("machine", MACHINES)
 @pytest.mark.parametrize("model", REAL_SHAPES)
+@pytest.mark.sweep(8)
 async def test_a_real_sized_model_is_planned_within_a_tenth_above_the_report(model, machine, tmp_path, install_gpus):
     cards = MACHINES[machine]
     install_gpus(24 * GB, 24 * GB)

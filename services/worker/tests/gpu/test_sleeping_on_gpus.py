@@ -35,6 +35,7 @@ async def pid_of(running, model):
 
 
 @pytest.mark.parametrize("kind", ["vllm", "sglang"])
+@pytest.mark.sweep(2)
 async def test_an_evicted_server_sleeps_and_wakes_with_its_memory_counted(tmp_path, gpus, kind):
     async with gpu_worker(tmp_path, sleepers(tmp_path, kind=kind)) as running:
         a, b = await pid_of(running, "a"), await pid_of(running, "b")
@@ -77,6 +78,7 @@ async def test_a_server_is_stopped_if_the_host_has_no_memory_for_its_weights(tmp
         assert (asleep(running), holders(gpus)) == ({}, [{b}])
 
 
+@pytest.mark.sweep(1)
 async def test_a_sleeper_that_dies_or_is_unloaded_frees_its_memory(tmp_path, gpus):
     async with gpu_worker(tmp_path, sleepers(tmp_path, "abc")) as running:
         a, b, c = [await pid_of(running, model) for model in "abc"]

@@ -105,6 +105,7 @@ async def test_a_load_that_began_before_a_change_is_not_the_changed_models_load_
     "damage", [b"", b"\xff{", b"[]", b"[" * 100_000, -1, float("nan"), 1e300, "9", None], ids=lambda each: repr(each)[:9]
 )
 @pytest.mark.slow
+@pytest.mark.sweep(3)
 async def test_a_corrupt_file_costs_only_the_measurement_and_is_replaced(tmp_path, first_s, damage):
     [file] = saved_files(tmp_path)
     content = damage if isinstance(damage, bytes) else json.dumps({**json.loads(file.read_text()), "load_s": damage}).encode()

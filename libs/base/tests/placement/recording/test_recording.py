@@ -44,7 +44,7 @@ def recorded(policy: str = "expected-wait", seed: int = 1, steps: int = 200, **o
 @settings(max_examples=10)  # of each policy
 @given(seed=st.integers(0, 2**32), file_events=st.sampled_from((7, 60, 10**9)), booleans=st.tuples(st.booleans(), st.booleans()))
 @pytest.mark.slow
-@pytest.mark.sweep(3)
+@pytest.mark.sweep(1)
 def test_a_replay_of_any_history_decides_the_same(policy: str, seed: int, file_events: int, booleans: tuple[bool, bool]) -> None:
     is_view_shared, can_send_commands = booleans
     history = History(policy, seed, file_events=file_events, is_view_shared=is_view_shared, can_send_commands=can_send_commands)
@@ -214,6 +214,7 @@ def test_a_report_that_repeats_the_last_one_is_short() -> None:
 @pytest.mark.parametrize("other", policy_names())
 @pytest.mark.parametrize("policy", ["weighted-score", "expected-wait"])
 @pytest.mark.slow
+@pytest.mark.sweep(4)
 def test_every_request_has_an_outcome_under_both_policies(policy: str, other: str) -> None:
     text = recorded(policy, 8, 600)
     pairs = compare(entries_of(text), random.Random, other)

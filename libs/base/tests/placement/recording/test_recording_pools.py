@@ -26,6 +26,7 @@ def stored(value):
 @pytest.mark.parametrize("policy", policy_names())
 @pytest.mark.parametrize(("seed", "file_events"), [(1, 7), (2, 60), (3, 10**9)])
 @pytest.mark.slow
+@pytest.mark.sweep(6)
 def test_a_history_with_gpus_replays_to_the_same_decisions(policy, seed, file_events):
     history = History(policy, seed, file_events=file_events, is_view_shared=seed == 2, has_gpus=True)
     history.run_steps(300)

@@ -425,6 +425,7 @@ async def test_rapid_stream_resets_close_the_senders_connection(raw_client: Bidi
 
 
 @pytest.mark.theory
+@pytest.mark.sweep(0)
 async def test_ten_thousand_concurrent_connections_are_all_served(run: Run) -> None:
     count = 10_000
     if resource.getrlimit(resource.RLIMIT_NOFILE)[1] < count + 1_000:

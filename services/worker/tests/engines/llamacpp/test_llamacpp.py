@@ -333,6 +333,7 @@ async def test_the_real_model_continues_a_sentence(gemma: tuple[Catalogue, Path]
 
 
 @pytest.mark.theory
+@pytest.mark.sweep(0)
 async def test_interleaved_generations_produce_the_same_output_as_alone(gemma: tuple[Catalogue, Path]) -> None:
     catalogue, folder = gemma
     engine = LlamaCppEngine(ModelStore(catalogue, folder))

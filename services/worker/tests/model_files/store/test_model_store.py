@@ -371,6 +371,7 @@ def test_the_registry_lists_every_engine_without_side_effects(tmp_path: Path) ->
         *(pytest.param(name, marks=pytest.mark.theory) for name in ("gemma-3-270m", "gemma-3-270m-q2_k", "gemma-3-270m-q8_0")),
     ],
 )
+@pytest.mark.sweep(1)
 async def test_every_shipped_real_model_has_its_stated_size_and_distinct_output(gemma: tuple[Catalogue, Path], name: str) -> None:
     catalogue, folder = gemma
     started = time.monotonic()
