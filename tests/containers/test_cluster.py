@@ -192,6 +192,7 @@ def test_with_a_migration_a_crash_and_load_every_panel_and_rule_has_data_and_not
         eventually(lambda: stack.value("sum(increase(roost_evictions_total[2m]))") or None, what="an eviction: 4 models share 3 budgets")
 
 
+@pytest.mark.sweep(0)
 def test_workers_come_and_go_under_load_and_nothing_fails(stack: Stack) -> None:
     def scaled_to(more: int) -> None:
         stack.compose("up", "--detach", "--wait", "--no-deps", "--no-build", "--no-recreate", "--scale", f"worker={more}", "worker")

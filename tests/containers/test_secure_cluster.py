@@ -150,6 +150,7 @@ def test_prometheus_authenticates_and_anonymous_callers_read_no_metrics(secure_s
         secure_stack.compose("exec", "coordinator", "python", "-c", anonymous_read)
 
 
+@pytest.mark.sweep(0)
 def test_certificates_are_renewed_under_load_and_nothing_fails(secure_stack: Stack) -> None:
     port = secure_stack.port("ROOST_PORT")
     before = ssl.get_server_certificate(("127.0.0.1", port))

@@ -259,7 +259,7 @@ async def test_workers_that_are_killed_while_streams_move_between_them_cost_no_c
     assert any(stream.resumed for stream in streams)
 
 
-@pytest.mark.sweep(1)
+@pytest.mark.sweep(0)
 async def test_a_rolling_restart_takes_one_worker_after_another_and_no_stream_notices(cluster: LocalCluster) -> None:
     numbers = {name: process.pid for name, process in cluster.workers.items()}
     epochs = {worker.report.node_id: worker.report.epoch for worker in cluster.state().workers}

@@ -108,7 +108,7 @@ def test_the_previous_release_upgrades_with_its_values(namespace, helm, preset):
 
 
 @pytest.mark.parametrize("helm", HELMS)
-@pytest.mark.sweep(1)
+@pytest.mark.sweep(0)
 def test_a_storage_change_upgrades_and_the_printed_commands_apply_it(namespace, helm):
     name = {"name": namespace.name}
     volume = {"capacity": {"storage": "5Gi"}, "accessModes": ["ReadWriteOnce"], "csi": {"driver": "example.com", "volumeHandle": "1"}}

@@ -270,7 +270,7 @@ STEPS = (
 
 
 @pytest.mark.parametrize("seed", [1, 2])
-@pytest.mark.sweep(1)
+@pytest.mark.sweep(0)
 def test_no_mistake_revives_a_key_or_loses_an_entry_an_upload_or_a_token(tmp_path, monkeypatch, seed):
     rng = random.Random(seed)
     (tmp_path / "shift").write_text("0")

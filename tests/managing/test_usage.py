@@ -358,6 +358,7 @@ def test_each_unload_has_its_reason(cluster):
     assert [(stay["model"], stay["reason"]) for stay in stays if stay["model"] in "ab"] == [("a", "evicted"), ("b", "operator")]
 
 
+@pytest.mark.sweep(0)
 def test_capacity_replays_the_clusters_own_requests(tmp_path):
     with managed_cluster(tmp_path) as cluster:
         cluster.start_worker("w", "--memory=1GB")

@@ -28,6 +28,7 @@ def sums():
 """
 
 
+@pytest.mark.sweep(0)
 def test_inspect_sweeps_four_models_beside_a_chat(tmp_path):
     builtin = builtin_catalogue()
     store = ModelStore(builtin, Path("~/.cache/roost/models").expanduser())

@@ -166,6 +166,7 @@ def test_three_commands_make_a_secure_cluster(machines):
         assert not subprocess.run(["ip", "netns", "pids", machine.namespace], capture_output=True, check=True).stdout
 
 
+@pytest.mark.sweep(0)
 def test_one_command_on_another_machine_adds_a_model_to_every_worker(machines):
     first, second, third, laptop = machines
     operator, _, *chat = USE.splitlines()

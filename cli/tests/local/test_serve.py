@@ -198,6 +198,7 @@ def test_it_answers_from_a_file_of_40_percent_of_the_ram(large_models, tmp_path)
 
 
 @pytest.mark.slow
+@pytest.mark.sweep(0)
 def test_a_model_too_large_for_a_local_cluster_gets_an_error_whose_remedy_works(large_models, tmp_path):
     with serving(tmp_path, large_models) as served:
         assert "worker-1" in served.roost("schedule", "tiny")

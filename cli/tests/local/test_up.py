@@ -98,6 +98,7 @@ async def test_a_cluster_starts_serves_and_prints_a_summary(roost: Roost, tmp_pa
     assert (replayed.code, "1 of 1 decisions" in replayed.out) == (0, True), replayed
 
 
+@pytest.mark.sweep(0)
 async def test_a_cluster_starts_in_a_folder_with_files_that_shadow_stdlib_modules(tmp_path: Path) -> None:
     (tmp_path / "logging.py").write_text("raise SystemExit('the shadowing module was imported')")
     process = await asyncio.create_subprocess_exec(
@@ -161,6 +162,7 @@ def command_lines() -> Iterator[bytes]:
             yield path.read_bytes()
 
 
+@pytest.mark.sweep(0)
 async def test_a_completely_frozen_cluster_is_stopped() -> None:
     base = free_ports(20)
     async with running(base, "--workers", "2") as process:

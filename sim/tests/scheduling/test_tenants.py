@@ -49,7 +49,7 @@ def test_two_overloading_tenants_get_shares_by_weight() -> None:
 @pytest.mark.slow
 @pytest.mark.theory
 @pytest.mark.parametrize(("quiet", "noisy"), [(HEAVY, LIGHT), (LIGHT, HEAVY)], ids=["of more weight", "of less weight"])
-@pytest.mark.sweep(1)
+@pytest.mark.sweep(0)
 def test_a_tenant_within_its_share_is_barely_affected_by_a_flooding_one(quiet: Tenant, noisy: Tenant) -> None:
     alone: list[float] = []
     beside: list[float] = []

@@ -52,6 +52,7 @@ async def no_member_dies(made: Cluster) -> None:
 
 
 @pytest.mark.theory
+@pytest.mark.sweep(0)
 async def test_no_member_is_declared_dead_with_a_third_of_packets_lost(tmp_path: Path) -> None:
     with network(len(NAMES)) as wires:
         async with formed(tmp_path, wires) as made:
@@ -62,6 +63,7 @@ async def test_no_member_is_declared_dead_with_a_third_of_packets_lost(tmp_path:
             assert min(wires.lost_packets(number) for number in range(1, len(NAMES) + 1)) > 20
 
 
+@pytest.mark.sweep(0)
 async def test_no_member_is_declared_dead_over_a_one_way_link(tmp_path: Path) -> None:
     with network(len(NAMES)) as wires:
         async with formed(tmp_path, wires) as made:
