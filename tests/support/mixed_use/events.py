@@ -11,7 +11,6 @@ from stand_in_gpus import MB
 
 from mixed_use.apis import UNREACHABLE
 from mixed_use.deployments import DISK_BYTES
-from mixed_use.history import REMOVAL
 from mixed_use.models import PULLED
 
 DAY_S = 86_400
@@ -70,7 +69,7 @@ def _roost(run, *words):
 
 def pull_or_remove(run, _):
     if run.absence is None:
-        run.absence = run.history.begin(REMOVAL, NOT_FOUND, model=PULLED)
+        run.absence = run.history.begin("remove the pulled model", NOT_FOUND, model=PULLED)
         _roost(run, "models", "remove", PULLED)
     else:
         with run.history.during("pull"):

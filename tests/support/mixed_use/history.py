@@ -7,8 +7,6 @@ from dataclasses import dataclass
 
 from mixed_use.apis import UNREACHABLE
 
-REMOVAL = "remove the pulled model"
-
 
 @dataclass
 class Circumstance:

@@ -7,10 +7,8 @@ from pathlib import Path
 
 from mixed_use.apis import CANCELLED
 from mixed_use.deployments import CONVERSATION_BYTES, GPU_BYTES, GPU_SHARE
-from mixed_use.history import REMOVAL
 from mixed_use.models import FILES
 from roost.v1.records_pb2 import RecordFilter
-from roost.worker.core.memory.options import STEP_TOKENS
 
 QUOTA_TOKENS = 1500
 SCOPE = ("dense", "hybrid")
@@ -30,22 +28,12 @@ def _is_expected(request):
     return request.error == CANCELLED or bool(request.timeout_s and request.error in TIMED_OUT)
 
 
-def _may_be_cut(run, request):
-    """Return whether the request's model was removed while it ran, and its answer has filled a cache, which can then no longer grow."""
-    removals = (each for each in run.history.circumstances if each.name == REMOVAL and each.model == request.model)
-    if not (request.text and any(each.overlaps(request.sent_at, request.ended_at) for each in removals)):
-        return False
-    words = request.text.split()
-    tokens = run.plain.judge(FILES[request.model][0], request, words)[0] + len(words)
-    return len(words) < request.max_tokens and -tokens % STEP_TOKENS <= 1
-
-
 def check_ending(run, request):
     if request.error:
         if not (_is_expected(request) or any(each.explains(request) for each in run.history.circumstances)):
             yield "nothing explains this error"
         return
-    if len(request.text.split()) != request.max_tokens and not _may_be_cut(run, request):
+    if len(request.text.split()) != request.max_tokens:
         yield "the answer is not whole"
     if request.key == "scoped" and request.model not in SCOPE:
         yield "the key may not use this model"
@@ -77,7 +65,7 @@ def check_quota(run):
         losses = [each for each in history.circumstances if each.loses_records and each.began_at <= request.ended_at]
         since = max((each.ended_at for each in (*past, *losses)), default=0.0)
         before = [each for each in served if since < each.sent_at and each.ended_at < request.sent_at]
-        if (used := sum(run.prompt_tokens[each.id] + len(each.text.split()) for each in before)) >= QUOTA_TOKENS:
+        if (used := sum(run.prompt_tokens[each.id] + each.max_tokens for each in before)) >= QUOTA_TOKENS:
             yield f"{request}: its key had used {used} tokens"
 
 
@@ -108,7 +96,7 @@ def check_usage(run, records, totals):
             continue
         record = by_id[request.id]
         recorded = record.prompt_tokens, record.output_tokens
-        done = run.prompt_tokens[request.id], len(request.text.split())
+        done = run.prompt_tokens[request.id], request.max_tokens
         was_rerun = request.is_background and recorded[0] >= done[0] and recorded[1] >= done[1]
         if record.key != request.key or (recorded != done and not was_rerun):
             yield f"{request}: {done} tokens were recorded as {recorded} for {record.key}, with estimate={record.is_estimate}"

@@ -7,10 +7,10 @@ from engine_subjects import needs_cyllama, needs_xllamacpp
 from recipe_makers import fitted_spec
 from server_worker import eventually, ready, worker_with
 from structlog.testing import capture_logs
-from tiny_gguf import write_tiny_gguf
+from tiny_gguf import TINY_KINDS, write_tiny_gguf
 
 from roost.cluster.catalogue import parse_catalogue
-from roost.cluster.errors import InvalidField
+from roost.cluster.errors import InvalidField, UnknownModel
 from roost.worker.requests.generation import GenerationRequest, NumberedToken
 
 pytestmark = [pytest.mark.slow, needs_xllamacpp]
@@ -109,7 +109,7 @@ async def test_spare_memory_is_given_back_before_a_model_is_evicted_but_not_what
     async with worker_with(tmp_path, entries(file, "a"), memory=memory_for(file, 3, 2)) as running:
         await generate(running, "a", prompt_tokens)
         assert cache(running, "a")[0] == 8192
-        await add_models(running, tmp_path, entries(file, "abc"))
+        await set_models(running, tmp_path, entries(file, "abc"))
         await generate(running, "b")
         with capture_logs() as logs:
             await generate(running, "c")
@@ -120,7 +120,7 @@ async def test_spare_memory_is_given_back_before_a_model_is_evicted_but_not_what
         assert running.runtime.core.cache.used_bytes <= running.runtime.core.cache.budget_bytes
 
 
-async def add_models(running, folder, catalogue):
+async def set_models(running, folder, catalogue):
     (folder / "models.toml").write_text(catalogue)
     await running.reload()
 
@@ -138,11 +138,43 @@ async def test_a_model_whose_file_has_gone_restarts_neither_to_grow_nor_to_give_
     async with worker_with(tmp_path, entries(gone, "a"), memory=memory_for(file, 3, 2)) as running:
         alone = await generate(running, "a")
         await running.runtime.load("a", is_pinned=True)
-        await add_models(running, tmp_path, entries(gone, "a") + entries(file, "bc"))
+        await set_models(running, tmp_path, entries(gone, "a") + entries(file, "bc"))
         gone.unlink()
         for model in "bc":
             await generate(running, model)
         assert await generate(running, "a") == alone
+
+
+@pytest.mark.parametrize("kind", ["dense", "sliding-window", "hybrid"])
+@pytest.mark.sweep(1)
+async def test_a_removed_model_restarts_to_finish_an_answer_and_is_then_unloaded(tmp_path, kind):
+    file = TINY_KINDS[kind](tmp_path / "m.gguf", trained=8192, only_words=True)
+    async with worker_with(tmp_path, entries(file, "ab"), memory=memory_for(file, 2, 0), threads=1) as running:
+        await generate(running, "b")
+        events = running.runtime.generate(GenerationRequest(model="a", prompt=" ".join(["ba"] * 1500), max_tokens=900))
+        while not isinstance(await anext(events), NumberedToken):
+            pass
+        assert cache(running, "a")[0] < 1500 + 900
+        await set_models(running, tmp_path, entries(file, "b"))
+        with pytest.raises(UnknownModel):
+            await generate(running, "a")
+        assert [event.index async for event in events if isinstance(event, NumberedToken)] == list(range(1, 900))
+        await eventually(lambda: "a" not in running.runtime.core.catalogue)
+        assert running.runtime.core.cache.get("a") is None
+
+
+async def test_a_removed_model_does_not_restart_to_give_back_memory(file, tmp_path):
+    async with worker_with(tmp_path, entries(file, "a"), memory=memory_for(file, 2, 2)) as running:
+        events = running.runtime.generate(GenerationRequest(model="a", prompt="ba", max_tokens=3))
+        while not isinstance(await anext(events), NumberedToken):
+            pass
+        await set_models(running, tmp_path, entries(file, "b"))
+        waiting = asyncio.create_task(generate(running, "b"))
+        await eventually(lambda: running.runtime.core.cache.has_waiting)
+        async for _ in events:
+            pass
+        await waiting
+        assert running.runtime.core.evictions == 1
 
 
 async def test_background_work_waits_rather_than_restart_a_model_that_was_used_lately(file, tmp_path):

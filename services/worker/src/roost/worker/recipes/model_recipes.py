@@ -82,7 +82,7 @@ class ModelRecipes:
     def options_of(self, name: str) -> ModelOptions | None:
         """Return the ways in which a GGUF model could start now. Return None for another model, or one whose file has gone."""
         recipe = self._wanted.get(name)
-        if recipe is None or recipe.facts.file is None or name in self.catalogue.retired or not self.has_files(name):
+        if recipe is None or recipe.facts.file is None or not self.has_files(name):
             return None
         facts = with_option(recipe.facts, None, is_on_cpu=False)
         if not recipe.entry.has_file:
