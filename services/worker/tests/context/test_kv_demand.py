@@ -1,6 +1,7 @@
 """The KV cache of a real llama.cpp model follows its requests, and spare memory is given back before a model is evicted."""
 
 import asyncio
+import math
 
 import pytest
 from engine_subjects import needs_cyllama, needs_xllamacpp
@@ -33,6 +34,19 @@ def memory_for(file, models, more_tokens):
 async def generate(running, model, prompt_tokens=2, max_tokens=3, **fields):
     request = GenerationRequest(model=model, prompt=" ".join(["ba"] * prompt_tokens), max_tokens=max_tokens, **fields)
     return [event.text async for event in running.runtime.generate(request) if isinstance(event, NumberedToken)]
+
+
+async def begin_answer(running, model, prompt_tokens, max_tokens, **fields):
+    """Return the events that follow a response's first token."""
+    request = GenerationRequest(model=model, prompt=" ".join(["ba"] * prompt_tokens), max_tokens=max_tokens, **fields)
+    events = running.runtime.generate(request)
+    while not isinstance(await anext(events), NumberedToken):
+        pass
+    return events
+
+
+async def token_indexes(events):
+    return [event.index async for event in events if isinstance(event, NumberedToken)]
 
 
 def cache(running, model):
@@ -151,28 +165,48 @@ async def test_a_removed_model_restarts_to_finish_an_answer_and_is_then_unloaded
     file = TINY_KINDS[kind](tmp_path / "m.gguf", trained=8192, only_words=True)
     async with worker_with(tmp_path, entries(file, "ab"), memory=memory_for(file, 2, 0), threads=1) as running:
         await generate(running, "b")
-        events = running.runtime.generate(GenerationRequest(model="a", prompt=" ".join(["ba"] * 1500), max_tokens=900))
-        while not isinstance(await anext(events), NumberedToken):
-            pass
+        events = await begin_answer(running, "a", 1500, 900)
         assert cache(running, "a")[0] < 1500 + 900
         await set_models(running, tmp_path, entries(file, "b"))
         with pytest.raises(UnknownModel):
             await generate(running, "a")
-        assert [event.index async for event in events if isinstance(event, NumberedToken)] == list(range(1, 900))
+        assert await token_indexes(events) == list(range(1, 900))
         await eventually(lambda: "a" not in running.runtime.core.catalogue)
         assert running.runtime.core.cache.get("a") is None
 
 
+async def test_a_model_that_is_removed_after_a_bad_edit_finishes_an_answer_on_its_working_entry(file, tmp_path):
+    async with worker_with(tmp_path, entries(file, "ab"), memory=memory_for(file, 2, 0), threads=1) as running:
+        await generate(running, "b")
+        events = await begin_answer(running, "a", 1500, 600)
+        await set_models(running, tmp_path, entries(file, "a", f'sha256 = "{"0" * 64}"') + entries(file, "b"))
+        await set_models(running, tmp_path, entries(file, "b"))
+        assert await token_indexes(events) == list(range(1, 600))
+
+
+async def test_a_removed_models_background_answer_waits_for_its_larger_cache(file, tmp_path):
+    async with worker_with(tmp_path, entries(file, "ab"), memory=memory_for(file, 2, 0), threads=1) as running:
+        core = running.runtime.core
+        for model in "ab":
+            await generate(running, model)
+            core.cache.get(model).recent_until = math.inf
+        rest = asyncio.create_task(token_indexes(await begin_answer(running, "a", 1500, 600, is_background=True)))
+        await eventually(lambda: core.slots.waits.parked)
+        await set_models(running, tmp_path, entries(file, "b"))
+        await generate(running, "b")
+        for residency in core.cache.resident:
+            residency.recent_until = 0.0
+        assert await rest == list(range(1, 600))
+        await eventually(lambda: "a" not in core.catalogue)
+
+
 async def test_a_removed_model_does_not_restart_to_give_back_memory(file, tmp_path):
     async with worker_with(tmp_path, entries(file, "a"), memory=memory_for(file, 2, 2)) as running:
-        events = running.runtime.generate(GenerationRequest(model="a", prompt="ba", max_tokens=3))
-        while not isinstance(await anext(events), NumberedToken):
-            pass
+        events = await begin_answer(running, "a", 1, 3)
         await set_models(running, tmp_path, entries(file, "b"))
         waiting = asyncio.create_task(generate(running, "b"))
         await eventually(lambda: running.runtime.core.cache.has_waiting)
-        async for _ in events:
-            pass
+        await token_indexes(events)
         await waiting
         assert running.runtime.core.evictions == 1
 

@@ -77,8 +77,10 @@ class EntryChanges:
         recipes.set_entry(with_live_settings(recipes[name].entry, entry))
 
     def withdraw(self, name: str) -> None:
-        """Forget the change of a model that was removed, or that the worker now refuses."""
-        self.pending.pop(name, None)
+        """Forget the change of a model that was removed, or that the worker now refuses. Its requests finish on the working entry."""
+        change = self.pending.pop(name, None)
+        if change is not None and change.is_proven and differences(self._recipes[name].entry, change.worked):
+            self._recipes.set_entry(change.worked)
 
     def advance(self, name: str, stage: ChangeStage, error: str = "") -> None:
         """Move a pending change to `stage`, and put the entry for that stage into effect."""
