@@ -3,6 +3,7 @@
 import asyncio
 import os
 import signal
+import socket
 import struct
 import subprocess
 import sys
@@ -63,6 +64,7 @@ class Deployment:
         self.http_port = free_port()
         self.grpc_port = free_port()
         self.coordinator_port = free_port()
+        self.sidecar_ports = []
         self.url = f"http://127.0.0.1:{self.http_port}"
         self.address = f"127.0.0.1:{self.coordinator_port}"
         self._has_gpus = has_gpus
@@ -138,7 +140,9 @@ class Deployment:
             subscribers = self.call(lambda client: client.admin.status(), timeout_s=2).subscribers
             workers = self.call(lambda client: client.state(), timeout_s=2).workers
             httpx.get(f"{self.url}/health", trust_env=False, timeout=HANG_TIMEOUT_S)
-        except (RoostError, httpx.TransportError):
+            for port in self.sidecar_ports:
+                socket.create_connection(("127.0.0.1", port), HANG_TIMEOUT_S).close()
+        except (RoostError, httpx.TransportError, ConnectionError):
             return False
         current = [each for each in subscribers if each.is_connected and not each.is_behind]
         live = [each for each in workers if each.liveness is Liveness.LIVE and not each.state.is_draining]
@@ -200,6 +204,7 @@ class HybridCluster(Deployment):
         self.add("coordinator", "roost.coordinator", *common, *flags, "--models=models.toml")
         gossip = {name: free_port() for name in self.workers}
         sidecars = {name: free_port() for name in self.workers}
+        self.sidecar_ports = list(sidecars.values())
         seeds = ",".join(f"127.0.0.1:{port}" for port in gossip.values())
         for name in self.workers:
             flags = (f"--node-id={name}", f"--port={gossip[name]}", f"--grpc-port={sidecars[name]}", f"--seeds={seeds}")
