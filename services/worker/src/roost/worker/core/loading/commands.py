@@ -90,7 +90,7 @@ class LoadCommands:
         If the model is loading only because of load commands, cancel the load and reject them. Raises UnknownModel, ModelInUse.
         """
         name = self._catalogue.get(name).name
-        if name not in self._catalogue.retired:  # a removed model's requests could not come back
+        if name not in self._catalogue.retired:  # schedulers cannot re-route a removed model's requests
             self._dispatcher.drop_parked(name, now)
         if users := sum(holder.adapter == name for holder in self._dispatcher.holders.values()):
             raise ModelInUse(name, users)

@@ -79,7 +79,7 @@ class ModelSizer:
         running = residency.option
         if running is None or residency.stage is not Stage.READY or residency.is_in_use or residency.is_stuck:
             return None
-        if residency.name in self._catalogue.retired:  # it restarts only to finish a request
+        if residency.name in self._catalogue.retired:  # a removed model restarts only to finish a request
             return None
         options = self.options_of(residency.name)
         if options is None or residency.name in self._table.waiting:
