@@ -14,6 +14,7 @@ from pathlib import Path
 import pytest
 from client_peers import Roost, StandInCluster, WorkerScript
 from hang_timeout import HANG_TIMEOUT_S
+from platform_needs import NEEDS_DEV_FULL
 from typer.testing import CliRunner
 
 from roost.cli.app import build_app
@@ -331,7 +332,11 @@ async def test_every_subcommand_exits_with_the_sigpipe_code_on_a_closed_pipe(clu
 
 @pytest.mark.parametrize(
     ("redirection", "code", "words"),
-    [(">&-", 0, b""), (">&- 2>&-", 0, b""), (">/dev/full", 1, b"roost: the output cannot be written: No space left on device\n")],
+    [
+        (">&-", 0, b""),
+        (">&- 2>&-", 0, b""),
+        pytest.param(">/dev/full", 1, b"roost: the output cannot be written: No space left on device\n", marks=NEEDS_DEV_FULL),
+    ],
 )
 async def test_unwritable_output_causes_no_traceback(cluster: StandInCluster, redirection: str, code: int, words: bytes) -> None:
     await cluster.add_worker("worker-1")

@@ -25,7 +25,6 @@ from typing import IO, Final
 
 from hang_timeout import HANG_TIMEOUT_S
 
-MAX_COMMAND_BYTES: Final = 200_000  # bytes: words, an environment and a folder, in one packet
 NUMBER_BYTES: Final = 20  # fixed width, because the pid and the exit code may arrive together
 STARTUP_ENVIRONMENT: Final = dict(os.environ)  # the fork server must not inherit what one test has set
 CLOCK_SHIFT: Final = "TEST_CLOCK_SHIFT"  # names a file with the seconds by which a program's wall clock is ahead
@@ -89,7 +88,11 @@ def _launch(module: str, words: Sequence[str], environment: Mapping[str, str], f
     command = json.dumps([module, list(words), dict(environment), str(folder or Path.cwd())]).encode()
     status_fd, write_fd = os.pipe()
     try:
-        socket.send_fds(_connection(), [command], [*(file.fileno() for file in files), write_fd])
+        # macOS has no SOCK_SEQPACKET. With the command in a file, a message is 1 byte, which a stream cannot split.
+        with tempfile.TemporaryFile() as command_file:
+            command_file.write(command)
+            command_file.seek(0)
+            socket.send_fds(_connection(), [b"."], [*(file.fileno() for file in files), write_fd, command_file.fileno()])
     finally:
         os.close(write_fd)
     return Program((module, *words), status_fd)
@@ -98,7 +101,7 @@ def _launch(module: str, words: Sequence[str], environment: Mapping[str, str], f
 @functools.cache
 def _connection() -> socket.socket:
     """Return the connection to the fork server, starting it on first use."""
-    ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+    ours, theirs = socket.socketpair()
     with theirs:
         process = subprocess.Popen([sys.executable, __file__], stdin=theirs.fileno(), stdout=subprocess.DEVNULL, env=STARTUP_ENVIRONMENT)
 
@@ -121,9 +124,11 @@ def serve() -> str:
     connection = socket.socket(fileno=os.dup(0))
     signal.signal(signal.SIGCHLD, signal.SIG_IGN)
     while True:
-        command, files, _, _ = socket.recv_fds(connection, MAX_COMMAND_BYTES, 4)
-        if not command:
+        message, files, _, _ = socket.recv_fds(connection, 1, 5)
+        if not message:
             sys.exit()
+        with os.fdopen(files.pop(), "rb") as command_file:
+            command = command_file.read()
         if os.fork() == 0:
             connection.close()
             signal.signal(signal.SIGCHLD, signal.SIG_DFL)

@@ -17,6 +17,7 @@ import json
 import os
 import shutil
 import subprocess
+import sys
 import tempfile
 from functools import cache
 from pathlib import Path
@@ -104,6 +105,8 @@ def _compiled_devices():
     import pytest  # noqa: PLC0415 - stand-in servers import this package without site-packages
 
     pytest.importorskip("xllamacpp")
+    if sys.platform != "linux":
+        pytest.skip("stand-in GPUs for llama.cpp need its CPU build for Linux")
     if not (compiler := shutil.which("gcc") or shutil.which("cc")):
         pytest.skip("stand-in GPUs for llama.cpp need a C compiler (gcc)")
     with tempfile.TemporaryDirectory() as folder:

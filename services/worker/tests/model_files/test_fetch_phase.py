@@ -12,6 +12,7 @@ import fork_server
 import grpc
 import pytest
 import tiny_gguf
+from platform_needs import NEEDS_DEV_FULL
 from server_worker import eventually, ready, stand_in, worker_with
 from stub_hub import COMMIT, stub_hub
 
@@ -151,7 +152,7 @@ async def test_a_source_killed_during_the_copy_is_replaced_by_a_download(hub, ca
     assert not list((tmp_path / "w0").rglob("copy-*"))
 
 
-@pytest.mark.skipif(not os.path.exists("/dev/full"), reason="no device here that is always full")  # noqa: PTH110
+@NEEDS_DEV_FULL
 async def test_a_disk_that_fills_during_a_copy_fails_the_load_and_a_retry_succeeds(hub, catalogue, tmp_path, monkeypatch):
     async with cluster(tmp_path, catalogue, 2) as ((source, target), _):
         await source.runtime.load("a")

@@ -8,6 +8,7 @@ from certificates import NEEDS_OPENSSL, files_of, make_certificates
 from cryptography import x509
 from cryptography.hazmat.primitives import hashes, serialization
 from hang_timeout import HANG_TIMEOUT_S
+from platform_needs import NEEDS_SECOND_LOOPBACK
 from prometheus_client import CollectorRegistry
 from unique_ports import free_port
 
@@ -49,6 +50,7 @@ async def test_matching_files_and_a_closed_port_give_no_diagnosis(diagnose, ours
     assert await diagnose_tls("127.0.0.1", free_port(), files_of(ours, "client"), HANG_TIMEOUT_S) == ""
 
 
+@NEEDS_SECOND_LOOPBACK
 async def test_a_wrong_host_is_named_with_the_hosts_of_the_certificate(diagnose, ours):
     why = await diagnose(files_of(ours, "server"), files_of(ours, "client"), host="127.0.0.2")
     assert all(host in why for host in ("127.0.0.2", "localhost", "127.0.0.1"))

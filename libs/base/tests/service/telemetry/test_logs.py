@@ -13,6 +13,7 @@ from pathlib import Path
 import pytest
 import structlog
 from hang_timeout import HANG_TIMEOUT_S
+from platform_needs import NEEDS_DEV_FULL
 
 from roost.service.telemetry import logs
 from roost.service.telemetry.log_sink import MAX_WAITING_LINES, LogSink
@@ -95,6 +96,7 @@ def test_a_log_that_cannot_be_opened_is_a_settings_error(path: str, capsys: pyte
     assert capsys.readouterr().err.startswith(f"log_file: {path} cannot be written: ")
 
 
+@NEEDS_DEV_FULL
 def test_a_full_disk_is_reported_once_and_counted_and_lines_go_to_stderr() -> None:
     read_end, write_end = os.pipe()
     sink = LogSink(Path("/dev/full"), stderr_fd=write_end)
@@ -135,6 +137,7 @@ def test_a_log_whose_folder_was_deleted_goes_to_stderr(tmp_path: Path) -> None:
     assert os.read(read_end, 10_000).endswith(b"\nkept\n")
 
 
+@NEEDS_DEV_FULL
 def test_neither_a_full_disk_nor_a_closed_stderr_stops_anything() -> None:
     read_end, write_end = os.pipe()
     os.close(read_end)

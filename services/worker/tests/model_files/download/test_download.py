@@ -8,6 +8,7 @@ from pathlib import Path
 
 import pytest
 import tiny_gguf
+from platform_needs import NEEDS_DEV_FULL
 from stub_hub import StubHub, stub_hub
 
 from roost.cluster.catalogue import Catalogue, ModelSpec, parse_catalogue
@@ -90,7 +91,7 @@ def test_a_range_response_with_the_wrong_offset_is_not_appended(hub: StubHub, co
     assert store(hub, tmp_path).prepare(fetched(f"{hub.address}/models/tiny.gguf"), ignore).read_bytes() == content
 
 
-@pytest.mark.skipif(not Path("/dev/full").exists(), reason="no device here that is always full")
+@NEEDS_DEV_FULL
 def test_a_file_that_fills_the_disk_is_deleted(hub: StubHub, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     (tmp_path / "file").symlink_to("/dev/full")
     assert main(f"{hub.address}/models/tiny.gguf", tmp_path) == 1

@@ -88,6 +88,8 @@ def test_a_non_gguf_file_is_rejected(tmp_path: Path, content: bytes | None, word
 
 @pytest.mark.parametrize("is_reserved", [False, True], ids=["sparse", "reserved"])
 def test_a_preallocated_but_unfilled_download_is_incomplete(tmp_path: Path, *, is_reserved: bool) -> None:
+    if is_reserved and not hasattr(os, "posix_fallocate"):
+        pytest.skip("needs posix_fallocate")
     path = tmp_path / "x.gguf"
     with path.open("wb") as file:
         if is_reserved:
