@@ -32,6 +32,10 @@ _STATE = tempfile.TemporaryDirectory(prefix="roost-state-", ignore_cleanup_error
 os.environ["XDG_STATE_HOME"] = _STATE.name
 atexit.register(_STATE.cleanup)
 
+# With any of these, Typer styles its output even in a pipe, and escape codes split the words that tests look for.
+for _variable in ("GITHUB_ACTIONS", "FORCE_COLOR", "PY_COLORS"):
+    os.environ.pop(_variable, None)
+
 # Parallel tests outnumber the cores. A model's threads would then spend most of their time waiting for each other.
 if "PYTEST_XDIST_WORKER" in os.environ:
     os.environ["OMP_THREAD_LIMIT"] = "1"

@@ -13,13 +13,22 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        target: [lint, test]
-    name: make ${{ matrix.target }}
-    runs-on: ubuntu-24.04
+        include:
+          - {target: lint, os: ubuntu-24.04, python: "3.11"}
+          - {target: test, os: ubuntu-24.04, python: "3.11"}
+          - {target: test, os: ubuntu-24.04, python: "3.15"}
+          - {target: test, os: macos-15, python: "3.14"}
+    name: make ${{ matrix.target }} (${{ matrix.os }}, Python ${{ matrix.python }})
+    runs-on: ${{ matrix.os }}
     timeout-minutes: 60
     steps:
       - uses: actions/checkout@v4
         with: {fetch-depth: 0} # the checks of compatibility read earlier releases
       - uses: actions/setup-python@v5
-        with: {python-version: "3.11"}
+        with: {python-version: "${{ matrix.python }}"}
+      # With CI set, the test of leader election fails without etcd.
+      - if: matrix.target == 'test' && runner.os == 'Linux'
+        run: sudo apt-get update && sudo apt-get install --yes --no-install-recommends etcd-server
+      - if: matrix.target == 'test' && runner.os == 'macOS'
+        run: brew install etcd
       - run: make ${{ matrix.target }}
