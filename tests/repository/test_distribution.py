@@ -115,6 +115,13 @@ def test_every_extra_that_the_cli_suggests_exists() -> None:
     assert "[gossip,worker]" in missing_extras_message({"worker", "gossip"}).splitlines()[-1]
 
 
+def test_the_pinned_llama_cpp_is_one_whose_size_report_can_be_read() -> None:
+    """Most users install without constraints.txt."""
+    measure = pytest.importorskip("roost.worker.engines.llama_server.measure")
+    (required,) = [each for each in PROJECT["project"]["optional-dependencies"]["llamacpp"] if each.startswith("xllamacpp")]
+    assert required.removeprefix("xllamacpp==") in measure.VERSIONS
+
+
 def test_the_all_extra_has_everything_except_separately_licensed_weights() -> None:
     declared = PROJECT["project"]["optional-dependencies"]
     (reached,) = declared["all"]
@@ -151,6 +158,8 @@ def test_the_wheel_alone_is_a_client_and_each_extra_adds_its_part(wheel: Path, t
     needs_grpc_protobuf_and_little_else(environment / "bin/python", tmp_path)
     install(environment, wheel, "[cli]")
     cli_names_the_extras_that_a_cluster_needs(environment / "bin/roost", tmp_path)
+    install(environment, wheel, "[cli,worker]")
+    has_what_downloads_need(environment / "bin/python", tmp_path)
     install(environment, wheel, "[all]")
     starts_a_cluster_that_serves(environment / "bin/roost", tmp_path)
 
@@ -170,6 +179,12 @@ def cli_names_the_extras_that_a_cluster_needs(roost: Path, folder: Path) -> None
     assert run(roost, "--version", cwd=folder, deadline_s=HANG_TIMEOUT_S).startswith("roost ")
     assert ".whl[coordinator,llamacpp,worker]" in run(roost, "up", cwd=folder, deadline_s=HANG_TIMEOUT_S, fails=True).splitlines()[-1]
     assert ".whl[sim]" in run(roost, "simulate", cwd=folder, deadline_s=HANG_TIMEOUT_S, fails=True).splitlines()[-1]
+
+
+def has_what_downloads_need(python: Path, folder: Path) -> None:
+    """The vLLM image has a worker without the built-in engines, and prefetches weights."""
+    program = "from roost.worker.model_files.download import hub_cache_child, hub_download"
+    run(python, "-c", program, cwd=folder, deadline_s=HANG_TIMEOUT_S)
 
 
 def starts_a_cluster_that_serves(roost: Path, folder: Path) -> None:

@@ -39,6 +39,12 @@ def test_the_pinned_dependencies_have_wheels_and_only_linux_arm64_lacks_the_exac
     assert ("cyllama" in found) == (platform != LINUX_ARM)
 
 
+def test_on_the_newest_python_only_pyyaml_lacks_a_wheel():
+    """PyYAML installs without a compiler."""
+    found = resolved("x86_64-manylinux_2_28", "3.15", "--only-binary", ":all:", "--no-binary", "pyyaml", "--constraint", "constraints.txt")
+    assert {"numpy", "scipy", "xllamacpp"} <= found.keys()
+
+
 def test_without_pins_an_intel_mac_gets_a_cryptography_that_has_a_wheel():
     chosen = resolved(INTEL_MAC, "3.13", "--no-deps", extra="cli")["cryptography"]
     assert chosen == resolved(INTEL_MAC, "3.13", "--no-deps", "--only-binary", ":all:", extra="cli")["cryptography"]

@@ -66,7 +66,8 @@ def publish(index, name, version, files, requires="", entry_points=""):
 def index(tmp_path_factory):
     index = tmp_path_factory.mktemp("index")
     for build, devices in {"usual": [], **DEVICES}.items():
-        publish(index / build, "xllamacpp", "2026.1", {"xllamacpp/__init__.py": ENGINE.format(build=build, devices=devices)})
+        version = "2026.1+cu132" if build == "cu132" else "2026.1"  # an exact pin also admits a local version
+        publish(index / build, "xllamacpp", version, {"xllamacpp/__init__.py": ENGINE.format(build=build, devices=devices)})
     subprocess.run(["cc", "-shared", "-Wl,-soname,libcudart.so.0", "-x", "c", os.devnull, "-o", index / "runtime"], check=True)
     for suffix, version, folder in (("-cu12", "12.8", "cuda_runtime"), ("", "13.2", "cu13")):
         publish(
@@ -81,7 +82,7 @@ def index(tmp_path_factory):
     publish(index / "usual", "pip", pip.version, files)
     files = {"zz_roost.pth": f"import site; site.addsitedir({sysconfig.get_path('purelib')!r})\n"}
     entry_points = importlib.metadata.distribution("roost-serving").read_text("entry_points.txt")
-    publish(index / "usual", "roost-serving", "1", files, "xllamacpp", entry_points)
+    publish(index / "usual", "roost-serving", "1", files, "xllamacpp==2026.1", entry_points)
     return index
 
 

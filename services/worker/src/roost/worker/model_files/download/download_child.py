@@ -44,7 +44,7 @@ def main(source: str, folder: Path) -> int:
         sys.stderr.write(f"{without_secrets(message_of(error))}\n")
         return UNCONVERTIBLE if isinstance(error, Unconvertible) else 1
     except ImportError as error:
-        sys.stderr.write(f"{error} (huggingface_hub comes with the extra `llamacpp` of Roost)\n")
+        sys.stderr.write(f"{error} (huggingface_hub comes with the extra `worker` of Roost)\n")
         return 1
     for path, sha256 in fetched:
         emit_json(path=str(path), sha256=sha256)
