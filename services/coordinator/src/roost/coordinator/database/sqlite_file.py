@@ -38,7 +38,9 @@ class SqliteFile:
         self._is_flushed = True
 
         def connect() -> sqlite3.Connection:  # mode=rw: an empty file must not take the place of a deleted one
-            return sqlite3.connect(f"{path.as_uri()}?mode=rw", lock_timeout_s, isolation_level=None, check_same_thread=False, uri=True)
+            return sqlite3.connect(
+                f"{path.as_uri()}?mode=rw", timeout=lock_timeout_s, isolation_level=None, check_same_thread=False, uri=True
+            )
 
         self.engine: Engine = create_engine(URL.create("sqlite", database=str(path)), creator=connect)
 
