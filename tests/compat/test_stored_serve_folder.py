@@ -2,8 +2,6 @@
 
 import hashlib
 import json
-import os
-import socket
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -15,7 +13,7 @@ from hang_timeout import HANG_TIMEOUT_S
 from local_cluster import clean_environment
 from managed_cluster import managed_cluster
 from serve_process import ROOST, Served, running
-from stored_releases import FIXTURES, assert_same, private_copy, read_database
+from stored_releases import FIXTURES, as_left, assert_same, output_tokens, private_copy, read_database, replace_in
 from unique_ports import free_port
 
 from roost.cli.local.state_database import remembered_database
@@ -40,33 +38,9 @@ UNUSED_UPLOAD = "upload:7362e73a004b6318c4a69656d07e241b/dropped.gguf"
 SHARES_SERVE = pytest.mark.xdist_group("stored-serve-folder")
 
 
-@pytest.fixture(scope="module")
-def dead_address():
-    """Hold a port that refuses every connection."""
-    with socket.socket() as held:
-        held.bind(("127.0.0.1", 0))
-        yield f"127.0.0.1:{held.getsockname()[1]}"
-
-
 @pytest.fixture
 def files(tmp_path):
     return as_left(private_copy(RELEASE, tmp_path / "stored"))
-
-
-def as_left(files):
-    """Give a copy the file times that git does not keep."""
-    for stamp in files.glob("cache/*/*.gguf.ok"):
-        modified_ns = json.loads(stamp.read_text())["modified_ns"]
-        os.utime(stamp.with_suffix(""), ns=(modified_ns, modified_ns))
-    for mark in files.glob("serve/uploads/*/.unused"):
-        mark.touch()  # an old mark would have its upload deleted
-    return files
-
-
-def replace_in(file, old, new):
-    content = file.read_text()
-    assert old in content
-    file.write_text(content.replace(old, new))
 
 
 def move_worker(gateway_folder, address):
@@ -79,11 +53,6 @@ def key(name):
 
 def bearer(name):
     return {"Authorization": f"Bearer {key(name)}"}
-
-
-def output_tokens(response):
-    assert response.status_code == 200, response.text
-    return response.json()["usage"]["completion_tokens"]
 
 
 def downloaded_sha256(address, source):

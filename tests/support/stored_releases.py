@@ -2,6 +2,8 @@
 
 import asyncio
 import datetime as dt
+import json
+import os
 import shutil
 from pathlib import Path
 
@@ -20,6 +22,22 @@ def private_copy(source, target):
     for path in (folder, *folder.rglob("*")):
         path.chmod(0o700 if path.is_dir() else 0o600)
     return folder
+
+
+def as_left(files):
+    """Give a copy the file times that git does not keep."""
+    for stamp in files.glob("cache/*/*.gguf.ok"):
+        modified_ns = json.loads(stamp.read_text())["modified_ns"]
+        os.utime(stamp.with_suffix(""), ns=(modified_ns, modified_ns))
+    for mark in files.glob("serve/uploads/*/.unused"):
+        mark.touch()  # an old mark would have its upload deleted
+    return files
+
+
+def replace_in(file, old, new):
+    content = file.read_text()
+    assert old in content
+    file.write_text(content.replace(old, new))
 
 
 def with_new_keys(folder, key_name=None, later=dt.timedelta()):
@@ -63,6 +81,11 @@ def read_database(address, period):
             }
 
     return asyncio.run(call())
+
+
+def output_tokens(response):
+    assert response.status_code == 200, response.text
+    return response.json()["usage"]["completion_tokens"]
 
 
 def assert_same(found, written):
