@@ -11,7 +11,6 @@ import subprocess
 import sys
 import threading
 from collections.abc import Iterator
-from functools import cache
 from pathlib import Path
 from typing import TypeAlias
 
@@ -31,7 +30,7 @@ PAGES = (ROOT / "README.md").read_text("utf-8") + (ROOT / "docs/quickstart.md").
 COMMANDS = [line for block in re.findall(r"^```sh\n(.*?)^```", PAGES, re.DOTALL | re.MULTILINE) for line in block.splitlines() if line]
 INSTALL = 'uv tool install ".[all]"'  # test_distribution.py installs Roost as a uv tool
 UP = "roost up --model smollm2-135m-instruct"  # `make run` calls it
-COMPOSE = ("docker compose --profile observe up --build --detach --wait", "docker compose --profile observe down")  # see tests/containers
+COMPOSE = [command for command in COMMANDS if command.startswith("docker compose ")]  # see tests/containers
 UP_GOSSIP = "roost up --mode gossip --workers 5"
 SERVE = [command for command in COMMANDS if command.startswith("roost serve")]
 WITHOUT_COORDINATOR = [command for command in COMMANDS if "--coordinator 127.0.0.1:78" in command]
@@ -46,20 +45,6 @@ needs_real_model = pytest.mark.skipif(
 )
 
 
-@cache
-def has_model() -> bool:
-    """Return whether the default model is on disk or can be downloaded."""
-    command = [sys.executable, "-m", "roost.worker", "prepare", MODEL]
-    return subprocess.run(command, env=clean_environment(), capture_output=True, timeout=FIRST_ANSWER_S, check=False).returncode == 0
-
-
-def with_available_model(command: str) -> str:
-    """Substitute the offline model in a command if the default model is unavailable."""
-    if has_model():
-        return command
-    return command.replace("smollm2-135m-q4_k_m", "gemma-3-270m-q4_0").replace(MODEL, "gemma-3-270m").replace(" --chat", "")
-
-
 def start_make_run(folder: Path) -> Running:
     """Start `make run` on free ports and wait until it has printed its example commands."""
     coordinator = free_port()
@@ -68,7 +53,7 @@ def start_make_run(folder: Path) -> Running:
     flags += f" --gateway-port {gateway}"
     environment = {**clean_environment(), "ROOST_COORDINATOR": f"127.0.0.1:{coordinator}", "GATEWAY": f"127.0.0.1:{gateway}"}
     process = subprocess.Popen(
-        ["make", "run", f"UP_ARGS={flags}", *([] if has_model() else [f"MODEL={with_available_model(MODEL)}"])],
+        ["make", "run", f"UP_ARGS={flags}"],
         cwd=ROOT,
         env=environment,
         stdout=subprocess.PIPE,
@@ -78,7 +63,7 @@ def start_make_run(folder: Path) -> Running:
     )
     assert process.stdout is not None
     printed: list[str] = []
-    last_example = f" generate {with_available_model(MODEL)} "
+    last_example = f" generate {MODEL} "
     watchdog = threading.Timer(FIRST_ANSWER_S, process.kill)
     watchdog.start()
     for line in process.stdout:
@@ -111,9 +96,7 @@ def test_make_run_prints_the_chosen_worker_and_a_real_completion(
     text = "".join(printed)
     assert process.poll() is None
     assert re.search(r"worker-[123]\s+COLD_START", text)
-    answer = roost(
-        environment, "generate", with_available_model(MODEL), "The capital of France is the city of", "--max-tokens", "8", "--json"
-    )
+    answer = roost(environment, "generate", MODEL, "The capital of France is the city of", "--max-tokens", "8", "--json")
     generated = json.loads(answer)
     assert generated["cache"] == "hit"
     assert generated["text"].split()
@@ -139,7 +122,7 @@ def test_the_client_examples_printed_by_make_run_work(client: str, running: Runn
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize("command", WITH_COORDINATOR)
 def test_a_quickstart_command_succeeds(command: str, running: Running) -> None:
-    succeeds(with_available_model(command), running[1])
+    succeeds(command, running[1])
 
 
 @pytest.mark.xdist_group("make run")
@@ -148,8 +131,6 @@ def test_a_quickstart_command_succeeds(command: str, running: Running) -> None:
 @pytest.mark.parametrize("command", CURL)
 @pytest.mark.e2e
 def test_the_readme_curl_request_returns_a_completion(command: str, running: Running) -> None:
-    if not has_model():
-        pytest.skip("needs the default model, because the offline model cannot chat")
     output = succeeds(command.replace("127.0.0.1:8080", "$GATEWAY"), running[1])
     assert json.loads(output)["choices"][0]["message"]["content"]
 
@@ -161,7 +142,7 @@ def test_the_readme_curl_request_returns_a_completion(command: str, running: Run
 @pytest.mark.parametrize("command", GRPCURL)
 def test_the_readme_grpc_call_names_a_worker_and_completes(command: str, running: Running) -> None:
     port = int(running[1]["GATEWAY"].rpartition(":")[2]) + GATEWAY_GRPC_OFFSET
-    output = succeeds(with_available_model(command).replace(":9080", f":{port}"), running[1] | {"PATH": SEARCH_PATH})
+    output = succeeds(command.replace(":9080", f":{port}"), running[1] | {"PATH": SEARCH_PATH})
     assert re.search(r"worker-[123]", output)
     assert '"completion"' in output
 
@@ -170,8 +151,6 @@ def test_the_readme_grpc_call_names_a_worker_and_completes(command: str, running
 @needs_real_model
 @pytest.mark.timeout(900)
 def test_the_first_model_takes_tools_and_the_fields_that_agents_and_benchmarks_send(running: Running) -> None:
-    if not has_model():
-        pytest.skip("needs the default model, because the offline model cannot chat")
     chat = {"model": MODEL, "temperature": 0, "messages": [{"role": "user", "content": "What is the capital of France?"}]}
     tool = {"type": "function", "function": {"name": "read", "parameters": {"type": "object", "properties": {}}}}
     with httpx.Client(base_url=f"http://{running[1]['GATEWAY']}/v1", timeout=HANG_TIMEOUT_S, trust_env=False) as http:
@@ -220,9 +199,7 @@ def first_sidecar(tmp_path_factory: pytest.TempPathFactory) -> Iterator[int]:
 @needs_real_model
 @pytest.mark.parametrize("command", WITHOUT_COORDINATOR)
 def test_a_quickstart_command_succeeds_without_a_coordinator(command: str, first_sidecar: int) -> None:
-    command = re.sub(
-        r"127\.0\.0\.1:(\d+)", lambda found: f"127.0.0.1:{first_sidecar + int(found[1]) - 7846}", with_available_model(command)
-    )
+    command = re.sub(r"127\.0\.0\.1:(\d+)", lambda found: f"127.0.0.1:{first_sidecar + int(found[1]) - 7846}", command)
     succeeds(command, clean_environment())
 
 
@@ -246,7 +223,7 @@ def test_the_quickstart_program_runs(running: Running, tmp_path: Path) -> None:
     _, environment, _ = running
     [program] = re.findall(r"^```python\n(.*?)^```", PAGES, re.DOTALL | re.MULTILINE)
     script = tmp_path / "program.py"
-    script.write_text(with_available_model(program).replace("127.0.0.1:9000", environment["ROOST_COORDINATOR"]))
+    script.write_text(program.replace("127.0.0.1:9000", environment["ROOST_COORDINATOR"]))
     done = subprocess.run([sys.executable, script], env=environment, capture_output=True, text=True, timeout=HANG_TIMEOUT_S, check=False)
     assert done.returncode == 0, done.stderr
     assert done.stdout.strip()

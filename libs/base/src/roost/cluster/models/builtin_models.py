@@ -14,7 +14,8 @@ from typing import Final
 
 from roost.cluster.catalogue import Catalogue, default_catalogue_text, parse_catalogue
 
-_ADDED_LATER: Final = frozenset({"smollm2-135m-instruct"})  # missing from the default lists of older workers and recordings
+# These are missing from the default lists of older workers and recordings.
+_ADDED_LATER: Final = frozenset({"smollm2-135m-instruct", "smollm2-135m-instruct-q4_k_m", "smollm2-135m-instruct-q4_0"})
 # Marks a list as the default one, extended by distributed entries.
 EXTENDED: Final = "roost-built-in"
 

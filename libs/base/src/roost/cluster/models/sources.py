@@ -34,6 +34,9 @@ _FILE_SOURCES: Final = (
     '"quantize:MODEL:TYPE"'
 )
 _LOCAL_KINDS: Final = ("path", "package", "quantize")
+# Releases up to 0.4.0 pinned the built-in model to a commit that the public hub may lack. Both commits have the same weights.
+_FORMER_PIN: Final = "hf:HuggingFaceTB/SmolLM2-135M-Instruct@77663ec67627ba28c6aff765817cb5530629a65d"
+_PIN: Final = "hf:HuggingFaceTB/SmolLM2-135M-Instruct@12fd25f77366fa6b3b4b768ec3050bf629380bac"
 
 
 def normalize_entry(model: str, entry: Mapping[str, object], *, may_be_server: bool = True) -> Mapping[str, object]:
@@ -145,12 +148,17 @@ class HubFile:
 
 def hub_file(source: str) -> HubFile:
     """Parse a model source that starts with "hf:" into its Hugging Face repository, revision and file. Raises InvalidField."""
-    found = _HUB.fullmatch(source)
+    found = _HUB.fullmatch(_PIN if source == _FORMER_PIN else source)  # users' files have copies of the former pin
     path = (found and found["path"]) or ""
     if found is None or ".." in path.split("/") or "//" in source or found["repository"].endswith(".gguf"):
         forms = '"hf:ORG/REPO:QUANT", "hf:ORG/REPO/FILE.gguf" or "hf:ORG/REPO"'
         raise InvalidField("source", f"{source[:120]!r} is not a valid hub source: write {forms}")
     return HubFile(found["repository"], found["revision"] or "main", path, found["tag"] or "")
+
+
+def former_source(source: str) -> str:
+    """Return the source under which earlier releases stored the same weights, which is usually `source` itself."""
+    return _FORMER_PIN if source == _PIN else source
 
 
 def file_name(source: str) -> str:

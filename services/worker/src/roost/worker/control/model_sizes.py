@@ -15,6 +15,7 @@ from typing import Final
 
 from roost.cluster.catalogue import ModelSpec
 from roost.cluster.model_spec import COMMAND
+from roost.cluster.models.sources import former_source
 from roost.service.files import make_folder
 from roost.service.telemetry.logs import get_logger
 from roost.worker.checksums import short_digest
@@ -144,7 +145,7 @@ def identity_of(spec: ModelSpec) -> str:
     return repr(
         (
             spec.engine,
-            spec.source,
+            former_source(spec.source),
             spec.preset,
             spec.command,
             spec.args,

@@ -13,7 +13,7 @@ from typing import Final
 
 from roost.cluster.catalogue import Catalogue, ModelSpec
 from roost.cluster.errors import RoostError
-from roost.cluster.models.sources import file_name, is_fetched
+from roost.cluster.models.sources import file_name, former_source, is_fetched
 from roost.service.gguf.header import shards_of
 from roost.worker.checksums import (
     has_stamp,
@@ -73,13 +73,24 @@ class ModelPaths:
 
     def fetched_path(self, source: str) -> Path:
         """Return the download path. Each remote directory gets its own folder, so that a model's shards keep their names."""
+        return self._download_path(self._stored_source(source))
+
+    def _stored_source(self, source: str) -> str:
+        """Return the source that names a model's files. A corrected pin keeps the former names, unless it has been downloaded itself."""
+        former = former_source(source)
+        if former == source or self._download_path(source).parent.is_dir():
+            return source
+        return former
+
+    def _download_path(self, source: str) -> Path:
         name = file_name(source)
         return self._models_dir / f"fetched-{short_digest(source.removesuffix(name).encode())}" / name
 
     def quantized_path(self, spec: ModelSpec, base: ModelSpec) -> Path:
         """Return the path of the file that is quantized from the model `base`."""
         quantization = (spec.quantized_from or ("", ""))[1]
-        return self._models_dir / f"{_UNSAFE.sub('_', base.name)}-{short_digest((base.source + base.sha256).encode())}.{quantization}.gguf"
+        digest = short_digest((self._stored_source(base.source) + base.sha256).encode())
+        return self._models_dir / f"{_UNSAFE.sub('_', base.name)}-{digest}.{quantization}.gguf"
 
     def is_outdated(self, spec: ModelSpec, target: Path) -> bool:
         """Return whether `target` was quantized from a file that has since been replaced."""
