@@ -33,7 +33,7 @@ from roost.service.auth import callers
 from roost.service.auth.audit import Audit
 from roost.service.auth.callers import Caller
 from roost.service.auth.guard import AccessConfig
-from roost.service.auth.http_guard import HttpCaller, HttpGuard, http_caller_of
+from roost.service.auth.http_guard import HttpCaller, HttpGuard
 from roost.service.auth.roles import Role, roles_for
 from roost.service.telemetry.logs import get_logger
 from roost.v1 import scheduler_pb2
@@ -115,7 +115,7 @@ class Console:
 
     def _serve_protected(self, name: str, environ: WSGIEnvironment, start_response: StartResponse) -> Iterable[bytes]:
         """Serve an endpoint that requires authorization. Raises RoostError."""
-        browser = http_caller_of(environ)
+        browser = self._guard.caller_of(environ)
         caller = self._guard.identify(browser)
         self._guard.check(caller, VIEW_METHOD)
         query = parse_qs(environ.get("QUERY_STRING", ""))
@@ -136,7 +136,7 @@ class Console:
 
     def _manage(self, admin: AdminRelay, path: str, environ: WSGIEnvironment, start_response: StartResponse) -> Iterable[bytes]:
         """Serve a management route for this page alone. Without a credential, only a browser on this machine is an operator."""
-        browser, method = http_caller_of(environ), environ["REQUEST_METHOD"]
+        browser, method = self._guard.caller_of(environ), environ["REQUEST_METHOD"]
         path = path.encode("latin-1").decode("utf-8", "replace")
         try:
             body = read_body(environ, MAX_ADMIN_BYTES)
@@ -163,7 +163,7 @@ class Console:
 
     def _run_prompt(self, playground: PlaygroundRelay, environ: WSGIEnvironment, start_response: StartResponse) -> Iterable[bytes]:
         """Run a prompt from the console's playground, and stream the response as server-sent events. An error may be the last event."""
-        browser = http_caller_of(environ)
+        browser = self._guard.caller_of(environ)
         try:
             body = read_body(environ, playground.max_body_bytes)
             check_same_origin(environ)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import os
 import time
 from collections.abc import AsyncIterator, Sequence
 from dataclasses import dataclass, replace
@@ -44,6 +45,7 @@ from roost.gateway.shutdown import drain
 from roost.gateway.translation.ollama_management import ModelManager
 from roost.gateway.upstreams import UpstreamPicker
 from roost.service.auth.audit import Audit
+from roost.service.auth.docker_host import find_docker_host
 from roost.service.rpc.h2.client.channel import open_native_channel
 from roost.service.rpc.server import ServiceBinding, rpc_server
 from roost.service.telemetry.exposition import serve_metrics
@@ -93,7 +95,9 @@ async def gateway(  # noqa: PLR0915 - it only connects the parts
         settings.background_wait_s,
     )
     cluster_access = ClusterAccess(settings)
-    access = replace(settings.access, keys=cluster_access.keys, has_tenants=settings.tenants is not None)
+    docker_host = find_docker_host(os.environ)
+    access = replace(settings.access, keys=cluster_access.keys, has_tenants=settings.tenants is not None, host_addresses=docker_host.at_api)
+    console_access = replace(access, host_addresses=docker_host.at_console)
     dial = partial(open_native_channel, tls=settings.cluster_tls) if settings.front == "native" else None
     async with contextlib.AsyncExitStack() as stack:
         client = await stack.enter_async_context(
@@ -148,9 +152,9 @@ async def gateway(  # noqa: PLR0915 - it only connects the parts
         console_source = GatewayConsoleSource(client, generations, clock=time.monotonic)
         playground = GatewayPlayground(client, generations, requests, max_body_bytes=settings.max_body_bytes, clock=time.monotonic)
         pages = stack.enter_context(
-            console(console_source, access, playground=playground, admin=admin.respond, is_one_machine=is_one_machine)
+            console(console_source, console_access, playground=playground, admin=admin.respond, is_one_machine=is_one_machine)
         )
-        endpoint = settings.metrics_endpoint._replace(access=access)
+        endpoint = settings.metrics_endpoint._replace(access=console_access)
         exposition = stack.enter_context(serve_metrics(registry, endpoint, console=pages, others=other_metrics))
         async with asyncio.TaskGroup() as tasks:
             measuring = tasks.create_task(service_metrics.measure_event_loop_lag())

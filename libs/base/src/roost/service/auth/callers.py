@@ -6,7 +6,7 @@ import contextlib
 import ipaddress
 import re
 import socket
-from collections.abc import Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from contextvars import ContextVar
 from functools import lru_cache
 from typing import Final, NamedTuple, cast
@@ -102,10 +102,13 @@ def parse_bearer_token(authorization: str | bytes) -> str:
     return token.strip() if kind.lower() == "bearer" else ""
 
 
-def is_local_peer(peer: str) -> bool:
-    """Return whether a call comes from this machine. `peer` is "ipv4:HOST:PORT", "ipv6:[HOST]:PORT" or "unix:…"."""
+def is_local_peer(peer: str, host_addresses: Collection[str] = ()) -> bool:
+    """Return whether a call comes from this machine or `host_addresses`. `peer` is "ipv4:HOST:PORT", "ipv6:[HOST]:PORT" or "unix:…"."""
     kind, _, address = peer.partition(":")
-    return kind == "unix" or (kind in ("ipv4", "ipv6") and is_local_address(unquote(address.rpartition(":")[0]).strip("[]")))
+    if kind not in ("ipv4", "ipv6"):
+        return kind == "unix"
+    host = unquote(address.rpartition(":")[0]).strip("[]")
+    return host in host_addresses or is_local_address(host)
 
 
 @lru_cache(maxsize=1024)

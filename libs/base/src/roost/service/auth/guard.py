@@ -61,6 +61,7 @@ class AccessConfig:
     - `keys`: a gateway's API keys. They are checked whenever one is presented; `requires_keys` rejects callers without any credential.
     - `identifies_all`: like `has_tenants`, for tenants that may be added to a database.
     - `is_owner_only`: without authentication, only the user who runs this process is an operator, not every local user.
+    - `host_addresses`: in a container, the source addresses of its host's callers, who count as local.
     """
 
     trust_domain: str = "roost"
@@ -74,6 +75,7 @@ class AccessConfig:
     requires_keys: bool = False
     identifies_all: bool = False
     is_owner_only: bool = False
+    host_addresses: frozenset[str] = frozenset()
 
     @property
     def authenticates(self) -> bool:
@@ -256,7 +258,7 @@ class Guard(WrappingInterceptor):
             if self._config.is_checked(authorization):
                 raise self._deny_unidentified(method, "unknown token", context)
         if not self._authenticates:
-            return _OPERATOR if self._config.is_insecure or is_local_peer(context.peer()) else _CLIENT
+            return _OPERATOR if self._config.is_insecure or is_local_peer(context.peer(), self._config.host_addresses) else _CLIENT
         if not self._config.has_certificates:
             raise self._deny_unidentified(method, "nobody", context)
         names = self._names_of(context)

@@ -33,6 +33,7 @@ class HttpCaller(NamedTuple):
     names: tuple[bytes, ...] | None = None
     port: int = 0
     server_port: int = 0
+    host_addresses: frozenset[str] = frozenset()  # as in AccessConfig
 
     @property
     def peer(self) -> str:
@@ -42,7 +43,7 @@ class HttpCaller(NamedTuple):
     @property
     def is_local(self) -> bool:
         """Whether the request comes directly from this machine. To prevent DNS rebinding, its Host must be an IP or localhost."""
-        return not self.is_proxied and _is_literal_host(self.host) and is_local_peer(self.peer)
+        return not self.is_proxied and _is_literal_host(self.host) and is_local_peer(self.peer, self.host_addresses)
 
 
 class HttpGuard:
@@ -52,6 +53,10 @@ class HttpGuard:
         """Load the tokens. Raises CannotStart if they cannot be read."""
         self._config = config
         self._tokens = config.known_tokens()
+
+    def caller_of(self, environ: WSGIEnvironment) -> HttpCaller:
+        """Describe the sender of a WSGI request to this server."""
+        return http_caller_of(environ)._replace(host_addresses=self._config.host_addresses)
 
     def identify(self, request: HttpCaller) -> Caller:
         """Identify the caller. Raises NotIdentified, NotAllowed."""

@@ -30,7 +30,7 @@ from prometheus_client.registry import Collector
 from roost.cluster.errors import DatabaseUnavailable, NotAllowed, NotIdentified
 from roost.service.auth.callers import Caller
 from roost.service.auth.guard import AccessConfig
-from roost.service.auth.http_guard import CERTIFICATE, HttpGuard, http_caller_of
+from roost.service.auth.http_guard import CERTIFICATE, HttpGuard
 from roost.service.auth.roles import Role
 from roost.service.process.addresses import check_free, family_of, join
 from roost.service.process.startup import PortTaken
@@ -171,7 +171,7 @@ def _wrap_tls(context: ssl.SSLContext, connection: socket.socket) -> ssl.SSLSock
 def _identify_reader(guard: HttpGuard, environ: WSGIEnvironment, *, is_required: bool) -> Caller | None:
     """Identify the reader of /metrics. On failure raise NotIdentified or NotAllowed if an identity `is_required`, else return None."""
     try:
-        reader = guard.identify(http_caller_of(environ))
+        reader = guard.identify(guard.caller_of(environ))
         guard.check(reader, READ_METHOD)
     except (NotIdentified, NotAllowed):
         if is_required:
