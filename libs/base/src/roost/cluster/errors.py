@@ -139,7 +139,8 @@ class ModelTooLarge(RoostError):
         super().__init__(
             f"{name} needs {need}. Raise --memory if the machine has more, lower limits.context_tokens if it is set, "
             "or use a smaller quantization. "
-            "`roost up` splits the machine's memory; `roost serve` does not"
+            "`roost up` splits the machine's memory; `roost serve` does not. "
+            "Under Compose, raise ROOST_WORKER_MEMORY or set ROOST_WORKERS=1 in .env"
         )
         self.detail = detail  # if a GPU or the host pool is too small; the sizes are then those of that pool
         self.name = name

@@ -17,7 +17,7 @@ from roost.cluster.names import MAX_WORKER_NAME, check_worker_name
 from roost.cluster.sizes import MAX_SIZE_BYTES, format_size, parse_size
 from roost.service.codec.addresses import check_address
 from roost.service.process.addresses import join, plain_host, reachable_host
-from roost.service.process.memory_limit import model_memory_bytes
+from roost.service.process.memory_limit import container_memory_bytes, model_memory_bytes
 from roost.service.settings import ServiceSettings
 from roost.service.tls import TlsFiles
 from roost.worker.core.cache.model_cache import PROTECT_S
@@ -78,7 +78,8 @@ class WorkerSettings(ServiceSettings):
         0,
         ge=0,
         le=MAX_SIZE_BYTES,
-        description='memory budget for models, in bytes or like "300MB" or "2GiB"; 0 for --host-memory plus the GPUs',
+        description='memory budget for models, in bytes or like "300MB" or "2GiB"; 0 for --host-memory plus the GPUs; '
+        '"1/3" for a third of the default RAM, as for one of 3 containers',
     )
     host_memory: int = Field(
         0,
@@ -239,7 +240,11 @@ class WorkerSettings(ServiceSettings):
     )
     @classmethod
     def _parse_memory(cls, raw: object, info: ValidationInfo) -> object:
-        return parse_size(raw, info.field_name or "") if isinstance(raw, str) else raw
+        if not isinstance(raw, str):
+            return raw
+        if info.field_name == "memory" and (share := re.fullmatch(r"1/([1-9][0-9]{0,3})", raw)):
+            return container_memory_bytes(int(share[1]))
+        return parse_size(raw, info.field_name or "")
 
     @field_validator("model_folders", mode="before")
     @classmethod
