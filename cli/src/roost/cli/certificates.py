@@ -116,6 +116,17 @@ def load_authority(folder: Path) -> CertificateAuthority:
     return CertificateAuthority(certificate, key)
 
 
+def has_role(path: Path, role: Role) -> bool:
+    """Return whether the certificate in a PEM file names `role`, in any trust domain. This verifies nothing."""
+    try:
+        certificate = x509.load_pem_x509_certificate(path.read_bytes())
+        names = certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
+    except (OSError, ValueError, x509.ExtensionNotFound):
+        return False
+    identities = names.get_values_for_type(x509.UniformResourceIdentifier)
+    return any(re.match(f"spiffe://[^/]+/{role.value}/", identity) for identity in identities)
+
+
 def new_key() -> ec.EllipticCurvePrivateKey:
     """Generate a P-256 private key."""
     return ec.generate_private_key(ec.SECP256R1())

@@ -14,11 +14,13 @@ from roost.client.client import RoostClient
 from roost.client.gossip import GossipClient
 from roost.client.transport.targets import DEFAULT_SIDECAR
 from roost.cluster.errors import InvalidField
+from roost.service.auth.roles import Role
 from roost.service.process.startup import CannotStart
 from roost.service.rpc.channels import open_channel
 from roost.service.tls import TlsFiles, channel_credentials
 
 RECONNECT_S = 1.0  # retry interval of --watch after a lost connection
+GATEWAY_SHELL = "gateway-shell"  # the audit log's name for whoever runs commands with a gateway's certificate
 
 
 @dataclass(frozen=True, slots=True)
@@ -30,7 +32,9 @@ class Connection:
 
     def client(self, *, timeout_s: float = 10.0, long_timeout_s: float = 600.0) -> RoostClient:
         """Create a scheduler client. Raises InvalidField for an invalid address or TLS file."""
-        return RoostClient(self.targets, timeout_s=timeout_s, long_timeout_s=long_timeout_s, tls=self._validated_tls())
+        tls = self._validated_tls()
+        operator = GATEWAY_SHELL if _has_gateway_certificate(tls) else ""
+        return RoostClient(self.targets, timeout_s=timeout_s, long_timeout_s=long_timeout_s, tls=tls, on_behalf_of=operator)
 
     def channel(self, address: str) -> grpc.aio.Channel:
         """Open a gRPC channel to `address` (HOST:PORT) with these TLS files. Raises InvalidField for an invalid TLS file."""
@@ -50,6 +54,15 @@ class Connection:
             except CannotStart as error:
                 raise InvalidField("tls", str(error)) from error
         return self.tls
+
+
+def _has_gateway_certificate(tls: TlsFiles | None) -> bool:
+    """Return whether the command runs as a gateway, as under `docker compose exec gateway`. That role must name an operator."""
+    if tls is None or tls.certificate is None:
+        return False
+    from roost.cli.certificates import has_role  # noqa: PLC0415 - it would slow every command's start
+
+    return has_role(tls.certificate, Role.GATEWAY)
 
 
 def connection_of(

@@ -40,7 +40,8 @@ from roost.service.catalogue_file import ignored_settings, read_catalogue
 from roost.service.config_health import HEALTH_SERVICES
 from roost.service.health_call import check_health
 from roost.service.model_folder import MAX_DEPTH, files_too_deep, find_models, is_model_path
-from roost.service.process.memory_limit import machine_memory_bytes
+from roost.service.peer_network import address_for_client, is_on_peer_network
+from roost.service.process.memory_limit import machine_memory_bytes, physical_memory_bytes
 from roost.service.process.startup import CannotStart
 from roost.service.rpc.channels import open_channel
 from roost.service.rpc.tls_diagnosis import diagnose_tls
@@ -83,7 +84,9 @@ async def run_checks(
     if not views:
         return
     fullest = max(views.values(), key=lambda view: view.active_workers)
-    overcommitted = check_overcommit(fullest, LOOPBACK | {socket.gethostname()}, machine_memory_bytes())
+    # On the peer network, this command has a container of its own, whose limit is not the workers'.
+    machine_bytes = physical_memory_bytes() if is_on_peer_network() else machine_memory_bytes()
+    overcommitted = check_overcommit(fullest, LOOPBACK | {socket.gethostname()}, machine_bytes)
     of_state = (*check_state(fullest, time.time()), *check_agreement(views), *overcommitted)
     for finding in (*of_state, *check_versions(await fetch_versions(connection, fullest.workers, gateways, timeout_s))):
         yield finding
@@ -104,7 +107,7 @@ async def _check_config_files(
 ) -> list[Finding]:
     """Report schedulers, live workers and gateways whose tokens, tenants or models file is invalid."""
     schedulers = [str(target) for target in parse_schedulers(connection.targets).order()]
-    workers = [worker.state.address for view in views.values() for worker in view.workers if worker.liveness is Liveness.LIVE]
+    workers = [address_for_client(worker.state) for view in views.values() for worker in view.workers if worker.liveness is Liveness.LIVE]
     servers = [address for address in dict.fromkeys([*schedulers, *workers]) if address]
     addresses = [str(parse_target(gateway, "gateway")) for gateway in gateways]
     return [*await check_servers(servers, connection.tls, timeout_s), *await check_gateways(addresses, connection.tls, timeout_s)]
@@ -115,7 +118,8 @@ async def fetch_versions(
 ) -> dict[str, str]:
     """Return the Roost version of this command, and of each scheduler, live worker and gateway that responds."""
     addresses = {f"the scheduler at {target}": str(target) for target in parse_schedulers(connection.targets).order()}
-    addresses |= {each.state.node_id: each.state.address for each in workers if each.liveness is Liveness.LIVE and each.state.address}
+    live = [each.state for each in workers if each.liveness is Liveness.LIVE and each.state.address]
+    addresses |= {state.node_id: address_for_client(state) for state in live}
     addresses |= {f"the gateway at {gateway}": str(parse_target(gateway, "gateway")) for gateway in gateways}
     limit = asyncio.Semaphore(MAX_CONCURRENT_CALLS)
 
@@ -132,7 +136,7 @@ async def check_reachability(workers: Sequence[WorkerSnapshot], tls: TlsFiles | 
     limit = asyncio.Semaphore(MAX_CONCURRENT_CALLS)
 
     async def call(worker: WorkerSnapshot) -> Finding | None:
-        name, address = worker.state.node_id, worker.state.address
+        name, address = worker.state.node_id, address_for_client(worker.state)
         async with limit:
             health = await asyncio.to_thread(check_health, address, tls=tls, deadline_s=timeout_s)
         if health.is_serving or (health.status == "NOT_SERVING" and worker.state.is_draining):
@@ -165,7 +169,7 @@ async def fetch_fingerprints(workers: Sequence[WorkerSnapshot], tls: TlsFiles | 
 
     async def fetch(worker: WorkerSnapshot) -> tuple[str, Mapping[str, str]]:
         response = worker_pb2.GetStateResponse()
-        async with limit, open_channel(worker.state.address, tls=tls, has_retries=False) as channel:
+        async with limit, open_channel(address_for_client(worker.state), tls=tls, has_retries=False) as channel:
             with suppress(grpc.aio.AioRpcError):
                 response = await WorkerStub(channel).GetState(worker_pb2.GetStateRequest(), timeout=timeout_s)
         return worker.state.node_id, response.fingerprints

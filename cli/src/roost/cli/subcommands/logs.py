@@ -22,6 +22,7 @@ from roost.cluster.errors import RoostError, UnknownModel, UnknownWorker
 from roost.cluster.names import check_model_name, nearest_names, printable
 from roost.cluster.worker_state import Liveness
 from roost.service.errors import from_rpc_error
+from roost.service.peer_network import address_for_client
 from roost.service.rpc.channels import open_channel
 from roost.service.tls import explain_connection_error
 from roost.v1.worker_pb2 import GetLogsRequest, GetLogsResponse
@@ -37,7 +38,9 @@ def register(app: typer.Typer) -> None:
     app.command(
         rich_help_panel=OPERATE,
         epilog=examples(
-            "roost logs smollm2-135m", "roost logs smollm2-135m --worker worker-1 --tail 20", "roost logs smollm2-135m --follow"
+            "roost logs smollm2-135m-instruct",
+            "roost logs smollm2-135m-instruct --worker worker-1 --tail 20",
+            "roost logs smollm2-135m-instruct --follow",
         ),
     )(logs)
 
@@ -177,7 +180,7 @@ class ClusterLogs:
 
         Authorization errors are raised. Other errors are saved for display later.
         """
-        log, address = self._log_of(worker), worker.state.address
+        log, address = self._log_of(worker), address_for_client(worker.state)
         silence_s = max(self._timeout_s, MIN_SILENCE_S) if request.follow else self._timeout_s
         log.error = "" if address else "has no address"
         if log.error:

@@ -50,6 +50,7 @@ class Decision:
     - `spare_copies`: models that the worker should evict first, because they have replicas elsewhere.
     - `model`: if the request named a group, the model that was chosen. `has_fallback`: the group has another to try.
     - `cache_peer`: a worker to copy the conversation's KV cache from, or empty.
+    - `worker_peer_address`: the worker's address inside its private network, or empty.
     """
 
     decision_id: str
@@ -67,6 +68,7 @@ class Decision:
     model: str = ""
     has_fallback: bool = False
     cache_peer: str = ""
+    worker_peer_address: str = ""
 
 
 @value

@@ -279,6 +279,7 @@ class Placer:
             f"background work: {chosen.node_id} {state}",
             chosen.entry.age_s(now),
             self.policy,
+            worker_peer_address=chosen.state.peer_address,
         )
         if group is not None:
             decision = replace(
@@ -400,6 +401,7 @@ class Placer:
             moves=moves,
             spare_copies=spare_copies,
             cache_peer=cache_peer,
+            worker_peer_address=chosen.state.peer_address,
         )
         if (group := request.group) is not None:
             model = request.adapter or request.model

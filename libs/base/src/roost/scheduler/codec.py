@@ -8,6 +8,7 @@ from typing import Final
 from roost.cluster.errors import InvalidField, RoostError
 from roost.placement.decision import Decision
 from roost.scheduler.shell import QueuePosition
+from roost.scheduler.sidecars import Sidecars
 from roost.scheduler.spans import ScheduleSpans
 from roost.scheduler.stream import StreamedRequest, StreamedResponse
 from roost.service.codec.decisions import request_from_wire, write_decision
@@ -78,14 +79,15 @@ def _decode_request(message: scheduler_pb2.ScheduleStreamRequest, wire: schedule
     return StreamedRequest(request.request_id, request, wire.dry_run, number, False, message.waits_long)
 
 
-def _encode_other(response: StreamedResponse, result: RoostError | QueuePosition | tuple[str, ...]) -> scheduler_pb2.ScheduleStreamResponse:
+def _encode_other(response: StreamedResponse, result: RoostError | QueuePosition | Sidecars) -> scheduler_pb2.ScheduleStreamResponse:
     request_id, number = response.request_id, response.number
     if isinstance(result, RoostError):
         return scheduler_pb2.ScheduleStreamResponse(request_id=request_id, number=number, refusal=to_refusal(result))
     if isinstance(result, QueuePosition):
         waiting = scheduler_pb2.Waiting(ahead=result.ahead, eta_s=result.eta_s)
         return scheduler_pb2.ScheduleStreamResponse(request_id=request_id, number=number, waiting=waiting)
-    return scheduler_pb2.ScheduleStreamResponse(sidecars=scheduler_pb2.Sidecars(addresses=result))
+    sidecars = scheduler_pb2.Sidecars(addresses=result.addresses(), peer_addresses=result.peer_addresses())
+    return scheduler_pb2.ScheduleStreamResponse(sidecars=sidecars)
 
 
 def watch_interval(interval_s: float) -> float:

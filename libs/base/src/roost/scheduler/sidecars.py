@@ -29,5 +29,5 @@ class Sidecars:
         return tuple(self._addresses[name][0] for name in sorted(self._addresses))
 
     def peer_addresses(self) -> tuple[str, ...]:
-        """Return the addresses at which this scheduler can call the gossip sidecars, in no particular order."""
-        return tuple(for_peers for _, for_peers in self._addresses.values())
+        """Return the addresses of the gossip sidecars inside their private network, ordered by worker id."""
+        return tuple(self._addresses[name][1] for name in sorted(self._addresses))

@@ -46,10 +46,10 @@ class StreamedRequest:
 
 @value
 class StreamedResponse:
-    """One message from the scheduler to a client. `result` is a decision, an error, a queue position or a list of sidecar addresses."""
+    """One message from the scheduler to a client. `result` is a decision, an error, a queue position or the sidecars."""
 
     request_id: str
-    result: Decision | RoostError | QueuePosition | tuple[str, ...]
+    result: Decision | RoostError | QueuePosition | Sidecars
     number: int = 0
 
 
@@ -111,7 +111,7 @@ class ScheduleSession:
 
     async def _send_sidecars_then_handle(self, streamed: StreamedRequest) -> None:
         self._sent_sidecars_version = self._sidecars.version
-        await self._write(StreamedResponse("", self._sidecars.addresses()))
+        await self._write(StreamedResponse("", self._sidecars))
         if (continuation := self.handle(streamed)) is not None:
             await continuation()
 

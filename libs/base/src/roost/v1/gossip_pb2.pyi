@@ -276,6 +276,7 @@ class Member(_message.Message):
     WORKER_FIELD_NUMBER: _builtins.int
     AGE_S_FIELD_NUMBER: _builtins.int
     IS_SELF_FIELD_NUMBER: _builtins.int
+    GRPC_PEER_ADDRESS_FIELD_NUMBER: _builtins.int
     node_id: _builtins.str
     """The member's name, which is also its worker's node_id."""
     address: _builtins.str
@@ -294,6 +295,8 @@ class Member(_message.Message):
     """Age of its worker's load record in seconds. 0: fresh, or no worker."""
     is_self: _builtins.bool
     """True for the sidecar that serves this call."""
+    grpc_peer_address: _builtins.str
+    """Its gRPC host:port for a caller inside the workers' private network. Empty: same as grpc_address."""
     def __init__(
         self,
         *,
@@ -306,10 +309,11 @@ class Member(_message.Message):
         worker: Global___WorkerPresence.ValueType = ...,
         age_s: _builtins.float = ...,
         is_self: _builtins.bool = ...,
+        grpc_peer_address: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "age_s", b"age_s", "epoch", b"epoch", "grpc_address", b"grpc_address", "incarnation", b"incarnation", "is_self", b"is_self", "node_id", b"node_id", "status", b"status", "worker", b"worker"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "age_s", b"age_s", "epoch", b"epoch", "grpc_address", b"grpc_address", "grpc_peer_address", b"grpc_peer_address", "incarnation", b"incarnation", "is_self", b"is_self", "node_id", b"node_id", "status", b"status", "worker", b"worker"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

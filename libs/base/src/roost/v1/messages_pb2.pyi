@@ -474,6 +474,7 @@ class ScheduleResponse(_message.Message):
     MODEL_FIELD_NUMBER: _builtins.int
     HAS_FALLBACK_FIELD_NUMBER: _builtins.int
     CACHE_PEER_FIELD_NUMBER: _builtins.int
+    WORKER_PEER_ADDRESS_FIELD_NUMBER: _builtins.int
     worker_id: _builtins.str
     """node_id of the chosen worker."""
     action: Global___Action.ValueType
@@ -508,6 +509,8 @@ class ScheduleResponse(_message.Message):
     """node_id of a worker that probably has this conversation's KV cache, if copying it beats the prefill. Pass it to Worker.Generate.
     Empty: none.
     """
+    worker_peer_address: _builtins.str
+    """The worker's host:port for a caller inside the workers' private network. Empty: same as worker_address."""
     @_builtins.property
     def moves(self) -> _containers.RepeatedCompositeFieldContainer[Global___Move]:
         """With ACTION_MIGRATE: the requests that first migrate off the chosen worker to free memory for the model."""
@@ -538,10 +541,11 @@ class ScheduleResponse(_message.Message):
         model: _builtins.str = ...,
         has_fallback: _builtins.bool = ...,
         cache_peer: _builtins.str = ...,
+        worker_peer_address: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "cache_peer", b"cache_peer", "decision_id", b"decision_id", "dry_run", b"dry_run", "estimated_wait_time", b"estimated_wait_time", "has_fallback", b"has_fallback", "model", b"model", "moves", b"moves", "plane", b"plane", "policy", b"policy", "reason", b"reason", "request_id", b"request_id", "spare_copies", b"spare_copies", "view_age_s", b"view_age_s", "waited_for_load", b"waited_for_load", "worker_address", b"worker_address", "worker_id", b"worker_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "cache_peer", b"cache_peer", "decision_id", b"decision_id", "dry_run", b"dry_run", "estimated_wait_time", b"estimated_wait_time", "has_fallback", b"has_fallback", "model", b"model", "moves", b"moves", "plane", b"plane", "policy", b"policy", "reason", b"reason", "request_id", b"request_id", "spare_copies", b"spare_copies", "view_age_s", b"view_age_s", "waited_for_load", b"waited_for_load", "worker_address", b"worker_address", "worker_id", b"worker_id", "worker_peer_address", b"worker_peer_address"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -26,7 +26,7 @@ from roost.v1 import messages_pb2 as roost_dot_v1_dot_messages__pb2
 
 from roost.v1.messages_pb2 import *
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x18roost/v1/scheduler.proto\x12\x08roost.v1\x1a\x17roost/v1/messages.proto\"\xb3\x01\n\x07Refusal\x12\x0c\n\x04\x63ode\x18\x01 \x01(\x05\x12\x0f\n\x07message\x18\x02 \x01(\t\x12\x0e\n\x06reason\x18\x03 \x01(\t\x12\x15\n\rretry_after_s\x18\x04 \x01(\x01\x12\x31\n\x08metadata\x18\x05 \x03(\x0b\x32\x1f.roost.v1.Refusal.MetadataEntry\x1a/\n\rMetadataEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\"z\n\x15ScheduleStreamRequest\x12*\n\x07request\x18\x01 \x01(\x0b\x32\x19.roost.v1.ScheduleRequest\x12\x0e\n\x06number\x18\x02 \x01(\x04\x12\x11\n\twithdrawn\x18\x03 \x01(\x08\x12\x12\n\nwaits_long\x18\x04 \x01(\x08\"\'\n\x07Waiting\x12\r\n\x05\x61head\x18\x01 \x01(\r\x12\r\n\x05\x65ta_s\x18\x02 \x01(\x01\"\x1d\n\x08Sidecars\x12\x11\n\taddresses\x18\x01 \x03(\t\"\xea\x01\n\x16ScheduleStreamResponse\x12\x12\n\nrequest_id\x18\x01 \x01(\t\x12.\n\x08response\x18\x02 \x01(\x0b\x32\x1a.roost.v1.ScheduleResponseH\x00\x12$\n\x07refusal\x18\x03 \x01(\x0b\x32\x11.roost.v1.RefusalH\x00\x12$\n\x07waiting\x18\x05 \x01(\x0b\x32\x11.roost.v1.WaitingH\x00\x12&\n\x08sidecars\x18\x06 \x01(\x0b\x32\x12.roost.v1.SidecarsH\x00\x12\x0e\n\x06number\x18\x04 \x01(\x04\x42\x08\n\x06result\"\x9d\x01\n\nWorkerView\x12*\n\x06report\x18\x01 \x01(\x0b\x32\x1a.roost.v1.WorkerLoadReport\x12$\n\x08liveness\x18\x02 \x01(\x0e\x32\x12.roost.v1.Liveness\x12\r\n\x05\x61ge_s\x18\x03 \x01(\x01\x12\x14\n\x0creservations\x18\x04 \x01(\r\x12\x18\n\x10namesake_address\x18\x05 \x01(\t\"\xb6\x01\n\tModelView\x12\'\n\x05model\x18\x01 \x01(\x0b\x32\x18.roost.v1.CatalogueModel\x12\x10\n\x08ready_on\x18\x02 \x03(\t\x12\x12\n\nloading_on\x18\x03 \x03(\t\x12/\n\x0bpassed_over\x18\x04 \x03(\x0b\x32\x1a.roost.v1.PassedOverWorker\x12\x19\n\x11\x62\x61\x63kground_queued\x18\x05 \x01(\r\x12\x0e\n\x06queued\x18\x06 \x01(\r\"F\n\x10PassedOverWorker\x12\x11\n\tworker_id\x18\x01 \x01(\t\x12\x0b\n\x03why\x18\x02 \x01(\t\x12\x12\n\nretry_in_s\x18\x03 \x01(\x01\"w\n\x16GetClusterStateRequest\x12\r\n\x05model\x18\x01 \x01(\t\x12\x14\n\x0c\x61\x66ter_worker\x18\x02 \x01(\t\x12\x13\n\x0bmax_workers\x18\x03 \x01(\r\x12\x13\n\x0bmodels_only\x18\x04 \x01(\x08\x12\x0e\n\x06worker\x18\x05 \x01(\t\"\xfc\x02\n\x17GetClusterStateResponse\x12\x16\n\x0e\x63\x61\x63he_hit_rate\x18\x01 \x01(\x01\x12\x16\n\x0etotal_requests\x18\x02 \x01(\x04\x12\x16\n\x0e\x61\x63tive_workers\x18\x03 \x01(\r\x12\x1f\n\x17\x61verage_gpu_utilization\x18\x04 \x01(\x01\x12\x19\n\x11total_queue_depth\x18\x05 \x01(\r\x12%\n\x07workers\x18\x06 \x03(\x0b\x32\x14.roost.v1.WorkerView\x12#\n\x06models\x18\x07 \x03(\x0b\x32\x13.roost.v1.ModelView\x12\x12\n\ncache_hits\x18\x08 \x01(\x04\x12\x13\n\x0b\x63old_starts\x18\t \x01(\x04\x12\r\n\x05joins\x18\n \x01(\x04\x12\x0e\n\x06policy\x18\x0b \x01(\t\x12\x1e\n\x05plane\x18\x0c \x01(\x0e\x32\x0f.roost.v1.Plane\x12\x0f\n\x07version\x18\r \x01(\x04\x12\x18\n\x10has_more_workers\x18\x0e \x01(\x08\".\n\x18WatchClusterStateRequest\x12\x12\n\ninterval_s\x18\x01 \x01(\x01\"M\n\x19WatchClusterStateResponse\x12\x30\n\x05state\x18\x01 \x01(\x0b\x32!.roost.v1.GetClusterStateResponse\",\n\x16\x45xplainDecisionRequest\x12\x12\n\nrequest_id\x18\x01 \x01(\t\"\x80\x01\n\x0c\x44\x65\x63isionCost\x12\x0f\n\x07queue_s\x18\x01 \x01(\x01\x12\x0e\n\x06load_s\x18\x02 \x01(\x01\x12\x10\n\x08memory_s\x18\x03 \x01(\x01\x12\x12\n\neviction_s\x18\x04 \x01(\x01\x12\x15\n\rfirst_token_s\x18\x05 \x01(\x01\x12\x12\n\ncrowding_s\x18\x06 \x01(\x01\"\xf4\x02\n\x10\x43onsideredWorker\x12\x11\n\tworker_id\x18\x01 \x01(\t\x12#\n\x05phase\x18\x02 \x01(\x0e\x32\x14.roost.v1.ModelPhase\x12\x13\n\x0bqueue_depth\x18\x03 \x01(\x05\x12\x12\n\nbusy_slots\x18\x04 \x01(\x05\x12\r\n\x05slots\x18\x05 \x01(\x05\x12\x17\n\x0fgpu_utilization\x18\x06 \x01(\x01\x12\x10\n\x08reserved\x18\x07 \x01(\x05\x12\x1a\n\x12reserved_for_model\x18\x08 \x01(\x05\x12\x19\n\x11memory_used_bytes\x18\t \x01(\x03\x12\x1d\n\x15memory_capacity_bytes\x18\n \x01(\x03\x12\x12\n\nview_age_s\x18\x0b \x01(\x01\x12$\n\x04\x63ost\x18\x0c \x01(\x0b\x32\x16.roost.v1.DecisionCost\x12\'\n\ngpu_source\x18\r \x01(\x0e\x32\x13.roost.v1.GpuSource\x12\x0c\n\x04tier\x18\x0e \x01(\t\"\x86\x03\n\x0e\x44\x65\x63isionRecord\x12\x12\n\ndecided_at\x18\x01 \x01(\x01\x12*\n\x07request\x18\x02 \x01(\x0b\x32\x19.roost.v1.ScheduleRequest\x12,\n\x08response\x18\x03 \x01(\x0b\x32\x1a.roost.v1.ScheduleResponse\x12\"\n\x07refusal\x18\x04 \x01(\x0b\x32\x11.roost.v1.Refusal\x12.\n\nconsidered\x18\x05 \x03(\x0b\x32\x1a.roost.v1.ConsideredWorker\x12&\n\x07outcome\x18\x06 \x01(\x0e\x32\x15.roost.v1.CacheResult\x12\x17\n\x0fsettled_after_s\x18\x07 \x01(\x01\x12/\n\x0bpassed_over\x18\x08 \x03(\x0b\x32\x1a.roost.v1.PassedOverWorker\x12\x10\n\x08waited_s\x18\t \x01(\x01\x12.\n\x0cprompt_cache\x18\n \x01(\x0b\x32\x18.roost.v1.PromptCacheUse\"D\n\x17\x45xplainDecisionResponse\x12)\n\x07records\x18\x01 \x03(\x0b\x32\x18.roost.v1.DecisionRecord*`\n\x08Liveness\x12\x18\n\x14LIVENESS_UNSPECIFIED\x10\x00\x12\x11\n\rLIVENESS_LIVE\x10\x01\x12\x14\n\x10LIVENESS_SUSPECT\x10\x02\x12\x11\n\rLIVENESS_DEAD\x10\x03\x32\xb7\x03\n\tScheduler\x12\x41\n\x08Schedule\x12\x19.roost.v1.ScheduleRequest\x1a\x1a.roost.v1.ScheduleResponse\x12W\n\x0eScheduleStream\x12\x1f.roost.v1.ScheduleStreamRequest\x1a .roost.v1.ScheduleStreamResponse(\x01\x30\x01\x12V\n\x0fGetClusterState\x12 .roost.v1.GetClusterStateRequest\x1a!.roost.v1.GetClusterStateResponse\x12^\n\x11WatchClusterState\x12\".roost.v1.WatchClusterStateRequest\x1a#.roost.v1.WatchClusterStateResponse0\x01\x12V\n\x0f\x45xplainDecision\x12 .roost.v1.ExplainDecisionRequest\x1a!.roost.v1.ExplainDecisionResponseB)\n\x08roost.v1P\x01Z\x10roost/v1;roostv1\xaa\x02\x08Roost.V1P\x00\x62\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x18roost/v1/scheduler.proto\x12\x08roost.v1\x1a\x17roost/v1/messages.proto\"\xb3\x01\n\x07Refusal\x12\x0c\n\x04\x63ode\x18\x01 \x01(\x05\x12\x0f\n\x07message\x18\x02 \x01(\t\x12\x0e\n\x06reason\x18\x03 \x01(\t\x12\x15\n\rretry_after_s\x18\x04 \x01(\x01\x12\x31\n\x08metadata\x18\x05 \x03(\x0b\x32\x1f.roost.v1.Refusal.MetadataEntry\x1a/\n\rMetadataEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\"z\n\x15ScheduleStreamRequest\x12*\n\x07request\x18\x01 \x01(\x0b\x32\x19.roost.v1.ScheduleRequest\x12\x0e\n\x06number\x18\x02 \x01(\x04\x12\x11\n\twithdrawn\x18\x03 \x01(\x08\x12\x12\n\nwaits_long\x18\x04 \x01(\x08\"\'\n\x07Waiting\x12\r\n\x05\x61head\x18\x01 \x01(\r\x12\r\n\x05\x65ta_s\x18\x02 \x01(\x01\"5\n\x08Sidecars\x12\x11\n\taddresses\x18\x01 \x03(\t\x12\x16\n\x0epeer_addresses\x18\x02 \x03(\t\"\xea\x01\n\x16ScheduleStreamResponse\x12\x12\n\nrequest_id\x18\x01 \x01(\t\x12.\n\x08response\x18\x02 \x01(\x0b\x32\x1a.roost.v1.ScheduleResponseH\x00\x12$\n\x07refusal\x18\x03 \x01(\x0b\x32\x11.roost.v1.RefusalH\x00\x12$\n\x07waiting\x18\x05 \x01(\x0b\x32\x11.roost.v1.WaitingH\x00\x12&\n\x08sidecars\x18\x06 \x01(\x0b\x32\x12.roost.v1.SidecarsH\x00\x12\x0e\n\x06number\x18\x04 \x01(\x04\x42\x08\n\x06result\"\x9d\x01\n\nWorkerView\x12*\n\x06report\x18\x01 \x01(\x0b\x32\x1a.roost.v1.WorkerLoadReport\x12$\n\x08liveness\x18\x02 \x01(\x0e\x32\x12.roost.v1.Liveness\x12\r\n\x05\x61ge_s\x18\x03 \x01(\x01\x12\x14\n\x0creservations\x18\x04 \x01(\r\x12\x18\n\x10namesake_address\x18\x05 \x01(\t\"\xb6\x01\n\tModelView\x12\'\n\x05model\x18\x01 \x01(\x0b\x32\x18.roost.v1.CatalogueModel\x12\x10\n\x08ready_on\x18\x02 \x03(\t\x12\x12\n\nloading_on\x18\x03 \x03(\t\x12/\n\x0bpassed_over\x18\x04 \x03(\x0b\x32\x1a.roost.v1.PassedOverWorker\x12\x19\n\x11\x62\x61\x63kground_queued\x18\x05 \x01(\r\x12\x0e\n\x06queued\x18\x06 \x01(\r\"F\n\x10PassedOverWorker\x12\x11\n\tworker_id\x18\x01 \x01(\t\x12\x0b\n\x03why\x18\x02 \x01(\t\x12\x12\n\nretry_in_s\x18\x03 \x01(\x01\"w\n\x16GetClusterStateRequest\x12\r\n\x05model\x18\x01 \x01(\t\x12\x14\n\x0c\x61\x66ter_worker\x18\x02 \x01(\t\x12\x13\n\x0bmax_workers\x18\x03 \x01(\r\x12\x13\n\x0bmodels_only\x18\x04 \x01(\x08\x12\x0e\n\x06worker\x18\x05 \x01(\t\"\xfc\x02\n\x17GetClusterStateResponse\x12\x16\n\x0e\x63\x61\x63he_hit_rate\x18\x01 \x01(\x01\x12\x16\n\x0etotal_requests\x18\x02 \x01(\x04\x12\x16\n\x0e\x61\x63tive_workers\x18\x03 \x01(\r\x12\x1f\n\x17\x61verage_gpu_utilization\x18\x04 \x01(\x01\x12\x19\n\x11total_queue_depth\x18\x05 \x01(\r\x12%\n\x07workers\x18\x06 \x03(\x0b\x32\x14.roost.v1.WorkerView\x12#\n\x06models\x18\x07 \x03(\x0b\x32\x13.roost.v1.ModelView\x12\x12\n\ncache_hits\x18\x08 \x01(\x04\x12\x13\n\x0b\x63old_starts\x18\t \x01(\x04\x12\r\n\x05joins\x18\n \x01(\x04\x12\x0e\n\x06policy\x18\x0b \x01(\t\x12\x1e\n\x05plane\x18\x0c \x01(\x0e\x32\x0f.roost.v1.Plane\x12\x0f\n\x07version\x18\r \x01(\x04\x12\x18\n\x10has_more_workers\x18\x0e \x01(\x08\".\n\x18WatchClusterStateRequest\x12\x12\n\ninterval_s\x18\x01 \x01(\x01\"M\n\x19WatchClusterStateResponse\x12\x30\n\x05state\x18\x01 \x01(\x0b\x32!.roost.v1.GetClusterStateResponse\",\n\x16\x45xplainDecisionRequest\x12\x12\n\nrequest_id\x18\x01 \x01(\t\"\x80\x01\n\x0c\x44\x65\x63isionCost\x12\x0f\n\x07queue_s\x18\x01 \x01(\x01\x12\x0e\n\x06load_s\x18\x02 \x01(\x01\x12\x10\n\x08memory_s\x18\x03 \x01(\x01\x12\x12\n\neviction_s\x18\x04 \x01(\x01\x12\x15\n\rfirst_token_s\x18\x05 \x01(\x01\x12\x12\n\ncrowding_s\x18\x06 \x01(\x01\"\xf4\x02\n\x10\x43onsideredWorker\x12\x11\n\tworker_id\x18\x01 \x01(\t\x12#\n\x05phase\x18\x02 \x01(\x0e\x32\x14.roost.v1.ModelPhase\x12\x13\n\x0bqueue_depth\x18\x03 \x01(\x05\x12\x12\n\nbusy_slots\x18\x04 \x01(\x05\x12\r\n\x05slots\x18\x05 \x01(\x05\x12\x17\n\x0fgpu_utilization\x18\x06 \x01(\x01\x12\x10\n\x08reserved\x18\x07 \x01(\x05\x12\x1a\n\x12reserved_for_model\x18\x08 \x01(\x05\x12\x19\n\x11memory_used_bytes\x18\t \x01(\x03\x12\x1d\n\x15memory_capacity_bytes\x18\n \x01(\x03\x12\x12\n\nview_age_s\x18\x0b \x01(\x01\x12$\n\x04\x63ost\x18\x0c \x01(\x0b\x32\x16.roost.v1.DecisionCost\x12\'\n\ngpu_source\x18\r \x01(\x0e\x32\x13.roost.v1.GpuSource\x12\x0c\n\x04tier\x18\x0e \x01(\t\"\x86\x03\n\x0e\x44\x65\x63isionRecord\x12\x12\n\ndecided_at\x18\x01 \x01(\x01\x12*\n\x07request\x18\x02 \x01(\x0b\x32\x19.roost.v1.ScheduleRequest\x12,\n\x08response\x18\x03 \x01(\x0b\x32\x1a.roost.v1.ScheduleResponse\x12\"\n\x07refusal\x18\x04 \x01(\x0b\x32\x11.roost.v1.Refusal\x12.\n\nconsidered\x18\x05 \x03(\x0b\x32\x1a.roost.v1.ConsideredWorker\x12&\n\x07outcome\x18\x06 \x01(\x0e\x32\x15.roost.v1.CacheResult\x12\x17\n\x0fsettled_after_s\x18\x07 \x01(\x01\x12/\n\x0bpassed_over\x18\x08 \x03(\x0b\x32\x1a.roost.v1.PassedOverWorker\x12\x10\n\x08waited_s\x18\t \x01(\x01\x12.\n\x0cprompt_cache\x18\n \x01(\x0b\x32\x18.roost.v1.PromptCacheUse\"D\n\x17\x45xplainDecisionResponse\x12)\n\x07records\x18\x01 \x03(\x0b\x32\x18.roost.v1.DecisionRecord*`\n\x08Liveness\x12\x18\n\x14LIVENESS_UNSPECIFIED\x10\x00\x12\x11\n\rLIVENESS_LIVE\x10\x01\x12\x14\n\x10LIVENESS_SUSPECT\x10\x02\x12\x11\n\rLIVENESS_DEAD\x10\x03\x32\xb7\x03\n\tScheduler\x12\x41\n\x08Schedule\x12\x19.roost.v1.ScheduleRequest\x1a\x1a.roost.v1.ScheduleResponse\x12W\n\x0eScheduleStream\x12\x1f.roost.v1.ScheduleStreamRequest\x1a .roost.v1.ScheduleStreamResponse(\x01\x30\x01\x12V\n\x0fGetClusterState\x12 .roost.v1.GetClusterStateRequest\x1a!.roost.v1.GetClusterStateResponse\x12^\n\x11WatchClusterState\x12\".roost.v1.WatchClusterStateRequest\x1a#.roost.v1.WatchClusterStateResponse0\x01\x12V\n\x0f\x45xplainDecision\x12 .roost.v1.ExplainDecisionRequest\x1a!.roost.v1.ExplainDecisionResponseB)\n\x08roost.v1P\x01Z\x10roost/v1;roostv1\xaa\x02\x08Roost.V1P\x00\x62\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -36,8 +36,8 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['DESCRIPTOR']._serialized_options = b'\n\010roost.v1P\001Z\020roost/v1;roostv1\252\002\010Roost.V1'
   _globals['_REFUSAL_METADATAENTRY']._loaded_options = None
   _globals['_REFUSAL_METADATAENTRY']._serialized_options = b'8\001'
-  _globals['_LIVENESS']._serialized_start=2741
-  _globals['_LIVENESS']._serialized_end=2837
+  _globals['_LIVENESS']._serialized_start=2765
+  _globals['_LIVENESS']._serialized_end=2861
   _globals['_REFUSAL']._serialized_start=64
   _globals['_REFUSAL']._serialized_end=243
   _globals['_REFUSAL_METADATAENTRY']._serialized_start=196
@@ -47,33 +47,33 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_WAITING']._serialized_start=369
   _globals['_WAITING']._serialized_end=408
   _globals['_SIDECARS']._serialized_start=410
-  _globals['_SIDECARS']._serialized_end=439
-  _globals['_SCHEDULESTREAMRESPONSE']._serialized_start=442
-  _globals['_SCHEDULESTREAMRESPONSE']._serialized_end=676
-  _globals['_WORKERVIEW']._serialized_start=679
-  _globals['_WORKERVIEW']._serialized_end=836
-  _globals['_MODELVIEW']._serialized_start=839
-  _globals['_MODELVIEW']._serialized_end=1021
-  _globals['_PASSEDOVERWORKER']._serialized_start=1023
-  _globals['_PASSEDOVERWORKER']._serialized_end=1093
-  _globals['_GETCLUSTERSTATEREQUEST']._serialized_start=1095
-  _globals['_GETCLUSTERSTATEREQUEST']._serialized_end=1214
-  _globals['_GETCLUSTERSTATERESPONSE']._serialized_start=1217
-  _globals['_GETCLUSTERSTATERESPONSE']._serialized_end=1597
-  _globals['_WATCHCLUSTERSTATEREQUEST']._serialized_start=1599
-  _globals['_WATCHCLUSTERSTATEREQUEST']._serialized_end=1645
-  _globals['_WATCHCLUSTERSTATERESPONSE']._serialized_start=1647
-  _globals['_WATCHCLUSTERSTATERESPONSE']._serialized_end=1724
-  _globals['_EXPLAINDECISIONREQUEST']._serialized_start=1726
-  _globals['_EXPLAINDECISIONREQUEST']._serialized_end=1770
-  _globals['_DECISIONCOST']._serialized_start=1773
-  _globals['_DECISIONCOST']._serialized_end=1901
-  _globals['_CONSIDEREDWORKER']._serialized_start=1904
-  _globals['_CONSIDEREDWORKER']._serialized_end=2276
-  _globals['_DECISIONRECORD']._serialized_start=2279
-  _globals['_DECISIONRECORD']._serialized_end=2669
-  _globals['_EXPLAINDECISIONRESPONSE']._serialized_start=2671
-  _globals['_EXPLAINDECISIONRESPONSE']._serialized_end=2739
-  _globals['_SCHEDULER']._serialized_start=2840
-  _globals['_SCHEDULER']._serialized_end=3279
+  _globals['_SIDECARS']._serialized_end=463
+  _globals['_SCHEDULESTREAMRESPONSE']._serialized_start=466
+  _globals['_SCHEDULESTREAMRESPONSE']._serialized_end=700
+  _globals['_WORKERVIEW']._serialized_start=703
+  _globals['_WORKERVIEW']._serialized_end=860
+  _globals['_MODELVIEW']._serialized_start=863
+  _globals['_MODELVIEW']._serialized_end=1045
+  _globals['_PASSEDOVERWORKER']._serialized_start=1047
+  _globals['_PASSEDOVERWORKER']._serialized_end=1117
+  _globals['_GETCLUSTERSTATEREQUEST']._serialized_start=1119
+  _globals['_GETCLUSTERSTATEREQUEST']._serialized_end=1238
+  _globals['_GETCLUSTERSTATERESPONSE']._serialized_start=1241
+  _globals['_GETCLUSTERSTATERESPONSE']._serialized_end=1621
+  _globals['_WATCHCLUSTERSTATEREQUEST']._serialized_start=1623
+  _globals['_WATCHCLUSTERSTATEREQUEST']._serialized_end=1669
+  _globals['_WATCHCLUSTERSTATERESPONSE']._serialized_start=1671
+  _globals['_WATCHCLUSTERSTATERESPONSE']._serialized_end=1748
+  _globals['_EXPLAINDECISIONREQUEST']._serialized_start=1750
+  _globals['_EXPLAINDECISIONREQUEST']._serialized_end=1794
+  _globals['_DECISIONCOST']._serialized_start=1797
+  _globals['_DECISIONCOST']._serialized_end=1925
+  _globals['_CONSIDEREDWORKER']._serialized_start=1928
+  _globals['_CONSIDEREDWORKER']._serialized_end=2300
+  _globals['_DECISIONRECORD']._serialized_start=2303
+  _globals['_DECISIONRECORD']._serialized_end=2693
+  _globals['_EXPLAINDECISIONRESPONSE']._serialized_start=2695
+  _globals['_EXPLAINDECISIONRESPONSE']._serialized_end=2763
+  _globals['_SCHEDULER']._serialized_start=2864
+  _globals['_SCHEDULER']._serialized_end=3303
 # @@protoc_insertion_point(module_scope)

@@ -71,6 +71,7 @@ from roost.placement.request import PlacementRequest
 from roost.placement.rng import Rng
 from roost.relay.messages import HttpChunk
 from roost.service.codec.decisions import request_to_wire
+from roost.service.peer_network import address_for_client
 from roost.service.rpc.channels import open_channel
 from roost.service.tls import TlsFiles
 from roost.v1 import coordinator_pb2, scheduler_pb2, worker_pb2
@@ -91,6 +92,7 @@ class RoostClient:
     - `draw_id`: generates a request's secret ID of 16 random bytes, which stays the same across retries.
     - `dial_worker`, `dial_decider`: custom gRPC channel factories for workers and for schedulers' routing streams.
     - `names_workers`: whether a generation's error says which worker failed.
+    - `on_behalf_of`: with a gateway's credential, the operator for whom it makes admin calls.
 
     `admin` manages the cluster's models, keys and tenants. A server's rejection raises one of `roost.cluster.errors`, and any other gRPC
     status raises `RemoteError`. Client-side failures raise one of `roost.client.errors`.
@@ -108,6 +110,7 @@ class RoostClient:
         dial_worker: Callable[[str], grpc.aio.Channel] | None = None,
         dial_decider: Callable[[str], grpc.aio.Channel] | None = None,
         names_workers: bool = True,
+        on_behalf_of: str = "",
     ) -> None:
         self._names_workers = names_workers
         self._schedulers = parse_schedulers(targets)
@@ -120,11 +123,11 @@ class RoostClient:
         # No retries on an unavailable worker: getting another worker from the scheduler is faster.
         self._worker_channels = ChannelCache(dial_worker or (lambda address: open_channel(address, tls=tls, has_retries=False)), tls=tls)
         self._prober = SchedulerProber(self._schedulers, self._channels)
-        self._caller = ClusterCaller(self._schedulers, self._channels, self._prober.ensure_probing)
+        self._caller = ClusterCaller(self._schedulers, self._channels, self._prober.ensure_probing, on_behalf_of)
         self._stream_channels = self._channels if dial_decider is None else ChannelCache(dial_decider, tls=tls)
         self._schedule_streams = ScheduleStreams(self._stream_channels, self._add_sidecars)
         coordinators = self._schedulers.coordinators
-        to_coordinators = ClusterCaller(SchedulerPool(coordinators), self._channels) if coordinators else None
+        to_coordinators = ClusterCaller(SchedulerPool(coordinators), self._channels, operator=on_behalf_of) if coordinators else None
         self.admin, self.records = AdminClient(to_coordinators, timeout_s), RecordsClient(to_coordinators, timeout_s)
         self._run_times = RunTimes()
         self._known_workers: KnownWorkers[Decision] = KnownWorkers()
@@ -412,7 +415,7 @@ class RoostClient:
         seen.add(model)
         request = scheduler_pb2.GetClusterStateRequest(model=model)
         wire = await self._caller.call(lambda channel: SchedulerStub(channel).GetClusterState, request, timeout_s=self._timeout_s)
-        replicas = {(worker.report.address, model) for worker in wire.workers}
+        replicas = {(address_for_client(worker.report), model) for worker in wire.workers}
         for name in [name for view in wire.models for name in (view.model.base, *view.model.group.models) if name]:
             if name not in seen:
                 with suppress(UnknownModel):  # a group may list a model that no worker serves now

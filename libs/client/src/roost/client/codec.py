@@ -31,6 +31,7 @@ from roost.placement.decision import Action, Move
 from roost.service.codec.catalogue import group_from_wire
 from roost.service.codec.decisions import ACTION_OF
 from roost.service.codec.workers import LIVENESSES, state_from_wire
+from roost.service.peer_network import address_to_dial
 from roost.service.process.slices import collect_in_slices
 from roost.v1 import coordinator_pb2, scheduler_pb2, state_pb2, worker_pb2
 
@@ -73,7 +74,7 @@ def decision_from_wire(wire: scheduler_pb2.ScheduleResponse) -> Decision:
         action=ACTION_OF.get(wire.action, Action.COLD_START),
         estimated_wait_time=wire.estimated_wait_time,
         reason=wire.reason,
-        worker_address=wire.worker_address,
+        worker_address=address_to_dial(wire.worker_address, wire.worker_peer_address),
         view_age_s=wire.view_age_s,
         decision_id=wire.decision_id,
         plane=_PLANES.get(wire.plane, Plane.UNKNOWN),

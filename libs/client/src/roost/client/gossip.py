@@ -17,7 +17,9 @@ from roost.client.transport.cluster_caller import ClusterCaller
 from roost.client.transport.targets import DEFAULT_SIDECAR, parse_schedulers
 from roost.cluster.errors import NotServedHere, RoostError
 from roost.cluster.values import copy_as
+from roost.flow.schedulers import SchedulerPool
 from roost.service.errors import RemoteError
+from roost.service.peer_network import address_to_dial
 from roost.service.rpc.channels import open_channel
 from roost.service.tls import TlsFiles
 from roost.v1 import gossip_pb2
@@ -112,7 +114,9 @@ class GossipClient:
     def __init__(self, targets: Sequence[str] | str = DEFAULT_SIDECAR, *, timeout_s: float = 10.0, tls: TlsFiles | None = None) -> None:
         self._timeout_s = timeout_s
         self._channels = ChannelCache(lambda address: open_channel(address, tls=tls), tls=tls)
-        self._caller = ClusterCaller(parse_schedulers(targets), self._channels)
+        schedulers = parse_schedulers(targets)
+        sidecars = [target for target in schedulers if target not in schedulers.coordinators]  # of a roost:// URL
+        self._caller = ClusterCaller(SchedulerPool(sidecars) if sidecars else schedulers, self._channels)
 
     async def __aenter__(self) -> Self:
         return self
@@ -184,4 +188,5 @@ def membership_from_wire(wire: gossip_pb2.GetMembersResponse) -> Membership:
 
 def _member_from_wire(wire: gossip_pb2.Member) -> MemberSnapshot:
     status, worker = _STATUSES.get(wire.status, MemberStatus.UNKNOWN), _PRESENCES.get(wire.worker, WorkerPresence.NONE)
-    return copy_as(MemberSnapshot, wire, status=status, worker=worker)
+    grpc_address = address_to_dial(wire.grpc_address, wire.grpc_peer_address)
+    return copy_as(MemberSnapshot, wire, status=status, worker=worker, grpc_address=grpc_address)

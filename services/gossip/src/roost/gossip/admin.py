@@ -71,6 +71,7 @@ class SidecarAdmin:
             epoch=peer.epoch,
             incarnation=peer.incarnation,
             grpc_address=sidecar_of(records).grpc_address,
+            grpc_peer_address=sidecar_of(records).grpc_peer_address,
             worker=presence_of(records),
             age_s=age_s,
             is_self=peer.name == node.identity.name,

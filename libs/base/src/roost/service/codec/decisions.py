@@ -91,6 +91,7 @@ def write_decision(wire: scheduler_pb2.ScheduleResponse, decision: Decision, pla
     wire.estimated_wait_time = decision.estimated_wait_s
     wire.reason = decision.reason
     wire.worker_address = decision.worker_address
+    wire.worker_peer_address = decision.worker_peer_address
     wire.view_age_s = decision.view_age_s
     wire.decision_id = decision.decision_id
     wire.plane = plane
@@ -120,6 +121,7 @@ def decision_from_wire(wire: scheduler_pb2.ScheduleResponse) -> Decision:
         request_id=wire.request_id,
         worker_id=wire.worker_id,
         worker_address=wire.worker_address,
+        worker_peer_address=wire.worker_peer_address,
         action=action,
         estimated_wait_s=wire.estimated_wait_time,
         reason=wire.reason,

@@ -120,9 +120,15 @@ class TargetUnavailable(Exception):
 
 
 class ClusterCaller:
-    """Sends each RPC to the first scheduler that responds. Calls `on_failure` when a scheduler fails to respond to a unary RPC."""
+    """Sends each RPC to the first scheduler that responds. Calls `on_failure` when a scheduler fails to respond to a unary RPC.
 
-    def __init__(self, schedulers: SchedulerPool[Target], channels: ChannelCache, on_failure: Callable[[], None] = lambda: None) -> None:
+    `operator` is the default of `on_behalf_of`.
+    """
+
+    def __init__(
+        self, schedulers: SchedulerPool[Target], channels: ChannelCache, on_failure: Callable[[], None] = lambda: None, operator: str = ""
+    ) -> None:
+        self._operator = operator
         self._on_failure = on_failure
         self._schedulers = schedulers
         self._channels = channels
@@ -144,7 +150,7 @@ class ClusterCaller:
         `on_behalf_of` names the user for whom a gateway makes the call.
         """
         failures: list[Failure] = []
-        metadata = delegation_metadata(on_behalf_of)
+        metadata = delegation_metadata(on_behalf_of or self._operator)
         deadline = self._now() + timeout_s
         order = self._schedulers.order()
         for position, target in enumerate(order):

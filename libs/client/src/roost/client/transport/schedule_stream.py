@@ -25,6 +25,7 @@ from roost.flow.config import REACH_TIMEOUT_S
 from roost.flow.events import Decided, SchedulerRejected, Unreachable
 from roost.flow.stream_events import Phase
 from roost.service.errors import from_refusal
+from roost.service.peer_network import is_on_peer_network
 from roost.v1 import scheduler_pb2
 from roost.v1.scheduler_pb2_grpc import SchedulerStub
 
@@ -175,7 +176,8 @@ class _Stream:
         self.received += 1
         kind = response.WhichOneof("result")
         if kind == "sidecars":
-            self._on_sidecars(response.sidecars.addresses)
+            peer_addresses = response.sidecars.peer_addresses if is_on_peer_network() else ()
+            self._on_sidecars(peer_addresses or response.sidecars.addresses)
             return
         number = response.number or self._number_of(response.request_id)
         if kind == "waiting":

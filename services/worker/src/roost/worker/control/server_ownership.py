@@ -11,6 +11,7 @@ from typing import Final
 
 import grpc
 
+from roost.service.peer_network import address_for_worker
 from roost.service.process.startup import CannotStart
 from roost.service.rpc.channels import open_channel
 from roost.service.telemetry.logs import get_logger
@@ -80,7 +81,7 @@ class ServerOwnership:
 
     async def list_peers(self, links: Sequence[SchedulerLink]) -> dict[str, str]:
         """Return the addresses of the other live workers by name, as reported by the schedulers in `links`."""
-        return {name: report.peer_address or report.address for name, report in (await self.peer_reports(links)).items()}
+        return {name: address_for_worker(report) for name, report in (await self.peer_reports(links)).items()}
 
     async def peer_reports(self, links: Sequence[SchedulerLink]) -> dict[str, state_pb2.WorkerLoadReport]:
         """Return the reports of the other live workers that have an address, by name."""
@@ -127,7 +128,7 @@ class ServerOwnership:
     async def _survey(self, workers: Sequence[scheduler_pb2.WorkerView]) -> PeerSurvey:
         """Ask the other workers which shared model servers, such as Ollama, they control or want to control."""
         reports = [worker.report for worker in workers if worker.liveness != scheduler_pb2.LIVENESS_DEAD]
-        live = {report.node_id: report.peer_address or report.address for report in reports}
+        live = {report.node_id: address_for_worker(report) for report in reports}
         owners = {tracked.election.owner for tracked in self._tracked.values()}
         self._addresses = {name: address for name, address in self._addresses.items() if name in owners} | live
         claims: dict[str, Mapping[str, WorkerClaim]] = {}

@@ -18,6 +18,7 @@ from roost.cluster.models.tiers import PEER_BYTES_PER_S
 from roost.cluster.prefix import MIN_SAVED_TOKENS, TOKEN_BYTES
 from roost.placement.plans.background import owner_of
 from roost.service.errors import from_rpc_error
+from roost.service.peer_network import address_for_worker
 from roost.service.rpc.channels import open_channel
 from roost.service.telemetry.logs import get_logger
 from roost.service.tls import TlsFiles
@@ -167,7 +168,7 @@ class ConversationTransfer:
                     return
 
     def _dial(self, report: state_pb2.WorkerLoadReport) -> grpc.aio.Channel:
-        return open_channel(report.peer_address or report.address, tls=self._tls, has_retries=False)
+        return open_channel(address_for_worker(report), tls=self._tls, has_retries=False)
 
 
 def _append(file: BinaryIO, piece: bytes, checksum: int) -> int:

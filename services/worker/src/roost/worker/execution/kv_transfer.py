@@ -14,6 +14,7 @@ import grpc
 
 from roost.cluster.errors import StateGone
 from roost.service.errors import from_rpc_error
+from roost.service.peer_network import address_for_worker
 from roost.service.rpc.channels import open_channel
 from roost.service.telemetry.logs import get_logger
 from roost.service.tls import TlsFiles
@@ -170,7 +171,7 @@ class KvTransfer:
             if scheduler.channel is not None:
                 state = await scheduler_pb2_grpc.SchedulerStub(scheduler.channel).GetClusterState(request, timeout=MESSAGE_TIMEOUT_S)
                 if state.workers:
-                    return state.workers[0].report.peer_address or state.workers[0].report.address
+                    return address_for_worker(state.workers[0].report)
         raise KvFetchFailed(f"no scheduler has an address for {worker_id}")
 
     def __repr__(self) -> str:
