@@ -207,7 +207,7 @@ async def _show_downloads(running: RunningWorker) -> None:
         lines = {name: lines.get(name) or DownloadProgress(name, _print_later) for name in running.runtime.core.tiers.fetches}
         for name, progress in lines.items():
             stored = running.reporter.state().stored.get(name)
-            if stored is not None and stored.done_bytes != stored.size_bytes:  # else it is being verified or converted
+            if stored is not None:
                 progress.show(running.node_id, stored.done_bytes, stored.size_bytes)
 
 

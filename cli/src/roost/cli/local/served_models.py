@@ -65,7 +65,7 @@ class ServedModels:
                 if all(path.exists() for path in store.files_of(spec)):
                     continue
                 job = store.new_job(spec, lambda _: None)
-                with download_bar(spec.name) as show, ThreadPoolExecutor(1) as thread:
+                with download_bar(spec.name, spec.source) as show, ThreadPoolExecutor(1) as thread:
                     fetching = thread.submit(store.fetch, spec, job)
                     try:
                         while wait([fetching], POLL_S).not_done:

@@ -71,7 +71,7 @@ def pull(
                 exec_module("roost.worker", prepare)
             for source in sources:
                 name = names_of(source)[0]
-                with download_bar(name) as show:
+                with download_bar(name, source) as show:
                     try:
                         async with aclosing(pull_model(client, source)) as steps:
                             async for step in steps:

@@ -21,6 +21,8 @@ def keepalive_comment(progress: Progress, model: str, heartbeats: int) -> bytes:
     if heartbeats < QUIET_HEARTBEATS:
         return b""
     eta = f", ready in {progress.eta_s:.0f} s" if progress.eta_s >= 1 else ""
+    if 0 < progress.fetch_total_bytes <= progress.fetched_bytes:
+        return f": verifying or converting {model}\n\n".encode()
     if progress.fetched_bytes or progress.fetch_total_bytes:
         total = f" of {format_size(progress.fetch_total_bytes)}" if progress.fetch_total_bytes else ""
         return f": fetching {model}, {format_size(progress.fetched_bytes)}{total}{eta}\n\n".encode()
