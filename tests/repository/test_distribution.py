@@ -178,6 +178,9 @@ def cli_names_the_extras_that_a_cluster_needs(roost: Path, folder: Path) -> None
     assert "generate" in run(roost, "--help", cwd=folder, deadline_s=HANG_TIMEOUT_S)
     assert run(roost, "--version", cwd=folder, deadline_s=HANG_TIMEOUT_S).startswith("roost ")
     assert ".whl[coordinator,llamacpp,worker]" in run(roost, "up", cwd=folder, deadline_s=HANG_TIMEOUT_S, fails=True).splitlines()[-1]
+    run(roost, "models", "add", "mine", "--source", "path:/mine.gguf", cwd=folder, deadline_s=HANG_TIMEOUT_S)
+    run(roost, "models", "remove", "mine", cwd=folder, deadline_s=HANG_TIMEOUT_S)
+    assert ".whl[worker]" in run(roost, "models", "files", cwd=folder, deadline_s=HANG_TIMEOUT_S, fails=True).splitlines()[-1]
     assert ".whl[sim]" in run(roost, "simulate", cwd=folder, deadline_s=HANG_TIMEOUT_S, fails=True).splitlines()[-1]
 
 

@@ -3,9 +3,13 @@
 from __future__ import annotations
 
 import importlib.util
+import os
 from collections.abc import Mapping
 from types import MappingProxyType
 from typing import Final
+
+_COMPOSE_VARIABLE: Final = "ROOST_PEER_NETWORK"  # set in the Compose cluster's containers, which cannot install anything
+_CONTAINERS: Final = {"worker-1": {"worker", "llamacpp"}, "coordinator": {"coordinator"}}  # and their extras
 
 # Each component is probed by packages that only its extra installs.
 _SERVICE: Final = ("grpc_health", "grpc_reflection", "grpc_status", "prometheus_client", "pydantic_settings")
@@ -33,6 +37,9 @@ def missing_extras_message(extras: set[str]) -> str:
     """Return the error for missing extras. Its last line is the command that adds them to this installation."""
     from roost.cli.installation import this_installation  # noqa: PLC0415 - would slow down every start
 
+    for service, has in _CONTAINERS.items():
+        if extras <= has and os.environ.get(_COMPOSE_VARIABLE):
+            return f"roost: this command needs another container. Under Compose, run:\n  docker compose exec {service} roost ..."
     command = this_installation().command_for_extras(extras)
     return f"roost: missing the extras [{','.join(sorted(extras))}]. To add them, run:\n  {command}"
 

@@ -12,14 +12,14 @@ import typer
 
 from roost.cli.options import AsJson
 from roost.cli.output.tables import console_for_stdout, table
-from roost.cli.runner import print_json, print_stderr, run
+from roost.cli.runner import print_json, print_stderr, require_extras, run
 from roost.cluster.catalogue import Catalogue
 from roost.cluster.config_entries import MODEL, ConfigEntry
 from roost.cluster.errors import InvalidField
 from roost.cluster.models.distribution import overlay
 from roost.cluster.names import printable
 from roost.cluster.sizes import format_size, parse_size
-from roost.service.catalogue_file import read_catalogue
+from roost.service.catalogue_file import CatalogueFile
 from roost.service.files import state_home
 from roost.service.process.startup import CannotStart
 
@@ -49,6 +49,7 @@ StateDir = Annotated[
 
 def files(*, folder: Folder = DEFAULT_FOLDER, catalogue: CataloguePath = None, state_dir: StateDir = None, as_json: AsJson = False) -> None:
     """List the model files that Roost has fetched on this machine, least recently used first."""
+    require_extras("roost.worker")
 
     async def main() -> None:
         found, names, _ = _scan_files(folder.expanduser(), catalogue, state_dir)
@@ -79,6 +80,7 @@ def prune(
     as_json: AsJson = False,
 ) -> None:
     """Remove fetched model files that no worker has in use, least recently used first. Your own files are never removed."""
+    require_extras("roost.worker")
 
     async def main() -> None:
         from roost.worker.model_files.store.inventory import remove_file  # noqa: PLC0415 - as in _scan_files
@@ -133,13 +135,13 @@ def _scan_files(
     from roost.worker.model_files.store.model_store import ModelStore  # noqa: PLC0415
 
     try:
-        catalogue = read_catalogue(catalogue_path, MODELS_VARIABLE)
+        own = CatalogueFile(catalogue_path, MODELS_VARIABLE)
     except CannotStart as error:
         raise InvalidField("models", str(error)) from error
     names: dict[Path, list[str]] = {}
     named: frozenset[Path] = frozenset()
-    clusters = [overlay(catalogue, entries, is_builtin=catalogue_path is None).catalogue for entries in _cluster_models(state_dir)]
-    for each in (one.changed(HubNames(folder, {}).saved) for one in (catalogue, *clusters)):
+    clusters = [own.overlay(entries).catalogue for entries in _cluster_models(state_dir)]
+    for each in (one.changed(HubNames(folder, {}).saved) for one in (own.catalogue, *clusters)):
         store = ModelStore(each, folder)
         named |= store.named_files(each)
         for spec in each:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import os
 import sys
 import tempfile
@@ -17,6 +18,7 @@ import typer
 from roost.cli.catalogue_text import apply_settings, build_entry, catalogue_of, entries_text, listed_name, with_models, without_model
 from roost.cli.connection import Connection, calls_cluster
 from roost.cli.exits import ExitCode
+from roost.cli.extras import missing_extra
 from roost.cli.llama_swap.convert import ImportedConfig, ImportHost, convert
 from roost.cli.options import USE, AsJson, Timeout, examples
 from roost.cli.output.json_views import model_json
@@ -37,7 +39,6 @@ from roost.service.catalogue_file import MAX_CATALOGUE_BYTES
 from roost.service.files import SHARED, make_folder
 from roost.service.gguf.header import BadGguf, read_shape
 from roost.worker.engines.command.presets import PRESETS
-from roost.worker.model_files.store.validation import why_file_unsupported
 
 Source = Annotated[
     str,
@@ -174,8 +175,10 @@ def add(
 def _file_warnings(spec: ModelSpec) -> Iterator[str]:
     """Yield why an entry could not load its GGUF file, if that is on this machine."""
     path = Path(os.path.expanduser(spec.source.removeprefix("path:")))  # noqa: PTH111  # Path's raises for an unknown user
-    if not spec.has_file or spec.base or not path.is_absolute():
+    if not spec.has_file or spec.base or not path.is_absolute() or missing_extra("roost.worker"):
         return
+    from roost.worker.model_files.store.validation import why_file_unsupported  # noqa: PLC0415 - needs the worker's extra
+
     with suppress(BadGguf, OSError):
         header = read_shape(path)
         if spec.context_tokens == DEFAULT_CONTEXT_TOKENS:  # a worker caps the default
@@ -262,7 +265,8 @@ def remove(name: Name, *, file: File = DEFAULT_FILE, cluster: InCluster = False,
         catalogue = catalogue_of(before, str(file))
         if removed := listed_name(catalogue, name):
             print(f"{file} no longer lists {removed}.")
-            await delete_files_of(removed, catalogue, catalogue_of(after, str(file)))
+            if not missing_extra("roost.worker"):  # else nothing was downloaded here
+                await delete_files_of(removed, catalogue, catalogue_of(after, str(file)))
         else:
             print(f"{file} no longer has settings for {name}. The model stays, since it is in a folder.")
 
@@ -314,4 +318,5 @@ def _write(file: Path, text: str) -> None:
             Path(name).unlink()
             raise
     except OSError as error:
-        raise InvalidField("models", f"{file} cannot be written: {error.strerror}") from error
+        hint = "; to change the running cluster instead, use --cluster" if error.errno == errno.EROFS else ""
+        raise InvalidField("models", f"{file} cannot be written: {error.strerror}{hint}") from error

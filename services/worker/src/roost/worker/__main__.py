@@ -15,7 +15,7 @@ if sys.argv[1:2] != ["prepare"]:
 import uvloop
 
 from roost.cluster.errors import RoostError
-from roost.service.catalogue_file import read_catalogue
+from roost.service.catalogue_file import CatalogueFile
 from roost.service.process.lifecycle import EXIT_OK, Signals, freeze_after_start, reloading, restart_process, run
 from roost.service.process.startup import CannotStart, refuse_to_start
 from roost.service.settings import command_line, read_settings, warn_of_misspelt
@@ -78,8 +78,9 @@ def prepare(argv: Sequence[str]) -> int:
     names = given.pop("names")
     settings = read_settings(WorkerSettings, given)
     try:
-        catalogue, folder = read_catalogue(settings.models, MODELS_VARIABLE), settings.models_dir.expanduser()
-        prepare_models(catalogue, names, folder, _print_line, settings.allowed_packages)
+        file = CatalogueFile(settings.models, MODELS_VARIABLE)
+        catalogue = file.catalogue if names else file.own  # the built-in models beside a file's folders are prepared only by name
+        prepare_models(catalogue, names, settings.models_dir.expanduser(), _print_line, settings.allowed_packages)
     except CannotStart as error:
         refuse_to_start([str(error)])
     except RoostError as error:
