@@ -20,7 +20,7 @@ from roost.v1 import inference_pb2, inference_pb2_grpc
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(900), pytest.mark.xdist_group("clients")]
 MODELS = """
-[models.smollm2-135m]
+[models.smollm2-135m-instruct]
 engine = "simulated"
 source = "published"
 size = "10MB"
@@ -128,12 +128,12 @@ def test_envoy_proxies_http_and_grpc(workspace: Workspace) -> None:
     try:
         with grpc.insecure_channel(f"127.0.0.1:{workspace.envoy_port}", options=[("grpc.max_reconnect_backoff_ms", 200)]) as channel:
             request = inference_pb2.InferenceGenerateRequest(
-                model="smollm2-135m", prompt="x", options=inference_pb2.TextOptions(max_tokens=4)
+                model="smollm2-135m-instruct", prompt="x", options=inference_pb2.TextOptions(max_tokens=4)
             )
             responses = inference_pb2_grpc.InferenceStub(channel).Generate(request, timeout=HANG_TIMEOUT_S, wait_for_ready=True)
             assert SIMULATED_MARKER in "".join(response.event.token.text for response in responses)
         with openai.OpenAI(base_url=f"http://127.0.0.1:{workspace.envoy_port}/v1", api_key="any", max_retries=10) as client:
-            assert [model.id for model in client.models.list()] == ["smollm2-135m"]
+            assert [model.id for model in client.models.list()] == ["smollm2-135m-instruct"]
     finally:
         envoy.terminate()
         envoy.wait()

@@ -25,7 +25,7 @@ from tiny_gguf import write_tiny_gguf
 
 ROOT = Path(__file__).parents[2]
 INSTALL_S = 900.0
-MODEL = "smollm2-135m"
+MODEL = "smollm2-135m-instruct"
 CACHE = Path.home() / ".cache/roost/models"
 INIT, JOIN, USE, CERTIFY, ADD, MANAGE, _SYSTEMD = re.findall(
     r"^```sh\n(.*?)^```", (ROOT / "docs/cluster.md").read_text("utf-8"), re.DOTALL | re.MULTILINE

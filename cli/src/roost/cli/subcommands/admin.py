@@ -40,10 +40,13 @@ Worker = Annotated[
 def register(app: typer.Typer) -> None:
     app.command(rich_help_panel=USE, epilog=examples("roost state --watch", "roost state --json | jq .cache_hit_rate"))(state)
     app.command(
-        rich_help_panel=OPERATE, epilog=examples("roost load smollm2-135m --replicas 2", "roost load smollm2-135m --worker worker-1 --pin")
+        rich_help_panel=OPERATE,
+        epilog=examples("roost load smollm2-135m-instruct --replicas 2", "roost load smollm2-135m-instruct --worker worker-1 --pin"),
     )(load)
-    app.command(rich_help_panel=OPERATE, epilog=examples("roost unload smollm2-135m --worker worker-1 --when-free"))(unload)
-    app.command(rich_help_panel=OPERATE, epilog=examples("roost unpin smollm2-135m", "roost unpin smollm2-135m --worker worker-1"))(unpin)
+    app.command(rich_help_panel=OPERATE, epilog=examples("roost unload smollm2-135m-instruct --worker worker-1 --when-free"))(unload)
+    app.command(
+        rich_help_panel=OPERATE, epilog=examples("roost unpin smollm2-135m-instruct", "roost unpin smollm2-135m-instruct --worker worker-1")
+    )(unpin)
     app.command(rich_help_panel=OPERATE, epilog=examples("roost drain worker-2", "roost drain worker-2 --resume"))(drain)
     app.command(rich_help_panel=OPERATE, epilog=examples("roost plan", "roost plan defragment --do"))(plan)
 

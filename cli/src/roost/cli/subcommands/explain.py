@@ -37,7 +37,7 @@ def register(app: typer.Typer) -> None:
     app.command(
         rich_help_panel=OPERATE,
         epilog=examples(
-            "roost generate smollm2-135m Hello --request-id mine",
+            "roost generate smollm2-135m-instruct Hello --request-id mine",
             "roost explain",
             "roost explain mine",
             "roost explain mine --json",

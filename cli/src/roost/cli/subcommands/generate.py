@@ -39,14 +39,14 @@ def register(app: typer.Typer) -> None:
     app.command(
         rich_help_panel=USE,
         epilog=examples(
-            'roost generate smollm2-135m "What is the capital of France?" --chat',
-            'roost generate smollm2-135m "The capital of France is" --verbose --max-tokens 8',
-            "roost generate smollm2-135m - < prompt.txt",
+            'roost generate smollm2-135m-instruct "What is the capital of France?" --chat',
+            'roost generate smollm2-135m-instruct "The capital of France is" --verbose --max-tokens 8',
+            "roost generate smollm2-135m-instruct - < prompt.txt",
         ),
     )(generate)
     app.command(
         rich_help_panel=USE,
-        epilog=examples("roost schedule smollm2-135m --priority 5 --json", "roost schedule smollm2-135m --reserve"),
+        epilog=examples("roost schedule smollm2-135m-instruct --priority 5 --json", "roost schedule smollm2-135m-instruct --reserve"),
     )(schedule)
 
 

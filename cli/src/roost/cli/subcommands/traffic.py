@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import os
 import random
 import signal
 from collections.abc import AsyncIterator
@@ -27,7 +28,9 @@ PROGRESS_INTERVAL_S = 10.0  # progress interval on stderr
 def register(app: typer.Typer) -> None:
     app.command(
         rich_help_panel=OPERATE,
-        epilog=examples("roost traffic", "roost traffic --models smollm2-135m,smollm2-135m-q4_0 --rate 5 --duration 60 --seed 7"),
+        epilog=examples(
+            "roost traffic", "roost traffic --models smollm2-135m-instruct,smollm2-135m-instruct-q4_0 --rate 5 --duration 60 --seed 7"
+        ),
     )(traffic)
 
 
@@ -43,7 +46,9 @@ def traffic(
         typer.Option(
             "--gateway",
             metavar="HOST:PORT",
-            help="Send through this gateway's gRPC port, such as 127.0.0.1:9080. --models then defaults to all models.",
+            help="Send through this gateway's gRPC port, such as 127.0.0.1:9080. With its URL, such as http://127.0.0.1:8080, "
+            "requests are the turns of chats, each of which frees its model at its end; ROOST_API_KEY gives the key. "
+            "--models then defaults to all models.",
             show_default=False,
         ),
     ] = "",
@@ -91,7 +96,13 @@ async def _connected(connection: Connection, gateway: str) -> AsyncIterator[tupl
 
     The client calls `gateway` if one is given, and otherwise calls the cluster directly.
     """
-    if gateway:
+    if gateway.startswith(("http://", "https://")):
+        from roost.cli.traffic.conversations import ChatCaller, http_client  # noqa: PLC0415 - httpx would slow down `roost --help`
+
+        async with http_client(gateway, connection.tls, os.environ.get("ROOST_API_KEY", "").strip()) as http:
+            chats = ChatCaller(http)
+            yield chats, await chats.models()
+    elif gateway:
         async with connection.channel(gateway) as channel:
             caller = GatewayCaller(channel, gateway)
             yield caller, await caller.models()

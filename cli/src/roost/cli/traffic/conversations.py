@@ -1,0 +1,133 @@
+"""Send the requests of `roost traffic --gateway URL` as the turns of chats, through a gateway's OpenAI API.
+
+A chat that ends frees its model, as `ollama stop` does. So models swap, and the other chats are saved and restored, however much memory
+the workers have.
+"""
+
+from __future__ import annotations
+
+import json
+from collections import defaultdict, deque
+from collections.abc import AsyncGenerator
+from contextlib import aclosing, suppress
+from typing import Any, Final
+
+import httpx
+
+from roost.client.results import Completed, FinishReason, Timings, Token, Usage
+from roost.cluster.errors import InvalidField, RoostError
+from roost.cluster.values import table
+from roost.cluster.worker_state import CacheResult
+from roost.service.tls import TlsFiles
+
+TURNS: Final = 8  # of one chat
+CHATS_PER_MODEL: Final = 2  # these take turns; concurrent requests start more
+CALL_TIMEOUT_S: Final = 10.0
+# Workers save only conversations of a few hundred tokens or more.
+_SYSTEM_PROMPT: Final = " ".join(f"Rule {number}: continue the story in one short sentence." for number in range(1, 25))
+
+Chat = list[dict[str, str]]
+
+
+class ChatFailed(RoostError):
+    """The gateway rejected a request, or did not finish it."""
+
+    def __init__(self, reason: str, message: str) -> None:
+        super().__init__(message)
+        self.reason = reason
+
+
+def http_client(url: str, tls: TlsFiles | None, api_key: str) -> httpx.AsyncClient:
+    """Open a client for the gateway at `url`. Without `api_key`, it sends the token of `tls`. Raises InvalidField."""
+    files = tls or TlsFiles()
+    if tls is not None:  # as for gRPC, these files turn TLS on, so that a token never travels in plain text
+        url = url.replace("http://", "https://", 1)
+    context = httpx.create_ssl_context()
+    try:
+        if files.authority is not None:
+            context.load_verify_locations(files.authority)
+        if files.certificate is not None:
+            context.load_cert_chain(files.certificate, files.key)
+        if files.token is not None and not api_key:
+            api_key = files.token.read_text("utf-8-sig").strip()
+        return httpx.AsyncClient(
+            base_url=url.rstrip("/").removesuffix("/v1"),
+            headers={"authorization": f"Bearer {api_key}"} if api_key else {},
+            verify=context,
+            timeout=CALL_TIMEOUT_S,
+            limits=httpx.Limits(max_connections=None),
+            trust_env=False,
+        )
+    except (OSError, ValueError, httpx.InvalidURL) as error:
+        raise InvalidField("gateway", f"cannot be called with this URL, key and TLS files: {error}") from error
+
+
+class ChatCaller:
+    """Holds the open chats of each model, on a client that the caller owns."""
+
+    def __init__(self, http: httpx.AsyncClient) -> None:
+        self._http = http
+        self._idle: defaultdict[str, deque[Chat]] = defaultdict(deque)
+
+    async def models(self) -> tuple[str, ...]:
+        """Return the gateway's model names. Raises InvalidField if no gateway responds, or ChatFailed."""
+        try:
+            response = await self._http.get("/v1/models")
+            if response.status_code == httpx.codes.UNAUTHORIZED:
+                raise InvalidField("gateway", "needs a valid API key; set ROOST_API_KEY")
+            return tuple(model["id"] for model in _parse(response.text)["data"])
+        except (httpx.HTTPError, ValueError, KeyError) as error:
+            why = f"no gateway answers at {self._http.base_url} ({error}); give its HTTP port, by default 8080"
+            raise InvalidField("gateway", why) from error
+
+    async def generate(self, model: str, prompt: str, *, max_tokens: int, timeout_s: float) -> AsyncGenerator[Token | Completed]:
+        """Add `prompt` to one of the model's chats, and yield the response's tokens and then its totals. Raises ChatFailed."""
+        idle = self._idle[model]
+        chat = idle.popleft() if len(idle) >= CHATS_PER_MODEL else [{"role": "system", "content": _SYSTEM_PROMPT}]
+        chat.append({"role": "user", "content": prompt})
+        text = ""
+        try:
+            async with aclosing(self._stream(model, chat, max_tokens, timeout_s)) as events:
+                async for event in events:
+                    if isinstance(event, Token):
+                        text += event.text
+                    yield event
+        except (httpx.HTTPError, ValueError) as error:
+            raise ChatFailed("NO_RESPONSE", str(error)) from error
+        chat.append({"role": "assistant", "content": text})
+        if len(chat) < 2 * TURNS:
+            idle.append(chat)
+            return
+        with suppress(httpx.HTTPError):  # the turn itself has succeeded
+            await self._http.post("/api/generate", json={"model": model, "keep_alive": 0})
+
+    async def _stream(self, model: str, chat: Chat, max_tokens: int, timeout_s: float) -> AsyncGenerator[Token | Completed]:
+        body = {"model": model, "messages": chat, "max_tokens": max_tokens, "stream": True, "stream_options": {"include_usage": True}}
+        headers = {"x-roost-timeout": str(timeout_s)}
+        usage = Usage()
+        index = 0
+        request = self._http.stream("POST", "/v1/chat/completions", json=body, headers=headers, timeout=timeout_s + CALL_TIMEOUT_S)
+        async with request as response:
+            if not response.is_success:
+                _parse((await response.aread()).decode())
+                response.raise_for_status()
+            async for line in response.aiter_lines():
+                if not line.startswith("data: {"):
+                    continue
+                chunk = _parse(line.removeprefix("data: "))
+                if counts := chunk.get("usage"):
+                    usage = Usage(counts["prompt_tokens"], counts["completion_tokens"])
+                for choice in chunk.get("choices", ()):
+                    yield Token(index, -1, choice["delta"].get("content") or "")
+                    index += 1
+        reason = FinishReason.LENGTH if usage.completion_tokens >= max_tokens else FinishReason.STOP
+        cache = CacheResult.HIT if response.headers.get("x-roost-action") == "serve" else CacheResult.COLD_START
+        yield Completed(reason, usage, Timings(), cache)
+
+
+def _parse(text: str) -> dict[str, Any]:
+    """Parse a response or one of its events. Raises ValueError, or ChatFailed if it holds an error."""
+    document = dict(table(json.loads(text)))
+    if error := table(document.get("error")):
+        raise ChatFailed(str(error.get("code")).upper(), str(error.get("message")))
+    return document
