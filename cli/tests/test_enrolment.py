@@ -28,6 +28,8 @@ from roost.cli.certificates import certificate_pem, new_key
 from roost.cli.enrolment import errors, first_machine, joined_machine, messages
 from roost.cli.enrolment.client import EnrolmentClient
 from roost.cli.enrolment.commands import INIT_DEFAULTS, stored_database
+from roost.cli.enrolment.compose_server import config_of
+from roost.cli.enrolment.errors import AddressNotAllowed, NodeNameTaken
 from roost.cli.enrolment.issuer import CertificateIssuer
 from roost.cli.enrolment.join_token import parse_join_token
 from roost.cli.enrolment.server import EnrolmentLimits, EnrolmentServer, listening_socket
@@ -475,3 +477,13 @@ async def test_systemd_accepts_the_printed_unit(roost, tmp_path, subcommand):
         subprocess.run, ["systemd-analyze", "verify", unit], capture_output=True, text=True, timeout=HANG_TIMEOUT_S
     )
     assert (done.returncode, unit.name in done.stderr) == (0, False), done.stderr
+
+
+@pytest.mark.parametrize(("name", "host", "error"), [("worker-1", "10.0.0.2", NodeNameTaken), ("a", "Coordinator", AddressNotAllowed)])
+def test_a_machine_cannot_join_as_a_service_of_the_compose_cluster(tmp_path, name, host, error):
+    config = config_of({"ROOST_ADVERTISE_HOST": "10.0.0.1", "ROOST_JOIN_PORT": "9443", "ROOST_PORT": "9000"})
+    with first_machine_in(tmp_path / "cluster", services=config.services) as first:
+        with pytest.raises(error):
+            first.join(name, host)
+        first.join("b", "10.0.0.3")
+        assert list(first.nodes()) == ["b"]

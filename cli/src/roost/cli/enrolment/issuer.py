@@ -15,7 +15,7 @@ from pydantic import ValidationError
 
 from roost.cli.certificates import CertificateSubject, certificate_pem, load_authority, load_or_create_key, replace_file, utc_text
 from roost.cli.enrolment import messages
-from roost.cli.enrolment.errors import AddressNotAllowed, EnrolmentRejected, NotAMember, WrongCluster
+from roost.cli.enrolment.errors import AddressNotAllowed, EnrolmentRejected, NodeNameTaken, NotAMember, WrongCluster
 from roost.cli.enrolment.hosts import canonical_host, canonical_hosts
 from roost.cli.enrolment.join_token import pin_of, public_key_pem
 from roost.cli.enrolment.messages import AuthorityRequest, EnrolmentGrant, EnrolRequest, JsonRecord, RenewRequest
@@ -120,12 +120,14 @@ class CertificateIssuer:
         if not is_covered:
             raise AddressNotAllowed(
                 f"the cluster's certificates cover {', '.join(self._config.hosts)} but not {server}; "
-                "join through one of those, or restart `roost init` with another --host"
+                "join through one of those, or restart `roost init` with another --host (under Compose, ROOST_ADVERTISE_HOST)"
             )
 
     def _grant(self, registry: NodeRegistry, holder: CertificateSubject, node: JoinedNode) -> EnrolmentGrant:
         config, key = self._config, _stored_key(node)
-        registry.admit(holder.name, node, first_name=config.name, first_hosts=self._own_hosts)
+        if holder.name in config.services:
+            raise NodeNameTaken(f"{holder.name} is the name of a service on the first machine; choose another with --node-id")
+        registry.admit(holder.name, node, first_name=config.name, first_hosts=(*self._own_hosts, *config.services))
         sidecar = None
         if config.has_sidecars:
             others = [each.hosts[0] for name, each in registry.nodes.items() if name != holder.name][:MAX_OTHER_SEEDS]

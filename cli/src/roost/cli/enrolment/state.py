@@ -53,6 +53,7 @@ class FirstMachineConfig(JsonRecord):
     models: str = ""
     tenants: str = ""
     worker_flags: WorkerFlags = WorkerFlags()
+    services: tuple[str, ...] = ()  # under Compose, this machine's containers, whose names no other machine may take
 
 
 class JoinedMachineConfig(JsonRecord):
