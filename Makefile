@@ -119,11 +119,12 @@ kubernetes: $(STAMP) ## regenerate the kubectl manifests from the Helm chart
 
 .PHONY: up
 up: ## start the cluster in containers, with Prometheus and Grafana (select with SERVICES=...)
-	docker compose --profile observe up --build --detach --wait $(SERVICES)
+	docker compose up --build --detach --wait $(SERVICES)
+	@docker compose logs --no-log-prefix ready
 
 .PHONY: down
 down: ## stop the containers and keep the model volume
-	docker compose --profile observe --profile load down --remove-orphans
+	docker compose --profile load down --remove-orphans
 
 .PHONY: bench
 bench: $(STAMP) ## benchmark the scheduler, RPCs, security, tracing, the simulator and the gateway

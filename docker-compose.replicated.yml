@@ -1,4 +1,4 @@
-# The cluster with three coordinators that elect a leader through three etcd members. It survives the loss of one of each.
+# The cluster with 2 gateways, and 3 coordinators that elect a leader through 3 etcd members. It survives the loss of one of each.
 #
 #     docker compose -f docker-compose.replicated.yml up
 #     export ROOST_COORDINATOR="127.0.0.1:9000 127.0.0.1:9001 127.0.0.1:9002"     # clients find the leader

@@ -1,10 +1,7 @@
-# A complete cluster on one machine: `docker compose up`. See docs/deployment.md.
+# A complete cluster on one machine: `docker compose up`. See .env.example for its settings, and docs/compose.md.
 #
-# Published ports bind to 127.0.0.1, and each has a variable to change it. Workers advertise host addresses, because clients run on the
-# host; the gateways use the host network for the same reason. Containers reach each other by service name, which they advertise
-# as their peer address.
-#
-# The coordinator schedules requests. While it is down, clients fail over to the workers' gossip sidecars.
+# Containers reach each other by service name, which is their peer address. Workers and sidecars also advertise a published port, for
+# clients on the host. The images' tag is the version, so that `up` builds them again after an upgrade.
 name: roost
 
 x-hardened: &hardened
@@ -12,86 +9,92 @@ x-hardened: &hardened
   cap_drop: [ALL]
   security_opt: ["no-new-privileges:true"]
   tmpfs: ["/tmp:size=64m,mode=1777"]
-  logging:
-    driver: json-file
-    options: {max-size: 10m, max-file: "3"}
+  logging: {driver: json-file, options: {max-size: 10m, max-file: "3"}}
+  restart: unless-stopped
+  mem_limit: 512m
+  cpus: 1.0
+  pids_limit: 256
+
+x-roost: &roost {<<: *hardened, pull_policy: never}
+x-build: &build {COMPILED: "${ROOST_COMPILED:-false}", REVISION: "${ROOST_REVISION:-}"}
+x-folder: &folder {type: bind, source: "${ROOST_MODELS_FOLDER:-./my-models}", target: /my-models, read_only: true, bind: {create_host_path: false}}
+x-catalogue: &catalogue ./deploy/docker/models.toml:/etc/models.toml:ro
+x-models: &models ${ROOST_CATALOGUE:-/etc/models.toml}
+x-healthy: &healthy {condition: service_healthy}
+
+x-cli: &cli # for `docker compose exec SERVICE roost ...`
+  ROOST_COORDINATOR: &cluster roost://coordinator:9000/sidecar-1:7846,sidecar-${ROOST_WORKERS:-3}:7846
+  ROOST_PEER_NETWORK: "true"
+  HF_ENDPOINT:
 
 x-worker-environment: &worker-environment
+  <<: *cli
   ROOST_WORKER_COORDINATOR_HOST: coordinator
   ROOST_WORKER_INSECURE: "true" # lets other workers fetch the KV cache of migrated requests; see docs/security.md
-  ROOST_WORKER_MEMORY: ${ROOST_WORKER_MEMORY:-500MB} # fits the first model, or 2 of the load generator's 4; 250MB forces evictions
+  ROOST_WORKER_MEMORY: ${ROOST_WORKER_MEMORY:-1/${ROOST_WORKERS:-3}}
+  ROOST_WORKER_LOCAL_WORKERS: ${ROOST_WORKERS:-3} # they divide the cores
+  ROOST_WORKER_MODELS: *models
+  ROOST_WORKER_MODEL_FOLDERS: /my-models
+  ROOST_WORKER_KEEP_CONVERSATIONS:
   ROOST_WORKER_STATE_DIR: /var/lib/roost/models/.state
-  HF_ENDPOINT: # passed through from your shell, for the models that you add
   HF_TOKEN:
 
 x-worker: &worker
-  <<: *hardened
-  image: roost-worker:${ROOST_TAG:-local}
-  pull_policy: never # built by worker-1
-  depends_on:
-    prepare-models: {condition: service_completed_successfully}
-    coordinator: {condition: service_healthy}
-  volumes: ["models:/var/lib/roost/models"]
+  <<: *roost
+  image: &worker-image roost-worker:${ROOST_TAG:-0.5.0}
+  command: ${ROOST_WORKER_CPUS:+--local-workers=1} # a container's own CPU limit is not divided
+  depends_on: {coordinator: *healthy}
+  volumes: ["models:/var/lib/roost/models", *catalogue, *folder]
   init: true # reaps the children of killed engine processes
-  restart: unless-stopped
   stop_grace_period: 340s # 30 s to drain, up to 300 s with --keep-conversations, and time to exit
-  mem_limit: 1g # the model memory budget, and Python processes for the worker and its models
-  cpus: 1.0 # also each model's number of threads
-  pids_limit: 256
+  mem_limit: ${ROOST_WORKER_LIMIT:-0}
+  cpus: ${ROOST_WORKER_CPUS:-0}
+  pids_limit: 4096
 
 x-sidecar: &sidecar
-  <<: *hardened
-  image: roost-gossip:${ROOST_TAG:-local}
-  pull_policy: never # built by sidecar-1
-  restart: unless-stopped
-  stop_grace_period: 10s
-  mem_limit: 128m
-  cpus: 0.5
-  pids_limit: 64
+  <<: *roost
+  image: roost-gossip:${ROOST_TAG:-0.5.0}
+  volumes: [*catalogue, *folder]
 
 x-sidecar-environment: &sidecar-environment
   ROOST_GOSSIP_INSECURE: "true" # trusts this private network and this machine; see docs/security.md
-  ROOST_GOSSIP_SEEDS: sidecar-1:7946,sidecar-2:7946
+  ROOST_GOSSIP_MODELS: *models
+  ROOST_GOSSIP_SEEDS: sidecar-1:7946,sidecar-${ROOST_WORKERS:-3}:7946
 
 services:
-  # Downloads the demo model from Hugging Face, derives 3 smaller ones, and writes them to the workers' volume.
-  prepare-models:
-    <<: *hardened
-    image: roost-worker:${ROOST_TAG:-local}
-    pull_policy: never # built by worker-1
-    command: [prepare, smollm2-135m-instruct, smollm2-135m, smollm2-135m-q4_k_m, smollm2-135m-q4_0, smollm2-135m-q6_k]
-    environment: [HF_ENDPOINT, HF_TOKEN] # passed through from your shell
+  prepare-models: # downloads the built-in model while the cluster starts
+    <<: *roost
+    image: *worker-image
+    command: [prepare, smollm2-135m-instruct]
+    environment: [HF_ENDPOINT, HF_TOKEN]
     volumes: ["models:/var/lib/roost/models"]
     healthcheck: {disable: true}
     restart: "no"
     mem_limit: 2g
-    cpus: 1.0
-    pids_limit: 256
 
   coordinator:
-    <<: *hardened
-    image: roost-coordinator:${ROOST_TAG:-local}
+    <<: *roost
+    image: roost-coordinator:${ROOST_TAG:-0.5.0}
     build:
       context: .
-      args: {SERVICE: coordinator, COMPILED: "${ROOST_COMPILED:-false}", REVISION: "${ROOST_REVISION:-}"}
+      tags: ["roost-coordinator:${ROOST_TAG:-local}"]
+      args: {<<: *build, SERVICE: coordinator, EXTRAS: cli}
     ports: ["127.0.0.1:${ROOST_PORT:-9000}:9000", "127.0.0.1:${ROOST_CONSOLE_PORT:-9100}:9100"] # gRPC; web console and metrics
     environment:
+      <<: *cli
       ROOST_COORDINATOR_INSECURE: "true" # trusts this private network and this machine; see docs/security.md
-      ROOST_COORDINATOR_GATEWAY_CONSOLE: http://127.0.0.1:9180/console/ # the first gateway's console, which has the playground
+      ROOST_COORDINATOR_GATEWAY_CONSOLE: http://127.0.0.1:${ROOST_GATEWAY_CONSOLE_PORT:-9180}/console/
       ROOST_COORDINATOR_DATABASE: ${ROOST_DATABASE:-/var/lib/roost/state/roost.db} # or a postgresql:// URL
+      ROOST_COORDINATOR_MODELS: *models
       ROOST_COORDINATOR_STATE_DIR: /var/lib/roost/state
-    volumes: ["database:/var/lib/roost/state"]
-    restart: unless-stopped
-    stop_grace_period: 10s
-    mem_limit: 256m
-    cpus: 1.0
-    pids_limit: 128
+    volumes: ["database:/var/lib/roost/state", *catalogue, *folder]
 
   worker-1:
     <<: *worker
     build:
       context: .
-      args: {SERVICE: worker, EXTRAS: llamacpp, REVISION: "${ROOST_REVISION:-}"}
+      tags: ["roost-worker:${ROOST_TAG:-local}"]
+      args: {SERVICE: worker, EXTRAS: "cli,llamacpp", REVISION: "${ROOST_REVISION:-}"}
     environment:
       <<: *worker-environment
       ROOST_WORKER_NODE_ID: worker-1
@@ -105,6 +108,7 @@ services:
 
   worker-2:
     <<: *worker
+    extends: &second {file: deploy/docker/workers/1-to-3.yml, service: "worker-2-of-${ROOST_WORKERS:-3}"}
     environment:
       <<: *worker-environment
       ROOST_WORKER_NODE_ID: worker-2
@@ -118,6 +122,7 @@ services:
 
   worker-3:
     <<: *worker
+    extends: &third {file: deploy/docker/workers/1-to-3.yml, service: "worker-3-of-${ROOST_WORKERS:-3}"}
     environment:
       <<: *worker-environment
       ROOST_WORKER_NODE_ID: worker-3
@@ -129,18 +134,18 @@ services:
     ports: ["127.0.0.1:${ROOST_WORKER_3_PORT:-8003}:8003"]
     healthcheck: {test: [CMD, python, -m, roost.service.healthcheck, "127.0.0.1:8003"]}
 
-  # Extra workers: docker compose up --scale worker=5. They advertise container addresses, which the host can also reach. They have no
-  # sidecar, so while the coordinator is down, clients use only the 3 workers above.
-  worker:
+  worker: # extra workers, without sidecars: docker compose up --scale worker=5
     <<: *worker
     deploy: {replicas: 0}
+    entrypoint: [sh, -c, 'exec python -m roost.worker --node-id "$$(hostname -I | cut -d" " -f1)" "$$@"', sh] # as Prometheus names it
     environment: *worker-environment
 
   sidecar-1:
     <<: *sidecar
     build:
       context: .
-      args: {SERVICE: gossip, COMPILED: "${ROOST_COMPILED:-false}", REVISION: "${ROOST_REVISION:-}"}
+      tags: ["roost-gossip:${ROOST_TAG:-local}"]
+      args: {<<: *build, SERVICE: gossip}
     environment:
       <<: *sidecar-environment
       ROOST_GOSSIP_NODE_ID: worker-1
@@ -150,6 +155,7 @@ services:
 
   sidecar-2:
     <<: *sidecar
+    extends: *second
     environment:
       <<: *sidecar-environment
       ROOST_GOSSIP_NODE_ID: worker-2
@@ -159,6 +165,7 @@ services:
 
   sidecar-3:
     <<: *sidecar
+    extends: *third
     environment:
       <<: *sidecar-environment
       ROOST_GOSSIP_NODE_ID: worker-3
@@ -166,39 +173,54 @@ services:
       ROOST_GOSSIP_GRPC_PEER_ADDRESS: sidecar-3:7846
     ports: ["127.0.0.1:${ROOST_SIDECAR_3_PORT:-7848}:7846"]
 
-  # Two gateways share one port, so either can fail. They use the host network to reach the workers' advertised addresses.
   gateway:
-    <<: *hardened
-    image: roost-gateway:${ROOST_TAG:-local}
+    <<: *roost
+    image: &gateway-image roost-gateway:${ROOST_TAG:-0.5.0}
     build:
       context: .
-      args: {SERVICE: gateway, COMPILED: "${ROOST_COMPILED:-false}", REVISION: "${ROOST_REVISION:-}"}
-    network_mode: host
-    deploy: {replicas: 2}
+      tags: ["roost-gateway:${ROOST_TAG:-local}"]
+      args: {<<: *build, SERVICE: gateway, EXTRAS: cli}
+    hostname: gateway # the coordinator remembers gateways by name
+    ports:
+      - ${ROOST_LISTEN:-127.0.0.1}:${ROOST_HTTP_PORT:-8080}:${ROOST_HTTP_PORT:-8080}
+      - ${ROOST_LISTEN:-127.0.0.1}:${ROOST_GRPC_PORT:-9080}:9080
+      - 127.0.0.1:${ROOST_GATEWAY_CONSOLE_PORT:-9180}:9180 # keep this on loopback: the console trusts whatever Docker relays
     environment:
-      ROOST_GATEWAY_HOST: 127.0.0.1
-      ROOST_GATEWAY_METRICS_HOST: 127.0.0.1
-      ROOST_GATEWAY_SHARE_PORTS: "true"
+      <<: *cli
+      ROOST_PUBLISHED_ON: ${ROOST_LISTEN:-127.0.0.1}
+      ROOST_GATEWAY_CLUSTER: *cluster
+      ROOST_GATEWAY_HTTP_PORT: ${ROOST_HTTP_PORT:-8080} # the console shows it in its examples
+      ROOST_GATEWAY_REQUIRE_KEYS: &keys ${ROOST_REQUIRE_KEYS:-${ROOST_LISTEN:+true}}
       ROOST_GATEWAY_STATE_DIR: /var/lib/roost/state
-      ROOST_GATEWAY_REQUIRE_KEYS: ${ROOST_REQUIRE_KEYS:-false}
-      ROOST_GATEWAY_METRICS_TOKEN_FILE: /var/lib/roost/state/metrics.token # gateway-metrics needs it when keys are required
-      ROOST_GATEWAY_HTTP_PORT: ${ROOST_HTTP_PORT:-8080}
-      ROOST_GATEWAY_PORT: ${ROOST_GRPC_PORT:-9080}
-      ROOST_GATEWAY_CLUSTER: "roost://127.0.0.1:${ROOST_PORT:-9000}/127.0.0.1:${ROOST_SIDECAR_1_PORT:-7846},127.0.0.1:${ROOST_SIDECAR_2_PORT:-7847},127.0.0.1:${ROOST_SIDECAR_3_PORT:-7848}"
-    healthcheck: {test: [CMD, python, -m, roost.service.healthcheck, "127.0.0.1:${ROOST_GRPC_PORT:-9080}"]}
-    volumes: ["gateways:/var/lib/roost/state"]
-    depends_on:
-      coordinator: {condition: service_healthy}
-    restart: unless-stopped
+      ROOST_GATEWAY_METRICS_TOKEN_FILE: /var/lib/roost/state/metrics.token
+    volumes: ["gateways:/var/lib/roost/state", *folder]
+    depends_on: {coordinator: *healthy}
     stop_grace_period: 1210s # covers the gateway's --drain-timeout; it exits as soon as its requests have finished
-    mem_limit: 512m
-    cpus: 1.0
-    pids_limit: 128
 
-  # Optional monitoring, with third-party images: `docker compose --profile observe up`.
+  ready: # prints the addresses
+    <<: *roost
+    image: *gateway-image
+    entrypoint: [sh, /ready.sh]
+    environment: {KEYS: *keys, ROOST_LISTEN, ROOST_HTTP_PORT, ROOST_GRPC_PORT, ROOST_GATEWAY_CONSOLE_PORT, ROOST_GRAFANA_PORT, ROOST_PROMETHEUS_PORT}
+    volumes: ["./deploy/docker/ready.sh:/ready.sh:ro"]
+    healthcheck: {test: [CMD, "true"]}
+    init: true
+    depends_on:
+      gateway: *healthy
+      worker-1: *healthy
+      prepare-models: {condition: service_completed_successfully, required: false} # your own models need no hub
+
+  gateway-metrics: # hands the gateway's metrics token to Prometheus, which runs as another user
+    <<: *roost
+    image: *gateway-image
+    entrypoint: [install, --mode=0644, /gateways/metrics.token, /var/lib/roost/state]
+    volumes: ["gateways:/gateways:ro", "scraping:/var/lib/roost/state"]
+    healthcheck: {disable: true}
+    depends_on: {gateway: *healthy}
+    restart: "no"
+
   prometheus:
     <<: *hardened
-    profiles: [observe]
     image: prom/prometheus:v3.5.3
     command:
       - --config.file=/etc/prometheus/prometheus.yml
@@ -206,54 +228,20 @@ services:
       - --storage.tsdb.retention.time=7d
       - --storage.tsdb.retention.size=1GB
       - --enable-feature=exemplar-storage # links gateway metrics to traces
-      - --web.enable-remote-write-receiver # receives metrics from gateway-metrics
+      - --log.level=warn
     ports: ["127.0.0.1:${ROOST_PROMETHEUS_PORT:-9090}:9090"]
     volumes:
       - ./deploy/prometheus:/etc/prometheus:ro
+      - ./deploy/docker/workers/targets-${ROOST_WORKERS:-3}.yml:/etc/workers.yml:ro
+      - scraping:/scraping:ro
       - prometheus:/prometheus
-    healthcheck:
-      test: [CMD, promtool, check, healthy, "--url=http://127.0.0.1:9090"]
-      interval: 5s
-      timeout: 30s
-      start_period: 120s
-      retries: 3
-    depends_on:
-      coordinator: {condition: service_healthy}
-    restart: unless-stopped
+    healthcheck: &check {test: [CMD, promtool, check, healthy, "--url=http://127.0.0.1:9090"], interval: 5s, start_period: 120s}
+    depends_on: {gateway-metrics: {condition: service_completed_successfully}}
     stop_grace_period: 20s
-    mem_limit: 512m
-    cpus: 0.5
-    pids_limit: 128
-
-  # Other containers cannot scrape the gateways on the host network, so this agent scrapes them and forwards the metrics.
-  gateway-metrics:
-    <<: *hardened
-    profiles: [observe]
-    image: prom/prometheus:v3.5.3
-    network_mode: host
-    user: "10001:10001" # the gateways' user, who owns their metrics token
-    entrypoint: [sh, -c]
-    command:
-      - |
-        sed "s/:9090/:$$PROMETHEUS_PORT/" /etc/prometheus/$$CONFIGURATION > /tmp/prometheus.yml &&
-        exec prometheus --agent --config.file=/tmp/prometheus.yml --storage.agent.path=/tmp/agent \
-          --enable-feature=exemplar-storage --web.listen-address=127.0.0.1:0
-    environment:
-      CONFIGURATION: prometheus.gateways.yml
-      PROMETHEUS_PORT: ${ROOST_PROMETHEUS_PORT:-9090}
-    volumes: ["./deploy/prometheus:/etc/prometheus:ro", "gateways:/gateways:ro"]
-    depends_on:
-      gateway: {condition: service_started}
-    restart: unless-stopped
-    stop_grace_period: 10s
-    mem_limit: 256m
-    cpus: 0.2
-    pids_limit: 128
 
   grafana:
     <<: *hardened
-    profiles: [observe]
-    image: grafana/grafana:13.2.0
+    image: grafana/grafana:13.2.4
     environment:
       GF_ANALYTICS_CHECK_FOR_PLUGIN_UPDATES: "false"
       GF_ANALYTICS_CHECK_FOR_UPDATES: "false"
@@ -261,30 +249,22 @@ services:
       GF_AUTH_ANONYMOUS_ENABLED: "true" # anyone on this machine can view; only the administrator can edit
       GF_AUTH_ANONYMOUS_ORG_ROLE: Viewer
       GF_DASHBOARDS_DEFAULT_HOME_DASHBOARD_PATH: /etc/grafana/dashboards/overview.json
+      GF_LOG_LEVEL: warn
       GF_LOG_MODE: console
-      GF_PLUGINS_PREINSTALL_DISABLED: "true"
+      GF_PLUGINS_DISABLE_PLUGINS: elasticsearch,grafana-postgresql-datasource,grafana-pyroscope-datasource,influxdb,jaeger,loki,mssql,mysql,opentsdb,stackdriver,tempo,zipkin
+      GF_PLUGINS_PREINSTALL_DISABLED: "true" # or a read-only root loses the Prometheus plugin
       GF_SECURITY_ADMIN_PASSWORD: ${GRAFANA_ADMIN_PASSWORD:-admin}
+      GF_SERVER_ENABLE_GZIP: "false"
     ports: ["127.0.0.1:${ROOST_GRAFANA_PORT:-3000}:3000"]
     volumes:
       - ./deploy/grafana/provisioning:/etc/grafana/provisioning:ro
       - ./deploy/grafana/dashboards:/etc/grafana/dashboards:ro
       - grafana:/var/lib/grafana
-    healthcheck:
-      test: [CMD, wget, -q, --spider, "http://127.0.0.1:3000/api/health"]
-      interval: 5s
-      timeout: 30s
-      start_period: 120s
-      retries: 5
-    depends_on:
-      prometheus: {condition: service_healthy}
-    restart: unless-stopped
+    healthcheck: {<<: *check, test: [CMD, wget, -q, --spider, "http://127.0.0.1:3000/api/health"]}
     stop_grace_period: 20s
-    mem_limit: 512m
-    cpus: 0.5
-    pids_limit: 256
+    mem_limit: 1g
 
-  # `docker compose --profile observe --profile alert up` groups alerts and sends them as deploy/alertmanager/alertmanager.yml specifies.
-  alertmanager:
+  alertmanager: # docker compose --profile alert up
     <<: *hardened
     profiles: [alert]
     image: prom/alertmanager:v0.33.1
@@ -296,50 +276,33 @@ services:
     volumes:
       - ./deploy/alertmanager:/etc/alertmanager:ro
       - alertmanager:/alertmanager
-    healthcheck:
-      test: [CMD, amtool, "--alertmanager.url=http://127.0.0.1:9093", config, show]
-      interval: 5s
-      timeout: 4s
-      start_period: 10s
-      retries: 3
-    restart: unless-stopped
-    stop_grace_period: 10s
-    mem_limit: 128m
-    cpus: 0.2
-    pids_limit: 64
+    healthcheck: {<<: *check, test: [CMD, amtool, "--alertmanager.url=http://127.0.0.1:9093", config, show]}
 
-  # `docker compose --profile load up load` generates traffic for more models than fit on one worker, to populate the dashboards. Rate,
-  # concurrency and duration are limited. It uses the host network to reach the gateways.
-  load:
-    <<: *hardened
+  load: # conversations and model swaps, for the dashboards: docker compose --profile load up load
+    <<: *roost
     profiles: [load]
-    image: roost-client:${ROOST_TAG:-local}
+    image: roost-client:${ROOST_TAG:-0.5.0}
     build:
       context: .
+      tags: ["roost-client:${ROOST_TAG:-local}"]
       args: {SERVICE: client}
-    network_mode: host
+    environment: {<<: *cli, ROOST_API_KEY}
     command:
       - traffic
-      - --gateway=127.0.0.1:${ROOST_GRPC_PORT:-9080}
-      - --models=${ROOST_LOAD_MODELS:-smollm2-135m,smollm2-135m-q4_k_m,smollm2-135m-q4_0,smollm2-135m-q6_k}
+      - --gateway=http://gateway:${ROOST_HTTP_PORT:-8080}
+      - --models=${ROOST_LOAD_MODELS:-smollm2-135m-instruct,smollm2-135m-instruct-q4_k_m,smollm2-135m-instruct-q4_0}
       - --rate=${ROOST_LOAD_RATE:-1}
       - --duration=${ROOST_LOAD_DURATION:-300}
       - --concurrency=${ROOST_LOAD_CONCURRENCY:-4}
       - --timeout=${ROOST_LOAD_TIMEOUT:-120}
-    depends_on:
-      gateway: {condition: service_healthy}
-      worker-1: {condition: service_healthy}
-      worker-2: {condition: service_healthy}
-      worker-3: {condition: service_healthy}
+    depends_on: {gateway: *healthy, worker-1: *healthy, worker-2: *healthy, worker-3: *healthy}
     restart: "no"
-    mem_limit: 256m
-    cpus: 0.5
-    pids_limit: 128
 
 volumes:
   models:
   database:
   gateways:
+  scraping:
   prometheus:
   grafana:
   alertmanager:

@@ -2,22 +2,22 @@
 #
 #     docker compose -f docker-compose.yml -f docker-compose.gpu.yml -f examples/gpu-vllm.compose.yml up --build --detach --wait
 #
+# vLLM's image uses CUDA 13, which needs NVIDIA's driver 580. For driver 575, set VLLM_TAG=v0.32.0-cu129.
 # This image has never been built or run.
 x-catalogue: &catalogue
   type: bind
   source: ${ROOST_GPU_MODELS:-./examples/gpu-vllm.toml}
-  target: /etc/roost/models.toml
+  target: /etc/models.toml
   read_only: true
   bind: {create_host_path: false}
 
 services:
   worker-1:
-    image: roost-worker:${ROOST_TAG:-local}-vllm
-    build: !override {context: ., dockerfile: deploy/docker/vllm.Dockerfile}
+    image: roost-worker:${ROOST_TAG:-0.5.0}-vllm
+    build: !override {context: ., dockerfile: deploy/docker/vllm.Dockerfile, args: [VLLM_TAG]}
     volumes: [*catalogue]
     tmpfs: !override ["/tmp:size=2g,mode=1777,exec"] # vLLM compiles kernels and loads them
     shm_size: 4g # for tensor parallelism
-    mem_limit: ${ROOST_WORKER_LIMIT:-32g}
 
   coordinator:
     volumes: [*catalogue]

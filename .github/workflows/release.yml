@@ -10,11 +10,11 @@ jobs:
   plain:
     runs-on: ubuntu-24.04
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v5
       - name: Check that the tag is the package's version
         run: grep --fixed-strings --line-regexp "version = \"${GITHUB_REF_NAME#v}\"" pyproject.toml
       - run: pipx run build
-      - uses: actions/upload-artifact@v4
+      - uses: actions/upload-artifact@v6
         with: {name: plain, path: dist}
 
   compiled:
@@ -24,9 +24,9 @@ jobs:
         runner: [ubuntu-24.04, ubuntu-24.04-arm, macos-15, macos-15-intel]
     runs-on: ${{ matrix.runner }}
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v5
       - run: pipx run cibuildwheel==4.4.0 --output-dir dist # configured in pyproject.toml
-      - uses: actions/upload-artifact@v4
+      - uses: actions/upload-artifact@v6
         with: {name: "compiled-${{ matrix.runner }}", path: dist}
 
   # Each architecture builds on its own CPU, because compiling under emulation is very slow.
@@ -40,9 +40,9 @@ jobs:
     runs-on: ${{ matrix.runner }}
     permissions: {contents: read, packages: write}
     steps:
-      - uses: actions/checkout@v4
-      - uses: docker/setup-buildx-action@v3
-      - uses: docker/login-action@v3
+      - uses: actions/checkout@v5
+      - uses: docker/setup-buildx-action@v4
+      - uses: docker/login-action@v4
         with: {registry: ghcr.io, username: "${{ github.actor }}", password: "${{ github.token }}"}
       - run: REGISTRY="ghcr.io/${GITHUB_REPOSITORY_OWNER,,}" PLATFORMS="linux/$ARCH" scripts/build_images.sh "${GITHUB_REF_NAME#v}-$ARCH"
         env: {ARCH: "${{ matrix.arch }}"}
@@ -52,7 +52,7 @@ jobs:
     runs-on: ubuntu-24.04
     permissions: {contents: write, packages: write}
     steps:
-      - uses: docker/login-action@v3
+      - uses: docker/login-action@v4
         with: {registry: ghcr.io, username: "${{ github.actor }}", password: "${{ github.token }}"}
       - name: Join the architectures under one tag
         run: |
@@ -60,7 +60,7 @@ jobs:
             image="ghcr.io/${GITHUB_REPOSITORY_OWNER,,}/roost-$service:${GITHUB_REF_NAME#v}"
             docker buildx imagetools create --tag "$image" "$image-amd64" "$image-arm64"
           done
-      - uses: actions/download-artifact@v4
+      - uses: actions/download-artifact@v7
         with: {path: dist, merge-multiple: true}
       - run: gh release create "$GITHUB_REF_NAME" dist/* --repo "$GITHUB_REPOSITORY" --verify-tag --notes "See CHANGELOG.md."
         env: {GH_TOKEN: "${{ github.token }}"}

@@ -12,8 +12,8 @@ hand_over() { # VOLUME FILE AS; replaces the file atomically, because a service 
   mv "/issued/$1/.$3" "/issued/$1/$3"
 }
 
-sign() { # VOLUME ROLE NAME [HOST]
-  pem=$(roost certs add "$authority" "$2" "$3" ${4:+--host "$4"})
+sign() { # VOLUME ROLE NAME [HOST]; a server also gets the name at which other machines reach it
+  pem=$(roost certs add "$authority" "$2" "$3" ${4:+--host "$4" ${ROOST_ADVERTISE_HOST:+--host "$ROOST_ADVERTISE_HOST"}})
   name=$(basename "$pem" .pem)
   hand_over "$1" authority.pem authority.pem
   hand_over "$1" "$name.key" own.key
@@ -36,7 +36,7 @@ once load.token roost token client load --file "$authority/tokens"
 once prometheus.token roost token monitor prometheus --file "$authority/tokens"
 
 sign coordinator coordinator coordinator coordinator
-sign gateway gateway gateway
+sign gateway gateway gateway gateway
 hand_over load authority.pem authority.pem
 hand_over load load.token token
 chmod 0755 /issued/prometheus

@@ -14,7 +14,7 @@ x-hardened: &hardened
 
 x-pod: &pod
   <<: *hardened
-  image: roost-gossip:${ROOST_TAG:-local}
+  image: roost-gossip:${ROOST_TAG:-0.5.0}
   pull_policy: never # built by sidecar-1
   entrypoint: [sleep, infinity]
   init: true
@@ -25,8 +25,13 @@ x-pod: &pod
   cpus: 0.1
   pids_limit: 8
 
-x-sidecar-environment: &sidecar-environment
-  ROOST_GOSSIP_SEEDS: worker-1:7946,worker-2:7946
+x-cli: &cli
+  ROOST_COORDINATOR: roost:///sidecar-1:7846,sidecar-${ROOST_WORKERS:-3}:7846
+
+x-worker-environment: &worker-environment
+  <<: *cli
+  ROOST_WORKER_COORDINATOR_HOST: ""
+  ROOST_WORKER_SIDECAR: 127.0.0.1:7846
 
 services:
   coordinator:
@@ -38,83 +43,69 @@ services:
   pod-1:
     <<: *pod
     ports: ["127.0.0.1:${ROOST_WORKER_1_PORT:-8001}:8001", "127.0.0.1:${ROOST_SIDECAR_1_PORT:-7846}:7846"]
-    networks: {default: {aliases: [worker-1]}}
+    networks: {default: {aliases: [worker-1, sidecar-1]}}
 
   pod-2:
     <<: *pod
     ports: ["127.0.0.1:${ROOST_WORKER_2_PORT:-8002}:8002", "127.0.0.1:${ROOST_SIDECAR_2_PORT:-7847}:7846"]
-    networks: {default: {aliases: [worker-2]}}
+    networks: {default: {aliases: [worker-2, sidecar-2]}}
 
   pod-3:
     <<: *pod
     ports: ["127.0.0.1:${ROOST_WORKER_3_PORT:-8003}:8003", "127.0.0.1:${ROOST_SIDECAR_3_PORT:-7848}:7846"]
-    networks: {default: {aliases: [worker-3]}}
+    networks: {default: {aliases: [worker-3, sidecar-3]}}
 
   sidecar-1:
     network_mode: service:pod-1
     ports: !reset []
-    environment:
-      <<: *sidecar-environment
-      ROOST_GOSSIP_GRPC_PEER_ADDRESS: worker-1:7846 # the pod's hostname
     depends_on:
       pod-1: {condition: service_started}
 
   sidecar-2:
     network_mode: service:pod-2
     ports: !reset []
-    environment:
-      <<: *sidecar-environment
-      ROOST_GOSSIP_GRPC_PEER_ADDRESS: worker-2:7846 # the pod's hostname
     depends_on:
       pod-2: {condition: service_started}
 
   sidecar-3:
     network_mode: service:pod-3
     ports: !reset []
-    environment:
-      <<: *sidecar-environment
-      ROOST_GOSSIP_GRPC_PEER_ADDRESS: worker-3:7846 # the pod's hostname
     depends_on:
       pod-3: {condition: service_started}
 
   worker-1:
     network_mode: service:pod-1
     ports: !reset []
-    environment:
-      ROOST_WORKER_COORDINATOR_HOST: ""
-      ROOST_WORKER_SIDECAR: 127.0.0.1:7846
+    environment: *worker-environment
     depends_on: !override
-      prepare-models: {condition: service_completed_successfully}
       pod-1: {condition: service_started}
       sidecar-1: {condition: service_healthy}
 
   worker-2:
     network_mode: service:pod-2
     ports: !reset []
-    environment:
-      ROOST_WORKER_COORDINATOR_HOST: ""
-      ROOST_WORKER_SIDECAR: 127.0.0.1:7846
+    environment: *worker-environment
     depends_on: !override
-      prepare-models: {condition: service_completed_successfully}
       pod-2: {condition: service_started}
       sidecar-2: {condition: service_healthy}
 
   worker-3:
     network_mode: service:pod-3
     ports: !reset []
-    environment:
-      ROOST_WORKER_COORDINATOR_HOST: ""
-      ROOST_WORKER_SIDECAR: 127.0.0.1:7846
+    environment: *worker-environment
     depends_on: !override
-      prepare-models: {condition: service_completed_successfully}
       pod-3: {condition: service_started}
       sidecar-3: {condition: service_healthy}
 
   gateway:
     environment:
-      ROOST_GATEWAY_CLUSTER: "127.0.0.1:${ROOST_SIDECAR_1_PORT:-7846},127.0.0.1:${ROOST_SIDECAR_2_PORT:-7847},127.0.0.1:${ROOST_SIDECAR_3_PORT:-7848}"
+      <<: *cli
+      ROOST_GATEWAY_CLUSTER: roost:///sidecar-1:7846,sidecar-2:7846,sidecar-3:7846
     depends_on: !override
       sidecar-1: {condition: service_healthy}
+
+  ready:
+    environment: {HAS_DATABASE: ""}
 
   prometheus:
     command:
@@ -123,6 +114,4 @@ services:
       - --storage.tsdb.retention.time=7d
       - --storage.tsdb.retention.size=1GB
       - --enable-feature=exemplar-storage
-      - --web.enable-remote-write-receiver
-    depends_on: !override
-      sidecar-1: {condition: service_healthy}
+      - --log.level=warn

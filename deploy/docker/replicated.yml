@@ -1,6 +1,6 @@
 # The overrides that docker-compose.replicated.yml applies to docker-compose.yml.
 #
-# On one machine this only demonstrates coordinator failover. Surviving a machine failure takes three machines.
+# On one machine this only demonstrates the failover of coordinators and gateways. Surviving a machine failure takes three machines.
 
 x-hardened: &hardened
   read_only: true
@@ -36,26 +36,33 @@ x-etcd-environment: &etcd-environment
 
 x-coordinator: &coordinator
   <<: *hardened
-  image: roost-coordinator:${ROOST_TAG:-local}
+  image: roost-coordinator:${ROOST_TAG:-0.5.0}
   pull_policy: never # built by coordinator
   environment: &coordinator-environment
     ROOST_COORDINATOR_INSECURE: "true" # trusts this private network and this machine; see docs/security.md
     ROOST_COORDINATOR_ETCD: etcd-1:2379,etcd-2:2379,etcd-3:2379
     ROOST_COORDINATOR_DATABASE: ${ROOST_DATABASE:-} # a postgresql:// URL; without one, models and keys cannot be added through the API
+    ROOST_COORDINATOR_MODELS: ${ROOST_CATALOGUE:-/etc/models.toml}
     ROOST_COORDINATOR_STATE_DIR: /var/lib/roost/state
-  volumes: ["database:/var/lib/roost/state"] # uploaded model files
+    ROOST_COORDINATOR: &cluster roost://coordinator:9000,coordinator-2:9000,coordinator-3:9000/sidecar-1:7846,sidecar-${ROOST_WORKERS:-3}:7846
+    ROOST_PEER_NETWORK: "true"
+  volumes:
+    - database:/var/lib/roost/state # uploaded model files
+    - ./deploy/docker/models.toml:/etc/models.toml:ro
+    - {type: bind, source: "${ROOST_MODELS_FOLDER:-./my-models}", target: /my-models, read_only: true, bind: {create_host_path: false}}
   depends_on: &etcd-first
     etcd-1: {condition: service_healthy}
     etcd-2: {condition: service_healthy}
     etcd-3: {condition: service_healthy}
   restart: unless-stopped
   stop_grace_period: 10s
-  mem_limit: 256m
+  mem_limit: 512m
   cpus: 1.0
-  pids_limit: 128
+  pids_limit: 256
 
 x-worker: &worker
   environment:
+    ROOST_COORDINATOR: *cluster
     ROOST_WORKER_FURTHER_COORDINATORS: coordinator-2:9000,coordinator-3:9000
 
 services:
@@ -103,9 +110,38 @@ services:
   worker-3: *worker
   worker: *worker
 
+  # Two gateways share the ports of this container's network namespace, so clients keep their address when either fails.
+  gateway-pod:
+    <<: *hardened
+    image: roost-gateway:${ROOST_TAG:-0.5.0}
+    pull_policy: never # built by gateway
+    entrypoint: [sleep, infinity]
+    init: true
+    hostname: gateway
+    networks: {default: {aliases: [gateway]}}
+    ports:
+      - ${ROOST_LISTEN:-127.0.0.1}:${ROOST_HTTP_PORT:-8080}:${ROOST_HTTP_PORT:-8080}
+      - ${ROOST_LISTEN:-127.0.0.1}:${ROOST_GRPC_PORT:-9080}:9080
+      - 127.0.0.1:${ROOST_GATEWAY_CONSOLE_PORT:-9180}:9180
+      - 127.0.0.1:${ROOST_GATEWAY_2_CONSOLE_PORT:-9181}:9181
+    healthcheck: {test: [CMD, "true"]} # `up --wait` checks every service
+    restart: unless-stopped
+    mem_limit: 16m
+    cpus: 0.1
+    pids_limit: 16
+
   gateway:
+    network_mode: service:gateway-pod
+    hostname: !reset null
+    ports: !reset []
+    deploy: {replicas: 2}
     environment:
-      ROOST_GATEWAY_CLUSTER: "roost://127.0.0.1:${ROOST_PORT:-9000},127.0.0.1:${ROOST_COORDINATOR_2_PORT:-9001},127.0.0.1:${ROOST_COORDINATOR_3_PORT:-9002}/127.0.0.1:${ROOST_SIDECAR_1_PORT:-7846},127.0.0.1:${ROOST_SIDECAR_2_PORT:-7847},127.0.0.1:${ROOST_SIDECAR_3_PORT:-7848}"
+      ROOST_COORDINATOR: *cluster
+      ROOST_GATEWAY_CLUSTER: *cluster
+      ROOST_GATEWAY_SHARE_PORTS: "true"
+
+  ready:
+    environment: {HAS_DATABASE: "${ROOST_DATABASE:+true}"}
 
   prometheus:
     command:
@@ -114,7 +150,7 @@ services:
       - --storage.tsdb.retention.time=7d
       - --storage.tsdb.retention.size=1GB
       - --enable-feature=exemplar-storage
-      - --web.enable-remote-write-receiver
+      - --log.level=warn
 
 volumes:
   etcd-1:

@@ -27,22 +27,41 @@ x-sidecar-environment: &sidecar-environment
 x-wait: &when-certified
   certificates: {condition: service_completed_successfully}
 
+x-command: &command
+  image: roost-client:${ROOST_TAG:-0.5.0}
+  pull_policy: never
+  read_only: true
+  cap_drop: [ALL]
+  security_opt: ["no-new-privileges:true"]
+  tmpfs: ["/tmp:size=16m,mode=1777"]
+  logging: {driver: json-file, options: {max-size: 10m, max-file: "3"}}
+  restart: "no"
+  mem_limit: 256m
+  cpus: 1.0
+  pids_limit: 128
+
 services:
+  operator: # for the commands that a gateway's certificate does not allow: docker compose run --rm operator logs MODEL
+    <<: *command
+    profiles: [operator]
+    environment:
+      ROOST_COORDINATOR: roost://coordinator:9000/sidecar-1:7846
+      ROOST_PEER_NETWORK: "true"
+      ROOST_TLS_AUTHORITY: /certs/authority.pem
+      ROOST_TLS_CERTIFICATE: /certs/operator.pem
+      ROOST_TLS_KEY: /certs/operator.key
+    volumes: ["user-certs:/certs:ro"]
+
   certificates:
-    image: roost-client:${ROOST_TAG:-local}
+    <<: *command
     build:
       context: .
+      tags: ["roost-client:${ROOST_TAG:-local}"]
       args: {SERVICE: client}
-    entrypoint: [/certificates.sh]
+    entrypoint: [sh, /certificates.sh]
     command: []
+    environment: [ROOST_ADVERTISE_HOST]
     network_mode: none
-    read_only: true
-    cap_drop: [ALL]
-    security_opt: ["no-new-privileges:true"]
-    tmpfs: ["/tmp:size=16m,mode=1777"]
-    logging:
-      driver: json-file
-      options: {max-size: 10m, max-file: "3"}
     volumes:
       - ./deploy/docker/certificates.sh:/certificates.sh:ro
       - authority:/issued/authority
@@ -57,10 +76,6 @@ services:
       - sidecar-1-certs:/issued/sidecar-1
       - sidecar-2-certs:/issued/sidecar-2
       - sidecar-3-certs:/issued/sidecar-3
-    restart: "no"
-    mem_limit: 256m
-    cpus: 1.0
-    pids_limit: 64
 
   coordinator:
     environment:
@@ -132,14 +147,12 @@ services:
       - --storage.tsdb.retention.time=7d
       - --storage.tsdb.retention.size=1GB
       - --enable-feature=exemplar-storage
-      - --web.enable-remote-write-receiver
+      - --log.level=warn
     volumes: ["prometheus-certs:/certs:ro"]
     depends_on: *when-certified
 
-  gateway-metrics:
-    environment: {CONFIGURATION: prometheus.secure-gateways.yml}
-    volumes: ["prometheus-certs:/certs:ro"]
-    depends_on: *when-certified
+  ready:
+    environment: {SCHEME: https, KEYS: "true"}
 
 volumes:
   authority:

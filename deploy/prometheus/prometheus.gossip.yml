@@ -1,4 +1,4 @@
-# For a cluster without a coordinator. Each sidecar shares its worker's network namespace and hostname.
+# For a cluster without a coordinator.
 global:
   scrape_interval: 5s
   scrape_timeout: 4s
@@ -13,22 +13,29 @@ alerting: # used only with the `alert` profile
         - targets: [alertmanager:9093]
 
 scrape_configs:
-  - job_name: roost-gossip
-    static_configs:
-      - targets: [worker-1:9201, worker-2:9201, worker-3:9201]
-    relabel_configs:
-      - source_labels: [__address__]
-        regex: "worker-([^:]+):.*"
-        target_label: instance
-        replacement: sidecar-$1
-
   - job_name: roost-worker
-    static_configs:
-      - targets: [worker-1:9101, worker-2:9102, worker-3:9103]
+    file_sd_configs: &workers
+      - files: [/etc/workers.yml] # one of deploy/docker/workers
     relabel_configs:
       - source_labels: [__address__]
         regex: "([^:]+):.*"
         target_label: instance
+
+  - job_name: roost-gossip
+    file_sd_configs: *workers
+    relabel_configs: # each of those workers has a sidecar
+      - {source_labels: [__address__], regex: "worker-(.+):.*", target_label: instance, replacement: sidecar-$1}
+      - {source_labels: [instance], target_label: __address__, replacement: "$1:9201"}
+
+  - job_name: roost-gateway
+    authorization: {credentials_file: /scraping/metrics.token} # needed when keys are required
+    static_configs:
+      - targets: [gateway:9180]
+    relabel_configs:
+      - source_labels: [__address__]
+        regex: ".*:(.+)"
+        target_label: instance
+        replacement: gateway-$1
 
   - job_name: prometheus
     static_configs:

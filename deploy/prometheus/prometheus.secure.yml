@@ -26,16 +26,37 @@ scrape_configs:
   - job_name: roost-worker
     scheme: https
     tls_config: *shown
-    static_configs:
-      - targets: [worker-1:9101, worker-2:9102, worker-3:9103]
+    file_sd_configs: &workers
+      - files: [/etc/workers.yml] # one of deploy/docker/workers
     relabel_configs: *name-without-port
 
   - job_name: roost-gossip
     scheme: https
     tls_config: *shown
+    file_sd_configs: *workers
+    relabel_configs: # each of those workers has a sidecar
+      - {source_labels: [__address__], regex: "worker-(.+):.*", target_label: instance, replacement: sidecar-$1}
+      - {source_labels: [instance], target_label: __address__, replacement: "$1:9201"}
+
+  - job_name: roost-gateway
+    scheme: https
+    tls_config: {ca_file: /certs/authority.pem}
+    authorization: {credentials_file: /certs/token} # gateways authenticate callers by token
     static_configs:
-      - targets: [sidecar-1:9201, sidecar-2:9201, sidecar-3:9201]
-    relabel_configs: *name-without-port
+      - targets: [gateway:9180]
+    relabel_configs:
+      - source_labels: [__address__]
+        regex: ".*:(.+)"
+        target_label: instance
+        replacement: gateway-$1
+
+  - job_name: joined-workers # see docker-compose.init.yml
+    scheme: https
+    tls_config: *shown
+    file_sd_configs:
+      - files: [/scraping/joined.json]
+    relabel_configs:
+      - {target_label: job, replacement: roost-worker}
 
   - job_name: prometheus
     static_configs:

@@ -21,8 +21,8 @@ scrape_configs:
         target_label: instance
 
   - job_name: roost-worker
-    static_configs:
-      - targets: [worker-1:9101, worker-2:9102, worker-3:9103]
+    file_sd_configs: &workers
+      - files: [/etc/workers.yml] # one of deploy/docker/workers
     dns_sd_configs: # workers added by --scale worker=N
       - names: [worker]
         type: A
@@ -31,9 +31,20 @@ scrape_configs:
     relabel_configs: *name-without-port
 
   - job_name: roost-gossip
+    file_sd_configs: *workers
+    relabel_configs: # each of those workers has a sidecar
+      - {source_labels: [__address__], regex: "worker-(.+):.*", target_label: instance, replacement: sidecar-$1}
+      - {source_labels: [instance], target_label: __address__, replacement: "$1:9201"}
+
+  - job_name: roost-gateway
+    authorization: {credentials_file: /scraping/metrics.token} # needed when keys are required
     static_configs:
-      - targets: [sidecar-1:9201, sidecar-2:9201, sidecar-3:9201]
-    relabel_configs: *name-without-port
+      - targets: [gateway:9180]
+    relabel_configs:
+      - source_labels: [__address__]
+        regex: ".*:(.+)"
+        target_label: instance
+        replacement: gateway-$1
 
   - job_name: prometheus
     static_configs:

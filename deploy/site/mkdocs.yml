@@ -35,7 +35,8 @@ nav:
       - Slow requests: docs/guides/slow-requests.md
       - HTTP API: docs/http-api.md
       - Clients: docs/clients.md
-      - Compose and Kubernetes: docs/deployment.md
+      - Docker Compose: docs/compose.md
+      - Deployment and Kubernetes: docs/deployment.md
       - Operations: docs/operations.md
       - Upgrading: docs/upgrading.md
   - Concepts:

@@ -4,17 +4,16 @@ from __future__ import annotations
 
 import os
 import shutil
+import tempfile
 from collections.abc import Iterator
 from pathlib import Path
 
-import httpx
 import pytest
 from hang_timeout import HANG_TIMEOUT_S
+from tiny_gguf import write_tiny_gguf
 
-from roost.cluster.catalogue import default_catalogue_text, parse_catalogue
-from roost.cluster.models.sources import hub_file
-from tests.containers.stack import GOSSIP, HYBRID, REPLICATED, SECURE, Stack, StackSpec, run
-from tests.containers.stack_client import MODEL
+from tests.containers.stack import GOSSIP, HYBRID, OVERRIDES, REPLICATED, SECURE, Stack, StackSpec, run
+from tests.containers.stack_client import OWN_MODEL
 
 
 @pytest.fixture(scope="session")
@@ -62,9 +61,10 @@ def secure_stack(engine: str, models_archive: Path) -> Iterator[Stack]:
 
 
 def started(spec: StackSpec, models: Path) -> Iterator[Stack]:
-    if not hub_serves(MODEL):
-        pytest.skip(f"the hub does not serve {MODEL}, which the compose files serve")
-    stack = Stack(spec, overrides=("tests/containers/busy_machine.yml",))
+    folder = Path(tempfile.mkdtemp(dir=models.parent))
+    folder.chmod(0o755)  # the containers have a user of their own
+    write_tiny_gguf(folder / f"{OWN_MODEL}.gguf").chmod(0o644)
+    stack = Stack(spec, overrides=OVERRIDES, settings={"ROOST_MODELS_FOLDER": str(folder)})
     try:
         try:
             stack.up(models)
@@ -74,15 +74,6 @@ def started(spec: StackSpec, models: Path) -> Iterator[Stack]:
         yield stack
     finally:
         stack.remove()
-
-
-def hub_serves(model: str) -> bool:
-    file = hub_file(parse_catalogue(default_catalogue_text(), "the catalogue that ships").get(model).source)
-    url = f"https://huggingface.co/{file.repository}/resolve/{file.revision}/config.json"
-    try:
-        return httpx.head(url, follow_redirects=True, timeout=HANG_TIMEOUT_S).is_success
-    except httpx.HTTPError:
-        return False
 
 
 def _engine_version() -> str:

@@ -27,10 +27,10 @@ WORKSPACE = Path(__file__).parents[2]
 ROOST = str(Path(sys.executable).with_name("roost"))
 WORKERS = ("worker-1", "worker-2", "worker-3")
 SIDECARS = ("sidecar-1", "sidecar-2", "sidecar-3")
-BUILT_IMAGES = ("roost-coordinator", "roost-worker", "roost-client", "roost-gossip", "roost-gateway")
+BUILT_IMAGES = ("roost-coordinator", "roost-worker", "roost-client", "roost-gossip", "roost-gateway", "roost-join")
 # These deadlines only end hangs. A busy machine needs minutes per image.
 BUILD_DEADLINE_S = 3000.0
-START_DEADLINE_S = 600.0  # the model is fetched, made into a GGUF file and quantised three times
+START_DEADLINE_S = 600.0  # the model is fetched and made into a GGUF file
 STACK_DEADLINE_S = 4000.0  # of a test that may be the first of its stack
 STARTS = 3
 COMMAND_DEADLINE_S = HANG_TIMEOUT_S
@@ -76,41 +76,29 @@ class Sample:
 
 @dataclass(frozen=True)
 class StackSpec:
-    """A compose file, with its port variables, its client target variables and the services to start.
-
-    Grafana is not started, because its image is not available everywhere.
-    """
+    """A Compose file, with its port variables and those at which clients call it."""
 
     file: str
     ports: tuple[str, ...]
     called: tuple[str, ...]
-    services: tuple[str, ...]
 
 
 _COMMON_PORTS = ("ROOST_WORKER_1_PORT", "ROOST_WORKER_2_PORT", "ROOST_WORKER_3_PORT", "ROOST_PROMETHEUS_PORT")
 _SIDECAR_PORTS = ("ROOST_SIDECAR_1_PORT", "ROOST_SIDECAR_2_PORT", "ROOST_SIDECAR_3_PORT")
-_GATEWAY_PORTS = ("ROOST_HTTP_PORT", "ROOST_GRPC_PORT")
-HYBRID = StackSpec(
-    "docker-compose.yml",
-    ("ROOST_PORT", *_COMMON_PORTS, *_SIDECAR_PORTS, *_GATEWAY_PORTS, "ROOST_CONSOLE_PORT"),
-    ("ROOST_PORT",),
-    ("coordinator", *SIDECARS, *WORKERS, "gateway", "prometheus", "gateway-metrics"),
-)
-GOSSIP = StackSpec(
-    "docker-compose.gossip.yml",
-    (*_SIDECAR_PORTS, *_COMMON_PORTS, *_GATEWAY_PORTS),
-    _SIDECAR_PORTS,
-    (*SIDECARS, *WORKERS, "pod-1", "pod-2", "pod-3", "gateway", "prometheus"),
-)
+_GATEWAY_PORTS = ("ROOST_HTTP_PORT", "ROOST_GRPC_PORT", "ROOST_GATEWAY_CONSOLE_PORT")
 _COORDINATOR_PORTS = ("ROOST_PORT", "ROOST_COORDINATOR_2_PORT", "ROOST_COORDINATOR_3_PORT")
 COORDINATORS = ("coordinator", "coordinator-2", "coordinator-3")
-REPLICATED = StackSpec(
-    "docker-compose.replicated.yml",
-    (*_COORDINATOR_PORTS, *_COMMON_PORTS, *_SIDECAR_PORTS, *_GATEWAY_PORTS, "ROOST_CONSOLE_PORT"),
-    _COORDINATOR_PORTS,
-    (*COORDINATORS, "etcd-1", "etcd-2", "etcd-3", *WORKERS),
+HYBRID = StackSpec(
+    "docker-compose.yml", ("ROOST_PORT", *_COMMON_PORTS, *_SIDECAR_PORTS, *_GATEWAY_PORTS, "ROOST_CONSOLE_PORT"), ("ROOST_PORT",)
 )
-SECURE = StackSpec("docker-compose.secure.yml", HYBRID.ports, HYBRID.called, HYBRID.services)
+GOSSIP = StackSpec("docker-compose.gossip.yml", (*_SIDECAR_PORTS, *_COMMON_PORTS, *_GATEWAY_PORTS), _SIDECAR_PORTS)
+REPLICATED = StackSpec(
+    "docker-compose.replicated.yml", (*HYBRID.ports, *_COORDINATOR_PORTS[1:], "ROOST_GATEWAY_2_CONSOLE_PORT"), _COORDINATOR_PORTS
+)
+SECURE = StackSpec("docker-compose.secure.yml", HYBRID.ports, HYBRID.called)
+INIT = StackSpec("docker-compose.init.yml", (*HYBRID.ports, "ROOST_JOIN_PORT", "ROOST_JOIN_METRICS_PORT"), HYBRID.called)
+JOIN = StackSpec("docker-compose.join.yml", ("ROOST_WORKER_1_PORT",), ())
+OVERRIDES = ("tests/containers/busy_machine.yml", "tests/containers/without_grafana.yml")
 
 
 @dataclass(frozen=True)
@@ -119,8 +107,9 @@ class Stack:
 
     spec: StackSpec = HYBRID
     project: str = field(default_factory=lambda: f"roost-test-{secrets.token_hex(3)}")
-    ports: list[int] = field(default_factory=lambda: [free_port() for _ in range(13)])  # enough for any StackSpec
+    ports: list[int] = field(default_factory=lambda: [free_port() for _ in range(15)])  # enough for any StackSpec
     overrides: tuple[str, ...] = ()  # further Compose files
+    settings: Mapping[str, str] = field(default_factory=dict)  # further variables
 
     @property
     def targets(self) -> list[str]:
@@ -138,7 +127,7 @@ class Stack:
         files = os.pathsep.join((self.spec.file, *self.overrides))
         compose = {"COMPOSE_FILE": files, "COMPOSE_PROJECT_NAME": self.project, "COMPOSE_ANSI": "never"}
         sizing = {"ROOST_WORKER_MEMORY": "250MB"}  # small workers evict models
-        return {**inherited, **ports, **compose, **sizing, "ROOST_TAG": self.project}
+        return {**inherited, **ports, **compose, **sizing, "ROOST_TAG": self.project, "COMPOSE_ENV_FILES": ".env.example", **self.settings}
 
     def compose(self, *arguments: str, deadline_s: float = COMMAND_DEADLINE_S, settings: Mapping[str, str] | None = None) -> str:
         """Stdout of `docker compose ...`, which must succeed; `settings` are further variables of the compose file."""
@@ -148,7 +137,11 @@ class Stack:
         """Build and start the stack. Stacks that name the same archive in `models` prepare their models only once."""
         self.build()
         self.share_models(models)
-        start = ("docker", "compose", "up", "--detach", "--wait", "--no-build", *self.spec.services)
+        self.start()
+
+    def start(self) -> None:
+        """Start the stack, or bring it in line with its settings."""
+        start = ("docker", "compose", "up", "--detach", "--wait", "--no-build")
         for _ in range(STARTS - 1):  # on a busy machine a service answers later than its health check waits, and Compose gives up
             if run(*start, deadline_s=START_DEADLINE_S, environment=self.environment).returncode == 0:
                 return
@@ -201,6 +194,10 @@ class Stack:
     def roost(self, *arguments: str, deadline_s: float = COMMAND_DEADLINE_S) -> subprocess.CompletedProcess[str]:
         """The `roost` command on the host, against the published ports."""
         return run(ROOST, *arguments, deadline_s=deadline_s, environment=self.client_environment)
+
+    def execute(self, *arguments: str, service: str = "gateway") -> str:
+        """Stdout of the `roost` command in a container, which must succeed."""
+        return self.compose("exec", "-T", service, "roost", *arguments)
 
     def streaming(self, *arguments: str) -> subprocess.Popen[str]:
         """Start the `roost` command on the host, with its output readable as it streams."""

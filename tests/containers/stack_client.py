@@ -11,6 +11,7 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 
+import httpx
 from hang_timeout import HANG_TIMEOUT_S
 
 from roost.client import CallTimedOut, ClusterUnreachable, RoostClient
@@ -21,6 +22,7 @@ from tests.containers.stack import BUILD_DEADLINE_S, WORKERS, WORKSPACE, Sample,
 FIRST_MODEL = "smollm2-135m-instruct"  # the manual's; it shares its file with MODEL
 MODEL = "smollm2-135m"  # on the deterministic engine
 MODELS = (MODEL, f"{MODEL}-q4_k_m", f"{MODEL}-q4_0", f"{MODEL}-q6_k")
+OWN_MODEL = "own"  # in the stack's folder of models
 DASHBOARDS = ("overview", "cache", "queues", "control")
 GPU_PANELS = (
     *("GPU utilisation by worker", "Memory by GPU", "Utilisation by GPU", "Models by GPU", "Other programs' memory by GPU"),
@@ -68,6 +70,17 @@ def generate_through_gateway(stack: Stack, model: str) -> str:
     return text
 
 
+def status_inside(stack: Stack, service: str, port: int, path: str) -> int:
+    """Return the HTTP status that another container of the stack gets from the gateway, while it claims to call 127.0.0.1."""
+    program = f"import httpx; print(httpx.get('http://gateway:{port}{path}', headers={{'host': '127.0.0.1'}}, timeout=None).status_code)"
+    return int(stack.compose("exec", "-T", service, "python", "-c", program))
+
+
+def status_outside(stack: Stack, port: str, path: str, **headers: str) -> int:
+    """Return the HTTP status that the host gets at the published port which the variable `port` moves."""
+    return httpx.get(f"http://127.0.0.1:{stack.port(port)}{path}", headers=headers, timeout=HANG_TIMEOUT_S, trust_env=False).status_code
+
+
 def drain(worker: str, target: str, *, resume: bool = False, tls: TlsFiles | None = None) -> None:
     """Drain a worker and migrate its streams immediately. Runs in process, because on a busy machine the CLI would start too late."""
 
@@ -109,8 +122,8 @@ def stops_cleanly(stack: Stack, *services: str) -> None:
 
 
 @contextmanager
-def load_on(stack: Stack, rate: float = 0.3, models: Sequence[str] = MODELS) -> Iterator[None]:
-    """Send requests at this rate for the duration of the block, and assert that none fails."""
+def load_on(stack: Stack, rate: float = 0.3, models: Sequence[str] = ()) -> Iterator[None]:
+    """Run the `load` profile, by default with its own models, for the duration of the block. Assert that no request fails."""
     stack.compose("--profile", "load", "build", "--quiet", "load", deadline_s=BUILD_DEADLINE_S)
     # Long timeouts keep slow requests from failing. 2 concurrent requests to real models saturate a small machine.
     limits = {"ROOST_LOAD_DURATION": "3600", "ROOST_LOAD_RATE": str(rate), "ROOST_LOAD_CONCURRENCY": "2", "ROOST_LOAD_TIMEOUT": "3600"}

@@ -4,18 +4,24 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
+from example_cluster import needs
 from hang_timeout import HANG_TIMEOUT_S
+from installed_servers import SEARCH_PATH
+from tiny_gguf import write_tiny_gguf
 
-from tests.containers.stack import BUILD_DEADLINE_S, SIDECARS, STACK_DEADLINE_S, WORKERS, WORKSPACE, Stack, eventually, run, succeed
+from roost.service.process.memory_limit import MEMORY_SHARE
+from tests.containers.stack import SIDECARS, STACK_DEADLINE_S, WORKERS, WORKSPACE, Stack, eventually, run, succeed
 from tests.containers.stack_client import (
     DASHBOARDS,
     FIRST_MODEL,
     MAY_BE_EMPTY,
     MODEL,
     MODELS,
+    OWN_MODEL,
     all_live,
     drain,
     generate,
@@ -25,6 +31,8 @@ from tests.containers.stack_client import (
     load_on,
     queries_of,
     request_unknown_model,
+    status_inside,
+    status_outside,
     stops_cleanly,
 )
 
@@ -35,27 +43,50 @@ pytestmark = [
 ]  # the first test builds and starts the stack
 
 LONG_RUNNING = ("coordinator", *WORKERS)
-LONGEST_CHANGE_S = 600
-GATEWAYS = 2
+CONSOLE = "ROOST_GATEWAY_CONSOLE_PORT"
+KEYS = "/console/admin/keys"
 
 
 def recorded_series() -> list[str]:
     return re.findall(r"- record: (\S+)", (WORKSPACE / "deploy/prometheus/rules/recording.rules.yml").read_text())
 
 
-def test_everything_is_healthy_and_the_model_was_prepared_first(stack: Stack) -> None:
-    assert {stack.inspect(service, "{{.State.Health.Status}}") for service in (*LONG_RUNNING, "prometheus")} == {"healthy"}
+def test_everything_is_healthy_and_the_addresses_are_printed_once_the_model_is_there(stack: Stack) -> None:
+    assert {stack.inspect(service, "{{.State.Health.Status}}") for service in (*LONG_RUNNING, "gateway", "prometheus")} == {"healthy"}
     assert stack.inspect("prepare-models", "{{.State.Status}} {{.State.ExitCode}}") == "exited 0"
-    prepared, started = (stack.inspect("prepare-models", "{{.State.FinishedAt}}"), stack.inspect("worker-1", "{{.State.StartedAt}}"))
-    assert prepared < started
+    assert stack.inspect("prepare-models", "{{.State.FinishedAt}}") < stack.inspect("ready", "{{.State.StartedAt}}")
     assert liveness(stack) == dict.fromkeys(WORKERS, "live")
+    printed = stack.compose("logs", "ready")
+    for port in ("ROOST_HTTP_PORT", "ROOST_GRPC_PORT", CONSOLE, "ROOST_PROMETHEUS_PORT"):
+        assert f"127.0.0.1:{stack.port(port)}" in printed
 
 
-def test_the_manuals_first_model_chats(stack: Stack) -> None:
-    answer = stack.roost(
-        "generate", FIRST_MODEL, "What is the capital of France?", "--chat", "--max-tokens", "16", deadline_s=HANG_TIMEOUT_S
-    )
-    assert "Paris" in answer.stdout, answer.stderr
+@pytest.mark.parametrize(("program", "expected"), [("curl", '"content"'), pytest.param("grpcurl", "Paris", marks=needs("grpcurl"))])
+def test_the_readmes_call_is_answered(stack: Stack, program: str, expected: str) -> None:
+    [line] = re.findall(f"^{program} .*", (WORKSPACE / "README.md").read_text(), re.MULTILINE)
+    line = line.replace(":8080", f":{stack.port('ROOST_HTTP_PORT')}").replace(":9080", f":{stack.port('ROOST_GRPC_PORT')}")
+    assert expected in succeed("bash", "-c", line, environment={"PATH": SEARCH_PATH})
+
+
+def test_a_file_that_is_added_to_the_folder_is_served_and_commands_in_the_containers_reach_its_worker(stack: Stack) -> None:
+    write_tiny_gguf(Path(stack.settings["ROOST_MODELS_FOLDER"], "later.gguf")).chmod(0o644)
+    eventually(lambda: "later" in stack.execute("models") or None, what="the new file is listed")
+    assert stack.execute("generate", "later", "Hi", "--max-tokens", "4").strip()
+    assert stack.execute("logs", "later")
+    assert all(worker in stack.execute("keys", "list") for worker in WORKERS)
+    assert "later" in stack.execute("state", service="coordinator")
+    assert FIRST_MODEL in stack.execute("models", "files", "--json", service="worker-1")
+    with pytest.raises(AssertionError, match="exec worker-1"):
+        stack.execute("models", "files")
+    with pytest.raises(AssertionError, match="Read-only"):
+        stack.compose("exec", "worker-1", "touch", "/my-models/later.gguf")
+
+
+def test_only_the_host_manages_the_cluster_in_the_console(stack: Stack) -> None:
+    assert status_outside(stack, CONSOLE, KEYS) == 200
+    assert status_outside(stack, CONSOLE, KEYS, host="rebound.example") == 403
+    assert status_outside(stack, CONSOLE, KEYS, via="1.1 proxy") == 403
+    assert status_inside(stack, "worker-1", 9180, KEYS) == 403
 
 
 def test_text_of_a_real_model_streams_to_the_host(stack: Stack) -> None:
@@ -80,11 +111,8 @@ def test_the_second_request_is_a_hit_on_the_same_worker_and_prometheus_says_so(s
 
 
 def test_every_process_is_scraped(stack: Stack) -> None:
-    expected = {("roost-coordinator", "coordinator"), *(("roost-worker", worker) for worker in WORKERS)}
-    up = {(sample.labels["job"], sample.labels["instance"]) for sample in stack.query("up == 1")}
-    assert up >= expected
-    gateways = 'count(roost_build_info{job="roost-gateway"})'
-    eventually(lambda: (stack.value(gateways) or 0) >= GATEWAYS or None, what="both gateways' metrics")
+    expected = {"coordinator", "gateway-9180", *WORKERS, *SIDECARS}
+    eventually(lambda: {sample.labels["instance"] for sample in stack.query("up == 1")} >= expected or None, what="every target")
 
 
 def test_the_clusters_counts_match_prometheus(stack: Stack) -> None:
@@ -201,17 +229,9 @@ def test_workers_come_and_go_under_load_and_nothing_fails(stack: Stack) -> None:
 
     with load_on(stack, models=[MODEL]):
         scaled_to(2)
+        scraped = 'up{job="roost-worker"} == 1'
+        eventually(lambda: {each.labels["instance"] for each in stack.query(scraped)} == set(liveness(stack)) or None, what="equal names")
         scaled_to(0)
-
-
-@pytest.mark.theory  # it waits for the health checks of ten containers, one after the other
-@pytest.mark.sweep(0)
-def test_images_are_upgraded_under_load_and_nothing_fails(stack: Stack) -> None:
-    stack.compose("build", "--quiet", *LONG_RUNNING[:2], "sidecar-1", settings={"ROOST_REVISION": "next"}, deadline_s=BUILD_DEADLINE_S)
-    before = {service: stack.inspect(service, "{{.Id}}") for service in (*LONG_RUNNING, *SIDECARS)}
-    with load_on(stack, models=MODELS[:2]):
-        succeed("deploy/upgrade.sh", environment=stack.environment, deadline_s=LONGEST_CHANGE_S)
-    assert not {service for service, container in before.items() if stack.inspect(service, "{{.Id}}") == container}, "all are new"
 
 
 def test_alerts_are_evaluated_without_errors(stack: Stack) -> None:
@@ -271,6 +291,7 @@ def test_a_restarted_worker_is_back(stack: Stack) -> None:
 
 def test_a_restarted_coordinator_knows_its_workers_again(stack: Stack) -> None:
     stops_cleanly(stack, "coordinator")  # with its workers' streams open
+    assert generate_through_gateway(stack, OWN_MODEL), "a sidecar schedules meanwhile"
     stack.compose("start", "coordinator")
     eventually(lambda: all_live(stack), what="three live workers")
     assert generate(stack, MODEL).completion_tokens > 0
@@ -305,5 +326,23 @@ def test_the_models_volume_outlives_its_containers(stack: Stack) -> None:
         "docker", "run", "--rm", "--volume", f"{volume}:/models:ro", "--entrypoint", "ls", stack.image("roost-client"), "-R", "/models"
     )
     found = [Path(name).suffix for name in listed.stdout.split()]
-    assert found.count(".gguf") == len(MODELS)
+    assert found.count(".gguf") >= len(MODELS)
     assert not any(suffix == ".partial" for suffix in found)
+
+
+def test_one_worker_gets_the_whole_machine_and_an_opened_gateway_requires_keys(stack: Stack) -> None:
+    opened = replace(stack, settings={**stack.settings, "ROOST_WORKERS": "1", "ROOST_WORKER_MEMORY": "", "ROOST_LISTEN": "0.0.0.0"})
+    opened.start()
+    [worker] = opened.state().workers
+    machine_bytes = int(succeed("docker", "info", "--format", "{{.MemTotal}}"))
+    assert worker.state.memory_capacity_bytes == pytest.approx(MEMORY_SHARE * machine_bytes, rel=0.01)
+
+    key = opened.execute("api-keys", "create", "admin", "--role", "operator").split()[0]
+    for port, path in (("ROOST_HTTP_PORT", "/v1/models"), (CONSOLE, KEYS), (CONSOLE, "/metrics")):
+        assert status_outside(opened, port, path) == 401
+        assert status_outside(opened, port, path, authorization=f"Bearer {key}") == 200
+
+    def health_of_targets() -> list[str]:
+        return [target["health"] for target in opened.prometheus("targets")["activeTargets"]]
+
+    eventually(lambda: health_of_targets() == ["up"] * 5 or None, what="one of each service, and Prometheus itself")

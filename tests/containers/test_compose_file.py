@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import re
+import tomllib
 from collections.abc import Iterator
 from typing import TypedDict, cast
 
@@ -12,10 +13,10 @@ import pytest
 from roost.cluster.prefix import MAX_KEEP_S
 from roost.gateway.settings import DEFAULT_DRAIN_TIMEOUT_S
 from roost.worker.settings import WorkerSettings
-from tests.containers.stack import COORDINATORS, GOSSIP, HYBRID, REPLICATED, SECURE, WORKSPACE, Stack, StackSpec, succeed
+from tests.containers.stack import COORDINATORS, GOSSIP, HYBRID, INIT, JOIN, REPLICATED, SECURE, WORKSPACE, Stack, StackSpec, succeed
 
 pytestmark = [pytest.mark.containers, pytest.mark.xdist_group("compose")]
-ONE_SHOT = {"prepare-models", "load"}
+ONE_SHOT = {"prepare-models", "gateway-metrics", "load"}
 
 
 class Port(TypedDict):
@@ -77,12 +78,12 @@ def read(stack: Stack) -> dict[str, Service]:
 
 @pytest.fixture(scope="module")
 def hybrid(engine: str) -> dict[str, Service]:
-    return read(Stack(HYBRID, "roost-config", [19000, 18001, 18002, 18003, 19090, 17846, 17847, 17848, 18080, 19080, 19100]))
+    return read(Stack(HYBRID, "roost-config", [19000, 18001, 18002, 18003, 19090, 17846, 17847, 17848, 18080, 19080, 19180, 19100]))
 
 
 @pytest.fixture(scope="module")
 def gossip(engine: str) -> dict[str, Service]:
-    return read(Stack(GOSSIP, "roost-config", [17846, 17847, 17848, 18001, 18002, 18003, 19090, 18080, 19080]))
+    return read(Stack(GOSSIP, "roost-config", [17846, 17847, 17848, 18001, 18002, 18003, 19090, 18080, 19080, 19180]))
 
 
 @pytest.fixture(params=["hybrid", "gossip"])
@@ -101,9 +102,49 @@ def published(services: dict[str, Service]) -> Iterator[tuple[str, Port]]:
             yield name, port
 
 
-@pytest.mark.parametrize("spec", [GOSSIP, HYBRID, REPLICATED, SECURE], ids=lambda spec: spec.file)
-def test_the_file_is_valid_as_it_is(engine: str, spec: StackSpec) -> None:
-    succeed("docker", "compose", "--file", spec.file, "config", "--quiet")
+GPU, OWN = "docker-compose.gpu.yml", "examples/own-models.compose.yml"
+
+
+@pytest.mark.parametrize("more", [(), (OWN,), (GPU,), (OWN, GPU), (GPU, "examples/gpu-vllm.compose.yml")], ids="+".join)
+@pytest.mark.parametrize("spec", [GOSSIP, HYBRID, REPLICATED, SECURE, INIT, JOIN], ids=lambda spec: spec.file)
+def test_the_files_combine_on_an_ordinary_network_with_the_users_folder(engine: str, spec: StackSpec, more: tuple[str, ...]) -> None:
+    settings = {"ROOST_ADVERTISE_HOST": "first.test", "ROOST_MODELS_FOLDER": "/data/my models", "ROOST_TAG": ""}
+    services = read(Stack(spec, ports=list(range(19000, 19015)), overrides=more, settings=settings))
+    [folder] = [volume for volume in services["worker-1"]["volumes"] if volume["target"] == "/my-models"]
+    assert (folder["source"], folder["read_only"]) == ("/data/my models", True)
+    version = tomllib.loads((WORKSPACE / "pyproject.toml").read_text())["project"]["version"]
+    built = {service["image"] for service in services.values() if "build" in service}
+    for name, service in services.items():
+        assert service.get("network_mode") != "host", name
+        if service["image"].startswith("roost-"):
+            assert service["pull_policy"] == "never", name
+            assert service["image"] in built, name
+            assert f":{version}" in service["image"], f"{name} would keep the previous release's image"
+
+
+@pytest.mark.parametrize("count", [1, 2, 3])
+@pytest.mark.parametrize("spec", [GOSSIP, HYBRID], ids=lambda spec: spec.file)
+def test_the_chosen_number_of_workers_divide_the_machine(engine: str, spec: StackSpec, count: int) -> None:
+    services = read(Stack(spec, settings={"ROOST_WORKERS": str(count), "ROOST_WORKER_MEMORY": ""}))
+    running = [name for name, service in services.items() if service.get("deploy", {}).get("replicas", 1)]
+    assert sum(name.startswith("worker") for name in running) == sum(name.startswith("sidecar") for name in running) == count
+    worker = services["worker-1"]
+    assert worker["environment"]["ROOST_WORKER_MEMORY"] == f"1/{count}"
+    assert worker["environment"]["ROOST_WORKER_LOCAL_WORKERS"] == str(count)
+    assert not {"cpus", "mem_limit"} & worker.keys()
+
+
+@pytest.mark.parametrize("spec", [HYBRID, REPLICATED], ids=lambda spec: spec.file)
+def test_the_example_settings_apply_and_open_only_the_apis(engine: str, spec: StackSpec) -> None:
+    example = dict(re.findall(r"^#(\w+)=(.*)$", (WORKSPACE / ".env.example").read_text(), re.MULTILINE))
+    stack = Stack(spec, settings=example | {"ROOST_REQUIRE_KEYS": "", "ROOST_WORKER_LIMIT": "9g"})
+    services = read(stack)
+    worker = services["worker-1"]
+    assert (worker["environment"]["ROOST_WORKER_MEMORY"], int(worker["mem_limit"])) == ("8GB", 9 << 30)
+    assert (worker["cpus"], worker["command"]) == (2, ["--local-workers=1"])
+    opened = {int(port["published"]) for _, port in published(services) if port["host_ip"] != "127.0.0.1"}
+    assert opened == {stack.port("ROOST_HTTP_PORT"), stack.port("ROOST_GRPC_PORT")}
+    assert services["gateway"]["environment"]["ROOST_GATEWAY_REQUIRE_KEYS"] == "true"
 
 
 def test_workers_report_to_every_coordinator_and_all_agree_through_the_same_etcd(engine: str) -> None:
@@ -117,7 +158,7 @@ def test_workers_report_to_every_coordinator_and_all_agree_through_the_same_etcd
 
 
 def test_every_server_in_the_secure_cluster_presents_its_own_certificate(engine: str) -> None:
-    services = {name: service for name, service in read(Stack(SECURE, "roost-config")).items() if name not in ONE_SHOT}
+    services = {name: service for name, service in read(Stack(SECURE, "roost-config")).items() if name not in {*ONE_SHOT, "ready"}}
     listening = {name: service for name, service in services.items() if service["image"].startswith(("roost-coordinator", "roost-worker"))}
     listening |= {name: service for name, service in services.items() if service["image"].startswith(("roost-gossip", "roost-gateway"))}
     keys = set()
@@ -133,7 +174,7 @@ def test_every_server_in_the_secure_cluster_presents_its_own_certificate(engine:
 def test_every_published_port_can_be_moved(hybrid: dict[str, Service], gossip: dict[str, Service]) -> None:
     workers = {f"worker-{number}": [18000 + number] for number in (1, 2, 3)}
     pods = {f"pod-{number}": [18000 + number, 17845 + number] for number in (1, 2, 3)}
-    watching = {"prometheus": [19090], "grafana": [3000], "alertmanager": [9093]}
+    watching = {"gateway": [18080, 19080, 19180], "prometheus": [19090], "grafana": [3000], "alertmanager": [9093]}
     sidecars = {f"sidecar-{number}": [17845 + number] for number in (1, 2, 3)}
     assert published_ports(hybrid) == {"coordinator": [19000, 19100]} | workers | sidecars | watching
     assert published_ports(gossip) == pods | watching
@@ -153,7 +194,9 @@ def test_without_a_coordinator_a_worker_and_its_sidecar_share_a_network_and_thei
         advertised = {worker["environment"]["ROOST_WORKER_ADVERTISE"], sidecar["environment"]["ROOST_GOSSIP_GRPC_ADVERTISE"]}
         assert advertised == {f"127.0.0.1:{port['published']}" for port in pod["ports"]}
         within = {worker["environment"]["ROOST_WORKER_PEER_ADDRESS"], sidecar["environment"]["ROOST_GOSSIP_GRPC_PEER_ADDRESS"]}
-        assert within == {f"worker-{number}:{port['target']}" for port in pod["ports"]}
+        assert within == {
+            f"{name}:{port['target']}" for name, port in zip(pod["networks"]["default"]["aliases"], pod["ports"], strict=True)
+        }
 
 
 def test_each_worker_reports_to_the_coordinator_and_to_a_sidecar_and_clients_know_both(hybrid: dict[str, Service]) -> None:
@@ -164,12 +207,11 @@ def test_each_worker_reports_to_the_coordinator_and_to_a_sidecar_and_clients_kno
         assert worker["environment"]["ROOST_WORKER_NODE_ID"] == sidecar["environment"]["ROOST_GOSSIP_NODE_ID"]
         assert sidecar["environment"]["ROOST_GOSSIP_GRPC_ADVERTISE"] == f"127.0.0.1:{sidecar['ports'][0]['published']}"
         assert sidecar["environment"]["ROOST_GOSSIP_GRPC_PEER_ADDRESS"] == worker["environment"]["ROOST_WORKER_SIDECAR"]
-    where = "roost://127.0.0.1:19000/127.0.0.1:17846,127.0.0.1:17847,127.0.0.1:17848"
-    assert hybrid["gateway"]["environment"]["ROOST_GATEWAY_CLUSTER"] == where
+    assert hybrid["gateway"]["environment"]["ROOST_GATEWAY_CLUSTER"].startswith("roost://coordinator:9000/sidecar-1:7846")
 
 
 def test_the_demo_load_goes_through_the_gateway(services: dict[str, Service]) -> None:
-    assert f"--gateway=127.0.0.1:{services['gateway']['environment']['ROOST_GATEWAY_PORT']}" in services["load"]["command"]
+    assert f"--gateway=http://gateway:{services['gateway']['ports'][0]['target']}" in services["load"]["command"]
     assert services["load"]["depends_on"]["gateway"]["condition"] == "service_healthy"
 
 
@@ -182,11 +224,8 @@ def test_a_worker_advertises_the_port_that_is_published(hybrid: dict[str, Servic
         assert worker["healthcheck"]["test"][-1] == f"127.0.0.1:{worker['ports'][0]['target']}"
 
 
-def test_without_profiles_only_locally_built_images_run(engine: str) -> None:
-    for spec in (HYBRID, GOSSIP):
-        images = succeed("docker", "compose", "--file", spec.file, "config", "--images").split()
-        assert images
-        assert all(image.startswith("roost-") for image in images), images
+def test_plain_up_includes_the_dashboards(engine: str) -> None:
+    assert {"prometheus", "grafana"} <= set(Stack().compose("config", "--services").split())
 
 
 def test_extra_workers_need_no_port_and_no_number(hybrid: dict[str, Service]) -> None:
@@ -207,7 +246,7 @@ def test_user_models_replace_the_default_ones(engine: str) -> None:
 def test_one_worker_gets_all_gpus_and_no_total_memory_limit(engine: str, more: tuple[str, ...], catalogue: str) -> None:
     files = ("--file", "docker-compose.yml", "--file", "docker-compose.gpu.yml", *more)
     services = json.loads(succeed("docker", "compose", *files, "config", "--format", "json"))["services"]
-    assert services.keys() == {"coordinator", "gateway", "sidecar-1", "worker-1"}
+    assert {name for name in services if name.startswith(("worker", "sidecar"))} == {"sidecar-1", "worker-1"}
     worker = services["worker-1"]
     assert worker["deploy"]["resources"]["reservations"]["devices"] == [{"driver": "nvidia", "count": -1, "capabilities": ["gpu"]}]
     assert worker["environment"]["ROOST_WORKER_MEMORY"] == "0"
@@ -225,8 +264,10 @@ def test_nothing_runs_with_more_privileges_than_it_needs(services: dict[str, Ser
         assert service.get("security_opt") == ["no-new-privileges:true"], name
 
 
-def test_every_service_has_resource_limits(services: dict[str, Service]) -> None:
+def test_every_service_but_the_workers_has_resource_limits(services: dict[str, Service]) -> None:
     for name, service in services.items():
+        if name.startswith("worker"):
+            continue
         assert int(service["mem_limit"]) <= 2 << 30, name
         assert 0 < float(service["cpus"]) <= 1, f"{name}: Docker rejects more CPUs than the machine has"
         assert 0 < int(service["pids_limit"]) <= 256, name
@@ -242,20 +283,10 @@ def waits_of(services: dict[str, Service]) -> dict[str, dict[str, str]]:
     return {name: {other: how["condition"] for other, how in service.get("depends_on", {}).items()} for name, service in services.items()}
 
 
-def test_services_start_in_the_order_of_their_health(hybrid: dict[str, Service], gossip: dict[str, Service]) -> None:
-    waits = waits_of(gossip)
-    for number in (1, 2, 3):
-        assert waits[f"worker-{number}"] == {
-            "prepare-models": "service_completed_successfully",
-            f"pod-{number}": "service_started",
-            f"sidecar-{number}": "service_healthy",
-        }
-    assert waits["prometheus"] == {"sidecar-1": "service_healthy"}
-    waits = waits_of(hybrid)
-    for number in (1, 2, 3):
-        assert waits[f"worker-{number}"] == {"prepare-models": "service_completed_successfully", "coordinator": "service_healthy"}
-    assert waits["prometheus"] == {"coordinator": "service_healthy"}
-    assert waits["grafana"] == {"prometheus": "service_healthy"}
+def test_only_the_announcement_waits_for_the_download_and_it_does_not_wait_for_the_dashboards(services: dict[str, Service]) -> None:
+    waits = waits_of(services)
+    assert [name for name, others in waits.items() if "prepare-models" in others] == ["ready"]
+    assert waits["ready"].keys() == {"gateway", "worker-1", "prepare-models"}
 
 
 def grace_period_s(service: Service) -> int:

@@ -13,8 +13,10 @@ from tests.containers.stack_client import (
     MAY_BE_EMPTY_WITHOUT_COORDINATOR,
     MODEL,
     MODELS,
+    OWN_MODEL,
     all_live,
     generate,
+    generate_through_gateway,
     has_numbers,
     liveness,
     load_on,
@@ -63,6 +65,13 @@ def test_text_of_a_real_model_comes_through_any_sidecar(gossip_stack: Stack) -> 
         } or None
 
     eventually(is_hit_through_all, what="every sidecar sends the request to the worker that has the model")
+
+
+def test_the_gateway_serves_the_users_folder_and_its_commands_say_what_gossip_lacks(gossip_stack: Stack) -> None:
+    assert generate_through_gateway(gossip_stack, OWN_MODEL)
+    assert OWN_MODEL in gossip_stack.execute("models")
+    with pytest.raises(AssertionError, match="NOT_SERVED_HERE"):
+        gossip_stack.execute("api-keys", "revoke", "any")
 
 
 def test_operator_commands_reach_any_worker_through_any_sidecar(gossip_stack: Stack) -> None:

@@ -21,8 +21,8 @@ found = {name: importlib.util.find_spec(name) is not None for name in json.loads
 print(json.dumps(found))
 """
 PACKAGES = {
-    "roost-coordinator": {"prometheus_client"},
-    "roost-worker": {"prometheus_client", "cyllama", "httpx", "gguf", "numpy"},
+    "roost-coordinator": {"prometheus_client", "httpx", "typer", "rich"},
+    "roost-worker": {"prometheus_client", "cyllama", "httpx", "gguf", "numpy", "typer", "rich"},
     "roost-client": {"httpx", "typer", "rich"},
 }
 EVERYWHERE = {"roost.client", "roost.service", "roost.placement", "roost.cluster", "roost.v1", "grpc"}

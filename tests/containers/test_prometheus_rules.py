@@ -6,9 +6,7 @@ import re
 from pathlib import Path
 
 import pytest
-import yaml
 
-from roost.gateway.settings import MAX_GATEWAYS_PER_HOST, GatewaySettings
 from tests.containers.stack import WORKSPACE, succeed
 
 PROMETHEUS = WORKSPACE / "deploy/prometheus"
@@ -32,8 +30,8 @@ def test_the_configuration_and_the_rules_are_valid(engine: str, tmp_path: Path) 
     for name in ("authority.pem", "own.pem", "own.key", "token", "metrics.token"):  # which have to be there
         (tmp_path / name).touch()
     configurations = sorted(f"/etc/prometheus/{path.name}" for path in PROMETHEUS.glob("*.yml"))
-    assert len(configurations) == 6
-    promtool("check", "config", "--lint=all", "--lint-fatal", *configurations, mounts=(f"{tmp_path}:/certs:ro", f"{tmp_path}:/gateways:ro"))
+    assert len(configurations) == 4
+    promtool("check", "config", "--lint=all", "--lint-fatal", *configurations, mounts=(f"{tmp_path}:/certs:ro", f"{tmp_path}:/scraping:ro"))
 
 
 @pytest.mark.containers
@@ -48,26 +46,6 @@ def test_the_alertmanager_configuration_is_valid(engine: str) -> None:
     options = ("--rm", "--network", "none", "--volume", mount, "--entrypoint", "amtool")
     output = succeed("docker", "run", *options, ALERTMANAGER, "check-config", "/etc/alertmanager/alertmanager.yml")
     assert "1 receivers" in output
-
-
-def test_gateways_are_scraped_at_the_ports_that_they_take() -> None:
-    first = GatewaySettings().metrics_port
-    for file in ("prometheus.gateways.yml", "prometheus.secure-gateways.yml"):
-        scraped = [int(port) for port in re.findall(r"- 127\.0\.0\.1:(\d+)$", text_of(file), re.MULTILINE)]
-        assert scraped == list(range(first, first + MAX_GATEWAYS_PER_HOST))
-
-
-def test_the_agent_reads_the_token_that_the_gateways_write() -> None:
-    services = yaml.safe_load((WORKSPACE / "docker-compose.yml").read_text())["services"]
-    [job] = yaml.safe_load(text_of("prometheus.gateways.yml"))["scrape_configs"]
-
-    def on_volume(service: str, file: str) -> tuple[str, str]:
-        [volume] = [each.split(":")[0] for each in services[service]["volumes"] if each.split(":")[1] == str(Path(file).parent)]
-        return volume, Path(file).name
-
-    written = on_volume("gateway", services["gateway"]["environment"]["ROOST_GATEWAY_METRICS_TOKEN_FILE"])
-    assert on_volume("gateway-metrics", job["authorization"]["credentials_file"]) == written
-    assert f"USER {services['gateway-metrics']['user']}" in (WORKSPACE / "Dockerfile").read_text()
 
 
 def test_alerts_that_silence_others_exist() -> None:

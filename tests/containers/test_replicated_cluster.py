@@ -1,11 +1,11 @@
-"""The compose cluster with three coordinators and three etcd: one of each may die. The tests run in this order."""
+"""The compose cluster with 2 gateways, 3 coordinators and 3 etcd members: one of each may die. The tests run in this order."""
 
 from __future__ import annotations
 
 import pytest
 
-from tests.containers.stack import COORDINATORS, STACK_DEADLINE_S, Stack, eventually
-from tests.containers.stack_client import MODEL, all_live, generate
+from tests.containers.stack import BUILD_DEADLINE_S, COORDINATORS, SIDECARS, STACK_DEADLINE_S, WORKERS, Stack, eventually, succeed
+from tests.containers.stack_client import MODEL, OWN_MODEL, all_live, generate, generate_through_gateway, load_on
 
 pytestmark = [
     pytest.mark.containers,
@@ -28,3 +28,26 @@ def test_the_others_keep_serving_whichever_one_dies(replicated_stack: Stack, ser
     replicated_stack.compose("kill", service)
     assert generate(replicated_stack, MODEL).completion_tokens == 16
     replicated_stack.compose("up", "--detach", "--wait", "--no-build", service)
+
+
+@pytest.mark.sweep(0)
+def test_either_gateway_serves_the_users_model_at_the_same_port(replicated_stack: Stack) -> None:
+    gateways = replicated_stack.compose("ps", "--quiet", "gateway").split()
+    assert len(gateways) == 2
+    scraped = 'sum(up{job="roost-gateway"})'
+    for gateway in gateways:
+        succeed("docker", "kill", gateway)
+        assert generate_through_gateway(replicated_stack, OWN_MODEL)
+        eventually(lambda: replicated_stack.value(scraped) == 1 or None, what="one gateway")
+        succeed("docker", "start", gateway)
+        eventually(lambda: replicated_stack.value(scraped) == 2 or None, what="both gateways")
+
+
+@pytest.mark.sweep(0)
+def test_images_are_upgraded_under_load_and_nothing_fails(replicated_stack: Stack) -> None:
+    replicated_stack.compose("build", "--quiet", settings={"ROOST_REVISION": "next"}, deadline_s=BUILD_DEADLINE_S)
+    listing = ("ps", "--quiet", "gateway", *COORDINATORS, *WORKERS, *SIDECARS)
+    before = set(replicated_stack.compose(*listing).split())
+    with load_on(replicated_stack):
+        succeed("deploy/upgrade.sh", environment=replicated_stack.environment, deadline_s=BUILD_DEADLINE_S)
+    assert len(set(replicated_stack.compose(*listing).split()) - before) == len(before)

@@ -6,17 +6,34 @@ import json
 import re
 import ssl
 import subprocess
+import sys
 import urllib.error
 import urllib.request
 from collections.abc import Mapping
+from dataclasses import replace
 from pathlib import Path
 
+import httpx
 import pytest
 from hang_timeout import HANG_TIMEOUT_S
+from tiny_gguf import write_tiny_gguf
 
 from roost.service.tls import TlsFiles
-from tests.containers.stack import COMMAND_DEADLINE_S, ROOST, SIDECARS, STACK_DEADLINE_S, WORKERS, Stack, eventually, run
-from tests.containers.stack_client import MODEL, drain, load_on
+from tests.containers.stack import (
+    BUILD_DEADLINE_S,
+    COMMAND_DEADLINE_S,
+    INIT,
+    JOIN,
+    ROOST,
+    SIDECARS,
+    STACK_DEADLINE_S,
+    WORKERS,
+    Stack,
+    eventually,
+    run,
+    succeed,
+)
+from tests.containers.stack_client import MODEL, OWN_MODEL, drain, load_on
 
 pytestmark = [
     pytest.mark.containers,
@@ -141,7 +158,7 @@ def test_the_gateway_requires_a_token(secure_stack: Stack, certs: Path) -> None:
 
 
 def test_prometheus_authenticates_and_anonymous_callers_read_no_metrics(secure_stack: Stack) -> None:
-    reads = 'count(roost_build_info{job=~"roost-(coordinator|worker|gossip)"}) == 7 and count(roost_build_info{job="roost-gateway"}) == 2'
+    reads = 'count(roost_build_info{job=~"roost-(coordinator|worker|gossip)"}) == 7 and count(roost_build_info{job="roost-gateway"}) == 1'
     eventually(lambda: secure_stack.value(reads), what="metrics of every process")
     anonymous_read = (
         "import ssl, urllib.request as r; r.urlopen('https://localhost:9100/metrics', context=ssl._create_unverified_context())"
@@ -158,3 +175,65 @@ def test_certificates_are_renewed_under_load_and_nothing_fails(secure_stack: Sta
         secure_stack.compose("up", "--no-build", "--no-deps", "certificates", deadline_s=COMMAND_DEADLINE_S * 2)
         eventually(lambda: ssl.get_server_certificate(("127.0.0.1", port)) != before or None, what="another certificate")
     assert {secure_stack.inspect(service, "{{.State.Health.Status}}") for service in SECRETS} == {"healthy"}
+
+
+def test_commands_in_the_gateways_container_have_its_rights_and_no_more(secure_stack: Stack) -> None:
+    secure_stack.execute("api-keys", "create", "laptop")
+    secure_stack.execute("load", OWN_MODEL)
+    with pytest.raises(AssertionError, match="NOT_ALLOWED"):
+        secure_stack.execute("database", "backup", "/var/lib/roost/state/backup")
+    assert secure_stack.compose("run", "--rm", "operator", "logs", OWN_MODEL)
+
+
+def address_of_host(network: str) -> str:
+    """Return this machine's address in a Docker network. It stands in for a machine's address in a LAN."""
+    return succeed("docker", "network", "inspect", "--format", "{{(index .IPAM.Config 0).Gateway}}", network).strip()
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="needs an engine whose bridges belong to this machine")
+def test_a_second_project_joins_from_its_own_network_and_serves(secure_stack: Stack, certs: Path, tmp_path: Path) -> None:
+    address = address_of_host(f"{secure_stack.project}_default")
+    first = replace(secure_stack, spec=INIT, settings={**secure_stack.settings, "ROOST_ADVERTISE_HOST": address, "ROOST_WORKERS": "1"})
+    first.start()
+    line = first.execute("join-token", "create", service="enrolment").strip()
+    tmp_path.chmod(0o755)
+    write_tiny_gguf(tmp_path / "remote.gguf").chmod(0o644)
+    settings = {
+        "ROOST_JOIN": line,
+        "ROOST_NODE_ID": "second",
+        "ROOST_JOIN_METRICS_PORT": str(first.port("ROOST_JOIN_METRICS_PORT")),
+        "ROOST_MODELS_FOLDER": str(tmp_path),
+        "ROOST_ADVERTISE_HOST": "not-known-yet",
+        "HF_ENDPOINT": "http://127.0.0.1:9",  # it must get the built-in model from the first machine
+    }
+    second = Stack(JOIN, settings=settings)
+
+    def worker_that_answers() -> str | None:
+        response = httpx.post(
+            f"https://127.0.0.1:{first.port('ROOST_HTTP_PORT')}/v1/completions",
+            json={"model": "remote", "prompt": "Hi", "max_tokens": 4},
+            headers={"authorization": f"Bearer {(certs / 'client.token').read_text().strip()}"},
+            verify=ssl.create_default_context(cafile=certs / "authority.pem"),
+            timeout=HANG_TIMEOUT_S,
+            trust_env=False,
+        )
+        return response.headers["x-roost-worker"] if response.is_success else None
+
+    try:
+        second.compose("create", deadline_s=BUILD_DEADLINE_S)
+        settings["ROOST_ADVERTISE_HOST"] = address_of_host(f"{second.project}_default")
+        second.start()
+        assert eventually(worker_that_answers, what="the second machine's model") == "second"
+        first.execute("load", MODEL, "--worker", "second")
+        eventually(lambda: first.value('up{job="roost-worker", instance="second"}') or None, what="its metrics")
+        assert "worker_started" in second.compose("logs", "worker-1")
+
+        first.execute("join-token", "revoke", line.split()[-1], service="enrolment")
+        second.compose("rm", "--stop", "--force")
+        second.start()
+        assert eventually(worker_that_answers, what="a restart without a valid token") == "second"
+    except AssertionError as failure:
+        failure.add_note(second.logs())
+        raise
+    finally:
+        second.remove()

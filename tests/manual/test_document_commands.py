@@ -23,8 +23,8 @@ from unique_ports import free_port, free_ports
 
 pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("document commands")]
 ROOT = Path(__file__).parents[2]
-# By test_clients.py, test_join_in_namespaces.py, test_documents.py, test_upgrading.py and test_guides.py.
-TESTED_ELSEWHERE = ("clients.md", "cluster.md", "quickstart.md", "upgrading.md", "models.md", "http-api.md")
+# By test_clients.py, test_join_in_namespaces.py, test_documents.py, test_upgrading.py, test_guides.py and tests/containers.
+TESTED_ELSEWHERE = ("clients.md", "cluster.md", "quickstart.md", "upgrading.md", "models.md", "http-api.md", "compose.md")
 DOCUMENTS = sorted(path for path in (ROOT / "docs").glob("*.md") if path.name not in TESTED_ELSEWHERE)
 SHELL_LANGUAGES = ("", "sh", "bash", "console")
 FIRST_WORDS = ("roost", ".venv/bin/roost", "grpcurl", "docker", "make", "export", "curl", "helm", "kubectl")
@@ -52,20 +52,14 @@ SKIPPED = {
     "roost database backup move.backup --offline": POSTGRESQL,
     "roost database restore move.backup --database postgresql://roost:PASSWORD@HOST/roost --yes": POSTGRESQL,
     "roost init --database postgresql://roost:PASSWORD@HOST/roost": POSTGRESQL,
-    "docker compose --profile observe up --build --detach --wait": DOCKER,
-    "docker compose up --detach --no-recreate --scale worker=5": DOCKER,
-    "docker compose build": DOCKER,
-    "docker compose -f docker-compose.yml -f examples/own-models.compose.yml up --detach --wait": DOCKER,
     "docker compose -f docker-compose.yml -f docker-compose.gpu.yml up --build --detach --wait": DOCKER,
     "roost doctor --gpu": GPU,
     "roost doctor --gpu --models models.toml --model chat": GPU,
     "roost serve examples/gpu.toml": GPU,
-    "docker compose --profile load up --detach load": DOCKER,
-    "docker compose --profile observe --profile load down": DOCKER,
     "docker compose -f docker-compose.secure.yml up --build --detach --wait": DOCKER,
     "docker compose -f docker-compose.secure.yml cp certificates:/issued/user/. certs": DOCKER,
     "export ROOST_TLS_AUTHORITY=certs/authority.pem ROOST_TLS_CERTIFICATE=certs/client.pem ROOST_TLS_KEY=certs/client.key": DOCKER,
-    'roost generate smollm2-135m "Once upon a time" --max-tokens 8': SECURED,
+    'roost generate smollm2-135m-instruct "Once upon a time" --max-tokens 8': SECURED,
     "docker build --build-arg SERVICE=coordinator --tag roost-coordinator .": DOCKER,
     "docker build --build-arg SERVICE=worker --build-arg EXTRAS=llamacpp --tag roost-worker .": DOCKER,
     "docker build --build-arg SERVICE=gossip --tag roost-gossip .": DOCKER,
@@ -80,11 +74,11 @@ SKIPPED = {
     "roost worker --coordinator-host gpu-0 --further-coordinators gpu-1:9000,gpu-2:9000": REPLICATED,
     "kubectl apply --kustomize deploy/kubernetes/overlays/one-machine": KUBERNETES,
     "grpcurl -plaintext 127.0.0.1:9000 list": "needs grpcurl: test_reflection makes the same calls",
-    'grpcurl -plaintext -d \'{"request_id": "r1", "model_required": "smollm2-135m", "priority": 5}\' 127.0.0.1:9000 '
+    'grpcurl -plaintext -d \'{"request_id": "r1", "model_required": "smollm2-135m-instruct", "priority": 5}\' 127.0.0.1:9000 '
     "roost.v1.Scheduler/Schedule": "as above",
-    "roost load smollm2-135m --tls-certificate certs/operator.pem --tls-key certs/operator.key "
+    "roost load smollm2-135m-instruct --tls-certificate certs/operator.pem --tls-key certs/operator.key "
     "--tls-authority certs/authority.pem": SECURED,
-    "roost load smollm2-135m --tls-authority certs/authority.pem --token-file ada.token": SECURED,
+    "roost load smollm2-135m-instruct --tls-authority certs/authority.pem --token-file ada.token": SECURED,
     "roost capacity --since 7d --try workers=+1 --try memory=2x,traffic=2x --plot capacity.png": RECORDED,
     "roost capacity --export trace.csv": RECORDED,
     "roost experiment all": "takes minutes",

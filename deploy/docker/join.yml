@@ -1,0 +1,72 @@
+# The overrides that docker-compose.join.yml applies to docker-compose.yml: `roost join` runs worker-1, and nothing else runs.
+
+x-off: &off
+  profiles: !override [first-machine]
+
+services:
+  join: # gets the certificate, so that the worker and its model servers never see the token
+    image: roost-join:${ROOST_TAG:-0.5.0}
+    build:
+      context: .
+      args: {SERVICE: client, EXTRAS: worker}
+    entrypoint: [sh, /join.sh]
+    environment:
+      ROOST_JOIN:
+      ROOST_NODE_DIR: &folder /var/lib/roost/state/node
+      NAME: ${ROOST_NODE_ID:-${ROOST_ADVERTISE_HOST:-}}
+      ADDRESS: ${ROOST_ADVERTISE_HOST:?set it in .env to the address at which the cluster reaches this machine}:${ROOST_WORKER_1_PORT:-8001}
+      ALIAS: &alias ${ROOST_ADVERTISE_HOST:-}.roost.internal # for the health check, because the certificate has no loopback name
+    volumes: ["./deploy/docker/join.sh:/join.sh:ro", "node:/var/lib/roost/state"]
+    restart: "no"
+    pull_policy: never
+    read_only: true
+    cap_drop: [ALL]
+    security_opt: ["no-new-privileges:true"]
+    tmpfs: ["/tmp:size=16m,mode=1777"]
+    logging: {driver: json-file, options: {max-size: 10m, max-file: "3"}}
+    mem_limit: 512m
+    cpus: 1.0
+    pids_limit: 128
+
+  worker-1:
+    entrypoint: [roost, join]
+    command: !reset null
+    environment: !override
+      ROOST_NODE_DIR: *folder
+      ROOST_PEER_NETWORK: "false" # the first machine's service names mean nothing here
+      ROOST_TLS_AUTHORITY: /var/lib/roost/state/node/authority.pem
+      ROOST_TLS_CERTIFICATE: /var/lib/roost/state/node/worker.pem
+      ROOST_TLS_KEY: /var/lib/roost/state/node/node.key
+      ROOST_WORKER_KEEP_CONVERSATIONS:
+      ROOST_WORKER_LOG_FILE: /proc/1/fd/2
+      ROOST_WORKER_MEMORY:
+      ROOST_WORKER_METRICS_TLS: "true"
+      ROOST_WORKER_MODELS: ${ROOST_CATALOGUE:-/etc/models.toml}
+      ROOST_WORKER_MODEL_FOLDERS: /my-models
+      HF_ENDPOINT:
+      HF_TOKEN:
+    networks: {default: {aliases: [*alias]}}
+    ports: !override ["${ROOST_WORKER_1_PORT:-8001}:8001", "${ROOST_JOIN_METRICS_PORT:-9101}:9101"] # gRPC and metrics; both need a certificate
+    healthcheck: {test: [CMD, python, -m, roost.service.healthcheck, "${ROOST_ADVERTISE_HOST:-}.roost.internal:8001"]}
+    volumes: ["node:/var/lib/roost/state"]
+    depends_on: !override
+      join: {condition: service_completed_successfully}
+
+  prepare-models: *off
+  coordinator: *off
+  worker-2: *off
+  worker-3: *off
+  worker: *off
+  sidecar-1: *off
+  sidecar-2: *off
+  sidecar-3: *off
+  gateway: *off
+  ready: *off
+  gateway-metrics: *off
+  prometheus: *off
+  grafana: *off
+  alertmanager: *off
+  load: *off
+
+volumes:
+  node:

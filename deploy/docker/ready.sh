@@ -1,0 +1,38 @@
+#!/bin/sh
+# Prints the cluster's addresses. Compose starts it once a request can be answered.
+set -eu
+scheme=${SCHEME:-http}
+host=${ROOST_LISTEN:-127.0.0.1}
+note=""
+if [ "$host" = 0.0.0.0 ]; then
+  host=127.0.0.1
+  note=", and this machine's other addresses"
+fi
+
+cat <<END
+Roost is ready.
+  OpenAI API  $scheme://$host:${ROOST_HTTP_PORT:-8080}/v1$note
+  gRPC        $host:${ROOST_GRPC_PORT:-9080}$note
+  Console     $scheme://127.0.0.1:${ROOST_GATEWAY_CONSOLE_PORT:-9180}/console/
+  Grafana     http://127.0.0.1:${ROOST_GRAFANA_PORT:-3000}
+  Prometheus  http://127.0.0.1:${ROOST_PROMETHEUS_PORT:-9090}
+  Models      docker compose exec gateway roost models
+END
+
+case $(echo "$KEYS" | tr '[:upper:]' '[:lower:]') in
+"" | 0 | f | false | n | no | off)
+  [ "${ROOST_LISTEN:-127.0.0.1}" = 127.0.0.1 ] || echo "Warning: ROOST_REQUIRE_KEYS is off, so other machines need no key."
+  ;;
+*)
+  if [ -n "${HAS_DATABASE-true}" ]; then
+    echo "Callers need a key: docker compose exec gateway roost api-keys create NAME"
+  else
+    echo "Warning: callers need a key, but this cluster has no database to make one in. See docs/compose.md."
+  fi
+  ;;
+esac
+
+# `up --wait` takes a container that exits for a failure.
+trap 'exit 0' TERM
+sleep infinity &
+wait
