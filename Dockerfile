@@ -69,6 +69,10 @@ RUN tools/bin/uv pip install --quiet --python /opt/roost/bin/python --no-cache -
 FROM python:3.13-slim-trixie AS runtime
 RUN groupadd --gid 10001 roost && useradd --uid 10001 --gid roost --no-create-home --home-dir /tmp --shell /usr/sbin/nologin roost && \
     install --directory --owner roost --group roost /var/lib/roost/models /var/lib/roost/state
+# The Compose cluster's files are copied, because a clone's own may not be readable by the user roost.
+COPY deploy/docker/models.toml /catalogue/
+COPY deploy/docker/certificates.sh deploy/docker/join.sh deploy/docker/ready.sh /scripts/
+RUN chmod -R a+rX /catalogue /scripts
 COPY --from=builder /opt/roost /opt/roost
 ENV PATH=/opt/roost/bin:$PATH \
     PYTHONDONTWRITEBYTECODE=1 \

@@ -9,7 +9,7 @@
 x-catalogue: &catalogue
   type: bind
   source: ${ROOST_GPU_MODELS:-./examples/gpu.toml}
-  target: /etc/models.toml
+  target: /catalogue/models.toml
   read_only: true
   bind: {create_host_path: false}
 
@@ -39,6 +39,9 @@ services:
   sidecar-1:
     environment: {ROOST_GOSSIP_SEEDS: "sidecar-1:7946"}
     volumes: [*catalogue]
+
+  ready:
+    environment: {HAS_BUILTIN_MODEL: ""}
 
   prometheus:
     volumes: ["./deploy/docker/workers/targets-1.yml:/etc/workers.yml:ro"]

@@ -18,8 +18,7 @@ x-hardened: &hardened
 x-roost: &roost {<<: *hardened, pull_policy: never}
 x-build: &build {COMPILED: "${ROOST_COMPILED:-false}", REVISION: "${ROOST_REVISION:-}"}
 x-folder: &folder {type: bind, source: "${ROOST_MODELS_FOLDER:-./my-models}", target: /my-models, read_only: true, bind: {create_host_path: false}}
-x-catalogue: &catalogue ./deploy/docker/models.toml:/etc/models.toml:ro
-x-models: &models ${ROOST_CATALOGUE:-/etc/models.toml}
+x-models: &models ${ROOST_CATALOGUE:-/catalogue/models.toml} # the images have deploy/docker/models.toml there
 x-healthy: &healthy {condition: service_healthy}
 
 x-cli: &cli # for `docker compose exec SERVICE roost ...`
@@ -44,7 +43,7 @@ x-worker: &worker
   image: &worker-image roost-worker:${ROOST_TAG:-0.5.0}
   command: ${ROOST_WORKER_CPUS:+--local-workers=1} # a container's own CPU limit is not divided
   depends_on: {coordinator: *healthy}
-  volumes: ["models:/var/lib/roost/models", *catalogue, *folder]
+  volumes: ["models:/var/lib/roost/models", *folder]
   init: true # reaps the children of killed engine processes
   stop_grace_period: 340s # 30 s to drain, up to 300 s with --keep-conversations, and time to exit
   mem_limit: ${ROOST_WORKER_LIMIT:-0}
@@ -54,7 +53,7 @@ x-worker: &worker
 x-sidecar: &sidecar
   <<: *roost
   image: roost-gossip:${ROOST_TAG:-0.5.0}
-  volumes: [*catalogue, *folder]
+  volumes: [*folder]
 
 x-sidecar-environment: &sidecar-environment
   ROOST_GOSSIP_INSECURE: "true" # trusts this private network and this machine; see docs/security.md
@@ -87,7 +86,7 @@ services:
       ROOST_COORDINATOR_DATABASE: ${ROOST_DATABASE:-/var/lib/roost/state/roost.db} # or a postgresql:// URL
       ROOST_COORDINATOR_MODELS: *models
       ROOST_COORDINATOR_STATE_DIR: /var/lib/roost/state
-    volumes: ["database:/var/lib/roost/state", *catalogue, *folder]
+    volumes: ["database:/var/lib/roost/state", *folder]
 
   worker-1:
     <<: *worker
@@ -200,9 +199,9 @@ services:
   ready: # prints the addresses
     <<: *roost
     image: *gateway-image
-    entrypoint: [sh, /ready.sh]
+    entrypoint: [sh, /scripts/ready.sh]
     environment: {KEYS: *keys, ROOST_LISTEN, ROOST_HTTP_PORT, ROOST_GRPC_PORT, ROOST_GATEWAY_CONSOLE_PORT, ROOST_GRAFANA_PORT, ROOST_PROMETHEUS_PORT}
-    volumes: ["./deploy/docker/ready.sh:/ready.sh:ro"]
+    volumes: ["models:/var/lib/roost/models:ro"]
     healthcheck: {test: [CMD, "true"]}
     init: true
     depends_on:
@@ -261,6 +260,7 @@ services:
       - ./deploy/grafana/dashboards:/etc/grafana/dashboards:ro
       - grafana:/var/lib/grafana
     healthcheck: {<<: *check, test: [CMD, wget, -q, --spider, "http://127.0.0.1:3000/api/health"]}
+    depends_on: {prometheus: *healthy}
     stop_grace_period: 20s
     mem_limit: 1g
 

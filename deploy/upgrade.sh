@@ -11,6 +11,17 @@ is_running() {
   docker compose ps --services | grep -x "$1" >/dev/null
 }
 
+is_defined() {
+  docker compose config --services | grep -x "$1" >/dev/null
+}
+
+up_if_running() {
+  local service
+  for service in "$@"; do
+    if is_running "$service"; then up "$service"; fi
+  done
+}
+
 remove() {
   docker stop "$@" >/dev/null
   docker rm "$@" >/dev/null
@@ -47,16 +58,39 @@ wait_until_started() {
   exit 1
 }
 
-for service in coordinator coordinator-2 coordinator-3 enrolment sidecar-1 sidecar-2 sidecar-3 worker-1 worker-2 worker-3; do
-  if is_running "$service"; then up "$service"; fi
+# A cluster that was started with -f must not be replaced by the default one, which has no TLS.
+use_files_of_running_cluster() {
+  local container label=com.docker.compose.project
+  container=$(docker compose ps --quiet worker-1)
+  [ -n "$container" ] || { echo "No cluster is running. For a joined machine, set COMPOSE_FILE=docker-compose.join.yml." >&2; exit 1; }
+  if ! [ "$(docker inspect --format "{{index .Config.Labels \"$label.working_dir\"}}" "$container")" -ef . ]; then
+    echo "The cluster was started in another folder. Set COMPOSE_FILE to its files, such as docker-compose.yml." >&2
+    exit 1
+  fi
+  COMPOSE_FILE=$(docker inspect --format "{{index .Config.Labels \"$label.config_files\"}}" "$container")
+  export COMPOSE_FILE COMPOSE_PATH_SEPARATOR=,
+}
+
+[ -n "${COMPOSE_FILE:-}" ] || use_files_of_running_cluster
+if is_defined certificates; then docker compose up --no-deps --exit-code-from certificates certificates; fi
+up_if_running coordinator coordinator-2 coordinator-3 enrolment renewal
+for number in 1 2 3; do
+  if is_running "pod-$number" && is_running "worker-$number"; then
+    docker compose stop "worker-$number" "sidecar-$number" # they need the pod's network to drain
+    up "pod-$number" "sidecar-$number" "worker-$number"
+  else
+    up_if_running "sidecar-$number"
+  fi
 done
+up_if_running worker-1 worker-2 worker-3
 if is_running worker; then replace_extra_workers; fi
 if is_running gateway-pod; then
   replace_shared_gateways
-elif docker compose config --services | grep -x gateway-pod >/dev/null; then
+elif is_defined gateway-pod; then
   docker compose rm --stop --force gateway # up to 0.4.0, the gateways held the pod's ports on the host
   up gateway-pod gateway
-elif is_running gateway; then
-  up gateway
+else
+  up_if_running gateway
 fi
 if is_running prometheus; then up gateway-metrics prometheus; fi
+up_if_running grafana

@@ -7,7 +7,7 @@
 x-catalogue: &catalogue
   type: bind
   source: ${ROOST_GPU_MODELS:-./examples/gpu-vllm.toml}
-  target: /etc/models.toml
+  target: /catalogue/models.toml
   read_only: true
   bind: {create_host_path: false}
 

@@ -6,7 +6,8 @@
 x-worker: &worker
   environment:
     ROOST_WORKER_MODELS: /my-models/models.toml
-    ROOST_WORKER_MEMORY: ${ROOST_WORKER_MEMORY:-${ROOST_WORKERS:+1/}${ROOST_WORKERS:-4GB}} # 4GB unless either variable is set
+    # Without ROOST_WORKER_MEMORY, this is the share "1/N" if ROOST_WORKERS is N, and otherwise 4GB.
+    ROOST_WORKER_MEMORY: ${ROOST_WORKER_MEMORY:-${ROOST_WORKERS:+1/}${ROOST_WORKERS:-4GB}}
 
 x-sidecar: &sidecar
   environment: {ROOST_GOSSIP_MODELS: /my-models/models.toml}
@@ -17,6 +18,11 @@ services:
 
   coordinator:
     environment: {ROOST_COORDINATOR_MODELS: /my-models/models.toml}
+    volumes: # for the replicated cluster's other coordinators, which have this one's mounts
+      - {type: bind, source: "${ROOST_MODELS_FOLDER:-./my-models}", target: /catalogue, read_only: true, bind: {create_host_path: false}}
+
+  ready:
+    environment: {HAS_BUILTIN_MODEL: ""}
 
   worker-1: *worker
   worker-2: *worker

@@ -14,7 +14,7 @@ fi
 [ -n "${REGISTRY:-}" ] || mkdir -p dist
 for service in coordinator gateway gossip worker client; do
   extras='' output="type=oci,dest=dist/roost-$service-$version.oci.tar"
-  [ "$service" != worker ] || extras=llamacpp
+  case $service in worker) extras=cli,llamacpp ;; coordinator | gateway) extras=cli ;; esac # as in docker-compose.yml
   case $service in coordinator | gateway | gossip) compiled=true ;; *) compiled=false ;; esac
   [ -z "${REGISTRY:-}" ] || output=type=registry
   docker buildx build --platform "${PLATFORMS:-linux/amd64,linux/arm64}" --output "$output" \

@@ -13,7 +13,10 @@ hand_over() { # VOLUME FILE AS; replaces the file atomically, because a service 
 }
 
 sign() { # VOLUME ROLE NAME [HOST]; a server also gets the name at which other machines reach it
-  pem=$(roost certs add "$authority" "$2" "$3" ${4:+--host "$4" ${ROOST_ADVERTISE_HOST:+--host "$ROOST_ADVERTISE_HOST"}})
+  hosts=${4:+--host=$4}
+  [ -z "$hosts" ] || [ -z "${ROOST_ADVERTISE_HOST:-}" ] || hosts="$hosts --host=$ROOST_ADVERTISE_HOST"
+  # shellcheck disable=SC2086  # split into one flag per host
+  pem=$(roost certs add "$authority" "$2" "$3" $hosts)
   name=$(basename "$pem" .pem)
   hand_over "$1" authority.pem authority.pem
   hand_over "$1" "$name.key" own.key

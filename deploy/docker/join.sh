@@ -3,17 +3,23 @@
 set -euf
 line=${ROOST_JOIN:-}
 stamp=$ROOST_NODE_DIR/compose-settings
-settings="1 $(echo "$line $NAME $ADDRESS" | sha256sum)" # the stamp's version comes first
+identity="1 $NAME $ADDRESS" # the stamp's version comes first
+digest=$(echo "$line" | sha256sum)
 
-if [ -s "$stamp" ] && { [ -z "$line" ] || [ "$(cat "$stamp")" = "$settings" ]; }; then
-  set --
-else
-  # shellcheck disable=SC2086  # split into the address and the token
-  set -- ${line#roost join}
-  if [ $# -ne 2 ]; then
-    echo "Set ROOST_JOIN in .env to the line that 'roost join-token create' prints on the first machine." >&2
-    exit 2
-  fi
+fail() {
+  echo "$1" >&2
+  exit 2
+}
+
+if grep -qsxF "$identity" "$stamp" && { [ -z "$line" ] || grep -qxF "$digest" "$stamp"; }; then
+  echo "This machine has already joined, as $NAME."
+  exit
+fi
+# shellcheck disable=SC2086  # split into the address and the token
+set -- ${line#roost join}
+[ $# -eq 2 ] || fail "Set ROOST_JOIN in .env to the line that 'roost join-token create' prints on the first machine."
+if [ -e "$stamp" ] && ! flock --nonblock "$ROOST_NODE_DIR/running.lock" true; then
+  fail "To join with other settings, first stop the worker: docker compose -f docker-compose.join.yml down"
 fi
 roost join "$@" --no-start --node-id "$NAME" --advertise "$ADDRESS" --advertise "$ALIAS"
-[ $# -eq 0 ] || echo "$settings" >"$stamp"
+printf '%s\n' "$identity" "$digest" >"$stamp"

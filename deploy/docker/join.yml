@@ -9,14 +9,14 @@ services:
     build:
       context: .
       args: {SERVICE: client, EXTRAS: worker}
-    entrypoint: [sh, /join.sh]
+    entrypoint: [sh, /scripts/join.sh]
     environment:
       ROOST_JOIN:
       ROOST_NODE_DIR: &folder /var/lib/roost/state/node
       NAME: ${ROOST_NODE_ID:-${ROOST_ADVERTISE_HOST:-}}
       ADDRESS: ${ROOST_ADVERTISE_HOST:?set it in .env to the address at which the cluster reaches this machine}:${ROOST_WORKER_1_PORT:-8001}
       ALIAS: &alias ${ROOST_ADVERTISE_HOST:-}.roost.internal # for the health check, because the certificate has no loopback name
-    volumes: ["./deploy/docker/join.sh:/join.sh:ro", "node:/var/lib/roost/state"]
+    volumes: ["node:/var/lib/roost/state"]
     restart: "no"
     pull_policy: never
     read_only: true
@@ -41,7 +41,7 @@ services:
       ROOST_WORKER_LOG_FILE: /proc/1/fd/2
       ROOST_WORKER_MEMORY:
       ROOST_WORKER_METRICS_TLS: "true"
-      ROOST_WORKER_MODELS: ${ROOST_CATALOGUE:-/etc/models.toml}
+      ROOST_WORKER_MODELS: ${ROOST_CATALOGUE:-/catalogue/models.toml}
       ROOST_WORKER_MODEL_FOLDERS: /my-models
       HF_ENDPOINT:
       HF_TOKEN:

@@ -1,5 +1,5 @@
 #!/bin/sh
-# Prints the cluster's addresses. Compose starts it once a request can be answered.
+# Prints the cluster's addresses. Compose starts it once the gateway and a worker are healthy, and the download has ended.
 set -eu
 scheme=${SCHEME:-http}
 host=${ROOST_LISTEN:-127.0.0.1}
@@ -19,6 +19,10 @@ Roost is ready.
   Models      docker compose exec gateway roost models
 END
 
+if [ -n "${HAS_BUILTIN_MODEL-true}" ] && ! ls "$ROOST_MODELS_DIR"/fetched-*/SmolLM2-135M-Instruct.gguf >/dev/null 2>&1; then
+  echo "Warning: the built-in model could not be downloaded, so only your own will answer. See: docker compose logs prepare-models"
+fi
+
 case $(echo "$KEYS" | tr '[:upper:]' '[:lower:]') in
 "" | 0 | f | false | n | no | off)
   [ "${ROOST_LISTEN:-127.0.0.1}" = 127.0.0.1 ] || echo "Warning: ROOST_REQUIRE_KEYS is off, so other machines need no key."
@@ -32,7 +36,7 @@ case $(echo "$KEYS" | tr '[:upper:]' '[:lower:]') in
   ;;
 esac
 
-# `up --wait` takes a container that exits for a failure.
+# `up --wait` treats an exited container as a failure.
 trap 'exit 0' TERM
 sleep infinity &
 wait

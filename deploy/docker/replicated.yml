@@ -42,14 +42,11 @@ x-coordinator: &coordinator
     ROOST_COORDINATOR_INSECURE: "true" # trusts this private network and this machine; see docs/security.md
     ROOST_COORDINATOR_ETCD: etcd-1:2379,etcd-2:2379,etcd-3:2379
     ROOST_COORDINATOR_DATABASE: ${ROOST_DATABASE:-} # a postgresql:// URL; without one, models and keys cannot be added through the API
-    ROOST_COORDINATOR_MODELS: ${ROOST_CATALOGUE:-/etc/models.toml}
+    ROOST_COORDINATOR_MODELS: ${ROOST_CATALOGUE:-/catalogue/models.toml}
     ROOST_COORDINATOR_STATE_DIR: /var/lib/roost/state
     ROOST_COORDINATOR: &cluster roost://coordinator:9000,coordinator-2:9000,coordinator-3:9000/sidecar-1:7846,sidecar-${ROOST_WORKERS:-3}:7846
     ROOST_PEER_NETWORK: "true"
-  volumes:
-    - database:/var/lib/roost/state # uploaded model files
-    - ./deploy/docker/models.toml:/etc/models.toml:ro
-    - {type: bind, source: "${ROOST_MODELS_FOLDER:-./my-models}", target: /my-models, read_only: true, bind: {create_host_path: false}}
+  volumes_from: [coordinator] # the uploads, the folder of models and any catalogue
   depends_on: &etcd-first
     etcd-1: {condition: service_healthy}
     etcd-2: {condition: service_healthy}

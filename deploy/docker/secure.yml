@@ -50,7 +50,7 @@ services:
       ROOST_TLS_AUTHORITY: /certs/authority.pem
       ROOST_TLS_CERTIFICATE: /certs/operator.pem
       ROOST_TLS_KEY: /certs/operator.key
-    volumes: ["user-certs:/certs:ro"]
+    volumes: ["user-certs:/certs:ro", "database:/var/lib/roost/state"]
 
   certificates:
     <<: *command
@@ -58,12 +58,11 @@ services:
       context: .
       tags: ["roost-client:${ROOST_TAG:-local}"]
       args: {SERVICE: client}
-    entrypoint: [sh, /certificates.sh]
+    entrypoint: [sh, /scripts/certificates.sh]
     command: []
     environment: [ROOST_ADVERTISE_HOST]
     network_mode: none
     volumes:
-      - ./deploy/docker/certificates.sh:/certificates.sh:ro
       - authority:/issued/authority
       - user-certs:/issued/user
       - coordinator-certs:/issued/coordinator

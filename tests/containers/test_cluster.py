@@ -79,7 +79,7 @@ def test_a_file_that_is_added_to_the_folder_is_served_and_commands_in_the_contai
     with pytest.raises(AssertionError, match="exec worker-1"):
         stack.execute("models", "files")
     with pytest.raises(AssertionError, match="Read-only"):
-        stack.compose("exec", "worker-1", "touch", "/my-models/later.gguf")
+        stack.compose("exec", "worker-1", "touch", "/my-models/new.gguf")
 
 
 def test_only_the_host_manages_the_cluster_in_the_console(stack: Stack) -> None:
@@ -208,9 +208,9 @@ def test_with_a_migration_a_crash_and_load_every_panel_and_rule_has_data_and_not
     eventually(shows_migration_pause, what="the migration pause")  # killing the worker would reset this metric
     eventually(survives_a_crash, what="a stream that survives a crash")
     with load_on(stack, rate=1):
-        rejected = stack.roost("schedule", "--reserve", "smollm2-136m")  # gives the rejections panel data
+        rejected = stack.roost("schedule", "--reserve", "oown")  # gives the rejections panel data
         assert rejected.returncode != 0
-        assert MODEL in rejected.stderr, "the error suggests similar names"
+        assert f" {OWN_MODEL}" in rejected.stderr, "the error suggests similar names"
         try:
             eventually(all_have_data, what="data for every panel and rule")
         except AssertionError as failure:

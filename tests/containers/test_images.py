@@ -83,3 +83,7 @@ def test_the_client_image_is_the_command(stack: Stack) -> None:
 def test_images_are_not_compiled_by_default(stack: Stack) -> None:
     files = in_image(stack, "roost-coordinator", "find", "/opt/roost", "-path", "*/site-packages/roost/*", "-type", "f")
     assert {name.rpartition(".")[2] for name in files.split()} & {"py", "so"} == {"py"}
+
+
+def test_the_announcement_points_to_a_failed_download(stack: Stack) -> None:
+    assert "prepare-models" in in_image(stack, "roost-gateway", "sh", "-c", "sed /^trap/q /scripts/ready.sh | KEYS= sh")

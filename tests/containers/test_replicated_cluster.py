@@ -48,6 +48,8 @@ def test_images_are_upgraded_under_load_and_nothing_fails(replicated_stack: Stac
     replicated_stack.compose("build", "--quiet", settings={"ROOST_REVISION": "next"}, deadline_s=BUILD_DEADLINE_S)
     listing = ("ps", "--quiet", "gateway", *COORDINATORS, *WORKERS, *SIDECARS)
     before = set(replicated_stack.compose(*listing).split())
+    environment = replicated_stack.environment
+    del environment["COMPOSE_FILE"]  # as after a start with -f
     with load_on(replicated_stack):
-        succeed("deploy/upgrade.sh", environment=replicated_stack.environment, deadline_s=BUILD_DEADLINE_S)
+        succeed("deploy/upgrade.sh", environment=environment, deadline_s=BUILD_DEADLINE_S)
     assert len(set(replicated_stack.compose(*listing).split()) - before) == len(before)

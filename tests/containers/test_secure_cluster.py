@@ -183,6 +183,8 @@ def test_commands_in_the_gateways_container_have_its_rights_and_no_more(secure_s
     with pytest.raises(AssertionError, match="NOT_ALLOWED"):
         secure_stack.execute("database", "backup", "/var/lib/roost/state/backup")
     assert secure_stack.compose("run", "--rm", "operator", "logs", OWN_MODEL)
+    secure_stack.compose("run", "--rm", "operator", "database", "backup", "/var/lib/roost/state/backup")
+    secure_stack.compose("exec", "coordinator", "test", "-s", "/var/lib/roost/state/backup")
 
 
 def address_of_host(network: str) -> str:
@@ -229,6 +231,7 @@ def test_a_second_project_joins_from_its_own_network_and_serves(secure_stack: St
         assert "worker_started" in second.compose("logs", "worker-1")
 
         first.execute("join-token", "revoke", line.split()[-1], service="enrolment")
+        second.start()  # while its worker runs
         second.compose("rm", "--stop", "--force")
         second.start()
         assert eventually(worker_that_answers, what="a restart without a valid token") == "second"

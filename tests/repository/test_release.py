@@ -67,7 +67,8 @@ def test_every_image_is_pushed_for_both_architectures(tmp_path: Path) -> None:
     assert code == 0
     assert set(tags) == {f"example.com/team/roost-{name}:1.2.0" for name in ("coordinator", "gateway", "gossip", "worker", "client")}
     assert all({"linux/amd64,linux/arm64", "type=registry"} <= set(build) for build in builds)
-    assert "EXTRAS=llamacpp" in tags["example.com/team/roost-worker:1.2.0"]
+    assert "EXTRAS=cli,llamacpp" in tags["example.com/team/roost-worker:1.2.0"]
+    assert "EXTRAS=cli" in tags["example.com/team/roost-gateway:1.2.0"]
 
 
 def test_without_buildx_images_are_skipped_but_a_push_fails(tmp_path: Path) -> None:

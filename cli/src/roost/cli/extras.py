@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import importlib.util
-import os
 from collections.abc import Mapping
+from pathlib import Path
 from types import MappingProxyType
 from typing import Final
 
-_COMPOSE_VARIABLE: Final = "ROOST_PEER_NETWORK"  # set in the Compose cluster's containers, which cannot install anything
+_IMAGE_FILE: Final = "/catalogue/models.toml"  # marks Roost's container images, which cannot install anything
 _CONTAINERS: Final = {"worker-1": {"worker", "llamacpp"}, "coordinator": {"coordinator"}}  # and their extras
 
 # Each component is probed by packages that only its extra installs.
@@ -38,7 +38,7 @@ def missing_extras_message(extras: set[str]) -> str:
     from roost.cli.installation import this_installation  # noqa: PLC0415 - would slow down every start
 
     for service, has in _CONTAINERS.items():
-        if extras <= has and os.environ.get(_COMPOSE_VARIABLE):
+        if extras <= has and Path(_IMAGE_FILE).is_file():
             return f"roost: this command needs another container. Under Compose, run:\n  docker compose exec {service} roost ..."
     command = this_installation().command_for_extras(extras)
     return f"roost: missing the extras [{','.join(sorted(extras))}]. To add them, run:\n  {command}"

@@ -127,7 +127,7 @@ class RoostClient:
         self._stream_channels = self._channels if dial_decider is None else ChannelCache(dial_decider, tls=tls)
         self._schedule_streams = ScheduleStreams(self._stream_channels, self._add_sidecars)
         coordinators = self._schedulers.coordinators
-        to_coordinators = ClusterCaller(SchedulerPool(coordinators), self._channels, operator=on_behalf_of) if coordinators else None
+        to_coordinators = ClusterCaller(SchedulerPool(coordinators), self._channels, on_behalf_of=on_behalf_of) if coordinators else None
         self.admin, self.records = AdminClient(to_coordinators, timeout_s), RecordsClient(to_coordinators, timeout_s)
         self._run_times = RunTimes()
         self._known_workers: KnownWorkers[Decision] = KnownWorkers()

@@ -79,7 +79,9 @@ def prepare(argv: Sequence[str]) -> int:
     settings = read_settings(WorkerSettings, given)
     try:
         file = CatalogueFile(settings.models, MODELS_VARIABLE)
-        catalogue = file.catalogue if names else file.own  # the built-in models beside a file's folders are prepared only by name
+        catalogue = file.catalogue if names else file.own
+        if not names and settings.models is not None and file.is_builtin:
+            _print_line(f"Preparing the models of {settings.models}. To prepare a built-in model, give its name.")
         prepare_models(catalogue, names, settings.models_dir.expanduser(), _print_line, settings.allowed_packages)
     except CannotStart as error:
         refuse_to_start([str(error)])

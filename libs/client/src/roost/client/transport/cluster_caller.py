@@ -122,13 +122,17 @@ class TargetUnavailable(Exception):
 class ClusterCaller:
     """Sends each RPC to the first scheduler that responds. Calls `on_failure` when a scheduler fails to respond to a unary RPC.
 
-    `operator` is the default of `on_behalf_of`.
+    `on_behalf_of` is the default for `call`.
     """
 
     def __init__(
-        self, schedulers: SchedulerPool[Target], channels: ChannelCache, on_failure: Callable[[], None] = lambda: None, operator: str = ""
+        self,
+        schedulers: SchedulerPool[Target],
+        channels: ChannelCache,
+        on_failure: Callable[[], None] = lambda: None,
+        on_behalf_of: str = "",
     ) -> None:
-        self._operator = operator
+        self._on_behalf_of = on_behalf_of
         self._on_failure = on_failure
         self._schedulers = schedulers
         self._channels = channels
@@ -150,7 +154,7 @@ class ClusterCaller:
         `on_behalf_of` names the user for whom a gateway makes the call.
         """
         failures: list[Failure] = []
-        metadata = delegation_metadata(on_behalf_of or self._operator)
+        metadata = delegation_metadata(on_behalf_of or self._on_behalf_of)
         deadline = self._now() + timeout_s
         order = self._schedulers.order()
         for position, target in enumerate(order):
