@@ -67,6 +67,11 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
 gc.disable()  # collection creates almost no garbage
 
 
+def pytest_configure(config: pytest.Config) -> None:
+    """Ignore a false warning of Hypothesis. On newer Pythons, `gc.freeze` below hides the owner of its random generator from it."""
+    config.addinivalue_line("filterwarnings", "ignore:It looks like `register_random` was passed:hypothesis.errors.HypothesisWarning")
+
+
 def pytest_collection_finish() -> None:
     """Exclude the collected modules and tests from garbage collection, because they live for the whole run."""
     gc.collect()

@@ -16,7 +16,8 @@ UMASKS = (0o000, 0o022, 0o027, 0o077, 0o777)
 
 
 @pytest.fixture(params=UMASKS, ids=lambda mask: f"{mask:03o}")
-def masked(request: pytest.FixtureRequest) -> Iterator[None]:
+def masked(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[None]:
+    """Set the umask after `tmp_path` is made. Otherwise, only root might be able to enter that folder."""
     before = os.umask(request.param)
     yield
     os.umask(before)
