@@ -33,7 +33,8 @@ def test_the_shipped_catalogue_lists_real_models() -> None:
     catalogue = parse_catalogue(default_catalogue_text(), "models.toml")
     assert catalogue.names == (
         *("gemma-3-270m", "gemma-3-270m-q2_k", "gemma-3-270m-q4_0", "gemma-3-270m-q8_0"),
-        *("smollm2-135m", "smollm2-135m-instruct", "smollm2-135m-q4_0", "smollm2-135m-q4_k_m", "smollm2-135m-q6_k"),
+        *("smollm2-135m", "smollm2-135m-instruct", "smollm2-135m-instruct-q4_0", "smollm2-135m-instruct-q4_k_m"),
+        *("smollm2-135m-q4_0", "smollm2-135m-q4_k_m", "smollm2-135m-q6_k"),
     )
     assert not any(model.is_simulated for model in catalogue)
     assert catalogue.get("gemma-3-270m").size_bytes == 253_113_024
