@@ -22,9 +22,9 @@ jobs:
     runs-on: ${{ matrix.os }}
     timeout-minutes: 60
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v5
         with: {fetch-depth: 0} # the checks of compatibility read earlier releases
-      - uses: actions/setup-python@v5
+      - uses: actions/setup-python@v6
         with: {python-version: "${{ matrix.python }}"}
       # With CI set, the test of leader election fails without etcd.
       - if: matrix.target == 'test' && runner.os == 'Linux'
