@@ -15,7 +15,8 @@ x-hardened: &hardened
   cpus: 1.0
   pids_limit: 256
 
-x-roost: &roost {<<: *hardened, pull_policy: never}
+x-check: &check {interval: 30s, start_period: 120s} # each check takes CPU from the models; a current Docker checks sooner at the start
+x-roost: &roost {<<: *hardened, pull_policy: never, healthcheck: *check}
 x-build: &build {COMPILED: "${ROOST_COMPILED:-false}", REVISION: "${ROOST_REVISION:-}"}
 x-folder: &folder {type: bind, source: "${ROOST_MODELS_FOLDER:-./my-models}", target: /my-models, read_only: true, bind: {create_host_path: false}}
 x-models: &models ${ROOST_CATALOGUE:-/catalogue/models.toml} # the images have deploy/docker/models.toml there
@@ -42,7 +43,7 @@ x-worker: &worker
   <<: *roost
   image: &worker-image roost-worker:${ROOST_TAG:-0.5.0}
   command: ${ROOST_WORKER_CPUS:+--local-workers=1} # a container's own CPU limit is not divided
-  depends_on: {coordinator: *healthy}
+  depends_on: [coordinator]
   volumes: ["models:/var/lib/roost/models", *folder]
   init: true # reaps the children of killed engine processes
   stop_grace_period: 340s # 30 s to drain, up to 300 s with --keep-conversations, and time to exit
@@ -103,7 +104,7 @@ services:
       ROOST_WORKER_PEER_ADDRESS: worker-1:8001
       ROOST_WORKER_METRICS_PORT: 9101
     ports: ["127.0.0.1:${ROOST_WORKER_1_PORT:-8001}:8001"]
-    healthcheck: {test: [CMD, python, -m, roost.service.healthcheck, "127.0.0.1:8001"]}
+    healthcheck: {<<: *check, test: [CMD, python, -m, roost.service.healthcheck, "127.0.0.1:8001"]}
 
   worker-2:
     <<: *worker
@@ -117,7 +118,7 @@ services:
       ROOST_WORKER_PEER_ADDRESS: worker-2:8002
       ROOST_WORKER_METRICS_PORT: 9102
     ports: ["127.0.0.1:${ROOST_WORKER_2_PORT:-8002}:8002"]
-    healthcheck: {test: [CMD, python, -m, roost.service.healthcheck, "127.0.0.1:8002"]}
+    healthcheck: {<<: *check, test: [CMD, python, -m, roost.service.healthcheck, "127.0.0.1:8002"]}
 
   worker-3:
     <<: *worker
@@ -131,7 +132,7 @@ services:
       ROOST_WORKER_PEER_ADDRESS: worker-3:8003
       ROOST_WORKER_METRICS_PORT: 9103
     ports: ["127.0.0.1:${ROOST_WORKER_3_PORT:-8003}:8003"]
-    healthcheck: {test: [CMD, python, -m, roost.service.healthcheck, "127.0.0.1:8003"]}
+    healthcheck: {<<: *check, test: [CMD, python, -m, roost.service.healthcheck, "127.0.0.1:8003"]}
 
   worker: # extra workers, without sidecars: docker compose up --scale worker=5
     <<: *worker
@@ -193,7 +194,7 @@ services:
       ROOST_GATEWAY_STATE_DIR: /var/lib/roost/state
       ROOST_GATEWAY_METRICS_TOKEN_FILE: /var/lib/roost/state/metrics.token
     volumes: ["gateways:/var/lib/roost/state", *folder]
-    depends_on: {coordinator: *healthy}
+    depends_on: [coordinator]
     stop_grace_period: 1210s # covers the gateway's --drain-timeout; it exits as soon as its requests have finished
 
   ready: # prints the addresses
@@ -202,20 +203,21 @@ services:
     entrypoint: [sh, /scripts/ready.sh]
     environment: {KEYS: *keys, ROOST_LISTEN, ROOST_HTTP_PORT, ROOST_GRPC_PORT, ROOST_GATEWAY_CONSOLE_PORT, ROOST_GRAFANA_PORT, ROOST_PROMETHEUS_PORT}
     volumes: ["models:/var/lib/roost/models:ro"]
-    healthcheck: {test: [CMD, "true"]}
+    healthcheck: {disable: true}
     init: true
     depends_on:
       gateway: *healthy
       worker-1: *healthy
+      coordinator: {<<: *healthy, required: false} # the gossip cluster has none
       prepare-models: {condition: service_completed_successfully, required: false} # your own models need no hub
 
   gateway-metrics: # hands the gateway's metrics token to Prometheus, which runs as another user
     <<: *roost
     image: *gateway-image
-    entrypoint: [install, --mode=0644, /gateways/metrics.token, /var/lib/roost/state]
+    entrypoint: [timeout, "600", sh, -c, "until [ -s /gateways/metrics.token ]; do sleep 1; done; install -m 644 /gateways/metrics.token state"]
     volumes: ["gateways:/gateways:ro", "scraping:/var/lib/roost/state"]
     healthcheck: {disable: true}
-    depends_on: {gateway: *healthy}
+    depends_on: [gateway]
     restart: "no"
 
   prometheus:
@@ -234,7 +236,7 @@ services:
       - ./deploy/docker/workers/targets-${ROOST_WORKERS:-3}.yml:/etc/workers.yml:ro
       - scraping:/scraping:ro
       - prometheus:/prometheus
-    healthcheck: &check {test: [CMD, promtool, check, healthy, "--url=http://127.0.0.1:9090"], interval: 5s, start_period: 120s}
+    healthcheck: {<<: *check, test: [CMD, promtool, check, healthy, "--url=http://127.0.0.1:9090"]}
     depends_on: {gateway-metrics: {condition: service_completed_successfully}}
     stop_grace_period: 20s
 
@@ -260,7 +262,7 @@ services:
       - ./deploy/grafana/dashboards:/etc/grafana/dashboards:ro
       - grafana:/var/lib/grafana
     healthcheck: {<<: *check, test: [CMD, wget, -q, --spider, "http://127.0.0.1:3000/api/health"]}
-    depends_on: {prometheus: *healthy}
+    depends_on: [prometheus]
     stop_grace_period: 20s
     mem_limit: 1g
 

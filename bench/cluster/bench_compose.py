@@ -9,12 +9,16 @@ Start both first, with the same model:
 from __future__ import annotations
 
 import argparse
+import subprocess
 import time
+from collections.abc import Iterator
+from contextlib import contextmanager, nullcontext
 from statistics import median
 
 import httpx
 
 TIMEOUT_S = 3600.0
+COMPOSE = ("docker", "compose")
 
 
 def tokens_per_s(url: str, model: str, tokens: int) -> float:
@@ -28,6 +32,16 @@ def tokens_per_s(url: str, model: str, tokens: int) -> float:
     return tokens / elapsed_s
 
 
+@contextmanager
+def cluster_paused() -> Iterator[None]:
+    """Freeze the containers, so that their health checks and scrapes slow down only the cluster's own turns."""
+    subprocess.run([*COMPOSE, "pause"], check=True, capture_output=True)
+    try:
+        yield
+    finally:
+        subprocess.run([*COMPOSE, "unpause"], check=True, capture_output=True)
+
+
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("model")
@@ -37,12 +51,12 @@ def main() -> None:
     parser.add_argument("--rounds", type=int, default=8)
     given = parser.parse_args()
     urls = [given.compose, given.serve]
-    for url in urls:
-        tokens_per_s(url, given.model, 4)  # loads the model
     rates: dict[str, list[float]] = {url: [] for url in urls}
     for _ in range(given.rounds):
         for url in urls:
-            rates[url].append(tokens_per_s(url, given.model, given.tokens))
+            with cluster_paused() if url == given.serve else nullcontext():
+                tokens_per_s(url, given.model, 8)  # loads the model, or lets the cluster recover from its pause
+                rates[url].append(tokens_per_s(url, given.model, given.tokens))
         urls.reverse()
     compose, serve = rates[given.compose], rates[given.serve]
     ratios = [ours / theirs for ours, theirs in zip(compose, serve, strict=True)]

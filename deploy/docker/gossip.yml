@@ -18,7 +18,7 @@ x-pod: &pod
   pull_policy: never # built by sidecar-1
   entrypoint: [sleep, infinity]
   init: true
-  healthcheck: {test: ["CMD", "true"], interval: 5s} # `up --wait` checks every service
+  healthcheck: {disable: true}
   restart: unless-stopped
   stop_grace_period: 5s
   mem_limit: 16m
@@ -79,7 +79,7 @@ services:
     environment: *worker-environment
     depends_on: !override
       pod-1: {condition: service_started}
-      sidecar-1: {condition: service_healthy}
+      sidecar-1: {condition: service_started}
 
   worker-2:
     network_mode: service:pod-2
@@ -87,7 +87,7 @@ services:
     environment: *worker-environment
     depends_on: !override
       pod-2: {condition: service_started}
-      sidecar-2: {condition: service_healthy}
+      sidecar-2: {condition: service_started}
 
   worker-3:
     network_mode: service:pod-3
@@ -95,14 +95,14 @@ services:
     environment: *worker-environment
     depends_on: !override
       pod-3: {condition: service_started}
-      sidecar-3: {condition: service_healthy}
+      sidecar-3: {condition: service_started}
 
   gateway:
     environment:
       <<: *cli
       ROOST_GATEWAY_CLUSTER: roost:///sidecar-1:7846,sidecar-2:7846,sidecar-3:7846
     depends_on: !override
-      sidecar-1: {condition: service_healthy}
+      sidecar-1: {condition: service_started}
 
   ready:
     environment: {HAS_DATABASE: ""}

@@ -46,6 +46,7 @@ x-coordinator: &coordinator
     ROOST_COORDINATOR_STATE_DIR: /var/lib/roost/state
     ROOST_COORDINATOR: &cluster roost://coordinator:9000,coordinator-2:9000,coordinator-3:9000/sidecar-1:7846,sidecar-${ROOST_WORKERS:-3}:7846
     ROOST_PEER_NETWORK: "true"
+  healthcheck: {interval: 30s}
   volumes_from: [coordinator] # the uploads, the folder of models and any catalogue
   depends_on: &etcd-first
     etcd-1: {condition: service_healthy}
@@ -121,7 +122,7 @@ services:
       - ${ROOST_LISTEN:-127.0.0.1}:${ROOST_GRPC_PORT:-9080}:9080
       - 127.0.0.1:${ROOST_GATEWAY_CONSOLE_PORT:-9180}:9180
       - 127.0.0.1:${ROOST_GATEWAY_2_CONSOLE_PORT:-9181}:9181
-    healthcheck: {test: [CMD, "true"]} # `up --wait` checks every service
+    healthcheck: {disable: true}
     restart: unless-stopped
     mem_limit: 16m
     cpus: 0.1

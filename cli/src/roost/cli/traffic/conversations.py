@@ -7,7 +7,7 @@ the workers have.
 from __future__ import annotations
 
 import json
-from collections import defaultdict, deque
+from collections import Counter, defaultdict, deque
 from collections.abc import AsyncGenerator
 from contextlib import aclosing, suppress
 from typing import Any, Final
@@ -20,7 +20,7 @@ from roost.cluster.values import table
 from roost.cluster.worker_state import CacheResult
 from roost.service.tls import TlsFiles
 
-TURNS: Final = 8  # of one chat
+TURNS: Final = 4  # of one chat
 CHATS_PER_MODEL: Final = 2  # these take turns; concurrent requests start more
 CALL_TIMEOUT_S: Final = 10.0
 # Workers save only conversations of a few hundred tokens or more.
@@ -68,6 +68,8 @@ class ChatCaller:
     def __init__(self, http: httpx.AsyncClient) -> None:
         self._http = http
         self._idle: defaultdict[str, deque[Chat]] = defaultdict(deque)
+        self._running: Counter[str] = Counter()
+        self._to_free: set[str] = set()
 
     async def models(self) -> tuple[str, ...]:
         """Return the gateway's model names. Raises InvalidField if no gateway responds, or ChatFailed."""
@@ -86,6 +88,7 @@ class ChatCaller:
         chat = idle.popleft() if len(idle) >= CHATS_PER_MODEL else [{"role": "system", "content": _SYSTEM_PROMPT}]
         chat.append({"role": "user", "content": prompt})
         text = ""
+        self._running[model] += 1
         try:
             async with aclosing(self._stream(model, chat, max_tokens, timeout_s)) as events:
                 async for event in events:
@@ -94,10 +97,20 @@ class ChatCaller:
                     yield event
         except (httpx.HTTPError, ValueError) as error:
             raise ChatFailed("NO_RESPONSE", str(error)) from error
+        finally:
+            self._running[model] -= 1
         chat.append({"role": "assistant", "content": text})
         if len(chat) < 2 * TURNS:
             idle.append(chat)
+        else:
+            self._to_free.add(model)
+        await self._free_if_idle(model)
+
+    async def _free_if_idle(self, model: str) -> None:
+        """Unload a model whose chat has ended. While other turns run, the next request would cancel that unload."""
+        if model not in self._to_free or self._running[model]:
             return
+        self._to_free.remove(model)
         with suppress(httpx.HTTPError):  # the turn itself has succeeded
             await self._http.post("/api/generate", json={"model": model, "keep_alive": 0})
 
