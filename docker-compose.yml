@@ -203,7 +203,7 @@ services:
     entrypoint: [sh, /scripts/ready.sh]
     environment: {KEYS: *keys, ROOST_LISTEN, ROOST_HTTP_PORT, ROOST_GRPC_PORT, ROOST_GATEWAY_CONSOLE_PORT, ROOST_GRAFANA_PORT, ROOST_PROMETHEUS_PORT}
     volumes: ["models:/var/lib/roost/models:ro"]
-    healthcheck: {disable: true}
+    healthcheck: {test: [CMD, "true"], interval: 15s} # `up --wait` fails for a disabled one
     init: true
     depends_on:
       gateway: *healthy

@@ -18,7 +18,7 @@ x-pod: &pod
   pull_policy: never # built by sidecar-1
   entrypoint: [sleep, infinity]
   init: true
-  healthcheck: {disable: true}
+  healthcheck: {test: [CMD, "true"], interval: 15s} # `up --wait` checks every service
   restart: unless-stopped
   stop_grace_period: 5s
   mem_limit: 16m

@@ -122,7 +122,7 @@ services:
       - ${ROOST_LISTEN:-127.0.0.1}:${ROOST_GRPC_PORT:-9080}:9080
       - 127.0.0.1:${ROOST_GATEWAY_CONSOLE_PORT:-9180}:9180
       - 127.0.0.1:${ROOST_GATEWAY_2_CONSOLE_PORT:-9181}:9181
-    healthcheck: {disable: true}
+    healthcheck: {test: [CMD, "true"], interval: 15s} # `up --wait` checks every service
     restart: unless-stopped
     mem_limit: 16m
     cpus: 0.1

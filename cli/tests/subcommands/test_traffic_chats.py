@@ -48,7 +48,7 @@ async def test_chats_grow_and_the_end_of_one_unloads_its_model(served):
             await asyncio.sleep(0.1)
         with pytest.raises(ChatFailed) as failed:
             await turn(chats, "unknown")
-        assert "MODEL" in failed.value.reason
+        assert "MODEL" in failed.value.api_code
 
 
 async def test_an_address_without_a_gateway_is_an_error():

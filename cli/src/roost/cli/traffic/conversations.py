@@ -14,8 +14,9 @@ from typing import Any, Final
 
 import httpx
 
+from roost.cli.traffic.generator import ChatFailed
 from roost.client.results import Completed, FinishReason, Timings, Token, Usage
-from roost.cluster.errors import InvalidField, RoostError
+from roost.cluster.errors import InvalidField
 from roost.cluster.values import table
 from roost.cluster.worker_state import CacheResult
 from roost.service.tls import TlsFiles
@@ -27,14 +28,6 @@ CALL_TIMEOUT_S: Final = 10.0
 _SYSTEM_PROMPT: Final = " ".join(f"Rule {number}: continue the story in one short sentence." for number in range(1, 25))
 
 Chat = list[dict[str, str]]
-
-
-class ChatFailed(RoostError):
-    """The gateway rejected a request, or did not finish it."""
-
-    def __init__(self, reason: str, message: str) -> None:
-        super().__init__(message)
-        self.reason = reason
 
 
 def http_client(url: str, tls: TlsFiles | None, api_key: str) -> httpx.AsyncClient:

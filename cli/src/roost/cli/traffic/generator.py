@@ -21,6 +21,14 @@ from roost.placement.rng import Rng
 MAX_SAMPLES = 100_000  # TTFT samples kept; later ones are dropped
 
 
+class ChatFailed(RoostError):
+    """A gateway rejected a request, or did not finish it. `api_code` is the code in its error."""
+
+    def __init__(self, api_code: str, message: str) -> None:
+        super().__init__(message)
+        self.api_code = api_code
+
+
 class TrafficTarget(Protocol):
     """A client through which the load generator sends requests, either straight to a cluster or to a gateway."""
 
@@ -149,6 +157,8 @@ class Traffic:
                         self._record_ttft(asyncio.get_running_loop().time() - started)
                     elif isinstance(event, Completed):
                         self._record_completed(event)
+        except ChatFailed as error:
+            self.counts.failed[error.api_code] += 1
         except RoostError as error:
             self.counts.failed[error.reason] += 1
         finally:
