@@ -15,7 +15,7 @@ x-hardened: &hardened
   cpus: 1.0
   pids_limit: 256
 
-x-check: &check {interval: 30s, start_period: 120s} # each check takes CPU from the models; a current Docker checks sooner at the start
+x-check: &check {interval: 30s, start_period: 120s} # each check takes CPU from the models
 x-roost: &roost {<<: *hardened, pull_policy: never, healthcheck: *check}
 x-build: &build {COMPILED: "${ROOST_COMPILED:-false}", REVISION: "${ROOST_REVISION:-}"}
 x-folder: &folder {type: bind, source: "${ROOST_MODELS_FOLDER:-./my-models}", target: /my-models, read_only: true, bind: {create_host_path: false}}
@@ -108,7 +108,7 @@ services:
 
   worker-2:
     <<: *worker
-    extends: &second {file: deploy/docker/workers/1-to-3.yml, service: "worker-2-of-${ROOST_WORKERS:-3}"}
+    extends: &second {file: deploy/docker/workers/1-to-3.yml, service: "worker-2-if-ROOST_WORKERS-is-${ROOST_WORKERS:-3}"}
     environment:
       <<: *worker-environment
       ROOST_WORKER_NODE_ID: worker-2
@@ -122,7 +122,7 @@ services:
 
   worker-3:
     <<: *worker
-    extends: &third {file: deploy/docker/workers/1-to-3.yml, service: "worker-3-of-${ROOST_WORKERS:-3}"}
+    extends: &third {file: deploy/docker/workers/1-to-3.yml, service: "worker-3-if-ROOST_WORKERS-is-${ROOST_WORKERS:-3}"}
     environment:
       <<: *worker-environment
       ROOST_WORKER_NODE_ID: worker-3
@@ -142,6 +142,7 @@ services:
 
   sidecar-1:
     <<: *sidecar
+    extends: {<<: *second, service: "sidecar-1-if-ROOST_WORKERS-is-${ROOST_WORKERS:-3}"}
     build:
       context: .
       tags: ["roost-gossip:${ROOST_TAG:-local}"]
@@ -280,7 +281,7 @@ services:
       - alertmanager:/alertmanager
     healthcheck: {<<: *check, test: [CMD, amtool, "--alertmanager.url=http://127.0.0.1:9093", config, show]}
 
-  load: # conversations and model swaps, for the dashboards: docker compose --profile load up load
+  load: # conversations and model swaps, for the dashboards: docker compose run --rm load
     <<: *roost
     profiles: [load]
     image: roost-client:${ROOST_TAG:-0.5.0}

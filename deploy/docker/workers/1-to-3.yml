@@ -1,8 +1,11 @@
 # Which workers and sidecars run for each value of ROOST_WORKERS. Compose has no conditions, so docker-compose.yml looks them up here.
 services:
-  worker-2-of-1: {deploy: {replicas: 0}}
-  worker-3-of-1: {deploy: {replicas: 0}}
-  worker-2-of-2: {deploy: {replicas: 1}}
-  worker-3-of-2: {deploy: {replicas: 0}}
-  worker-2-of-3: {deploy: {replicas: 1}}
-  worker-3-of-3: {deploy: {replicas: 1}}
+  worker-2-if-ROOST_WORKERS-is-1: {deploy: {replicas: 0}}
+  worker-3-if-ROOST_WORKERS-is-1: {deploy: {replicas: 0}}
+  worker-2-if-ROOST_WORKERS-is-2: {deploy: {replicas: 1}}
+  worker-3-if-ROOST_WORKERS-is-2: {deploy: {replicas: 0}}
+  worker-2-if-ROOST_WORKERS-is-3: {deploy: {replicas: 1}}
+  worker-3-if-ROOST_WORKERS-is-3: {deploy: {replicas: 1}}
+  sidecar-1-if-ROOST_WORKERS-is-1: {command: [--seeds=]} # it would wait for itself
+  sidecar-1-if-ROOST_WORKERS-is-2: {}
+  sidecar-1-if-ROOST_WORKERS-is-3: {}

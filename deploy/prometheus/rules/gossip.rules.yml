@@ -11,7 +11,8 @@ groups:
           description: Scrapes have failed for 30 s. Its worker finishes running requests, and the other sidecars send it no new ones.
           runbook_url: docs/operations.md#when-a-process-fails
       - alert: RoostSidecarsDisagree
-        expr: max(roost_gossip_members{status="alive"}) - min(roost_gossip_members{status="alive"}) > 0
+        # A sidecar that was removed while Prometheus restarted would otherwise count for 5 more minutes.
+        expr: max(last_over_time(roost_gossip_members{status="alive"}[90s])) - min(last_over_time(roost_gossip_members{status="alive"}[90s])) > 0
         for: 2m
         labels: {severity: warning}
         annotations:

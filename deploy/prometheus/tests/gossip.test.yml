@@ -44,6 +44,14 @@ tests:
               description: Scrapes have failed for 30 s. Its worker finishes running requests, and the other sidecars send it no new ones.
               runbook_url: docs/operations.md#when-a-process-fails
 
+  - name: a sidecar that was removed while Prometheus restarted is no partition
+    interval: 5s
+    input_series:
+      - {series: 'roost_gossip_members{instance="sidecar-1",status="alive"}', values: 3 1x60}
+      - {series: 'roost_gossip_members{instance="sidecar-2",status="alive"}', values: "3"}
+    alert_rule_test:
+      - {eval_time: 3m, alertname: RoostSidecarsDisagree}
+
   - name: a network partition fires after 2 minutes and not before
     interval: 5s
     input_series:
