@@ -50,7 +50,7 @@ def start_make_run(folder: Path) -> Running:
     coordinator = free_port()
     flags = f"--coordinator-port {coordinator} --base-worker-port {free_ports(4)} --base-metrics-port {free_ports(4)} --log-dir {folder}"
     gateway = free_gateway_port()
-    flags += f" --gateway-port {gateway}"
+    flags += f" --gateway-port {gateway} --base-sidecar-port {free_ports(4)}"  # a Compose cluster may have the default ports
     environment = {**clean_environment(), "ROOST_COORDINATOR": f"127.0.0.1:{coordinator}", "GATEWAY": f"127.0.0.1:{gateway}"}
     process = subprocess.Popen(
         ["make", "run", f"UP_ARGS={flags}"],
