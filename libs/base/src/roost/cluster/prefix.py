@@ -13,6 +13,8 @@ from collections.abc import Iterable
 from functools import lru_cache
 from typing import Final, NamedTuple
 
+from roost.cluster.errors import InvalidField
+
 BLOCK_BYTES: Final = 512  # the smallest block
 BLOCKS_PER_SIZE: Final = 8
 MAX_BLOCKS: Final = 64
@@ -23,6 +25,8 @@ TOKEN_BYTES: Final = 4  # of text that no tokenizer has counted; the rule of thu
 MIN_SAVED_TOKENS: Final = 256  # a shorter prefill is too quick to be worth a file
 SAVED_FOR_S: Final = 6 * 3600.0  # since a conversation's last use: it outlasts a long break, but not the night
 MAX_KEEP_S: Final = 300.0  # that a worker with --keep-conversations may need to stop, beyond its drain
+COPY_SHARE: Final = 0.5  # of the prefill that a copy saves, which it may take; the server then needs time to read the file
+MIN_COPY_S: Final = 1.0  # a copy may always take this long, since a shorter delay says nothing about the disk or the network
 
 
 class PromptHashes(NamedTuple):
@@ -30,6 +34,17 @@ class PromptHashes(NamedTuple):
 
     blocks: tuple[int, ...] = ()
     length: int = 0
+
+
+NO_HASHES: Final = PromptHashes()
+
+
+def check_hashes(blocks: tuple[int, ...], length: int) -> None:
+    """Check a caller's hashes against the length that they cover, which may be 0. Raises InvalidField."""
+    if len(blocks) > MAX_BLOCKS:
+        raise InvalidField("prefix_blocks", f"has {len(blocks)} entries; at most {MAX_BLOCKS} are allowed")
+    if length and not (0 < length <= MAX_HASHED_BYTES and len(block_ends(length)) == len(blocks)):
+        raise InvalidField("prefix_bytes", f"must be 0, or the length that the {len(blocks)} prefix_blocks cover (got {length})")
 
 
 def block_ends(length: int) -> tuple[int, ...]:

@@ -39,6 +39,8 @@ SCALAR_FIELDS: Final = (
     ScalarField("queue_by_priority"),  # a tuple of fixed length, which decoders convert
     ScalarField("is_draining", wire_name="draining"),
     ScalarField("preempts_background", is_gossiped=True),
+    ScalarField("reports_conversations", is_gossiped=True),
+    ScalarField("copy_bytes_per_s", is_gossiped=True),
 )
 WIRE_NAMES: Final = {each.name: each.wire_name or each.name for each in SCALAR_FIELDS}
 GOSSIPED: Final = tuple(each.name for each in SCALAR_FIELDS if each.is_gossiped)

@@ -9,6 +9,7 @@ from dataclasses import dataclass, field
 from types import MappingProxyType
 from typing import Final
 
+from roost.cluster.conversations import NO_CONVERSATIONS, HeldConversations
 from roost.cluster.errors import InvalidField
 from roost.cluster.memory.pools import MAX_GPUS, Footprint, MemoryPool
 from roost.cluster.models.groups import ModelGroup
@@ -335,6 +336,9 @@ class WorkerState:
     stored: Mapping[str, StoredModel] = field(default_factory=lambda: NOTHING_STORED)  # the same object until it changes
     fetch_rates: FetchRates = UNMEASURED_RATES
     preempts_background: bool = False  # an older worker runs background requests like any other
+    reports_conversations: bool = False  # an older worker does not
+    copy_bytes_per_s: int = 0  # of its recent copies of conversations; 0 if it has made none
+    conversations: HeldConversations = field(default_factory=lambda: NO_CONVERSATIONS)
 
     def __post_init__(self) -> None:
         check_worker_name(self.node_id)

@@ -206,6 +206,6 @@ def run_in_loop(loop: asyncio.AbstractEventLoop, coroutine: Coroutine[object, ob
 def _record(record: scheduler_pb2.DecisionRecord) -> Json:
     """Convert a logged routing decision to JSON, without the hashes of the prompt and its session."""
     fields = MessageToDict(record, preserving_proto_field_name=True, always_print_fields_with_no_presence=True)
-    for name in ("prefix_blocks", "prefix_bytes", "session"):
+    for name in ("prefix_blocks", "prefix_bytes", "session", "last_worker"):
         fields["request"].pop(name, None)
     return fields

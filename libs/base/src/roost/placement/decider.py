@@ -51,6 +51,7 @@ from roost.placement.registry import MakePolicy
 from roost.placement.rejections import background_timeout
 from roost.placement.request import PlacementRequest
 from roost.placement.rng import Rng
+from roost.placement.state.hidden_workers import HiddenWorkers
 
 _LIVE = Liveness.LIVE
 STALE_TIMEOUTS = 1_000  # of requests that have left the queue, before they are dropped at once
@@ -108,6 +109,7 @@ class Decider:
         self._effects: list[Effect] = []
         self.planner = Planner(self.placer, config, self._effects.append)
         self._rerouter = self._make_rerouter()
+        self._hidden = HiddenWorkers(self.view, self.placer.fleet)
         self.dispatcher = Dispatcher(
             self.placer,
             capacity=config.capacity,
@@ -141,6 +143,9 @@ class Decider:
         Raises UnknownModel, ModelTooLarge, ModelLoadFailed, DeadlineImpossible, NoWorkers (if the request may not queue), NoCapacity
         (queue full) or ServerStopping.
         """
+        last = request.last_worker
+        if last is not None and last.worker_id not in request.excluded and self._hidden.is_hidden(last.worker_id, now):
+            return self.placer.place_on_hidden(request, last, now)
         if request.model in self._indirect_names:
             if request.group is None and (group := self.view.group_of(request.model)) is not None:
                 return self._schedule_group(request, group, now)
@@ -417,6 +422,8 @@ class Decider:
 
     def _on_liveness(self, event: inputs.LivenessUpdate, now: float) -> bool:
         before = self.view.entries.get(event.node_id)
+        if self.config.is_view_shared and event.liveness is not _LIVE:
+            self._hidden.record_loss(event.node_id, now)
         if before is None or not self.view.set_liveness(event.node_id, event.liveness, now):
             return False
         self._on_entry_changed(before, self.view.entries[event.node_id], now)
@@ -425,7 +432,9 @@ class Decider:
     def _on_remote_demand(self, event: inputs.RemoteDemand, now: float) -> bool:  # noqa: ARG002
         return self.placer.demand.set_remote_rates(event.node_id, event.rates)
 
-    def _on_forgotten(self, event: inputs.Forgotten, now: float) -> bool:  # noqa: ARG002
+    def _on_forgotten(self, event: inputs.Forgotten, now: float) -> bool:
+        if self.config.is_view_shared:
+            self._hidden.record_loss(event.node_id, now)
         self.placer.demand.set_remote_rates(event.node_id, ())
         is_changed = self.view.forget(event.node_id)
         if is_changed:
@@ -470,6 +479,7 @@ class Decider:
         self.planner.reset()
         self.groups.reset()
         self._rerouter = self._make_rerouter()
+        self._hidden = HiddenWorkers(self.view, self.placer.fleet)
         self.dispatcher.restore([each for each in snapshot.queues if not each.tickets[0].request.is_background], snapshot.last_ticket)
         self.background.restore([each for each in snapshot.queues if each.tickets[0].request.is_background])
         self._timeouts = [(self._check_at(each, each.since), each.number, each) for each in self._tickets()]

@@ -28,7 +28,7 @@ from roost.placement.queueing.deadlines import check_worker_wait
 from roost.placement.queueing.fairness import EMPTY_SHARES, Shares, SharesSnapshot
 from roost.placement.registry import DEFAULT_POLICY, MakePolicy, policy_factory
 from roost.placement.rejections import check_may_be_loaded, rejection_for
-from roost.placement.request import PlacementRequest
+from roost.placement.request import LastWorker, PlacementRequest
 from roost.placement.rng import Rng
 from roost.placement.state.candidate import Candidate
 from roost.placement.state.failures import Backoffs, SkippedWorker, exclude_skipped
@@ -287,6 +287,27 @@ class Placer:
             )
         if self.records is not None:
             self.records.record_decision(request, decision, capture_considered({}, chosen, (), model, self._tier_name), now, ())
+        return decision
+
+    def place_on_hidden(self, request: PlacementRequest, last: LastWorker, now: float) -> Decision:
+        """Send a conversation back to its last worker, of which this scheduler has no report. Nothing is reserved."""
+        self._decisions += 1
+        if not self.is_view_shared:
+            self.statistics.record_decision(self._decisions, _SERVE, is_join=False)
+        decision = Decision(
+            decision_id=f"{self.scheduler_id}-{self._decisions}",
+            request_id=request.request_id,
+            worker_id=last.worker_id,
+            worker_address=last.address,
+            action=_SERVE,
+            estimated_wait_s=0.0,
+            reason=f"{last.worker_id} served this conversation's last turn, and is expected to reconnect",
+            view_age_s=0.0,
+            policy=self.policy,
+            model=last.model,
+        )
+        if self.records is not None:
+            self.records.record_decision(request, decision, [], now, ())
         return decision
 
     def charge_load(self, request: PlacementRequest, node_id: str, now: float) -> None:

@@ -8,7 +8,7 @@ from typing import NamedTuple
 
 from roost.cluster.errors import InvalidField
 from roost.cluster.names import check_model_name, check_priority, check_request_id
-from roost.cluster.prefix import MAX_BLOCKS, MAX_HASHED_BYTES, block_ends
+from roost.cluster.prefix import check_hashes
 from roost.cluster.values import value
 from roost.placement.queueing.fairness import Tenant
 
@@ -23,6 +23,14 @@ class GroupChoice(NamedTuple):
     why: str
     max_wait_s: float
     fallbacks: tuple[str, ...]
+
+
+class LastWorker(NamedTuple):
+    """The worker that served a conversation's last turn, as its client remembers. `model` is set if the request names a group."""
+
+    worker_id: str
+    address: str
+    model: str = ""
 
 
 @value
@@ -48,6 +56,7 @@ class PlacementRequest:
     session: int = 0  # from `hash_session`; 0 if the client named no conversation
     is_background: bool = False  # it ranks below priority 0; see `queueing/background.py`
     is_continued: bool = False  # background work that has given way after a part of its response
+    last_worker: LastWorker | None = None
 
     def __post_init__(self) -> None:
         check_request_id(self.request_id)
@@ -58,12 +67,8 @@ class PlacementRequest:
             raise InvalidField(name, f"must be 0 (unknown) or more (got {tokens})")
         if not 0 <= self.deadline_s < math.inf:
             raise InvalidField("deadline_s", f"must be a finite number of seconds, 0 (no deadline) or more (got {self.deadline_s})")
-        if len(self.prefix) > MAX_BLOCKS:
-            raise InvalidField("prefix_blocks", f"has {len(self.prefix)} entries; at most {MAX_BLOCKS} are allowed")
-        if self.prefix_bytes and not (0 < self.prefix_bytes <= MAX_HASHED_BYTES and len(block_ends(self.prefix_bytes)) == len(self.prefix)):
-            raise InvalidField(
-                "prefix_bytes", f"must be 0, or the length that the {len(self.prefix)} prefix_blocks cover (got {self.prefix_bytes})"
-            )
+        if self.prefix or self.prefix_bytes:
+            check_hashes(self.prefix, self.prefix_bytes)
 
     @property
     def priority_within_tenant(self) -> int:
@@ -92,4 +97,5 @@ class PlacementRequest:
             self.session,
             self.is_background,
             self.is_continued,
+            self.last_worker,
         )

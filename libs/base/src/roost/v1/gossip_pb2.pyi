@@ -732,6 +732,8 @@ class WorkerRecord(_message.Message):
     PEER_ADDRESS_FIELD_NUMBER: _builtins.int
     POOLS_FIELD_NUMBER: _builtins.int
     PREEMPTS_BACKGROUND_FIELD_NUMBER: _builtins.int
+    REPORTS_CONVERSATIONS_FIELD_NUMBER: _builtins.int
+    COPY_BYTES_PER_S_FIELD_NUMBER: _builtins.int
     presence: Global___WorkerPresence.ValueType
     """Whether the worker is connected."""
     epoch: _builtins.int
@@ -758,6 +760,10 @@ class WorkerRecord(_message.Message):
     """
     preempts_background: _builtins.bool
     """As WorkerLoadReport.preempts_background."""
+    reports_conversations: _builtins.bool
+    """As in WorkerLoadReport."""
+    copy_bytes_per_s: _builtins.int
+    """As in WorkerLoadReport. 0: not measured."""
     def __init__(
         self,
         *,
@@ -773,10 +779,12 @@ class WorkerRecord(_message.Message):
         peer_address: _builtins.str = ...,
         pools: _builtins.int = ...,
         preempts_background: _builtins.bool = ...,
+        reports_conversations: _builtins.bool = ...,
+        copy_bytes_per_s: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "catalogue_models", b"catalogue_models", "epoch", b"epoch", "gpu_source", b"gpu_source", "has_catalogue", b"has_catalogue", "http_address", b"http_address", "memory_capacity_bytes", b"memory_capacity_bytes", "peer_address", b"peer_address", "pools", b"pools", "preempts_background", b"preempts_background", "presence", b"presence", "slots", b"slots"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "catalogue_models", b"catalogue_models", "copy_bytes_per_s", b"copy_bytes_per_s", "epoch", b"epoch", "gpu_source", b"gpu_source", "has_catalogue", b"has_catalogue", "http_address", b"http_address", "memory_capacity_bytes", b"memory_capacity_bytes", "peer_address", b"peer_address", "pools", b"pools", "preempts_background", b"preempts_background", "presence", b"presence", "reports_conversations", b"reports_conversations", "slots", b"slots"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -218,6 +218,10 @@ class WorkerLoadReport(_message.Message):
     POOLS_FIELD_NUMBER: _builtins.int
     STORAGE_FIELD_NUMBER: _builtins.int
     PREEMPTS_BACKGROUND_FIELD_NUMBER: _builtins.int
+    REPORTS_CONVERSATIONS_FIELD_NUMBER: _builtins.int
+    COPY_BYTES_PER_S_FIELD_NUMBER: _builtins.int
+    CONVERSATIONS_FIELD_NUMBER: _builtins.int
+    REMOVED_CONVERSATIONS_FIELD_NUMBER: _builtins.int
     node_id: _builtins.str
     """The worker's name, unique in the cluster: 1-64 of [A-Za-z0-9._-]."""
     queue_depth: _builtins.int
@@ -256,6 +260,10 @@ class WorkerLoadReport(_message.Message):
     """host:port of the worker's roost.v1.Worker service for other workers. Empty: same as address."""
     preempts_background: _builtins.bool
     """True if the worker stops background requests for other work. Its counts of running and waiting requests then leave them out."""
+    reports_conversations: _builtins.bool
+    """True if the worker tells its schedulers which conversations it holds."""
+    copy_bytes_per_s: _builtins.int
+    """Bytes per second of the worker's recent copies of conversations to and from other workers. 0: not measured."""
     @_builtins.property
     def loaded_models(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """Names of the models that are ready, each once. Empty: nothing is warm."""
@@ -306,6 +314,16 @@ class WorkerLoadReport(_message.Message):
     def storage(self) -> Global___Storage:
         """The worker's model files, sleeping models, loaded adapters and download speeds. Absent: none in a full report, unchanged in a delta."""
 
+    @_builtins.property
+    def conversations(self) -> _containers.RepeatedCompositeFieldContainer[Global___HeldConversation]:
+        """The conversations whose KV caches the worker holds, least recently used first, at most 1,024. In a delta report: only those that
+        changed. Only schedulers get them; the cluster's state leaves them out.
+        """
+
+    @_builtins.property
+    def removed_conversations(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """In a delta report: the ids of the conversations that it no longer holds. Empty in a full report."""
+
     def __init__(
         self,
         *,
@@ -338,14 +356,72 @@ class WorkerLoadReport(_message.Message):
         pools: _abc.Iterable[Global___MemoryPool] | None = ...,
         storage: Global___Storage | None = ...,
         preempts_background: _builtins.bool = ...,
+        reports_conversations: _builtins.bool = ...,
+        copy_bytes_per_s: _builtins.int = ...,
+        conversations: _abc.Iterable[Global___HeldConversation] | None = ...,
+        removed_conversations: _abc.Iterable[_builtins.int] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["cache", b"cache", "catalogue", b"catalogue", "storage", b"storage"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "base_sequence", b"base_sequence", "busy_slots", b"busy_slots", "cache", b"cache", "catalogue", b"catalogue", "draining", b"draining", "epoch", b"epoch", "failing", b"failing", "gpu_source", b"gpu_source", "gpu_utilization", b"gpu_utilization", "http_address", b"http_address", "loaded_models", b"loaded_models", "memory_capacity_bytes", b"memory_capacity_bytes", "memory_used_bytes", b"memory_used_bytes", "models", b"models", "node_id", b"node_id", "outcomes", b"outcomes", "peer_address", b"peer_address", "pools", b"pools", "preempts_background", b"preempts_background", "queue_by_priority", b"queue_by_priority", "queue_depth", b"queue_depth", "removed_models", b"removed_models", "removed_timings", b"removed_timings", "sequence", b"sequence", "slots", b"slots", "storage", b"storage", "timestamp", b"timestamp", "timings", b"timings"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "base_sequence", b"base_sequence", "busy_slots", b"busy_slots", "cache", b"cache", "catalogue", b"catalogue", "conversations", b"conversations", "copy_bytes_per_s", b"copy_bytes_per_s", "draining", b"draining", "epoch", b"epoch", "failing", b"failing", "gpu_source", b"gpu_source", "gpu_utilization", b"gpu_utilization", "http_address", b"http_address", "loaded_models", b"loaded_models", "memory_capacity_bytes", b"memory_capacity_bytes", "memory_used_bytes", b"memory_used_bytes", "models", b"models", "node_id", b"node_id", "outcomes", b"outcomes", "peer_address", b"peer_address", "pools", b"pools", "preempts_background", b"preempts_background", "queue_by_priority", b"queue_by_priority", "queue_depth", b"queue_depth", "removed_conversations", b"removed_conversations", "removed_models", b"removed_models", "removed_timings", b"removed_timings", "reports_conversations", b"reports_conversations", "sequence", b"sequence", "slots", b"slots", "storage", b"storage", "timestamp", b"timestamp", "timings", b"timings"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___WorkerLoadReport: _TypeAlias = WorkerLoadReport  # noqa: Y015
+
+@_typing.final
+class HeldConversation(_message.Message):
+    """A conversation whose KV cache a worker holds. It has hashes, and no text."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    ID_FIELD_NUMBER: _builtins.int
+    MODEL_FIELD_NUMBER: _builtins.int
+    TENANT_FIELD_NUMBER: _builtins.int
+    PROMPT_BYTES_FIELD_NUMBER: _builtins.int
+    MARKS_FIELD_NUMBER: _builtins.int
+    TOKENS_FIELD_NUMBER: _builtins.int
+    SESSION_FIELD_NUMBER: _builtins.int
+    SAVED_FIELD_NUMBER: _builtins.int
+    id: _builtins.int
+    """A hash of the prompt and session with which the conversation started on this worker."""
+    model: _builtins.str
+    """Catalogue name of the model or LoRA adapter, 1-128 characters."""
+    tenant: _builtins.int
+    """CRC-32 of the tenant's name. 0: no tenant."""
+    prompt_bytes: _builtins.int
+    """prefix_bytes of its last request, from 512 bytes to 64 MiB."""
+    tokens: _builtins.int
+    """Tokens in its KV cache; an estimate until the server has counted them."""
+    session: _builtins.int
+    """That request's session. 0: none."""
+    saved: _builtins.bool
+    """True if it is outside the running model's cache: in a file, or in the worker's RAM."""
+    @_builtins.property
+    def marks(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """Some of that request's prefix_blocks, each with its two halves XORed: those that end at the last odd multiple of 512 bytes, of 1,024
+        bytes and so on, in ascending order of their ends.
+        """
+
+    def __init__(
+        self,
+        *,
+        id: _builtins.int = ...,
+        model: _builtins.str = ...,
+        tenant: _builtins.int = ...,
+        prompt_bytes: _builtins.int = ...,
+        marks: _abc.Iterable[_builtins.int] | None = ...,
+        tokens: _builtins.int = ...,
+        session: _builtins.int = ...,
+        saved: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["id", b"id", "marks", b"marks", "model", b"model", "prompt_bytes", b"prompt_bytes", "saved", b"saved", "session", b"session", "tenant", b"tenant", "tokens", b"tokens"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___HeldConversation: _TypeAlias = HeldConversation  # noqa: Y015
 
 @_typing.final
 class ScheduleRequest(_message.Message):
@@ -371,6 +447,7 @@ class ScheduleRequest(_message.Message):
     SESSION_FIELD_NUMBER: _builtins.int
     BACKGROUND_FIELD_NUMBER: _builtins.int
     CONTINUED_FIELD_NUMBER: _builtins.int
+    LAST_WORKER_FIELD_NUMBER: _builtins.int
     request_id: _builtins.str
     """The request's id, up to 128 characters. Empty: the scheduler generates one (not allowed on a stream)."""
     model_required: _builtins.str
@@ -421,6 +498,12 @@ class ScheduleRequest(_message.Message):
     def failed_models(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """If model_required is a group: its models that have failed this request, at most 32. They are not chosen again."""
 
+    @_builtins.property
+    def last_worker(self) -> Global___LastWorker:
+        """The worker that served this conversation's last turn. While a restart of a scheduler hides that worker, the response names it again.
+        Absent: not known.
+        """
+
     def __init__(
         self,
         *,
@@ -442,14 +525,45 @@ class ScheduleRequest(_message.Message):
         session: _builtins.int = ...,
         background: _builtins.bool = ...,
         continued: _builtins.bool = ...,
+        last_worker: Global___LastWorker | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["last_worker", b"last_worker"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["allow_queueing", b"allow_queueing", "asked_priority", b"asked_priority", "background", b"background", "continued", b"continued", "deadline_s", b"deadline_s", "dry_run", b"dry_run", "excluded_workers", b"excluded_workers", "failed_models", b"failed_models", "max_tokens", b"max_tokens", "model_required", b"model_required", "prefix_blocks", b"prefix_blocks", "prefix_bytes", b"prefix_bytes", "priority", b"priority", "prompt_tokens", b"prompt_tokens", "request_id", b"request_id", "session", b"session", "tenant", b"tenant", "traceparent", b"traceparent"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["allow_queueing", b"allow_queueing", "asked_priority", b"asked_priority", "background", b"background", "continued", b"continued", "deadline_s", b"deadline_s", "dry_run", b"dry_run", "excluded_workers", b"excluded_workers", "failed_models", b"failed_models", "last_worker", b"last_worker", "max_tokens", b"max_tokens", "model_required", b"model_required", "prefix_blocks", b"prefix_blocks", "prefix_bytes", b"prefix_bytes", "priority", b"priority", "prompt_tokens", b"prompt_tokens", "request_id", b"request_id", "session", b"session", "tenant", b"tenant", "traceparent", b"traceparent"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___ScheduleRequest: _TypeAlias = ScheduleRequest  # noqa: Y015
+
+@_typing.final
+class LastWorker(_message.Message):
+    """What a client remembers of a conversation's last ScheduleResponse."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    WORKER_ID_FIELD_NUMBER: _builtins.int
+    ADDRESS_FIELD_NUMBER: _builtins.int
+    MODEL_FIELD_NUMBER: _builtins.int
+    worker_id: _builtins.str
+    """The worker's name, 1-64 of [A-Za-z0-9._-]."""
+    address: _builtins.str
+    """host:port at which the client called it, at most 512 characters."""
+    model: _builtins.str
+    """If the request names a group: the model that was chosen. Empty otherwise."""
+    def __init__(
+        self,
+        *,
+        worker_id: _builtins.str = ...,
+        address: _builtins.str = ...,
+        model: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "model", b"model", "worker_id", b"worker_id"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___LastWorker: _TypeAlias = LastWorker  # noqa: Y015
 
 @_typing.final
 class ScheduleResponse(_message.Message):

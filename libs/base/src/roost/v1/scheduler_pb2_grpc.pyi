@@ -30,6 +30,8 @@ from roost.v1.messages_pb2 import GPU_SOURCE_BUSY_SLOTS as GPU_SOURCE_BUSY_SLOTS
 from roost.v1.messages_pb2 import GPU_SOURCE_NVML as GPU_SOURCE_NVML
 from roost.v1.messages_pb2 import GPU_SOURCE_UNSPECIFIED as GPU_SOURCE_UNSPECIFIED
 from roost.v1.messages_pb2 import GpuSource as GpuSource
+from roost.v1.messages_pb2 import HeldConversation as HeldConversation
+from roost.v1.messages_pb2 import LastWorker as LastWorker
 from roost.v1.messages_pb2 import MODEL_PHASE_LOADING as MODEL_PHASE_LOADING
 from roost.v1.messages_pb2 import MODEL_PHASE_READY as MODEL_PHASE_READY
 from roost.v1.messages_pb2 import MODEL_PHASE_UNSPECIFIED as MODEL_PHASE_UNSPECIFIED

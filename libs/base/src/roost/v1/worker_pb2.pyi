@@ -210,6 +210,9 @@ class GenerateRequest(_message.Message):
     REPORTS_START_FIELD_NUMBER: _builtins.int
     CALLER_FIELD_NUMBER: _builtins.int
     BACKGROUND_FIELD_NUMBER: _builtins.int
+    PREFIX_BLOCKS_FIELD_NUMBER: _builtins.int
+    PREFIX_BYTES_FIELD_NUMBER: _builtins.int
+    SESSION_FIELD_NUMBER: _builtins.int
     request_id: _builtins.str
     """The request's id, up to 128 characters. Empty: the worker generates one."""
     model: _builtins.str
@@ -292,6 +295,10 @@ class GenerateRequest(_message.Message):
     """
     background: _builtins.bool
     """True for background work. The worker holds output that could not be continued, and may end the call with PREEMPTED."""
+    prefix_bytes: _builtins.int
+    """As in ScheduleRequest. 0: the conversation is not reported."""
+    session: _builtins.int
+    """As in ScheduleRequest. 0: none."""
     @_builtins.property
     def stop(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """Stop strings, which are not included in the output: at most 8, of 1-64 characters each."""
@@ -323,6 +330,10 @@ class GenerateRequest(_message.Message):
         """Sampling settings that the llama-server engine takes from the model's file, or else from llama.cpp's defaults, instead of from this
         request: up to 16 of llama.cpp's names, such as "temperature" or "min_p". Other engines ignore it. Empty: the request has them all.
         """
+
+    @_builtins.property
+    def prefix_blocks(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """As in ScheduleRequest. The worker describes the conversation to schedulers by these hashes. Empty: it is not reported."""
 
     def __init__(
         self,
@@ -363,10 +374,13 @@ class GenerateRequest(_message.Message):
         reports_start: _builtins.bool = ...,
         caller: _builtins.str = ...,
         background: _builtins.bool = ...,
+        prefix_blocks: _abc.Iterable[_builtins.int] | None = ...,
+        prefix_bytes: _builtins.int = ...,
+        session: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_logprobs", b"_logprobs", "_seed", b"_seed", "generated", b"generated", "logprobs", b"logprobs", "seed", b"seed"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_logprobs", b"_logprobs", "_seed", b"_seed", "asked_priority", b"asked_priority", "attempt", b"attempt", "background", b"background", "cache_peer", b"cache_peer", "caller", b"caller", "chat_options_json", b"chat_options_json", "decision_id", b"decision_id", "dimensions", b"dimensions", "embed", b"embed", "frequency_penalty", b"frequency_penalty", "generated", b"generated", "generation_id", b"generation_id", "inherited_sampling", b"inherited_sampling", "logprobs", b"logprobs", "max_tokens", b"max_tokens", "messages", b"messages", "model", b"model", "presence_penalty", b"presence_penalty", "priority", b"priority", "prompt", b"prompt", "repeat_penalty", b"repeat_penalty", "reports_start", b"reports_start", "request_id", b"request_id", "resume_policy", b"resume_policy", "seed", b"seed", "spare_copies", b"spare_copies", "stop", b"stop", "temperature", b"temperature", "tenant", b"tenant", "tenant_weight", b"tenant_weight", "time_left_s", b"time_left_s", "top_k", b"top_k", "top_p", b"top_p", "traceparent", b"traceparent", "waited_for_load", b"waited_for_load", "waited_s", b"waited_s"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_logprobs", b"_logprobs", "_seed", b"_seed", "asked_priority", b"asked_priority", "attempt", b"attempt", "background", b"background", "cache_peer", b"cache_peer", "caller", b"caller", "chat_options_json", b"chat_options_json", "decision_id", b"decision_id", "dimensions", b"dimensions", "embed", b"embed", "frequency_penalty", b"frequency_penalty", "generated", b"generated", "generation_id", b"generation_id", "inherited_sampling", b"inherited_sampling", "logprobs", b"logprobs", "max_tokens", b"max_tokens", "messages", b"messages", "model", b"model", "prefix_blocks", b"prefix_blocks", "prefix_bytes", b"prefix_bytes", "presence_penalty", b"presence_penalty", "priority", b"priority", "prompt", b"prompt", "repeat_penalty", b"repeat_penalty", "reports_start", b"reports_start", "request_id", b"request_id", "resume_policy", b"resume_policy", "seed", b"seed", "session", b"session", "spare_copies", b"spare_copies", "stop", b"stop", "temperature", b"temperature", "tenant", b"tenant", "tenant_weight", b"tenant_weight", "time_left_s", b"time_left_s", "top_k", b"top_k", "top_p", b"top_p", "traceparent", b"traceparent", "waited_for_load", b"waited_for_load", "waited_s", b"waited_s"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__logprobs: _TypeAlias = _typing.Literal["logprobs"]  # noqa: Y015
     _WhichOneofArgType__logprobs: _TypeAlias = _typing.Literal["_logprobs", b"_logprobs"]  # noqa: Y015
@@ -1448,6 +1462,7 @@ class Conversation(_message.Message):
     PROMPT_TOKENS_FIELD_NUMBER: _builtins.int
     TOKENS_FIELD_NUMBER: _builtins.int
     IS_PREFIX_FIELD_NUMBER: _builtins.int
+    DESCRIPTION_FIELD_NUMBER: _builtins.int
     model: _builtins.str
     """Catalogue name of the model."""
     fingerprint: _builtins.str
@@ -1462,6 +1477,10 @@ class Conversation(_message.Message):
     """Tokens of the prompt and the response."""
     is_prefix: _builtins.bool
     """True: `text` is a start that several prompts share, so a later turn does not replace it."""
+    @_builtins.property
+    def description(self) -> _messages_pb2.HeldConversation:
+        """How it is reported to schedulers. Absent: by hashes of `text`."""
+
     def __init__(
         self,
         *,
@@ -1472,10 +1491,11 @@ class Conversation(_message.Message):
         prompt_tokens: _builtins.int = ...,
         tokens: _builtins.int = ...,
         is_prefix: _builtins.bool = ...,
+        description: _messages_pb2.HeldConversation | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["description", b"description"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["fingerprint", b"fingerprint", "is_prefix", b"is_prefix", "model", b"model", "prompt_tokens", b"prompt_tokens", "tenant", b"tenant", "text", b"text", "tokens", b"tokens"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["description", b"description", "fingerprint", b"fingerprint", "is_prefix", b"is_prefix", "model", b"model", "prompt_tokens", b"prompt_tokens", "tenant", b"tenant", "text", b"text", "tokens", b"tokens"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -47,6 +47,7 @@ from roost.client.transport.cluster_caller import ClusterCaller, SchedulerProber
 from roost.client.transport.schedule_stream import PendingSchedule, ScheduleStreams
 from roost.client.transport.targets import LOCAL_CLUSTER, Target, parse_schedulers, parse_target
 from roost.cluster.chat import Prompt
+from roost.cluster.conversations import describe
 from roost.cluster.embedding import Input
 from roost.cluster.errors import InvalidField, RoostError, UnknownModel, UnknownRequest
 from roost.cluster.limits import GENERATION_ID_BYTES
@@ -65,9 +66,10 @@ from roost.flow.config import (
 from roost.flow.effects import CallScheduler
 from roost.flow.flow import Flow
 from roost.flow.known_workers import KnownWorker, KnownWorkers
+from roost.flow.last_workers import LastWorkers
 from roost.flow.schedulers import SchedulerPool
 from roost.flow.stream_events import ResumePolicy
-from roost.placement.request import PlacementRequest
+from roost.placement.request import LastWorker, PlacementRequest
 from roost.placement.rng import Rng
 from roost.relay.messages import HttpChunk
 from roost.service.codec.decisions import request_to_wire
@@ -131,6 +133,7 @@ class RoostClient:
         self.admin, self.records = AdminClient(to_coordinators, timeout_s), RecordsClient(to_coordinators, timeout_s)
         self._run_times = RunTimes()
         self._known_workers: KnownWorkers[Decision] = KnownWorkers()
+        self._last_workers: LastWorkers[Decision] = LastWorkers()
 
     async def __aenter__(self) -> Self:
         return self
@@ -242,16 +245,25 @@ class RoostClient:
             names_workers=self._names_workers,
         )
 
-        def recall(excluded: frozenset[str]) -> Decision | None:
-            known = self._known_workers.recall(model, excluded)
-            return None if known is None else known.again(request.request_id)
-
         tenant, asked_priority = options.get("tenant", ""), options.get("asked_priority", 0)
         session = 0 if forward is None else hash_session(forward.session)
+        turn = describe(model, tenant, prefix)
+        last = None
+        if turn is not None:
+            request.prefix_blocks.extend(prefix.blocks)
+            request.prefix_bytes = prefix.length
+            request.session = session
+            last = self._last_workers.take(turn, prefix)
+        if last is not None and last.model in config.unfit_models:
+            last = None
+
+        def recall(excluded: frozenset[str]) -> Decision | None:
+            known = self._last_workers.if_usable(last, excluded) or self._known_workers.recall(model, excluded)
+            return None if known is None else known.again(request.request_id)
 
         def call_scheduler(effect: CallScheduler[Target]) -> PendingSchedule:
             self._prober.ensure_probing()
-            schedule_request = _schedule_request(request, model, prefix, effect)
+            schedule_request = _schedule_request(request, model, prefix, effect, self._last_workers.if_usable(last, effect.excluded))
             schedule_request.tenant, schedule_request.asked_priority = tenant, asked_priority
             schedule_request.session = session
             return self._schedule_streams.submit(effect.target, schedule_request)
@@ -270,6 +282,8 @@ class RoostClient:
         def on_completed(completed: Completed) -> None:
             if run.decision is not None:
                 self._known_workers.record(model, run.decision, completed.cache)
+                if turn is not None and not request.background:
+                    self._last_workers.record(turn, run.decision)
             if not (completed.resumes or request.background):  # a resumed generation's timings cover only its last part
                 self._run_times.record(model, completed.timings.served_s, completed.usage.completion_tokens, max_tokens)
 
@@ -482,9 +496,12 @@ class RoostClient:
 
 
 def _schedule_request(
-    request: worker_pb2.GenerateRequest, model: str, prefix: PromptHashes, effect: CallScheduler[Target]
+    request: worker_pb2.GenerateRequest, model: str, prefix: PromptHashes, effect: CallScheduler[Target], last: Decision | None
 ) -> scheduler_pb2.ScheduleRequest:
-    """Build the scheduling request for one attempt of a generation. Raises InvalidField."""
+    """Build the scheduling request for one attempt of a generation. `last` routed the turn before it. Raises InvalidField."""
+    last_worker = None
+    if last is not None and not (request.background or effect.has_output or last.model in effect.failed_models):
+        last_worker = LastWorker(last.worker_id, last.worker_address, last.model)
     schedule_request = PlacementRequest(
         request_id=request.request_id,
         model=effect.model or model,
@@ -498,6 +515,7 @@ def _schedule_request(
         failed_models=effect.failed_models,
         is_background=request.background,
         is_continued=request.background and effect.has_output,
+        last_worker=last_worker,
     )
     wire = request_to_wire(schedule_request)
     wire.traceparent = request.traceparent

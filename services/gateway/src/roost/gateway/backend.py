@@ -164,7 +164,7 @@ class Backend:
         )
         if summary.has_deadline:
             options["timeout_s"] = time_left_s(call, is_stream=summary.is_stream and not summary.is_joined)
-        forward = Forward(http, summary.prompt_start, failover.sent_text, summary.session or call.header(b"x-session-id") or "")
+        forward = Forward(http, summary.prompt_start, failover.sent_text, summary.session or _session_of(call))
         return GatewayRequest(
             call.protocol,
             summary.model,
@@ -175,6 +175,17 @@ class Backend:
             has_fallback=route in BUILTIN_ROUTES or is_translated(route.path),
             is_joined=summary.is_joined,
         )
+
+
+def _session_of(call: HttpCall) -> str:
+    """Return the name that a request's headers give its conversation, or "". Each of Claude Code's subagents has its own."""
+    if named := call.header(b"x-session-id"):
+        return named
+    session = call.header(b"x-claude-code-session-id")
+    if not session:
+        return ""
+    agent = call.header(b"x-claude-code-agent-id") or ""
+    return f"{session} {agent}"
 
 
 class _ForwardedReply:

@@ -127,6 +127,7 @@ class LocalWorker:
             self._log.info("worker_heard_again", worker_id=self.node_id)
         self._last, self._last_report_at, self._suspect_since, self._liveness = state, self._events.shell.now, None, Liveness.LIVE
         now = self._events.shell.now
+        self._publisher.publish_conversations(state.conversations, len(self._events.shell.decider.view.entries), now)
         self._publish(state, Liveness.LIVE, now)
         self._publisher.publish_demand(self._events.shell.placer.demand, now)
 

@@ -11,7 +11,7 @@ from dataclasses import dataclass, replace
 from functools import partial
 
 from roost.cluster.errors import HandedOver, NoCapacity, RoostError
-from roost.cluster.prefix import TOKEN_BYTES, block_ends
+from roost.cluster.prefix import TOKEN_BYTES, PromptHashes, block_ends
 from roost.cluster.tracking.run_times import UNKNOWN_RUN, RunTimes
 from roost.cluster.worker_state import CacheResult
 from roost.flow.config import BACKGROUND_WAIT_S, MAX_ATTEMPTS, SILENCE_S, FlowConfig
@@ -20,12 +20,13 @@ from roost.flow.errors import Failure, is_deadline_miss
 from roost.flow.events import Decided, FlowEvent, SchedulerRejected, Unreachable, WorkerLost, WorkerRejected
 from roost.flow.flow import Flow
 from roost.flow.known_workers import KnownWorkers
+from roost.flow.last_workers import LastWorkers
 from roost.flow.schedulers import SchedulerPool
 from roost.flow.stream_events import Completed, FinishReason, Timings, Token, Usage
 from roost.flow.worker_failures import FailureKind, failure_kind_of
 from roost.placement.decision import Action, Decision
 from roost.placement.queueing.fairness import Tenant
-from roost.placement.request import PlacementRequest
+from roost.placement.request import LastWorker, PlacementRequest
 from roost.placement.rng import Rng
 from roost.sim.event_queue import EventQueue
 from roost.sim.load.request import SimRequest
@@ -118,8 +119,9 @@ class Clients(SchedulerClient):
         self._flow_config = config.flow_config()
         self._run_times = RunTimes()
         self._known_workers: KnownWorkers[Decision] = KnownWorkers()
+        self._last_workers: LastWorkers[Decision] = LastWorkers()
+        self._last_turns: dict[int, Decision | None] = {}  # by open request: where its conversation was
         self.ended: Callable[[SimRequest], None] | None = None
-        self._recalls = {model: partial(self._recall, model) for model in request_log.models}
         self._requests: dict[tuple[str, int, bool, Tenant | None], PlacementRequest] = {}
         self._partitioned_at: dict[int, float] = {}
         self._held: list[SimRequest] = []
@@ -138,7 +140,7 @@ class Clients(SchedulerClient):
             run = self._run_times.estimate(req.model, req.output_tokens, req.arrival_s) if flow_config.has_deadline else UNKNOWN_RUN
             self._event_queue.at(req.arrival_s + flow_config.timeout_s, self._time_out, req)
         flow: Flow[str, Decision] = Flow(
-            flow_config, self._schedulers, self._rng, self._event_queue.now, run=run, recall=self._recalls[req.model]
+            flow_config, self._schedulers, self._rng, self._event_queue.now, run=run, recall=partial(self._recall, req.number, req.model)
         )
         req.flow = flow
         self._perform(req, flow.begin(), FAILED)
@@ -184,9 +186,9 @@ class Clients(SchedulerClient):
         if not flow.is_over:  # otherwise the client has already given up
             self._perform(req, flow.handle_event(event, self._event_queue.now), failure_result)
 
-    def _recall(self, model: str, excluded: frozenset[str]) -> Decision | None:
+    def _recall(self, number: int, model: str, excluded: frozenset[str]) -> Decision | None:
         """Choose a worker without a scheduler, by reusing one that served this model before. Return None if there is no such worker."""
-        known = self._known_workers.recall(model, excluded)
+        known = self._last_workers.if_usable(self._last_turns.get(number), excluded) or self._known_workers.recall(model, excluded)
         return None if known is None else replace(known, decision_id="", action=Action.SERVE, moves=())
 
     def _wake(self, req: SimRequest) -> None:
@@ -204,7 +206,21 @@ class Clients(SchedulerClient):
 
     def _call_scheduler(self, pending: tuple[SimRequest, CallScheduler[str]]) -> None:
         req, call = pending
-        self._endpoints[call.target].schedule(req, self._request(req, call), self)
+        request = self._request(req, call)
+        if request.prefix:
+            request = self._with_last_worker(req, request)
+        self._endpoints[call.target].schedule(req, request, self)
+
+    def _with_last_worker(self, req: SimRequest, request: PlacementRequest) -> PlacementRequest:
+        """Add the worker that served the conversation's last turn. The first call for a request looks it up."""
+        if not req.hashes.blocks:
+            req.hashes = PromptHashes(request.prefix, request.prefix_bytes)
+            turn = req.description(request.model)
+            self._last_turns[req.number] = None if turn is None else self._last_workers.take(turn, req.hashes)
+        last = self._last_workers.if_usable(self._last_turns.get(req.number), request.excluded)
+        if last is None or req.is_background:
+            return request
+        return replace(request, last_worker=LastWorker(last.worker_id, last.worker_address, last.model))
 
     def _request(self, req: SimRequest, call: CallScheduler[str]) -> PlacementRequest:
         if call.excluded or call.deadline_s or req.excluded or req.group or req.conversation:
@@ -318,6 +334,9 @@ class Clients(SchedulerClient):
         self._handle_event(req, _COMPLETED, FAILED)
         if req.decision is not None:
             self._known_workers.record(req.model, req.decision, job.cache_result)
+            if req.hashes.blocks and (turn := req.description(req.group or req.model)) is not None:
+                self._last_workers.record(turn, req.decision)
+        self._last_turns.pop(req.number, None)
         if self._flow_config.has_deadline and not is_resumed:
             self._run_times.record(req.model, self._event_queue.now - job.granted_at, req.output_tokens, req.output_tokens)
         self._close(req, _RESULTS[job.cache_result], reply_s)
@@ -338,6 +357,7 @@ class Clients(SchedulerClient):
 
     def _close(self, req: SimRequest, result: str, reply_s: float = 0.0) -> None:
         req.job = None
+        self._last_turns.pop(req.number, None)
         attempts = 0 if req.flow is None else req.flow.attempt
         self._request_log.close(req.number, result, self._event_queue.now - req.arrival_s + reply_s, attempts)
         if self.ended is not None:

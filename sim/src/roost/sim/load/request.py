@@ -5,7 +5,9 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Protocol
 
+from roost.cluster.conversations import HeldConversation, describe
 from roost.cluster.limits import REROUTE_ATTEMPTS
+from roost.cluster.prefix import NO_HASHES, PromptHashes
 from roost.flow.flow import Flow
 from roost.placement.decision import Decision
 from roost.placement.queueing.fairness import Tenant
@@ -52,6 +54,8 @@ class SimRequest:
     requested_priority: int = 0  # always 0: the simulator caps no priorities
     caller: str = ""  # always empty: the simulator has no API keys
     conversation: int = 0  # see `Ask`
+    hashes: PromptHashes = NO_HASHES  # of its prompt, as its client has sent them
+    cached_tokens: int = -1  # of its prompt, as its server says; -1 if it does not
     step: TaskStep = PLAIN_STEP
     calls_tool: bool = False  # its response is a tool call
     group: str = ""  # the group that it asked for, once `model` is the one that was chosen
@@ -70,6 +74,10 @@ class SimRequest:
     token_s: float = 0.0
     delivered_share: float = 0.0  # fraction of the response already delivered before a failover or migration
     has_kv_cache: bool = False  # migrated with its KV cache, so the next worker copies it instead of running prefill
+
+    def description(self, model: str) -> HeldConversation | None:
+        """Describe its conversation, or return None if its prompt is short or has no hashes."""
+        return describe(model, "" if self.tenant is None else self.tenant.name, self.hashes, self.conversation)
 
     @property
     def decision_id(self) -> str:

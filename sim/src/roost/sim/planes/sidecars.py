@@ -66,6 +66,7 @@ class ProtocolView:
     def apply_local_report(self, state: WorkerState, stream: int) -> None:
         if self._emit(Reported(state, is_streamed=True, stream=stream), self._event_queue.now):
             self._last = state
+            self._publisher.publish_conversations(state.conversations, len(self._network.nodes), self._event_queue.now)
             self._publish_worker(state, Liveness.LIVE)
             self._publisher.publish_demand(self._demand, self._event_queue.now)
             self._network.flush(self._number)

@@ -227,6 +227,8 @@ class SimWorker:
         if is_ok and residency.option is not None:
             self.core.resizer.record_use(job, req.prompt_tokens + req.output_tokens, self._event_queue.now)
         job.calls_tool, job.tokens = req.calls_tool, req.prompt_tokens + req.output_tokens
+        job.prompt_tokens = req.prompt_tokens
+        job.cached_tokens = req.cached_tokens
         self.core.release(job, self._event_queue.now, is_ok=is_ok)
         if job.granted_at is not None:
             self._timing.stopped(self, req, residency)
@@ -362,6 +364,8 @@ class SimWorker:
         tokens = req.prompt_tokens + req.output_tokens
         is_too_small = residency.option is not None and tokens > residency.option.tokens and not job.is_preempted
         if not (is_too_small and self.core.resizer.grow(job, CacheNeed(required=tokens), self._event_queue.now)):
+            if req.hashes.blocks and (turn := req.description(job.model)) is not None:
+                self.core.begin_turn(job, turn, req.hashes)
             self._timing.started(self, req, residency)
 
     def _preempt(self, job: Job) -> None:

@@ -7,7 +7,7 @@ from typing import Any, cast
 
 from roost.placement.queueing.fairness import Tenant
 from roost.placement.recording.state_json import Fields, Json, columns
-from roost.placement.request import GroupChoice, PlacementRequest
+from roost.placement.request import GroupChoice, LastWorker, PlacementRequest
 
 
 def request_to_json(request: PlacementRequest) -> Fields:
@@ -25,6 +25,7 @@ def request_to_json(request: PlacementRequest) -> Fields:
         "prefix": request.prefix,
         "prefix_bytes": request.prefix_bytes,
         "session": request.session,
+        "last_worker": request.last_worker,
         "adapter": request.adapter,
         "lacking_adapter": sorted(request.lacking_adapter),
         "failed_models": request.failed_models,
@@ -51,6 +52,7 @@ def request_from_json(value: Json) -> PlacementRequest:
         prefix=tuple(fields.get("prefix", ())),
         prefix_bytes=fields.get("prefix_bytes", 0),
         session=fields.get("session", 0),
+        last_worker=LastWorker(*columns(fields["last_worker"])) if "last_worker" in fields else None,
         adapter=fields.get("adapter", ""),
         lacking_adapter=frozenset(fields.get("lacking_adapter", ())),
         failed_models=tuple(fields.get("failed_models", ())),

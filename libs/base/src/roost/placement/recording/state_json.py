@@ -10,6 +10,7 @@ from collections.abc import Mapping, Sequence
 from operator import index
 from typing import Any, Final, Generic, TypeVar, cast
 
+from roost.cluster.conversations import HeldConversation, HeldConversations, changes_between, check_conversation, with_changes
 from roost.cluster.memory.pool_checks import check_footprint, check_pools
 from roost.cluster.memory.pools import Footprint, MemoryPool
 from roost.cluster.models.tier_checks import check_rates, check_stored
@@ -111,6 +112,7 @@ def state_to_json(state: WorkerState, before: WorkerState | None) -> Fields:
         fields.update(_stored_to_json(state.stored, known.stored))
     if state.fetch_rates != known.fetch_rates:
         fields["fetch_rates"] = (state.fetch_rates.hub_bytes_per_s, state.fetch_rates.peer_bytes_per_s)
+    fields.update(_conversations_to_json(state.conversations, known.conversations))
     if state.outcomes:
         fields["outcomes"] = outcomes_to_json(state.outcomes)
     return fields
@@ -135,6 +137,7 @@ def state_from_json(fields: Fields, before: WorkerState | None, catalogue: tuple
         models=models,
         pools=pools,
         stored=stored,
+        conversations=_conversations_from_json(fields, known.conversations),
         fetch_rates=_rates(fields["fetch_rates"]) if "fetch_rates" in fields else known.fetch_rates,
         timings=_timings(fields["timings"]) if "timings" in fields else known.timings,
         gpu_source=GPU_SOURCE.read(fields["gpu_source"]) if "gpu_source" in fields else known.gpu_source,
@@ -239,6 +242,37 @@ def _stored_from_json(fields: Fields, before: Mapping[str, StoredModel]) -> Mapp
             model = StoredModel(tier=TIER.read(tier), size_bytes=index(size_bytes), done_bytes=index(done_bytes), footprint=footprint)
             stored[name] = check_stored(name, model)
     return stored or NOTHING_STORED
+
+
+def _conversations_to_json(conversations: HeldConversations, before: HeldConversations) -> Fields:
+    """Encode the changes since `before`. No decision depends on their order."""
+    if conversations is before:
+        return {}
+    changed, removed = changes_between(before, conversations)
+    rows = [(each.id, each.model, each.tenant, each.prompt_bytes, each.marks, each.tokens, each.session, each.is_saved) for each in changed]
+    fields: Fields = {"conversations": rows, "removed_conversations": removed}
+    return {key: value for key, value in fields.items() if value}
+
+
+def _conversations_from_json(fields: Fields, before: HeldConversations) -> HeldConversations:
+    changed = [_conversation(row) for row in columns(fields.get("conversations", ()))]
+    removed = list(map(index, columns(fields.get("removed_conversations", ()))))
+    return with_changes(before, changed, removed) if changed or removed else before
+
+
+def _conversation(row: object) -> HeldConversation:
+    key, model, tenant, prompt_bytes, marks, tokens, session, is_saved = columns(row)
+    held = HeldConversation(
+        id=index(key),
+        model=str(model),
+        tenant=index(tenant),
+        prompt_bytes=index(prompt_bytes),
+        marks=tuple(map(index, marks)),
+        tokens=index(tokens),
+        session=index(session),
+        is_saved=bool(is_saved),
+    )
+    return check_conversation(held)
 
 
 def _rates(row: Json) -> FetchRates:

@@ -7,6 +7,7 @@ candidate's request count may have decreased, but not when it increased (see `Lo
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterable, Mapping, Sequence
 from collections.abc import Set as AbstractSet
 from typing import Protocol
@@ -17,6 +18,7 @@ from roost.cluster.tracking.worker_memory import fits_unpinned, unpinned_pools
 from roost.cluster.view import ClusterView, WorkerEntry, fits
 from roost.cluster.worker_state import CatalogueModel, Liveness, ModelPhase, ReportDelta, WorkerState
 from roost.placement.state.candidate import Candidate, Group, GroupKey
+from roost.placement.state.reported_conversations import ReportedConversations
 from roost.placement.state.reservations import Reservations
 from roost.placement.tuning.rules import RuleSwitches
 from roost.placement.tuning.values import Tuning
@@ -52,6 +54,8 @@ class Fleet:
         self.rules = rules
         self._view = view
         self.storage = view.storage
+        self.conversations = ReportedConversations()
+        self.first_report_at = math.inf
         self._reservations = reservations
         self._candidates: dict[str, Candidate] = {}
         self._draining: dict[str, WorkerEntry] = {}
@@ -173,6 +177,10 @@ class Fleet:
         if entry is None:
             return
         node_id = entry.state.node_id
+        if before is None:
+            self.first_report_at = min(self.first_report_at, entry.received_at)
+        if entry.state.conversations or (before is not None and before.state.conversations):
+            self.conversations.update(node_id, after)
         candidate = self._candidates.get(node_id)
         if self._draining:
             self._draining.pop(node_id, None)

@@ -1,4 +1,8 @@
-"""Remember which workers were sent which prompt prefixes and sessions. Approximate: engines evict prefixes without reporting it."""
+"""Remember which workers were lately sent which prompt prefixes and sessions.
+
+This covers what workers' reports cannot: shared prefixes, the places where prompts diverge, requests that are still on their way, and
+workers that report no conversations.
+"""
 
 from __future__ import annotations
 
@@ -25,9 +29,9 @@ class Visit:
     sent_at: float
     loaded_by: float  # a model that became ready later has been reloaded
     epoch: int = 0
-    token_s: float = 0.0
-    kv_token_bytes: int = 0
     prompt_bytes: int = 0
+    last_mark: int = 0
+    is_reported: bool = False  # the worker reports its conversations
 
 
 class _Block:
@@ -96,15 +100,21 @@ class PrefixIndex:
             visits[node_id] = visit
             if len(visits) > MAX_HOLDERS:
                 del visits[next(iter(visits))]
-        if len(self._workers) * BLOCKS_PER_WORKER < MAX_BLOCKS_TRACKED:
-            self._workers.add(node_id)
-        while len(table) > len(self._workers) * BLOCKS_PER_WORKER:
-            table.popitem(last=False)
+        self._trim(node_id, is_reported=visit.is_reported)
         if request.session:
             self._sessions[scope, request.session] = node_id
             self._sessions.move_to_end((scope, request.session))
             if len(self._sessions) > MAX_SESSIONS_TRACKED:
                 self._sessions.popitem(last=False)
+
+    def _trim(self, node_id: str, *, is_reported: bool) -> None:
+        """Drop the oldest blocks. Only workers that report no conversations raise the limit."""
+        if is_reported:
+            self._workers.discard(node_id)
+        elif len(self._workers) * BLOCKS_PER_WORKER < MAX_BLOCKS_TRACKED:
+            self._workers.add(node_id)
+        while len(self._blocks) > max(1, len(self._workers)) * BLOCKS_PER_WORKER:
+            self._blocks.popitem(last=False)
 
     def lookup(self, request: PlacementRequest) -> PrefixMatch:
         """Return how much of the request's prompt each worker was sent before."""

@@ -11,15 +11,16 @@ from roost.cluster.models.groups import MAX_MEMBERS
 from roost.cluster.names import check_model_name, check_priority, check_worker_name
 from roost.placement.decision import Action, Decision, Move
 from roost.placement.queueing.fairness import Tenant
-from roost.placement.request import MAX_EXCLUDED, NO_WORKERS, PlacementRequest
+from roost.placement.request import MAX_EXCLUDED, NO_WORKERS, LastWorker, PlacementRequest
 from roost.service.codec.lengths import check_length
-from roost.v1 import scheduler_pb2
+from roost.v1 import messages_pb2, scheduler_pb2
 
 ACTIONS: Final[Mapping[Action, scheduler_pb2.Action.ValueType]] = {
     Action.SERVE: scheduler_pb2.ACTION_SERVE,
     Action.COLD_START: scheduler_pb2.ACTION_COLD_START,
     Action.MIGRATE: scheduler_pb2.ACTION_MIGRATE,
 }
+MAX_LAST_ADDRESS: Final = 512
 ACTION_OF: Final = {number: action for action, number in ACTIONS.items()}
 
 
@@ -42,7 +43,7 @@ def request_from_wire(wire: scheduler_pb2.ScheduleRequest, fallback_id: str = ""
         tuple(wire.prefix_blocks[:]),  # see `workers.bounded_list`
     )
     if request.prefix or wire.session:
-        request = replace(request, prefix_bytes=wire.prefix_bytes, session=wire.session)
+        request = replace(request, prefix_bytes=wire.prefix_bytes, session=wire.session, last_worker=_last_worker_from_wire(wire))
     if wire.background:
         request = replace(request, is_background=True, is_continued=wire.continued)
     if wire.failed_models:
@@ -54,7 +55,19 @@ def request_from_wire(wire: scheduler_pb2.ScheduleRequest, fallback_id: str = ""
     return replace(request, tenant=tenant, requested_priority=check_priority(wire.asked_priority, "asked_priority"))
 
 
+def _last_worker_from_wire(wire: scheduler_pb2.ScheduleRequest) -> LastWorker | None:
+    if not wire.HasField("last_worker"):
+        return None
+    last = wire.last_worker
+    check_worker_name(last.worker_id, "last_worker.worker_id")
+    check_length("last_worker.address", len(last.address), MAX_LAST_ADDRESS)
+    if last.model:
+        check_model_name(last.model, "last_worker.model")
+    return LastWorker(last.worker_id, last.address, last.model)
+
+
 def request_to_wire(request: PlacementRequest) -> scheduler_pb2.ScheduleRequest:
+    last = request.last_worker
     return scheduler_pb2.ScheduleRequest(
         request_id=request.request_id,
         model_required=request.model,
@@ -72,6 +85,7 @@ def request_to_wire(request: PlacementRequest) -> scheduler_pb2.ScheduleRequest:
         failed_models=request.failed_models,
         background=request.is_background,
         continued=request.is_continued,
+        last_worker=None if last is None else messages_pb2.LastWorker(worker_id=last.worker_id, address=last.address, model=last.model),
     )
 
 

@@ -1,8 +1,8 @@
 """Encode and decode delta reports, in which a worker sends the scheduler only the state that changed.
 
 A stream starts with a full report. If the receiver accepts deltas, each later report names its base (the previous report) and lists only
-the models, timings and stored models that changed. A wrong base ends the stream, and the worker reconnects with a full report. A catalogue
-that is too large for one report is split across several.
+the models, timings, stored models and conversations that changed. A wrong base ends the stream, and the worker reconnects with a full
+report. A catalogue that is too large for one report is split across several.
 """
 
 from __future__ import annotations
@@ -12,12 +12,14 @@ from dataclasses import replace
 from itertools import accumulate
 from typing import Final, TypeVar
 
+from roost.cluster.conversations import NO_CONVERSATIONS
 from roost.cluster.errors import InvalidField
 from roost.cluster.models.tiers import NOTHING_STORED, UNMEASURED_RATES
 from roost.cluster.names import check_model_name
 from roost.cluster.tracking.table_versions import edited
 from roost.cluster.worker_state import MAX_RESIDENT_MODELS, CatalogueModel, ModelStatus, ReportDelta, WorkerState
 from roost.service.codec.addresses import check_addresses
+from roost.service.codec.conversations import write_conversations
 from roost.service.codec.lengths import MAX_CATALOGUE, bounded_list, check_length
 from roost.service.codec.memory_pools import pools_from_wire
 from roost.service.codec.storage import rates_from_wire, storage_to_wire, stored_from_wire
@@ -103,11 +105,13 @@ class ReportReader:
 def delta_to_wire(state: WorkerState, before: WorkerState | None = None) -> messages_pb2.WorkerLoadReport:
     """Encode only what changed since the worker's previous report, or its full state if the changes are not known.
 
-    `before` is that previous report. It may be left out only if it listed no stored models and no measured download speeds.
+    `before` is that previous report. It may be left out only if it listed no stored models, conversations or measured download speeds.
     """
     changes = state.changes
     if changes is None or changes.models is not state.models or changes.timings is not state.timings:
-        return state_to_wire(state)
+        wire = state_to_wire(state)
+        write_conversations(wire, NO_CONVERSATIONS, state.conversations)
+        return wire
     wire = common_fields_to_wire(state)
     wire.base_sequence = changes.since
     for name in sorted(changes.changed_models):
@@ -125,6 +129,7 @@ def delta_to_wire(state: WorkerState, before: WorkerState | None = None) -> mess
     stored, rates = (NOTHING_STORED, UNMEASURED_RATES) if before is None else (before.stored, before.fetch_rates)
     if state.stored is not stored or state.fetch_rates != rates:
         wire.storage.CopyFrom(storage_to_wire(state.stored, state.fetch_rates, stored))
+    write_conversations(wire, NO_CONVERSATIONS if before is None else before.conversations, state.conversations)
     return wire
 
 
@@ -160,7 +165,7 @@ def _apply_delta(wire: messages_pb2.WorkerLoadReport, before: WorkerState) -> Wo
     stored, rates = before.stored, before.fetch_rates
     if wire.HasField("storage"):
         stored, rates = stored_from_wire(wire.storage, len(pools), stored), rates_from_wire(wire.storage.fetch_rates)
-    return build_state(wire, models, timings, changes, pools, stored, rates)
+    return build_state(wire, models, timings, changes, pools, stored, rates, before.conversations)
 
 
 def _apply_changes(field: str, before: Mapping[str, T], updated: Mapping[str, T], removed: Sequence[str]) -> Mapping[str, T]:

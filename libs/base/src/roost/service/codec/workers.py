@@ -10,6 +10,7 @@ from collections.abc import Mapping
 from types import MappingProxyType
 from typing import Final
 
+from roost.cluster.conversations import NO_CONVERSATIONS, HeldConversations
 from roost.cluster.errors import InvalidField
 from roost.cluster.memory.pools import MemoryPool
 from roost.cluster.models.tiers import NOTHING_STORED, UNMEASURED_RATES, FetchRates, StoredModel
@@ -37,6 +38,7 @@ from roost.cluster.worker_state import (
 )
 from roost.service.codec.addresses import check_addresses
 from roost.service.codec.catalogue import catalogue_from_wire, catalogue_to_wire
+from roost.service.codec.conversations import read_conversations
 from roost.service.codec.lengths import bounded_list, check_length
 from roost.service.codec.memory_pools import footprint_from_wire, footprint_to_wire, pool_to_wire, pools_from_wire
 from roost.service.codec.storage import rates_from_wire, storage_to_wire, stored_from_wire
@@ -141,7 +143,7 @@ def model_from_wire(wire: state_pb2.ModelStatus, pool_count: int = 0) -> ModelSt
 
 
 def state_to_wire(state: WorkerState) -> state_pb2.WorkerLoadReport:
-    """Encode a worker's full state report, with its models and their measured timings ordered by name."""
+    """Encode a worker's state, with its models and timings ordered by name. Only `delta_to_wire` adds the conversations."""
     wire = common_fields_to_wire(state)
     wire.loaded_models.extend(state.ready_models)
     wire.models.extend([model_to_wire(state.models[name]) for name in sorted(state.models)])
@@ -185,12 +187,12 @@ def state_from_wire(wire: state_pb2.WorkerLoadReport, last_stored: Mapping[str, 
             raise InvalidField("storage.removed_models", "must be empty in a full report")
         stored, rates = stored_from_wire(wire.storage, len(pools)), rates_from_wire(wire.storage.fetch_rates)
         stored = last_stored if stored == last_stored else stored
-    return build_state(wire, _resident_from_wire(wire, len(pools)), timings_from_wire(wire), None, pools, stored, rates)
+    return build_state(wire, _resident_from_wire(wire, len(pools)), timings_from_wire(wire), None, pools, stored, rates, NO_CONVERSATIONS)
 
 
 _copy_scalars: Final = state_copier(
     *("models", "timings", "changes", "pools", "stored", "fetch_rates"),
-    *("slots", "queue_by_priority", "gpu_source", "catalogue", "outcomes", "cache", "failing"),
+    *("slots", "queue_by_priority", "gpu_source", "catalogue", "outcomes", "cache", "failing", "conversations"),
     renamed=WIRE_NAMES,
 )
 
@@ -203,6 +205,7 @@ def build_state(  # noqa: PLR0913, PLR0917
     pools: tuple[MemoryPool, ...],
     stored: Mapping[str, StoredModel],
     rates: FetchRates,
+    last_conversations: HeldConversations,
 ) -> WorkerState:
     """Build a WorkerState from a worker's protobuf report and those of its fields that the caller has already decoded."""
     return _copy_scalars(
@@ -220,6 +223,7 @@ def build_state(  # noqa: PLR0913, PLR0917
         tuple([_outcome_from_wire(each) for each in bounded_list("outcomes", wire.outcomes, MAX_OUTCOMES)]) if wire.outcomes else (),
         counters_from_wire(wire.cache) if wire.HasField("cache") else None,
         _failing_from_wire(wire) if wire.failing else NOTHING_FAILS,
+        read_conversations(wire, last_conversations),
     )
 
 

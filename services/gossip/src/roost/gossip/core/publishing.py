@@ -6,11 +6,14 @@ import math
 from collections.abc import Callable, Mapping, Sequence
 from collections.abc import Set as AbstractSet
 
+from roost.cluster.conversations import HeldConversations
 from roost.cluster.memory.pools import MemoryPool
 from roost.cluster.report_fields import gossiped_values
 from roost.cluster.worker_state import CacheCounters, CatalogueModel, Liveness, ModelTiming, WorkerState
+from roost.gossip.core.conversation_records import ConversationRecords
 from roost.gossip.core.records import (
     CATALOGUE,
+    CONVERSATION,
     COUNTERS,
     DEMAND,
     MODEL,
@@ -37,6 +40,7 @@ COUNTERS_EVERY_S = 5.0  # cache counters are only displayed; scheduling does not
 TIMINGS_EVERY_S = 2.0  # after the first measurement; a mean of a few requests moves by 10% several times a second
 READINGS_EVERY_S = 10.0  # a GPU's utilisation and other programs' use are only displayed; scheduling uses its capacity
 DEMAND_EVERY_S = 2.0  # request rates are averaged over 30 s
+WITHDRAWN_FOR_S = 150.0  # conversations that did not fit are tried again once their tombstones have gone
 MIN_DEMAND_PER_S = 0.01  # about the rate that remains 60 s after a single request
 
 
@@ -118,6 +122,8 @@ class Publisher:
         self._models_in_use = ModelsInUse()
         self._in_use: AbstractSet[str] = frozenset()
         self._pools = PublishedPools()
+        self._conversations = ConversationRecords()
+        self._conversations_from = -math.inf
 
     def publish_addresses(self, sidecar: SidecarRecord) -> None:
         """Publish this sidecar's gRPC addresses."""
@@ -127,7 +133,7 @@ class Publisher:
     def publish_worker(self, state: WorkerState, liveness: Liveness, now: float) -> None:
         """Gossip the parts of the local worker's state that changed.
 
-        If the state exceeds the size limit, omit in this order: measured timings, stored models, model definitions, loaded models.
+        If the state exceeds the size limit, omit in this order: conversations, timings, stored models, model definitions, loaded models.
         """
         if state.catalogue is not None or state.epoch != self._epoch:
             self._catalogue, self._epoch, self._last = state.catalogue, state.epoch, None
@@ -153,11 +159,36 @@ class Publisher:
             dropped = droppable[:count]
             kept = {key: value for key, value in wanted.items() if not key.startswith(dropped)} if dropped else wanted
             try:
-                self._apply(self._changes_to(kept))
+                self._apply_before_conversations(self._changes_to(kept), now)
             except StateTooLarge:
                 self._counters.count("publish_too_large")
                 continue
             return
+
+    def publish_conversations(self, table: HeldConversations, members: int, now: float) -> None:
+        """Gossip the local worker's conversations. Call this before `publish_worker`, so that no member sees the worker without them."""
+        if now < self._conversations_from:
+            return
+        try:
+            self._apply(self._conversations.changes(table, max(1, members), now))
+        except StateTooLarge:
+            self._withdraw_conversations(now)
+
+    def _apply_before_conversations(self, changes: Mapping[str, Record | None], now: float) -> None:
+        """Publish changes, if need be in the space of the conversations. Raises StateTooLarge."""
+        try:
+            self._apply(changes)
+        except StateTooLarge:
+            if not any(key.startswith(CONVERSATION) for key in self._published):
+                raise
+            self._withdraw_conversations(now)
+            self._apply(changes)
+
+    def _withdraw_conversations(self, now: float) -> None:
+        self._counters.count("publish_too_large")
+        self._apply({key: None for key in self._published if key.startswith(CONVERSATION)})
+        self._conversations = ConversationRecords()
+        self._conversations_from = now + WITHDRAWN_FOR_S
 
     def publish_demand(self, demand: Demand, now: float) -> None:
         """Publish this sidecar's request rate per model, at most once every DEMAND_EVERY_S."""
@@ -171,7 +202,7 @@ class Publisher:
             self._counters.count("publish_too_large")
 
     def _changes_to(self, wanted: Mapping[str, Record]) -> Mapping[str, Record | None]:
-        return self._changes([key for key in self._published if key != SIDECAR and not key.startswith(DEMAND)], wanted)
+        return self._changes([key for key in self._published if key != SIDECAR and not key.startswith((DEMAND, CONVERSATION))], wanted)
 
     def _changes(self, published: Sequence[str], wanted: Mapping[str, Record]) -> Mapping[str, Record | None]:
         """Return the updates to gossip: each `wanted` record that changed significantly, and None for each key to delete."""

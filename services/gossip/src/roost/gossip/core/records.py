@@ -11,6 +11,7 @@ from collections.abc import Set as AbstractSet
 from dataclasses import dataclass, replace
 from typing import Any, Final
 
+from roost.cluster.conversations import HeldConversation
 from roost.cluster.errors import InvalidField
 from roost.cluster.memory.pools import MemoryPool
 from roost.cluster.models.tiers import UNMEASURED_RATES, FetchRates, StorageTier, StoredModel
@@ -42,6 +43,7 @@ DEMAND: Final = "d/"
 POOL: Final = "p/"
 STORED: Final = "k/"
 RATES: Final = "r"
+CONVERSATION: Final = "v/"
 
 MAX_PUBLISHED_MODELS: Final = 500  # per worker; with timings, failures and as many tombstones, about half of a member's key limit
 MAX_PUBLISHED_TIMINGS: Final = 64
@@ -117,8 +119,9 @@ Record = (
     | MemoryPool
     | StoredModel
     | FetchRates
+    | HeldConversation
 )
-"""The value of one gossiped key. A key prefix that ends in "/" is followed by a model name, or for POOL by the pool's index."""
+"""The value of one gossiped key. A key prefix that ends in "/" is followed by a model name, or for POOL and CONVERSATION by a number."""
 
 
 def load_of(state: WorkerState, liveness: Liveness) -> Load:

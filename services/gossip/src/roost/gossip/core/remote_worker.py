@@ -7,6 +7,7 @@ from dataclasses import replace
 from itertools import islice
 from typing import Final, cast
 
+from roost.cluster.conversations import NO_CONVERSATIONS, HeldConversation
 from roost.cluster.errors import InvalidField
 from roost.cluster.memory.pool_checks import MAX_POOLS, check_pools
 from roost.cluster.memory.pools import Footprint, FreeMemory, Holding, MemoryPool
@@ -27,6 +28,7 @@ from roost.cluster.worker_state import (
 )
 from roost.gossip.core.records import (
     CATALOGUE,
+    CONVERSATION,
     COUNTERS,
     DEMAND,
     FAILING,
@@ -59,6 +61,7 @@ _KINDS: Final[dict[str, type]] = {
     POOL: MemoryPool,
     STORED: StoredModel,
     RATES: FetchRates,
+    CONVERSATION: HeldConversation,
 }
 _with_load: Final = state_copier("models", "queue_depth", "busy_slots", "gpu_utilization", "is_draining", "timestamp", "catalogue")
 
@@ -156,6 +159,7 @@ class RemoteWorker:
         self._tables: dict[str, dict[str, Record]] = {prefix: {} for prefix in _KINDS}
         self._catalogue: tuple[CatalogueModel, ...] = ()
         self._demand: Rates = ()
+        self._conversations = NO_CONVERSATIONS
 
     def update(self, keys: Mapping[str, bytes]) -> RemoteReport | None:
         """Return a remote worker's state from all keys that its sidecar gossips; None if they describe no worker. Raises InvalidField."""
@@ -168,6 +172,9 @@ class RemoteWorker:
         if DEMAND in changed:
             demand = cast("dict[str, DemandRecord]", changed[DEMAND])
             self._demand = tuple([(model, each.rate_per_s) for model, each in demand.items()][:MAX_PUBLISHED_DEMAND])
+        if CONVERSATION in changed:
+            conversations = cast("dict[str, HeldConversation]", changed[CONVERSATION])
+            self._conversations = {held.id: held for held in conversations.values()}
         worker = self._tables[WORKER].get("")
         return RemoteReport(self._state(worker), worker.presence, self._demand) if isinstance(worker, WorkerRecord) else None
 
@@ -223,5 +230,6 @@ class RemoteWorker:
             cache=counters.counters if isinstance(counters, CountersRecord) else None,
             pools=pools,
             stored=stored,
+            conversations=self._conversations,
             fetch_rates=cast("FetchRates", self._tables[RATES].get("", UNMEASURED_RATES)),
         )

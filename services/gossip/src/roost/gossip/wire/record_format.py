@@ -7,6 +7,7 @@ from typing import Final
 
 from google.protobuf.message import DecodeError, Message
 
+from roost.cluster.conversations import HeldConversation
 from roost.cluster.errors import InvalidField
 from roost.cluster.memory.pool_checks import MAX_POOLS
 from roost.cluster.memory.pools import MemoryPool
@@ -15,6 +16,7 @@ from roost.cluster.report_fields import GOSSIPED, WIRE_NAMES
 from roost.cluster.worker_state import CatalogueModel, GpuSource, Liveness, ModelFailure, ModelStatus, ModelTiming
 from roost.gossip.core.records import (
     CATALOGUE,
+    CONVERSATION,
     COUNTERS,
     DEMAND,
     FAILING,
@@ -33,6 +35,7 @@ from roost.gossip.core.records import (
 )
 from roost.service.codec.addresses import check_addresses
 from roost.service.codec.catalogue import catalogue_model_from_wire, catalogue_model_to_wire
+from roost.service.codec.conversations import conversation_from_wire, conversation_to_wire
 from roost.service.codec.memory_pools import footprint_to_wire, pool_from_wire, pool_to_wire
 from roost.service.codec.storage import rates_from_wire, rates_to_wire, stored_model_from_wire, stored_model_to_wire
 from roost.service.codec.workers import (
@@ -44,7 +47,7 @@ from roost.service.codec.workers import (
     model_from_wire,
     tasks_to_wire,
 )
-from roost.v1 import gossip_pb2, state_pb2
+from roost.v1 import gossip_pb2, messages_pb2, state_pb2
 
 PRESENCES: Final[Mapping[Liveness, gossip_pb2.WorkerPresence.ValueType]] = {
     Liveness.LIVE: gossip_pb2.WORKER_PRESENCE_HERE,
@@ -86,6 +89,8 @@ def _to_wire(record: Record) -> Message:  # noqa: C901, PLR0911  # one for each 
             return pool_to_wire(record)
         case StoredModel():
             return stored_model_to_wire("", record)
+        case HeldConversation():
+            return conversation_to_wire(record)
         case FetchRates():
             return rates_to_wire(record)
         case CatalogueModel():
@@ -154,6 +159,10 @@ def _stored(data: bytes, name: str) -> StoredModel | None:
     model = state_pb2.StoredModel.FromString(data)
     model.name = name
     return stored_model_from_wire(model, MAX_POOLS)
+
+
+def _conversation(data: bytes, _name: str) -> HeldConversation:
+    return conversation_from_wire(messages_pb2.HeldConversation.FromString(data))
 
 
 def _rates(data: bytes, _name: str) -> FetchRates:
@@ -227,6 +236,7 @@ _READ: Final[Mapping[str, Callable[[bytes, str], Record | None]]] = {
     POOL: _pool,
     STORED: _stored,
     RATES: _rates,
+    CONVERSATION: _conversation,
 }
 
 

@@ -30,7 +30,7 @@ from roost.worker.control.server_sync import ServerSync
 from roost.worker.control.spare_keeper import SpareKeeper
 from roost.worker.conversations.archive import archive_root, has_conversations
 from roost.worker.conversations.matching import Conversation
-from roost.worker.conversations.store import ConversationStore
+from roost.worker.conversations.store import ConversationStore, SavedConversation
 from roost.worker.conversations.transfer import ConversationTransfer
 from roost.worker.core.worker_core import Capacity, WorkerCore
 from roost.worker.driver import EffectDriver
@@ -125,15 +125,24 @@ class WorkerModels:
             settings.max_sleepers,
             settings.protect_s,
         )
-        core = WorkerCore(settings.name, catalogue, capacity, unmeasured_load_s=self._unmeasured_load_s, options_of=recipes.options_of)
+        self.conversations = ConversationStore(
+            models_dir, settings.conversation_disk, self._record_saving, self._fetch_conversation, metrics.conversation_event
+        )
+        core = WorkerCore(
+            settings.name,
+            catalogue,
+            capacity,
+            unmeasured_load_s=self._unmeasured_load_s,
+            options_of=recipes.options_of,
+            kv_inventory=self.conversations,
+        )
         driver = self._driver = EffectDriver(core)
         catalogue.cannot_run = partial(cannot_run, recipes, store, driver.core.cache.budget, cluster)
         catalogue.file_findings = partial(file_findings, recipes)
-        self.conversations = ConversationStore(
-            models_dir, settings.conversation_disk, driver.core.times.record_saving, self._fetch_conversation, metrics.conversation_event
-        )
         if settings.keep_conversations:
             _open_archive(self.conversations)
+            for saved in self.conversations:
+                self._report_saved(saved)
         elif has_conversations(root := archive_root(models_dir)):
             log.warning("conversations_left_on_disk", folder=str(root), why="they were kept with --keep-conversations; remove the folder")
         metrics.watch_conversations(lambda: self.conversations.size_bytes)
@@ -142,7 +151,12 @@ class WorkerModels:
         servers = openai.servers if isinstance(openai, OpenAIEngine) else ManagedServers(os.environ, settings.name)
         self.ownership = ServerOwnership(settings, servers)
         self.conversation_transfer = ConversationTransfer(
-            settings.name, self.conversations, lambda: self.ownership.peer_reports(self._links()), settings.worker_tls
+            settings.name,
+            self.conversations,
+            lambda: self.ownership.peer_reports(self._links()),
+            settings.worker_tls,
+            core.copy_rate,
+            self._report_saved,
         )
 
         history, self.file_server = ModelHistory(metrics, clock, around.on_event), FileServer(store)
@@ -226,6 +240,17 @@ class WorkerModels:
         return PeerCopier(
             settings.name, lambda: self.ownership.list_peers(self._links()), self.file_server, settings.worker_tls, cluster.uploads
         )
+
+    def _record_saving(self, model: str, token_bytes: int, checkpoint_tokens: int) -> None:
+        self._driver.core.times.record_saving(model, token_bytes, checkpoint_tokens)
+
+    def _report_saved(self, saved: SavedConversation) -> None:
+        """Report a conversation that was computed elsewhere, with the figures that schedulers need to price it."""
+        core, conversation = self._driver.core, saved.conversation
+        if conversation.owner.model in core.catalogue:
+            core.times.adopt_saved(conversation.owner.model, saved.token_s, saved.size_bytes // max(1, conversation.tokens))
+        core.conversations_changed()
+        self._driver.dispatch()
 
     async def _fetch_conversation(self, peer: str, wanted: Conversation, token_s: float, token_bytes: int) -> None:
         await self.conversation_transfer.fetch(peer, wanted, token_s, token_bytes)

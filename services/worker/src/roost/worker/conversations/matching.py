@@ -6,10 +6,11 @@ A match is judged by the request's text. It is only an estimate: the server comp
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Final, NamedTuple
 
-from roost.cluster.prefix import MIN_SAVED_TOKENS, TOKEN_BYTES
+from roost.cluster.conversations import HeldConversation, describe
+from roost.cluster.prefix import MIN_SAVED_TOKENS, TOKEN_BYTES, hash_prompt
 
 MIN_PREFIX_SHARE: Final = 0.1  # of a prompt; a shorter match does not justify overwriting another conversation
 LONG_PREFILL_TOKENS: Final = 1024  # llama.cpp prefills the lowest slot first, so a prefill of this length delays the higher ones
@@ -31,6 +32,7 @@ class Conversation:
     """What a KV cache holds: the prompt `text` of `prompt_tokens` tokens, and the response, with which it has `tokens`.
 
     After a cancelled prefill, `tokens` is less than `prompt_tokens`. With `is_prefix`, `text` is a start that several prompts share.
+    `turn` is how schedulers know it.
     """
 
     owner: Owner
@@ -38,6 +40,13 @@ class Conversation:
     prompt_tokens: int = 0
     tokens: int = 0
     is_prefix: bool = False
+    turn: HeldConversation | None = None
+
+    def described(self) -> Conversation:
+        """Return it with a `turn`, which older workers did not save. A gateway hashes nearly the same text."""
+        if self.turn is not None or self.is_prefix:
+            return self
+        return replace(self, turn=describe(self.owner.model, self.owner.tenant, hash_prompt(self.text)))
 
     def shared_tokens(self, owner: Owner, text: bytes) -> int:
         """Estimate how many of the tokens a request reuses. One that continues the prompt is taken to repeat the response too."""

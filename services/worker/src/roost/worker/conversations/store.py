@@ -19,12 +19,13 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Final, Protocol
 
-from roost.cluster.prefix import MAX_KEEP_S, SAVED_FOR_S
+from roost.cluster.prefix import COPY_SHARE, MAX_KEEP_S, MIN_COPY_S, SAVED_FOR_S
 from roost.service.telemetry.logs import get_logger
 from roost.worker.conversations.archive import VERSION, ConversationArchive, Index, archive_root, remove_expired
 from roost.worker.conversations.files import SlotFolder, checksum_of, close_later
 from roost.worker.conversations.matching import Conversation, Owner
 from roost.worker.conversations.misses import EVICTED, EXPIRED, NOT_RESTORED, PromptHistory
+from roost.worker.core.reporting.conversations import StoredKv
 
 UNLOAD_SAVE_S: Final = 20.0  # that saving may delay an unload, beyond the time that a slow disk needs
 MAX_UNLOAD_SAVE_S: Final = MAX_KEEP_S / 2  # a stop waits for the saves, and then for their checksums
@@ -34,8 +35,6 @@ MAX_SAVED: Final = 256  # each holds a file descriptor
 FREE_BYTES: Final = 2_000_000_000  # left free on the disk, for downloads and logs
 TEMPORARY_BYTES: Final = 512_000_000  # the budget if the models folder is read-only, because the temporary folder may be in RAM
 MAX_USELESS_RESTORES: Final = 3  # in a row, before a model's conversations are no longer saved
-COPY_SHARE: Final = 0.5  # of the prefill that a copy saves; the server then needs time to read the file
-MIN_COPY_S: Final = 1.0  # a copy may always take this long, since a shorter delay says nothing about the disk or the network
 UNMEASURED_TOKEN_S: Final = 0.01  # of a prefill
 
 log = get_logger()
@@ -59,6 +58,11 @@ class SavedConversation:
 
 class LiveSlots(Protocol):
     """The slots of a running server."""
+
+    model: str
+
+    def idle_conversations(self) -> list[Conversation]:
+        """Return what the idle slots probably hold, least recently used first."""
 
     async def save_idle(self, wanted: Callable[[Conversation], bool] = ...) -> None:
         """Save the `wanted` conversations in idle slots, where that pays."""
@@ -113,13 +117,26 @@ class ConversationStore:
         """Yield the conversations, most recently used first."""
         return iter(list(reversed(self._saved)))
 
+    def manages(self, model: str) -> bool:
+        """Return whether the worker chooses the slots of this loaded model."""
+        return any(server.model == model for server in self.servers)
+
+    def inventory(self) -> list[StoredKv]:
+        """Return the conversations to report: those in files, and then those in idle slots."""
+        saved = [each.conversation for each in self._saved if each.file >= 0]
+        idle = [each for server in self.servers for each in server.idle_conversations()]
+        in_files = [StoredKv(each.turn, each.tokens, is_saved=True) for each in saved if each.turn is not None]
+        return in_files + [StoredKv(each.turn, each.tokens, is_saved=False) for each in idle if each.turn is not None]
+
     def open_archive(self) -> None:
         """Take the conversations that an earlier run has kept, and keep all further ones. Raises OSError."""
         remove_expired(self._archive_root)
         archive = self._archive = ConversationArchive(self._archive_root)
         for index, path, file, unused_s in sorted(archive.read(), key=lambda each: -each.unused_s):
             used_at = time.monotonic() - unused_s
-            saved = SavedConversation(index.conversation, index.token_s, used_at, file=file, size_bytes=index.size_bytes, path=path)
+            saved = SavedConversation(
+                index.conversation.described(), index.token_s, used_at, file=file, size_bytes=index.size_bytes, path=path
+            )
             saved.checksum.set_result(index.checksum)
             self._saved[saved] = None
             self.size_bytes += saved.size_bytes

@@ -1,22 +1,24 @@
-"""Copy saved conversations between workers: fetch one for a request, and hand all to an heir before a shutdown."""
+"""Copy saved conversations between workers: fetch one for a request, and hand all to the others before a shutdown."""
 
 from __future__ import annotations
 
 import asyncio
+import math
 import os
 import tempfile
 import time
+from collections import Counter
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Mapping
-from contextlib import AsyncExitStack, aclosing
+from contextlib import AsyncExitStack, aclosing, suppress
 from typing import BinaryIO, Final
 
 import grpc
 from zlib_ng import zlib_ng
 
 from roost.cluster.errors import InvalidField, NoCapacity, RoostError, StateGone
-from roost.cluster.models.tiers import PEER_BYTES_PER_S
-from roost.cluster.prefix import MIN_SAVED_TOKENS, TOKEN_BYTES
-from roost.placement.plans.background import owner_of
+from roost.cluster.names import check_model_name
+from roost.cluster.prefix import MIN_COPY_S, MIN_SAVED_TOKENS, TOKEN_BYTES
+from roost.service.codec.conversations import conversation_from_wire, conversation_to_wire
 from roost.service.errors import from_rpc_error
 from roost.service.peer_network import address_for_worker
 from roost.service.rpc.channels import open_channel
@@ -27,9 +29,11 @@ from roost.worker.byte_chunks import CHUNK_BYTES
 from roost.worker.conversations.files import close_later, wait_closed
 from roost.worker.conversations.matching import MAX_TEXT_BYTES, Conversation, Owner
 from roost.worker.conversations.store import UNLOAD_SAVE_S, ConversationStore, SavedConversation, copy_limit_s, save_limit_s
+from roost.worker.core.reporting.copy_rate import CopyRate
 from roost.worker.timeouts import scaled_timeout
 
 MESSAGE_TIMEOUT_S: Final = 5.0  # for each part; a request then does its prefill instead
+MAX_HEIRS_TRIED: Final = 3  # for one conversation
 MAX_NAME: Final = 4096  # characters of an owner's fields together
 Part = worker_pb2.ConversationPart
 ListPeers = Callable[[], Awaitable[Mapping[str, state_pb2.WorkerLoadReport]]]
@@ -38,9 +42,22 @@ log = get_logger()
 
 
 class ConversationTransfer:
-    """Copies the conversations of the worker `name` to and from the other live workers, whose reports `list_peers` returns by name."""
+    """Copies the conversations of the worker `name` to and from the other live workers, whose reports `list_peers` returns by name.
 
-    def __init__(self, name: str, store: ConversationStore, list_peers: ListPeers, tls: TlsFiles | None) -> None:
+    `rate` is told how long each copy took, and `on_received` of each conversation that has arrived.
+    """
+
+    def __init__(
+        self,
+        name: str,
+        store: ConversationStore,
+        list_peers: ListPeers,
+        tls: TlsFiles | None,
+        rate: CopyRate | None = None,
+        on_received: Callable[[SavedConversation], None] = lambda _: None,
+    ) -> None:
+        self._rate = rate or CopyRate()
+        self._on_received = on_received
         self._name = name
         self._store = store
         self._list_peers = list_peers
@@ -86,26 +103,21 @@ class ConversationTransfer:
             head = await anext(parts, Part())
         await self._store_parts(head, parts)
 
-    async def _store_parts(self, head: Part, parts: AsyncIterator[Part]) -> None:
-        conversation, store = _from_wire(head.conversation), self._store
+    async def _store_parts(self, head: Part, parts: AsyncIterator[Part], deadline: float = math.inf) -> None:
+        """Store the conversation that `head` announces. Raises TimeoutError as soon as the rate shows that it would miss `deadline`."""
+        check_model_name(head.conversation.model, "conversation.model")
+        conversation, store = _from_wire(head.conversation).described(), self._store
         if not head.size_bytes or not 0 <= head.token_s < 1e6:
             raise InvalidField("part", "must start with the conversation and its size")
         if not (store.saves(conversation.owner) and store.has_space(head.size_bytes)):
             raise NoCapacity(f"{self._name} has no space for this conversation (--conversation-disk)", 60.0)
-        saved, checksum, left, file = store.begin(conversation, head.token_s, head.size_bytes), 0, head.size_bytes, -1
+        saved = store.begin(conversation, head.token_s, head.size_bytes)
+        file = -1
         try:
             with tempfile.TemporaryFile(dir=store.folder) if saved.path is None else saved.path.open("x+b") as target:
                 file = os.dup(target.fileno())
             await wait_closed()
-            while left > 0:
-                async with scaled_timeout(MESSAGE_TIMEOUT_S):
-                    piece = (await anext(parts, Part())).piece
-                if not piece:
-                    break
-                # The thread gets its own descriptor, because a cancellation does not stop it.
-                checksum, left = await asyncio.to_thread(_append, os.fdopen(os.dup(file), "ab"), piece, checksum), left - len(piece)
-            if left or checksum != head.checksum:
-                raise InvalidField("part", "the KV cache is truncated or corrupt")
+            await self._write_pieces(file, head, parts, deadline)
             store.finish(saved, os.dup(file))
         except TimeoutError:
             raise
@@ -117,6 +129,28 @@ class ConversationTransfer:
             if saved.file < 0:
                 store.drop(saved)
         store.on_event("copied")
+        self._on_received(saved)
+
+    async def _write_pieces(self, file: int, head: Part, parts: AsyncIterator[Part], deadline: float) -> None:
+        began_at = time.monotonic()
+        checksum = written = 0
+        try:
+            while written < head.size_bytes:
+                elapsed_s = time.monotonic() - began_at
+                if written and elapsed_s > MIN_COPY_S and began_at + elapsed_s * head.size_bytes / written > deadline:
+                    raise TimeoutError
+                async with scaled_timeout(MESSAGE_TIMEOUT_S):
+                    piece = (await anext(parts, Part())).piece
+                if not piece:
+                    break
+                # The thread gets its own descriptor, because a cancellation does not stop it.
+                checksum = await asyncio.to_thread(_append, os.fdopen(os.dup(file), "ab"), piece, checksum)
+                written += len(piece)
+        finally:
+            now = time.monotonic()
+            self._rate.record(written, now - began_at, now)
+        if written != head.size_bytes or checksum != head.checksum:
+            raise InvalidField("part", "the KV cache is truncated or corrupt")
 
     async def fetch(self, peer: str, wanted: Conversation, token_s: float, token_bytes: int = 0) -> None:
         """Copy the conversation that a request continues from another worker, unless that takes longer than the prefill would.
@@ -137,35 +171,72 @@ class ConversationTransfer:
                     head = await anext(parts, Part())
                 limit_s = copy_limit_s(head.conversation.tokens - wanted.tokens, token_s or head.token_s)
                 async with scaled_timeout(max(0.0, began_at + limit_s - time.monotonic())):
-                    await self._store_parts(head, parts)
+                    await self._store_parts(head, parts, began_at + limit_s)
         except (grpc.aio.AioRpcError, RoostError, TimeoutError) as error:
             log.info("conversation_not_copied", worker=peer, model=wanted.owner.model, why=_describe(error))
 
-    async def hand_over(self) -> None:
-        """Send the conversations that are quicker to copy than to recompute to this worker's heir, most recently used first.
+    async def hand_over(self) -> bool:
+        """Divide the conversations among the other workers, most recently used first. Return whether any has arrived.
 
-        Schedulers work out the same heir from the names of the live workers.
+        A failure is only logged: it costs that conversation's prefill.
         """
         if not (self._store.budget_bytes and (self._store.servers or self._store.size_bytes)):
-            return
-        peers = {name: report for name, report in (await self._list_peers()).items() if not report.draining}
-        if not (heir := owner_of(self._name, peers)):
-            return
-        for server in list(self._store.servers):
-            await server.save_idle()
-        async with self._dial(peers[heir]) as channel:
+            return False
+        sent_bytes: Counter[str] = Counter()
+        try:
+            peers = {name: report for name, report in (await self._list_peers()).items() if not report.draining}
+            if not peers:
+                return False
+            for server in list(self._store.servers):
+                await server.save_idle()
             for saved in self._store:
-                if saved.token_s and saved.size_bytes / PEER_BYTES_PER_S > saved.conversation.tokens * saved.token_s:
-                    continue
-                if await asyncio.shield(saved.checksum) is None or saved.file < 0:
-                    continue
-                try:
-                    async with aclosing(self._parts(saved)) as parts:
-                        requests = (worker_pb2.ImportConversationRequest(part=part) async for part in parts)
-                        await worker_pb2_grpc.WorkerStub(channel).ImportConversation(requests)
-                except grpc.aio.AioRpcError as error:
-                    log.info("conversations_not_handed_over", worker=heir, why=_describe(error))
-                    return
+                await self._hand_over_one(saved, peers, sent_bytes)
+        except Exception:  # the worker must still stop in order
+            log.exception("conversations_not_handed_over")
+        return bool(sent_bytes)
+
+    async def _hand_over_one(
+        self, saved: SavedConversation, peers: dict[str, state_pb2.WorkerLoadReport], sent_bytes: Counter[str]
+    ) -> None:
+        """Send a conversation to the best of `peers` that takes it, if that is quicker than its prefill. Drop the peers that fail."""
+        model = saved.conversation.owner.model
+        bytes_per_s = self._rate.bytes_per_s(time.monotonic()) or math.inf
+        prefill_s = saved.conversation.tokens * saved.token_s or math.inf
+        if saved.size_bytes / bytes_per_s > max(MIN_COPY_S, prefill_s):
+            return
+
+        def rank(name: str) -> tuple[bool, bool, int]:
+            return not peers[name].reports_conversations, model not in peers[name].loaded_models, sent_bytes[name]
+
+        for name in sorted(peers, key=rank)[:MAX_HEIRS_TRIED]:
+            began_at = time.monotonic()
+            try:
+                await self._push(saved, peers[name])
+            except StateGone:
+                return
+            except (grpc.aio.AioRpcError, TimeoutError) as error:
+                log.info("conversations_not_handed_over", worker=name, why=_describe(error))
+                is_full = isinstance(error, grpc.aio.AioRpcError) and isinstance(from_rpc_error(error), NoCapacity)
+                if not is_full:  # a full one may still take a smaller conversation
+                    del peers[name]
+            else:
+                now = time.monotonic()
+                self._rate.record(saved.size_bytes, now - began_at, now)
+                sent_bytes[name] += saved.size_bytes
+                return
+
+    async def _push(self, saved: SavedConversation, peer: state_pb2.WorkerLoadReport) -> None:
+        """Send one conversation. This task writes each part itself: given a generator, gRPC may still read it after the call has ended."""
+        async with self._dial(peer) as channel, aclosing(self._parts(saved)) as parts:
+            call = worker_pb2_grpc.WorkerStub(channel).ImportConversation()
+            # A write fails once the peer has ended the call. The call's own result then says why.
+            with suppress(asyncio.InvalidStateError, grpc.aio.AioRpcError):
+                async for part in parts:
+                    async with scaled_timeout(MESSAGE_TIMEOUT_S):
+                        await call.write(worker_pb2.ImportConversationRequest(part=part))
+                await call.done_writing()
+            async with scaled_timeout(UNLOAD_SAVE_S):
+                await call
 
     def _dial(self, report: state_pb2.WorkerLoadReport) -> grpc.aio.Channel:
         return open_channel(address_for_worker(report), tls=self._tls, has_retries=False)
@@ -189,6 +260,7 @@ def _to_wire(conversation: Conversation) -> worker_pb2.Conversation:
         prompt_tokens=conversation.prompt_tokens,
         tokens=conversation.tokens,
         is_prefix=conversation.is_prefix,
+        description=None if conversation.turn is None else conversation_to_wire(conversation.turn),
     )
 
 
@@ -196,4 +268,5 @@ def _from_wire(wire: worker_pb2.Conversation) -> Conversation:
     owner = Owner(wire.model, wire.fingerprint, wire.tenant)
     if not 0 < len(wire.text) <= MAX_TEXT_BYTES or sum(map(len, owner)) > MAX_NAME:
         raise InvalidField("conversation", f"must have a text of 1-{MAX_TEXT_BYTES} bytes, and names of at most {MAX_NAME} characters")
-    return Conversation(owner, wire.text, wire.prompt_tokens, wire.tokens, wire.is_prefix)
+    turn = conversation_from_wire(wire.description) if wire.HasField("description") else None
+    return Conversation(owner, wire.text, wire.prompt_tokens, wire.tokens, wire.is_prefix, turn)

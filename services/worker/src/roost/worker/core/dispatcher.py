@@ -170,6 +170,7 @@ class JobDispatcher:
     def restart_for(self, job: Job, now: float, cause: Cause, *, is_for_cache: bool = False) -> None:
         """Put a running job back in the queue, and restart its model once the other running jobs have ended. See `requeue`."""
         _check_running(job)
+        job.can_reroute = False  # the next replica would restart for it too
         job.lease.residency.is_growing |= is_for_cache
         self.mark_outdated(job.lease.residency, cause)
         self.requeue(job, now)

@@ -91,6 +91,9 @@ class Job:
     calls_tool: bool = False  # its response does; set by the caller before it releases the job
     will_be_resent: bool = False  # the model's server lacks its API; set in the same way
     tokens: int = 0  # of its prompt and response; likewise
+    prompt_tokens: int = 0  # likewise
+    cached_tokens: int = -1  # of its prompt; likewise, if the server says
+    held_id: int = -1  # of its conversation in the worker's reports, once it runs
 
     def record_output(self) -> None:
         """Record that a part of the response exists, so that the job is neither re-routed nor too late if it returns to the queue."""

@@ -149,6 +149,14 @@ class MeasuredTimes:
         if (token_bytes, checkpoint_tokens) != (known.kv_token_bytes, known.checkpoint_tokens):
             self._store(name, replace(known, kv_token_bytes=token_bytes, checkpoint_tokens=checkpoint_tokens))
 
+    def adopt_saved(self, name: str, token_s: float, token_bytes: int) -> None:
+        """Take what has not been measured here from a conversation that another worker, or an earlier run, has saved."""
+        known = self._timings.get(name, UNMEASURED)
+        if token_s and not known.prompt_token_s:
+            self.record_prefill(name, token_s)
+        if not known.kv_token_bytes:
+            self.record_saving(name, token_bytes, known.checkpoint_tokens)
+
     def record_kv_in_ram(self, name: str, *, is_kept: bool) -> None:
         """Record whether the KV caches of the model's conversations stay in this worker's RAM after an unload."""
         known = self._timings.get(name, UNMEASURED)

@@ -19,9 +19,11 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 
 from roost.cluster.catalogue import Catalogue, ModelSpec
+from roost.cluster.conversations import HeldConversation
 from roost.cluster.errors import HandedOver
 from roost.cluster.memory.pools import MemoryPool
 from roost.cluster.models.tiers import StoredModel
+from roost.cluster.prefix import PromptHashes
 from roost.cluster.worker_state import CatalogueModel, PromptCacheUse
 from roost.worker.core.admission.arrivals import JobArrivals
 from roost.worker.core.admission.deadlines import DeadlineAdmission
@@ -42,6 +44,8 @@ from roost.worker.core.memory.resizer import ModelResizer
 from roost.worker.core.memory.sizer import SizedModels
 from roost.worker.core.memory.spare_process import SpareProcessPolicy
 from roost.worker.core.outbox import CoreOutbox
+from roost.worker.core.reporting.conversations import ConversationTracker, KvInventory
+from roost.worker.core.reporting.copy_rate import CopyRate
 from roost.worker.core.reporting.failures import ModelFailures
 from roost.worker.core.reporting.outcomes import Outcomes
 from roost.worker.core.slots import Slots
@@ -85,6 +89,7 @@ class WorkerCore:
         *,
         unmeasured_load_s: Callable[[ModelSpec], float],
         options_of: Callable[[str], ModelOptions | None] = lambda _: None,
+        kv_inventory: KvInventory | None = None,
     ) -> None:
         self.node_id = node_id
         self.catalogue = catalogue
@@ -92,6 +97,8 @@ class WorkerCore:
         self._migrate_at = math.inf
         self._migrating_models: Counter[str] = Counter()  # models being unloaded with migration
         self.times = MeasuredTimes()
+        self.conversations = ConversationTracker(self.times, kv_inventory)
+        self.copy_rate = CopyRate()
         self.outcomes = Outcomes()
         self.failures = ModelFailures()
         self.slots = Slots(
@@ -124,7 +131,7 @@ class WorkerCore:
         )
         self.resizer = ModelResizer(self.cache, self.sizer, self._dispatcher, self.slots.waits, self.expected.load_s)
         self.spare_process = SpareProcessPolicy(catalogue, self.cache)
-        self.lifecycle = ModelLifecycle(self.cache, self._dispatcher, self.resizer, self.times, self.failures)
+        self.lifecycle = ModelLifecycle(self.cache, self._dispatcher, self.resizer, self.times, self.failures, self.conversations)
         self.fetches = ModelFetches(catalogue, self.cache, self._dispatcher, self.lifecycle, self._outbox)
         self.commands = LoadCommands(node_id, catalogue, self.cache, self._dispatcher, self.fetches, self.expected.load_s)
         self._expiry = self.commands.expiry
@@ -157,6 +164,15 @@ class WorkerCore:
         """
         self._outbox.record_rejection(decision_id)
 
+    def begin_turn(self, job: Job, turn: HeldConversation, prompt: PromptHashes) -> None:
+        """Have the next report carry the conversation of a request that has started to run."""
+        self.conversations.begin(job, turn, prompt)
+        self.conversations_changed()
+
+    def conversations_changed(self) -> None:
+        """Bring the next report forward."""
+        self._outbox.has_load_changes = True
+
     def report_prompt_cache(self, job: Job, decision_id: str, use: PromptCacheUse) -> None:
         """Queue a notice to the scheduler of how much of a request's prompt was cached."""
         self._outbox.record_outcome(decision_id, job.cache_result, use)
@@ -179,6 +195,7 @@ class WorkerCore:
                 if holder.adapter:
                     self.failures.served(holder.adapter)
             self._outbox.count_lookup(holder)
+            self.conversations.end(holder, is_ok=is_ok)
             self._dispatcher.end_step(holder, now, is_ok=is_ok)
             self._expiry.renew(holder.model, holder.caller, now)
             if holder.charged_s and holder.granted_at is not None:

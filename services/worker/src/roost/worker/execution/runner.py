@@ -105,7 +105,7 @@ class RequestRunner:
         """
         with self.count_rejections(request.model, request.decision_id):
             spec = self._core.catalogue.get(request.model)
-            request = with_settings(request, spec.request_for(request.model))
+            request = with_settings(request, spec.request_for(request.model)).described(spec.name)
             engine_input = self._engine_input(request, spec)
             await self._preparation.preflight(spec, engine_input)
         progress = progress or RequestProgress()
@@ -122,6 +122,9 @@ class RequestRunner:
             if request.http is None or accepted.is_waiting or (request.reports_start and accepted.model != request.model):
                 yield accepted
             await granted
+            if request.turn is not None:
+                self._core.begin_turn(job, request.turn, request.hashes)
+                self._driver.dispatch()
             if accepted.is_waiting:
                 yield DequeuedEvent()
             async with aclosing(self._attempts.stream(run, accepted, state)) as events:

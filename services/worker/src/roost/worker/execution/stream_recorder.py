@@ -151,6 +151,8 @@ class StreamRecorder:
             self._learn_prefill(request, job.model, progress, progress.untimed_reuse, times)
         if progress.prompt_cache is not None:
             self._core.report_prompt_cache(job, request.decision_id, progress.prompt_cache)
+            job.cached_tokens = progress.prompt_cache.cached_tokens
+        job.prompt_tokens = progress.prompt_tokens
         job.tokens = progress.prompt_tokens + progress.completion_tokens
         job.calls_tool = progress.tool_calls is not None and progress.tool_calls.is_found
         if job.deadline is not None:

@@ -3,14 +3,16 @@
 from __future__ import annotations
 
 import math
-from dataclasses import KW_ONLY, dataclass, field, fields
+from dataclasses import KW_ONLY, dataclass, field, fields, replace
 
 from roost.cluster.catalogue import ModelSpec
 from roost.cluster.chat import Chat
+from roost.cluster.conversations import HeldConversation, describe
 from roost.cluster.embedding import Embedding, Input
 from roost.cluster.errors import InvalidField
 from roost.cluster.limits import GENERATION_ID_BYTES, MAX_PROMPT_BYTES, MAX_WAITED_S, REROUTE_ATTEMPTS
 from roost.cluster.names import check_model_name, check_priority, check_request_id, check_victims, check_worker_name
+from roost.cluster.prefix import NO_HASHES, PromptHashes, check_hashes
 from roost.cluster.worker_state import CacheResult
 from roost.placement.queueing.fairness import Tenant
 from roost.relay.messages import MAX_BODY_BYTES, HttpChunk, HttpRequest
@@ -57,6 +59,9 @@ class GenerationRequest(SamplingParams):
     embedding: Embedding | None = None
     spare_copies: tuple[str, ...] = ()
     cache_peer: str = ""
+    hashes: PromptHashes = NO_HASHES  # `prefix_blocks` and `prefix_bytes`
+    session: int = 0
+    turn: HeldConversation | None = None  # set by `described`
     tenant: Tenant | None = None  # verified against the caller's identity
     requested_priority: int = 0  # `asked_priority` in worker.proto
     caller: str = ""  # scoped to the identity of the RPC's caller
@@ -90,6 +95,12 @@ class GenerationRequest(SamplingParams):
         check_victims(self.spare_copies, "spare_copies")
         if self.cache_peer:
             check_worker_name(self.cache_peer, "cache_peer")
+        check_hashes(*self.hashes)
+
+    def described(self, model: str) -> GenerationRequest:
+        """Return the request with the description of its conversation. `model` is the name that its own stands for."""
+        turn = describe(model, self.origin.tenant, self.hashes, self.session) if self.hashes.length else None
+        return self if turn is None else replace(self, turn=turn)
 
     @property
     def engine_input(self) -> Input:
@@ -99,7 +110,7 @@ class GenerationRequest(SamplingParams):
     @property
     def origin(self) -> RequestOrigin:
         """Whose KV caches the request may use, and where its conversation may be."""
-        return RequestOrigin("" if self.tenant is None else self.tenant.name, self.cache_peer)
+        return RequestOrigin("" if self.tenant is None else self.tenant.name, self.cache_peer, self.turn)
 
     @property
     def is_resumable(self) -> bool:

@@ -8,6 +8,7 @@ from roost.cluster.chat import Chat, ChatMessage, check_messages
 from roost.cluster.embedding import Embedding
 from roost.cluster.errors import InvalidField
 from roost.cluster.limits import GENERATION_ID_BYTES
+from roost.cluster.prefix import NO_HASHES, PromptHashes
 from roost.cluster.worker_state import CacheResult
 from roost.relay.messages import HttpChunk, HttpRequest
 from roost.v1 import state_pb2, worker_pb2
@@ -88,6 +89,8 @@ def generation_request_from_wire(
         waited_for_load=wire.waited_for_load,
         spare_copies=tuple(wire.spare_copies),
         cache_peer=wire.cache_peer,
+        hashes=PromptHashes(tuple(wire.prefix_blocks), wire.prefix_bytes) if wire.prefix_bytes else NO_HASHES,
+        session=wire.session,
         generated=generated_from_wire(wire.generated) if wire.HasField("generated") else NOTHING_GENERATED,
         generation_id=wire.generation_id,
         attempt=wire.attempt,
@@ -176,6 +179,9 @@ def generation_request_to_wire(request: GenerationRequest) -> worker_pb2.Generat
         waited_for_load=request.waited_for_load,
         spare_copies=request.spare_copies,
         cache_peer=request.cache_peer,
+        prefix_blocks=request.hashes.blocks,
+        prefix_bytes=request.hashes.length,
+        session=request.session,
         caller=request.caller,
         reports_start=request.reports_start,
         generated=None if request.generated == NOTHING_GENERATED else generated_to_wire(request.generated),

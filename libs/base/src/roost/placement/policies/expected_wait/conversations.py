@@ -7,6 +7,8 @@
 | saved on another worker   | a copy, then a restore                |
 | nowhere                   | their prefill                         |
 
+Workers report the conversations that they hold. The scheduler's own recent decisions (`PrefixIndex`) add what is not in a report.
+
 Two rules protect load balance. A request queues for a cache no longer than the cache saves. And a prefix that many conversations branch
 from, such as a system prompt, is sent to further replicas, because its prefill there is paid once and serves all later ones.
 """
@@ -16,13 +18,14 @@ from __future__ import annotations
 import math
 import zlib
 from dataclasses import replace
+from itertools import islice
 from typing import Final
 
-from roost.cluster.prefix import MIN_SAVED_TOKENS, SAVED_FOR_S
-from roost.cluster.worker_state import ModelTiming
+from roost.cluster.conversations import ConversationMatch, hash_tenant, mark_of
+from roost.cluster.prefix import COPY_SHARE, MIN_COPY_S, MIN_SAVED_TOKENS, SAVED_FOR_S, TOKEN_BYTES, PromptHashes
+from roost.cluster.worker_state import ModelTiming, WorkerState
 from roost.placement.cost.costs import CostModel
 from roost.placement.decision import CachedPrompt, Cost
-from roost.placement.plans.background import owner_of
 from roost.placement.policies.choice import Best, Considered
 from roost.placement.request import PlacementRequest
 from roost.placement.state.candidate import Candidate
@@ -31,10 +34,12 @@ from roost.placement.state.prefixes import MAX_HOLDERS, PrefixIndex, PrefixMatch
 
 RESTORE_BYTES_PER_S: Final = 1e9
 COPY_SETUP_S: Final = 0.02  # a call to the peer, whatever the size
+FAST_COPY_BYTES_PER_S: Final = 1.25e9  # 10 Gbit/s; a worker tries any copy that would pay at this rate, until it has measured its own
 # A prefix on n replicas goes to one more after this many times n² conversations, so the share that pay its prefill keeps falling.
 BRANCHES_PER_REPLICA: Final = 4
 LOAD_SLACK: Final = 4.0  # a model that is ready within this many load times of a cold request is taken to be that request's load
 CROWD_REQUESTS: Final = 4  # a worker is crowded with this many requests beyond twice those of the least busy replica
+_UNMEASURED: Final = ModelTiming()
 
 
 class CacheLocations:
@@ -42,11 +47,25 @@ class CacheLocations:
 
     def __init__(self, match: PrefixMatch) -> None:
         self.match = match
+        self.continued_on: set[str] = set()  # the workers that report an earlier turn of this very conversation
         self.in_slot: dict[str, int] = {}
         self.in_ram: dict[str, int] = {}
         self.saved: dict[str, int] = {}
         self.token_s = 0.0  # prefill time per token; 0.0 if no worker has measured it
         self.kv_token_bytes = 0
+
+    def add(self, node_id: str, tokens: int, timing: ModelTiming, *, is_in_slot: bool, is_kept: bool) -> None:
+        """Record that a worker has `tokens` of the prompt. With `is_kept`, they outlast their slot where the server allows it."""
+        if tokens <= 0:
+            return
+        self.token_s = self.token_s or timing.prompt_token_s
+        if is_in_slot:
+            self.in_slot[node_id] = max(tokens, self.in_slot.get(node_id, 0))
+        if is_kept and timing.keeps_kv_in_ram:
+            self.in_ram[node_id] = max(tokens, self.in_ram.get(node_id, 0))
+        if is_kept and timing.kv_token_bytes:
+            self.kv_token_bytes = timing.kv_token_bytes
+            self.saved[node_id] = max(tokens, self.saved.get(node_id, 0))
 
     def on(self, candidate: Candidate) -> CachedPrompt | None:
         """Return the cheapest way for the worker to get the prompt's known tokens, or None if that is their prefill."""
@@ -56,12 +75,36 @@ class CacheLocations:
         if (tokens := self.in_ram.get(node_id, 0)) > best.tokens:
             best = CachedPrompt(tokens, tokens * self.token_s, is_saved=True)
         restored_s = self.token_s - self.kv_token_bytes / RESTORE_BYTES_PER_S  # saved per token
-        copied_s = restored_s - self.kv_token_bytes / candidate.state.fetch_rates.peer_bytes_per_s
         for holder, tokens in self.saved.items():
-            saved_s = tokens * restored_s if holder == node_id else tokens * copied_s - COPY_SETUP_S
+            saved_s = tokens * restored_s
+            if holder != node_id:
+                saved_s = saved_s - self._copy_s(tokens, candidate.state)
             if saved_s > best.saved_s:
                 best = CachedPrompt(tokens, saved_s, is_saved=True, peer="" if holder == node_id else holder)
         return best if best.saved_s > 0 else None
+
+    def with_trial_copy(self, candidate: Candidate) -> CachedPrompt | None:
+        """Return the result of `on`, or a copy that may pay and by which the worker measures its rate. No gain is counted for that."""
+        cached = self.on(candidate)
+        state = candidate.state
+        if not self.saved or state.copy_bytes_per_s or not state.reports_conversations:
+            return cached
+        own = cached or CachedPrompt(0, 0.0)
+        holder = max(self.saved, key=self.saved.__getitem__)
+        tokens = self.saved[holder]
+        prefill_s = (tokens - own.tokens) * self.token_s
+        fastest_s = COPY_SETUP_S + tokens * self.kv_token_bytes / FAST_COPY_BYTES_PER_S
+        if holder == candidate.node_id or fastest_s > COPY_SHARE * prefill_s:
+            return cached
+        return CachedPrompt(tokens, own.saved_s, is_saved=True, peer=holder)
+
+    def _copy_s(self, tokens: int, state: WorkerState) -> float:
+        """Return the time to copy a conversation to a worker, or infinity if the worker would give the copy up."""
+        bytes_per_s = state.copy_bytes_per_s or state.fetch_rates.peer_bytes_per_s
+        copy_s = COPY_SETUP_S + tokens * self.kv_token_bytes / bytes_per_s
+        if state.copy_bytes_per_s and copy_s > max(MIN_COPY_S, COPY_SHARE * tokens * self.token_s):
+            return math.inf
+        return copy_s
 
     def saved_s(self, candidate: Candidate) -> float:
         """Return the seconds by which caches shorten the request's TTFT on the worker."""
@@ -76,7 +119,7 @@ class CacheLocations:
 
 
 class Conversations:
-    """Tracks which prompts and sessions were sent to which workers, and finds the worker where a request's cache is worth the most."""
+    """Locates a request's KV caches, and finds the worker where they are worth the most."""
 
     def __init__(self, fleet: Fleet, costs: CostModel) -> None:
         self._fleet = fleet
@@ -87,45 +130,67 @@ class Conversations:
         """Record that the request was sent to the worker. `least_outstanding` is the load of the least busy worker that was compared."""
         model, now = request.model, self._costs.now
         loaded_by = now if model in candidate.ready else now + LOAD_SLACK * self._costs.estimates.full_load_s(candidate, model)
-        token_s = self._costs.prompt_token_s(candidate, model)
-        visit = Visit(now, loaded_by, candidate.state.epoch, token_s, _kv_token_bytes(candidate, model), request.prefix_bytes)
+        last_mark = mark_of(request.prefix[-1]) if request.prefix else 0
+        visit = Visit(now, loaded_by, candidate.state.epoch, request.prefix_bytes, last_mark, bool(candidate.state.conversations))
         self._prefixes.record(request, candidate.node_id, visit, is_crowded=_is_crowded(candidate, least_outstanding))
 
     def locate(self, request: PlacementRequest, best: Candidate) -> CacheLocations:
         """Return where the request's prompt is probably cached. `best` is the worker that would be chosen without any cache."""
-        model, found = request.model, CacheLocations(self._prefixes.lookup(request))
-        for node_id, (matched_tokens, visit) in found.match.holders.items():
+        sent = self._prefixes.lookup(request)
+        found = CacheLocations(sent)
+        prompt = PromptHashes(request.prefix, request.prefix_bytes)
+        matches = self._fleet.conversations.index.matches(self._cache_name(request), _tenant_of(request), prompt)
+        reported = {match.worker: match for match in islice(matches, MAX_HOLDERS)}
+        for node_id in {**sent.holders, **reported}:
             holder = self._fleet.get(node_id)
             entry = self._fleet.draining().get(node_id) if holder is None else holder.entry
-            timing = None if entry is None else entry.state.timings.get(model)
-            tokens = _resumable_tokens(matched_tokens, found.match.rewound.get(node_id), timing)
-            if not tokens:
+            if entry is None:
                 continue
-            is_same_run = entry is not None and entry.state.epoch == visit.epoch
-            if is_same_run and holder is not None and _is_in_slot(holder, model, visit):
-                found.in_slot[node_id] = tokens
-            if timing is not None:
-                found.token_s = found.token_s or timing.prompt_token_s
-                if is_same_run and timing.keeps_kv_in_ram and self._is_worth_saving(tokens, visit):
-                    found.in_ram[node_id] = tokens
-            kv_token_bytes = timing.kv_token_bytes if is_same_run and timing is not None else visit.kv_token_bytes
-            if not is_same_run:  # its first request may have been sent before the worker had measured anything
-                kv_token_bytes, found.token_s = kv_token_bytes or _kv_token_bytes(best, model), found.token_s or visit.token_s
-            if kv_token_bytes and self._is_worth_saving(tokens, visit):
-                heir = "" if is_same_run or found.saved else self._heir_of(node_id)
-                keeper = node_id if is_same_run else heir
-                if keeper:
-                    found.kv_token_bytes = kv_token_bytes
-                    found.saved.setdefault(keeper, tokens)
-        found.token_s = found.token_s or self._costs.prompt_token_s(best, model)
+            if node_id in reported:
+                self._add_reported(found, sent, entry.state, request.model, reported[node_id])
+            if node_id in sent.holders:
+                self._add_sent(found, sent, entry.state, request.model, reported.get(node_id))
+        for node_id in [each for each in found.saved if each in self._fleet.draining() and each in reported]:
+            found.saved[node_id] = found.saved.pop(node_id)  # of equal copies, the one on a worker that may exit is the last choice
+        found.token_s = found.token_s or self._costs.prompt_token_s(best, request.model)
         return found
 
-    def _is_worth_saving(self, tokens: int, visit: Visit) -> bool:
-        return tokens >= MIN_SAVED_TOKENS and self._costs.now - visit.sent_at < SAVED_FOR_S
+    def _add_reported(self, found: CacheLocations, sent: PrefixMatch, state: WorkerState, model: str, match: ConversationMatch) -> None:
+        """Add a conversation that a worker reports."""
+        timing = state.timings.get(model, _UNMEASURED)
+        tokens = match.shared_bytes // TOKEN_BYTES
+        is_shared_prefix = sent.branches > 0 and tokens <= sent.tokens
+        if match.is_extended and not is_shared_prefix:
+            tokens = match.held.prompt_bytes // TOKEN_BYTES
+            found.continued_on.add(state.node_id)
+        if tokens > found.match.tokens:
+            found.match = replace(sent, tokens=tokens, branches=0)
+        if not match.is_extended:
+            tokens -= timing.checkpoint_tokens
+        holder = self._fleet.get(state.node_id)
+        is_in_slot = not match.held.is_saved and holder is not None and holder.has_or_loads(model)
+        found.add(state.node_id, tokens, timing, is_in_slot=is_in_slot, is_kept=True)
 
-    def _heir_of(self, node_id: str) -> str:
-        """Return the worker to which this one sent its saved conversations, if it shut down gracefully."""
-        return owner_of(node_id, [each.node_id for each in self._fleet.candidates() if each.node_id != node_id])
+    def _add_sent(self, found: CacheLocations, sent: PrefixMatch, state: WorkerState, model: str, match: ConversationMatch | None) -> None:
+        """Add a prompt that this scheduler has sent to a worker, unless the worker's reports say what has become of it."""
+        node_id = state.node_id
+        matched_tokens, visit = sent.holders[node_id]
+        if state.epoch != visit.epoch or self._fleet.conversations.was_evicted(node_id, visit.last_mark, visit.sent_at):
+            return
+        if match is not None and node_id in found.continued_on and match.held.prompt_bytes >= visit.prompt_bytes:
+            return
+        timing = state.timings.get(model, _UNMEASURED)
+        tokens = _resumable_tokens(matched_tokens, sent.rewound.get(node_id), timing)
+        holder = self._fleet.get(node_id)
+        is_in_slot = holder is not None and _is_in_slot(holder, model, visit)
+        is_kept = tokens >= MIN_SAVED_TOKENS and self._costs.now - visit.sent_at < SAVED_FOR_S
+        found.add(node_id, tokens, timing, is_in_slot=is_in_slot, is_kept=is_kept)
+
+    def _cache_name(self, request: PlacementRequest) -> str:
+        """Return the name under which workers report the request's conversation. A variant shares its model's cache."""
+        if request.adapter and not self._fleet.is_variant(request.adapter):
+            return request.adapter
+        return request.model
 
     def best(self, request: PlacementRequest, found: CacheLocations, considered: Considered, best: Best, weight: float) -> Best:
         """Return the worker with the lowest cost once caches are counted: `best`, or one that has the conversation.
@@ -157,7 +222,12 @@ class Conversations:
         A session stays on its last replica. A new one is hashed to a replica, so that schedulers agree without sharing anything.
         """
         replicas = self._fleet.ready_on(request.model)
-        last = replicas.get(self._prefixes.worker_of_session(request))
+        if best[0].node_id in found.continued_on and found.token_s:  # subagents and forks may share one session
+            return best
+        last_id = self._prefixes.worker_of_session(request)
+        if not last_id:
+            last_id = self._fleet.conversations.index.worker_of_session(self._cache_name(request), _tenant_of(request), request.session)
+        last = replicas.get(last_id)
         replica = last or max(replicas.values(), key=lambda each: _rendezvous(request.session, each.node_id), default=None)
         if replica is None or replica is best[0] or replica.node_id in request.excluded or _is_crowded(replica, idlest.outstanding):
             return best
@@ -177,9 +247,9 @@ def _weighted_s(cost: Cost, weight: float) -> float:
     return cost.total_s + (weight - 1.0) * cost.own_s
 
 
-def _resumable_tokens(matched_tokens: int, rewind: Rewind | None, timing: ModelTiming | None) -> int:
+def _resumable_tokens(matched_tokens: int, rewind: Rewind | None, timing: ModelTiming) -> int:
     """Return how much of a matching prefix a model can use. After a rewind, one with checkpoints needs one before the changed turn."""
-    if rewind is None or timing is None or not timing.checkpoint_tokens:
+    if rewind is None or not timing.checkpoint_tokens:
         return matched_tokens
     if rewind.is_fork and timing.kv_token_bytes:  # the first request that diverged there has left a saved prefix or a checkpoint
         return matched_tokens
@@ -199,9 +269,9 @@ def _is_crowded(candidate: Candidate, least_outstanding: int) -> bool:
     return candidate.outstanding >= 2 * least_outstanding + CROWD_REQUESTS
 
 
-def _kv_token_bytes(candidate: Candidate, model: str) -> int:
-    timing = candidate.state.timings.get(model)
-    return 0 if timing is None else timing.kv_token_bytes
+def _tenant_of(request: PlacementRequest) -> int | None:
+    """Return the hash of the request's tenant, or None if this scheduler is not told of tenants."""
+    return None if request.tenant is None else hash_tenant(request.tenant.name)
 
 
 def _rendezvous(session: int, node_id: str) -> int:

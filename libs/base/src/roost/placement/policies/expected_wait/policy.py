@@ -86,7 +86,7 @@ class ExpectedWait(Policy):
                     other = self._best_ready(request.excluding(holders), considered)
                     if other is not None and other[1].queue_s <= best[1].queue_s and other[0].outstanding <= best[0].outstanding:
                         best = other
-        cached = found.on(best[0])
+        cached = found.with_trial_copy(best[0])
         if (cached is not None or best[0] is not plain[0]) and not self._fleet.rules.apply("prefix-affinity"):
             best, cached = plain, None
         candidate, cost = best

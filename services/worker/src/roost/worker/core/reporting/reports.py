@@ -124,6 +124,9 @@ class ReportBuilder:
             core.tiers.stored,
             core.tiers.rates,
             True,  # preempts_background
+            True,  # reports_conversations
+            core.copy_rate.bytes_per_s(now),
+            core.conversations.table(),
         )
 
     def _changes(self, follows: int, models: Mapping[str, ModelStatus], timings: Mapping[str, ModelTiming]) -> ReportDelta | None:

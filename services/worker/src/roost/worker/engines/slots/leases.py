@@ -260,9 +260,9 @@ class Slot:
             self._record_miss(cached + computed)
         if min(cached, computed, predicted) < 0:
             prompt_tokens = len(request.text) // TOKEN_BYTES if computed < 0 else max(0, cached) + computed
-            conversation = Conversation(request.owner, request.text, prompt_tokens, prompt_tokens + max(0, predicted))
+            conversation = replace(request, prompt_tokens=prompt_tokens, tokens=prompt_tokens + max(0, predicted))
             return SlotContent(conversation, cells=self._cells)
-        conversation = Conversation(request.owner, request.text, cached + computed, cached + computed + predicted)
+        conversation = replace(request, prompt_tokens=cached + computed, tokens=cached + computed + predicted)
         slots.usual_output_tokens += OUTPUT_WEIGHT * (predicted - slots.usual_output_tokens)
         return SlotContent(conversation, cells=conversation.tokens, is_counted=True)
 

@@ -6,6 +6,7 @@ import time
 from collections.abc import Mapping
 from typing import Final
 
+from roost.cluster.conversations import HeldConversation
 from roost.cluster.errors import InvalidField, NotServedHere
 from roost.cluster.model_spec import MAX_CONTEXT_TOKENS
 from roost.cluster.prefix import MIN_SAVED_TOKENS, TOKEN_BYTES
@@ -76,11 +77,11 @@ class AdapterSlots:
             await slots.store.fetch(origin.cache_peer, wanted, slots.token_s, self._token_bytes)
         prompt = Conversation(owner, text or b"")
         if len(prompt.text) < LONG_PREFILL_BYTES or not self.saves:
-            return await self._take(owner, text, request)
+            return await self._take(owner, text, request, origin.turn)
         sibling = await slots.siblings.enter(prompt, lambda: slots.cached_bytes(prompt), lambda: slots.token_s or UNMEASURED_TOKEN_S)
         taken = None
         try:
-            taken = await self._take(owner, text, request)
+            taken = await self._take(owner, text, request, origin.turn)
         finally:
             if isinstance(taken, Slot):
                 taken.on_release = lambda: slots.siblings.leave(sibling)
@@ -89,7 +90,9 @@ class AdapterSlots:
                 slots.siblings.leave(sibling)
         return taken
 
-    async def _take(self, owner: Owner, text: bytes | None, request: SegmentedResponse | int) -> Slot | UnpinnedSlots | Shortage:
+    async def _take(
+        self, owner: Owner, text: bytes | None, request: SegmentedResponse | int, turn: HeldConversation | None
+    ) -> Slot | UnpinnedSlots | Shortage:
         slots = self._slots
         claim = await self._claim(request, owner, text) if isinstance(request, SegmentedResponse) else request
         if isinstance(claim, CacheClaim) and isinstance(request, SegmentedResponse) and self._must_take_turns(claim, request):
@@ -101,7 +104,8 @@ class AdapterSlots:
             await slots.find_busy()
             if text is None or not slots.free:
                 return await self._take_any(owner, claim)
-            prompt = Conversation(owner, text, claim.prompt_tokens if isinstance(claim, CacheClaim) and claim.is_counted else 0)
+            counted_tokens = claim.prompt_tokens if isinstance(claim, CacheClaim) and claim.is_counted else 0
+            prompt = Conversation(owner, text, counted_tokens, turn=turn if text else None)
             earlier = slots.conversations()
             try:
                 taken = await self._take_one(prompt, claim, request)

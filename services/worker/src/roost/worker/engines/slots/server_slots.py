@@ -13,10 +13,10 @@ from contextlib import suppress
 from dataclasses import dataclass, replace
 from typing import Final
 
-from roost.cluster.prefix import MIN_SAVED_TOKENS
+from roost.cluster.prefix import MIN_COPY_S, MIN_SAVED_TOKENS
 from roost.worker.conversations.files import close_later, wait_closed
 from roost.worker.conversations.matching import EMPTY, UNKNOWN, Conversation, Owner, SlotContent
-from roost.worker.conversations.store import MIN_COPY_S, ConversationStore, SavedConversation, copy_limit_s, save_limit_s
+from roost.worker.conversations.store import ConversationStore, SavedConversation, copy_limit_s, save_limit_s
 from roost.worker.engines.slots.admission import CacheState
 from roost.worker.engines.slots.calls import SlotCalls
 from roost.worker.engines.slots.siblings import Siblings
@@ -118,6 +118,10 @@ class ServerSlots:
     def idle(self) -> dict[int, SlotContent]:
         """Return the free slots that no unpinned request was using at the last `find_busy`."""
         return {number: content for number, content in self.free.items() if number not in self._busy}
+
+    def idle_conversations(self) -> list[Conversation]:
+        """Return what the idle slots probably hold, least recently used first."""
+        return [each.conversation for each in self.free.values() if each.conversation is not None]
 
     def conversations(self) -> list[Conversation]:
         """Return what the idle slots and the store hold."""

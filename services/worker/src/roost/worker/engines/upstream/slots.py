@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Final, NamedTuple, Protocol
 
+from roost.cluster.conversations import HeldConversation
 from roost.worker.byte_chunks import ByteChunks
 from roost.worker.engines.upstream.segments import SegmentedResponse
 
@@ -14,6 +15,7 @@ class RequestOrigin(NamedTuple):
 
     tenant: str = ""
     cache_peer: str = ""
+    turn: HeldConversation | None = None  # how schedulers are told of the cache that it leaves
 
 
 NO_ORIGIN: Final = RequestOrigin()

@@ -1,0 +1,49 @@
+"""Index the conversations that workers report. Any scheduler builds the same index from their next reports."""
+
+from __future__ import annotations
+
+from collections import OrderedDict
+from typing import Final
+
+from roost.cluster.conversations import MAX_GOSSIPED, NO_CONVERSATIONS, ConversationIndex, HeldConversations, changes_between
+from roost.cluster.view import WorkerEntry
+from roost.cluster.worker_state import Liveness
+
+MAX_EVICTED: Final = 4096  # about as many requests as `PrefixIndex` remembers
+
+
+class ReportedConversations:
+    """The conversations of all live workers, including those that drain, and the ones that they have lately evicted."""
+
+    def __init__(self) -> None:
+        self.index = ConversationIndex()
+        self._tables: dict[str, HeldConversations] = {}
+        self._evicted: OrderedDict[tuple[str, int], float] = OrderedDict()  # when, by worker and last mark
+
+    def update(self, node_id: str, entry: WorkerEntry | None) -> None:
+        """Apply a worker's latest entry, which is None if the worker was removed."""
+        before = self._tables.get(node_id, NO_CONVERSATIONS)
+        if entry is None or entry.liveness is not Liveness.LIVE:
+            for held in self._tables.pop(node_id, NO_CONVERSATIONS).values():
+                self.index.remove(held, node_id)
+            return
+        after = entry.state.conversations
+        if after is before:
+            return
+        self._tables[node_id] = after
+        changed, removed = changes_between(before, after)
+        for key in removed:
+            self.index.remove(before[key], node_id)
+            if len(after) < MAX_GOSSIPED:  # a full list may have dropped one that the worker still has
+                self._evicted[node_id, before[key].marks[-1]] = entry.received_at
+        for held in sorted(changed):
+            if held.id in before:
+                self.index.remove(before[held.id], node_id)
+            self.index.add(held, node_id)
+            self._evicted.pop((node_id, held.marks[-1]), None)
+        while len(self._evicted) > MAX_EVICTED:
+            self._evicted.popitem(last=False)
+
+    def was_evicted(self, node_id: str, last_mark: int, sent_at: float) -> bool:
+        """Return whether a worker has reported the loss of a prompt that it was sent at `sent_at`."""
+        return self._evicted.get((node_id, last_mark), sent_at) > sent_at

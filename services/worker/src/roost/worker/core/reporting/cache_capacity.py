@@ -1,0 +1,41 @@
+"""Estimate how many tokens a server's own prefix cache holds, from what it states and from its hits and misses.
+
+A conversation's depth is its own length plus all that was cached after it. An LRU cache has it while that is within its capacity.
+
+The estimate errs upwards. A conversation that is wrongly reported costs a little queueing, but one that is wrongly left out costs its
+prefill. And a miss may have other causes, such as a chat template that drops earlier reasoning.
+"""
+
+from __future__ import annotations
+
+import math
+from typing import Final
+
+MISSES_TO_SHRINK: Final = 3
+REGROWTH: Final = 1.01  # with each request; unreported conversations seldom return to show that the estimate is too low
+
+
+class CacheCapacity:
+    """The capacity of one server's cache, in `tokens`. It is infinite while nothing is known."""
+
+    def __init__(self, stated_tokens: float = math.inf) -> None:
+        self.tokens = stated_tokens
+        self._stated_tokens = stated_tokens
+        self._deepest_hit = 0
+        self._misses: list[int] = []  # depths beyond the deepest hit
+
+    def record_request(self) -> None:
+        self.tokens = min(self.tokens * REGROWTH, max(self._stated_tokens, self._deepest_hit))
+
+    def record_hit(self, depth: int) -> None:
+        self._deepest_hit = max(self._deepest_hit, depth)
+        self._misses = [missed for missed in self._misses if missed > depth]
+        self.tokens = max(self.tokens, depth)
+
+    def record_miss(self, depth: int) -> None:
+        if not 0 < self._deepest_hit < depth:  # some servers always say that nothing was cached
+            return
+        self._misses.append(depth)
+        if len(self._misses) >= MISSES_TO_SHRINK:
+            self.tokens = min(self.tokens, sorted(self._misses)[MISSES_TO_SHRINK // 2])
+            self._misses.clear()

@@ -1,0 +1,196 @@
+"""Keep the table of conversations that the worker reports to its schedulers.
+
+A turn is in the table from the moment that it runs, so the report is out before the next turn comes. After that, it depends on the server:
+
+- If the worker manages its slots, as for llama.cpp, `KvInventory` says what is in a slot or saved.
+- Any other server owns its cache. The worker mirrors that as an LRU list, bounded by `CacheCapacity`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import Final, NamedTuple, Protocol
+
+from roost.cluster.conversations import (
+    MAX_REPORTED,
+    MAX_TOKENS,
+    NO_CONVERSATIONS,
+    ConversationIndex,
+    HeldConversation,
+    HeldConversations,
+    is_next_turn,
+)
+from roost.cluster.prefix import MIN_SAVED_TOKENS, PromptHashes
+from roost.worker.core.jobs import Job
+from roost.worker.core.reporting.cache_capacity import CacheCapacity
+from roost.worker.core.timings import UNMEASURED, MeasuredTimes
+
+HIT_SHARE: Final = 0.5  # of a conversation's own tokens, which the server must have had
+
+
+class StoredKv(NamedTuple):
+    """A KV cache in an idle slot or, if it `is_saved`, in a file. `turn` describes the request that left it."""
+
+    turn: HeldConversation
+    tokens: int
+    is_saved: bool
+
+
+class KvInventory(Protocol):
+    """The KV caches that the worker itself manages."""
+
+    def manages(self, model: str) -> bool:
+        """Return whether the worker manages the slots of this loaded model."""
+
+    def inventory(self) -> Sequence[StoredKv]:
+        """Return the caches, least recently used first."""
+
+
+@dataclass(slots=True)
+class _Entry:
+    held: HeldConversation
+    turn_id: int  # the id in its last request's own description
+    model: str  # for a LoRA adapter, the base model
+    is_managed: bool
+    job: Job | None  # while its turn runs
+    prompt_tokens: int = 0  # of its last finished turn
+    shared_tokens: int = 0  # that were cached before it began, and so take no further space
+    own_tokens: int = 0  # the rest, with the response
+    depth: int = 0  # when its turn began; 0 for a first turn
+
+
+class ConversationTracker:
+    """Follows the worker's conversations from turn to turn."""
+
+    def __init__(self, times: MeasuredTimes, managed: KvInventory | None) -> None:
+        self._times = times
+        self._managed = managed
+        self._entries: dict[int, _Entry] = {}  # least recently used first
+        self._index = ConversationIndex()
+        self._capacities: dict[str, CacheCapacity] = {}  # of the loaded models
+        self._inventory: Sequence[StoredKv] = ()
+        self._table: HeldConversations | None = NO_CONVERSATIONS  # None once it is outdated
+
+    def set_capacity(self, model: str, tokens: int) -> None:
+        """Record the size that a loaded model's server states for its cache. With LMCache, it has more than that."""
+        if not self._times.timings.get(model, UNMEASURED).keeps_kv_in_ram:
+            self._capacities[model] = CacheCapacity(tokens)
+
+    def begin(self, job: Job, turn: HeldConversation, prompt: PromptHashes) -> None:
+        """Record that a request has started to run."""
+        is_managed = self._managed is not None and self._managed.manages(job.model)
+        entry = _Entry(turn, turn.id, job.model, is_managed, job)
+        match = next(self._index.matches(turn.model, turn.tenant, prompt), None)
+        if match is not None and match.held.tenant == turn.tenant and is_next_turn(match):
+            earlier = self._entries[match.held.id]
+            entry.held = turn._replace(id=match.held.id)
+            entry.prompt_tokens = earlier.prompt_tokens
+            entry.shared_tokens = earlier.shared_tokens
+            entry.own_tokens = earlier.own_tokens
+            entry.depth = 0 if is_managed else self._depth(earlier)
+            self._remove(earlier)
+        elif match is not None:
+            entry.shared_tokens = self._entries[match.held.id].prompt_tokens * match.shared_bytes // match.held.prompt_bytes
+        while entry.held.id in self._entries:  # another conversation had the same start
+            entry.held = entry.held._replace(id=(entry.held.id + 1) % 2**64)
+        job.held_id = entry.held.id
+        self._entries[entry.held.id] = entry
+        self._index.add(entry.held)
+        self._table = None
+        if len(self._entries) > MAX_REPORTED:
+            self._remove(next(iter(self._entries.values())))
+
+    def end(self, job: Job, *, is_ok: bool) -> None:
+        """Record that a request has ended. A cancelled one stays, because a server keeps what it has computed."""
+        entry = self._entries.get(job.held_id)
+        if entry is None or entry.job is not job:
+            return
+        entry.job = None
+        self._entries[job.held_id] = self._entries.pop(job.held_id)
+        self._table = None
+        if entry.is_managed or not is_ok:
+            return
+        capacity = self._capacities.setdefault(job.model, CacheCapacity())
+        capacity.record_request()
+        if job.cached_tokens >= 0:
+            _learn(entry, job.cached_tokens, capacity)
+        entry.prompt_tokens = job.prompt_tokens or entry.held.tokens
+        tokens = min(MAX_TOKENS, max(job.tokens, entry.prompt_tokens))
+        entry.held = entry.held._replace(tokens=tokens)
+        entry.own_tokens = max(0, tokens - entry.shared_tokens)
+        self._evict(job.model, capacity.tokens)
+
+    def unloaded(self, model: str) -> None:
+        """Record that a model has lost its cache."""
+        self._capacities.pop(model, None)
+        timing = self._times.timings.get(model, UNMEASURED)
+        for entry in [each for each in self._entries.values() if each.model == model and each.job is None]:
+            if timing.keeps_kv_in_ram or timing.kv_token_bytes:
+                entry.held = entry.held._replace(is_saved=True)
+            else:
+                self._remove(entry)
+            self._table = None
+
+    def table(self) -> HeldConversations:
+        """Return the conversations to report."""
+        inventory = () if self._managed is None else self._managed.inventory()
+        if self._table is None or inventory != self._inventory:
+            self._inventory = inventory
+            self._table = self._build_table()
+        return self._table
+
+    def _build_table(self) -> HeldConversations:
+        table: dict[int, HeldConversation] = {}
+        ids = {entry.turn_id: key for key, entry in self._entries.items()} if self._inventory else {}
+        for turn, tokens, is_saved in self._inventory:
+            key = ids.get(turn.id, turn.id)
+            if key in table and table[key].prompt_bytes > turn.prompt_bytes:
+                continue
+            table.pop(key, None)
+            table[key] = turn._replace(id=key, tokens=min(tokens, MAX_TOKENS), is_saved=is_saved)
+        for key, entry in self._entries.items():
+            if entry.job is not None or not entry.is_managed:
+                table.pop(key, None)
+                table[key] = entry.held
+        if len(table) > MAX_REPORTED:
+            return dict(list(table.items())[-MAX_REPORTED:])
+        return table or NO_CONVERSATIONS
+
+    def _depth(self, wanted: _Entry) -> int:
+        depth = 0
+        for entry in reversed(self._entries.values()):
+            if entry.model == wanted.model:
+                depth += entry.own_tokens
+            if entry is wanted:
+                break
+        return depth
+
+    def _evict(self, model: str, capacity_tokens: float) -> None:
+        """Drop the conversations of which nothing is left. Servers evict a conversation's last tokens first."""
+        newer_tokens = 0
+        for entry in [each for each in reversed(self._entries.values()) if each.model == model]:
+            if newer_tokens >= capacity_tokens and entry.job is None:
+                self._remove(entry)
+            newer_tokens += entry.own_tokens
+
+    def _remove(self, entry: _Entry) -> None:
+        del self._entries[entry.held.id]
+        self._index.remove(entry.held)
+
+
+def _learn(entry: _Entry, cached_tokens: int, capacity: CacheCapacity) -> None:
+    """Correct the mirror by the tokens that the server has found in its cache."""
+    if not entry.prompt_tokens:
+        entry.shared_tokens = cached_tokens
+        return
+    expected = entry.prompt_tokens - entry.shared_tokens
+    found = min(expected, cached_tokens - entry.shared_tokens)
+    entry.shared_tokens = min(entry.shared_tokens, cached_tokens)
+    if expected < MIN_SAVED_TOKENS:
+        return
+    depth = entry.depth - entry.own_tokens + max(0, found)
+    if found >= HIT_SHARE * expected:
+        capacity.record_hit(depth)
+    else:
+        capacity.record_miss(depth)
