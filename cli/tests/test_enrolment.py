@@ -398,7 +398,7 @@ def test_a_machine_waits_for_the_drain_timeouts_that_its_services_have(first, mo
         config = first_machine.merged_config(first.folder, INIT_DEFAULTS, {"has_worker": True, **given})
         return {spec.name: spec.drain_s for spec in first_machine_processes(first.folder.path, config) if spec.drain_s is not None}
 
-    assert drains() == {"gateway": GatewaySettings().drain_timeout_s, "worker": 30}
+    assert drains() == dict.fromkeys(("gateway", "worker"), GatewaySettings().drain_timeout_s)
     monkeypatch.setenv("ROOST_GATEWAY_DRAIN_TIMEOUT_S", "7200")
     assert drains(worker_flags=WorkerFlags(words=("--drain-timeout", "600"))) == {"gateway": 7200, "worker": 600}
     assert "TimeoutStopSec=infinity" in systemd_unit("init", ["roost"], "/state", "roost").splitlines()

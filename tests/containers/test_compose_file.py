@@ -299,7 +299,7 @@ def test_a_gateway_is_not_killed_before_its_drain_timeout(services: dict[str, Se
 
 
 def test_a_worker_is_not_killed_before_it_has_kept_its_conversations(services: dict[str, Service]) -> None:
-    assert grace_period_s(services["worker-1"]) > WorkerSettings().drain_timeout_s + MAX_KEEP_S
+    assert grace_period_s(services["worker-1"]) > WorkerSettings().finish_timeout_s + MAX_KEEP_S
 
 
 def test_third_party_images_are_pinned(services: dict[str, Service]) -> None:

@@ -136,6 +136,15 @@ def test_a_gateways_grace_period_follows_its_drain_timeout(arguments, seconds):
     assert seconds < spec["terminationGracePeriodSeconds"] < seconds + 60
 
 
+@pytest.mark.parametrize(
+    ("value", "variable", "seconds"), [("", None, 1200), ("null", None, 1200), ("0", "0", 0), ("120.5", "120.5", 120.5)]
+)
+def test_a_workers_grace_period_covers_the_answers_that_cannot_move(value, variable, seconds):
+    spec = pod("worker", "--set", f"workers.drainSeconds={value}")
+    assert variables(spec["containers"][0]).get("ROOST_WORKER_DRAIN_TIMEOUT_S") == variable
+    assert seconds + 300 < spec["terminationGracePeriodSeconds"] < seconds + 360
+
+
 @pytest.mark.parametrize("count", [1, 2, 5])
 def test_the_number_of_workers_changes_no_pod(count):
     for component in ("coordinator", "worker", "gateway"):

@@ -8,6 +8,7 @@ from dataclasses import replace
 
 import pytest
 
+from roost.cluster.conversations import HeldConversation
 from roost.cluster.memory.pools import Footprint, MemoryPool
 from roost.cluster.models.groups import ModelGroup
 from roost.cluster.models.tiers import FetchRates, StorageTier, StoredModel
@@ -29,6 +30,7 @@ from roost.cluster.worker_state import (
     ReportDelta,
     WorkerState,
 )
+from roost.gossip.core.conversation_records import ConversationRecords
 from roost.gossip.core.records import records_of
 from roost.gossip.core.remote_worker import RemoteWorker
 from roost.gossip.protocol.state.hot_state import Load
@@ -70,6 +72,9 @@ FULL = WorkerState(
     timings={"ready": ModelTiming(1.0, 2.0, 0.25, 5, 3.0, 4.0, 64, keeps_kv_in_ram=True, checkpoint_tokens=512)},
     is_draining=True,
     preempts_background=True,
+    reports_conversations=True,
+    copy_bytes_per_s=5,
+    conversations={9: HeldConversation(9, "ready", 3, 1024, (1, 2), 300, 2**64 - 1, is_saved=True)},
     gpu_source=GpuSource.NVML,
     catalogue=(
         CatalogueModel(
@@ -147,7 +152,7 @@ def values_by_path(state):
 
 
 def through_protobuf():
-    return state_from_wire(state_to_wire(FULL))
+    return state_from_wire(delta_to_wire(FULL))
 
 
 def through_a_delta():
@@ -165,7 +170,7 @@ def through_a_recording():
 
 
 def through_gossip():
-    records = records_of(FULL, Liveness.LIVE, FULL.catalogue, {"ready"})
+    records = records_of(FULL, Liveness.LIVE, FULL.catalogue, {"ready"}) | ConversationRecords().changes(FULL.conversations, 1, 0.0)
     report = RemoteWorker(FULL.node_id, record_from_bytes).update({key: record_to_bytes(record) for key, record in records.items()})
     load = Load(
         queue_depth=FULL.queue_depth, busy_slots=FULL.busy_slots, gpu_utilization=FULL.gpu_utilization, is_draining=FULL.is_draining

@@ -62,3 +62,25 @@ def test_workers_count_the_servers_reused_and_recomputed_tokens(running):
     samples = [sample for family in text_string_to_metric_families(page) for sample in family.samples]
     tokens = {each.labels["result"]: each.value for each in samples if each.name == "roost_prefill_tokens_total"}
     assert tokens["recomputed"] == 9 * tokens["reused"] > 0
+
+
+def test_each_of_claude_codes_subagents_is_a_session_of_its_own(running):
+    _, http = running
+    agents = [{"x-claude-code-session-id": "s", "x-claude-code-agent-id": f"a{number}"} for number in range(12)]
+    first = [worker_for(http, "Hello", headers) for headers in agents]
+    assert [worker_for(http, "Goodbye", headers) for headers in agents] == first
+    assert set(first) == WORKERS
+
+
+def test_chats_stay_on_their_workers_without_a_coordinator_and_with_a_new_one(running):
+    def turn(length, numbers):
+        return {number: worker_for(http, f"Chat {number}. " * length) for number in numbers}
+
+    cluster, http = running
+    homes = turn(2000, range(16))
+    cluster.kill("coordinator")
+    assert turn(2200, reversed(range(16))) == homes
+    cluster.start_coordinator()
+    assert turn(2400, range(16)) == homes
+    cluster.await_live(len(WORKERS))
+    assert turn(2600, range(16)) == homes

@@ -360,7 +360,7 @@ spec:
         runAsGroup: 10001
         fsGroup: 10001
         seccompProfile: {type: RuntimeDefault}
-      terminationGracePeriodSeconds: 345 # the drain, up to 300 s with --keep-conversations, and time to exit
+      terminationGracePeriodSeconds: 1515 # the drain, up to 300 s with --keep-conversations, and time to exit
       initContainers:
         - name: sidecar
           restartPolicy: Always # native sidecar: starts before the worker and stops after it
@@ -454,8 +454,6 @@ spec:
               value: "0"
             - name: ROOST_WORKER_THREADS
               value: "2"
-            - name: ROOST_WORKER_DRAIN_TIMEOUT_S
-              value: "30"
             - name: ROOST_WORKER_LOG_FORMAT
               value: json
             - name: ROOST_WORKER_INSECURE

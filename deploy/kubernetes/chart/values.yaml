@@ -42,7 +42,7 @@ workers:
   runtimeClassName: "" # such as nvidia
   nodeSelector: {}
   tolerations: []
-  drainSeconds: 30 # on shutdown, streams migrate to other workers at once; those that cannot get this long to finish
+  drainSeconds: "" # on shutdown, streams move to other workers after 30 s, and those that cannot get 1,200 s; a number replaces both
   env: [] # such as [{name: HF_TOKEN, valueFrom: {secretKeyRef: {name: hub, key: token}}}]
   envFrom: [] # such as [{secretRef: {name: provider-keys}}], for the variables that models name in `api_key_env`
   tmpSize: 256Mi # size limit of /tmp; model servers can write only there, to /dev/shm and to HOME (the model volume)

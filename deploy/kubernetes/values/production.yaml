@@ -7,7 +7,6 @@ workers:
   count: 8
   resources: {requests: {cpu: "8", memory: 32Gi}, limits: {memory: 32Gi}}
   storage: 200Gi
-  drainSeconds: 120
 gateway: {replicas: 3, mostReplicas: 12, service: LoadBalancer, tokens: roost-tokens}
 tls: {enabled: true}
 podMonitors: true

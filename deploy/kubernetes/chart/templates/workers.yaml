@@ -31,7 +31,7 @@ spec:
       annotations: {roost/models: {{ .Values.models | sha256sum | trunc 16 | quote }}}
     spec:
       {{- include "roost.pod" . | nindent 6 }}
-      terminationGracePeriodSeconds: {{ add .Values.workers.drainSeconds 315 }} # the drain, up to 300 s with --keep-conversations, and time to exit
+      terminationGracePeriodSeconds: {{ add (include "roost.worker-drain" . | default 1200 | float64 | ceil) 315 }} # the drain, up to 300 s with --keep-conversations, and time to exit
       {{- with .Values.workers.runtimeClassName }}
       runtimeClassName: {{ quote . }}
       {{- end }}
@@ -150,7 +150,9 @@ spec:
 - {name: ROOST_WORKER_STATE_DIR, value: /var/lib/roost/models/.state}
 - {name: ROOST_WORKER_SLOTS, value: {{ .Values.workers.slots | quote }}}
 - {name: ROOST_WORKER_THREADS, value: {{ .Values.workers.threads | quote }}}
-- {name: ROOST_WORKER_DRAIN_TIMEOUT_S, value: {{ .Values.workers.drainSeconds | quote }}}
+{{- with include "roost.worker-drain" . }}
+- {name: ROOST_WORKER_DRAIN_TIMEOUT_S, value: {{ quote . }}}
+{{- end }}
 - {name: ROOST_WORKER_LOG_FORMAT, value: json}
 {{- if .Values.tenants }}
 - {name: ROOST_WORKER_TENANTS, value: /tenants/tenants.toml}
@@ -163,4 +165,9 @@ spec:
 - {name: ROOST_WORKER_COORDINATOR_TLS_AUTHORITY, value: /certificates/ca.crt}
 - {name: ROOST_WORKER_SIDECAR_TLS_AUTHORITY, value: /certificates/ca.crt}
 {{- end }}
+{{- end }}
+
+{{- /* workers.drainSeconds as text, in which 0 counts as set. Empty for the worker's own defaults. */}}
+{{- define "roost.worker-drain" }}
+{{- if not (kindIs "invalid" .Values.workers.drainSeconds) }}{{ .Values.workers.drainSeconds }}{{ end }}
 {{- end }}

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import time
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
@@ -12,7 +13,8 @@ from hang_timeout import HANG_TIMEOUT_S
 from worker_world import World, world
 
 from roost.cluster.errors import HandedOver, NoCapacity, ReaderStalled, StaleAttempt
-from roost.v1 import worker_pb2
+from roost.v1 import state_pb2, worker_pb2
+from roost.worker.control.drain import finish_requests
 from roost.worker.engines.interface import ResumePolicy
 from roost.worker.execution.kv_transfer import KvTransfer
 from roost.worker.requests.generation import GenerationRequest
@@ -270,6 +272,43 @@ async def test_a_draining_worker_finishes_a_tool_call_instead_of_migrating_it():
         engine.let_tokens()
         await task
         assert reader.kinds[-1] == "completion"
+
+
+@pytest.mark.parametrize(
+    ("delta", "peer", "moves"),
+    [
+        ("", {"loaded_models": ["a"]}, True),
+        ('{"tool_calls": []}', {"loaded_models": ["a"]}, False),
+        ("", {"loaded_models": ["a"], "draining": True}, False),
+        ("", {"loaded_models": ["b"]}, False),
+    ],
+    ids=["plain text", "a tool call", "all workers stop", "no other worker has the model"],
+)
+async def test_a_stopping_worker_waits_for_an_answer_that_cannot_move(delta, peer, moves):
+    async def list_peers():
+        asked.set()
+        return {"worker-2": state_pb2.WorkerLoadReport(**peer)}
+
+    asked = asyncio.Event()
+    async with post() as here:
+        engine = here.here.engine
+        engine.delta = delta
+        engine.hold_tokens()
+        task, reader = here.begin(max_tokens=3, generation_id=G)
+        engine.let_one_token()
+        await reader.until(lambda: "token" in reader.kinds)
+        stopping = asyncio.create_task(finish_requests(here.here.runtime, list_peers, move_after_s=0.0, finish_s=1e12))
+        await asked.wait()
+        await here.pass_time(time.monotonic() + 1e6)
+        if moves:
+            with pytest.raises(HandedOver):
+                await task
+        else:
+            assert not stopping.done()
+            engine.let_tokens()
+            await task
+            assert reader.kinds[-1] == "completion"
+        await stopping
 
 
 async def test_a_worker_that_stops_draining_migrates_nothing() -> None:

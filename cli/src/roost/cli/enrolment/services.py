@@ -151,13 +151,14 @@ def _worker(machine: _Machine, coordinator_host: str, coordinator_port: int, own
 
 
 def _drain_s(kind: type[GatewaySettings | WorkerSettings], arguments: Sequence[str], service: str) -> float:
-    """Return the --drain-timeout that a service will take from its arguments and the environment."""
+    """Return how long a service will wait for its requests, by its arguments and the environment."""
     from roost.service.settings import BadSettings, command_line, parse_settings  # noqa: PLC0415 - needs the service's extra
 
     try:
-        return parse_settings(kind, command_line(kind, arguments, f"roost {service}")).drain_timeout_s
+        settings = parse_settings(kind, command_line(kind, arguments, f"roost {service}"))
     except BadSettings:  # the service will say so, and not start
         return 0.0
+    return getattr(settings, "finish_timeout_s", settings.drain_timeout_s)
 
 
 def _sidecar(machine: _Machine, gossip_port: int, grpc_port: int, own: Sequence[str]) -> ProcessSpec:

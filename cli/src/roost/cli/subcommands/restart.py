@@ -20,6 +20,8 @@ from roost.cluster.errors import UnknownWorker
 from roost.cluster.worker_state import Liveness
 
 POLL_S = 0.2
+RETURN_S = 120.0
+MOVE_S = 5.0  # after the grace period, the requests that can move have done so
 
 
 def register(app: typer.Typer) -> None:
@@ -47,11 +49,14 @@ def restart(
         ),
     ] = 30.0,
     timeout: Annotated[
-        float,
+        float | None,
         typer.Option(
-            "--timeout", metavar="S", callback=positive, help="Seconds to wait for each worker; on timeout, the rest are skipped."
+            "--timeout",
+            metavar="S",
+            callback=positive,
+            help=f"Seconds to wait for each worker (default: {RETURN_S:g}, once it has drained); on timeout, the rest are skipped.",
         ),
-    ] = 120.0,
+    ] = None,
     force: Annotated[
         bool, typer.Option("--force", metavar="", help="Restart even a worker that keeps a model up through a failed change.")
     ] = False,
@@ -78,22 +83,35 @@ def restart(
     run(main, as_json=as_json)
 
 
-async def restart_one(client: RoostClient, name: str, *, grace_s: float, timeout_s: float) -> float:
-    """Restart a worker and return the seconds until it is live again. Raises UnknownWorker, WorkerUnreachable or CallTimedOut."""
+async def restart_one(client: RoostClient, name: str, *, grace_s: float, timeout_s: float | None) -> float:
+    """Restart a worker and return the seconds until it is live again. Raises UnknownWorker, WorkerUnreachable or CallTimedOut.
+
+    Without `timeout_s`, the wait does not count while the worker finishes its requests.
+    """
     started = time.monotonic()
     before = _worker(await client.state(), name)
     if before is None:
         raise UnknownWorker(name)
     await client.drain_worker(name, grace_s=grace_s, restart=True)
-    while time.monotonic() - started < timeout_s:
+    deadline = started + (timeout_s or RETURN_S)
+    has_explained = False
+    while time.monotonic() < deadline:
         await asyncio.sleep(POLL_S)
         try:
             now = _worker(await client.state(), name)
         except ClusterUnreachable:  # the scheduler may be restarting too
             continue
-        if now is not None and now.liveness is Liveness.LIVE and now.state.epoch != before.state.epoch:
+        if now is None or now.liveness is not Liveness.LIVE:
+            continue
+        if now.state.epoch != before.state.epoch:
             return time.monotonic() - started
-    raise CallTimedOut(f"the restart of {name}", timeout_s)
+        unfinished = now.state.busy_slots + now.state.queue_depth
+        if timeout_s is None and now.state.is_draining and unfinished:
+            deadline = time.monotonic() + RETURN_S
+            if not has_explained and time.monotonic() - started > grace_s + MOVE_S:
+                has_explained = True
+                print_stderr(f"{name} is finishing {unfinished} request(s) that cannot move")
+    raise CallTimedOut(f"the restart of {name}", timeout_s or RETURN_S)
 
 
 def _worker(cluster: ClusterState, name: str) -> WorkerSnapshot | None:

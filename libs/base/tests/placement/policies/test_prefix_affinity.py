@@ -21,7 +21,6 @@ from roost.placement.config import SchedulerConfig
 from roost.placement.decider import Decider
 from roost.placement.decision import Decision
 from roost.placement.inputs import Reported
-from roost.placement.plans.background import owner_of
 from roost.placement.queueing.fairness import Tenant
 from roost.placement.recording.request_json import request_from_json, request_to_json
 from roost.placement.recording.state_json import state_from_json, state_to_json
@@ -181,12 +180,12 @@ def test_a_conversation_in_a_workers_ram_draws_the_load_there_but_is_never_copie
     assert (decision.worker_id != first, decision.cache_peer) == (True, "")
 
 
-def test_a_restarted_workers_conversations_are_expected_on_its_heir() -> None:
+def test_a_restarted_workers_conversations_are_expected_nowhere_until_one_reports_them() -> None:
     cluster = Cluster(8)
     saving(cluster, SMALL_KV)
     first = cluster.schedule().worker_id
     cluster.change(first, 2.0, epoch=cluster.states[first].epoch + 1)
-    assert cluster.schedule(now=3.0).worker_id == owner_of(first, cluster.states.keys() - {first})
+    assert str(len(CHAT) * BLOCK_TOKENS) not in cluster.schedule(now=3.0).reason
 
 
 def test_tenants_do_not_share_conversations() -> None:

@@ -33,6 +33,7 @@ from roost.worker.control.assembly import Surroundings, WorkerModels
 from roost.worker.control.catalogue_reload import CatalogueReload
 from roost.worker.control.cluster_models import ClusterEntries
 from roost.worker.control.commands import CommandHandler
+from roost.worker.control.drain import finish_requests
 from roost.worker.control.entry_check import EntryCheck
 from roost.worker.control.peers import CoordinatorStream, SidecarAddresses, SidecarStream, TermFence
 from roost.worker.control.pins import keep_pinned
@@ -40,7 +41,6 @@ from roost.worker.control.report_link import LinkTiming, ReportLink, ReportPeer,
 from roost.worker.control.reporter import Clocks, Reporter
 from roost.worker.control.spare_keeper import SpareKeeper
 from roost.worker.conversations.store import ConversationStore
-from roost.worker.conversations.transfer import ConversationTransfer
 from roost.worker.core.reporting.report_schedule import MIN_GAP_S, ReconnectBackoff, ReportSchedule
 from roost.worker.engines import boundary
 from roost.worker.engines.gguf.installed import runnable_builtin_catalogue
@@ -195,7 +195,7 @@ async def _worker(
                 models.spare_keeper,
                 service_metrics.registry,
             )
-            await _shut_down(server, runtime, kv_transfer, conversations, link_tasks, settings.drain_timeout_s)
+            await _shut_down(server, models, kv_transfer, link_tasks, settings)
             for task in background:
                 task.cancel()
 
@@ -248,24 +248,17 @@ def build_links(settings: WorkerSettings, runtime: Runtime, reporter: Reporter, 
 
 async def _shut_down(
     server: RpcServer,
-    runtime: Runtime,
+    models: WorkerModels,
     kv_transfer: KvTransfer,
-    conversations: ConversationTransfer,
     link_tasks: Sequence[tuple[Link, asyncio.Task[None]]],
-    drain_timeout_s: float,
+    settings: WorkerSettings,
 ) -> None:
     """Shut down in order: fail health checks, drain, migrate unfinished requests and all KV caches, disconnect from schedulers."""
     await server.set_serving(False)
-    until = time.monotonic() + drain_timeout_s
-    unfinished = runtime.drain(resume=False, grace_s=drain_timeout_s)  # the links report this immediately
-    log.info("draining", unfinished=unfinished, timeout_s=drain_timeout_s)
-    try:
-        async with asyncio.timeout(drain_timeout_s + MIGRATION_TIMEOUT_S):  # requests that cannot migrate end when the server stops
-            await runtime.wait_idle()
-    except TimeoutError:
-        log.warning("drain_timed_out", unfinished=runtime.core.slots.unfinished)
+    until = time.monotonic() + settings.finish_timeout_s
+    await finish_requests(models.runtime, models.list_peers, move_after_s=settings.drain_timeout_s, finish_s=settings.finish_timeout_s)
     await wait_at_most(MIGRATION_TIMEOUT_S, kv_transfer.wait_fetched())
-    await wait_at_most(min(HAND_OVER_S, until - time.monotonic()), conversations.hand_over())
+    await wait_at_most(min(HAND_OVER_S, until - time.monotonic()), models.conversation_transfer.hand_over())
     for link, _ in link_tasks:
         link.close()
     if link_tasks:  # also those that await a welcome, because their scheduler may already route here

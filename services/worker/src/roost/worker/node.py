@@ -128,7 +128,7 @@ class WorkerNode:
         with self._lifecycle_lock:
             worker_thread, self._worker_thread = self._worker_thread, None
             if worker_thread is not None:
-                worker_thread.end(self.settings.drain_timeout_s + STOP_MARGIN_S)
+                worker_thread.end(self.settings.finish_timeout_s + STOP_MARGIN_S)
 
     def load_model(self, name: str, *, pin: bool = False) -> LoadResult:
         """Load a model and wait until it is ready. Raises UnknownModel, ModelTooLarge, NoCapacity, ModelLoadFailed."""

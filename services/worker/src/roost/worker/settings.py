@@ -27,6 +27,7 @@ from roost.worker.engines.openai.declaration import is_base_url
 from roost.worker.model_files.fetch_job import STALL_S
 from roost.worker.model_files.store.packages import BUILT_IN_PACKAGE, AllowedPackages
 
+FINISH_TIMEOUT_S = 1200.0  # as long as a gateway waits for its requests
 MODELS_VARIABLE = "ROOST_WORKER_MODELS"
 
 
@@ -232,7 +233,8 @@ class WorkerSettings(ServiceSettings):
         ge=0,
         le=3600,
         json_schema_extra={"flag": "--drain-timeout"},
-        description="seconds that accepted requests get to finish on shutdown",
+        description="seconds that accepted requests get to finish on shutdown, before they move to other workers; "
+        f"those that cannot move then end if this is set, and otherwise get {FINISH_TIMEOUT_S:g} s",
     )
 
     @field_validator(
@@ -256,6 +258,11 @@ class WorkerSettings(ServiceSettings):
     @classmethod
     def _check_node_id(cls, node_id: str) -> str:
         return check_worker_name(node_id) if node_id else node_id
+
+    @property
+    def finish_timeout_s(self) -> float:
+        """How long a stop waits for the requests that cannot move. Whoever sets the drain timeout bounds the whole stop with it."""
+        return self.drain_timeout_s if "drain_timeout_s" in self.model_fields_set else FINISH_TIMEOUT_S
 
     @property
     def name(self) -> str:

@@ -336,7 +336,6 @@ class Clients(SchedulerClient):
             self._known_workers.record(req.model, req.decision, job.cache_result)
             if req.hashes.blocks and (turn := req.description(req.group or req.model)) is not None:
                 self._last_workers.record(turn, req.decision)
-        self._last_turns.pop(req.number, None)
         if self._flow_config.has_deadline and not is_resumed:
             self._run_times.record(req.model, self._event_queue.now - job.granted_at, req.output_tokens, req.output_tokens)
         self._close(req, _RESULTS[job.cache_result], reply_s)

@@ -14,6 +14,7 @@ from roost.cluster.errors import InvalidField
 from roost.cluster.model_spec import COMMAND, OPENAI, engine_kind
 from roost.service.process.cpu_limit import model_threads
 from roost.service.telemetry.logs import get_logger
+from roost.v1 import state_pb2
 from roost.v1.records_pb2 import ModelEvent
 from roost.worker.adapters.manager import AdapterManager
 from roost.worker.control.adoption import Adoption
@@ -153,7 +154,7 @@ class WorkerModels:
         self.conversation_transfer = ConversationTransfer(
             settings.name,
             self.conversations,
-            lambda: self.ownership.peer_reports(self._links()),
+            self.list_peers,
             settings.worker_tls,
             core.copy_rate,
             self._report_saved,
@@ -240,6 +241,10 @@ class WorkerModels:
         return PeerCopier(
             settings.name, lambda: self.ownership.list_peers(self._links()), self.file_server, settings.worker_tls, cluster.uploads
         )
+
+    async def list_peers(self) -> dict[str, state_pb2.WorkerLoadReport]:
+        """Return the reports of the other live workers, by name."""
+        return await self.ownership.peer_reports(self._links())
 
     def _record_saving(self, model: str, token_bytes: int, checkpoint_tokens: int) -> None:
         self._driver.core.times.record_saving(model, token_bytes, checkpoint_tokens)

@@ -33,6 +33,7 @@ from roost.worker.core.reporting.copy_rate import CopyRate
 from roost.worker.timeouts import scaled_timeout
 
 MESSAGE_TIMEOUT_S: Final = 5.0  # for each part; a request then does its prefill instead
+LINGER_S: Final = 1.0  # after a hand-over, schedulers name this worker as a source until its heirs' reports arrive
 MAX_HEIRS_TRIED: Final = 3  # for one conversation
 MAX_NAME: Final = 4096  # characters of an owner's fields together
 Part = worker_pb2.ConversationPart
@@ -175,25 +176,26 @@ class ConversationTransfer:
         except (grpc.aio.AioRpcError, RoostError, TimeoutError) as error:
             log.info("conversation_not_copied", worker=peer, model=wanted.owner.model, why=_describe(error))
 
-    async def hand_over(self) -> bool:
-        """Divide the conversations among the other workers, most recently used first. Return whether any has arrived.
+    async def hand_over(self) -> None:
+        """Divide the conversations among the other workers, most recently used first.
 
         A failure is only logged: it costs that conversation's prefill.
         """
         if not (self._store.budget_bytes and (self._store.servers or self._store.size_bytes)):
-            return False
+            return
         sent_bytes: Counter[str] = Counter()
         try:
             peers = {name: report for name, report in (await self._list_peers()).items() if not report.draining}
             if not peers:
-                return False
+                return
             for server in list(self._store.servers):
                 await server.save_idle()
             for saved in self._store:
                 await self._hand_over_one(saved, peers, sent_bytes)
         except Exception:  # the worker must still stop in order
             log.exception("conversations_not_handed_over")
-        return bool(sent_bytes)
+        if sent_bytes:
+            await asyncio.sleep(LINGER_S)
 
     async def _hand_over_one(
         self, saved: SavedConversation, peers: dict[str, state_pb2.WorkerLoadReport], sent_bytes: Counter[str]

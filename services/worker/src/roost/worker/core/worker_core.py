@@ -257,6 +257,10 @@ class WorkerCore:
         self._outbox.has_changes = True
         return self.slots.unfinished
 
+    def models_with_requests(self) -> set[str]:
+        """Return the models of the running and queued requests, apart from background work, which can start again anywhere."""
+        return {job.model for job in self._dispatcher.holders.values() if isinstance(job, Job) and not job.is_background}
+
     @contextmanager
     def migrating(self, name: str) -> Iterator[None]:
         """Make the requests for model `name` migrate to other workers while the `with` block unloads it. Raises UnknownModel."""

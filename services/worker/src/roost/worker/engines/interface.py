@@ -333,6 +333,14 @@ class Adoptable(Protocol):
 
 
 @runtime_checkable
+class OwnsCache(Protocol):
+    """A loaded model whose server may manage a prefix cache by itself."""
+
+    async def cache_tokens(self) -> int:
+        """Ask the server how many tokens its cache holds. Return 0 if it does not say."""
+
+
+@runtime_checkable
 class MayUseSpare(Protocol):
     """A loaded model whose server may have been a spare process."""
 

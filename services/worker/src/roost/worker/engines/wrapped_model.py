@@ -36,3 +36,6 @@ class WrappedModel:
 
     def forward(self, request: UpstreamBody, request_id: str, resume: Resume | None) -> Events:
         return self._upstream.forward(request, request_id, resume)
+
+    async def cache_tokens(self) -> int:
+        return await self._upstream.cache_tokens()

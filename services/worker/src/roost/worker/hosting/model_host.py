@@ -20,7 +20,7 @@ from roost.worker.core.effects import Close, Effect, StartLoad
 from roost.worker.core.jobs import Job
 from roost.worker.driver import EffectDriver
 from roost.worker.engines import boundary
-from roost.worker.engines.interface import Adoptable, Engine, LoadedModel, MayUseSpare, Sleepable, UnloadFailed
+from roost.worker.engines.interface import Adoptable, Engine, LoadedModel, MayUseSpare, OwnsCache, Sleepable, UnloadFailed
 from roost.worker.engines.logs import ModelLogs
 from roost.worker.engines.sizes import ReportsSizes, SizesExceedLimits
 from roost.worker.gpu.devices import WITHOUT_GPUS
@@ -349,7 +349,7 @@ class ModelHost:
     async def _hold_then_close(self, residency: Residency, hosted: _HostedModel, model: LoadedModel) -> None:
         """Wait until the model must be unloaded or has crashed, then close it. Return once its memory is free, or the worker stops."""
         while True:
-            if (why := await until(hosted.end, boundary.wait_lost(model, residency.name))) is not None:
+            if (why := await until(hosted.end, self._watch(model, residency.name))) is not None:
                 self.mark_lost(residency, why)
             if residency.awake is not None and await self._sleep_then_wake(residency, hosted, model):
                 continue
@@ -365,6 +365,12 @@ class ModelHost:
                 await until(hosted.end, asyncio.sleep(UNLOAD_RETRY_S))
             else:
                 return
+
+    async def _watch(self, model: LoadedModel, name: str) -> str:
+        """Learn the size of a ready model's cache, and then wait until the model is lost. Return why."""
+        if isinstance(model, OwnsCache) and (tokens := await model.cache_tokens()):
+            self._core.conversations.set_capacity(name, tokens)
+        return await boundary.wait_lost(model, name)
 
     async def _sleep_then_wake(self, residency: Residency, hosted: _HostedModel, model: LoadedModel) -> bool:
         if self.gpus is None or self._tasks is None:

@@ -47,7 +47,7 @@ class CacheLocations:
 
     def __init__(self, match: PrefixMatch) -> None:
         self.match = match
-        self.continued_on: set[str] = set()  # the workers that report an earlier turn of this very conversation
+        self.reported: dict[str, ConversationMatch] = {}  # each worker's best match
         self.in_slot: dict[str, int] = {}
         self.in_ram: dict[str, int] = {}
         self.saved: dict[str, int] = {}
@@ -140,29 +140,29 @@ class Conversations:
         found = CacheLocations(sent)
         prompt = PromptHashes(request.prefix, request.prefix_bytes)
         matches = self._fleet.conversations.index.matches(self._cache_name(request), _tenant_of(request), prompt)
-        reported = {match.worker: match for match in islice(matches, MAX_HOLDERS)}
+        reported = found.reported = {match.worker: match for match in islice(matches, MAX_HOLDERS)}
         for node_id in {**sent.holders, **reported}:
             holder = self._fleet.get(node_id)
             entry = self._fleet.draining().get(node_id) if holder is None else holder.entry
             if entry is None:
                 continue
             if node_id in reported:
-                self._add_reported(found, sent, entry.state, request.model, reported[node_id])
+                self._add_reported(found, sent, entry.state, request.model)
             if node_id in sent.holders:
-                self._add_sent(found, sent, entry.state, request.model, reported.get(node_id))
+                self._add_sent(found, sent, entry.state, request.model)
         for node_id in [each for each in found.saved if each in self._fleet.draining() and each in reported]:
             found.saved[node_id] = found.saved.pop(node_id)  # of equal copies, the one on a worker that may exit is the last choice
         found.token_s = found.token_s or self._costs.prompt_token_s(best, request.model)
         return found
 
-    def _add_reported(self, found: CacheLocations, sent: PrefixMatch, state: WorkerState, model: str, match: ConversationMatch) -> None:
+    def _add_reported(self, found: CacheLocations, sent: PrefixMatch, state: WorkerState, model: str) -> None:
         """Add a conversation that a worker reports."""
+        match = found.reported[state.node_id]
         timing = state.timings.get(model, _UNMEASURED)
         tokens = match.shared_bytes // TOKEN_BYTES
         is_shared_prefix = sent.branches > 0 and tokens <= sent.tokens
         if match.is_extended and not is_shared_prefix:
             tokens = match.held.prompt_bytes // TOKEN_BYTES
-            found.continued_on.add(state.node_id)
         if tokens > found.match.tokens:
             found.match = replace(sent, tokens=tokens, branches=0)
         if not match.is_extended:
@@ -171,18 +171,18 @@ class Conversations:
         is_in_slot = not match.held.is_saved and holder is not None and holder.has_or_loads(model)
         found.add(state.node_id, tokens, timing, is_in_slot=is_in_slot, is_kept=True)
 
-    def _add_sent(self, found: CacheLocations, sent: PrefixMatch, state: WorkerState, model: str, match: ConversationMatch | None) -> None:
+    def _add_sent(self, found: CacheLocations, sent: PrefixMatch, state: WorkerState, model: str) -> None:
         """Add a prompt that this scheduler has sent to a worker, unless the worker's reports say what has become of it."""
         node_id = state.node_id
         matched_tokens, visit = sent.holders[node_id]
         if state.epoch != visit.epoch or self._fleet.conversations.was_evicted(node_id, visit.last_mark, visit.sent_at):
             return
-        if match is not None and node_id in found.continued_on and match.held.prompt_bytes >= visit.prompt_bytes:
-            return
         timing = state.timings.get(model, _UNMEASURED)
         tokens = _resumable_tokens(matched_tokens, sent.rewound.get(node_id), timing)
         holder = self._fleet.get(node_id)
-        is_in_slot = holder is not None and _is_in_slot(holder, model, visit)
+        match = found.reported.get(node_id)
+        has_left_slot = match is not None and match.is_extended and match.held.is_saved
+        is_in_slot = holder is not None and not has_left_slot and _is_in_slot(holder, model, visit)
         is_kept = tokens >= MIN_SAVED_TOKENS and self._costs.now - visit.sent_at < SAVED_FOR_S
         found.add(node_id, tokens, timing, is_in_slot=is_in_slot, is_kept=is_kept)
 
@@ -222,8 +222,9 @@ class Conversations:
         A session stays on its last replica. A new one is hashed to a replica, so that schedulers agree without sharing anything.
         """
         replicas = self._fleet.ready_on(request.model)
-        if best[0].node_id in found.continued_on and found.token_s:  # subagents and forks may share one session
-            return best
+        match = found.reported.get(best[0].node_id)
+        if match is not None and match.is_extended and match.held.session == request.session:
+            return best  # a session's subagents and forks may be on several replicas
         last_id = self._prefixes.worker_of_session(request)
         if not last_id:
             last_id = self._fleet.conversations.index.worker_of_session(self._cache_name(request), _tenant_of(request), request.session)

@@ -12,6 +12,7 @@ import math
 from typing import Final
 
 MISSES_TO_SHRINK: Final = 3
+HEADROOM: Final = 1.1  # beyond the deepest hit, in case the server has more than it states
 REGROWTH: Final = 1.01  # with each request; unreported conversations seldom return to show that the estimate is too low
 
 
@@ -25,7 +26,7 @@ class CacheCapacity:
         self._misses: list[int] = []  # depths beyond the deepest hit
 
     def record_request(self) -> None:
-        self.tokens = min(self.tokens * REGROWTH, max(self._stated_tokens, self._deepest_hit))
+        self.tokens = min(self.tokens * REGROWTH, max(self._stated_tokens, HEADROOM * self._deepest_hit))
 
     def record_hit(self, depth: int) -> None:
         self._deepest_hit = max(self._deepest_hit, depth)

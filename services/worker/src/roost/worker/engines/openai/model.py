@@ -12,6 +12,7 @@ from roost.cluster.chat import Prompt
 from roost.cluster.embedding import Embedding
 from roost.worker.engines.forward.forwarder import Forwarder
 from roost.worker.engines.interface import Events, Resume, Sampling
+from roost.worker.engines.openai.cache_capacity import read_cache_tokens
 from roost.worker.engines.openai.dialects import Completions, Dialect, WithAdapter
 from roost.worker.engines.openai.generator import Generator
 from roost.worker.engines.server_request import ServerTraits
@@ -104,6 +105,10 @@ class OpenAIModel:
 
     def embed(self, embedding: Embedding, request_id: str) -> Events:
         return self._generator.embed(embedding, request_id)
+
+    async def cache_tokens(self) -> int:
+        server = self._upstream.server
+        return await read_cache_tokens(server, self._client) if self.is_open and takes_salt(server) else 0
 
     async def wait_lost(self) -> str:
         return await self.watch.wait_lost()

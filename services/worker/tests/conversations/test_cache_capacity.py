@@ -1,0 +1,25 @@
+"""The size of a server's own cache is read from its metrics."""
+
+import pytest
+
+from roost.worker.engines.openai.cache_capacity import cache_tokens_in
+
+VLLM = 'vllm:cache_config_info{{block_size="16",engine="{}",num_gpu_blocks="{}"{}}} 1.0\n'
+SGLANG = 'sglang:max_total_num_tokens{{model_name="m",tp_rank="{}"}} {}\n'
+
+
+@pytest.mark.parametrize(
+    ("page", "tokens"),
+    [
+        (VLLM.format(0, 100, ""), 1600),
+        (VLLM.format(0, 100, "") + VLLM.format(1, 100, ""), 3200),
+        (VLLM.format(0, 100, ',kv_cache_size_tokens="400"'), 400),
+        (SGLANG.format(0, "2e+06") + SGLANG.format(1, "2e+06"), 2_000_000),
+        (VLLM.format(0, None, ""), 0),
+        (SGLANG.format(0, "+Inf"), 0),
+        ("vllm:cache_config_info{", 0),
+        ("<html>Not found</html>", 0),
+    ],
+)
+def test_the_capacity_is_what_the_server_states_or_else_0(page, tokens):
+    assert cache_tokens_in(page) == tokens

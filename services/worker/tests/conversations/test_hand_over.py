@@ -1,0 +1,66 @@
+"""A stopping worker divides its conversations among the others, over real gRPC. No failure of theirs reaches it."""
+
+import os
+import random
+import tempfile
+import time
+from contextlib import AsyncExitStack
+from unittest.mock import AsyncMock, Mock
+
+import pytest
+from prometheus_client import CollectorRegistry
+from unique_ports import free_port
+
+from roost.service.rpc.server import ServiceBinding, rpc_server
+from roost.service.telemetry.metrics import ServiceMetrics
+from roost.v1 import state_pb2, worker_pb2_grpc
+from roost.worker.conversations import store, transfer
+from roost.worker.conversations.matching import Conversation, Owner
+from roost.worker.core.reporting.copy_rate import CopyRate
+from roost.worker.rpc.servicer import WorkerServicer
+
+SIZE = 9_000_000
+FULL, GONE, FREE = 0, None, 10**9
+
+
+class Heir(worker_pb2_grpc.WorkerServicer):
+    ImportConversation = WorkerServicer.ImportConversation
+
+    def __init__(self, saved):
+        self._conversations = transfer.ConversationTransfer("heir", saved, AsyncMock(), None)
+
+    def add_to(self, server):
+        worker_pb2_grpc.add_WorkerServicer_to_server(self, server)
+
+
+@pytest.mark.parametrize("front", ["native", "grpc"])
+@pytest.mark.parametrize(
+    ("budgets", "bytes_per_s", "received"),
+    [((FREE, FREE), 0, [2, 2]), ((GONE, FULL, FREE), 0, [0, 0, 4]), ((FULL, GONE), 0, [0, 0]), ((FREE,), 100, [0])],
+    ids=["divided", "past those that fail", "to nobody", "slower than a prefill"],
+)
+async def test_conversations_are_handed_over(tmp_path, monkeypatch, front, budgets, bytes_per_s, received):
+    monkeypatch.setattr(store, "FREE_BYTES", -(10**15))
+    monkeypatch.setattr(transfer, "LINGER_S", 0)
+    async with AsyncExitStack() as stack:
+        own, *heirs = (store.ConversationStore(tmp_path, budget or 0, Mock(), AsyncMock(), Mock()) for budget in (FREE, *budgets))
+        for each in (own, *heirs):
+            stack.callback(each.close)
+        for number in range(4):
+            conversation = Conversation(Owner("m", "f", ""), random.Random(number).randbytes(24_000), 6000, 6000)
+            with tempfile.TemporaryFile(dir=tmp_path) as file:
+                file.truncate(SIZE)
+                own.finish(own.begin(conversation, 1.0, SIZE), os.dup(file.fileno()))
+        peers = {}
+        for heir, budget in zip(heirs, budgets, strict=True):
+            port = free_port()
+            peers[f"w{port}"] = state_pb2.WorkerLoadReport(address=f"127.0.0.1:{port}")
+            if budget is not GONE:
+                services = [ServiceBinding("roost.v1.Worker", Heir(heir).add_to)]
+                metrics = ServiceMetrics("worker", CollectorRegistry()).grpc
+                await stack.enter_async_context(rpc_server(host="127.0.0.1", port=port, services=services, metrics=metrics, front=front))
+        rate = CopyRate()
+        rate.record(bytes_per_s, 1.0, time.monotonic())
+        await transfer.ConversationTransfer("w", own, AsyncMock(return_value=peers), None, rate).hand_over()
+        assert [len(heir.inventory()) for heir in heirs] == received
+        assert (rate.bytes_per_s(time.monotonic()) > bytes_per_s) is any(received)
