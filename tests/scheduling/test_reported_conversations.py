@@ -162,6 +162,15 @@ def test_a_conversation_that_has_moved_follows_its_longer_copy():
     assert cluster.route(text(1, 90_000)).worker_id == "w3"
 
 
+def test_a_second_turn_is_found_before_any_speed_is_known():
+    cluster = Cluster()
+    for worker in cluster.workers.values():
+        worker.changes = {"timings": {}}
+    cluster.restart()
+    homes = [cluster.send(text(number, 3000)) for number in range(12)]
+    assert [cluster.send(text(number, 4000)) for number in range(12)] == homes
+
+
 def test_another_tenants_conversation_is_not_used():
     cluster = Cluster()
     cluster.place("w1", text(1, 9000), tenant="a")

@@ -46,8 +46,8 @@ async def test_conversations_are_handed_over(tmp_path, monkeypatch, front, budge
         own, *heirs = (store.ConversationStore(tmp_path, budget or 0, Mock(), AsyncMock(), Mock()) for budget in (FREE, *budgets))
         for each in (own, *heirs):
             stack.callback(each.close)
-        for number in range(4):
-            conversation = Conversation(Owner("m", "f", ""), random.Random(number).randbytes(24_000), 6000, 6000)
+        for number, length in enumerate([24_000] * 4 + [0]):  # every heir rejects the newest, which has no text
+            conversation = Conversation(Owner("m", "f", ""), random.Random(number).randbytes(length), 6000, 6000)
             with tempfile.TemporaryFile(dir=tmp_path) as file:
                 file.truncate(SIZE)
                 own.finish(own.begin(conversation, 1.0, SIZE), os.dup(file.fileno()))

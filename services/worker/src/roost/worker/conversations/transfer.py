@@ -218,8 +218,8 @@ class ConversationTransfer:
                 return
             except (grpc.aio.AioRpcError, TimeoutError) as error:
                 log.info("conversations_not_handed_over", worker=name, why=_describe(error))
-                is_full = isinstance(error, grpc.aio.AioRpcError) and isinstance(from_rpc_error(error), NoCapacity)
-                if not is_full:  # a full one may still take a smaller conversation
+                is_rejected = isinstance(error, grpc.aio.AioRpcError) and isinstance(from_rpc_error(error), NoCapacity | InvalidField)
+                if not is_rejected:  # a peer that rejects one conversation may take the next
                     del peers[name]
             else:
                 now = time.monotonic()

@@ -194,7 +194,7 @@ class ServerSlots:
 
     def _start_save(self, number: int, content: SlotContent, lost_tokens: int) -> SavedConversation | None:
         conversation = content.conversation
-        if conversation is None or number in self._saving:
+        if conversation is None or not conversation.text or number in self._saving:  # no request could find one without a text
             return None
         if not self.would_save(content, min(lost_tokens, conversation.tokens - self.store.prefix_tokens(conversation))):
             return None
