@@ -54,14 +54,15 @@ class Worker:
         self.publisher = Publisher(self.cold.write, Counters(), write=record_to_bytes)
         self.changes = {}
 
-    def serve(self, prompt, *, tenant="", session=0, cached=-1):
+    def serve(self, prompt, *, tenant="", session=0, cached=-1, fails=False):
         hashes = hash_prompt(prompt)
         job = self.core.arrive(Request("m"), 0.0)
         if (turn := describe("m", tenant, hashes, session)) is not None:
             self.core.begin_turn(job, turn, hashes)
         job.tokens = job.prompt_tokens = len(prompt) // 4
         job.cached_tokens = cached
-        self.core.release(job, 1.0, is_ok=True)
+        job.has_failed = fails
+        self.core.release(job, 1.0, is_ok=not fails)
 
     def report(self, now=0.0):
         state = self.reports.next_report(now, now, None, has_catalogue=True, outcomes=(), follows=self.last.sequence if self.last else 0)
@@ -210,7 +211,9 @@ def test_a_large_cache_is_copied_unless_the_measured_rate_is_too_low(bytes_per_s
     assert cluster.workers["w1"].report(3600.0).copy_bytes_per_s == 0, "an old rate is measured again"
 
 
-@pytest.mark.parametrize("event", [None, Forgotten("w1"), LivenessUpdate("w1", Liveness.SUSPECT)], ids=["new", "left", "killed"])
+@pytest.mark.parametrize(
+    "event", [None, Forgotten("w1"), LivenessUpdate("w1", Liveness.SUSPECT, is_sidecar_lost=True)], ids=["new", "left", "killed"]
+)
 def test_a_conversation_stays_for_a_while_on_a_worker_that_a_restart_hides(event):
     cluster, last = Cluster(members=4 if event else 0), LastWorker("w1", "host:1")
     cluster.now = 1000.0
@@ -231,6 +234,8 @@ def test_a_conversation_leaves_a_worker_that_has_drained_and_gone():
     cluster.report("w1")
     cluster.apply(Forgotten("w1"))
     assert cluster.route(text(1, 5000), last_worker=LastWorker("w1", "host:1")).worker_id != "w1"
+    cluster.journal.start_file()
+    assert cluster.route(text(1, 5000), last_worker=LastWorker("w1", "host:1")).worker_id != "w1"
 
 
 @pytest.mark.parametrize("members", [0, 4])
@@ -242,14 +247,50 @@ def test_a_recording_reproduces_these_decisions(members):
         if step == 80:
             cluster.recorded.clear()
             cluster.journal.start_file()
-            cluster.route(text(0, 5000), last_worker=LastWorker("w9", "host:9"))
+            cluster.apply(LivenessUpdate("w1", Liveness.SUSPECT, is_sidecar_lost=True))
+            assert cluster.route(text(0, 5000), last_worker=LastWorker("w1", "host:1")).worker_id == "w1"
         cluster.send(text("system", 1000) + text(rng.randrange(30), 1000 + 20 * step), rng.choice("ab"), rng.randrange(3))
     writer = RecordingWriter()
     lines = "".join(writer.first_lines(each) if isinstance(each, RecordingHeader) else writer.line(each) for each in cluster.recorded)
     assert verify(RecordingReader().read(lines.splitlines(keepends=True)), random.Random) == (121, 121, None)
 
 
+def test_a_conversation_leaves_a_worker_whose_own_sidecar_has_lost_it():
+    cluster = Cluster(members=4)
+    cluster.apply(LivenessUpdate("w1", Liveness.SUSPECT))
+    assert cluster.route(text(1, 5000), last_worker=LastWorker("w1", "host:1")).worker_id != "w1"
+
+
+def test_many_holders_of_one_prompt_hide_no_other_worker_or_tenant():
+    cluster = Cluster()
+    cluster.place("w1", text(1, 4096), tenant="a")
+    for number in range(100):
+        cluster.place("w2", text(1, 4096) + text(number + 2, 600), tenant=f"t{number % 10}")
+    assert cluster.route(text(1, 5000), "a").worker_id == "w1"
+
+
 # --- one worker ---
+
+
+def test_a_rejected_turn_leaves_the_conversation_as_it_was():
+    worker = Worker()
+    worker.serve(text(1, 9000))
+    worker.serve(text(1, 10_000), fails=True)
+    worker.serve(text(2, 10_000), fails=True)
+    assert worker.lengths() == [9000]
+
+
+def test_a_stop_migrates_the_models_that_others_serve_and_cannot_be_undone():
+    core = WorkerCore("w", catalogue_of(a=10, b=10), Capacity(10**8, 4, 4), unmeasured_load_s=lambda _: 1.0)
+    for name in "ab":
+        core.arrive(Request(name), 0.0)
+    core.drain(resume=False, until=100.0)
+    core.begin_stop(1200.0)
+    core.drain(resume=True)
+    core.migrate_to({"a"})
+    assert core.is_draining
+    assert [name for name in "ab" if core.migration_reason(name, 30.0)] == ["a"]
+    assert core.migration_reason("b", 100.0)
 
 
 def test_only_changes_are_reported_and_the_clusters_state_has_none():

@@ -26,7 +26,9 @@ MAX_REPORTED: Final = 1024  # conversations of one worker; the most recently use
 MAX_GOSSIPED: Final = 256  # of those, that other sidecars learn of
 MIN_PROMPT_BYTES: Final = MIN_SAVED_TOKENS * TOKEN_BYTES  # a shorter prefill is not worth a report
 MAX_TOKENS: Final = 2**32 - 1
-MAX_PER_MARK: Final = 16  # a mark that more conversations have is a shared prefix, for which any of them will do
+# A mark that more conversations have is a shared prefix, for which any of a cache's will do.
+MAX_PER_CACHE: Final = 4  # of one worker, model and tenant
+MAX_PER_MARK: Final = 64
 UNCHECKED_SHARE: Final = 1 / 8  # of a conversation, that may follow its last matching mark when a long turn replaces it
 
 
@@ -139,17 +141,20 @@ def is_next_turn(match: ConversationMatch) -> bool:
     return match.is_extended and rest_bytes <= UNCHECKED_SHARE * match.held.prompt_bytes
 
 
+_Holders = tuple[tuple[HeldConversation, str], ...]  # with their workers, newest first
+
+
 class ConversationIndex:
     """Finds conversations by their marks and sessions. Its owner bounds their number."""
 
     def __init__(self) -> None:
-        self._by_key: dict[int, tuple[tuple[HeldConversation, str], ...]] = {}  # newest first
+        self._by_key: dict[int, _Holders] = {}
 
     def add(self, held: HeldConversation, worker: str = "") -> None:
         added = ((held, worker),)
         for key in _keys_of(held):
             others = self._by_key.get(key)
-            self._by_key[key] = added if others is None else added + others[: MAX_PER_MARK - 1]
+            self._by_key[key] = added if others is None else added + _with_space_for(held, worker, others)
 
     def remove(self, held: HeldConversation, worker: str = "") -> None:
         for key in _keys_of(held):
@@ -181,6 +186,15 @@ class ConversationIndex:
         entries = self._by_key.get(-session, ())
         lengths = [(held.prompt_bytes, worker) for held, worker in entries if _is_visible(held, model, tenant)]
         return max(lengths)[1] if lengths else ""
+
+
+def _with_space_for(new: HeldConversation, new_worker: str, holders: _Holders) -> _Holders:
+    cache = new_worker, new.model, new.tenant
+    alike = [at for at, (held, worker) in enumerate(holders) if (worker, held.model, held.tenant) == cache]
+    if len(alike) < MAX_PER_CACHE:
+        return holders[: MAX_PER_MARK - 1]
+    oldest = alike[-1]
+    return holders[:oldest] + holders[oldest + 1 :]
 
 
 def _keys_of(held: HeldConversation) -> list[int]:

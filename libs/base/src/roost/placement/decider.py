@@ -422,7 +422,7 @@ class Decider:
 
     def _on_liveness(self, event: inputs.LivenessUpdate, now: float) -> bool:
         before = self.view.entries.get(event.node_id)
-        if self.config.is_view_shared and event.liveness is not _LIVE:
+        if event.is_sidecar_lost:
             self._hidden.record_loss(event.node_id, now)
         if before is None or not self.view.set_liveness(event.node_id, event.liveness, now):
             return False

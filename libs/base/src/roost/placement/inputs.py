@@ -53,6 +53,7 @@ class LivenessUpdate(NamedTuple):
 
     node_id: str
     liveness: Liveness
+    is_sidecar_lost: bool = False  # the verdict is about its sidecar, so the worker itself may be well
 
 
 class Forgotten(NamedTuple):

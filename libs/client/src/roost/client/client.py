@@ -254,7 +254,7 @@ class RoostClient:
             request.prefix_bytes = prefix.length
             request.session = session
             last = self._last_workers.take(turn, prefix)
-        if last is not None and last.model in config.unfit_models:
+        if last is not None and (last.model in config.unfit_models or config.max_attempts == 1):  # that worker may have gone
             last = None
 
         def recall(excluded: frozenset[str]) -> Decision | None:

@@ -59,7 +59,7 @@ def serve(argv: Sequence[str]) -> int:
                 slots=settings.slots,
             )
             await until(signals.stop, running.runtime.restart.wait_until_due(running.runtime.wait_idle))
-            should_restart = not signals.stop.is_set()
+        should_restart = not signals.stop.is_set()  # a signal may also have come during the drain
         log.info("worker_stopped", node_id=running.node_id, starts_anew=should_restart)
 
     code = run(run_worker, loop_factory=uvloop.new_event_loop)

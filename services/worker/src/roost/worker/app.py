@@ -256,7 +256,8 @@ async def _shut_down(
     """Shut down in order: fail health checks, drain, migrate unfinished requests and all KV caches, disconnect from schedulers."""
     await server.set_serving(False)
     until = time.monotonic() + settings.finish_timeout_s
-    await finish_requests(models.runtime, models.list_peers, move_after_s=settings.drain_timeout_s, finish_s=settings.finish_timeout_s)
+    list_peers = partial(models.list_peers, with_suspects=False)
+    await finish_requests(models.runtime, list_peers, move_after_s=settings.drain_timeout_s, finish_s=settings.finish_timeout_s)
     await wait_at_most(MIGRATION_TIMEOUT_S, kv_transfer.wait_fetched())
     await wait_at_most(min(HAND_OVER_S, until - time.monotonic()), models.conversation_transfer.hand_over())
     for link, _ in link_tasks:

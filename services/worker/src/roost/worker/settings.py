@@ -233,8 +233,8 @@ class WorkerSettings(ServiceSettings):
         ge=0,
         le=3600,
         json_schema_extra={"flag": "--drain-timeout"},
-        description="seconds that accepted requests get to finish on shutdown, before they move to other workers; "
-        f"those that cannot move then end if this is set, and otherwise get {FINISH_TIMEOUT_S:g} s",
+        description="seconds that accepted requests get to finish on shutdown; they then migrate or end. "
+        f"Unless this is set, those that cannot migrate get {FINISH_TIMEOUT_S:g} s",
     )
 
     @field_validator(

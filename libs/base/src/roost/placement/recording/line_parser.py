@@ -53,7 +53,7 @@ class LineParser:
                 lambda fields: inputs.StreamLost(fields["node_id"], fields["epoch"], fields.get("stream", 0))
             ),
             "stream_ended": self._event_parser(lambda fields: inputs.StreamEnded(fields["node_id"], fields["epoch"], fields["stream"])),
-            "judge": self._event_parser(lambda fields: inputs.LivenessUpdate(str(fields["node_id"]), LIVENESS.read(fields["liveness"]))),
+            "judge": self._event_parser(_liveness),
             "forget": self._event_parser(lambda fields: inputs.Forgotten(fields["node_id"])),
             "asked_elsewhere": self._event_parser(
                 lambda fields: inputs.RemoteDemand(str(fields["node_id"]), pairs_from_json(fields["rates"]))
@@ -187,3 +187,7 @@ def number(value: object) -> float:
     if not isinstance(value, int | float):
         raise TypeError(f"{value!r} is not a number")
     return value
+
+
+def _liveness(fields: Fields) -> inputs.LivenessUpdate:
+    return inputs.LivenessUpdate(str(fields["node_id"]), LIVENESS.read(fields["liveness"]), bool(fields.get("sidecar_lost")))

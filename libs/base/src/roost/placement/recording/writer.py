@@ -38,7 +38,7 @@ class RecordingWriter:
             inputs.Gossiped: self._encode_gossip,
             inputs.StreamLost: lambda item: {"op": "stream_lost", "node_id": item.node_id, "epoch": item.epoch, "stream": item.stream},
             inputs.StreamEnded: lambda item: {"op": "stream_ended", "node_id": item.node_id, "epoch": item.epoch, "stream": item.stream},
-            inputs.LivenessUpdate: lambda item: {"op": "judge", "node_id": item.node_id, "liveness": LIVENESS.write(item.liveness)},
+            inputs.LivenessUpdate: _liveness,
             inputs.Forgotten: lambda item: {"op": "forget", "node_id": item.node_id},
             inputs.RemoteDemand: lambda item: {"op": "asked_elsewhere", "node_id": item.node_id, "rates": item.rates},
             inputs.TimePassed: lambda _: {"op": "time"},
@@ -127,6 +127,13 @@ class RecordingWriter:
                 fields["catalogue"] = known
         self._reports[state.node_id] = state
         return fields
+
+
+def _liveness(item: inputs.LivenessUpdate) -> Fields:
+    fields: Fields = {"op": "judge", "node_id": item.node_id, "liveness": LIVENESS.write(item.liveness)}
+    if item.is_sidecar_lost:
+        fields["sidecar_lost"] = True
+    return fields
 
 
 def _head(header: events.RecordingHeader) -> Fields:

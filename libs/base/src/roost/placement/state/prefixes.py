@@ -31,7 +31,7 @@ class Visit:
     epoch: int = 0
     prompt_bytes: int = 0
     last_mark: int = 0
-    is_reported: bool = False  # the worker reports its conversations
+    is_reported: bool = False  # the worker's last report had conversations
 
 
 class _Block:

@@ -5,6 +5,7 @@ Invariants: a report is fully applied before the next request is routed. Releasi
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterable, Mapping
 
 from roost.cluster.view import ClusterView, WorkerEntry
@@ -104,6 +105,8 @@ class StateTracker:
         self.failures.restore(backoffs)
         for entry in entries.values():
             self.fleet.entry_changed(None, entry, None)
+        if entries:  # the scheduler is not a new one
+            self.fleet.first_report_at = -math.inf
         for node_id, since in ready_since:
             candidate = self.fleet.get(node_id)
             if candidate is not None:

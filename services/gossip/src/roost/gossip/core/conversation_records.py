@@ -35,6 +35,9 @@ class ConversationRecords:
         self._credited_at = -math.inf
         self._refreshed_at = -math.inf
 
+    def __len__(self) -> int:
+        return len(self._published)
+
     def changes(self, table: HeldConversations, members: int, now: float) -> dict[str, HeldConversation | None]:
         """Return the records to write now, with None for a key to delete, and count them as published."""
         if table is self._complete:

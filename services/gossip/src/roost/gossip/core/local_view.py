@@ -167,7 +167,7 @@ class LocalView:
             self._read(name, other, now)
         self._update_demand(name, other, now)
         if other.report is None:
-            self._emit(LivenessUpdate(name, max(Liveness.SUSPECT, _LIVENESS[other.status], key=_SEVERITY)), now)
+            self._emit(LivenessUpdate(name, max(Liveness.SUSPECT, _LIVENESS[other.status], key=_SEVERITY), is_sidecar_lost=True), now)
             return
         self._update_worker(name, other, other.report, now)
 
@@ -197,7 +197,7 @@ class LocalView:
         """Combine a remote worker's gossiped `report` with its latest queue depth and slot use, and pass the result to the scheduler."""
         liveness = max(_LIVENESS[other.status], report.liveness, key=_SEVERITY)
         if liveness is not Liveness.LIVE and name in self._entries:  # a late record must not revive the worker
-            self._emit(LivenessUpdate(name, liveness), now)
+            self._emit(LivenessUpdate(name, liveness, is_sidecar_lost=report.liveness is Liveness.LIVE), now)
             return
         load, age_s = self._source.load_of(name, now) or (Load(is_draining=True), now - other.reported_at)
         written_at = now - age_s

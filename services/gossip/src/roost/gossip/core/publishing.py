@@ -6,7 +6,7 @@ import math
 from collections.abc import Callable, Mapping, Sequence
 from collections.abc import Set as AbstractSet
 
-from roost.cluster.conversations import HeldConversations
+from roost.cluster.conversations import MAX_GOSSIPED, NO_CONVERSATIONS, HeldConversations
 from roost.cluster.memory.pools import MemoryPool
 from roost.cluster.report_fields import gossiped_values
 from roost.cluster.worker_state import CacheCounters, CatalogueModel, Liveness, ModelTiming, WorkerState
@@ -29,7 +29,7 @@ from roost.gossip.core.records import (
     records_of,
 )
 from roost.gossip.protocol.counters import Counters
-from roost.gossip.protocol.state.cold_state import StateTooLarge
+from roost.gossip.protocol.state.cold_state import MAX_COLD_KEYS, StateTooLarge
 from roost.placement.cost.demand import Demand
 
 SHORT_REQUEST_S = 0.5  # about the time an update takes to reach all members
@@ -40,6 +40,7 @@ COUNTERS_EVERY_S = 5.0  # cache counters are only displayed; scheduling does not
 TIMINGS_EVERY_S = 2.0  # after the first measurement; a mean of a few requests moves by 10% several times a second
 READINGS_EVERY_S = 10.0  # a GPU's utilisation and other programs' use are only displayed; scheduling uses its capacity
 DEMAND_EVERY_S = 2.0  # request rates are averaged over 30 s
+MAX_OTHER_KEYS = MAX_COLD_KEYS - MAX_GOSSIPED - 128  # beside conversations; deleted keys count for a while, and need the rest
 WITHDRAWN_FOR_S = 150.0  # conversations that did not fit are tried again once their tombstones have gone
 MIN_DEMAND_PER_S = 0.01  # about the rate that remains 60 s after a single request
 
@@ -169,6 +170,8 @@ class Publisher:
         """Gossip the local worker's conversations. Call this before `publish_worker`, so that no member sees the worker without them."""
         if now < self._conversations_from:
             return
+        if len(self._published) - len(self._conversations) > MAX_OTHER_KEYS:
+            table = NO_CONVERSATIONS
         try:
             self._apply(self._conversations.changes(table, max(1, members), now))
         except StateTooLarge:

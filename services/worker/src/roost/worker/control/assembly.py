@@ -242,9 +242,9 @@ class WorkerModels:
             settings.name, lambda: self.ownership.list_peers(self._links()), self.file_server, settings.worker_tls, cluster.uploads
         )
 
-    async def list_peers(self) -> dict[str, state_pb2.WorkerLoadReport]:
+    async def list_peers(self, *, with_suspects: bool = True) -> dict[str, state_pb2.WorkerLoadReport]:
         """Return the reports of the other live workers, by name."""
-        return await self.ownership.peer_reports(self._links())
+        return await self.ownership.peer_reports(self._links(), with_suspects=with_suspects)
 
     def _record_saving(self, model: str, token_bytes: int, checkpoint_tokens: int) -> None:
         self._driver.core.times.record_saving(model, token_bytes, checkpoint_tokens)
@@ -252,8 +252,7 @@ class WorkerModels:
     def _report_saved(self, saved: SavedConversation) -> None:
         """Report a conversation that was computed elsewhere, with the figures that schedulers need to price it."""
         core, conversation = self._driver.core, saved.conversation
-        if conversation.owner.model in core.catalogue:
-            core.times.adopt_saved(conversation.owner.model, saved.token_s, saved.size_bytes // max(1, conversation.tokens))
+        core.times.adopt_saved(conversation.owner.model, saved.token_s, saved.size_bytes // max(1, conversation.tokens))
         core.conversations_changed()
         self._driver.dispatch()
 

@@ -83,10 +83,11 @@ class ServerOwnership:
         """Return the addresses of the other live workers by name, as reported by the schedulers in `links`."""
         return {name: address_for_worker(report) for name, report in (await self.peer_reports(links)).items()}
 
-    async def peer_reports(self, links: Sequence[SchedulerLink]) -> dict[str, state_pb2.WorkerLoadReport]:
+    async def peer_reports(self, links: Sequence[SchedulerLink], *, with_suspects: bool = True) -> dict[str, state_pb2.WorkerLoadReport]:
         """Return the reports of the other live workers that have an address, by name."""
+        left_out = {scheduler_pb2.LIVENESS_DEAD} if with_suspects else {scheduler_pb2.LIVENESS_DEAD, scheduler_pb2.LIVENESS_SUSPECT}
         lists = [_list_workers(channel) for channel in _channels(links)] or [_dial_and_list(each) for each in self._schedulers]
-        live = [each.report for listed in await asyncio.gather(*lists) for each in listed if each.liveness != scheduler_pb2.LIVENESS_DEAD]
+        live = [each.report for listed in await asyncio.gather(*lists) for each in listed if each.liveness not in left_out]
         return {each.node_id: each for each in live if (each.peer_address or each.address) and each.node_id != self._settings.name}
 
     async def run(self, links: Sequence[SchedulerLink], address: str) -> None:

@@ -29,8 +29,8 @@ from roost.worker.byte_chunks import CHUNK_BYTES
 from roost.worker.conversations.files import close_later, wait_closed
 from roost.worker.conversations.matching import MAX_TEXT_BYTES, Conversation, Owner
 from roost.worker.conversations.store import UNLOAD_SAVE_S, ConversationStore, SavedConversation, copy_limit_s, save_limit_s
-from roost.worker.core.reporting.copy_rate import CopyRate
-from roost.worker.timeouts import scaled_timeout
+from roost.worker.core.reporting.copy_rate import MIN_TIMED_BYTES, CopyRate
+from roost.worker.timeouts import cpu_slowdown, scaled_timeout
 
 MESSAGE_TIMEOUT_S: Final = 5.0  # for each part; a request then does its prefill instead
 LINGER_S: Final = 1.0  # after a hand-over, schedulers name this worker as a source until its heirs' reports arrive
@@ -172,7 +172,7 @@ class ConversationTransfer:
                     head = await anext(parts, Part())
                 limit_s = copy_limit_s(head.conversation.tokens - wanted.tokens, token_s or head.token_s)
                 async with scaled_timeout(max(0.0, began_at + limit_s - time.monotonic())):
-                    await self._store_parts(head, parts, began_at + limit_s)
+                    await self._store_parts(head, parts, began_at + limit_s * cpu_slowdown())
         except (grpc.aio.AioRpcError, RoostError, TimeoutError) as error:
             log.info("conversation_not_copied", worker=peer, model=wanted.owner.model, why=_describe(error))
 
@@ -203,12 +203,13 @@ class ConversationTransfer:
         """Send a conversation to the best of `peers` that takes it, if that is quicker than its prefill. Drop the peers that fail."""
         model = saved.conversation.owner.model
         bytes_per_s = self._rate.bytes_per_s(time.monotonic()) or math.inf
-        prefill_s = saved.conversation.tokens * saved.token_s or math.inf
-        if saved.size_bytes / bytes_per_s > max(MIN_COPY_S, prefill_s):
+        prefill_s = saved.conversation.tokens * saved.token_s
+        if prefill_s and saved.size_bytes / bytes_per_s > max(MIN_COPY_S, prefill_s):
             return
 
-        def rank(name: str) -> tuple[bool, bool, int]:
-            return not peers[name].reports_conversations, model not in peers[name].loaded_models, sent_bytes[name]
+        def rank(name: str) -> tuple[bool, bool, bool, int]:
+            peer = peers[name]
+            return not peer.reports_conversations, model not in peer.loaded_models, model not in models_served_by(peer), sent_bytes[name]
 
         for name in sorted(peers, key=rank)[:MAX_HEIRS_TRIED]:
             began_at = time.monotonic()
@@ -223,7 +224,8 @@ class ConversationTransfer:
                     del peers[name]
             else:
                 now = time.monotonic()
-                self._rate.record(saved.size_bytes, now - began_at, now)
+                if saved.size_bytes >= MIN_TIMED_BYTES:  # the time includes connecting
+                    self._rate.record(saved.size_bytes, now - began_at, now)
                 sent_bytes[name] += saved.size_bytes
                 return
 
@@ -242,6 +244,14 @@ class ConversationTransfer:
 
     def _dial(self, report: state_pb2.WorkerLoadReport) -> grpc.aio.Channel:
         return open_channel(address_for_worker(report), tls=self._tls, has_retries=False)
+
+
+def models_served_by(report: state_pb2.WorkerLoadReport) -> set[str]:
+    """Return the models and adapters that another worker has loaded, has run before or has the files of, unless they fail there."""
+    names = set(report.loaded_models)
+    names.update(each.name for each in report.timings if each.service_time_s or each.load_time_s)
+    names.update(each.name for each in report.storage.models)
+    return names - {each.name for each in report.failing}
 
 
 def _append(file: BinaryIO, piece: bytes, checksum: int) -> int:

@@ -93,6 +93,7 @@ class Job:
     tokens: int = 0  # of its prompt and response; likewise
     prompt_tokens: int = 0  # likewise
     cached_tokens: int = -1  # of its prompt; likewise, if the server says
+    has_failed: bool = False  # its server has rejected or failed it; likewise
     held_id: int = -1  # of its conversation in the worker's reports, once it runs
 
     def record_output(self) -> None:

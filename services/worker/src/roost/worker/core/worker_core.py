@@ -15,6 +15,7 @@ import enum
 import math
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Set as AbstractSet
 from contextlib import contextmanager
 from dataclasses import dataclass
 
@@ -95,6 +96,8 @@ class WorkerCore:
         self.catalogue = catalogue
         self.catalogue_version = 0  # grows whenever schedulers need the list of models again
         self._migrate_at = math.inf
+        self._is_stopping = False
+        self._leaving: set[str] = set()  # the models and adapters whose requests migrate ahead of that time
         self._migrating_models: Counter[str] = Counter()  # models being unloaded with migration
         self.times = MeasuredTimes()
         self.conversations = ConversationTracker(self.times, kv_inventory)
@@ -252,14 +255,24 @@ class WorkerCore:
 
         Requests that are still running at time `until` migrate to other workers.
         """
+        if self._is_stopping:
+            self._migrate_at = min(self._migrate_at, until)
+            return self.slots.unfinished
         self._dispatcher.is_draining = not resume
         self._migrate_at = math.inf if resume else until
         self._outbox.has_changes = True
         return self.slots.unfinished
 
-    def models_with_requests(self) -> set[str]:
-        """Return the models of the running and queued requests, apart from background work, which can start again anywhere."""
-        return {job.model for job in self._dispatcher.holders.values() if isinstance(job, Job) and not job.is_background}
+    def begin_stop(self, until: float) -> None:
+        """Drain for good. Requests migrate at time `until`, unless an operator has set an earlier one."""
+        self.drain(resume=False, until=min(until, self._migrate_at))
+        self._is_stopping = True
+
+    def migrate_to(self, served_elsewhere: AbstractSet[str]) -> None:
+        """Have a stopping worker's requests migrate now, if others serve their model or adapter. Background work alone keeps none here."""
+        jobs = [job for job in self._dispatcher.holders.values() if isinstance(job, Job)]
+        staying = {job.adapter or job.model for job in jobs if not job.is_background} - served_elsewhere
+        self._leaving = {job.adapter or job.model for job in jobs} - staying
 
     @contextmanager
     def migrating(self, name: str) -> Iterator[None]:
@@ -275,9 +288,11 @@ class WorkerCore:
         """Return why the model's requests should migrate to another worker, or None if they may finish here."""
         if now >= self._migrate_at:
             return MigrationReason.DRAIN
-        if not self._migrating_models or self.catalogue.resolve_alias(name) not in self.catalogue:
+        if not (self._migrating_models or self._leaving) or self.catalogue.resolve_alias(name) not in self.catalogue:
             return None
         spec = self.catalogue.get(name)
+        if spec.name in self._leaving:
+            return MigrationReason.DRAIN
         return MigrationReason.UNLOAD if spec.name in self._migrating_models or spec.base in self._migrating_models else None
 
     def catalogue_changed(self) -> None:

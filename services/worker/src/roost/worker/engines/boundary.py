@@ -21,6 +21,7 @@ from roost.worker.engines.interface import (
     Forwarding,
     HasModes,
     LoadedModel,
+    OwnsCache,
     Resume,
     Sampling,
     UnloadFailed,
@@ -74,6 +75,15 @@ def start(model: LoadedModel | WrappedModel, prompt: Input | UpstreamBody, sampl
     if not isinstance(model, Embedder):
         raise InvalidField("input", NO_EMBEDDINGS)
     return model.embed(replace(prompt, tenant=tenant) if (tenant := sampling.origin.tenant) else prompt, sampling.request_id)
+
+
+async def cache_tokens(model: OwnsCache, name: str) -> int:
+    """Call `OwnsCache.cache_tokens`. After an error, the size stays unknown."""
+    try:
+        return await model.cache_tokens()
+    except Exception:
+        log.exception("cache_size_not_read", model=name)
+        return 0
 
 
 def has_modes(model: object) -> TypeGuard[HasModes]:

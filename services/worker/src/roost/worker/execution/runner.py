@@ -137,6 +137,7 @@ class RequestRunner:
             raise
         finally:
             run.release_adapter()
+            job.has_failed = result in ("failed", "refused")
             self._waiters.release(job, is_ok=result == "ok")
             self._metrics.request_ended(job.model, result, self._clock() - job.accepted_at)
         yield completed  # after releasing the slot, so that a slow reader does not hold it

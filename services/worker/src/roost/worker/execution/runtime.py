@@ -221,6 +221,11 @@ class Runtime:
         self._driver.dispatch()
         return unfinished
 
+    def begin_stop(self, grace_s: float) -> None:
+        """Drain for a stop, which no operator can undo. Requests still running after `grace_s` seconds migrate."""
+        self.core.begin_stop(self._clock() + grace_s)
+        self._driver.dispatch()
+
     async def wait_idle(self) -> None:
         """Wait until no request is running or queued."""
         while self.core.slots.unfinished:

@@ -367,10 +367,18 @@ class ModelHost:
                 return
 
     async def _watch(self, model: LoadedModel, name: str) -> str:
-        """Learn the size of a ready model's cache, and then wait until the model is lost. Return why."""
-        if isinstance(model, OwnsCache) and (tokens := await model.cache_tokens()):
+        """Wait until a ready model is lost, and return why. Meanwhile, learn the size of its cache."""
+        if not isinstance(model, OwnsCache):
+            return await boundary.wait_lost(model, name)
+        async with task_scope() as tasks:
+            reading = tasks.create_task(self._read_capacity(model, name), name=f"cache of {name}")
+            why = await boundary.wait_lost(model, name)
+            reading.cancel()
+        return why
+
+    async def _read_capacity(self, model: OwnsCache, name: str) -> None:
+        if tokens := await boundary.cache_tokens(model, name):
             self._core.conversations.set_capacity(name, tokens)
-        return await boundary.wait_lost(model, name)
 
     async def _sleep_then_wake(self, residency: Residency, hosted: _HostedModel, model: LoadedModel) -> bool:
         if self.gpus is None or self._tasks is None:

@@ -39,7 +39,7 @@ FAST_COPY_BYTES_PER_S: Final = 1.25e9  # 10 Gbit/s; a worker tries any copy that
 BRANCHES_PER_REPLICA: Final = 4
 LOAD_SLACK: Final = 4.0  # a model that is ready within this many load times of a cold request is taken to be that request's load
 CROWD_REQUESTS: Final = 4  # a worker is crowded with this many requests beyond twice those of the least busy replica
-UNMEASURED_TOKEN_S: Final = 1e-4  # a GPU's prefill, which is the least that a cache saves
+FAST_TOKEN_S: Final = 1e-4  # a GPU's prefill, which is the least that a cache saves
 _UNMEASURED: Final = ModelTiming()
 
 
@@ -148,14 +148,14 @@ class Conversations:
             if entry is None:
                 continue
             if node_id in reported:
-                self._add_reported(found, sent, entry.state, request.model)
+                self._add_reported(found, sent, entry.state, request)
             if node_id in sent.holders:
                 self._add_sent(found, sent, entry.state, request.model)
         for node_id in [each for each in found.saved if each in self._fleet.draining() and each in reported]:
             found.saved[node_id] = found.saved.pop(node_id)  # of equal copies, the one on a worker that may exit is the last choice
         found.token_s = found.token_s or self._costs.prompt_token_s(best, request.model)
         if not found.token_s and any(self._awaits_timings(node_id, request.model) for node_id in reported):
-            found.token_s = UNMEASURED_TOKEN_S
+            found.token_s = FAST_TOKEN_S
         return found
 
     def _awaits_timings(self, node_id: str, model: str) -> bool:
@@ -166,13 +166,14 @@ class Conversations:
         timing = holder.state.timings.get(model, _UNMEASURED)
         return timing.kv_token_bytes > 0 or not timing.service_time_s
 
-    def _add_reported(self, found: CacheLocations, sent: PrefixMatch, state: WorkerState, model: str) -> None:
-        """Add a conversation that a worker reports."""
+    def _add_reported(self, found: CacheLocations, sent: PrefixMatch, state: WorkerState, request: PlacementRequest) -> None:
+        """Add a conversation that a worker reports. What follows its last matching mark counts unless it may be another's."""
+        model = request.model
         match = found.reported[state.node_id]
         timing = state.timings.get(model, _UNMEASURED)
         tokens = match.shared_bytes // TOKEN_BYTES
         is_shared_prefix = sent.branches > 0 and tokens <= sent.tokens
-        if match.is_extended and not is_shared_prefix:
+        if match.is_extended and not is_shared_prefix and match.held.session == request.session:
             tokens = match.held.prompt_bytes // TOKEN_BYTES
         if tokens > found.match.tokens:
             found.match = replace(sent, tokens=tokens, branches=0)

@@ -8,6 +8,7 @@ A turn is in the table from the moment that it runs, so the report is out before
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Final, NamedTuple, Protocol
@@ -22,6 +23,7 @@ from roost.cluster.conversations import (
     is_next_turn,
 )
 from roost.cluster.prefix import MIN_SAVED_TOKENS, PromptHashes
+from roost.worker.core.cache.residency import Stage
 from roost.worker.core.jobs import Job
 from roost.worker.core.reporting.cache_capacity import CacheCapacity
 from roost.worker.core.timings import UNMEASURED, MeasuredTimes
@@ -58,6 +60,7 @@ class _Entry:
     shared_tokens: int = 0  # that were cached before it began, and so take no further space
     own_tokens: int = 0  # the rest, with the response
     depth: int = 0  # when its turn began; 0 for a first turn
+    earlier: _Entry | None = None  # what the running turn has replaced
 
 
 class ConversationTracker:
@@ -68,6 +71,8 @@ class ConversationTracker:
         self._managed = managed
         self._entries: dict[int, _Entry] = {}  # least recently used first
         self._index = ConversationIndex()
+        self._mirrored: dict[int, HeldConversation] = {}  # the entries that are reported as they are
+        self._used_tokens: Counter[str] = Counter()  # the sum of `own_tokens`, by model
         self._capacities: dict[str, CacheCapacity] = {}  # of the loaded models
         self._inventory: Sequence[StoredKv] = ()
         self._table: HeldConversations | None = NO_CONVERSATIONS  # None once it is outdated
@@ -83,7 +88,8 @@ class ConversationTracker:
         entry = _Entry(turn, turn.id, job.model, is_managed, job)
         match = next(self._index.matches(turn.model, turn.tenant, prompt), None)
         if match is not None and match.held.tenant == turn.tenant and is_next_turn(match):
-            earlier = self._entries[match.held.id]
+            earlier = entry.earlier = self._entries[match.held.id]
+            earlier.job = earlier.earlier = None
             entry.held = turn._replace(id=match.held.id)
             entry.prompt_tokens = earlier.prompt_tokens
             entry.shared_tokens = earlier.shared_tokens
@@ -95,9 +101,7 @@ class ConversationTracker:
         while entry.held.id in self._entries:  # another conversation had the same start
             entry.held = entry.held._replace(id=(entry.held.id + 1) % 2**64)
         job.held_id = entry.held.id
-        self._entries[entry.held.id] = entry
-        self._index.add(entry.held)
-        self._table = None
+        self._add(entry)
         if len(self._entries) > MAX_REPORTED:
             self._remove(next(iter(self._entries.values())))
 
@@ -106,10 +110,15 @@ class ConversationTracker:
         entry = self._entries.get(job.held_id)
         if entry is None or entry.job is not job:
             return
-        entry.job = None
-        self._entries[job.held_id] = self._entries.pop(job.held_id)
-        self._table = None
+        self._remove(entry)
+        earlier = entry.earlier
+        entry.job = entry.earlier = None
+        if job.has_failed:
+            if earlier is not None and job.lease.residency.stage is Stage.READY:
+                self._add(earlier)
+            return
         if entry.is_managed or not is_ok:
+            self._add(entry)
             return
         capacity = self._capacities.setdefault(job.model, CacheCapacity())
         capacity.record_request()
@@ -119,6 +128,7 @@ class ConversationTracker:
         tokens = min(MAX_TOKENS, max(job.tokens, entry.prompt_tokens))
         entry.held = entry.held._replace(tokens=tokens)
         entry.own_tokens = max(0, tokens - entry.shared_tokens)
+        self._add(entry)
         self._evict(job.model, capacity.tokens)
 
     def unloaded(self, model: str) -> None:
@@ -126,11 +136,10 @@ class ConversationTracker:
         self._capacities.pop(model, None)
         timing = self._times.timings.get(model, UNMEASURED)
         for entry in [each for each in self._entries.values() if each.model == model and each.job is None]:
+            self._remove(entry)
             if timing.keeps_kv_in_ram or timing.kv_token_bytes:
                 entry.held = entry.held._replace(is_saved=True)
-            else:
-                self._remove(entry)
-            self._table = None
+                self._add(entry)
 
     def table(self) -> HeldConversations:
         """Return the conversations to report."""
@@ -149,10 +158,7 @@ class ConversationTracker:
                 continue
             table.pop(key, None)
             table[key] = turn._replace(id=key, tokens=min(tokens, MAX_TOKENS), is_saved=is_saved)
-        for key, entry in self._entries.items():
-            if entry.job is not None or not entry.is_managed:
-                table.pop(key, None)
-                table[key] = entry.held
+        table.update(self._mirrored)
         if len(table) > MAX_REPORTED:
             return dict(list(table.items())[-MAX_REPORTED:])
         return table or NO_CONVERSATIONS
@@ -168,15 +174,26 @@ class ConversationTracker:
 
     def _evict(self, model: str, capacity_tokens: float) -> None:
         """Drop the conversations of which nothing is left. Servers evict a conversation's last tokens first."""
-        newer_tokens = 0
-        for entry in [each for each in reversed(self._entries.values()) if each.model == model]:
-            if newer_tokens >= capacity_tokens and entry.job is None:
-                self._remove(entry)
-            newer_tokens += entry.own_tokens
+        while self._used_tokens[model] > capacity_tokens:
+            oldest = next((each for each in self._entries.values() if each.model == model and each.job is None), None)
+            if oldest is None or self._used_tokens[model] - oldest.own_tokens < capacity_tokens:
+                return
+            self._remove(oldest)
+
+    def _add(self, entry: _Entry) -> None:
+        self._entries[entry.held.id] = entry
+        self._index.add(entry.held)
+        self._used_tokens[entry.model] += entry.own_tokens
+        if entry.job is not None or not entry.is_managed:
+            self._mirrored[entry.held.id] = entry.held
+        self._table = None
 
     def _remove(self, entry: _Entry) -> None:
         del self._entries[entry.held.id]
         self._index.remove(entry.held)
+        self._used_tokens[entry.model] -= entry.own_tokens
+        self._mirrored.pop(entry.held.id, None)
+        self._table = None
 
 
 def _learn(entry: _Entry, cached_tokens: int, capacity: CacheCapacity) -> None:
