@@ -10,14 +10,31 @@ from collections import Counter
 from collections.abc import Iterable, Sequence
 from contextlib import closing
 from pathlib import Path
-from typing import Final, NamedTuple
+from typing import Final, NamedTuple, TypeVar
 
-from roost.sim.trace_files.formats import MINUTE_S, TraceRow, read_requests
+from roost.sim.prefix_trace import PrefixTrace, TracedConversation, TracedRequest, requests_in
+from roost.sim.prefixes import BlockIds
+from roost.sim.trace_files.formats import MINUTE_S, MOONCAKE_BLOCK_TOKENS, TraceRow, read_entries
 from roost.sim.trace_files.table import UnreadableTrace
 
-__all__ = ["MAX_ROWS", "Skew", "TraceRow", "UnreadableTrace", "models_of", "read_trace", "round_robin", "scaled", "skew_of", "stripe"]
+__all__ = [
+    "MAX_ROWS",
+    "Skew",
+    "TraceRow",
+    "UnreadableTrace",
+    "models_of",
+    "read_any_trace",
+    "read_prefix_trace",
+    "read_trace",
+    "round_robin",
+    "scaled",
+    "skew_of",
+    "stripe",
+]
 
 MAX_ROWS: Final = 20_000_000  # about 2 GB in memory
+
+_Timed = TypeVar("_Timed", TraceRow, TracedRequest)
 
 
 def read_trace(path: Path, *, limit: int = MAX_ROWS, seed: int = 1) -> list[TraceRow]:
@@ -26,16 +43,52 @@ def read_trace(path: Path, *, limit: int = MAX_ROWS, seed: int = 1) -> list[Trac
     Pass `limit` to keep only the earliest requests. `seed` randomizes arrival times for formats that give only counts per minute.
     Raises UnreadableTrace, OSError.
     """
+    trace = read_any_trace(path, seed=seed, with_blocks=False)
+    if isinstance(trace, PrefixTrace):
+        raise UnreadableTrace(path, 1, "has conversations without arrival times; use roost simulate or read_prefix_trace")
+    del trace[limit:]
+    return trace
+
+
+def read_prefix_trace(path: Path) -> PrefixTrace:
+    """Return a Mooncake or Claude Code trace with its block ids, for `Simulation(trace=...)`. Raises UnreadableTrace, OSError."""
+    trace = read_any_trace(path)
+    if not isinstance(trace, PrefixTrace):
+        raise UnreadableTrace(path, 1, "is missing; use read_trace for a trace without prefixes", "hash_ids")
+    return trace
+
+
+def read_any_trace(path: Path, *, seed: int = 1, with_blocks: bool = True) -> list[TraceRow] | PrefixTrace:
+    """Return a `PrefixTrace` for conversations and, `with_blocks`, for requests that have block ids. Raises UnreadableTrace, OSError."""
     rows: list[TraceRow] = []
-    with closing(read_requests(path, seed)) as requests:
-        for line, row in requests:
-            if len(rows) >= MAX_ROWS:
+    requests: list[TracedRequest] = []
+    conversations: list[TracedConversation] = []
+    count = 0
+    with closing(read_entries(path, seed, with_blocks=with_blocks)) as entries:
+        for line, entry in entries:
+            count += len(list(requests_in([entry]))) if isinstance(entry, list) else 1
+            if count > MAX_ROWS:
                 raise UnreadableTrace(path, line, f"the trace has more than {MAX_ROWS:,} requests; split the file")
-            rows.append(row)
-    if not rows:
+            if isinstance(entry, TraceRow):
+                rows.append(entry)
+            elif isinstance(entry, TracedRequest):
+                requests.append(entry)
+            else:
+                conversations.append(entry)
+    if not count:
         raise UnreadableTrace(path, 1, "the trace has no requests")
+    if conversations:
+        return PrefixTrace(conversations=conversations)
+    if not requests:
+        return _by_arrival(rows)
+    no_blocks = BlockIds((), MOONCAKE_BLOCK_TOKENS)
+    requests += [TracedRequest("model", row.prompt_tokens, row.output_tokens, no_blocks, row.arrival_s) for row in rows]
+    return PrefixTrace(requests=_by_arrival(requests))
+
+
+def _by_arrival(rows: list[_Timed]) -> list[_Timed]:
+    """Sort the requests. If their times are dates, count from the first."""
     rows.sort(key=lambda row: row.arrival_s)
-    del rows[limit:]
     first_s = rows[0].arrival_s
     return [row._replace(arrival_s=row.arrival_s - first_s) for row in rows] if first_s > 86_400.0 else rows
 
@@ -51,7 +104,7 @@ class Skew(NamedTuple):
     cv: float
 
 
-def skew_of(rows: Iterable[TraceRow]) -> Skew:
+def skew_of(rows: Iterable[TraceRow | TracedRequest]) -> Skew:
     """Measure how unevenly the requests are spread over models. Raises ValueError for an empty trace."""
     counts = Counter(row.model for row in rows)
     total, models = sum(counts.values()), len(counts)
@@ -62,12 +115,12 @@ def skew_of(rows: Iterable[TraceRow]) -> Skew:
     return Skew(models, max(counts.values()) / total, variance**0.5 / mean)
 
 
-def round_robin(rows: Sequence[TraceRow], models: int) -> list[TraceRow]:
+def round_robin(rows: Sequence[_Timed], models: int) -> list[_Timed]:
     """Assign request i to model i mod `models` (AlpaServe, Li et al., OSDI 2023, section 6.2). This evens out popularity and bursts."""
     return [row._replace(model=_named(number % models, models)) for number, row in enumerate(rows)]
 
 
-def stripe(rows: Sequence[TraceRow], models: int, period_s: float = MINUTE_S) -> list[TraceRow]:
+def stripe(rows: Sequence[_Timed], models: int, period_s: float = MINUTE_S) -> list[_Timed]:
     """Spread a trace's requests over `models` models, which take turns receiving all traffic for `period_s` seconds.
 
     Each model therefore gets bursts of requests. Its overall share depends on how busy the trace is during its turns.
@@ -90,7 +143,7 @@ def models_of(rows: Iterable[TraceRow]) -> tuple[str, ...]:
     return tuple(sorted(counts, key=lambda name: (-counts[name], name)))
 
 
-def scaled(rows: Iterable[TraceRow], speed: float) -> list[TraceRow]:
+def scaled(rows: Iterable[_Timed], speed: float) -> list[_Timed]:
     """Return the trace with its arrivals sped up by the factor `speed`."""
     if not speed > 0:
         raise ValueError(f"speed must be more than 0 (got {speed})")

@@ -12,6 +12,8 @@ from collections.abc import Iterable
 from datetime import UTC, date, datetime
 from typing import Final
 
+from roost.cluster.names import MAX_MODEL_NAME
+
 MAX_SECONDS: Final = 1e12
 MAX_COUNT: Final = 2**31 - 1
 
@@ -135,6 +137,14 @@ class Locale:
             if moment.date() != self._first_date:
                 raise ValueError(f"{text!r:.80} may start with the day or the month; write dates as 2024-05-10")
         return moment
+
+
+def model_name(text: str) -> str:
+    """Parse a model's name. Spaces become hyphens."""
+    name = "-".join(text.replace("\u00a0", " ").split(" "))
+    if not 1 <= len(name) <= MAX_MODEL_NAME or not name.isprintable():
+        raise ValueError(f"{text!r:.80} must be a model name of 1 to {MAX_MODEL_NAME} printable characters")
+    return name
 
 
 def _is_date(text: str) -> bool:

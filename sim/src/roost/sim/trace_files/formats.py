@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import re
 from collections.abc import Callable, Generator, Iterator, Mapping, Sequence
 from contextlib import closing
@@ -11,14 +10,18 @@ from itertools import chain, islice
 from pathlib import Path
 from typing import Final, NamedTuple, TypeVar
 
-from roost.cluster.names import MAX_MODEL_NAME
+from roost.sim.prefix_trace import Subagents, TracedRequest
 from roost.sim.seeds import rng_for
-from roost.sim.trace_files.cells import Locale
-from roost.sim.trace_files.table import CsvTable, UnreadableTrace, column_key, read_lines
+from roost.sim.trace_files.archive import is_archive, read_archive
+from roost.sim.trace_files.cells import Locale, model_name
+from roost.sim.trace_files.conversations import parse_conversation
+from roost.sim.trace_files.json_fields import JsonFields, parse_line
+from roost.sim.trace_files.table import CsvTable, UnreadableTrace, read_lines
 
 MINUTE_S: Final = 60.0
 PROMPT_TOKENS: Final = 200  # for formats without token counts
 OUTPUT_TOKENS: Final = 100
+MOONCAKE_BLOCK_TOKENS: Final = 512
 SAMPLE_ROWS: Final = 10_000  # from which the file's locale is inferred
 
 T = TypeVar("T")
@@ -32,6 +35,10 @@ class TraceRow(NamedTuple):
     prompt_tokens: int
     output_tokens: int
     service_s: float = 0.0
+
+
+TraceEntry = TraceRow | TracedRequest | list[TracedRequest | Subagents]
+"""A request without block ids, one with them, or a conversation."""
 
 
 @dataclass(slots=True)
@@ -54,7 +61,7 @@ class _Record:
         return self._parsed(column, self.locale.count)
 
     def model(self, column: str) -> str:
-        return self._parsed(column, _model_name)
+        return self._parsed(column, model_name)
 
     def text(self, column: str) -> str:
         return self.cells[self.index[column]].strip()
@@ -64,13 +71,6 @@ class _Record:
             return parse(self.text(column))
         except ValueError as error:
             raise UnreadableTrace(self.path, self.line, str(error), column) from error
-
-
-def _model_name(text: str) -> str:
-    name = "-".join(text.replace("\u00a0", " ").split(" "))
-    if not 1 <= len(name) <= MAX_MODEL_NAME or not name.isprintable():
-        raise ValueError(f"{text!r:.80} must be a model name of 1 to {MAX_MODEL_NAME} printable characters")
-    return name
 
 
 def _roost(row: _Record) -> TraceRow:
@@ -100,13 +100,15 @@ _ROW_FORMATS: Final[Mapping[Sequence[str], Callable[[_Record], TraceRow | None]]
     ("app", "func", "end_timestamp", "duration"): _azure_functions_2021,
 }
 _AZURE_FUNCTIONS_2019: Final = ("HashFunction", "1")
-_MOONCAKE: Final = ("timestamp", "input_length", "output_length")
 _JSON_START: Final = re.compile(r"\s*(\{|\[\s*(\{|$))")
 _TEXT_COLUMNS: Final = frozenset({"model", "Model", "app", "func", "HashApp", "HashFunction"})
 
 
-def read_requests(path: Path, seed: int) -> Generator[tuple[int, TraceRow], None, None]:
-    """Yield each request with its line number, in file order. Raises UnreadableTrace, OSError."""
+def read_entries(path: Path, seed: int, *, with_blocks: bool) -> Generator[tuple[int, TraceEntry], None, None]:
+    """Yield each entry with its line number, in file order. `with_blocks` reads Mooncake's ids. Raises UnreadableTrace, OSError."""
+    if is_archive(path):
+        yield from _json_entries(read_archive(path), with_blocks=with_blocks)
+        return
     with closing(read_lines(path)) as lines:
         head: list[str] = []
         for line in lines:
@@ -114,7 +116,9 @@ def read_requests(path: Path, seed: int) -> Generator[tuple[int, TraceRow], None
             if not _is_blank_or_comment(line):
                 break
         if head and _JSON_START.match(head[-1]):
-            yield from _mooncake(path, chain(head, lines))
+            numbered = enumerate(chain(head, lines), 1)
+            objects = (parse_line(path, number, text) for number, text in numbered if not _is_blank_or_comment(text))
+            yield from _json_entries(objects, with_blocks=with_blocks)
             return
         table = CsvTable(path, chain(head, lines), [*_ROW_FORMATS, _AZURE_FUNCTIONS_2019])
         if table.format == _AZURE_FUNCTIONS_2019:
@@ -152,17 +156,24 @@ def _azure_functions_2019(table: CsvTable, seed: int) -> Iterator[tuple[int, Tra
                 yield row.line, TraceRow((int(minute) - 1 + rng.random()) * MINUTE_S, name, PROMPT_TOKENS, OUTPUT_TOKENS)
 
 
-def _mooncake(path: Path, lines: Iterator[str]) -> Iterator[tuple[int, TraceRow]]:
-    """Parse a Mooncake trace: one JSON object per line, with `timestamp` in milliseconds, `input_length` and `output_length`."""
-    index, locale = {name: position for position, name in enumerate(_MOONCAKE)}, Locale(["0.5"])
-    for line, text in enumerate(lines, 1):
-        if _is_blank_or_comment(text):
-            continue
-        try:
-            fields = {column_key(name): value for name, value in json.loads(text).items()}
-        except (ValueError, AttributeError, RecursionError) as error:
-            hint = "convert an array with jq -c '.[]'" if text.lstrip().startswith("[") else error
-            raise UnreadableTrace(path, line, f"a Mooncake trace has one JSON object per line; {hint}") from error
-        row = _Record(path, line, [str(fields.get(column_key(name), "")) for name in _MOONCAKE], index, locale)
-        unit_s = 1.0 if ":" in row.text("timestamp") else 1000.0
-        yield line, TraceRow(row.seconds("timestamp") / unit_s, "", row.count("input_length"), row.count("output_length"))
+def _json_entries(objects: Iterator[JsonFields], *, with_blocks: bool) -> Iterator[tuple[int, TraceEntry]]:
+    """Parse conversations or Mooncake's requests. The first object shows which."""
+    has_conversations = False
+    for number, fields in enumerate(objects):
+        if number == 0 and not fields.has("input_length"):
+            has_conversations = fields.has("requests") or fields.has("block_size")
+        if has_conversations:
+            yield fields.line, parse_conversation(fields, number)
+        else:
+            yield fields.line, _mooncake(fields, with_blocks=with_blocks)
+
+
+def _mooncake(fields: JsonFields, *, with_blocks: bool) -> TraceRow | TracedRequest:
+    units_per_s = 1.0 if ":" in fields.text("timestamp") else 1000.0
+    arrival_s = fields.seconds("timestamp") / units_per_s
+    prompt_tokens = fields.count("input_length")
+    output_tokens = fields.count("output_length")
+    if not (with_blocks and fields.has("hash_ids")):
+        return TraceRow(arrival_s, "", prompt_tokens, output_tokens)
+    blocks = fields.blocks(prompt_tokens, MOONCAKE_BLOCK_TOKENS)
+    return TracedRequest("model", prompt_tokens, output_tokens, blocks, arrival_s)

@@ -131,4 +131,4 @@ def _find_header(path: Path, head: Sequence[str], formats: Sequence[Sequence[str
     if found >= 2:
         raise UnreadableTrace(path, number, "is missing from the header", ", ".join(missing))
     known = "; ".join(", ".join(columns) for columns in formats)
-    raise UnreadableTrace(path, 1, f"no header of a known trace format was found; the formats are: {known}; or Mooncake's JSON lines")
+    raise UnreadableTrace(path, 1, f"no header of a known trace format was found; the formats are: {known}; or JSON Lines")
