@@ -8,6 +8,7 @@ print(sum(run.waits) / len(run.waits))
 ```
 """
 
+from roost.sim.batching.server import BatchingServer
 from roost.sim.faults import FailingLoads, Fault, kill_coordinator, kill_worker, partition, restart_coordinator, restart_worker
 from roost.sim.load.agents import agent_loop
 from roost.sim.load.arrivals import closed_loop, diurnal, flash_crowd, gamma, poisson, renewal
@@ -26,6 +27,7 @@ from roost.sim.load.distributions import (
     zipf,
 )
 from roost.sim.planes.report_links import Reports
+from roost.sim.prefix_trace import PrefixTrace
 from roost.sim.run import Run
 from roost.sim.simulation import Simulation
 from roost.sim.workers.models import equal_models, named_models
@@ -35,11 +37,13 @@ from roost.sim.workload import Ask, Tokens
 
 __all__ = [
     "Ask",
+    "BatchingServer",
     "Delays",
     "Distribution",
     "FailingLoads",
     "Fault",
     "Popularity",
+    "PrefixTrace",
     "Reports",
     "Run",
     "Simulation",

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from functools import partial
 from numbers import Integral, Real  # numpy's are these, too
 from types import MappingProxyType
@@ -11,11 +11,13 @@ from typing import Final
 
 from roost.cluster.memory.pools import MAX_GPUS
 from roost.cluster.view import MAX_WORKERS
+from roost.sim.batching.server import BatchingServer
 from roost.sim.load.agents import AgentLoop
 from roost.sim.load.arrivals import Arrivals, ClosedLoop
 from roost.sim.load.clients import Delays
 from roost.sim.load.distributions import Distribution, Popularity, as_distribution
 from roost.sim.planes.report_links import Reports
+from roost.sim.prefix_trace import PrefixTrace
 from roost.sim.workers.storage import Storage
 from roost.sim.workload import Ask, Tokens
 from roost.worker.core.cache.eviction import EVICTIONS
@@ -103,12 +105,46 @@ def check_storage(storage: Storage, *, can_sleep: bool) -> None:
         raise ValueError("storage.sleepers needs gpus and host_bytes: a model sleeps by moving from its GPUs to host memory")
 
 
-def check_arrivals(arrivals: Arrivals | ClosedLoop | AgentLoop | Distribution | None, trace: Iterable[Ask] | None) -> None:
+def check_arrivals(arrivals: Arrivals | ClosedLoop | AgentLoop | Distribution | None, trace: Iterable[Ask] | PrefixTrace | None) -> None:
     """Raise ValueError unless exactly one of `arrivals` and `trace` is given, and `arrivals` has a supported type."""
     if (arrivals is None) == (trace is None):
         raise ValueError("give either arrivals or a trace")
     if not (arrivals is None or isinstance(arrivals, Distribution | ClosedLoop | AgentLoop) or hasattr(arrivals, "times")):
         raise ValueError(f"arrivals must be poisson(rate), gamma(rate, cv), a distribution of gaps, ... (got {arrivals!r})")
+
+
+def check_prefix_trace(trace: PrefixTrace) -> None:
+    """Raise ValueError if a setting of the replay is invalid."""
+    if trace.requests and trace.conversations:
+        raise ValueError("trace: give either requests or conversations")
+    check_range("trace.speed", trace.speed, 0.0, is_open=True)
+    check_range("trace.ramp_s", trace.ramp_s, 0.0)
+    check_integer("trace.agents", trace.agents, least=1)
+    check_integer("trace.system_tokens", trace.system_tokens, least=0)
+    if trace.max_prompt_tokens is not None:
+        check_integer("trace.max_prompt_tokens", trace.max_prompt_tokens, least=1)
+    if trace.max_pause_s is not None:
+        check_range("trace.max_pause_s", trace.max_pause_s, 0.0)
+
+
+def checked_servers(
+    server: BatchingServer | Sequence[BatchingServer] | None, workers: int, *, has_service: bool, has_prefixes: bool
+) -> Sequence[BatchingServer]:
+    """Return each worker's batching server, or none. A trace with prefixes gets the default one. Raises ValueError."""
+    if server is None:
+        return [BatchingServer()] * workers if has_prefixes and not has_service else ()
+    if has_service:
+        raise ValueError("give either server or service: a batching server computes its times from token counts")
+    servers = server if isinstance(server, Sequence) else [server] * workers
+    if len(servers) != workers:
+        raise ValueError(f"server lists {len(servers)} servers but there are {workers} workers")
+    for each in servers:
+        check_type("server", each, BatchingServer)
+        for name in ("cache_tokens", "chunk_tokens"):
+            check_integer(f"server.{name}", getattr(each, name), least=1)
+        for name in ("step_s", "token_s", "attend_s", "read_s", "slowness"):
+            check_range(f"server.{name}", getattr(each, name), 0.0)
+    return servers
 
 
 def as_duration(name: str, value: object) -> Distribution:

@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
+from roost.sim.batching.prefills import PrefillCounts
 from roost.sim.records import HIT, RunRecord, WorkerSample
 from roost.sim.request_log import RequestLog
 
@@ -25,6 +26,7 @@ class Run:
     events: tuple[tuple[float, str], ...]
     totals: Mapping[str, float]
     task_times: tuple[float, ...] = ()  # of agents' tasks, from the first request to the last response
+    prefills: Mapping[int, PrefillCounts] = field(default_factory=dict)  # on batching servers, by request number
 
     @property
     def waits(self) -> Sequence[float]:

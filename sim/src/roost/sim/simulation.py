@@ -14,27 +14,33 @@ from roost.cluster.models.groups import ModelGroup
 from roost.placement.plans.registry import DEFAULT_PLANS
 from roost.placement.registry import DEFAULT_POLICY
 from roost.placement.tuning.values import DEFAULT_TUNING, Tuning
-from roost.sim.checks import as_duration, check, check_arrivals, check_storage, checked_trace
+from roost.sim.batching.prefills import prefill_totals
+from roost.sim.batching.server import BATCHING_SLOTS, BatchingServer
+from roost.sim.checks import as_duration, check, check_arrivals, check_prefix_trace, check_storage, checked_servers, checked_trace
 from roost.sim.event_queue import EventQueue
 from roost.sim.faults import FailingLoads, Fault
 from roost.sim.load.agents import AgentLoop
 from roost.sim.load.arrivals import Arrivals, ClosedLoop, Renewal
 from roost.sim.load.clients import NO_DELAYS, ClientConfig, Clients, Delays
 from roost.sim.load.distributions import Distribution, Popularity, uniform
+from roost.sim.load.replay import ReplaySource
 from roost.sim.load.traffic import AgentSource, ClosedSource, OpenSource, TrafficSource
 from roost.sim.planes import central, gossip
 from roost.sim.planes.factory import ControlPlaneBuilder, GossipSetting, SchedulerFactory, choose_view_config
 from roost.sim.planes.report_links import Reports
+from roost.sim.prefix_trace import PrefixTrace
 from roost.sim.request_log import RequestLog
 from roost.sim.run import Run
 from roost.sim.seeds import rng_for
-from roost.sim.workers.durations import SampledTiming, TimingModel, TokenTiming
+from roost.sim.workers.batching_timing import BatchingTiming
+from roost.sim.workers.durations import Loads, SampledTiming, TimingModel, TokenTiming
 from roost.sim.workers.fault_injection import FaultInjector, WorkerSampler, inject_load_failures
 from roost.sim.workers.gpus import GPU_BYTES, SimGpus
 from roost.sim.workers.models import catalogue_for, equal_models, speeds_of, worker_config_of
 from roost.sim.workers.storage import SimDisk, Storage
 from roost.sim.workers.worker import NO_TIERS, UNBOUNDED, SimWorker, SimWorkerConfig, Tier
 from roost.sim.workload import Ask, RequestSampler, Tokens, sampled_requests, with_service
+from roost.worker.core.published_speeds import SimulatedSpeed
 
 DRAIN_S = 600.0  # time allowed after a timed run's last arrival; requests still open by then are stuck
 LAST_REPORTS_S = 0.1  # lets the final reports reach the schedulers, so that their counters are complete
@@ -52,6 +58,7 @@ class Simulation:
 
     Workload:
     - `arrivals`: `poisson`, `gamma`, `renewal`, `diurnal`, `flash_crowd`, `closed_loop` or `agent_loop`. `trace` gives recorded requests.
+      A `PrefixTrace` has their prefixes too. Its models are matched by name, or else dealt out to `models`.
     - `service`: the time per request, as `exponential`, `deterministic`, `gamma_time`, `lognormal`, `uniform_between` or "trace". The
       first token arrives after the fraction `first_token_share` of it. Without `service`, token counts determine the time.
     - `tokens`: prompt and output lengths; by default log-normal, with means 200 and 100.
@@ -61,6 +68,7 @@ class Simulation:
 
     Workers:
     - `workers`, `slots`, `queue_capacity`: the cluster size, and each worker's running and queued requests.
+    - `server`: a `BatchingServer`, or one for each worker; the default for a `PrefixTrace`. With it, `slots` defaults to 64, not 1.
     - `cache_models` or `memory_bytes`: memory per worker. By default all models fit, and start loaded (`warm`) unless there are GPUs.
     - `configs`: each worker's memory, slots and first models, in place of the arguments above and below.
     - `load`: the model load time, or each model's by name; by default computed from its size. `time_scale` multiplies computed times.
@@ -85,9 +93,9 @@ class Simulation:
         self,
         *,
         workers: int = 1,
-        slots: int = 1,
+        slots: int | None = None,
         arrivals: Arrivals | ClosedLoop | AgentLoop | Distribution | None = None,
-        trace: Iterable[Ask] | None = None,
+        trace: Iterable[Ask] | PrefixTrace | None = None,
         service: Distribution | float | Literal["trace"] | None = None,
         tokens: Tokens | None = None,
         policy: str = DEFAULT_POLICY,
@@ -126,6 +134,7 @@ class Simulation:
         tuning: Tuning = DEFAULT_TUNING,
         groups: Mapping[str, ModelGroup] | None = None,
         configs: Sequence[SimWorkerConfig] = (),
+        server: BatchingServer | Sequence[BatchingServer] | None = None,
     ) -> None:
         check(
             workers=workers,
@@ -154,6 +163,8 @@ class Simulation:
             check(gpus=tier.gpus)
         check_storage(storage, can_sleep=bool(host_bytes and (gpus or any(tier.gpus for tier in tiers))))
         check_arrivals(arrivals, trace)
+        servers = checked_servers(server, workers, has_service=service is not None, has_prefixes=isinstance(trace, PrefixTrace))
+        slots = slots or (BATCHING_SLOTS if servers else 1)
         faults = tuple(faults)
         if unknown := sorted({number for fault in faults for number in fault.workers if not 0 <= number < workers}):
             raise ValueError(f"faults name worker {unknown[0]} but there are {workers} workers, numbered from 0")
@@ -166,8 +177,8 @@ class Simulation:
         specs = equal_models(models, slots) if isinstance(models, int) else tuple(models)
         self.models = specs
         self.is_served_by_tokens = service is None
-        if service == "trace" and trace is None:
-            raise ValueError("service='trace' takes each request's service_s from a trace; give one")
+        if service == "trace" and (trace is None or isinstance(trace, PrefixTrace)):
+            raise ValueError("service='trace' takes each request's service_s from a trace; give one that has it")
         drawn_service = None if service is None or service == "trace" else as_duration("service", service)
         uses_pools = gpus or host_bytes or any(tier.gpus for tier in tiers) or any(spec.gpus for spec in specs)
         worker_config = worker_config_of(
@@ -181,12 +192,9 @@ class Simulation:
             storage=storage,
         )
         speeds = speeds_of(specs, time_scale)
-        loads, load_rng = load if load is None or isinstance(load, Mapping) else as_duration("load", load), rng_for(seed, "loads")
-        timing: TimingModel = (
-            TokenTiming(self.agenda, loads, load_rng, speeds)
-            if self.is_served_by_tokens
-            else SampledTiming(self.agenda, loads, load_rng, speeds, first_share=first_token_share)
-        )
+        loads = load if load is None or isinstance(load, Mapping) else as_duration("load", load)
+        timing = self._timing_model(loads, speeds, servers, first_token_share)
+        self._prefills = timing.prefills if isinstance(timing, BatchingTiming) else None
         hardware = SimGpus(gpus, gpu_bytes, host_bytes, limits_total=cache_models is not None or memory_bytes is not None)
         equipped = {tier: hardware.equip(worker_config, tier, specs, groups or {}) for tier in dict.fromkeys(tiers or (Tier(),))}
         setups = [(config, catalogue_for(config, specs)) for config in configs] or [equipped[tier] for tier in tiers or (Tier(),) * workers]
@@ -219,7 +227,10 @@ class Simulation:
         sampler = RequestSampler(seed, popularity, lengths, drawn_service)
         parts = self.agenda, self.ledger, self._clients, min(workers, setting.entries_of(workers))
         self._traffic: TrafficSource
-        if arrivals is None:
+        if isinstance(trace, PrefixTrace):
+            check_prefix_trace(trace)
+            self._traffic = ReplaySource(*parts, trace=trace, service=drawn_service, seed=seed)
+        elif arrivals is None:
             self._traffic = OpenSource(*parts, with_service(checked_trace(trace or (), len(self.ledger.models)), drawn_service, seed))
         elif isinstance(arrivals, AgentLoop):
             self._traffic = AgentSource(*parts, loop=arrivals, sampler=sampler, models=len(specs), seed=seed)
@@ -229,6 +240,16 @@ class Simulation:
             stream = Renewal(arrivals) if isinstance(arrivals, Distribution) else arrivals
             self._traffic = OpenSource(*parts, sampled_requests(stream, rng_for(seed, "arrivals"), sampler))
         self._has_run, self._has_trace = False, trace is not None
+
+    def _timing_model(
+        self, loads: Loads, speeds: Mapping[str, SimulatedSpeed], servers: Sequence[BatchingServer], first_token_share: float
+    ) -> TimingModel:
+        rng = rng_for(self.seed, "loads")
+        if servers:
+            return BatchingTiming(self.agenda, loads, rng, speeds, servers)
+        if self.is_served_by_tokens:
+            return TokenTiming(self.agenda, loads, rng, speeds)
+        return SampledTiming(self.agenda, loads, rng, speeds, first_share=first_token_share)
 
     # --- running ----------------------------------------------------------------------------------
 
@@ -271,6 +292,10 @@ class Simulation:
             totals["wakes"] = float(sum(worker.all_wakes for worker in self.machines))
             totals["peer_copies"] = float(sum(disk.copies for disk in disks))
             totals["downloads"] = float(sum(disk.downloads for disk in disks))
+        prefills = {}
+        if self._prefills is not None:
+            prefills = dict(self._prefills.counts)
+            totals.update(prefill_totals(prefills.values()))
         run = Run(
             self.plane_name,
             self.policy,
@@ -281,6 +306,7 @@ class Simulation:
             tuple(self.events),
             totals,
             tuple(self._traffic.task_times),
+            prefills,
         )
         if self.ledger.closed == len(self.ledger):
             self.agenda.run_until(self.agenda.now + LAST_REPORTS_S)

@@ -11,7 +11,7 @@ from dataclasses import dataclass, replace
 from functools import partial
 
 from roost.cluster.errors import HandedOver, NoCapacity, RoostError
-from roost.cluster.prefix import TOKEN_BYTES, PromptHashes, block_ends
+from roost.cluster.prefix import NO_HASHES, TOKEN_BYTES, PromptHashes, block_ends
 from roost.cluster.tracking.run_times import UNKNOWN_RUN, RunTimes
 from roost.cluster.worker_state import CacheResult
 from roost.flow.config import BACKGROUND_WAIT_S, MAX_ATTEMPTS, SILENCE_S, FlowConfig
@@ -90,6 +90,16 @@ class ClientConfig:
             max_attempts=self.max_attempts,
             may_wait=self.may_queue,
         )
+
+
+def _hashes_of(req: SimRequest) -> PromptHashes:
+    if req.blocks is not None:
+        return req.blocks.hashes(req.prompt_tokens)
+    if not req.conversation:
+        return NO_HASHES
+    ends = block_ends(req.prompt_tokens * TOKEN_BYTES)
+    blocks = [req.conversation << 32 | end for end in ends]
+    return PromptHashes(tuple(blocks), ends[-1] if ends else 0)
 
 
 class Clients(SchedulerClient):
@@ -223,8 +233,8 @@ class Clients(SchedulerClient):
         return replace(request, last_worker=LastWorker(last.worker_id, last.worker_address, last.model))
 
     def _request(self, req: SimRequest, call: CallScheduler[str]) -> PlacementRequest:
-        if call.excluded or call.deadline_s or req.excluded or req.group or req.conversation:
-            ends = block_ends(req.prompt_tokens * TOKEN_BYTES) if req.conversation else ()
+        if call.excluded or call.deadline_s or req.excluded or req.group or req.conversation or req.blocks:
+            hashes = _hashes_of(req)
             return PlacementRequest(
                 "",
                 call.model or req.group or req.model,
@@ -235,8 +245,8 @@ class Clients(SchedulerClient):
                 may_queue=call.may_wait,
                 tenant=req.tenant,
                 failed_models=call.failed_models,
-                prefix=tuple([req.conversation << 32 | end for end in ends]),
-                prefix_bytes=ends[-1] if ends else 0,
+                prefix=hashes.blocks,
+                prefix_bytes=hashes.length,
                 session=req.conversation,
                 is_background=req.is_background,
             )

@@ -6,11 +6,13 @@ from dataclasses import dataclass
 from typing import Protocol
 
 from roost.cluster.conversations import HeldConversation, describe
+from roost.cluster.errors import RoostError
 from roost.cluster.limits import REROUTE_ATTEMPTS
 from roost.cluster.prefix import NO_HASHES, PromptHashes
 from roost.flow.flow import Flow
 from roost.placement.decision import Decision
 from roost.placement.queueing.fairness import Tenant
+from roost.sim.prefixes import BlockIds
 from roost.worker.core.agent_tasks import PLAIN_STEP, TaskStep
 from roost.worker.core.jobs import Job
 
@@ -28,6 +30,12 @@ class RequestHost(Protocol):
 
     def record_prefill(self, model: str, token_s: float, kv_token_bytes: int) -> None:
         """Record the model's prefill time and KV cache size per token, for the worker's reports."""
+
+    def record_cache_capacity(self, model: str, tokens: int) -> None:
+        """Record the size that a loaded model's server states for its KV cache."""
+
+    def fail(self, req: SimRequest, error: RoostError) -> None:
+        """End a running request with its server's error."""
 
     def leave(self, req: SimRequest, *, is_ok: bool) -> None:
         """Remove a request from this worker, freeing its concurrency slot and its reference to the model."""
@@ -54,6 +62,7 @@ class SimRequest:
     requested_priority: int = 0  # always 0: the simulator caps no priorities
     caller: str = ""  # always empty: the simulator has no API keys
     conversation: int = 0  # see `Ask`
+    blocks: BlockIds | None = None  # of its prompt, if its trace has them
     hashes: PromptHashes = NO_HASHES  # of its prompt, as its client has sent them
     cached_tokens: int = -1  # of its prompt, as its server says; -1 if it does not
     step: TaskStep = PLAIN_STEP

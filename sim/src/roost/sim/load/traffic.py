@@ -12,6 +12,7 @@ from roost.sim.load.agents import AgentLoop
 from roost.sim.load.arrivals import ClosedLoop
 from roost.sim.load.clients import Clients
 from roost.sim.load.request import SimRequest
+from roost.sim.prefixes import BlockIds
 from roost.sim.request_log import RequestLog
 from roost.sim.seeds import rng_for
 from roost.sim.workload import Ask, RequestSampler
@@ -40,7 +41,9 @@ class TrafficSource:
         """Return whether all requests have arrived and finished."""
         return not self.is_generating and self._request_log.closed == len(self._request_log)
 
-    def _start(self, request: Ask, client: int, step: TaskStep = PLAIN_STEP, *, calls_tool: bool = False) -> None:
+    def _start(
+        self, request: Ask, client: int, step: TaskStep = PLAIN_STEP, *, calls_tool: bool = False, blocks: BlockIds | None = None
+    ) -> None:
         self._remaining -= 1
         number = self._request_log.open(request.at_s, request.model)
         req = SimRequest(
@@ -55,6 +58,7 @@ class TrafficSource:
         req.priority, req.tenant, req.excluded = request.priority, request.tenant, request.excluded
         req.conversation, req.is_background = request.conversation, request.is_background
         req.step, req.calls_tool = step, calls_tool
+        req.blocks = blocks
         req.first_sidecar = (number if client < 0 else client) % self._entry_count
         self._clients.begin(req)
 

@@ -248,6 +248,15 @@ class SimWorker:
         self.core.times.record_prefill(model, token_s)
         self.core.times.record_saving(model, kv_token_bytes)
 
+    def record_cache_capacity(self, model: str, tokens: int) -> None:
+        """Record the size that a loaded model's server states for its KV cache."""
+        self.core.conversations.set_capacity(model, tokens)
+
+    def fail(self, req: SimRequest, error: RoostError) -> None:
+        """End a running request with its server's error, once the current event is over."""
+        if req.job is not None:
+            self._event_queue.at(self._event_queue.now, self._abort, (req.job, error))
+
     def count_busy(self) -> None:
         """Update the worker's utilisation counter, `busy_s`, by adding the number of busy request slots times the elapsed time.
 
@@ -345,7 +354,7 @@ class SimWorker:
             case Grant():
                 self._start(effect.job)
             case Preempt(job):
-                self._event_queue.at(self._event_queue.now, self._preempt, job)
+                self._event_queue.at(self._event_queue.now, self._abort, (job, Preempted()))
             case StartLoad(residency):
                 self._start_load(residency)
             case Close(residency, is_eviction):
@@ -368,11 +377,12 @@ class SimWorker:
                 self.core.begin_turn(job, turn, req.hashes)
             self._timing.started(self, req, residency)
 
-    def _preempt(self, job: Job) -> None:
-        """Stop a background request. Its output was held back, so it starts again from its beginning."""
+    def _abort(self, failure: tuple[Job, RoostError]) -> None:
+        """Stop a request that has delivered no output here. A preempted one's was held back, so it starts again from its beginning."""
+        job, error = failure
         if (req := self.active_requests.get(job)) is not None:
             self.leave(req, is_ok=False)
-            self.rejected(req, Preempted())
+            self.rejected(req, error)
 
     def _start_load(self, residency: Residency) -> None:
         fails_after_s, now = self.fails_after_s(residency.name, self._event_queue.now), self._event_queue.now

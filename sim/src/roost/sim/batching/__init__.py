@@ -1,0 +1,1 @@
+"""A model of a batching server such as vLLM, for simulated workers."""

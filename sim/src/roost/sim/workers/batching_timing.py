@@ -1,0 +1,114 @@
+"""Connect simulated workers to batching servers. Each load of a model starts a server with an empty cache, which it never exports."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import replace
+from functools import partial
+from random import Random
+from typing import Final, NamedTuple
+
+from roost.cluster.errors import InvalidField
+from roost.sim.batching.batch import Batch, BatchedRequest
+from roost.sim.batching.prefills import PrefillLog
+from roost.sim.batching.prefix_cache import Allocation
+from roost.sim.batching.server import BatchingServer
+from roost.sim.event_queue import EventQueue
+from roost.sim.load.request import RequestHost, SimRequest
+from roost.sim.prefixes import BlockIds
+from roost.sim.workers.durations import Loads, LoadTimes, TimingModel
+from roost.worker.core.cache.residency import Residency
+from roost.worker.core.published_speeds import SimulatedSpeed
+
+MIN_TIMED_TOKENS: Final = 256  # a worker learns no speed from a shorter prefill
+CHAT_BLOCK_TOKENS: Final = 64  # for requests that have only a conversation's number
+
+
+class _Loaded(NamedTuple):
+    load: tuple[int, float]  # the residency's key, and when it became ready
+    batch: Batch
+
+
+class BatchingTiming(LoadTimes, TimingModel):
+    """Runs each worker's requests on its entry of `servers`."""
+
+    def __init__(
+        self, event_queue: EventQueue, loads: Loads, rng: Random, speeds: Mapping[str, SimulatedSpeed], servers: Sequence[BatchingServer]
+    ) -> None:
+        super().__init__(loads, rng, speeds)
+        self.prefills = PrefillLog()
+        self._event_queue = event_queue
+        self._speeds = speeds
+        self._servers = servers
+        self._loaded: dict[int, dict[str, _Loaded]] = {}  # by worker and model
+        self._attempts: dict[SimRequest, tuple[Batch, BatchedRequest]] = {}
+
+    def started(self, worker: RequestHost, req: SimRequest, residency: Residency) -> None:
+        batch = self._batch_of(worker, residency)
+        allocation = _allocation_of(req)
+        cache_tokens = self._servers[worker.number].cache_tokens
+        if allocation.tokens > cache_tokens:
+            worker.fail(req, InvalidField("prompt", f"needs {allocation.tokens} tokens of KV cache, but the server has {cache_tokens}"))
+            return
+        output_tokens = max(1, req.output_tokens)
+        delivered = round(req.delivered_share * output_tokens)
+        prompt_tokens = max(1, req.prompt_tokens) + delivered
+        request = BatchedRequest(req, allocation, prompt_tokens, output_tokens - delivered, self._event_queue.now)
+        self._attempts[req] = batch, request
+        batch.add(request)
+
+    def stopped(self, worker: RequestHost, req: SimRequest, residency: Residency) -> None:
+        del worker, residency
+        self._end_attempt(req)
+
+    def interrupted(self, req: SimRequest) -> None:
+        request = self._end_attempt(req)
+        if request is not None:
+            tokens_left = max(1, request.output_tokens - request.decoded_tokens)
+            req.delivered_share = 1.0 - tokens_left / max(1, req.output_tokens)
+
+    def forget(self, worker: RequestHost) -> None:
+        self._loaded[worker.number] = {}
+
+    def _batch_of(self, worker: RequestHost, residency: Residency) -> Batch:
+        models = self._loaded[worker.number]
+        name = residency.name
+        load = residency.key, residency.ready_at
+        if name not in models or models[name].load != load:
+            server = self._servers[worker.number]
+            scaled = replace(server, slowness=server.slowness * self._speeds[name].time_scale)
+            models[name] = _Loaded(load, Batch(scaled, self._event_queue, partial(self._finish, worker)))
+            worker.record_cache_capacity(name, server.cache_tokens)
+        return models[name].batch
+
+    def _end_attempt(self, req: SimRequest) -> BatchedRequest | None:
+        if req not in self._attempts:
+            return None
+        batch, request = self._attempts.pop(req)
+        batch.remove(request)
+        self.prefills.record_attempt(request)
+        if not req.delivered_share:
+            req.first_token_at = request.first_token_at
+        return request
+
+    def _finish(self, worker: RequestHost, request: BatchedRequest) -> None:
+        req = request.req
+        computed_tokens = request.prompt_tokens - request.cached_tokens
+        if computed_tokens >= MIN_TIMED_TOKENS:
+            # A worker sees only the TTFT, which includes the wait inside the server.
+            ttft_s = request.first_token_at - request.sent_at
+            worker.record_prefill(req.model, ttft_s / computed_tokens, 0)
+        self.prefills.record_finish(request)
+        req.cached_tokens = request.cached_tokens
+        req.due_at = self._event_queue.now
+        worker.finish(req)
+
+
+def _allocation_of(req: SimRequest) -> Allocation:
+    blocks = req.blocks
+    if blocks is None:
+        count = req.prompt_tokens // CHAT_BLOCK_TOKENS if req.conversation else 0
+        blocks = BlockIds((range(count),), CHAT_BLOCK_TOKENS).scoped(f"chat {req.conversation}")
+    ids = blocks.expand()
+    private_tokens = req.prompt_tokens + req.output_tokens - len(ids) * blocks.block_tokens
+    return Allocation(ids, blocks.block_tokens, max(0, private_tokens))
