@@ -70,3 +70,20 @@ def test_clients_can_run_in_a_closed_loop() -> None:
 )
 def test_invalid_arguments_are_rejected_with_the_fix(arguments: list[str], why: str) -> None:
     assert why in usage_error(*arguments)
+
+
+def test_a_trace_with_prefixes_is_replayed_to_its_end_and_its_tokens_are_counted(tmp_path: Path) -> None:
+    lines = [{"timestamp": at_ms, "input_length": 1100, "output_length": 5, "hash_ids": [0, 1]} for at_ms in (0, 90_000)]
+    path = tmp_path / "chats.jsonl"
+    path.write_text("\n".join(map(json.dumps, lines)))
+    arguments = ["--trace", str(path), "--workers", "1"]
+    totals = json.loads(CliRunner().invoke(build_app(), [*arguments, "--json"]).stdout)["totals"]
+    assert (totals["prompt_tokens"], totals["cached_tokens"], totals["computed_over_perfect"]) == (2200, 1024, 1.0)
+    assert "1,024" in CliRunner().invoke(build_app(), arguments).stdout
+
+
+def test_clients_gives_the_number_of_agents(tmp_path: Path) -> None:
+    steps = [{"model": "m", "in": 700, "out": 5, "hash_runs": [[1, 10]], "think_time": pause_s} for pause_s in (0, 50)]
+    path = tmp_path / "agents.jsonl"
+    path.write_text(json.dumps({"block_size": 64, "requests": steps}))
+    assert json.loads(simulate("--trace", str(path), "--clients", "3", "--json"))["requests"] == 3

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import json
+import math
 import sys
+from collections.abc import Iterable, Sequence
 from dataclasses import asdict, replace
 from itertools import cycle
 from pathlib import Path
 from time import monotonic, process_time
-from typing import Annotated, NoReturn
+from typing import Annotated, NamedTuple, NoReturn, TypeVar
 
 import typer
 from rich.table import Table
@@ -20,25 +22,34 @@ from roost.cluster.errors import InvalidField
 from roost.cluster.memory.pools import MAX_GPUS, Holding
 from roost.cluster.names import printable
 from roost.placement.registry import DEFAULT_POLICY, policy_names
+from roost.sim.batching.server import BATCHING_SLOTS, BatchingServer
 from roost.sim.checks import PLANES
 from roost.sim.faults import Fault, kill_coordinator, kill_worker, restart_coordinator, restart_worker
 from roost.sim.load.arrivals import Arrivals, ClosedLoop, closed_loop, gamma, poisson
 from roost.sim.load.clients import Delays
 from roost.sim.load.distributions import exponential, zipf
 from roost.sim.planes.report_links import Reports
+from roost.sim.prefix_trace import DEFAULT_AGENTS, PrefixTrace, TracedRequest, requests_in
 from roost.sim.run import Run
 from roost.sim.simulation import Simulation
 from roost.sim.summary import Summary, evenness, mean_by_worker, summarize
-from roost.sim.traces import TraceRow, UnreadableTrace, models_of, read_trace, round_robin, scaled, skew_of, stripe
+from roost.sim.traces import Skew, TraceRow, UnreadableTrace, models_of, read_any_trace, round_robin, scaled, skew_of, stripe
 from roost.sim.workers.gpus import GPU_BYTES
 from roost.sim.workers.models import equal_models, named_models
-from roost.sim.workload import trace_asks
+from roost.sim.workload import Ask, trace_asks
 
 USAGE = 2  # exit code for invalid arguments
 PROGRESS_EVERY_S = 0.25
 LAN = Delays(ask_s=0.001, send_s=0.0005, reply_s=0.0005)
 GB = 1_000_000_000
 CACHE_MODELS = 4  # default for workers without GPUs
+MODEL_GB = 16.06  # the model for which the simulated speeds are given
+SLOTS = 4
+DURATION_S = 60.0
+AGENTS_DURATION_S = 1800.0  # long enough for conversations to fill the caches
+AGENT_PROMPT_TOKENS = 400_000  # the longest that leaves space for a response in the default server's cache
+
+_Timed = TypeVar("_Timed", TraceRow, TracedRequest)
 
 EXAMPLES = """Examples:
 
@@ -71,13 +82,25 @@ def main() -> None:
 def simulate(
     mode: Annotated[str, typer.Option(help=f"Scheduling mode: {', '.join(PLANES)}.")] = "central",
     workers: Annotated[int, typer.Option(min=1, max=20_000, help="Number of workers.")] = 10,
-    slots: Annotated[int, typer.Option(min=1, max=1024, help="Concurrent requests per worker.")] = 4,
-    duration: Annotated[float, typer.Option(min=0.001, metavar="S", help="Virtual seconds during which requests arrive.")] = 60.0,
+    slots: Annotated[
+        int | None,
+        typer.Option(
+            min=1, max=1024, help=f"Concurrent requests per worker (default: {SLOTS}; {BATCHING_SLOTS} for a trace with prefixes)."
+        ),
+    ] = None,
+    duration: Annotated[
+        float | None,
+        typer.Option(
+            min=0.001,
+            metavar="S",
+            help=f"Virtual seconds during which requests arrive (default: {DURATION_S:g}; longer for a trace with prefixes).",
+        ),
+    ] = None,
     trace: Annotated[Path | None, typer.Option(help="Replay this trace file instead of random requests.")] = None,
     policy: Annotated[str, typer.Option(help=f"Placement policy: {', '.join(policy_names())}, power-of-3, ...")] = DEFAULT_POLICY,
     seed: Annotated[int, typer.Option(help="Random seed.")] = 1,
     models: Annotated[int, typer.Option(min=1, max=10_000, help="Number of models.")] = 20,
-    model_gb: Annotated[float, typer.Option(min=0.001, help="Size of each model in GB; determines load time and speed.")] = 16.06,
+    model_gb: Annotated[float, typer.Option(min=0.001, help="Size of each model in GB; determines load time and speed.")] = MODEL_GB,
     zipf_alpha: Annotated[float, typer.Option("--zipf", min=0.0, help="Zipf exponent: the k-th model has weight 1/k^ALPHA.")] = 1.0,
     cache_models: Annotated[
         int | None, typer.Option(min=1, help=f"Models that fit in a worker's memory (default: {CACHE_MODELS}, or as many as --gpus hold).")
@@ -91,7 +114,10 @@ def simulate(
     ] = "",
     rate: Annotated[float | None, typer.Option(help="Requests per second (default: 60% of slot capacity).")] = None,
     cv: Annotated[float, typer.Option(min=0.01, help="Burstiness: CV of inter-arrival times; 1 is Poisson.")] = 1.0,
-    clients: Annotated[int, typer.Option(min=0, help="Number of closed-loop clients; replaces --rate.")] = 0,
+    clients: Annotated[
+        int,
+        typer.Option(min=0, help=f"Number of closed-loop clients, in place of --rate, or of a trace's agents (default: {DEFAULT_AGENTS})."),
+    ] = 0,
     think: Annotated[float, typer.Option(min=0.0, metavar="S", help="Mean think time of a closed-loop client, in seconds.")] = 0.0,
     service: Annotated[
         float | None, typer.Option(min=0.0, help="Mean of exponential service times, in seconds (default: from token counts).")
@@ -116,25 +142,29 @@ def simulate(
     Scheduling, caches, slots and gossip run the production code. Only time, the network and token generation are simulated.
     """
     faults = _build_faults(kill_coordinator_at, restart_coordinator_at, kill_worker_at, restart_worker_at, workers)
-    rows, names = _load_trace(trace, mapping, models, speed, seed, duration)
+    recorded = None if trace is None else _read_trace(trace, seed, with_blocks=service is None)
+    replay = _plan_replay(recorded, mapping, models, speed, duration, clients)
+    is_batching = isinstance(replay.trace, PrefixTrace) and service is None
+    slots = slots or (BATCHING_SLOTS if is_batching else SLOTS)
     size_bytes = round(model_gb * GB)
-    specs = named_models(names, slots, size_bytes) if names else equal_models(models, slots, size_bytes)
+    specs = named_models(replay.models, slots, size_bytes) if replay.models else equal_models(models, slots, size_bytes)
     if not gpus and (model_gpus or gpu_gb is not None):
         _usage_error(f"{'--model-gpus' if model_gpus else '--gpu-gb'}: requires --gpus N")
     specs = _with_gpus(specs, model_gpus, gpus) if model_gpus else specs
-    arrivals = None if rows else _build_arrivals(rate, cv, clients, think, workers * slots, service, time_scale, model_gb)
+    arrivals = None if trace else _build_arrivals(rate, cv, clients, think, workers * slots, service, time_scale, model_gb)
     try:
         simulation = Simulation(
             workers=workers,
             slots=slots,
             arrivals=arrivals,
-            trace=trace_asks(rows, names) if rows else None,
+            trace=replay.trace,
+            server=BatchingServer(slowness=model_gb / MODEL_GB) if is_batching else None,
             service=exponential(service) if service else service,
             policy=policy,
             plane=mode,
             seed=seed,
             models=specs,
-            popularity=None if rows else zipf(len(specs), zipf_alpha),
+            popularity=None if trace else zipf(len(specs), zipf_alpha),
             cache_models=None if gpus and cache_models is None else min(cache_models or CACHE_MODELS, len(specs)),
             gpus=gpus,
             gpu_bytes=GPU_BYTES if gpu_gb is None else round(gpu_gb * GB),
@@ -151,10 +181,10 @@ def simulate(
         _usage_error(str(error))
     _check_models_fit(simulation)
     started_at, cpu_start = monotonic(), process_time()
-    progress = _Progress(duration, started_at)
-    run = simulation.run(duration_s=duration, progress=progress if sys.stderr.isatty() or not as_json else None)
+    progress = _Progress(replay.duration_s, started_at)
+    run = simulation.run(duration_s=replay.duration_s, progress=progress if sys.stderr.isatty() or not as_json else None)
     progress.end()
-    _print(run, process_time() - cpu_start, is_json=as_json, rows=rows)
+    _print(run, process_time() - cpu_start, is_json=as_json, skew=replay.skew)
 
 
 # --- argument parsing ---
@@ -185,29 +215,58 @@ def _check_models_fit(simulation: Simulation) -> None:
             _usage_error(f"--gpu-gb: {model.name} needs {needs}; raise --gpu-gb, --gpus or --model-gpus, or lower --model-gb")
 
 
-def _load_trace(
-    path: Path | None, mapping: str, models: int, speed: float, seed: int, duration_s: float
-) -> tuple[list[TraceRow], tuple[str, ...]]:
-    if path is None:
-        if mapping:
-            _usage_error("--mapping: requires --trace FILE")
-        return [], ()
+class _Replay(NamedTuple):
+    duration_s: float
+    trace: Iterable[Ask] | PrefixTrace | None = None
+    models: tuple[str, ...] = ()  # none for those of --models
+    skew: Skew | None = None
+
+
+def _read_trace(path: Path, seed: int, *, with_blocks: bool) -> list[TraceRow] | PrefixTrace:
     try:
-        rows = scaled(read_trace(path, seed=seed), speed)
+        return read_any_trace(path, seed=seed, with_blocks=with_blocks)
     except UnreadableTrace as error:
         _usage_error(f"--trace: {error}")
     except (OSError, UnicodeDecodeError) as error:
         _usage_error(f"--trace: {path} cannot be read: {getattr(error, 'strerror', None) or error}")
-    rows = [row for row in rows if row.arrival_s <= duration_s]
+
+
+def _plan_replay(
+    trace: list[TraceRow] | PrefixTrace | None, mapping: str, models: int, speed: float, duration_s: float | None, clients: int
+) -> _Replay:
+    if trace is None:
+        if mapping:
+            _usage_error("--mapping: requires --trace FILE")
+        return _Replay(duration_s or DURATION_S)
+    if not isinstance(trace, PrefixTrace):
+        rows = _reshaped(trace, mapping, models, speed, duration_s or DURATION_S)
+        names = models_of(rows)
+        return _Replay(duration_s or DURATION_S, trace_asks(rows, names), names, skew_of(rows))
+    if trace.requests:
+        requests = _reshaped(trace.requests, mapping, models, speed, duration_s or math.inf)
+        trace = replace(trace, requests=requests)
+        whole_s = max(DURATION_S, requests[-1].arrival_s)
+        return _Replay(duration_s or whole_s, trace, trace.models, skew_of(requests))
+    if mapping not in ("", "round-robin"):
+        _usage_error(f"--mapping: must be round-robin for a trace of agents (got {mapping!r})")
+    duration_s = duration_s or AGENTS_DURATION_S
+    ramp_s = min(trace.ramp_s, duration_s / 10)  # a short run has all its agents too
+    trace = replace(trace, agents=clients or DEFAULT_AGENTS, speed=speed, ramp_s=ramp_s, max_prompt_tokens=AGENT_PROMPT_TOKENS)
+    names = () if mapping else trace.models
+    return _Replay(duration_s, trace, names, skew_of(requests_in(trace.conversations)))
+
+
+def _reshaped(recorded: Sequence[_Timed], mapping: str, models: int, speed: float, duration_s: float) -> list[_Timed]:
+    rows = [row for row in scaled(recorded, speed) if row.arrival_s <= duration_s]
     if not rows:
-        _usage_error(f"--trace: {path} has no request within the first {duration_s:g} s; increase --duration or --speed")
+        _usage_error(f"--trace: has no request within the first {duration_s:g} s; increase --duration or --speed")
     if mapping == "stripe":
         rows = stripe(rows, models)
     elif mapping == "round-robin":
         rows = round_robin(rows, models)
     elif mapping:
         _usage_error(f"--mapping: must be stripe or round-robin (got {mapping!r})")
-    return rows, models_of(rows)
+    return rows
 
 
 def _build_arrivals(
@@ -217,7 +276,7 @@ def _build_arrivals(
         return closed_loop(clients, exponential(think) if think else 0.0, ramp_s=min(1.0, think))
     if rate is None:
         # By default, a request is 100 tokens at 12 ms each, and twice as slow on a full worker.
-        service_s = service if service is not None else 1.3 * time_scale * model_gb / 16.06 * 2.0
+        service_s = service if service is not None else 1.3 * time_scale * model_gb / MODEL_GB * 2.0
         rate = 0.6 * slots / service_s if service_s else 100.0
     if not 0 < rate < 1e7:
         _usage_error(f"--rate: must be more than 0 (got {rate:g})")
@@ -278,7 +337,7 @@ class _Progress:
             sys.stderr.flush()
 
 
-def _print(run: Run, cpu_s: float, *, is_json: bool, rows: list[TraceRow]) -> None:
+def _print(run: Run, cpu_s: float, *, is_json: bool, skew: Skew | None) -> None:
     record = run.record()
     summary = summarize(record)
     if is_json:
@@ -288,8 +347,7 @@ def _print(run: Run, cpu_s: float, *, is_json: bool, rows: list[TraceRow]) -> No
         return
     console = console_for_stdout()
     console.print(_table(run, summary))
-    if rows:
-        skew = skew_of(rows)
+    if skew is not None:
         console.print(f"Trace: {skew.models} models, the most popular has {skew.top_share:.0%}, CV of their shares {skew.cv:.2f}.")
     for at_s, what in run.events[:20]:
         console.print(f"{at_s:8.2f} s  {what}")
@@ -306,8 +364,15 @@ def _table(run: Run, summary: Summary) -> Table:
     table.add_column("value", justify="right")
     table.add_row("requests", f"{summary.requests:,}")
     table.add_row("served", f"{summary.success_rate:.2%}")
+    if run.totals["open"]:
+        table.add_row("unfinished, and not counted", f"{run.totals['open']:,.0f}")
     table.add_row("cache hit rate", f"{summary.hit_rate:.2%}")
     table.add_row("loads, evictions", f"{run.totals['loads']:,.0f}, {run.totals['evictions']:,.0f}")
+    if run.totals.get("prompt_tokens"):
+        cached_share = run.totals["cached_tokens"] / run.totals["prompt_tokens"]
+        table.add_row("prompt tokens", f"{run.totals['prompt_tokens']:,.0f}")
+        table.add_row("cached tokens", f"{run.totals['cached_tokens']:,.0f} ({cached_share:.2%})")
+        table.add_row("computed tokens over a perfect cache's", f"{run.totals['computed_over_perfect']:.2f} x")
     table.add_row("time to first token p50, p95, p99", ", ".join(map(_ms, (summary.ttft_p50_s, summary.ttft_p95_s, summary.ttft_p99_s))))
     table.add_row("end-to-end latency p50, p95", f"{_ms(summary.sojourn_p50_s)}, {_ms(summary.sojourn_p95_s)}")
     table.add_row("throughput", f"{summary.throughput_per_s:,.1f} req/s")
