@@ -5,6 +5,8 @@ from prometheus_client import CollectorRegistry
 from roost.gateway.metrics import GatewayMetrics
 from roost.gateway.models.directory import ModelDirectory
 from roost.gateway.models.limits import ModelLimits
+from roost.gateway.peers.links import HubLinks
+from roost.gateway.peers.tenant_limits import SharedLimits
 from roost.gateway.requests.generations import Generations
 from roost.gateway.requests.reporting import RequestReporter
 from roost.service.auth.api_keys import KeyRing
@@ -18,4 +20,6 @@ def generations_over(client, limits, keys=None, tenants=None):
 
     reporter = RequestReporter(GatewayMetrics(CollectorRegistry()), None, Spans(), 0.0, clock)
     model_limits = ModelLimits(keys or KeyRing(), ModelDirectory(client, clock))
-    return Generations(client, limits, model_limits, reporter, tenants=tenants or Tenants(None), clock=clock)
+    return Generations(
+        client, limits, model_limits, reporter, tenant_limits=SharedLimits(tenants or Tenants(None), HubLinks()), clock=clock
+    )

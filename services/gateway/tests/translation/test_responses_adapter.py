@@ -7,10 +7,13 @@ import pytest
 from roost.cluster.errors import InvalidField
 from roost.gateway.http.call import FullResponse, HttpCall, StreamStart
 from roost.gateway.http.errors import ApiError, style_of
+from roost.gateway.peers.links import HubLinks
+from roost.gateway.peers.response_store import BODY, ITEM, ResponseStore, ResponseStoreLimits, StoredResponse
+from roost.gateway.peers.responses import SharedResponses
 from roost.gateway.translation import responses
-from roost.gateway.translation.responses_store import ResponseStore, ResponseStoreLimits, StoredResponse
 from roost.relay.routes import CHAT, RESPONSES
 from roost.relay.sse import split_events, write_event
+from roost.service.process.request_memory import RequestMemory
 
 MESSAGE = {"type": "message", "id": "msg_1", "role": "assistant", "content": [{"type": "output_text", "text": "Hi"}]}
 NATIVE = {"id": "resp_1", "output": [MESSAGE], "vendor_field": 1}
@@ -26,7 +29,8 @@ CHAT_STREAM = [StreamStart([]), chunk(content="Hi"), chunk("stop")]
 class StandInBackend:
     def __init__(self, replies, engine="openai"):
         self.models, self.replies, self.engine, self.sent, self.now = self, replies, engine, [], 0.0
-        self.api = responses.ResponsesApi(self, ResponseStore(ResponseStoreLimits(), lambda: self.now), lambda: self.now)
+        store = SharedResponses(ResponseStore(ResponseStoreLimits(), lambda: self.now), HubLinks(), 0.0)
+        self.api = responses.ResponsesApi(self, store, RequestMemory(10**9), lambda: self.now)
 
     async def engine_of(self, _):
         return self.engine
@@ -137,10 +141,20 @@ def test_a_tenant_evicts_only_its_own_oldest_responses_and_all_expire(limits):
     now = 0.0
     store = ResponseStore(limits, lambda: now)
     for tenant, name in (("quiet", "q"), ("busy", "a"), ("busy", "b"), ("busy", "c")):
-        store.put(tenant, name, StoredResponse(b"x" * 10_000, b"", {f"item_{name}": b"{}"}))
-    assert [name for name in "qabc" if store.get("busy", name)] == ["b", "c"]
-    assert [name for name in "qabc" if store.item("busy", f"item_{name}")] == ["b", "c"]
+        store.put(tenant, name, StoredResponse(name.encode() * 10_000, b"", {f"item_{name}": b"{}"}))
+    assert [name for name in "qabc" if store.find("busy", BODY, [name])] == ["b", "c"]
+    assert [name for name in "qabc" if store.find("busy", ITEM, [f"item_{name}"])] == ["b", "c"]
     assert not store.delete("busy", "q")
-    assert store.get("quiet", "q")
+    assert store.find("quiet", BODY, ["q"])
     now = limits.max_age_s
-    assert store.get("quiet", "q") is None
+    assert not store.find("quiet", BODY, ["q"])
+
+
+def test_the_turns_of_a_long_conversation_share_their_memory():
+    store = ResponseStore(ResponseStoreLimits(max_bytes=1_000_000), lambda: 0.0)
+    conversation = b"".join(b"%8d" % number for number in range(50_000))
+    turns = [str(turn) for turn in range(30)]
+    for turn in turns:
+        conversation += turn.encode() * 100
+        store.put("", turn, StoredResponse(b"{}", conversation, {}))
+    assert list(store.find("", BODY, turns)) == turns

@@ -78,17 +78,6 @@ def test_requests_from_a_gateway_are_not_rate_limited_twice(tmp_path: Path) -> N
             known.admit(claiming("shop"))
 
 
-def test_a_tenants_concurrent_requests_are_limited(tmp_path: Path) -> None:
-    known = tenants(tmp_path, "[shop]\nat_once = 1")
-    with known.serving("shop"):
-        with pytest.raises(TenantLimit, match="1 requests at once"), known.serving("shop"):
-            pass
-        with known.serving("another"):
-            pass
-    with known.serving("shop"):
-        pass
-
-
 def test_a_changed_file_is_applied_and_an_invalid_one_is_ignored(tmp_path: Path) -> None:
     clock = Clock()
     known = tenants(tmp_path, "[shop]\nweight = 2\n[others]\npriority = 0", clock)

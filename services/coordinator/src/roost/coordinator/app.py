@@ -43,6 +43,7 @@ from roost.scheduler.admin.operations import Operations
 from roost.scheduler.api import SchedulerApi
 from roost.scheduler.catalogue import SchedulerCatalogue
 from roost.scheduler.console_source import SchedulerConsoleSource
+from roost.scheduler.gateway_hub import SHARED_SIDECARS, GatewayHub
 from roost.scheduler.observers import Observer
 from roost.scheduler.recorder import StartJournal, recording
 from roost.scheduler.servicer import SchedulerServicer
@@ -243,12 +244,19 @@ def _build(  # noqa: PLR0913 - the parts of a coordinator
         ServiceBinding("roost.v1.Coordinator", lambda server: coordinator_pb2_grpc.add_CoordinatorServicer_to_server(operator, server)),
         ServiceBinding("roost.v1.Admin", lambda server: admin_pb2_grpc.add_AdminServicer_to_server(admin, server)),
         ServiceBinding("roost.v1.Records", lambda server: records_pb2_grpc.add_RecordsServicer_to_server(records, server)),
+        GatewayHub(stop, lambda: _shared_sidecars(sidecars), tenants.usage).binding,
     )
     console_source = SchedulerConsoleSource(shell, "coordinator", scheduler_pb2.PLANE_CENTRAL, metrics)
     shadow_decisions = ShadowDecisions(shell, sidecars, metrics, tls=settings.tls)
     return _Parts(
         events, streams, dispatcher, services, catalogue, leadership, console_source, shadow_decisions, cluster_config, admin, records
     )
+
+
+def _shared_sidecars(sidecars: Sidecars) -> scheduler_pb2.Sidecars:
+    addresses = sidecars.addresses()[:SHARED_SIDECARS]
+    peer_addresses = sidecars.peer_addresses()[:SHARED_SIDECARS]
+    return scheduler_pb2.Sidecars(addresses=addresses, peer_addresses=peer_addresses)
 
 
 def _elections(settings: CoordinatorSettings, leadership: Leadership, port: int) -> Sequence[Election | LeaseElection]:

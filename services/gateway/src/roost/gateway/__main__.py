@@ -17,7 +17,7 @@ from roost.service.process.lifecycle import Signals, freeze_after_start, run
 from roost.service.settings import command_line, read_settings, warn_of_misspelt
 from roost.service.telemetry.logs import configure, get_logger
 
-DESCRIPTION = """Serve the OpenAI HTTP API and gRPC in front of a Roost cluster. Gateways are stateless, so any number can run behind a
+DESCRIPTION = """Serve the OpenAI HTTP API and gRPC in front of a Roost cluster. Any number of gateways can run behind a
 load balancer. Every flag can also be set in the environment; flags take precedence."""
 
 

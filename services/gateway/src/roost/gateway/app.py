@@ -14,6 +14,7 @@ from typing import Final
 from prometheus_client import CollectorRegistry
 
 from roost.client import RoostClient
+from roost.client.transport.targets import parse_schedulers
 from roost.console.pages import console
 from roost.gateway.admin.cluster_access import ClusterAccess
 from roost.gateway.admin.own_routes import OwnRoutes
@@ -31,6 +32,10 @@ from roost.gateway.models.directory import ModelDirectory
 from roost.gateway.models.expiry import ModelExpirer
 from roost.gateway.models.limits import ModelLimits
 from roost.gateway.models.saved_routes import SavedRoutes
+from roost.gateway.peers.links import HubLinks
+from roost.gateway.peers.response_store import ResponseStore, ResponseStoreLimits
+from roost.gateway.peers.responses import SharedResponses
+from roost.gateway.peers.tenant_limits import SharedLimits
 from roost.gateway.playground import GatewayPlayground
 from roost.gateway.records.recorder import RequestRecorder
 from roost.gateway.requests.generations import Generations
@@ -118,7 +123,11 @@ async def gateway(  # noqa: PLR0915 - it only connects the parts
         await stack.enter_async_context(recorder.running())
         reporter = RequestReporter(GatewayMetrics(registry), recorder, spans, settings.log_requests, time.monotonic)
         model_limits = ModelLimits(cluster_access.keys, models)
-        generations = Generations(client, limits, model_limits, reporter, tenants=cluster_access.tenants, clock=time.monotonic)
+        links = HubLinks([str(target) for target in parse_schedulers(settings.cluster)], settings.cluster_tls)
+        tenant_limits = SharedLimits(cluster_access.tenants, links)
+        responses = SharedResponses(ResponseStore(ResponseStoreLimits(), time.monotonic), links, settings.patience_s)
+        await stack.enter_async_context(links.running(responses.answer, tenant_limits.follow_coordinator))
+        generations = Generations(client, limits, model_limits, reporter, tenant_limits=tenant_limits, clock=time.monotonic)
         requests, origins, running = OpenRequests(), AllowedOrigins(settings.origins), RunningRequests(generations)
         audit = Audit(settings.audit_log, get_logger())
         own = OwnRoutes(client, running, model_limits, audit, lambda: {"port": http.port, "has_tls": settings.tls is not None})
@@ -127,7 +136,9 @@ async def gateway(  # noqa: PLR0915 - it only connects the parts
         stack.push_async_callback(expirer.close)
         backend = Backend(generations, models, expirer, settings.forward_headers.lower().replace(",", " ").split())
         manager = ModelManager(client, is_open=settings.allow_pull)
-        application = HttpApplication(backend, generations, max_body_bytes=settings.max_body_bytes, admin=admin.respond, manager=manager)
+        application = HttpApplication(
+            backend, generations, responses, max_body_bytes=settings.max_body_bytes, admin=admin.respond, manager=manager
+        )
         gate = HttpGate(application, origins, HttpAuthenticator(access), requests)
         http = await stack.enter_async_context(
             http_server(
@@ -168,6 +179,7 @@ async def gateway(  # noqa: PLR0915 - it only connects the parts
                 await rpc.set_serving(False, READINESS)
                 grace_s = settings.drain_timeout_s if stop_grace_s is None else stop_grace_s
                 await drain(http, rpc, requests, generations.admission, grace_s=grace_s, shares_ports=settings.share_ports)
+                await responses.hand_over()
                 measuring.cancel()
                 watching.cancel()
                 following.cancel()

@@ -11,6 +11,7 @@ from collections import Counter
 from collections.abc import AsyncIterator
 from dataclasses import dataclass
 from functools import partial
+from itertools import islice
 from typing import Final
 
 from prometheus_client import CollectorRegistry
@@ -38,7 +39,7 @@ from roost.gossip.settings import GossipSettings
 from roost.gossip.sockets import Sockets, advertised_address, bind_sockets, parse_address
 from roost.gossip.wire.codec import BytesCodec
 from roost.gossip.wire.keyring import BOOT_BYTES, Keyring
-from roost.gossip.wire.record_format import record_from_bytes, record_to_bytes
+from roost.gossip.wire.record_format import record_from_bytes, record_to_bytes, sidecar_of
 from roost.placement.decider import Decider
 from roost.placement.explain.records import DecisionRecords
 from roost.placement.inputs import CatalogueChanged
@@ -50,6 +51,7 @@ from roost.scheduler.admin.streams import CommandIds
 from roost.scheduler.api import SchedulerApi
 from roost.scheduler.catalogue import SchedulerCatalogue
 from roost.scheduler.console_source import SchedulerConsoleSource
+from roost.scheduler.gateway_hub import SHARED_SIDECARS, GatewayHub
 from roost.scheduler.observers import Observer
 from roost.scheduler.recorder import StartJournal, recording
 from roost.scheduler.servicer import SchedulerServicer
@@ -230,7 +232,15 @@ class _SidecarRuntime:
             ServiceBinding(SCHEDULER, lambda server: scheduler_pb2_grpc.add_SchedulerServicer_to_server(scheduler, server)),
             ServiceBinding(GOSSIP, lambda server: gossip_pb2_grpc.add_GossipServicer_to_server(gossip, server)),
             ServiceBinding(COORDINATOR, lambda server: coordinator_pb2_grpc.add_CoordinatorServicer_to_server(admin_servicer, server)),
+            GatewayHub(self._stop, self._shared_sidecars).binding,
         )
+
+    def _shared_sidecars(self) -> scheduler_pb2.Sidecars:
+        alive = (peer.name for peer in self._admin.members() if peer.status is Status.ALIVE)
+        records = (sidecar_of(self._core.node.keys_of(name)) for name in alive)
+        published = (record for record in records if record.grpc_address)
+        first = list(islice(published, SHARED_SIDECARS))
+        return scheduler_pb2.Sidecars(addresses=[each.grpc_address for each in first], peer_addresses=[each.for_peers for each in first])
 
     def start(self, grpc_port: int) -> None:
         """Publish this sidecar's gRPC addresses and join the cluster."""

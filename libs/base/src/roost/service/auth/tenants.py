@@ -4,8 +4,8 @@ The file is TOML, with one table per tenant. `[others]` applies to unlisted tena
 
 - `weight`: fair share relative to other tenants; default 1.
 - `priority`: caps the priority of its requests when they compete with other tenants' requests; default 0.
-- `requests_per_s`: rate limit, per server that the tenant calls.
-- `at_once`: concurrent requests per gateway.
+- `requests_per_s`: rate limit.
+- `at_once`: concurrent requests.
 - `waiting`: queued requests.
 
 - `background`: true makes all its requests background work.
@@ -19,8 +19,7 @@ import re
 import time
 import tomllib
 from collections import Counter
-from collections.abc import Callable, Iterator, Mapping
-from contextlib import contextmanager
+from collections.abc import Callable, Mapping
 from dataclasses import replace
 from pathlib import Path
 from typing import Any, Final, NamedTuple
@@ -72,6 +71,39 @@ _DEFAULT_LIMITS: Final = TenantLimits()
 _NO_TENANTS: Final[Mapping[str, TenantLimits]] = {}
 
 
+class TenantUsage:
+    """Each tenant's running requests and recent rate. Background requests are counted apart, so that they cannot shut out the others."""
+
+    def __init__(self, clock: Callable[[], float]) -> None:
+        self._clock = clock
+        self._paid_until: dict[str, tuple[float, float]] = {}  # for its other requests alone, and with its background work
+        self._running: Counter[tuple[str, bool]] = Counter()
+
+    def take_rate(self, name: str, rate: float, *, is_background: bool) -> None:
+        """Count one request against `rate` requests a second, unless that is 0. Raises TenantLimit."""
+        if not rate:
+            return
+        now = self._clock()
+        alone, together = (max(now, until) for until in self._paid_until.get(name, (now, now)))
+        early_s = (together if is_background else alone) - now - max(0.0, BURST_S - 1.0 / rate)
+        if early_s > 1e-9:
+            raise TenantLimit(name, f"{rate:g} requests a second", "requests_per_s", early_s)
+        if len(self._paid_until) >= MAX_TENANTS:
+            self._paid_until = {each: until for each, until in self._paid_until.items() if until[1] > now}
+        self._paid_until[name] = alone if is_background else alone + 1.0 / rate, together + 1.0 / rate
+
+    def check_running(self, name: str, at_once: int, *, is_background: bool) -> None:
+        """Raise TenantLimit if the tenant runs `at_once` requests already, unless that is 0."""
+        if 0 < at_once <= self._running[name, is_background]:
+            raise TenantLimit(name, f"{at_once} requests at once", "at_once", RETRY_S)
+
+    def add_running(self, name: str, count: int, *, is_background: bool) -> None:
+        """Count requests that start or, with a negative `count`, end."""
+        self._running[name, is_background] += count
+        if not self._running[name, is_background]:
+            del self._running[name, is_background]
+
+
 class Tenants:
     """Enforces each tenant's rate, concurrency and priority limits. The file wins over the cluster's database."""
 
@@ -81,9 +113,7 @@ class Tenants:
         self._has_tables = False
         self._file = None if path is None else ReloadedFile(path, "tenants", self._read, clock)
         self._distributed: dict[str, TenantLimits] = {}
-        self._clock = clock
-        self._paid_until: dict[str, tuple[float, float]] = {}  # for its other requests alone, and with its background work
-        self._running: Counter[tuple[str, bool]] = Counter()
+        self.usage = TenantUsage(clock)
 
     def _read(self, path: Path) -> Mapping[str, TenantLimits]:
         """Parse the tenants file. Raises CannotStart if it has lost all its tables, as in a write that ended after the first comment."""
@@ -129,37 +159,7 @@ class Tenants:
 
     def check_rate(self, name: str, *, is_background: bool = False) -> None:
         """Count one request against the tenant's rate limit. Raises TenantLimit. Background work gets only what other requests leave."""
-        rate = self.limits(name).requests_per_s
-        if not rate:
-            return
-        now = self._clock()
-        alone, together = (max(now, until) for until in self._paid_until.get(name, (now, now)))
-        early_s = (together if is_background else alone) - now - max(0.0, BURST_S - 1.0 / rate)
-        if early_s > 1e-9:
-            raise TenantLimit(name, f"{rate:g} requests a second", "requests_per_s", early_s)
-        if len(self._paid_until) >= MAX_TENANTS:
-            self._paid_until = {each: until for each, until in self._paid_until.items() if until[1] > now}
-        self._paid_until[name] = alone if is_background else alone + 1.0 / rate, together + 1.0 / rate
-
-    @contextmanager
-    def serving(self, name: str, *, is_background: bool = False) -> Iterator[None]:
-        """Count one running request for the duration of the block. Raises TenantLimit at the concurrency or rate limit.
-
-        Background requests are counted apart, so that they cannot shut out the tenant's other requests. They can wait for the rate, so
-        their caller checks it.
-        """
-        maximum, which = self.limits(name).at_once, (name, is_background)
-        if 0 < maximum <= self._running[which]:
-            raise TenantLimit(name, f"{maximum} requests at once", "at_once", RETRY_S)
-        if not is_background:
-            self.check_rate(name)
-        self._running[which] += 1
-        try:
-            yield
-        finally:
-            self._running[which] -= 1
-            if not self._running[which]:
-                del self._running[which]
+        self.usage.take_rate(name, self.limits(name).requests_per_s, is_background=is_background)
 
 
 def tenant_of_caller(claimed: str = "") -> str:

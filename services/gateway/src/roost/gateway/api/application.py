@@ -22,6 +22,7 @@ from roost.gateway.api.endpoint import HttpEndpoint
 from roost.gateway.backend import Backend
 from roost.gateway.http.call import JSON, FullResponse, Handler, HttpCall, Reply, list_response
 from roost.gateway.http.errors import ApiError, style_of
+from roost.gateway.peers.responses import SharedResponses
 from roost.gateway.requests.generations import Generations
 from roost.gateway.translation.anthropic import anthropic_handlers
 from roost.gateway.translation.ollama import ollama_handlers
@@ -45,6 +46,7 @@ class HttpApplication:
         self,
         backend: Backend,
         generations: Generations,
+        responses: SharedResponses,
         *,
         max_body_bytes: int,
         manager: ModelManager,
@@ -63,7 +65,7 @@ class HttpApplication:
             **anthropic_handlers(backend),
             **ollama_handlers(backend),
             **management_handlers(backend, manager),
-            **responses_handlers(backend),
+            **responses_handlers(backend, responses, generations.admission.request_memory),
         }
         self._prefixes = [
             path for _, path in self._handlers if path != "/" and path.endswith("/")

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import math
 from collections.abc import AsyncGenerator, Callable
-from contextlib import AbstractContextManager, nullcontext
+from contextlib import AbstractAsyncContextManager, nullcontext
 from typing import Final
 from weakref import WeakValueDictionary
 
@@ -15,10 +15,11 @@ from roost.cluster.errors import (
     ServerStopping,
     TenantLimit,
 )
+from roost.gateway.peers.tenant_limits import SharedLimits
 from roost.gateway.requests.request import NAME, GatewayLimits, ServedRequest
 from roost.placement.rejections import background_timeout
 from roost.service.auth.callers import caller
-from roost.service.auth.tenants import Tenants, tenant_of_caller
+from roost.service.auth.tenants import tenant_of_caller
 from roost.service.process.request_memory import RequestMemory
 
 RETRY_S: Final = 1.0  # retry delay when full; capacity frees up as soon as any request ends
@@ -28,12 +29,13 @@ BACKGROUND_SHARE: Final = 0.5  # of the requests and their memory; above this, b
 class Admission:
     """Keeps the open requests within the gateway's and their tenants' limits. `on_full` is called for each that its memory rejects."""
 
-    def __init__(self, limits: GatewayLimits, tenants: Tenants, clock: Callable[[], float], on_full: Callable[[], None]) -> None:
+    def __init__(self, limits: GatewayLimits, tenant_limits: SharedLimits, clock: Callable[[], float], on_full: Callable[[], None]) -> None:
         self.running: dict[ServedRequest, None] = {}  # oldest first
         self.request_memory = RequestMemory(limits.request_bytes, on_full)
         self.is_stopping = False
         self._limits = limits
-        self._tenants = tenants
+        self._tenants = tenant_limits.tenants
+        self._tenant_limits = tenant_limits
         self._clock = clock
         self._rate_turns: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()  # by tenant
 
@@ -60,9 +62,11 @@ class Admission:
         is_short_of_memory = len(self.running) > 0 and held_bytes > BACKGROUND_SHARE * limits.request_bytes
         return is_short_of_memory or len(self.running) >= BACKGROUND_SHARE * limits.max_requests
 
-    def tenant_slot(self, served: ServedRequest) -> AbstractContextManager[None]:
+    def tenant_slot(self, served: ServedRequest) -> AbstractAsyncContextManager[None]:
         """Count a request against its tenant's limits for the duration of a block. Entering that raises TenantLimit."""
-        return self._tenants.serving(served.tenant, is_background=served.is_background) if self._tenants.is_enabled else nullcontext()
+        if not self._tenants.is_enabled:
+            return nullcontext()
+        return self._tenant_limits.serving(served.tenant, is_background=served.is_background)
 
     async def wait_for_rate(self, served: ServedRequest) -> AsyncGenerator[Progress, None]:
         """Wait until a background request's tenant has some of its rate left, with a report each second.
@@ -87,7 +91,7 @@ class Admission:
         async with self._rate_turns.setdefault(tenant, asyncio.Lock()):
             while True:
                 try:
-                    return self._tenants.check_rate(tenant, is_background=True)
+                    return await self._tenant_limits.take_background_rate(tenant)
                 except TenantLimit as limit:
                     await asyncio.sleep(min(RETRY_S, limit.retry_after_s))  # the limit may be raised meanwhile
 

@@ -27,6 +27,7 @@ from roost.cluster.chat import Chat
 from roost.cluster.errors import InvalidField, NoCapacity, NotAllowed, NotIdentified, QuotaExceeded, RoostError
 from roost.gateway.forwarding.failover import StreamComplete
 from roost.gateway.models.limits import ModelLimits
+from roost.gateway.peers.tenant_limits import SharedLimits
 from roost.gateway.requests.admission import Admission
 from roost.gateway.requests.cluster_call import ClusterCalls
 from roost.gateway.requests.key_checks import KeyChecks
@@ -34,7 +35,7 @@ from roost.gateway.requests.reporting import RequestReporter
 from roost.gateway.requests.request import GatewayEvent, GatewayLimits, GatewayRequest, ServedRequest
 from roost.relay.messages import HttpChunk
 from roost.relay.routes import is_translated
-from roost.service.auth.tenants import Tenants, tenant_of_caller
+from roost.service.auth.tenants import tenant_of_caller
 from roost.service.errors import status_of
 
 
@@ -48,13 +49,13 @@ class Generations:
         model_limits: ModelLimits,
         reporter: RequestReporter,
         *,
-        tenants: Tenants,
+        tenant_limits: SharedLimits,
         clock: Callable[[], float],
     ) -> None:
-        self.admission = Admission(limits, tenants, clock, lambda: reporter.count_rejection(NoCapacity))
+        self.admission = Admission(limits, tenant_limits, clock, lambda: reporter.count_rejection(NoCapacity))
         self.model_limits = model_limits
         self.reporter = reporter
-        self._calls = ClusterCalls(client, model_limits.directory, tenants, limits, clock)
+        self._calls = ClusterCalls(client, model_limits.directory, tenant_limits.tenants, limits, clock)
         self._clock = clock
 
     async def run(self, request: GatewayRequest) -> AsyncGenerator[GatewayEvent, None]:  # noqa: C901, PLR0912 - one generator for every token
@@ -72,7 +73,7 @@ class Generations:
                 await checks.admit()
             if type(request.prompt) is Chat and (request.prompt.options or any(message.more for message in request.prompt.messages)):
                 await self.model_limits.directory.engine_of(request.model)  # lists the models, to know which of a group can take it
-            with admission.tenant_slot(served):
+            async with admission.tenant_slot(served):
                 if served.is_background:
                     async with aclosing(admission.wait_for_rate(served)) as reports:
                         async for report in reports:
@@ -94,7 +95,7 @@ class Generations:
                         if served.inference_span is not None:
                             served.inference_span.observe(event)
                         yield event
-            result = "invalid_field" if served.is_rejected else "ok"
+                result = "invalid_field" if served.is_rejected else "ok"  # even if the client leaves while its slot is freed
         except RoostError as error:
             result = (CallTimedOut if isinstance(error, GenerationInterrupted) and error.is_timeout else error).reason.lower()
             served.keep_error(str(error))

@@ -12,7 +12,8 @@ import json
 import time
 import uuid
 from collections.abc import Callable
-from contextlib import aclosing
+from contextlib import ExitStack, aclosing
+from functools import partial
 from typing import Final
 
 from roost.cluster.errors import InvalidField, RoostError
@@ -20,38 +21,43 @@ from roost.cluster.model_spec import LLAMA_SERVER, may_have_http_server
 from roost.gateway.backend import Backend, is_route_missing, may_accept_translation
 from roost.gateway.http.call import JSON, FullResponse, Handler, HttpCall, Reply, StreamStart
 from roost.gateway.http.errors import ApiError, api_error_of, api_error_of_response
+from roost.gateway.peers.response_store import BODY
+from roost.gateway.peers.responses import SharedResponses
 from roost.gateway.translation.responses_conversation import NOT_STORED, ResponsesTurn, start_turn
 from roost.gateway.translation.responses_from_chat import ResponseBuilder
-from roost.gateway.translation.responses_store import ResponseStore, ResponseStoreLimits
 from roost.gateway.translation.responses_to_chat import RESPONSES_NAMES, needs_rearranging, translate_request
 from roost.relay.routes import CHAT, RESPONSES
 from roost.service.auth.tenants import tenant_of_caller
+from roost.service.process.request_memory import RequestMemory
 
 TRANSLATE_FOR_S: Final = 60.0  # after a model's server lacked the route
 MAX_TRANSLATED_MODELS: Final = 4096
+STORED_COPIES: Final = 5  # of stored context while its request runs: itself, the expanded body, its translation, and 2 for the worker
 _BY_ID: Final = f"{RESPONSES.path}/"
 
 
-def responses_handlers(backend: Backend) -> dict[tuple[str, str], Handler]:
+def responses_handlers(backend: Backend, store: SharedResponses, memory: RequestMemory) -> dict[tuple[str, str], Handler]:
     """Return the handlers of OpenAI's Responses API, keyed by HTTP method and path."""
-    api = ResponsesApi(backend, ResponseStore(ResponseStoreLimits(), time.monotonic), time.monotonic)
+    api = ResponsesApi(backend, store, memory, time.monotonic)
     return {("POST", RESPONSES.path): api.create, ("GET", _BY_ID): api.retrieve, ("DELETE", _BY_ID): api.delete}
 
 
 class ResponsesApi:
     """The handlers of the Responses API. They raise RoostError and ApiError."""
 
-    def __init__(self, backend: Backend, store: ResponseStore, clock: Callable[[], float]) -> None:
+    def __init__(self, backend: Backend, store: SharedResponses, memory: RequestMemory, clock: Callable[[], float]) -> None:
         self._backend = backend
         self._store = store
+        self._memory = memory
         self._clock = clock
         self._translate_until: dict[str, float] = {}
 
     async def create(self, call: HttpCall) -> Reply:
         """Handle POST /v1/responses: run the model, and store its response for later requests to refer to."""
-        turn = start_turn(call.body, self._store, tenant_of_caller())
+        held = ExitStack()
         has_started = False
         try:
+            turn = await start_turn(call.body, self._store, tenant_of_caller(), partial(self._reserve, held))
             async with aclosing(self._run(call, turn)) as reply:
                 async for item in reply:
                     if isinstance(item, bytes):
@@ -69,20 +75,27 @@ class ResponsesApi:
             head = {"id": f"resp_{uuid.uuid4().hex}", "object": "response", "created_at": int(time.time()), "model": turn.model}
             cause = error if isinstance(error, ApiError) else api_error_of(error)
             yield turn.failure_events(cause, {**head, "status": "in_progress", "output": []})
+        finally:
+            held.close()
 
     async def retrieve(self, call: HttpCall) -> Reply:
-        """Handle GET /v1/responses/{id}: return a response that this gateway stored for the caller's tenant."""
-        stored = self._store.get(tenant_of_caller(), call.path.removeprefix(_BY_ID))
-        if stored is None:
+        """Handle GET /v1/responses/{id}: return a response that any gateway stored for the caller's tenant."""
+        response_id = call.path.removeprefix(_BY_ID)
+        with ExitStack() as held:
+            bodies = await self._store.read(tenant_of_caller(), BODY, [response_id], partial(self._reserve, held))
+        if not bodies:
             raise _not_found(call)
-        yield FullResponse(200, [JSON], [stored.body])
+        yield FullResponse(200, [JSON], [bodies[response_id]])
 
     async def delete(self, call: HttpCall) -> Reply:
         """Delete a stored response."""
         response_id = call.path.removeprefix(_BY_ID)
-        if not self._store.delete(tenant_of_caller(), response_id):
+        if not await self._store.delete(tenant_of_caller(), response_id):
             raise _not_found(call)
         yield FullResponse(200, [JSON], [json.dumps({"id": response_id, "object": "response", "deleted": True}).encode()])
+
+    def _reserve(self, held: ExitStack, stored_bytes: int) -> None:
+        held.enter_context(self._memory.holding(STORED_COPIES * stored_bytes))
 
     async def _run(self, call: HttpCall, turn: ResponsesTurn) -> Reply:
         """Forward a Responses API request to the model server. If the server cannot take it, retry the request as a chat completion.

@@ -13,14 +13,15 @@ from msgspec import Raw
 from roost.cluster.errors import InvalidField
 from roost.gateway.forwarding.summary import summarize_json
 from roost.gateway.http.errors import ApiError, failed_response_events
-from roost.gateway.translation.responses_store import ResponseStore, StoredResponse
+from roost.gateway.peers.response_store import CONVERSATION, ITEM, ResponseStore, StoredResponse
+from roost.gateway.peers.responses import Reserve, SharedResponses
 from roost.relay.json_fields import Fields, is_set, join_object, raw, repaired, split_object, value_of
 from roost.relay.routes import RESPONSES
 from roost.relay.sse import split_events, write_event
 
 MAX_EXPANDED_BYTES: Final = 32 * 1024 * 1024  # that references may add to one request
 MAX_JSON_VALUES: Final = 500_000  # a parsed value takes up to 30 times its bytes
-NOT_STORED: Final = "it is unknown, expired, was created with store=false, or is held by another gateway process"
+NOT_STORED: Final = "it is unknown, expired, was created with store=false, or was lost with its gateway"
 # A model server would keep this state for all tenants together, and the next request may reach another server.
 _SERVER_STATE: Final = ("background", "conversation", "prompt")
 _FINAL_EVENTS: Final = ("response.completed", "response.incomplete")
@@ -102,7 +103,7 @@ class ResponsesTurn:
         return write_event({**data, "response": {**response, "previous_response_id": self.previous_id}}, str(data.get("type", "")))
 
 
-def start_turn(body: bytes, store: ResponseStore, tenant: str) -> ResponsesTurn:
+async def start_turn(body: bytes, store: SharedResponses, tenant: str, reserve: Reserve) -> ResponsesTurn:
     """Replace `previous_response_id` and item references in a request body with the stored content. Raises InvalidField, ApiError."""
     summary = summarize_json(RESPONSES, body)
     _check_value_count(summary.body)
@@ -115,14 +116,15 @@ def start_turn(body: bytes, store: ResponseStore, tenant: str) -> ResponsesTurn:
             raise InvalidField(name, f"must be {expected}")
     previous_id = value_of(fields, "previous_response_id", str)
     items = _input_items(fields)
-    added_bytes = _resolve_references(items, store, tenant)
+    added_bytes = await _resolve_references(items, store, tenant, reserve)
     if previous_id is not None:
-        previous = store.get(tenant, previous_id)
+        conversations = await store.read(tenant, CONVERSATION, [previous_id], reserve)
+        previous = conversations.get(previous_id)
         if previous is None:
             message = f"response {previous_id[:100]!r} was not found: {NOT_STORED}; send the whole conversation as input"
             raise ApiError(400, "invalid_request_error", "previous_response_not_found", message, "previous_response_id")
-        added_bytes += len(previous.conversation)
-        items = [previous.conversation, *items] if previous.conversation else items
+        added_bytes += len(previous)
+        items = [previous, *items] if previous else items
         del fields["previous_response_id"]
     if added_bytes > MAX_EXPANDED_BYTES:
         raise InvalidField("input", f"refers to more than {MAX_EXPANDED_BYTES} bytes of stored context; start a shorter conversation")
@@ -130,7 +132,7 @@ def start_turn(body: bytes, store: ResponseStore, tenant: str) -> ResponsesTurn:
     if added_bytes or previous_id is not None:
         body = join_object({**fields, "input": Raw(b"[%s]" % b",".join(items))})
         _check_value_count(body)
-    return ResponsesTurn(store, tenant, summary.model, body, items, previous_id, value_of(fields, "store", bool) is not False)
+    return ResponsesTurn(store.local, tenant, summary.model, body, items, previous_id, value_of(fields, "store", bool) is not False)
 
 
 def _check_value_count(body: bytes) -> None:
@@ -155,17 +157,18 @@ def _input_items(fields: Fields) -> list[bytes | Raw]:
     return [*items]
 
 
-def _resolve_references(items: list[bytes | Raw], store: ResponseStore, tenant: str) -> int:
+async def _resolve_references(items: list[bytes | Raw], store: SharedResponses, tenant: str, reserve: Reserve) -> int:
     """Replace each reference in `items` with the stored output item that it names, and return the total size of the inserted items."""
-    added_bytes = 0
+    references: dict[int, str] = {}
     for index, head in enumerate(map(_head, items)):
         if head.type == "item_reference" or (head.id and head.type is None and head.role is None):
-            stored = store.item(tenant, head.id or "")
-            if stored is None:
-                raise InvalidField(f"input[{index}].id", f"names an item that was not found: {NOT_STORED}; send the item itself")
-            items[index] = stored
-            added_bytes += len(stored)
-    return added_bytes
+            references[index] = head.id or ""
+    stored = await store.read(tenant, ITEM, list(references.values()), reserve)
+    for index, item_id in references.items():
+        if item_id not in stored:
+            raise InvalidField(f"input[{index}].id", f"names an item that was not found: {NOT_STORED}; send the item itself")
+        items[index] = stored[item_id]
+    return sum(len(stored[item_id]) for item_id in references.values())
 
 
 def _head(item: bytes | Raw) -> _ItemHead:

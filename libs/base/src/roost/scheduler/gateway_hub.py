@@ -1,0 +1,135 @@
+"""Relay calls between gateways, and count their requests against the tenants' limits.
+
+All state belongs to the gateways' streams. A gateway that dies frees its slots, and gateways report theirs again to a new coordinator.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import AsyncIterable, Callable
+from dataclasses import dataclass, field
+from typing import Final
+
+from roost.cluster.errors import InvalidField, NoCapacity, TenantLimit
+from roost.service.auth.tenants import TenantUsage
+from roost.service.errors import to_refusal
+from roost.service.rpc.incoming import Incoming
+from roost.service.rpc.interceptors import Context
+from roost.service.rpc.outbox import StreamOutbox
+from roost.service.rpc.server import ServiceBinding
+from roost.service.rpc.streams import PeerGone, StopSignal, open_writer, stream_tasks
+from roost.v1 import gateway_hub_pb2_grpc, scheduler_pb2
+from roost.v1.gateway_hub_pb2 import GatewayRoster, LinkRequest, LinkResponse, TenantClaim
+
+MAX_GATEWAYS: Final = 256
+MAX_SLOTS: Final = 100_000  # of one gateway: the highest --max-requests
+MAX_NAME_LENGTH: Final = 1024
+SHARED_SIDECARS: Final = 2  # all gateways link to this many, so that one may restart
+HEARTBEAT_S: Final = 1.0
+MAX_MISSED_HEARTBEATS: Final = 10
+
+
+@dataclass(slots=True)
+class _LinkedGateway:
+    name: str
+    outbox: StreamOutbox[LinkResponse] = field(default_factory=StreamOutbox)
+    slots: dict[int, tuple[str, bool]] = field(default_factory=dict)  # each one's tenant, and whether it is background work
+    missed_heartbeats: int = 0
+
+
+class GatewayHub(gateway_hub_pb2_grpc.GatewayHubServicer):
+    """Serves gateways' links. `sidecars` lists the first SHARED_SIDECARS by name. Only a coordinator has `usage`."""
+
+    def __init__(self, stop: StopSignal, sidecars: Callable[[], scheduler_pb2.Sidecars], usage: TenantUsage | None = None) -> None:
+        self._stop = stop
+        self._sidecars = sidecars
+        self._epoch = 0 if usage is None else time.time_ns()
+        self._usage = usage or TenantUsage(time.monotonic)
+        self._gateways: dict[str, _LinkedGateway] = {}
+
+    @property
+    def binding(self) -> ServiceBinding:
+        return ServiceBinding("roost.v1.GatewayHub", lambda server: gateway_hub_pb2_grpc.add_GatewayHubServicer_to_server(self, server))
+
+    async def Link(self, request_iterator: AsyncIterable[LinkRequest], context: Context) -> None:  # type: ignore[override]  # noqa: N802
+        messages = Incoming(request_iterator, lambda each: each)
+        first = await anext(messages, LinkRequest())
+        gateway = self._join(first.hello)
+        try:
+            async with stream_tasks() as tasks:
+                write = await open_writer(context)
+                tasks.create_task(gateway.outbox.send_all(write))
+                tasks.create_task(self._send_heartbeats(gateway))
+                tasks.create_task(self._stop.raise_when_set())
+                await messages.each(lambda message: self._handle(gateway, message))
+                raise PeerGone
+        finally:
+            self._leave(gateway)
+
+    def _join(self, name: str) -> _LinkedGateway:
+        if not 0 < len(name) <= MAX_NAME_LENGTH or name in self._gateways:
+            raise InvalidField("hello", "must come first, with an id that no linked gateway has")
+        if len(self._gateways) >= MAX_GATEWAYS:
+            raise NoCapacity(f"{MAX_GATEWAYS} gateways are linked already", HEARTBEAT_S)
+        self._gateways[name] = _LinkedGateway(name)
+        self._announce()
+        return self._gateways[name]
+
+    def _leave(self, gateway: _LinkedGateway) -> None:
+        del self._gateways[gateway.name]
+        for slot in list(gateway.slots):
+            self._release(gateway, slot)
+        if not self._stop.is_set:  # otherwise the hub leaves, not the gateway
+            self._announce()
+
+    def _announce(self) -> None:
+        roster = self._roster()
+        for gateway in self._gateways.values():
+            gateway.outbox.offer(roster)
+
+    def _roster(self) -> LinkResponse:
+        roster = GatewayRoster(gateways=list(self._gateways), coordinator_epoch=self._epoch, sidecars=self._sidecars())
+        return LinkResponse(roster=roster)
+
+    async def _send_heartbeats(self, gateway: _LinkedGateway) -> None:
+        while gateway.missed_heartbeats < MAX_MISSED_HEARTBEATS:
+            await asyncio.sleep(HEARTBEAT_S)
+            gateway.missed_heartbeats += 1
+            gateway.outbox.offer(self._roster())
+        raise PeerGone
+
+    def _handle(self, gateway: _LinkedGateway, message: LinkRequest) -> None:
+        gateway.missed_heartbeats = 0
+        kind = message.WhichOneof("kind")
+        peer = self._gateways.get(message.peer)
+        if kind == "query" and peer is not None:
+            peer.outbox.offer(LinkResponse(call=message.call, peer=gateway.name, query=message.query))
+        elif kind == "reply" and peer is not None:
+            peer.outbox.offer(LinkResponse(call=message.call, peer=gateway.name, reply=message.reply))
+        elif kind == "claim":
+            refusal = self._claim(gateway, message.claim)
+            gateway.outbox.offer(LinkResponse(call=message.call, refusal=refusal))
+        elif kind == "release":
+            self._release(gateway, message.release)
+            gateway.outbox.offer(LinkResponse(call=message.call))
+
+    def _claim(self, gateway: _LinkedGateway, claim: TenantClaim) -> scheduler_pb2.Refusal | None:
+        if len(gateway.slots) >= MAX_SLOTS or claim.slot in gateway.slots:
+            raise InvalidField("slot", f"must be new, and one of at most {MAX_SLOTS}")
+        if len(claim.tenant) > MAX_NAME_LENGTH:
+            raise InvalidField("tenant", f"must have at most {MAX_NAME_LENGTH} characters")
+        try:
+            self._usage.check_running(claim.tenant, claim.at_once, is_background=claim.is_background)
+            self._usage.take_rate(claim.tenant, claim.requests_per_s, is_background=claim.is_background)
+        except TenantLimit as limit:
+            return to_refusal(limit)
+        if claim.slot:
+            gateway.slots[claim.slot] = claim.tenant, claim.is_background
+            self._usage.add_running(claim.tenant, 1, is_background=claim.is_background)
+        return None
+
+    def _release(self, gateway: _LinkedGateway, slot: int) -> None:
+        if slot in gateway.slots:
+            tenant, is_background = gateway.slots.pop(slot)
+            self._usage.add_running(tenant, -1, is_background=is_background)

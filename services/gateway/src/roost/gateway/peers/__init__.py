@@ -1,0 +1,1 @@
+"""What a gateway shares with the others: stored responses, and the use of tenants' limits."""

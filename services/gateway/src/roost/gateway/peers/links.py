@@ -1,0 +1,220 @@
+"""Keep a stream to each hub: the coordinators and sidecars that relay calls between gateways.
+
+A gateway dials only the schedulers of --cluster and the sidecars that they name, with the credentials of its other calls to them.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import itertools
+import random
+import time
+import uuid
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from typing import Final
+
+import grpc
+
+from roost.service.peer_network import is_on_peer_network
+from roost.service.process.startup import CannotStart
+from roost.service.rpc.channels import open_channel
+from roost.service.rpc.outbox import StreamOutbox
+from roost.service.rpc.streams import PeerGone, Write
+from roost.service.telemetry.logs import get_logger
+from roost.service.tls import TlsFiles
+from roost.v1.gateway_hub_pb2 import GatewayRoster, LinkRequest, LinkResponse, PeerQuery, PeerReply
+from roost.v1.gateway_hub_pb2_grpc import GatewayHubStub
+
+RETRY_S: Final = 0.5
+REFUSED_RETRY_S: Final = 30.0  # for a hub that lacks the call, or denies it
+SILENCE_S: Final = 10.0  # a hub sends a roster every second
+REJOIN_S: Final = 5.0  # every running gateway has linked to a new hub by then
+QUERY_TIMEOUT_S: Final = 5.0
+_DENIALS: Final = (grpc.StatusCode.PERMISSION_DENIED, grpc.StatusCode.UNAUTHENTICATED)
+
+Answer = Callable[[str, PeerQuery], Awaitable[PeerReply]]  # takes the calling gateway's id
+
+
+class HubLink:
+    """One stream to a hub. It `is_stalled` from a call's timeout until the hub's next message."""
+
+    def __init__(self, numbers: itertools.count[int]) -> None:
+        self.outbox = StreamOutbox[LinkRequest]()
+        self.roster = GatewayRoster()
+        self.opened_at = time.monotonic()
+        self.is_stalled = False
+        self._numbers = numbers
+        self._is_closed = False
+        self._calls: dict[int, asyncio.Future[LinkResponse | None]] = {}
+
+    async def call(self, request: LinkRequest, timeout_s: float) -> LinkResponse | None:
+        """Send a request and return its reply, or None if none comes."""
+        if self._is_closed:
+            return None
+        request.call = next(self._numbers)
+        reply: asyncio.Future[LinkResponse | None] = asyncio.get_running_loop().create_future()
+        self._calls[request.call] = reply
+        self.outbox.put(request)
+        try:
+            async with asyncio.timeout(timeout_s):
+                return await reply
+        except TimeoutError:
+            if not request.peer:  # another gateway's silence says nothing about the hub
+                self.is_stalled = True
+            return None
+        finally:
+            del self._calls[request.call]
+
+    def resolve(self, call: int, response: LinkResponse | None) -> None:
+        reply = self._calls.get(call)
+        if reply is not None and not reply.done():
+            reply.set_result(response)
+
+    def close(self) -> None:
+        self._is_closed = True
+        for call in self._calls:
+            self.resolve(call, None)
+
+    async def send_all(self, write: Write[LinkRequest]) -> None:
+        with contextlib.suppress(asyncio.InvalidStateError, grpc.aio.AioRpcError):  # the reader gets the call's status
+            await self.outbox.send_all(write)
+
+
+class HubLinks:
+    """This gateway's links, and the other gateways that they reach. There are none outside `running`."""
+
+    def __init__(self, schedulers: Sequence[str] = (), tls: TlsFiles | None = None) -> None:
+        self._name = uuid.uuid4().hex
+        self._tls = tls
+        self._numbers = itertools.count(1)
+        self._named_sidecars: dict[str, Sequence[str]] = dict.fromkeys(schedulers, ())  # by scheduler; they outlast its outage
+        self._links: dict[str, HubLink] = {}
+        self._tried: set[str] = set()
+        self._cut_off: set[str] = set()  # gateways whose hub was lost
+        self._changed = asyncio.Event()
+
+    @property
+    def peers(self) -> set[str]:
+        """The ids of the other gateways that can be called now."""
+        names = {name for link in self._links.values() for name in link.roster.gateways}
+        return names - {self._name}
+
+    @property
+    def coordinator(self) -> HubLink | None:
+        """The link to the oldest coordinator. Gateways agree on it without an election, and it changes only when that one stops."""
+        links = [link for link in self._links.values() if link.roster.coordinator_epoch]
+        return min(links, key=lambda link: link.roster.coordinator_epoch, default=None)
+
+    @property
+    def reaches_all(self) -> bool:
+        """Whether `peers` is complete, as far as this gateway knows."""
+        return not self._cut_off and self._hubs() <= self._tried
+
+    async def changed(self) -> None:
+        """Wait until a roster arrives, or a link fails."""
+        await self._changed.wait()
+
+    async def call(self, peer: str, query: PeerQuery) -> PeerReply | None:
+        """Call another gateway, through a second hub if the first fails. Return None if it does not reply."""
+        links = [link for link in self._links.values() if peer in link.roster.gateways]
+        for link in links[:2]:
+            response = await link.call(LinkRequest(peer=peer, query=query), QUERY_TIMEOUT_S)
+            if response is not None:
+                return response.reply
+        return None
+
+    @contextlib.asynccontextmanager
+    async def running(self, answer: Answer, on_change: Callable[[], None]) -> AsyncIterator[None]:
+        """Keep the links open for the duration of the block. `on_change` is called when `coordinator` may have changed."""
+        task = asyncio.create_task(self._run(answer, on_change))
+        try:
+            yield
+        finally:
+            task.cancel()
+            await asyncio.wait([task])
+
+    def _hubs(self) -> set[str]:
+        return set(self._named_sidecars).union(*self._named_sidecars.values())
+
+    async def _run(self, answer: Answer, on_change: Callable[[], None]) -> None:
+        linking: dict[str, asyncio.Task[None]] = {}
+        async with asyncio.TaskGroup() as tasks:
+            while True:
+                hubs = self._hubs()
+                self._tried &= hubs
+                for address in hubs - linking.keys():
+                    linking[address] = tasks.create_task(self._keep_linked(address, answer))
+                for address in linking.keys() - hubs:
+                    linking.pop(address).cancel()
+                on_change()
+                await self.changed()
+
+    async def _keep_linked(self, address: str, answer: Answer) -> None:
+        retry_s = RETRY_S
+        while True:
+            link = HubLink(self._numbers)
+            try:
+                await self._serve(address, link, answer)
+            except* (PeerGone, TimeoutError, CannotStart):
+                retry_s = RETRY_S
+            except* Exception as errors:  # noqa: BLE001 - a bug must cost only this stream
+                retry_s = _report_failure(address, errors.exceptions[0], was_refused=retry_s == REFUSED_RETRY_S)
+            finally:
+                link.close()
+                self._links.pop(address, None)
+                self._cut_off.update(link.roster.gateways)
+                self._note_change(address)
+            if (task := asyncio.current_task()) is not None and task.cancelling():  # a call that fails meanwhile hides that
+                raise asyncio.CancelledError
+            await asyncio.sleep(retry_s * random.uniform(0.5, 1.5))  # noqa: S311 - spreads reconnects
+
+    async def _serve(self, address: str, link: HubLink, answer: Answer) -> None:
+        async def reply_to(message: LinkResponse) -> None:
+            reply = await answer(message.peer, message.query)
+            link.outbox.offer(LinkRequest(call=message.call, peer=message.peer, reply=reply))
+
+        link.outbox.put(LinkRequest(hello=self._name))
+        async with open_channel(address, tls=self._tls, has_retries=False) as channel, asyncio.TaskGroup() as tasks:
+            call = GatewayHubStub(channel).Link()
+            tasks.create_task(link.send_all(call.write))
+            while True:
+                async with asyncio.timeout(SILENCE_S):
+                    message = await call.read()
+                if not isinstance(message, LinkResponse):
+                    raise PeerGone
+                link.is_stalled = False
+                if message.HasField("roster"):
+                    self._take_roster(address, link, message.roster)
+                elif message.HasField("query"):
+                    tasks.create_task(reply_to(message))
+                else:
+                    link.resolve(message.call, message)
+
+    def _take_roster(self, address: str, link: HubLink, roster: GatewayRoster) -> None:
+        link.outbox.offer(LinkRequest())
+        link.roster = roster
+        self._links[address] = link
+        sidecars = roster.sidecars.peer_addresses if is_on_peer_network() else roster.sidecars.addresses
+        if sidecars and address in self._named_sidecars:
+            self._named_sidecars[address] = tuple(sidecars)
+        if time.monotonic() - link.opened_at > REJOIN_S:
+            self._cut_off.clear()
+        self._note_change(address)
+
+    def _note_change(self, address: str) -> None:
+        self._tried.add(address)
+        self._cut_off -= {self._name, *self.peers}
+        self._changed.set()
+        self._changed.clear()
+
+
+def _report_failure(address: str, error: Exception, *, was_refused: bool) -> float:
+    """Log a link's failure unless it is an outage or an older hub. Return the seconds until the next attempt."""
+    if not isinstance(error, grpc.aio.AioRpcError):
+        get_logger().error("gateway_link_broke", hub=address, exc_info=error)
+        return RETRY_S
+    if error.code() in _DENIALS and not was_refused:
+        why = f"{error.details()}; without the gateway role, this gateway shares no stored responses or tenant limits"
+        get_logger().warning("gateway_link_denied", hub=address, why=why)
+    return REFUSED_RETRY_S if error.code() in (*_DENIALS, grpc.StatusCode.UNIMPLEMENTED) else RETRY_S

@@ -1,0 +1,186 @@
+"""Gateways share stored responses and tenants' limits through real coordinators and sidecars. A stand-in cluster runs the requests."""
+
+import asyncio
+import time
+from contextlib import AsyncExitStack, asynccontextmanager
+
+import httpx
+import pytest
+from client_peers import WorkerScript
+from gateways import gateway_for
+from hang_timeout import HANG_TIMEOUT_S
+
+from roost.cluster.errors import TenantLimit
+from roost.coordinator.app import coordinator
+from roost.coordinator.settings import CoordinatorSettings
+from roost.gateway.peers import links, tenant_limits
+from roost.gateway.peers.response_store import BODY, CONVERSATION, ITEM, ResponseStore, ResponseStoreLimits, StoredResponse
+from roost.gateway.peers.responses import HolderUnreachable, SharedResponses
+from roost.gossip.app import sidecar
+from roost.gossip.settings import GossipSettings
+from roost.service.auth.roles import Role
+from roost.service.auth.tenants import Tenants
+from roost.service.auth.tokens import line_for, new_token
+from roost.service.tls import TlsFiles
+
+STORED = StoredResponse(b"body", b"conversation", {"i": b"item"})
+
+
+@pytest.fixture(autouse=True)
+def patient_calls(monkeypatch):
+    monkeypatch.setattr(links, "RETRY_S", 0.05)
+    monkeypatch.setattr(links, "QUERY_TIMEOUT_S", HANG_TIMEOUT_S)
+    monkeypatch.setattr(links, "SILENCE_S", HANG_TIMEOUT_S)
+    monkeypatch.setattr(tenant_limits, "CLAIM_TIMEOUT_S", HANG_TIMEOUT_S)
+
+
+def hub(port=0, **settings):
+    return coordinator(CoordinatorSettings(port=port, metrics_port=0, **settings))
+
+
+async def until(condition):
+    async with asyncio.timeout(HANG_TIMEOUT_S):
+        while not condition():  # noqa: ASYNC110
+            await asyncio.sleep(0.01)
+
+
+class Peer:
+    """The sharing parts of a gateway."""
+
+    def __init__(self, *ports, tls=None, **limits):
+        tenants = Tenants(None)
+        tenants.distribute({"shop": limits})
+        self.links = links.HubLinks([f"127.0.0.1:{port}" for port in ports], tls)
+        self.limits = tenant_limits.SharedLimits(tenants, self.links)
+        self.responses = SharedResponses(ResponseStore(ResponseStoreLimits(), time.monotonic), self.links, 0.0)
+
+    def running(self):
+        return self.links.running(self.responses.answer, self.limits.follow_coordinator)
+
+    async def read(self, tenant, part, name):
+        return (await self.responses.read(tenant, part, [name], lambda _: None)).get(name)
+
+    async def admits(self, tenant="shop"):
+        try:
+            async with self.limits.serving(tenant, is_background=False):
+                return True
+        except TenantLimit:
+            return False
+
+
+@asynccontextmanager
+async def linked(a, b):
+    async with a.running(), b.running():
+        await until(lambda: all(each.links.peers and each.links.reaches_all for each in (a, b)))
+        yield a, b
+
+
+@asynccontextmanager
+async def gateway_client(cluster, hub_port, **settings):
+    async with (
+        gateway_for(f"roost://{cluster.scheduler.address}/127.0.0.1:{hub_port}", patience_s=HANG_TIMEOUT_S, **settings) as running,
+        httpx.AsyncClient(base_url=f"http://127.0.0.1:{running.http_port}/v1", timeout=HANG_TIMEOUT_S, trust_env=False) as http,
+    ):
+        assert (await http.get("/responses/unknown")).status_code == 404  # waits for the link
+        yield http
+
+
+def respond(http, text, **fields):
+    return http.post("/responses", json={"model": "tiny", "input": text, **fields})
+
+
+async def test_a_long_conversation_continues_at_any_gateway_and_outlasts_its_own(cluster):
+    worker = await cluster.add_worker("a", WorkerScript(tokens=("Hi",)))
+    long = " ".join(map(str, range(400_000)))  # more than one message to a hub may hold
+    async with hub() as running, gateway_client(cluster, running.port) as staying:
+        async with gateway_client(cluster, running.port) as leaving:
+            first = (await respond(staying, long)).json()
+            assert (await leaving.get(f"/responses/{first['id']}")).json() == first
+            reference = {"type": "item_reference", "id": first["output"][0]["id"]}
+            question = {"role": "user", "content": "2"}
+            second = (await respond(leaving, [question, reference], previous_response_id=first["id"])).json()
+            assert (await leaving.delete(f"/responses/{first['id']}")).status_code == 200
+        assert (await staying.get(f"/responses/{first['id']}")).status_code == 404
+        await respond(staying, "3", previous_response_id=second["id"])
+    assert [message.content for message in worker.requests[-1].messages] == [long, "Hi", "2", "Hi", "Hi", "3"]
+
+
+async def test_stored_context_counts_as_request_memory(cluster):
+    await cluster.add_worker("a", WorkerScript(), WorkerScript(hangs_after=1))
+    async with hub() as running, gateway_client(cluster, running.port, request_memory=1_000_000) as http:
+        previous = (await respond(http, "x" * 150_000)).json()["id"]
+        body = {"model": "tiny", "input": "2", "previous_response_id": previous, "stream": True}
+        async with http.stream("POST", "/responses", json=body) as held, http.stream("POST", "/responses", json=body) as rejected:
+            assert (held.status_code, rejected.status_code) == (200, 429)
+
+
+@pytest.mark.parametrize("front", ["native", "grpc"])
+async def test_only_its_tenant_finds_a_response_and_only_through_a_gateway(tmp_path, server_tls, front):
+    tokens = {role: new_token() for role in (Role.GATEWAY, Role.CLIENT)}
+    files = {role.value: token for role, token in tokens.items()}
+    files["tokens"] = "\n".join(line_for(token, role, role.value) for role, token in tokens.items())
+    for name, text in files.items():
+        (tmp_path / name).touch(0o600)
+        (tmp_path / name).write_text(text)
+    as_gateway, as_client = (TlsFiles(None, None, authority=tmp_path / "authority.pem", token=tmp_path / role.value) for role in tokens)
+    async with (
+        hub(tokens=tmp_path / "tokens", front=front, **server_tls) as running,
+        linked(Peer(running.port, tls=as_gateway), Peer(running.port, tls=as_gateway)) as (a, b),
+    ):
+        a.responses.local.put("shop", "r", STORED)
+        assert not await b.responses.delete("other", "r")
+        for part, name in ((BODY, "r"), (CONVERSATION, "r"), (ITEM, "i")):
+            assert await b.read("shop", part, name) == part.encode()
+            assert await b.read("other", part, name) is None
+        client = Peer(running.port, tls=as_client)
+        async with client.running():
+            await until(lambda: client.links.reaches_all)
+            assert await client.read("shop", BODY, "r") is None
+
+
+async def test_gateways_of_different_sidecars_meet():
+    ports = {"port": 0, "grpc_port": 0, "metrics_port": 0}
+    async with (
+        sidecar(GossipSettings(node_id="a", **ports)) as first,
+        sidecar(GossipSettings(node_id="b", seeds=f"127.0.0.1:{first.port}", **ports)) as second,
+        linked(Peer(first.grpc_port), Peer(second.grpc_port)) as (a, b),
+    ):
+        a.responses.local.put("", "r", STORED)
+        assert await b.read("", BODY, "r") == STORED.body
+
+
+async def test_a_rate_holds_for_all_gateways():
+    async with hub() as running, linked(*(Peer(running.port, requests_per_s=0.001) for _ in "ab")) as (a, b):
+        assert [await a.admits(), await b.admits(), await b.admits("other")] == [True, False, True]
+
+
+async def test_a_lost_gateway_frees_its_slots():
+    async with hub() as running, AsyncExitStack() as stack:
+        a, b = Peer(running.port, at_once=1), Peer(running.port, at_once=1)
+        await stack.enter_async_context(b.running())
+        async with a.running():
+            await until(lambda: a.links.peers and b.links.peers)
+            await stack.enter_async_context(a.limits.serving("shop", is_background=False))
+            assert not await b.admits()
+        await until(lambda: not b.links.peers)
+        assert await b.admits()
+
+
+async def test_the_next_coordinator_counts_what_runs_and_without_any_each_gateway_does():
+    async with AsyncExitStack() as older, AsyncExitStack() as newer:
+        ports = [(await stack.enter_async_context(hub())).port for stack in (older, newer)]
+        async with linked(Peer(*ports, at_once=1), Peer(*reversed(ports), at_once=1)) as (a, b):
+            a.responses.local.put("shop", "r", STORED)
+            assert [await a.admits(), await b.admits()] == [True, True]
+            async with a.limits.serving("shop", is_background=False):
+                assert not await b.admits()
+                before = a.links.coordinator, b.links.coordinator
+                await older.aclose()
+                await until(lambda: a.links.coordinator not in before and b.links.coordinator not in before)
+                assert await b.read("shop", BODY, "r")  # its reply follows the slot on the same stream
+                assert not await b.admits()
+                await newer.aclose()
+                await until(lambda: not b.links.peers)
+                assert [await a.admits(), await b.admits()] == [False, True]
+                with pytest.raises(HolderUnreachable):
+                    await b.read("shop", BODY, "r")
