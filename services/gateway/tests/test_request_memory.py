@@ -16,6 +16,7 @@ from hang_timeout import HANG_TIMEOUT_S
 
 from roost.client import Token
 from roost.cluster.errors import InvalidField
+from roost.gateway import settings
 from roost.gateway.builtin.request import BuiltinRequest
 from roost.gateway.requests.request import ServedRequest
 from roost.service.rpc.channels import open_channel
@@ -91,3 +92,11 @@ async def test_a_rejected_grpc_prompt_is_freed_with_its_rejection(cluster: Stand
             assert [event async for event in call]
         await asyncio.sleep(0)
         assert prompts_held() <= 1  # the caller's own
+
+
+@pytest.mark.parametrize(
+    ("machine_mb", "given", "expected_mb"), [(400, None, 256), (3000, None, 1500), (64_000, None, 2500), (64_000, "256MB", 256)]
+)
+def test_the_default_request_memory_follows_the_machine(monkeypatch, machine_mb, given, expected_mb):
+    monkeypatch.setattr(settings, "machine_memory_bytes", lambda: machine_mb * 10**6)
+    assert settings.GatewaySettings(request_memory=given).request_memory_bytes == expected_mb * 10**6

@@ -96,7 +96,7 @@ async def gateway(  # noqa: PLR0915 - it only connects the parts
         settings.max_requests,
         settings.patience_s,
         settings.timeout_s,
-        settings.request_memory,
+        settings.request_memory_bytes,
         settings.background_wait_s,
     )
     cluster_access = ClusterAccess(settings)

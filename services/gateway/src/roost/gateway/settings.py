@@ -15,6 +15,7 @@ from roost.cluster.sizes import MAX_SIZE_BYTES, parse_size
 from roost.flow.config import BACKGROUND_WAIT_S
 from roost.relay.messages import MAX_BODY_BYTES
 from roost.service.auth.guard import AccessConfig
+from roost.service.process.memory_limit import machine_memory_bytes
 from roost.service.rpc.listeners import DEFAULT_FRONT, Front
 from roost.service.settings import ServiceSettings
 from roost.service.telemetry.exposition import MetricsEndpoint
@@ -23,6 +24,10 @@ from roost.service.tls import TlsFiles
 MAX_GATEWAYS_PER_HOST: Final = 10  # gateways that can share one machine's ports, each with its own metrics port
 # Two 10-minute responses: one whose headers were sent before the shutdown cannot ask its client to reconnect, so another may follow it.
 DEFAULT_DRAIN_TIMEOUT_S: Final = 1200.0
+# The default request memory is a share of the machine's or container's, within bounds.
+REQUEST_MEMORY_SHARE: Final = 0.5
+MIN_REQUEST_MEMORY: Final = 256_000_000
+MAX_REQUEST_MEMORY: Final = 2_500_000_000  # 1,000 requests of 100,000 tokens, in any API
 
 
 class GatewaySettings(ServiceSettings):
@@ -71,11 +76,12 @@ class GatewaySettings(ServiceSettings):
         max_length=4096,
         description="comma-separated request headers to forward to model servers, beside those of the protocols; never credentials",
     )
-    request_memory: int = Field(
-        default=256_000_000,
+    request_memory: int | None = Field(
+        default=None,
         ge=1_000_000,
         le=MAX_SIZE_BYTES,
-        description='memory for all requests, in bytes or like "256MB"; each counts 3 times its size; further requests get 429',
+        description='memory for all requests, in bytes or like "256MB"; each counts 3 times its size; further requests get 429; '
+        "default: half of the machine's or container's memory, from 256MB to 2.5GB",
     )
     origins: str = Field(
         default="",
@@ -144,6 +150,14 @@ class GatewaySettings(ServiceSettings):
         if self.cluster_token_file is not None and self.cluster_authority is None:
             raise InvalidField("cluster_token_file", "would be sent in plain text: also set cluster_authority")
         return self
+
+    @property
+    def request_memory_bytes(self) -> int:
+        """The memory for all requests: `request_memory`, or its default on this machine."""
+        if self.request_memory is not None:
+            return self.request_memory
+        share = int(REQUEST_MEMORY_SHARE * machine_memory_bytes())
+        return min(max(share, MIN_REQUEST_MEMORY), MAX_REQUEST_MEMORY)
 
     @property
     def access(self) -> AccessConfig:
