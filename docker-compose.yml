@@ -196,6 +196,7 @@ services:
       ROOST_GATEWAY_METRICS_TOKEN_FILE: /var/lib/roost/state/metrics.token
     volumes: ["gateways:/var/lib/roost/state", *folder]
     depends_on: [coordinator]
+    mem_limit: 3g # half is for requests: over 1,000 of 100,000 tokens
     stop_grace_period: 1210s # covers the gateway's --drain-timeout; it exits as soon as its requests have finished
 
   ready: # prints the addresses

@@ -233,7 +233,7 @@ spec:
             preStop: {exec: {command: [sleep, "5"]}}
           resources:
             limits:
-              memory: 512Mi
+              memory: 3Gi
             requests:
               cpu: 500m
               memory: 256Mi
