@@ -172,6 +172,19 @@ def test_a_second_turn_is_found_before_any_speed_is_known():
     assert [cluster.send(text(number, 4000)) for number in range(12)] == homes
 
 
+def test_a_turn_that_left_a_queue_is_not_expected_on_that_worker():
+    cluster = Cluster(3)
+    for worker in cluster.workers.values():
+        worker.core.times.record_saving("m", 1000)
+    cluster.restart()
+    for number in range(10):
+        cluster.place("w0", text(number, 5000))
+        cluster.route(text(number, 5500), excluded=frozenset({"w0", "w2"}))
+        assert cluster.route(text(number, 5500), excluded=frozenset({"w0", "w1"})).cache_peer == "w0"
+        cluster.place("w2", text(number, 5500))
+        assert cluster.route(text(number, 6000)).worker_id == "w2"
+
+
 def test_another_tenants_conversation_is_not_used():
     cluster = Cluster()
     cluster.place("w1", text(1, 9000), tenant="a")

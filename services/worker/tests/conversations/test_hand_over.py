@@ -60,7 +60,7 @@ async def test_conversations_are_handed_over(tmp_path, monkeypatch, front, budge
                 metrics = ServiceMetrics("worker", CollectorRegistry()).grpc
                 await stack.enter_async_context(rpc_server(host="127.0.0.1", port=port, services=services, metrics=metrics, front=front))
         rate = CopyRate()
-        rate.record(bytes_per_s, 1.0, time.monotonic())
+        rate.record(bytes_per_s, 1.0, time.monotonic(), was_given_up=True)
         await transfer.ConversationTransfer("w", own, AsyncMock(return_value=peers), None, rate).hand_over()
         assert [len(heir.inventory()) for heir in heirs] == received
         assert (rate.bytes_per_s(time.monotonic()) > bytes_per_s) is any(received)

@@ -29,7 +29,7 @@ from roost.worker.byte_chunks import CHUNK_BYTES
 from roost.worker.conversations.files import close_later, wait_closed
 from roost.worker.conversations.matching import MAX_TEXT_BYTES, Conversation, Owner
 from roost.worker.conversations.store import UNLOAD_SAVE_S, ConversationStore, SavedConversation, copy_limit_s, save_limit_s
-from roost.worker.core.reporting.copy_rate import MIN_TIMED_BYTES, CopyRate
+from roost.worker.core.reporting.copy_rate import CopyRate
 from roost.worker.timeouts import cpu_slowdown, scaled_timeout
 
 MESSAGE_TIMEOUT_S: Final = 5.0  # for each part; a request then does its prefill instead
@@ -149,7 +149,7 @@ class ConversationTransfer:
                 written += len(piece)
         finally:
             now = time.monotonic()
-            self._rate.record(written, now - began_at, now)
+            self._rate.record(written, now - began_at, now, was_given_up=written < head.size_bytes)
         if written != head.size_bytes or checksum != head.checksum:
             raise InvalidField("part", "the KV cache is truncated or corrupt")
 
@@ -224,8 +224,7 @@ class ConversationTransfer:
                     del peers[name]
             else:
                 now = time.monotonic()
-                if saved.size_bytes >= MIN_TIMED_BYTES:  # the time includes connecting
-                    self._rate.record(saved.size_bytes, now - began_at, now)
+                self._rate.record(saved.size_bytes, now - began_at, now)
                 sent_bytes[name] += saved.size_bytes
                 return
 

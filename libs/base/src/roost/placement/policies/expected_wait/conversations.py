@@ -21,7 +21,7 @@ from dataclasses import replace
 from itertools import islice
 from typing import Final
 
-from roost.cluster.conversations import ConversationMatch, hash_tenant, mark_of
+from roost.cluster.conversations import ConversationMatch, hash_tenant, is_next_turn, mark_of
 from roost.cluster.prefix import COPY_SHARE, MIN_COPY_S, MIN_SAVED_TOKENS, SAVED_FOR_S, TOKEN_BYTES, PromptHashes
 from roost.cluster.worker_state import ModelTiming, WorkerState
 from roost.placement.cost.costs import CostModel
@@ -149,7 +149,7 @@ class Conversations:
                 continue
             if node_id in reported:
                 self._add_reported(found, sent, entry.state, request)
-            if node_id in sent.holders:
+            if node_id in sent.holders and not _has_moved_on(request, entry.state, sent, reported):
                 self._add_sent(found, sent, entry.state, request.model)
         for node_id in [each for each in found.saved if each in self._fleet.draining() and each in reported]:
             found.saved[node_id] = found.saved.pop(node_id)  # of equal copies, the one on a worker that may exit is the last choice
@@ -254,6 +254,17 @@ class Conversations:
 def with_saving(cost: Cost, cached: CachedPrompt) -> Cost:
     """Return the cost without the prefill that the cache saves."""
     return replace(cost, first_token_s=max(0.0, cost.first_token_s - cached.saved_s))
+
+
+def _has_moved_on(request: PlacementRequest, state: WorkerState, sent: PrefixMatch, reported: dict[str, ConversationMatch]) -> bool:
+    """Return whether a turn that was sent to a worker may have left before it ran there. Only the worker's own report then counts."""
+    if not state.reports_conversations or state.node_id in sent.rewound:
+        return False
+    elsewhere = [match for match in reported.values() if match.worker != state.node_id and is_next_turn(match)]
+    if state.node_id in request.excluded:
+        return bool(elsewhere)
+    tokens, visit = sent.holders[state.node_id]
+    return any(match.held.prompt_bytes >= visit.prompt_bytes and match.shared_bytes >= tokens * TOKEN_BYTES for match in elsewhere)
 
 
 def _weighted_s(cost: Cost, weight: float) -> float:

@@ -7,7 +7,7 @@ from typing import Final
 
 from roost.cluster.prefix import MIN_COPY_S
 
-MIN_TIMED_BYTES: Final = 8_000_000  # a smaller copy is mostly overhead, unless it is slow
+MIN_TIMED_BYTES: Final = 8_000_000  # a smaller copy is mostly overhead
 WEIGHT: Final = 0.5  # of the latest copy
 VALID_FOR_S: Final = 600.0  # a low rate stops all copies, so nothing else would ever correct it
 
@@ -23,8 +23,9 @@ class CopyRate:
         """Return the rate, or 0 if there was no recent copy."""
         return self._bytes_per_s if now - self._measured_at < VALID_FOR_S else 0
 
-    def record(self, size_bytes: int, elapsed_s: float, now: float) -> None:
-        if not size_bytes or elapsed_s <= 0 or (size_bytes < MIN_TIMED_BYTES and elapsed_s < MIN_COPY_S):
+    def record(self, size_bytes: int, elapsed_s: float, now: float, *, was_given_up: bool = False) -> None:
+        is_telling = size_bytes >= MIN_TIMED_BYTES or (was_given_up and elapsed_s >= MIN_COPY_S)
+        if not (is_telling and size_bytes and elapsed_s > 0):
             return
         latest = size_bytes / elapsed_s
         earlier = self.bytes_per_s(now) or latest
