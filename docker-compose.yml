@@ -197,7 +197,7 @@ services:
     volumes: ["gateways:/var/lib/roost/state", *folder]
     depends_on: [coordinator]
     mem_limit: 3g # half is for requests: over 1,000 of 100,000 tokens
-    stop_grace_period: 1210s # covers the gateway's --drain-timeout; it exits as soon as its requests have finished
+    stop_grace_period: 1210s # covers the gateway's --drain-timeout
 
   ready: # prints the addresses
     <<: *roost

@@ -381,6 +381,7 @@ class SimWorker:
         """Stop a request that has delivered no output here. A preempted one's was held back, so it starts again from its beginning."""
         job, error = failure
         if (req := self.active_requests.get(job)) is not None:
+            job.has_failed = not isinstance(error, Preempted)
             self.leave(req, is_ok=False)
             self.rejected(req, error)
 

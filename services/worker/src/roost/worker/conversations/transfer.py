@@ -200,7 +200,7 @@ class ConversationTransfer:
     async def _hand_over_one(
         self, saved: SavedConversation, peers: dict[str, state_pb2.WorkerLoadReport], sent_bytes: Counter[str]
     ) -> None:
-        """Send a conversation to the best of `peers` that takes it, if that is quicker than its prefill. Drop the peers that fail."""
+        """Send a conversation to the best of `peers` that takes it, if that is quicker than its prefill. Drop unreachable peers."""
         model = saved.conversation.owner.model
         bytes_per_s = self._rate.bytes_per_s(time.monotonic()) or math.inf
         prefill_s = saved.conversation.tokens * saved.token_s
@@ -219,8 +219,7 @@ class ConversationTransfer:
                 return
             except (grpc.aio.AioRpcError, TimeoutError) as error:
                 log.info("conversations_not_handed_over", worker=name, why=_describe(error))
-                is_rejected = isinstance(error, grpc.aio.AioRpcError) and isinstance(from_rpc_error(error), NoCapacity | InvalidField)
-                if not is_rejected:  # a peer that rejects one conversation may take the next
+                if isinstance(error, TimeoutError) or error.code() is grpc.StatusCode.UNAVAILABLE:  # any other may take the next one
                     del peers[name]
             else:
                 now = time.monotonic()
