@@ -196,7 +196,7 @@ services:
       ROOST_GATEWAY_METRICS_TOKEN_FILE: /var/lib/roost/state/metrics.token
     volumes: ["gateways:/var/lib/roost/state", *folder]
     depends_on: [coordinator]
-    mem_limit: 3g # half is for requests: over 1,000 of 100,000 tokens
+    mem_limit: 4g # half is for requests: over 1,000 of 100,000 tokens
     stop_grace_period: 1210s # covers the gateway's --drain-timeout
 
   ready: # prints the addresses

@@ -72,8 +72,8 @@ def test_invalid_arguments_are_rejected_with_the_fix(arguments: list[str], why: 
     assert why in usage_error(*arguments)
 
 
-def test_a_trace_with_prefixes_is_replayed_to_its_end_and_its_tokens_are_counted(tmp_path: Path) -> None:
-    lines = [{"timestamp": at_ms, "input_length": 1100, "output_length": 5, "hash_ids": [0, 1]} for at_ms in (0, 90_000)]
+def test_a_trace_with_prefixes_is_replayed_and_its_tokens_are_counted(tmp_path: Path) -> None:
+    lines = [{"timestamp": at_ms, "input_length": 1100, "output_length": 5, "hash_ids": [0, 1]} for at_ms in (0, 50_000, 90_000)]
     path = tmp_path / "chats.jsonl"
     path.write_text("\n".join(map(json.dumps, lines)))
     arguments = ["--trace", str(path), "--workers", "1"]
@@ -87,3 +87,11 @@ def test_clients_gives_the_number_of_agents(tmp_path: Path) -> None:
     path = tmp_path / "agents.jsonl"
     path.write_text(json.dumps({"block_size": 64, "requests": steps}))
     assert json.loads(simulate("--trace", str(path), "--clients", "3", "--json"))["requests"] == 3
+
+
+def test_a_trace_with_another_block_size_runs_without_its_prefixes(tmp_path: Path) -> None:
+    path = tmp_path / "chats.jsonl"
+    path.write_text(json.dumps({"timestamp": 0, "input_length": 64, "output_length": 5, "hash_ids": [1, 2, 3, 4]}))
+    result = CliRunner().invoke(build_app(), ["--trace", str(path), "--json"])
+    assert json.loads(result.stdout)["requests"] == 1
+    assert "hash_ids" in result.stderr

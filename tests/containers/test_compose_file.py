@@ -268,7 +268,7 @@ def test_every_service_but_the_workers_has_resource_limits(services: dict[str, S
     for name, service in services.items():
         if name.startswith("worker"):
             continue
-        assert int(service["mem_limit"]) <= 3 << 30, name
+        assert int(service["mem_limit"]) <= 4 << 30, name
         assert 0 < float(service["cpus"]) <= 1, f"{name}: Docker rejects more CPUs than the machine has"
         assert 0 < int(service["pids_limit"]) <= 256, name
         assert service["logging"]["options"]["max-size"], name

@@ -233,7 +233,7 @@ spec:
             preStop: {exec: {command: [sleep, "5"]}}
           resources:
             limits:
-              memory: 3Gi
+              memory: 4Gi
             requests:
               cpu: 500m
               memory: 256Mi

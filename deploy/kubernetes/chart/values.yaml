@@ -68,7 +68,7 @@ gateway:
   tokens: "" # Secret with the clients' tokens: key `tokens` is a file written by `roost token`, and key `prometheus` is the podMonitors' token; needs tls.enabled
   resources:
     requests: {cpu: 500m, memory: 256Mi}
-    limits: {memory: 3Gi} # half is for requests: over 1,000 of 100,000 tokens
+    limits: {memory: 4Gi} # half is for requests: over 1,000 of 100,000 tokens
   env: []
   envFrom: []
 

@@ -99,4 +99,4 @@ async def test_a_rejected_grpc_prompt_is_freed_with_its_rejection(cluster: Stand
 )
 def test_the_default_request_memory_follows_the_machine(monkeypatch, machine_mb, given, expected_mb):
     monkeypatch.setattr(settings, "machine_memory_bytes", lambda: machine_mb * 10**6)
-    assert settings.GatewaySettings(request_memory=given).request_memory_bytes == expected_mb * 10**6
+    assert settings.GatewaySettings(**{"request_memory": given} if given else {}).request_memory_bytes == expected_mb * 10**6

@@ -9,8 +9,10 @@ import pytest
 from client_peers import WorkerScript
 from gateways import gateway_for
 from hang_timeout import HANG_TIMEOUT_S
+from unique_ports import free_port
 
-from roost.cluster.errors import TenantLimit
+from roost.client import RoostClient
+from roost.cluster.errors import NoWorkers, TenantLimit
 from roost.coordinator.app import coordinator
 from roost.coordinator.settings import CoordinatorSettings
 from roost.gateway.peers import links, tenant_limits
@@ -184,3 +186,59 @@ async def test_the_next_coordinator_counts_what_runs_and_without_any_each_gatewa
                 assert [await a.admits(), await b.admits()] == [False, True]
                 with pytest.raises(HolderUnreachable):
                     await b.read("shop", BODY, "r")
+
+
+async def test_a_caller_without_a_tenant_is_counted_once(tmp_path):
+    (tmp_path / "tenants.toml").write_text("[others]\nrequests_per_s = 0.001\n")
+    async with hub(tenants=tmp_path / "tenants.toml") as running, linked(Peer(running.port), Peer(running.port)) as (a, _):
+        a.limits.tenants.distribute({"others": {"requests_per_s": 0.001}})
+        assert [await a.admits(""), await a.admits("")] == [True, False]
+        async with RoostClient(f"127.0.0.1:{running.port}") as client:
+            with pytest.raises(NoWorkers):
+                await client.schedule("m")
+
+
+async def test_a_raised_rate_applies_at_once():
+    async with hub() as running, linked(Peer(running.port, requests_per_s=1e-6), Peer(running.port, requests_per_s=100)) as (a, b):
+        assert [await a.admits(), await b.admits()] == [True, True]
+
+
+async def test_a_stopping_gateway_divides_its_responses_and_replaces_none():
+    async with hub() as running, linked(Peer(running.port), Peer(running.port)) as heirs:
+        leaving = Peer(running.port)
+        for heir in heirs:
+            heir.responses.local.put("", "0", STORED)
+        for number in range(30):
+            leaving.responses.local.put("", str(number), StoredResponse(b"other", b"%d" % number, {}))
+        async with leaving.running():
+            await until(lambda: all(len(each.links.peers) == 2 for each in (leaving, *heirs)))
+            await leaving.responses.hand_over()
+        counts = [len(list(heir.responses.local.newest_first())) for heir in heirs]
+        assert (sum(counts), min(counts) > 5) == (31, True)
+        assert [await heir.read("", BODY, "0") for heir in heirs] == [STORED.body] * 2
+
+
+async def test_a_response_that_moves_while_it_is_read_is_found_again():
+    def move(_):
+        if a.responses.local.delete("", "r"):
+            c.responses.local.put("", "r", STORED)
+
+    async with hub() as running, linked(Peer(running.port), Peer(running.port)) as (a, b), (c := Peer(running.port)).running():
+        await until(lambda: len(b.links.peers) == 2)
+        a.responses.local.put("", "r", STORED)
+        assert await b.responses.read("", BODY, ["r"], move) == {"r": STORED.body}
+
+
+async def test_a_gateway_that_has_reached_no_scheduler_does_not_say_that_a_response_is_unknown():
+    alone = Peer(free_port())
+    async with alone.running():
+        await alone.links.changed()
+        with pytest.raises(HolderUnreachable):
+            await alone.read("", BODY, "r")
+
+
+async def test_a_lone_turn_is_admitted_whatever_its_stored_context(cluster):
+    await cluster.add_worker("a", WorkerScript())
+    async with hub() as running, gateway_client(cluster, running.port, request_memory=1_000_000) as http:
+        previous = (await respond(http, "x" * 250_000)).json()["id"]
+        assert (await respond(http, "2", previous_response_id=previous)).status_code == 200

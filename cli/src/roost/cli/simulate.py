@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import math
 import sys
 from collections.abc import Iterable, Sequence
 from dataclasses import asdict, replace
@@ -93,7 +92,7 @@ def simulate(
         typer.Option(
             min=0.001,
             metavar="S",
-            help=f"Virtual seconds during which requests arrive (default: {DURATION_S:g}; longer for a trace with prefixes).",
+            help=f"Virtual seconds during which requests arrive (default: {DURATION_S:g}; {AGENTS_DURATION_S:g} for a trace of agents).",
         ),
     ] = None,
     trace: Annotated[Path | None, typer.Option(help="Replay this trace file instead of random requests.")] = None,
@@ -116,7 +115,7 @@ def simulate(
     cv: Annotated[float, typer.Option(min=0.01, help="Burstiness: CV of inter-arrival times; 1 is Poisson.")] = 1.0,
     clients: Annotated[
         int,
-        typer.Option(min=0, help=f"Number of closed-loop clients, in place of --rate, or of a trace's agents (default: {DEFAULT_AGENTS})."),
+        typer.Option(min=0, help=f"Number of closed-loop clients, in place of --rate. A trace of agents has {DEFAULT_AGENTS} by default."),
     ] = 0,
     think: Annotated[float, typer.Option(min=0.0, metavar="S", help="Mean think time of a closed-loop client, in seconds.")] = 0.0,
     service: Annotated[
@@ -128,7 +127,7 @@ def simulate(
         float, typer.Option(min=0.05, max=60.0, help="Seconds between a worker's reports when nothing changes.")
     ] = 1.0,
     speed: Annotated[float, typer.Option(min=0.0001, help="Speed-up factor for trace replay.")] = 1.0,
-    mapping: Annotated[str, typer.Option(help="Spread a single-model trace over --models: stripe or round-robin.")] = "",
+    mapping: Annotated[str, typer.Option(help="Spread a trace over --models: stripe or round-robin.")] = "",
     kill_coordinator_at: Annotated[list[float] | None, typer.Option("--kill-coordinator", help="Kill time in seconds; repeatable.")] = None,
     restart_coordinator_at: Annotated[list[float] | None, typer.Option("--restart-coordinator", help="Restart time in seconds.")] = None,
     kill_worker_at: Annotated[list[str] | None, typer.Option("--kill-worker", metavar="S:N", help="Kill worker N at S seconds.")] = None,
@@ -226,6 +225,10 @@ def _read_trace(path: Path, seed: int, *, with_blocks: bool) -> list[TraceRow] |
     try:
         return read_any_trace(path, seed=seed, with_blocks=with_blocks)
     except UnreadableTrace as error:
+        if with_blocks and error.column == "hash_ids":  # a Mooncake trace can do without them
+            rows = _read_trace(path, seed, with_blocks=False)
+            print(printable(f"roost simulate: replaying without prefixes: {error}"), file=sys.stderr)
+            return rows
         _usage_error(f"--trace: {error}")
     except (OSError, UnicodeDecodeError) as error:
         _usage_error(f"--trace: {path} cannot be read: {getattr(error, 'strerror', None) or error}")
@@ -243,17 +246,17 @@ def _plan_replay(
         names = models_of(rows)
         return _Replay(duration_s or DURATION_S, trace_asks(rows, names), names, skew_of(rows))
     if trace.requests:
-        requests = _reshaped(trace.requests, mapping, models, speed, duration_s or math.inf)
+        requests = _reshaped(trace.requests, mapping, models, speed, duration_s or DURATION_S)
         trace = replace(trace, requests=requests)
-        whole_s = max(DURATION_S, requests[-1].arrival_s)
-        return _Replay(duration_s or whole_s, trace, trace.models, skew_of(requests))
+        return _Replay(duration_s or DURATION_S, trace, trace.models, skew_of(requests))
     if mapping not in ("", "round-robin"):
         _usage_error(f"--mapping: must be round-robin for a trace of agents (got {mapping!r})")
     duration_s = duration_s or AGENTS_DURATION_S
     ramp_s = min(trace.ramp_s, duration_s / 10)  # a short run has all its agents too
     trace = replace(trace, agents=clients or DEFAULT_AGENTS, speed=speed, ramp_s=ramp_s, max_prompt_tokens=AGENT_PROMPT_TOKENS)
-    names = () if mapping else trace.models
-    return _Replay(duration_s, trace, names, skew_of(requests_in(trace.conversations)))
+    if mapping:
+        return _Replay(duration_s, trace)
+    return _Replay(duration_s, trace, trace.models, skew_of(requests_in(trace.conversations)))
 
 
 def _reshaped(recorded: Sequence[_Timed], mapping: str, models: int, speed: float, duration_s: float) -> list[_Timed]:

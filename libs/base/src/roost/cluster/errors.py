@@ -199,7 +199,8 @@ class TenantLimit(RoostError):
     reason = "TENANT_LIMIT"
 
     def __init__(self, tenant: str, most: str, limit: str, retry_after_s: float) -> None:
-        super().__init__(f"tenant {tenant} reached its limit of {most}; retry in {retry_after_s:.1f} s, or raise its {limit} setting")
+        name = tenant or "others"
+        super().__init__(f"tenant {name} reached its limit of {most}; retry in {retry_after_s:.1f} s, or raise its {limit} setting")
         self.tenant = tenant
         self.limit = limit
         self.retry_after_s = retry_after_s

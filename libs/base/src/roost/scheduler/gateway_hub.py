@@ -6,6 +6,7 @@ All state belongs to the gateways' streams. A gateway that dies frees its slots,
 from __future__ import annotations
 
 import asyncio
+import math
 import time
 from collections.abc import AsyncIterable, Callable
 from dataclasses import dataclass, field
@@ -19,6 +20,7 @@ from roost.service.rpc.interceptors import Context
 from roost.service.rpc.outbox import StreamOutbox
 from roost.service.rpc.server import ServiceBinding
 from roost.service.rpc.streams import PeerGone, StopSignal, open_writer, stream_tasks
+from roost.service.telemetry.logs import get_logger
 from roost.v1 import gateway_hub_pb2_grpc, scheduler_pb2
 from roost.v1.gateway_hub_pb2 import GatewayRoster, LinkRequest, LinkResponse, TenantClaim
 
@@ -39,13 +41,13 @@ class _LinkedGateway:
 
 
 class GatewayHub(gateway_hub_pb2_grpc.GatewayHubServicer):
-    """Serves gateways' links. `sidecars` lists the first SHARED_SIDECARS by name. Only a coordinator has `usage`."""
+    """Serves gateways' links. `sidecars` lists the first SHARED_SIDECARS by name. Only a coordinator counts requests."""
 
-    def __init__(self, stop: StopSignal, sidecars: Callable[[], scheduler_pb2.Sidecars], usage: TenantUsage | None = None) -> None:
+    def __init__(self, stop: StopSignal, sidecars: Callable[[], scheduler_pb2.Sidecars], *, is_coordinator: bool = False) -> None:
         self._stop = stop
         self._sidecars = sidecars
-        self._epoch = 0 if usage is None else time.time_ns()
-        self._usage = usage or TenantUsage(time.monotonic)
+        self._epoch = time.time_ns() if is_coordinator else 0
+        self._usage = TenantUsage(time.monotonic)  # not the scheduler's, which counts callers without a tenant again
         self._gateways: dict[str, _LinkedGateway] = {}
 
     @property
@@ -57,6 +59,7 @@ class GatewayHub(gateway_hub_pb2_grpc.GatewayHubServicer):
         first = await anext(messages, LinkRequest())
         gateway = self._join(first.hello)
         try:
+            get_logger().info("gateway_linked", peer=context.peer())
             async with stream_tasks() as tasks:
                 write = await open_writer(context)
                 tasks.create_task(gateway.outbox.send_all(write))
@@ -105,6 +108,8 @@ class GatewayHub(gateway_hub_pb2_grpc.GatewayHubServicer):
         peer = self._gateways.get(message.peer)
         if kind == "query" and peer is not None:
             peer.outbox.offer(LinkResponse(call=message.call, peer=gateway.name, query=message.query))
+        elif kind == "query":
+            gateway.outbox.offer(LinkResponse(call=message.call))
         elif kind == "reply" and peer is not None:
             peer.outbox.offer(LinkResponse(call=message.call, peer=gateway.name, reply=message.reply))
         elif kind == "claim":
@@ -119,6 +124,8 @@ class GatewayHub(gateway_hub_pb2_grpc.GatewayHubServicer):
             raise InvalidField("slot", f"must be new, and one of at most {MAX_SLOTS}")
         if len(claim.tenant) > MAX_NAME_LENGTH:
             raise InvalidField("tenant", f"must have at most {MAX_NAME_LENGTH} characters")
+        if not 0 <= claim.requests_per_s < math.inf:
+            raise InvalidField("requests_per_s", "must be a finite number, 0 or more")
         try:
             self._usage.check_running(claim.tenant, claim.at_once, is_background=claim.is_background)
             self._usage.take_rate(claim.tenant, claim.requests_per_s, is_background=claim.is_background)

@@ -244,7 +244,7 @@ def _build(  # noqa: PLR0913 - the parts of a coordinator
         ServiceBinding("roost.v1.Coordinator", lambda server: coordinator_pb2_grpc.add_CoordinatorServicer_to_server(operator, server)),
         ServiceBinding("roost.v1.Admin", lambda server: admin_pb2_grpc.add_AdminServicer_to_server(admin, server)),
         ServiceBinding("roost.v1.Records", lambda server: records_pb2_grpc.add_RecordsServicer_to_server(records, server)),
-        GatewayHub(stop, lambda: _shared_sidecars(sidecars), tenants.usage).binding,
+        GatewayHub(stop, lambda: _shared_sidecars(sidecars), is_coordinator=True).binding,
     )
     console_source = SchedulerConsoleSource(shell, "coordinator", scheduler_pb2.PLANE_CENTRAL, metrics)
     shadow_decisions = ShadowDecisions(shell, sidecars, metrics, tls=settings.tls)

@@ -55,7 +55,8 @@ class GatewaySettings(ServiceSettings):
         default=DEFAULT_TARGET,
         min_length=1,
         max_length=4096,
-        description="comma-separated HOST:PORT of coordinators or sidecars; the first that responds is used",
+        description="comma-separated HOST:PORT of coordinators or sidecars; the first that responds is kept. "
+        "With roost://COORDINATORS/SIDECARS, a coordinator is used again once it is back",
     )
     cluster_authority: Path | None = Field(
         default=None, description="PEM file of the CA of coordinator and worker certificates; turns on TLS to the cluster"
@@ -76,12 +77,12 @@ class GatewaySettings(ServiceSettings):
         max_length=4096,
         description="comma-separated request headers to forward to model servers, beside those of the protocols; never credentials",
     )
-    request_memory: int | None = Field(
-        default=None,
+    request_memory: int = Field(
+        default=MIN_REQUEST_MEMORY,
         ge=1_000_000,
         le=MAX_SIZE_BYTES,
         description='memory for all requests, in bytes or like "256MB"; each counts 3 times its size; further requests get 429; '
-        "default: half of the machine's or container's memory, from 256MB to 2.5GB",
+        "unless set, it is raised to half of the machine's or container's memory, up to 2.5GB",
     )
     origins: str = Field(
         default="",
@@ -154,7 +155,7 @@ class GatewaySettings(ServiceSettings):
     @property
     def request_memory_bytes(self) -> int:
         """The memory for all requests: `request_memory`, or its default on this machine."""
-        if self.request_memory is not None:
+        if "request_memory" in self.model_fields_set:
             return self.request_memory
         share = int(REQUEST_MEMORY_SHARE * machine_memory_bytes())
         return min(max(share, MIN_REQUEST_MEMORY), MAX_REQUEST_MEMORY)

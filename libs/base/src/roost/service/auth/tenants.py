@@ -71,12 +71,20 @@ _DEFAULT_LIMITS: Final = TenantLimits()
 _NO_TENANTS: Final[Mapping[str, TenantLimits]] = {}
 
 
+class _Debt(NamedTuple):
+    """The times until which a tenant has used up `rate`: by its other requests alone, and together with its background work."""
+
+    alone: float
+    together: float
+    rate: float
+
+
 class TenantUsage:
     """Each tenant's running requests and recent rate. Background requests are counted apart, so that they cannot shut out the others."""
 
     def __init__(self, clock: Callable[[], float]) -> None:
         self._clock = clock
-        self._paid_until: dict[str, tuple[float, float]] = {}  # for its other requests alone, and with its background work
+        self._paid_until: dict[str, _Debt] = {}
         self._running: Counter[tuple[str, bool]] = Counter()
 
     def take_rate(self, name: str, rate: float, *, is_background: bool) -> None:
@@ -84,13 +92,18 @@ class TenantUsage:
         if not rate:
             return
         now = self._clock()
-        alone, together = (max(now, until) for until in self._paid_until.get(name, (now, now)))
+        debt = self._paid_until.get(name) or _Debt(now, now, rate)
+        scale = min(1.0, debt.rate / rate)  # a raised limit applies at once
+        alone = now + scale * max(0.0, debt.alone - now)
+        together = now + scale * max(0.0, debt.together - now)
+        if scale < 1.0:
+            self._paid_until[name] = _Debt(alone, together, rate)
         early_s = (together if is_background else alone) - now - max(0.0, BURST_S - 1.0 / rate)
         if early_s > 1e-9:
             raise TenantLimit(name, f"{rate:g} requests a second", "requests_per_s", early_s)
         if len(self._paid_until) >= MAX_TENANTS:
-            self._paid_until = {each: until for each, until in self._paid_until.items() if until[1] > now}
-        self._paid_until[name] = alone if is_background else alone + 1.0 / rate, together + 1.0 / rate
+            self._paid_until = {each: until for each, until in self._paid_until.items() if until.together > now}
+        self._paid_until[name] = _Debt(alone if is_background else alone + 1.0 / rate, together + 1.0 / rate, rate)
 
     def check_running(self, name: str, at_once: int, *, is_background: bool) -> None:
         """Raise TenantLimit if the tenant runs `at_once` requests already, unless that is 0."""

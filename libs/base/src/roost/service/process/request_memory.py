@@ -19,13 +19,14 @@ class RequestMemory:
         self._limit_bytes = limit_bytes
         self.bytes = 0
 
-    def holding(self, taken_bytes: int, transient_bytes: int = 0) -> MemoryHold:
+    def holding(self, taken_bytes: int, transient_bytes: int = 0, *, own_bytes: int = 0) -> MemoryHold:
         """Return a context manager that counts a request's `taken_bytes` against the limit. Raises NoCapacity if they do not fit now.
 
         `transient_bytes` is extra memory needed only while the request arrives. It must fit too, but is not reserved.
+        `own_bytes` is what the same request holds already.
         """
         needed = taken_bytes + transient_bytes
-        if self.bytes and self.bytes + needed > self._limit_bytes:
+        if self.bytes > own_bytes and self.bytes + needed > self._limit_bytes:
             self._on_rejection()
             raise NoCapacity(
                 f"this request needs {format_size(needed)} of memory and others hold {format_size(self.bytes)} of "

@@ -12,7 +12,7 @@ from typing import Final
 from starlette.types import Receive, Scope, Send
 
 from roost.cluster.errors import RoostError
-from roost.gateway.http.call import JSON, FullResponse, Handler, HttpCall, RawHeaders, Reply, StreamStart
+from roost.gateway.http.call import BODY_COPIES, JSON, FullResponse, Handler, HttpCall, RawHeaders, Reply, StreamStart
 from roost.gateway.http.decompression import BodyTooLarge, decompressed
 from roost.gateway.http.errors import ApiError, ErrorStyle, api_error_of
 from roost.gateway.http.request_ids import header, request_id_of
@@ -23,7 +23,6 @@ from roost.gateway.translation.ollama_management import BLOBS_PATH
 from roost.service.process.request_memory import clear_tracebacks
 from roost.service.telemetry.logs import get_logger
 
-BODY_COPIES: Final = 3  # while a request runs: the body, the message to the worker, and that message's bytes
 ACCOUNTING_BYTES: Final = 65_536  # a body's memory is counted in steps of this size
 _NO_BUFFERING: Final = [(b"cache-control", b"no-cache"), (b"x-accel-buffering", b"no")]
 

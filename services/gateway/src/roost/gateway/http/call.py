@@ -14,6 +14,7 @@ RawHeaders = list[tuple[bytes, bytes]]
 
 JSON: Final = (b"content-type", b"application/json")
 EVENT_STREAM: Final = (b"content-type", b"text/event-stream; charset=utf-8")
+BODY_COPIES: Final = 3  # while a request runs: the body, the message to the worker, and that message's bytes
 
 
 @dataclass(slots=True)

@@ -42,7 +42,7 @@ class HubLink:
     def __init__(self, numbers: itertools.count[int]) -> None:
         self.outbox = StreamOutbox[LinkRequest]()
         self.roster = GatewayRoster()
-        self.opened_at = time.monotonic()
+        self.opened_at = self.heard_at = time.monotonic()
         self.is_stalled = False
         self._numbers = numbers
         self._is_closed = False
@@ -91,6 +91,7 @@ class HubLinks:
         self._named_sidecars: dict[str, Sequence[str]] = dict.fromkeys(schedulers, ())  # by scheduler; they outlast its outage
         self._links: dict[str, HubLink] = {}
         self._tried: set[str] = set()
+        self._has_reached_hub = not schedulers  # one has sent a roster, or has rejected the link
         self._cut_off: set[str] = set()  # gateways whose hub was lost
         self._changed = asyncio.Event()
 
@@ -109,7 +110,16 @@ class HubLinks:
     @property
     def reaches_all(self) -> bool:
         """Whether `peers` is complete, as far as this gateway knows."""
-        return not self._cut_off and self._hubs() <= self._tried
+        return self._has_reached_hub and not self._cut_off and self._hubs() <= self._tried
+
+    async def rejoined(self) -> bool:
+        """If all other gateways were cut off with their hub, wait briefly for one. Return False if none comes back."""
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(REJOIN_S):
+                while self._cut_off and not self.peers:
+                    await self.changed()
+                return True
+        return False
 
     async def changed(self) -> None:
         """Wait until a roster arrives, or a link fails."""
@@ -118,9 +128,10 @@ class HubLinks:
     async def call(self, peer: str, query: PeerQuery) -> PeerReply | None:
         """Call another gateway, through a second hub if the first fails. Return None if it does not reply."""
         links = [link for link in self._links.values() if peer in link.roster.gateways]
+        links.sort(key=lambda link: link.heard_at, reverse=True)  # a frozen hub goes last
         for link in links[:2]:
             response = await link.call(LinkRequest(peer=peer, query=query), QUERY_TIMEOUT_S)
-            if response is not None:
+            if response is not None and response.HasField("reply"):
                 return response.reply
         return None
 
@@ -160,6 +171,7 @@ class HubLinks:
                 retry_s = RETRY_S
             except* Exception as errors:  # noqa: BLE001 - a bug must cost only this stream
                 retry_s = _report_failure(address, errors.exceptions[0], was_refused=retry_s == REFUSED_RETRY_S)
+                self._has_reached_hub |= retry_s == REFUSED_RETRY_S
             finally:
                 link.close()
                 self._links.pop(address, None)
@@ -184,6 +196,7 @@ class HubLinks:
                 if not isinstance(message, LinkResponse):
                     raise PeerGone
                 link.is_stalled = False
+                link.heard_at = time.monotonic()
                 if message.HasField("roster"):
                     self._take_roster(address, link, message.roster)
                 elif message.HasField("query"):
@@ -194,6 +207,7 @@ class HubLinks:
     def _take_roster(self, address: str, link: HubLink, roster: GatewayRoster) -> None:
         link.outbox.offer(LinkRequest())
         link.roster = roster
+        self._has_reached_hub = True
         self._links[address] = link
         sidecars = roster.sidecars.peer_addresses if is_on_peer_network() else roster.sidecars.addresses
         if sidecars and address in self._named_sidecars:

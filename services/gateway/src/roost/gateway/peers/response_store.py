@@ -2,8 +2,7 @@
 
 Content is cut into blocks that are named by their digests. A conversation only grows, so its turns share all but their last blocks.
 
-Each tenant has its own table and limits, so no tenant can read or evict another's responses. The number of tables is bounded, because only
-the cluster's configuration can define tenants.
+Each tenant has its own table and limits, so no tenant can read or evict another's responses. Empty tables are dropped every minute.
 """
 
 from __future__ import annotations

@@ -57,7 +57,11 @@ class SharedResponses:
         for at in range(0, len(unique), IDS_PER_CALL):
             batch = unique[at : at + IDS_PER_CALL]
             locations = await self._locate(tenant, part, batch)
-            contents |= await self._contents(tenant, locations, reserve)
+            try:
+                contents |= await self._contents(tenant, locations, reserve)
+            except HolderUnreachable:  # the holder may have stopped meanwhile, and passed its responses on
+                locations = await self._locate(tenant, part, batch)
+                contents |= await self._contents(tenant, locations, reserve)
             if len(locations) < len(batch):
                 break
         return contents
@@ -73,7 +77,9 @@ class SharedResponses:
         replies = await asyncio.gather(*(self._links.call(peer, query) for peer in self._links.peers))
         if was_here or any(reply is not None and reply.is_done for reply in replies):
             return True
-        raise HolderUnreachable
+        if any(reply is None for reply in replies):
+            raise HolderUnreachable
+        return False
 
     async def answer(self, peer: str, query: PeerQuery) -> PeerReply:
         """Answer another gateway's call."""
@@ -89,8 +95,12 @@ class SharedResponses:
         return PeerReply()
 
     async def hand_over(self) -> None:
-        """Give this gateway's responses to another, newest first, for up to HAND_OVER_S."""
+        """Give this gateway's responses to the others, newest first, for up to HAND_OVER_S."""
         self._is_handing_over = True
+        if next(self.local.newest_first(), None) is None:
+            return
+        if not await self._links.rejoined():
+            get_logger().warning("stored_responses_lost", why="no coordinator or sidecar links this gateway to the others")
         responses = self.local.newest_first()
         heirs = self._links.peers
         try:
@@ -105,7 +115,8 @@ class SharedResponses:
             manifest = StoredManifest(id=response.response_id, body=response.body, conversation=response.conversation, items=response.items)
             manifest.expires_in_s = response.expires_at - self.local.clock()
             while heirs and manifest.ByteSize() <= MAX_MANIFEST_BYTES:
-                heir = min(heirs)
+                first_block = int.from_bytes(response.conversation[:DIGEST_BYTES])  # a conversation's turns stay together
+                heir = sorted(heirs)[first_block % len(heirs)]
                 reply = await self._links.call(heir, PeerQuery(tenant=tenant, adopt=manifest))
                 is_deleted = not self.local.find(tenant, BODY, [response.response_id])
                 if is_deleted or (reply is not None and reply.is_done):
@@ -113,6 +124,8 @@ class SharedResponses:
                 heirs.discard(heir)
 
     async def _adopt(self, peer: str, tenant: str, manifest: StoredManifest) -> bool:
+        if self.local.find(tenant, BODY, [manifest.id]):  # a peer never replaces a response
+            return not self._is_handing_over
         expires_at = self.local.clock() + manifest.expires_in_s
         response = ResponseDigests(manifest.id, manifest.body, manifest.conversation, dict(manifest.items), expires_at)
         with suppress(HolderUnreachable):

@@ -5,17 +5,20 @@ A coordinator admits each request of a limited tenant. While none replies, the g
 
 from __future__ import annotations
 
+import asyncio
 import itertools
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from typing import Final
 
+from roost.cluster.errors import TenantLimit
 from roost.gateway.peers.links import HubLink, HubLinks
 from roost.service.auth.tenants import Tenants
 from roost.service.errors import from_refusal
 from roost.v1.gateway_hub_pb2 import LinkRequest, TenantClaim
 
 CLAIM_TIMEOUT_S: Final = 2.0  # only the first requests wait this long for a frozen coordinator
+RELEASE_LAG_S: Final = 0.1  # a client may go on at a stream's last event, just before another gateway frees that slot
 
 
 class SharedLimits:
@@ -56,7 +59,7 @@ class SharedLimits:
         usage.add_running(tenant, 1, is_background=is_background)
         has_finished = False
         try:
-            await self._claim(claim)
+            await self._claim_slot(claim)
             yield
             has_finished = True
         finally:
@@ -71,11 +74,25 @@ class SharedLimits:
         rate = self.tenants.limits(tenant).requests_per_s
         await self._claim(TenantClaim(tenant=tenant, is_background=True, requests_per_s=rate))
 
+    async def _claim_slot(self, claim: TenantClaim) -> None:
+        try:
+            await self._claim(claim)
+        except TenantLimit as error:
+            if error.limit != "at_once":
+                raise
+            await asyncio.sleep(RELEASE_LAG_S)
+            await self._send(LinkRequest(release=claim.slot), waits=False)  # a new coordinator may have been told of it meanwhile
+            await self._claim(claim)
+
     async def _claim(self, claim: TenantClaim) -> None:
         if not (claim.slot or claim.requests_per_s):
             return
-        if not await self._send(LinkRequest(claim=claim), waits=True):
-            self.tenants.usage.take_rate(claim.tenant, claim.requests_per_s, is_background=claim.is_background)
+        if self._coordinator is not None and self._coordinator.is_stalled:
+            if claim.slot:  # without its limits, which the coordinator would apply too late
+                await self._send(LinkRequest(claim=self._slots[claim.slot]), waits=False)
+        elif await self._send(LinkRequest(claim=claim), waits=True):
+            return
+        self.tenants.usage.take_rate(claim.tenant, claim.requests_per_s, is_background=claim.is_background)
 
     async def _send(self, request: LinkRequest, *, waits: bool) -> bool:
         """Send a claim or release, and return whether a coordinator confirmed it. Raises TenantLimit."""

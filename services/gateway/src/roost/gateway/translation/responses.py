@@ -13,16 +13,15 @@ import time
 import uuid
 from collections.abc import Callable
 from contextlib import ExitStack, aclosing
-from functools import partial
 from typing import Final
 
 from roost.cluster.errors import InvalidField, RoostError
 from roost.cluster.model_spec import LLAMA_SERVER, may_have_http_server
 from roost.gateway.backend import Backend, is_route_missing, may_accept_translation
-from roost.gateway.http.call import JSON, FullResponse, Handler, HttpCall, Reply, StreamStart
+from roost.gateway.http.call import BODY_COPIES, JSON, FullResponse, Handler, HttpCall, Reply, StreamStart
 from roost.gateway.http.errors import ApiError, api_error_of, api_error_of_response
 from roost.gateway.peers.response_store import BODY
-from roost.gateway.peers.responses import SharedResponses
+from roost.gateway.peers.responses import Reserve, SharedResponses
 from roost.gateway.translation.responses_conversation import NOT_STORED, ResponsesTurn, start_turn
 from roost.gateway.translation.responses_from_chat import ResponseBuilder
 from roost.gateway.translation.responses_to_chat import RESPONSES_NAMES, needs_rearranging, translate_request
@@ -57,7 +56,7 @@ class ResponsesApi:
         held = ExitStack()
         has_started = False
         try:
-            turn = await start_turn(call.body, self._store, tenant_of_caller(), partial(self._reserve, held))
+            turn = await start_turn(call.body, self._store, tenant_of_caller(), self._reserver(call, held))
             async with aclosing(self._run(call, turn)) as reply:
                 async for item in reply:
                     if isinstance(item, bytes):
@@ -82,7 +81,7 @@ class ResponsesApi:
         """Handle GET /v1/responses/{id}: return a response that any gateway stored for the caller's tenant."""
         response_id = call.path.removeprefix(_BY_ID)
         with ExitStack() as held:
-            bodies = await self._store.read(tenant_of_caller(), BODY, [response_id], partial(self._reserve, held))
+            bodies = await self._store.read(tenant_of_caller(), BODY, [response_id], self._reserver(call, held))
         if not bodies:
             raise _not_found(call)
         yield FullResponse(200, [JSON], [bodies[response_id]])
@@ -94,8 +93,16 @@ class ResponsesApi:
             raise _not_found(call)
         yield FullResponse(200, [JSON], [json.dumps({"id": response_id, "object": "response", "deleted": True}).encode()])
 
-    def _reserve(self, held: ExitStack, stored_bytes: int) -> None:
-        held.enter_context(self._memory.holding(STORED_COPIES * stored_bytes))
+    def _reserver(self, call: HttpCall, held: ExitStack) -> Reserve:
+        """Return a function that counts stored context as this request's memory, until `held` closes."""
+        own_bytes = BODY_COPIES * len(call.body)
+
+        def reserve(stored_bytes: int) -> None:
+            nonlocal own_bytes
+            held.enter_context(self._memory.holding(STORED_COPIES * stored_bytes, own_bytes=own_bytes))
+            own_bytes += STORED_COPIES * stored_bytes
+
+        return reserve
 
     async def _run(self, call: HttpCall, turn: ResponsesTurn) -> Reply:
         """Forward a Responses API request to the model server. If the server cannot take it, retry the request as a chat completion.

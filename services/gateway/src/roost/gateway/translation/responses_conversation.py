@@ -168,7 +168,11 @@ async def _resolve_references(items: list[bytes | Raw], store: SharedResponses, 
         if item_id not in stored:
             raise InvalidField(f"input[{index}].id", f"names an item that was not found: {NOT_STORED}; send the item itself")
         items[index] = stored[item_id]
-    return sum(len(stored[item_id]) for item_id in references.values())
+    added_bytes = sum(len(stored[item_id]) for item_id in references.values())
+    repeated_bytes = added_bytes - sum(map(len, stored.values()))
+    if repeated_bytes > 0 and added_bytes <= MAX_EXPANDED_BYTES:
+        reserve(repeated_bytes)
+    return added_bytes
 
 
 def _head(item: bytes | Raw) -> _ItemHead:
