@@ -5,6 +5,7 @@ A start takes about a minute, so the tests share one cluster, in an order that n
 
 import asyncio
 import json
+import re
 import signal
 from contextlib import aclosing
 
@@ -90,6 +91,12 @@ async def test_32_streams_run_together(http):
         pytest.fail(f"a stream ended when only {len(began)} had begun")
 
     await asyncio.gather(*map(read_until_all_began, range(STREAMS)))
+
+
+def test_the_size_of_the_kv_cache_is_read(roost):
+    kv_token_bytes = 46_080  # 30 layers of 3 heads with 64 values, for keys and values, in 32 bits
+    tokens = int(re.search(r"server_cache_tokens\D+(\d+)", roost.cluster.log(WORKER))[1])
+    assert 1024 <= tokens < SIZE_BYTES // kv_token_bytes
 
 
 def test_a_stream_without_usage_is_counted(roost):

@@ -378,6 +378,7 @@ class ModelHost:
 
     async def _read_capacity(self, model: OwnsCache, name: str) -> None:
         if tokens := await boundary.cache_tokens(model, name):
+            log.info("cache_size_read", model=name, server_cache_tokens=tokens)
             self._core.conversations.set_capacity(name, tokens)
 
     async def _sleep_then_wake(self, residency: Residency, hosted: _HostedModel, model: LoadedModel) -> bool:
