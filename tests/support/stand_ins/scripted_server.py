@@ -26,6 +26,8 @@ class ScriptedHandler(BaseHTTPRequestHandler):
     def do_GET(self):
         if self.path == "/v1/models":
             self.reply({"data": [{"id": "upstream", "owned_by": "vllm"}]})
+        elif self.path == "/metrics":
+            self.reply(b'vllm:cache_config_info{block_size="16",engine="0",num_gpu_blocks="27000"} 1.0\n')
         else:
             self.do_POST()
 
