@@ -173,8 +173,12 @@ async def test_a_gateway_closes_its_own_ports_while_a_long_stream_continues(clus
     await cluster.add_worker("a", WorkerScript(hangs_after=1))
     async with BusyGateway(cluster, front=front) as old:
         await old.begin_shutdown()
-        with pytest.raises(ConnectionError):
-            await asyncio.open_connection("127.0.0.1", old.running.http_port)
+        with contextlib.suppress(ConnectionError):
+            async with asyncio.timeout(HANG_TIMEOUT_S):
+                while True:  # the port closes a moment after the shutdown has begun
+                    _, writer = await asyncio.open_connection("127.0.0.1", old.running.http_port)
+                    writer.close()
+                    await asyncio.sleep(0.01)
         assert not old.stream.done()
 
 
