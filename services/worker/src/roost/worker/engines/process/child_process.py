@@ -62,6 +62,7 @@ class ChildProcess:
         self._reader = FrameReader()
         self._load_error = ""  # llama.cpp's later lines only say that the load failed
         self._stderr: deque[str] = deque(maxlen=STDERR_LINES)
+        self._open_line = ""  # the last line of stderr, until it ends
         self._stdin: asyncio.WriteTransport | None = None
         self._watcher: asyncio.Task[None] | None = None
 
@@ -160,7 +161,7 @@ class ChildProcess:
 
     def stderr_summary(self) -> str:
         """Summarise the tail of stderr on one line: the cause and the last 3 error lines, or else the last 2 lines."""
-        lines = [line for line in self._stderr if line]
+        lines = [line for line in (*self._stderr, self._open_line.strip()) if line]
         errors = [line for line in lines if _ERROR_LINE.search(line)]
         cause = [self._load_error] if self._load_error and self._load_error not in errors[-3:] else []
         return "; ".join([*cause, *errors[-3:]] or lines[-2:])
@@ -168,11 +169,14 @@ class ChildProcess:
     def _on_stderr(self, data: bytes) -> None:
         if self._log is not None:
             self._log(data)
-        lines = data.decode("utf-8", "replace").splitlines()
-        self._load_error = next(
-            (line.strip()[:STDERR_LINE_CHARACTERS] for line in lines if "error loading model: " in line), self._load_error
-        )
-        self._stderr.extend(line.strip()[:STDERR_LINE_CHARACTERS] for line in lines)
+        # llama.cpp writes a line in several pieces, which must not fill the tail.
+        *lines, rest = (self._open_line + data.decode("utf-8", "replace")).split("\n")
+        self._open_line = rest[:STDERR_LINE_CHARACTERS]
+        for line in lines:
+            shown = line.strip()[:STDERR_LINE_CHARACTERS]
+            self._stderr.append(shown)
+            if "error loading model: " in shown:
+                self._load_error = shown
 
     def _on_stdout(self, data: bytes) -> None:
         try:

@@ -17,7 +17,7 @@ from roost.cluster.catalogue import ModelSpec
 from roost.cluster.errors import EngineFailed, ModelLoadFailed
 from roost.cluster.fingerprints import WEIGHTS
 from roost.worker.engines.logs import ModelLogs
-from roost.worker.engines.process.child_process import ChildProcess
+from roost.worker.engines.process.child_process import EXIT_TIMEOUT_S, ChildProcess
 from roost.worker.engines.process.frames import Message, get_str
 from roost.worker.engines.process.launcher import ChildLauncher
 from roost.worker.engines.process.stall_detection import CHECK_S, StallDetector, idle_limit_s
@@ -119,6 +119,8 @@ class ModelProcess:
             if reply.get("is") != "ready" and "sizes" in reply:
                 raise SizesExceedLimits(self._spec.name, parse_sizes(get_str(reply, "sizes")))
             if reply.get("is") != "ready":
+                # The cause is on stderr, which can arrive after this reply. The child exits next, and then all of it has been read.
+                await asyncio.wait({self._lost}, timeout=EXIT_TIMEOUT_S)
                 raise ModelLoadFailed(self._spec.name, self._load_error(path, str(reply.get("why"))))
             digest = await weights_id
             is_open = True
