@@ -253,7 +253,7 @@ def models_table(models: Sequence[ModelSnapshot]) -> ResponsiveTable:
 
 
 def model_list(models: Sequence[ModelSnapshot], columns: Sequence[str], cells_of: Callable[[ModelSnapshot], list[str]]) -> Table:
-    """Build a table of each model's names, engine and size, followed by `columns`. It marks simulated models."""
+    """Build a table of each model's names, engine and size, followed by `columns`. It marks simulated and unusable models."""
     new_table = table("MODEL", "ENGINE", "SIZE", *columns, right=("SIZE",))
     for snapshot in models:
         engine = Text(snapshot.model.engine)
@@ -263,6 +263,8 @@ def model_list(models: Sequence[ModelSnapshot], columns: Sequence[str], cells_of
             engine.append(f" ({'variant' if snapshot.model.is_variant else 'adapter'} of {snapshot.model.base})")
         if snapshot.model.is_simulated:
             engine.append(" (SIMULATED: no real weights)" if snapshot.model.engine == "simulated" else " (SIMULATED)", style="yellow")
+        if snapshot.model.cannot_run and not snapshot.ready_on:
+            engine.append(" (cannot run)", style="yellow")
         new_table.add_row(
             Text(", ".join(snapshot.names)),
             engine,

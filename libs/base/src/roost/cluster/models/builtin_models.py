@@ -13,11 +13,13 @@ from importlib.resources import files
 from typing import Final
 
 from roost.cluster.catalogue import Catalogue, default_catalogue_text, parse_catalogue
+from roost.cluster.model_spec import SIMULATED, ModelSpec
 
 # These are missing from the default lists of older workers and recordings.
 _ADDED_LATER: Final = frozenset({"smollm2-135m-instruct", "smollm2-135m-instruct-q4_k_m", "smollm2-135m-instruct-q4_0"})
-# Marks a list as the default one, extended by distributed entries.
+# Marks a list as the default one, whatever a release or the distributed entries have added to it.
 EXTENDED: Final = "roost-built-in"
+MARKER: Final = ModelSpec(EXTENDED, SIMULATED, "published", 1, is_builtin=True)
 
 
 @cache

@@ -18,9 +18,9 @@ from roost.cluster import config_entries
 from roost.cluster.catalogue import MAX_MODELS, Catalogue
 from roost.cluster.config_entries import ConfigEntry
 from roost.cluster.errors import InvalidField
-from roost.cluster.model_spec import SIMULATED, ModelSpec, engine_kind
+from roost.cluster.model_spec import ModelSpec, engine_kind
 from roost.cluster.models.aliases import ModelNames, canonical_name, names_by_alias
-from roost.cluster.models.builtin_models import EXTENDED
+from roost.cluster.models.builtin_models import EXTENDED, MARKER
 from roost.cluster.models.groups import ModelGroup, check_nesting
 from roost.cluster.models.overrides import SET, check_override_is_data, with_override, without_names
 from roost.cluster.models.sources import hub_file, is_hub_repository
@@ -140,7 +140,7 @@ def _read_confined(name: str, settings_json: str, size_bytes: int, presets_json:
 
 def builtin_beside(builtin: Catalogue, claimed: set[str]) -> Iterator[ModelSpec]:
     """Yield the default models whose names are free, and the marker of such a list. A replaced model takes its quantizations along."""
-    marker = () if EXTENDED in builtin else (ModelSpec(EXTENDED, SIMULATED, "published", 1, is_builtin=True),)
+    marker = () if EXTENDED in builtin else (MARKER,)
     for spec in (*builtin, *marker):
         if claimed.isdisjoint((spec.name, *(spec.quantized_from or ())[:1])):
             variants = tuple(each for each in spec.variants if claimed.isdisjoint((each.name, *each.aliases)))

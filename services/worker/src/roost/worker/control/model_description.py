@@ -21,8 +21,10 @@ from roost.worker.recipes.model_recipes import ModelRecipes
 def file_findings(recipes: ModelRecipes, spec: ModelSpec) -> dict[str, Any]:
     """Return the fields of a CatalogueModel that only the model's GGUF file can give."""
     file = recipes[spec.name].facts.file if spec.name in recipes else None
-    if file is None or file.is_unquantized:
+    if file is None:
         return {}
+    if file.is_unquantized:  # its memory is estimated from the larger file that it will be made from
+        return {"file_bytes": recipes[spec.name].entry.size_bytes}
     is_embedder = spec.is_encoder or file.header.get_int("pooling_type") > 0
     cannot_generate = spec.engine == LLAMA_SERVER and (is_embedder or spec.options.get("pooling") == RANK)
     return {"file_bytes": file.weights_bytes + file.projector_bytes, "cannot_generate": cannot_generate}

@@ -12,7 +12,7 @@ from typing import Final
 
 from roost.cluster.catalogue import Catalogue
 from roost.cluster.model_spec import LLAMA_SERVER, LLAMACPP
-from roost.cluster.models.builtin_models import builtin_catalogue
+from roost.cluster.models.builtin_models import MARKER, builtin_catalogue
 from roost.service.telemetry.logs import get_logger
 
 PACKAGES: Final[Mapping[str, str]] = {LLAMACPP: "cyllama", LLAMA_SERVER: "xllamacpp"}  # each bundles its own llama.cpp
@@ -39,7 +39,7 @@ def runnable_builtin_catalogue() -> Catalogue:
     Switched models keep their limits and still run on the CPU. The switch logs a warning, because only `llamacpp` gives reproducible
     output. For the same reason, user-configured models are never switched.
     """
-    builtin = builtin_catalogue()
+    builtin = Catalogue([*builtin_catalogue(), MARKER])  # an older scheduler does not recognize this release's list by its names
     if is_installed(LLAMACPP) or not is_installed(LLAMA_SERVER):
         return builtin
     log.warning(
