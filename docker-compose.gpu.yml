@@ -40,8 +40,12 @@ services:
     environment: {ROOST_GOSSIP_SEEDS: "sidecar-1:7946"}
     volumes: [*catalogue]
 
+  gateway:
+    command: !reset null # in the gossip cluster, it names the other sidecars
+
   ready:
     environment: {HAS_BUILTIN_MODEL: ""}
+    volumes: [*catalogue]
 
   prometheus:
     volumes: ["./deploy/docker/workers/targets-1.yml:/etc/workers.yml:ro"]
@@ -52,4 +56,6 @@ services:
   worker: *off
   sidecar-2: *off
   sidecar-3: *off
+  pod-2: !reset null # of the gossip cluster
+  pod-3: !reset null
   load: !reset null # it requests the demo models

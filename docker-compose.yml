@@ -23,7 +23,7 @@ x-models: &models ${ROOST_CATALOGUE:-/catalogue/models.toml} # the images have d
 x-healthy: &healthy {condition: service_healthy}
 
 x-cli: &cli # for `docker compose exec SERVICE roost ...`
-  ROOST_COORDINATOR: &cluster roost://coordinator:9000/sidecar-1:7846,sidecar-${ROOST_WORKERS:-3}:7846
+  ROOST_COORDINATOR: &cluster roost://coordinator:9000/sidecar-1:7846 # the coordinator names the other sidecars
   ROOST_PEER_NETWORK: "true"
   HF_ENDPOINT:
 
@@ -203,8 +203,8 @@ services:
     <<: *roost
     image: *gateway-image
     entrypoint: [sh, /scripts/ready.sh]
-    environment: {KEYS: *keys, ROOST_LISTEN, ROOST_HTTP_PORT, ROOST_GRPC_PORT, ROOST_GATEWAY_CONSOLE_PORT, ROOST_GRAFANA_PORT, ROOST_PROMETHEUS_PORT}
-    volumes: ["models:/var/lib/roost/models:ro"]
+    environment: {KEYS: *keys, CATALOGUE: *models, ROOST_LISTEN, ROOST_HTTP_PORT, ROOST_GRPC_PORT, ROOST_GATEWAY_CONSOLE_PORT, ROOST_GRAFANA_PORT, ROOST_PROMETHEUS_PORT}
+    volumes: ["models:/var/lib/roost/models:ro", "./deploy:/deploy:ro", *folder]
     healthcheck: {test: [CMD, "true"], interval: 15s} # `up --wait` fails for a disabled one
     init: true
     depends_on:
@@ -294,7 +294,7 @@ services:
     command:
       - traffic
       - --gateway=http://gateway:${ROOST_HTTP_PORT:-8080}
-      - --models=${ROOST_LOAD_MODELS:-smollm2-135m-instruct,smollm2-135m-instruct-q4_k_m,smollm2-135m-instruct-q4_0}
+      - --models=${ROOST_LOAD_MODELS:-}
       - --rate=${ROOST_LOAD_RATE:-1}
       - --duration=${ROOST_LOAD_DURATION:-300}
       - --concurrency=${ROOST_LOAD_CONCURRENCY:-4}

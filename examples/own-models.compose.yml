@@ -22,7 +22,7 @@ services:
       - {type: bind, source: "${ROOST_MODELS_FOLDER:-./my-models}", target: /catalogue, read_only: true, bind: {create_host_path: false}}
 
   ready:
-    environment: {HAS_BUILTIN_MODEL: ""}
+    environment: {HAS_BUILTIN_MODEL: "", CATALOGUE: ""}
 
   worker-1: *worker
   worker-2: *worker

@@ -47,11 +47,13 @@ services:
 
   pod-2:
     <<: *pod
+    extends: &by-count {file: deploy/docker/workers/1-to-3.yml, service: "worker-2-if-ROOST_WORKERS-is-${ROOST_WORKERS:-3}"}
     ports: ["127.0.0.1:${ROOST_WORKER_2_PORT:-8002}:8002", "127.0.0.1:${ROOST_SIDECAR_2_PORT:-7847}:7846"]
     networks: {default: {aliases: [worker-2, sidecar-2]}}
 
   pod-3:
     <<: *pod
+    extends: {<<: *by-count, service: "worker-3-if-ROOST_WORKERS-is-${ROOST_WORKERS:-3}"}
     ports: ["127.0.0.1:${ROOST_WORKER_3_PORT:-8003}:8003", "127.0.0.1:${ROOST_SIDECAR_3_PORT:-7848}:7846"]
     networks: {default: {aliases: [worker-3, sidecar-3]}}
 
@@ -98,9 +100,10 @@ services:
       sidecar-3: {condition: service_started}
 
   gateway:
+    extends: {<<: *by-count, service: "gossip-gateway-if-ROOST_WORKERS-is-${ROOST_WORKERS:-3}"}
     environment:
       <<: *cli
-      ROOST_GATEWAY_CLUSTER: roost:///sidecar-1:7846,sidecar-2:7846,sidecar-3:7846
+      ROOST_GATEWAY_CLUSTER: roost:///sidecar-1:7846
     depends_on: !override
       sidecar-1: {condition: service_started}
 

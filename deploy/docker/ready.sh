@@ -23,6 +23,21 @@ if [ -n "${HAS_BUILTIN_MODEL-true}" ] && ! ls "$ROOST_MODELS_DIR"/fetched-*/Smol
   echo "Warning: the built-in model could not be downloaded, so only your own will answer. See: docker compose logs prepare-models"
 fi
 
+# The containers run as other users than the clone's owner.
+if [ -n "$(find /deploy/prometheus /deploy/grafana /deploy/docker/workers ! -readable 2>&1)" ]; then
+  echo "Warning: Prometheus and Grafana cannot read their settings, and so cannot start. Run: chmod -R a+rX deploy"
+fi
+if [ -n "$(find /my-models \( -type d -o -iname '*.gguf' \) ! -readable -print -quit 2>/dev/null)" ]; then
+  echo "Warning: the workers cannot read all of your folder of models. Run chmod -R a+rX on it."
+fi
+case $CATALOGUE in
+*.toml)
+  if [ -n "$(find /my-models -iname '*.gguf' -print -quit 2>/dev/null)" ] && ! grep -qs 'my-models' "$CATALOGUE"; then
+    echo 'Note: to serve the GGUF files in your folder too, start your catalogue with: folders = ["/my-models"]'
+  fi
+  ;;
+esac
+
 case $(echo "$KEYS" | tr '[:upper:]' '[:lower:]') in
 "" | 0 | f | false | n | no | off)
   [ "${ROOST_LISTEN:-127.0.0.1}" = 127.0.0.1 ] || echo "Warning: ROOST_REQUIRE_KEYS is off, so other machines need no key."

@@ -44,7 +44,7 @@ x-coordinator: &coordinator
     ROOST_COORDINATOR_DATABASE: ${ROOST_DATABASE:-} # a postgresql:// URL; without one, models and keys cannot be added through the API
     ROOST_COORDINATOR_MODELS: ${ROOST_CATALOGUE:-/catalogue/models.toml}
     ROOST_COORDINATOR_STATE_DIR: /var/lib/roost/state
-    ROOST_COORDINATOR: &cluster roost://coordinator:9000,coordinator-2:9000,coordinator-3:9000/sidecar-1:7846,sidecar-${ROOST_WORKERS:-3}:7846
+    ROOST_COORDINATOR: &cluster roost://coordinator:9000,coordinator-2:9000,coordinator-3:9000/sidecar-1:7846
     ROOST_PEER_NETWORK: "true"
   healthcheck: {interval: 30s}
   volumes_from: [coordinator] # the uploads, the folder of models and any catalogue

@@ -59,6 +59,20 @@ def test_everything_is_healthy_and_the_addresses_are_printed_once_the_model_is_t
     printed = stack.compose("logs", "ready")
     for port in ("ROOST_HTTP_PORT", "ROOST_GRPC_PORT", CONSOLE, "ROOST_PROMETHEUS_PORT"):
         assert f"127.0.0.1:{stack.port(port)}" in printed
+    assert "chmod" not in printed
+
+
+def test_the_announcement_says_how_to_open_files_that_the_containers_cannot_use(stack: Stack, tmp_path: Path) -> None:
+    for folder in ("deploy/prometheus", "deploy/grafana", "deploy/docker/workers", "my-models"):
+        (tmp_path / folder).mkdir(parents=True)
+    (tmp_path / "deploy").chmod(0o700)
+    (tmp_path / "my-models/a.gguf").touch(0o600)
+    mounts = [f"--volume={tmp_path / folder}:/{folder}:ro" for folder in ("deploy", "my-models")]
+    settings = ["--env=KEYS=", "--env=CATALOGUE=/absent.toml", "--env=HAS_BUILTIN_MODEL=", "--entrypoint=sh"]
+    printed = succeed(
+        "docker", "run", "--rm", *mounts, *settings, stack.image("roost-gateway"), "-c", "sed /^trap/Q /scripts/ready.sh | sh"
+    )
+    assert (printed.count("chmod -R a+rX"), printed.count("folders = ")) == (2, 1)
 
 
 @pytest.mark.parametrize(("program", "expected"), [("curl", '"content"'), pytest.param("grpcurl", "Paris", marks=needs("grpcurl"))])

@@ -134,6 +134,20 @@ def test_the_chosen_number_of_workers_divide_the_machine(engine: str, spec: Stac
     assert not {"cpus", "mem_limit"} & worker.keys()
 
 
+@pytest.mark.parametrize(("more", "count"), [((), 1), ((), 2), ((), 3), ((GPU,), 3)])
+@pytest.mark.parametrize("spec", [GOSSIP, HYBRID, REPLICATED], ids=lambda spec: spec.file)
+def test_no_pod_is_idle_and_the_gateway_names_only_running_sidecars(
+    engine: str, spec: StackSpec, more: tuple[str, ...], count: int
+) -> None:
+    services = read(Stack(spec, overrides=more, settings={"ROOST_WORKERS": str(count)}))
+    running = {name for name, service in services.items() if service.get("deploy", {}).get("replicas", 1)}
+    gateway = services["gateway"]
+    named = set(re.findall(r"sidecar-\d", f"{gateway['environment']['ROOST_GATEWAY_CLUSTER']} {gateway.get('command')}"))
+    sidecars = {name for name in running if name.startswith("sidecar")}
+    assert named == (sidecars if spec is GOSSIP else {"sidecar-1"})
+    assert {name.replace("pod", "sidecar") for name in running if name.startswith("pod")} <= sidecars
+
+
 @pytest.mark.parametrize("spec", [HYBRID, REPLICATED], ids=lambda spec: spec.file)
 def test_the_example_settings_apply_and_open_only_the_apis(engine: str, spec: StackSpec) -> None:
     example = dict(re.findall(r"^#(\w+)=(.*)$", (WORKSPACE / ".env.example").read_text(), re.MULTILINE))

@@ -39,7 +39,7 @@ async def test_chats_grow_and_the_end_of_one_unloads_its_model(served):
     address, url = served
     async with http_client(url, None, "") as http, RoostClient(address) as client:
         chats = ChatCaller(http)
-        assert await chats.models() == ("m",)
+        assert await chats.default_models() == ("m",)
         turns = [await turn(chats, "m") for _ in range(CHATS_PER_MODEL * (TURNS - 1) + 1)]
         lengths = [each.usage.prompt_tokens for each in turns[::CHATS_PER_MODEL]]
         assert lengths == sorted(set(lengths))

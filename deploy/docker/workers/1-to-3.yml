@@ -9,3 +9,6 @@ services:
   sidecar-1-if-ROOST_WORKERS-is-1: {command: [--seeds=]} # it would wait for itself
   sidecar-1-if-ROOST_WORKERS-is-2: {}
   sidecar-1-if-ROOST_WORKERS-is-3: {}
+  gossip-gateway-if-ROOST_WORKERS-is-1: {}
+  gossip-gateway-if-ROOST_WORKERS-is-2: {command: ["--cluster=roost:///sidecar-1:7846,sidecar-2:7846"]}
+  gossip-gateway-if-ROOST_WORKERS-is-3: {command: ["--cluster=roost:///sidecar-1:7846,sidecar-2:7846,sidecar-3:7846"]}

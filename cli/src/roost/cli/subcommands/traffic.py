@@ -48,7 +48,7 @@ def traffic(
             metavar="HOST:PORT",
             help="Send through this gateway's gRPC port, such as 127.0.0.1:9080. With its URL, such as http://127.0.0.1:8080, "
             "requests are the turns of chats, each of which frees its model at its end; ROOST_API_KEY gives the key. "
-            "--models then defaults to all models.",
+            "--models then defaults to all models, or with a URL to 3 small built-in ones if they are served.",
             show_default=False,
         ),
     ] = "",
@@ -101,7 +101,7 @@ async def _connected(connection: Connection, gateway: str) -> AsyncIterator[tupl
 
         async with http_client(gateway, connection.tls, os.environ.get("ROOST_API_KEY", "").strip()) as http:
             chats = ChatCaller(http)
-            yield chats, await chats.models()
+            yield chats, await chats.default_models()
     elif gateway:
         async with connection.channel(gateway) as channel:
             caller = GatewayCaller(channel, gateway)

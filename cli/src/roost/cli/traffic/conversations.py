@@ -24,6 +24,7 @@ from roost.service.tls import TlsFiles
 TURNS: Final = 4  # of one chat
 CHATS_PER_MODEL: Final = 2  # these take turns; concurrent requests start more
 CALL_TIMEOUT_S: Final = 10.0
+SMALL_MODELS: Final = ("smollm2-135m-instruct", "smollm2-135m-instruct-q4_k_m", "smollm2-135m-instruct-q4_0")
 # Workers save only conversations of a few hundred tokens or more.
 _SYSTEM_PROMPT: Final = " ".join(f"Rule {number}: continue the story in one short sentence." for number in range(1, 25))
 
@@ -74,6 +75,14 @@ class ChatCaller:
         except (httpx.HTTPError, ValueError, KeyError) as error:
             why = f"no gateway answers at {self._http.base_url} ({error}); give its HTTP port, by default 8080"
             raise InvalidField("gateway", why) from error
+
+    async def default_models(self) -> tuple[str, ...]:
+        """Return the small built-in models if the gateway serves them, and otherwise all that it lists. Raises as `models` does."""
+        listed = await self.models()
+        with suppress(httpx.HTTPError):
+            if (await self._http.get(f"/v1/models/{SMALL_MODELS[-1]}")).is_success:
+                return SMALL_MODELS
+        return listed
 
     async def generate(self, model: str, prompt: str, *, max_tokens: int, timeout_s: float) -> AsyncGenerator[Token | Completed]:
         """Add `prompt` to one of the model's chats, and yield the response's tokens and then its totals. Raises ChatFailed."""
