@@ -186,6 +186,7 @@ async def test_models_as_json_has_its_fixed_names(cluster: StandInCluster, roost
         "download_bytes": 0,
         "background_queued": 0,
         "queued": 0,
+        "cannot_run": False,
     }
 
 
