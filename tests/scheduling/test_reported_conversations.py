@@ -156,6 +156,41 @@ def test_a_prompt_whose_end_was_edited_is_still_found(tokens):
     assert cluster.route(text(1, tokens - 500) + text(2, 900)).worker_id == "w2"
 
 
+@pytest.mark.parametrize("tokens", [9000, 20_000, 50_000, 65_000, 100_000])
+def test_a_prompt_that_was_rewound_by_three_quarters_is_still_found(tokens):
+    cluster, chat = Cluster(), text("chat", tokens)
+    cluster.place("w2", chat)
+    cluster.restart()
+    decision = cluster.route(chat[: len(chat) // 4 + 512] + text("other", 200))
+    assert (decision.worker_id, "prompt tokens" in decision.reason) == ("w2", True)
+
+
+def test_a_large_cluster_indexes_each_workers_longest_conversations(monkeypatch):
+    monkeypatch.setattr("roost.placement.state.reported_conversations.MAX_INDEXED", 8)
+    cluster, chats = Cluster(), [text(number, 1000 + 500 * number) for number in range(16)]
+    for number, chat in enumerate(chats):
+        cluster.place(f"w{number % 4}", chat)
+    cluster.restart()
+    for name in cluster.workers:
+        cluster.report(name)
+    found = ["prompt tokens" in cluster.route(chat + b"more").reason for chat in chats]
+    assert found == [False] * 8 + [True] * 8
+
+
+def test_an_older_clients_conversations_keep_their_workers_beside_reported_ones(monkeypatch):
+    monkeypatch.setattr("roost.placement.state.prefixes.BLOCKS_PER_WORKER", 100)
+    cluster = Cluster()
+    for name in cluster.workers:
+        cluster.place(name, text(name, 1000))
+    cluster.now += 1000
+    chats, workers = {}, {}
+    for number in range(16):  # their 300 blocks need the share of several workers
+        chats[number] = text(number, 2000)
+        workers[number] = cluster.route(chats[number]).worker_id
+        assert cluster.route(chats[number] + text("next", 200)).worker_id == workers[number]
+    assert {number: cluster.route(chat + text("next", 400)).worker_id for number, chat in chats.items()} == workers
+
+
 def test_a_conversation_that_has_moved_follows_its_longer_copy():
     cluster = Cluster()
     cluster.place("w3", text(1, 51_000))

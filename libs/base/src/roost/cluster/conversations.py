@@ -4,9 +4,10 @@ A hash of its start cannot tell a conversation from its forks, or from others th
 its last prompt, its marks. They are dense near the end, and each is about twice as far from the end as the next:
 
     prompt  |-----------------------------------------------|
-    marks                   ^           ^       ^    ^  ^ ^^
+    marks         ^     ^     ^         ^       ^    ^  ^ ^^
 
-A later turn still has the coarser ones among its own block hashes, so a description that is many turns old still matches.
+A later turn still has the coarser ones among its own block hashes, so a description that is many turns old still matches. The first ones
+match a prompt that was rewound by up to three quarters.
 """
 
 from __future__ import annotations
@@ -20,7 +21,7 @@ from typing import Final, NamedTuple
 
 from roost.cluster.errors import InvalidField
 from roost.cluster.names import check_model_name
-from roost.cluster.prefix import BLOCK_BYTES, MAX_HASHED_BYTES, MIN_SAVED_TOKENS, TOKEN_BYTES, PromptHashes, block_ends
+from roost.cluster.prefix import BLOCK_BYTES, BLOCKS_PER_SIZE, MAX_HASHED_BYTES, MIN_SAVED_TOKENS, TOKEN_BYTES, PromptHashes, block_ends
 
 MAX_REPORTED: Final = 1024  # conversations of one worker; the most recently used
 MAX_GOSSIPED: Final = 256  # of those, that other sidecars learn of
@@ -69,14 +70,16 @@ class ConversationMatch(NamedTuple):
 
 @lru_cache(maxsize=2048)
 def mark_ends(prompt_bytes: int) -> tuple[int, ...]:
-    """Return the ascending offsets of a prompt's marks: the last odd multiple of each block size. 400 kB have 10."""
-    ends = []
+    """Return the ascending offsets of a prompt's marks: the last odd multiple of each block size, and the largest sizes. 400 kB have 12."""
+    ends = set()
     size = BLOCK_BYTES
     while size <= prompt_bytes:
         count = prompt_bytes // size
+        if count <= BLOCKS_PER_SIZE:
+            ends.add(size)
         if count % 2 == 0:
             count -= 1
-        ends.append(count * size)
+        ends.add(count * size)
         size *= 2
     return tuple(sorted(ends))
 

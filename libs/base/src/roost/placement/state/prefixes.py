@@ -1,11 +1,12 @@
 """Remember which workers were lately sent which prompt prefixes and sessions.
 
-This covers what workers' reports cannot: shared prefixes, the places where prompts diverge, requests that are still on their way, and
-workers that report no conversations.
+This covers what workers' reports cannot: shared prefixes, the places where prompts diverge, requests that are still on their way, and the
+conversations of older workers and clients.
 """
 
 from __future__ import annotations
 
+import math
 from collections import OrderedDict
 from typing import Final
 
@@ -15,6 +16,7 @@ from roost.placement.request import PlacementRequest
 
 BLOCKS_PER_WORKER: Final = 16_384  # about 1,000 conversations of 5,000 tokens, which is more than a worker keeps
 MAX_BLOCKS_TRACKED: Final = 65_536  # about 400 bytes each: 26 MB
+UNREPORTED_FOR_S: Final = 300.0  # a chat's next turn usually comes sooner
 MAX_SESSIONS_TRACKED: Final = 16_384
 MAX_HOLDERS: Final = 8  # a prefix cached on more workers needs no special routing
 LAST_BATCH_BYTES: Final = 2048  # llama.cpp takes a context checkpoint about this far before the end of each prompt
@@ -31,7 +33,7 @@ class Visit:
     epoch: int = 0
     prompt_bytes: int = 0
     last_mark: int = 0
-    is_reported: bool = False  # the worker's last report had conversations
+    is_reported: bool = False  # the worker reports conversations, and has reported this one's last turn if it had one
 
 
 class _Block:
@@ -74,7 +76,7 @@ class PrefixIndex:
     def __init__(self) -> None:
         self._blocks: OrderedDict[Key, _Block] = OrderedDict()
         self._sessions: OrderedDict[Key, str] = OrderedDict()
-        self._workers: set[str] = set()  # those that have raised the limit on blocks
+        self._unreported_at: dict[str, float] = {}  # when each worker that raises the limit on blocks last had a reason to
 
     def record(self, request: PlacementRequest, node_id: str, visit: Visit, *, is_crowded: bool = False) -> None:
         """Record that the request was sent to the worker. If it `is_crowded`, even an unchanged prompt counts as a branch."""
@@ -100,20 +102,22 @@ class PrefixIndex:
             visits[node_id] = visit
             if len(visits) > MAX_HOLDERS:
                 del visits[next(iter(visits))]
-        self._trim(node_id, is_reported=visit.is_reported)
+        self._trim(node_id, visit)
         if request.session:
             self._sessions[scope, request.session] = node_id
             self._sessions.move_to_end((scope, request.session))
             if len(self._sessions) > MAX_SESSIONS_TRACKED:
                 self._sessions.popitem(last=False)
 
-    def _trim(self, node_id: str, *, is_reported: bool) -> None:
-        """Drop the oldest blocks. Only workers that report no conversations raise the limit."""
-        if is_reported:
-            self._workers.discard(node_id)
-        elif len(self._workers) * BLOCKS_PER_WORKER < MAX_BLOCKS_TRACKED:
-            self._workers.add(node_id)
-        while len(self._blocks) > max(1, len(self._workers)) * BLOCKS_PER_WORKER:
+    def _trim(self, node_id: str, visit: Visit) -> None:
+        """Drop the oldest blocks. Only workers with conversations that they do not report raise the limit."""
+        workers = self._unreported_at
+        has_space = len(workers) * BLOCKS_PER_WORKER < MAX_BLOCKS_TRACKED
+        if not visit.is_reported and (has_space or node_id in workers):
+            workers[node_id] = visit.sent_at
+        elif workers.get(node_id, math.inf) + UNREPORTED_FOR_S < visit.sent_at:
+            del workers[node_id]
+        while len(self._blocks) > max(1, len(workers)) * BLOCKS_PER_WORKER:
             self._blocks.popitem(last=False)
 
     def lookup(self, request: PlacementRequest) -> PrefixMatch:

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 from collections import OrderedDict
+from operator import attrgetter
 from typing import Final
 
 from roost.cluster.conversations import MAX_GOSSIPED, NO_CONVERSATIONS, ConversationIndex, HeldConversations, changes_between
 from roost.cluster.view import WorkerEntry
 from roost.cluster.worker_state import Liveness
 
+MAX_INDEXED: Final = 32_768  # about 150 MB. Each worker has an equal share, for the conversations whose prefill costs most.
 MAX_EVICTED: Final = 4096  # about as many requests as `PrefixIndex` remembers
 
 
@@ -17,24 +19,29 @@ class ReportedConversations:
 
     def __init__(self) -> None:
         self.index = ConversationIndex()
-        self._tables: dict[str, HeldConversations] = {}
+        self._reports: dict[str, HeldConversations] = {}
+        self._tables: dict[str, HeldConversations] = {}  # the part of each report that is in the index
         self._evicted: OrderedDict[tuple[str, int], float] = OrderedDict()  # when, by worker and last mark
 
     def update(self, node_id: str, entry: WorkerEntry | None) -> None:
         """Apply a worker's latest entry, which is None if the worker was removed."""
         before = self._tables.get(node_id, NO_CONVERSATIONS)
         if entry is None or entry.liveness is not Liveness.LIVE:
+            self._reports.pop(node_id, None)
             for held in self._tables.pop(node_id, NO_CONVERSATIONS).values():
                 self.index.remove(held, node_id)
             return
-        after = entry.state.conversations
-        if after is before:
+        reported = entry.state.conversations
+        is_unchanged = reported is self._reports.get(node_id)
+        self._reports[node_id] = reported
+        share = MAX_INDEXED // len(self._reports)
+        if is_unchanged and len(before) <= share:
             return
-        self._tables[node_id] = after
+        after = self._tables[node_id] = _longest(reported, share)
         changed, removed = changes_between(before, after)
         for key in removed:
             self.index.remove(before[key], node_id)
-            if len(after) < MAX_GOSSIPED:  # a full list may have dropped one that the worker still has
+            if key not in reported and len(reported) < MAX_GOSSIPED:  # a full list may have dropped one that the worker still has
                 self._evicted[node_id, before[key].marks[-1]] = entry.received_at
         for held in sorted(changed):
             if held.id in before:
@@ -47,3 +54,10 @@ class ReportedConversations:
     def was_evicted(self, node_id: str, last_mark: int, sent_at: float) -> bool:
         """Return whether a worker has reported the loss of a prompt that it was sent at `sent_at`."""
         return self._evicted.get((node_id, last_mark), sent_at) > sent_at
+
+
+def _longest(conversations: HeldConversations, count: int) -> HeldConversations:
+    if len(conversations) <= count:
+        return conversations
+    longest = sorted(conversations.values(), key=attrgetter("prompt_bytes", "id"), reverse=True)
+    return {held.id: held for held in longest[:count]}

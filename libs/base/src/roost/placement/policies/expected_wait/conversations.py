@@ -126,19 +126,35 @@ class Conversations:
         self._fleet = fleet
         self._costs = costs
         self._prefixes = PrefixIndex()
+        self._located: tuple[PlacementRequest | None, CacheLocations] = None, CacheLocations(PrefixMatch({}, {}))  # the last search
 
     def record(self, candidate: Candidate, request: PlacementRequest, least_outstanding: int) -> None:
         """Record that the request was sent to the worker. `least_outstanding` is the load of the least busy worker that was compared."""
         model, now = request.model, self._costs.now
         loaded_by = now if model in candidate.ready else now + LOAD_SLACK * self._costs.estimates.full_load_s(candidate, model)
         last_mark = mark_of(request.prefix[-1]) if request.prefix else 0
-        visit = Visit(now, loaded_by, candidate.state.epoch, request.prefix_bytes, last_mark, bool(candidate.state.conversations))
+        visit = Visit(now, loaded_by, candidate.state.epoch, request.prefix_bytes, last_mark, self._is_reported(candidate, request))
         self._prefixes.record(request, candidate.node_id, visit, is_crowded=_is_crowded(candidate, least_outstanding))
+
+    def _is_reported(self, candidate: Candidate, request: PlacementRequest) -> bool:
+        """Return whether the worker is likely to report the request. It cannot if an older client sends it no hashes."""
+        if not candidate.state.conversations:
+            return False
+        located, found = self._located
+        sent = found.match.holders.get(candidate.node_id) if located is request else None
+        if sent is None or found.match.branches:
+            return True
+        tokens, visit = sent
+        match = found.reported.get(candidate.node_id)
+        if tokens < MIN_SAVED_TOKENS or (match is not None and match.is_extended):
+            return True
+        return self._fleet.conversations.was_evicted(candidate.node_id, visit.last_mark, visit.sent_at)
 
     def locate(self, request: PlacementRequest, best: Candidate) -> CacheLocations:
         """Return where the request's prompt is probably cached. `best` is the worker that would be chosen without any cache."""
         sent = self._prefixes.lookup(request)
         found = CacheLocations(sent)
+        self._located = request, found
         prompt = PromptHashes(request.prefix, request.prefix_bytes)
         matches = self._fleet.conversations.index.matches(self._cache_name(request), _tenant_of(request), prompt)
         reported = found.reported = {match.worker: match for match in islice(matches, MAX_HOLDERS)}
