@@ -197,7 +197,7 @@ services:
     volumes: ["gateways:/var/lib/roost/state", *folder]
     depends_on: [coordinator]
     mem_limit: 4g # half is for requests: over 1,000 of 100,000 tokens
-    stop_grace_period: 1210s # covers the gateway's --drain-timeout
+    stop_grace_period: 1245s # covers the gateway's --drain-timeout, and the hand-over of its stored responses
 
   ready: # prints the addresses
     <<: *roost

@@ -11,6 +11,8 @@ from typing import TypedDict, cast
 import pytest
 
 from roost.cluster.prefix import MAX_KEEP_S
+from roost.gateway.peers.links import REJOIN_S
+from roost.gateway.peers.responses import HAND_OVER_S
 from roost.gateway.settings import DEFAULT_DRAIN_TIMEOUT_S
 from roost.worker.settings import WorkerSettings
 from tests.containers.stack import COORDINATORS, GOSSIP, HYBRID, INIT, JOIN, REPLICATED, SECURE, WORKSPACE, Stack, StackSpec, succeed
@@ -309,7 +311,7 @@ def grace_period_s(service: Service) -> int:
 
 
 def test_a_gateway_is_not_killed_before_its_drain_timeout(services: dict[str, Service]) -> None:
-    assert grace_period_s(services["gateway"]) > DEFAULT_DRAIN_TIMEOUT_S
+    assert grace_period_s(services["gateway"]) > DEFAULT_DRAIN_TIMEOUT_S + REJOIN_S + HAND_OVER_S
 
 
 def test_a_worker_is_not_killed_before_it_has_kept_its_conversations(services: dict[str, Service]) -> None:

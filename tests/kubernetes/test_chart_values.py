@@ -133,7 +133,7 @@ def test_a_gateway_has_time_to_drain_after_its_pre_stop_delay(arguments, seconds
 def test_a_gateways_grace_period_follows_its_drain_timeout(arguments, seconds):
     spec = pod("gateway", *arguments)
     assert float(variables(spec["containers"][0])["ROOST_GATEWAY_DRAIN_TIMEOUT_S"]) == seconds
-    assert seconds < spec["terminationGracePeriodSeconds"] < seconds + 60
+    assert seconds + 35 < spec["terminationGracePeriodSeconds"] < seconds + 60
 
 
 @pytest.mark.parametrize(

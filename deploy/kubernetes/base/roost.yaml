@@ -189,7 +189,7 @@ spec:
         runAsGroup: 10001
         fsGroup: 10001
         seccompProfile: {type: RuntimeDefault}
-      terminationGracePeriodSeconds: 1215 # preStop, the drain, and time to exit
+      terminationGracePeriodSeconds: 1250 # preStop, the drain, the hand-over of stored responses, and time to exit
       topologySpreadConstraints:
         - maxSkew: 1
           topologyKey: kubernetes.io/hostname

@@ -95,8 +95,10 @@ async def test_a_rejected_grpc_prompt_is_freed_with_its_rejection(cluster: Stand
 
 
 @pytest.mark.parametrize(
-    ("machine_mb", "given", "expected_mb"), [(400, None, 256), (3000, None, 1500), (64_000, None, 2500), (64_000, "256MB", 256)]
+    ("machine_mb", "limit_mb", "given", "expected_mb"),
+    [(400, 400, None, 256), (4000, 4000, None, 1000), (64_000, 3000, None, 1500), (64_000, 64_000, None, 2500), (4000, 4000, "256MB", 256)],
 )
-def test_the_default_request_memory_follows_the_machine(monkeypatch, machine_mb, given, expected_mb):
-    monkeypatch.setattr(settings, "machine_memory_bytes", lambda: machine_mb * 10**6)
+def test_the_default_request_memory_follows_the_machine(monkeypatch, machine_mb, limit_mb, given, expected_mb):
+    monkeypatch.setattr(settings, "physical_memory_bytes", lambda: machine_mb * 10**6)
+    monkeypatch.setattr(settings, "machine_memory_bytes", lambda: limit_mb * 10**6)
     assert settings.GatewaySettings(**{"request_memory": given} if given else {}).request_memory_bytes == expected_mb * 10**6

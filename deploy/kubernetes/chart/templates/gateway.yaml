@@ -33,7 +33,7 @@ spec:
       labels: {{- include "roost.labels" $labels | nindent 8 }}
     spec:
       {{- include "roost.pod" . | nindent 6 }}
-      terminationGracePeriodSeconds: {{ add $preStop (include "roost.gateway-drain" .) 10 }} # preStop, the drain, and time to exit
+      terminationGracePeriodSeconds: {{ add $preStop (include "roost.gateway-drain" .) 45 }} # preStop, the drain, the hand-over of stored responses, and time to exit
       topologySpreadConstraints:
         - maxSkew: 1
           topologyKey: kubernetes.io/hostname

@@ -15,7 +15,7 @@ from roost.cluster.sizes import MAX_SIZE_BYTES, parse_size
 from roost.flow.config import BACKGROUND_WAIT_S
 from roost.relay.messages import MAX_BODY_BYTES
 from roost.service.auth.guard import AccessConfig
-from roost.service.process.memory_limit import machine_memory_bytes
+from roost.service.process.memory_limit import machine_memory_bytes, physical_memory_bytes
 from roost.service.rpc.listeners import DEFAULT_FRONT, Front
 from roost.service.settings import ServiceSettings
 from roost.service.telemetry.exposition import MetricsEndpoint
@@ -26,6 +26,7 @@ MAX_GATEWAYS_PER_HOST: Final = 10  # gateways that can share one machine's ports
 DEFAULT_DRAIN_TIMEOUT_S: Final = 1200.0
 # The default request memory is a share of the machine's or container's, within bounds.
 REQUEST_MEMORY_SHARE: Final = 0.5
+SHARED_MEMORY_SHARE: Final = 0.25  # of the whole machine, because workers there take 60%
 MIN_REQUEST_MEMORY: Final = 256_000_000
 MAX_REQUEST_MEMORY: Final = 2_500_000_000  # 1,000 requests of 100,000 tokens, in any API
 
@@ -82,7 +83,7 @@ class GatewaySettings(ServiceSettings):
         ge=1_000_000,
         le=MAX_SIZE_BYTES,
         description='memory for all requests, in bytes or like "256MB"; each counts 3 times its size; further requests get 429; '
-        "unless set, it is raised to half of the machine's or container's memory, up to 2.5GB",
+        "unless set, it is raised to a quarter of the machine's memory and at most half of a container's, up to 2.5GB",
     )
     origins: str = Field(
         default="",
@@ -157,7 +158,7 @@ class GatewaySettings(ServiceSettings):
         """The memory for all requests: `request_memory`, or its default on this machine."""
         if "request_memory" in self.model_fields_set:
             return self.request_memory
-        share = int(REQUEST_MEMORY_SHARE * machine_memory_bytes())
+        share = int(min(REQUEST_MEMORY_SHARE * machine_memory_bytes(), SHARED_MEMORY_SHARE * physical_memory_bytes()))
         return min(max(share, MIN_REQUEST_MEMORY), MAX_REQUEST_MEMORY)
 
     @property
