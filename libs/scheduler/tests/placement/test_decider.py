@@ -34,7 +34,7 @@ HISTORIES = sorted((Path(__file__).parent / "histories").glob("*.txt"))
 
 @pytest.mark.parametrize("file", HISTORIES, ids=lambda file: file.stem)
 def test_a_history_produces_its_recorded_effects(file: Path) -> None:
-    """`python libs/base/tests/placement/support/decider_histories.py --rewrite histories/*.txt` regenerates the files."""
+    """`python libs/scheduler/tests/placement/support/decider_histories.py --rewrite histories/*.txt` regenerates the files."""
     assert replayed(file.read_text()) == file.read_text()
 
 
