@@ -11,7 +11,7 @@ from typing import Final
 
 from roost.cluster.memory.pools import MAX_GPUS
 from roost.cluster.view import MAX_WORKERS
-from roost.sim.batching.server import BatchingServer
+from roost.sim.batching.server import BatchingServer, Servers
 from roost.sim.load.agents import AgentLoop
 from roost.sim.load.arrivals import Arrivals, ClosedLoop
 from roost.sim.load.clients import Delays
@@ -127,24 +127,29 @@ def check_prefix_trace(trace: PrefixTrace) -> None:
         check_range("trace.max_pause_s", trace.max_pause_s, 0.0)
 
 
-def checked_servers(
-    server: BatchingServer | Sequence[BatchingServer] | None, workers: int, *, has_service: bool, has_prefixes: bool
-) -> Sequence[BatchingServer]:
-    """Return each worker's batching server, or none. A trace with prefixes gets the default one. Raises ValueError."""
+def checked_servers(server: BatchingServer | Servers | None, workers: int, *, has_service: bool, has_prefixes: bool) -> Servers:
+    """Return each worker's or some models' batching server, or none. A trace with prefixes gets the default one. Raises ValueError."""
     if server is None:
         return [BatchingServer()] * workers if has_prefixes and not has_service else ()
+    if isinstance(server, Mapping):
+        _check_servers(server.values())
+        return server
     if has_service:
         raise ValueError("give either server or service: a batching server computes its times from token counts")
     servers = server if isinstance(server, Sequence) else [server] * workers
     if len(servers) != workers:
         raise ValueError(f"server lists {len(servers)} servers but there are {workers} workers")
+    _check_servers(servers)
+    return servers
+
+
+def _check_servers(servers: Iterable[BatchingServer]) -> None:
     for each in servers:
         check_type("server", each, BatchingServer)
         for name in ("cache_tokens", "chunk_tokens"):
             check_integer(f"server.{name}", getattr(each, name), least=1)
         for name in ("step_s", "token_s", "attend_s", "read_s", "slowness"):
             check_range(f"server.{name}", getattr(each, name), 0.0)
-    return servers
 
 
 def as_duration(name: str, value: object) -> Distribution:

@@ -15,7 +15,7 @@ from roost.placement.plans.registry import DEFAULT_PLANS
 from roost.placement.registry import DEFAULT_POLICY
 from roost.placement.tuning.values import DEFAULT_TUNING, Tuning
 from roost.sim.batching.prefills import prefill_totals
-from roost.sim.batching.server import BATCHING_SLOTS, BatchingServer
+from roost.sim.batching.server import BATCHING_SLOTS, BatchingServer, Servers
 from roost.sim.checks import as_duration, check, check_arrivals, check_prefix_trace, check_storage, checked_servers, checked_trace
 from roost.sim.event_queue import EventQueue
 from roost.sim.faults import FailingLoads, Fault
@@ -32,7 +32,7 @@ from roost.sim.prefix_trace import PrefixTrace
 from roost.sim.request_log import RequestLog
 from roost.sim.run import Run
 from roost.sim.seeds import rng_for
-from roost.sim.workers.batching_timing import BatchingTiming
+from roost.sim.workers.batching_timing import BatchingTiming, MixedTiming
 from roost.sim.workers.durations import Loads, SampledTiming, TimingModel, TokenTiming
 from roost.sim.workers.fault_injection import FaultInjector, WorkerSampler, inject_load_failures
 from roost.sim.workers.gpus import GPU_BYTES, SimGpus
@@ -69,6 +69,7 @@ class Simulation:
     Workers:
     - `workers`, `slots`, `queue_capacity`: the cluster size, and each worker's running and queued requests.
     - `server`: a `BatchingServer`, or one for each worker; the default for a `PrefixTrace`. With it, `slots` defaults to 64, not 1.
+      A dict gives some models a server, and leaves the others' times to `service`.
     - `cache_models` or `memory_bytes`: memory per worker. By default all models fit, and start loaded (`warm`) unless there are GPUs.
     - `configs`: each worker's memory, slots and first models, in place of the arguments above and below.
     - `load`: the model load time, or each model's by name; by default computed from its size. `time_scale` multiplies computed times.
@@ -134,7 +135,7 @@ class Simulation:
         tuning: Tuning = DEFAULT_TUNING,
         groups: Mapping[str, ModelGroup] | None = None,
         configs: Sequence[SimWorkerConfig] = (),
-        server: BatchingServer | Sequence[BatchingServer] | None = None,
+        server: BatchingServer | Servers | None = None,
     ) -> None:
         check(
             workers=workers,
@@ -241,15 +242,12 @@ class Simulation:
             self._traffic = OpenSource(*parts, sampled_requests(stream, rng_for(seed, "arrivals"), sampler))
         self._has_run, self._has_trace = False, trace is not None
 
-    def _timing_model(
-        self, loads: Loads, speeds: Mapping[str, SimulatedSpeed], servers: Sequence[BatchingServer], first_token_share: float
-    ) -> TimingModel:
-        rng = rng_for(self.seed, "loads")
-        if servers:
-            return BatchingTiming(self.agenda, loads, rng, speeds, servers)
-        if self.is_served_by_tokens:
-            return TokenTiming(self.agenda, loads, rng, speeds)
-        return SampledTiming(self.agenda, loads, rng, speeds, first_share=first_token_share)
+    def _timing_model(self, loads: Loads, speeds: Mapping[str, SimulatedSpeed], servers: Servers, first_token_share: float) -> TimingModel:
+        parts = self.agenda, loads, rng_for(self.seed, "loads"), speeds
+        if servers and isinstance(servers, Sequence):
+            return BatchingTiming(*parts, servers)
+        timing = TokenTiming(*parts) if self.is_served_by_tokens else SampledTiming(*parts, first_share=first_token_share)
+        return MixedTiming(*parts, servers, others=timing) if servers and isinstance(servers, Mapping) else timing
 
     # --- running ----------------------------------------------------------------------------------
 

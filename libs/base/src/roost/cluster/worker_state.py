@@ -16,6 +16,7 @@ from roost.cluster.models.groups import ModelGroup
 from roost.cluster.models.tiers import MAX_STORED_MODELS, NOTHING_STORED, UNMEASURED_RATES, FetchRates, StoredModel
 from roost.cluster.names import PRIORITIES, check_aliases, check_model_name, check_priority, check_worker_name
 from roost.cluster.values import value
+from roost.cluster.work import ModelWork, ServerSpeeds, TypicalRequest
 
 MAX_RESIDENT_MODELS = 10_000  # more than any memory holds; a larger report is a bug or an attack
 MAX_FAILING = 256  # models; enough to show that a worker is broken
@@ -114,6 +115,7 @@ class ModelStatus:
     background: int = 0  # running and queued background requests, which `in_flight` and `queued` leave out
     is_protected: bool = False  # background work may not evict it
     tasks: AgentTasks | None = None
+    work: ModelWork | None = None  # None until it has had a request, and from an older worker
 
     def __post_init__(self) -> None:
         check_model_name(self.name, "models.name")
@@ -151,6 +153,8 @@ class ModelTiming:
     kv_token_bytes: int = 0  # a saved conversation's size per token; 0 if the worker does not save this model's conversations
     keeps_kv_in_ram: bool = False  # the model's conversations outlive an unload in the worker's RAM, from where no peer can copy them
     checkpoint_tokens: int = 0  # between the places at which a sliding-window or hybrid model can resume; 0 if it can at any token
+    speeds: ServerSpeeds | None = None  # both are None until a request has ended, and from an older worker
+    typical: TypicalRequest | None = None
 
     def __post_init__(self) -> None:
         if (

@@ -808,6 +808,7 @@ class ResidencyRecord(_message.Message):
     BACKGROUND_FIELD_NUMBER: _builtins.int
     PROTECTED_FIELD_NUMBER: _builtins.int
     TASKS_FIELD_NUMBER: _builtins.int
+    WORK_FIELD_NUMBER: _builtins.int
     phase: _messages_pb2.ModelPhase.ValueType
     """Loading or ready."""
     size_bytes: _builtins.int
@@ -834,6 +835,10 @@ class ResidencyRecord(_message.Message):
     def tasks(self) -> _messages_pb2.AgentTasks:
         """As ModelStatus.tasks, updated when a count halves or doubles, or the cost moves by 10%. Absent: none."""
 
+    @_builtins.property
+    def work(self) -> _messages_pb2.ModelWork:
+        """As ModelStatus.work, updated for a long prefill, and when the conversations change by a fifth. Absent: none."""
+
     def __init__(
         self,
         *,
@@ -847,10 +852,11 @@ class ResidencyRecord(_message.Message):
         background: _builtins.int = ...,
         protected: _builtins.bool = ...,
         tasks: _messages_pb2.AgentTasks | None = ...,
+        work: _messages_pb2.ModelWork | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["footprint", b"footprint", "tasks", b"tasks"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["footprint", b"footprint", "tasks", b"tasks", "work", b"work"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["background", b"background", "footprint", b"footprint", "in_use", b"in_use", "max_parallel", b"max_parallel", "phase", b"phase", "pinned", b"pinned", "protected", b"protected", "ready_in_s", b"ready_in_s", "size_bytes", b"size_bytes", "tasks", b"tasks"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["background", b"background", "footprint", b"footprint", "in_use", b"in_use", "max_parallel", b"max_parallel", "phase", b"phase", "pinned", b"pinned", "protected", b"protected", "ready_in_s", b"ready_in_s", "size_bytes", b"size_bytes", "tasks", b"tasks", "work", b"work"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -929,6 +935,8 @@ class TimingRecord(_message.Message):
     KV_TOKEN_BYTES_FIELD_NUMBER: _builtins.int
     KEEPS_KV_IN_RAM_FIELD_NUMBER: _builtins.int
     CHECKPOINT_TOKENS_FIELD_NUMBER: _builtins.int
+    SPEEDS_FIELD_NUMBER: _builtins.int
+    TYPICAL_FIELD_NUMBER: _builtins.int
     service_time_s: _builtins.float
     """Smoothed seconds a request holds a slot. 0: never measured."""
     load_time_s: _builtins.float
@@ -947,6 +955,14 @@ class TimingRecord(_message.Message):
     """As in ModelTiming."""
     checkpoint_tokens: _builtins.int
     """As in ModelTiming."""
+    @_builtins.property
+    def speeds(self) -> _messages_pb2.ServerSpeeds:
+        """As ModelTiming.speeds. Absent: never measured."""
+
+    @_builtins.property
+    def typical(self) -> _messages_pb2.TypicalRequest:
+        """As ModelTiming.typical. Absent: never measured."""
+
     def __init__(
         self,
         *,
@@ -959,10 +975,12 @@ class TimingRecord(_message.Message):
         kv_token_bytes: _builtins.int = ...,
         keeps_kv_in_ram: _builtins.bool = ...,
         checkpoint_tokens: _builtins.int = ...,
+        speeds: _messages_pb2.ServerSpeeds | None = ...,
+        typical: _messages_pb2.TypicalRequest | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["speeds", b"speeds", "typical", b"typical"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["checkpoint_tokens", b"checkpoint_tokens", "keeps_kv_in_ram", b"keeps_kv_in_ram", "kv_token_bytes", b"kv_token_bytes", "load_time_s", b"load_time_s", "prompt_token_s", b"prompt_token_s", "service_samples", b"service_samples", "service_time_s", b"service_time_s", "unload_time_s", b"unload_time_s", "wake_time_s", b"wake_time_s"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["checkpoint_tokens", b"checkpoint_tokens", "keeps_kv_in_ram", b"keeps_kv_in_ram", "kv_token_bytes", b"kv_token_bytes", "load_time_s", b"load_time_s", "prompt_token_s", b"prompt_token_s", "service_samples", b"service_samples", "service_time_s", b"service_time_s", "speeds", b"speeds", "typical", b"typical", "unload_time_s", b"unload_time_s", "wake_time_s", b"wake_time_s"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

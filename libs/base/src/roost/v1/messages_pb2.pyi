@@ -713,6 +713,7 @@ class ModelStatus(_message.Message):
     BACKGROUND_FIELD_NUMBER: _builtins.int
     PROTECTED_FIELD_NUMBER: _builtins.int
     TASKS_FIELD_NUMBER: _builtins.int
+    WORK_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     """Catalogue name, 1-128 characters."""
     phase: Global___ModelPhase.ValueType
@@ -741,6 +742,10 @@ class ModelStatus(_message.Message):
     def tasks(self) -> Global___AgentTasks:
         """The callers that are expected back. Absent: none, and none lately."""
 
+    @_builtins.property
+    def work(self) -> Global___ModelWork:
+        """The work on the model's server. Absent: it has had no request, or the worker is older."""
+
     def __init__(
         self,
         *,
@@ -756,14 +761,129 @@ class ModelStatus(_message.Message):
         background: _builtins.int = ...,
         protected: _builtins.bool = ...,
         tasks: Global___AgentTasks | None = ...,
+        work: Global___ModelWork | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["footprint", b"footprint", "tasks", b"tasks"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["footprint", b"footprint", "tasks", b"tasks", "work", b"work"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["background", b"background", "footprint", b"footprint", "in_flight", b"in_flight", "max_parallel", b"max_parallel", "name", b"name", "phase", b"phase", "pinned", b"pinned", "protected", b"protected", "queued", b"queued", "ready_in_s", b"ready_in_s", "size_bytes", b"size_bytes", "tasks", b"tasks"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["background", b"background", "footprint", b"footprint", "in_flight", b"in_flight", "max_parallel", b"max_parallel", "name", b"name", "phase", b"phase", "pinned", b"pinned", "protected", b"protected", "queued", b"queued", "ready_in_s", b"ready_in_s", "size_bytes", b"size_bytes", "tasks", b"tasks", "work", b"work"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___ModelStatus: _TypeAlias = ModelStatus  # noqa: Y015
+
+@_typing.final
+class ModelWork(_message.Message):
+    """The work on a loaded model's server. Each number is at most 10^12."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    PREFILL_S_FIELD_NUMBER: _builtins.int
+    BATCH_TOKENS_FIELD_NUMBER: _builtins.int
+    CACHE_TOKENS_FIELD_NUMBER: _builtins.int
+    CONVERSATIONS_FIELD_NUMBER: _builtins.int
+    CONVERSATION_TOKENS_FIELD_NUMBER: _builtins.int
+    prefill_s: _builtins.float
+    """Seconds until every request in the server has its first token, with any wait inside the server. 0: none is waiting."""
+    batch_tokens: _builtins.int
+    """The prompt tokens of the requests in the server. 0: none; always 0 in gossip."""
+    cache_tokens: _builtins.int
+    """The capacity of a KV cache that the server owns. 0: unknown, or the worker manages it."""
+    conversations: _builtins.float
+    """The running requests and the resting conversations, of which each counts less the longer it has rested. 0: none."""
+    conversation_tokens: _builtins.int
+    """Their lengths without shared prefixes, weighted alike. 0: none."""
+    def __init__(
+        self,
+        *,
+        prefill_s: _builtins.float = ...,
+        batch_tokens: _builtins.int = ...,
+        cache_tokens: _builtins.int = ...,
+        conversations: _builtins.float = ...,
+        conversation_tokens: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["batch_tokens", b"batch_tokens", "cache_tokens", b"cache_tokens", "conversation_tokens", b"conversation_tokens", "conversations", b"conversations", "prefill_s", b"prefill_s"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ModelWork: _TypeAlias = ModelWork  # noqa: Y015
+
+@_typing.final
+class ServerSpeeds(_message.Message):
+    """A server's measured speeds, in seconds. Each is at most 10^12."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    TOKEN_S_FIELD_NUMBER: _builtins.int
+    ATTEND_S_FIELD_NUMBER: _builtins.int
+    STEP_S_FIELD_NUMBER: _builtins.int
+    READ_S_FIELD_NUMBER: _builtins.int
+    token_s: _builtins.float
+    """The time to prefill a token. 0: never measured."""
+    attend_s: _builtins.float
+    """The further time for each token before it. 0: none."""
+    step_s: _builtins.float
+    """The time of a decode step. 0: never measured."""
+    read_s: _builtins.float
+    """The further time for each token in the batch. 0: none."""
+    def __init__(
+        self,
+        *,
+        token_s: _builtins.float = ...,
+        attend_s: _builtins.float = ...,
+        step_s: _builtins.float = ...,
+        read_s: _builtins.float = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["attend_s", b"attend_s", "read_s", b"read_s", "step_s", b"step_s", "token_s", b"token_s"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ServerSpeeds: _TypeAlias = ServerSpeeds  # noqa: Y015
+
+@_typing.final
+class TypicalRequest(_message.Message):
+    """The means over a model's recent requests on one worker. Each is at most 10^12."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    REQUESTS_FIELD_NUMBER: _builtins.int
+    PROMPT_TOKENS_FIELD_NUMBER: _builtins.int
+    NEW_TOKENS_FIELD_NUMBER: _builtins.int
+    ANSWER_TOKENS_FIELD_NUMBER: _builtins.int
+    RETURN_SHARE_FIELD_NUMBER: _builtins.int
+    TURN_TOKENS_FIELD_NUMBER: _builtins.int
+    requests: _builtins.int
+    """How many requests they rest on, capped at 20. 0: none."""
+    prompt_tokens: _builtins.float
+    """The tokens of a prompt. 0: none, or not known."""
+    new_tokens: _builtins.float
+    """Those that were not expected in the cache. 0: none."""
+    answer_tokens: _builtins.float
+    """The tokens of a response. 0: none."""
+    return_share: _builtins.float
+    """The share of the requests that continued a conversation, 0.0-1.0. 0: none."""
+    turn_tokens: _builtins.float
+    """The tokens that each of those added to its conversation. 0: there were none."""
+    def __init__(
+        self,
+        *,
+        requests: _builtins.int = ...,
+        prompt_tokens: _builtins.float = ...,
+        new_tokens: _builtins.float = ...,
+        answer_tokens: _builtins.float = ...,
+        return_share: _builtins.float = ...,
+        turn_tokens: _builtins.float = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["answer_tokens", b"answer_tokens", "new_tokens", b"new_tokens", "prompt_tokens", b"prompt_tokens", "requests", b"requests", "return_share", b"return_share", "turn_tokens", b"turn_tokens"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___TypicalRequest: _TypeAlias = TypicalRequest  # noqa: Y015
 
 @_typing.final
 class AgentTasks(_message.Message):
@@ -1015,6 +1135,8 @@ class ModelTiming(_message.Message):
     KV_TOKEN_BYTES_FIELD_NUMBER: _builtins.int
     KEEPS_KV_IN_RAM_FIELD_NUMBER: _builtins.int
     CHECKPOINT_TOKENS_FIELD_NUMBER: _builtins.int
+    SPEEDS_FIELD_NUMBER: _builtins.int
+    TYPICAL_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     """Catalogue name, 1-128 characters."""
     service_time_s: _builtins.float
@@ -1037,6 +1159,14 @@ class ModelTiming(_message.Message):
     """The model's conversations outlive an unload in this worker's RAM, as with LMCache. Other workers cannot copy them."""
     checkpoint_tokens: _builtins.int
     """The tokens between the context checkpoints at which a sliding-window or hybrid model can resume. 0: it can at any token, or unknown."""
+    @_builtins.property
+    def speeds(self) -> Global___ServerSpeeds:
+        """The server's speeds. Absent: no request has ended, or the worker is older."""
+
+    @_builtins.property
+    def typical(self) -> Global___TypicalRequest:
+        """What the model's requests are like. Absent: likewise."""
+
     def __init__(
         self,
         *,
@@ -1050,10 +1180,12 @@ class ModelTiming(_message.Message):
         kv_token_bytes: _builtins.int = ...,
         keeps_kv_in_ram: _builtins.bool = ...,
         checkpoint_tokens: _builtins.int = ...,
+        speeds: Global___ServerSpeeds | None = ...,
+        typical: Global___TypicalRequest | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["speeds", b"speeds", "typical", b"typical"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["checkpoint_tokens", b"checkpoint_tokens", "keeps_kv_in_ram", b"keeps_kv_in_ram", "kv_token_bytes", b"kv_token_bytes", "load_time_s", b"load_time_s", "name", b"name", "prompt_token_s", b"prompt_token_s", "service_samples", b"service_samples", "service_time_s", b"service_time_s", "unload_time_s", b"unload_time_s", "wake_time_s", b"wake_time_s"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["checkpoint_tokens", b"checkpoint_tokens", "keeps_kv_in_ram", b"keeps_kv_in_ram", "kv_token_bytes", b"kv_token_bytes", "load_time_s", b"load_time_s", "name", b"name", "prompt_token_s", b"prompt_token_s", "service_samples", b"service_samples", "service_time_s", b"service_time_s", "speeds", b"speeds", "typical", b"typical", "unload_time_s", b"unload_time_s", "wake_time_s", b"wake_time_s"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -42,6 +42,7 @@ from roost.v1.messages_pb2 import ModelGroup as ModelGroup
 from roost.v1.messages_pb2 import ModelPhase as ModelPhase
 from roost.v1.messages_pb2 import ModelStatus as ModelStatus
 from roost.v1.messages_pb2 import ModelTiming as ModelTiming
+from roost.v1.messages_pb2 import ModelWork as ModelWork
 from roost.v1.messages_pb2 import Move as Move
 from roost.v1.messages_pb2 import PLANE_CENTRAL as PLANE_CENTRAL
 from roost.v1.messages_pb2 import PLANE_GOSSIP as PLANE_GOSSIP
@@ -56,9 +57,11 @@ from roost.v1.messages_pb2 import STORED_TIER_READY as STORED_TIER_READY
 from roost.v1.messages_pb2 import STORED_TIER_UNSPECIFIED as STORED_TIER_UNSPECIFIED
 from roost.v1.messages_pb2 import ScheduleRequest as ScheduleRequest
 from roost.v1.messages_pb2 import ScheduleResponse as ScheduleResponse
+from roost.v1.messages_pb2 import ServerSpeeds as ServerSpeeds
 from roost.v1.messages_pb2 import Storage as Storage
 from roost.v1.messages_pb2 import StoredModel as StoredModel
 from roost.v1.messages_pb2 import StoredTier as StoredTier
+from roost.v1.messages_pb2 import TypicalRequest as TypicalRequest
 from roost.v1.messages_pb2 import WorkerLoadReport as WorkerLoadReport
 import builtins as _builtins
 import sys
@@ -613,7 +616,7 @@ Global___ExplainDecisionRequest: _TypeAlias = ExplainDecisionRequest  # noqa: Y0
 
 @_typing.final
 class DecisionCost(_message.Message):
-    """The expected cost of a request on one worker, in seconds. All parts except eviction_s are the request's own wait."""
+    """The expected cost of a request on one worker, in seconds. The total is the sum of all parts, less reuse_s."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -623,6 +626,12 @@ class DecisionCost(_message.Message):
     EVICTION_S_FIELD_NUMBER: _builtins.int
     FIRST_TOKEN_S_FIELD_NUMBER: _builtins.int
     CROWDING_S_FIELD_NUMBER: _builtins.int
+    AHEAD_S_FIELD_NUMBER: _builtins.int
+    ANSWER_S_FIELD_NUMBER: _builtins.int
+    BATCH_S_FIELD_NUMBER: _builtins.int
+    DISPLACEMENT_S_FIELD_NUMBER: _builtins.int
+    LATER_TURNS_S_FIELD_NUMBER: _builtins.int
+    REUSE_S_FIELD_NUMBER: _builtins.int
     queue_s: _builtins.float
     """Wait for a slot, beyond the load time. 0: none."""
     load_s: _builtins.float
@@ -632,9 +641,21 @@ class DecisionCost(_message.Message):
     eviction_s: _builtins.float
     """Expected delay to other requests from the evictions that this one causes. 0: none."""
     first_token_s: _builtins.float
-    """Time from getting a slot to the first token. 0: not known."""
+    """The request's own prefill, without the cached part of its prompt. 0: not known."""
     crowding_s: _builtins.float
-    """Expected slowdown of the other requests on the worker. 0: none."""
+    """Expected delay to a loaded model's later requests from sharing the worker's slots. 0: none."""
+    ahead_s: _builtins.float
+    """Wait inside the server, for the prefills ahead and for KV cache. 0: none."""
+    answer_s: _builtins.float
+    """Time to decode a typical response in that worker's batch. 0: not known."""
+    batch_s: _builtins.float
+    """Delay to the other requests in the batch. 0: none."""
+    displacement_s: _builtins.float
+    """Expected prefill of the resting conversations that it pushes out of the KV cache. 0: none."""
+    later_turns_s: _builtins.float
+    """Time of the conversation's next turns on that worker. 0: none are expected."""
+    reuse_s: _builtins.float
+    """Time that later requests save, because a shared prefix or the session is then on that worker. 0: none."""
     def __init__(
         self,
         *,
@@ -644,10 +665,16 @@ class DecisionCost(_message.Message):
         eviction_s: _builtins.float = ...,
         first_token_s: _builtins.float = ...,
         crowding_s: _builtins.float = ...,
+        ahead_s: _builtins.float = ...,
+        answer_s: _builtins.float = ...,
+        batch_s: _builtins.float = ...,
+        displacement_s: _builtins.float = ...,
+        later_turns_s: _builtins.float = ...,
+        reuse_s: _builtins.float = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["crowding_s", b"crowding_s", "eviction_s", b"eviction_s", "first_token_s", b"first_token_s", "load_s", b"load_s", "memory_s", b"memory_s", "queue_s", b"queue_s"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["ahead_s", b"ahead_s", "answer_s", b"answer_s", "batch_s", b"batch_s", "crowding_s", b"crowding_s", "displacement_s", b"displacement_s", "eviction_s", b"eviction_s", "first_token_s", b"first_token_s", "later_turns_s", b"later_turns_s", "load_s", b"load_s", "memory_s", b"memory_s", "queue_s", b"queue_s", "reuse_s", b"reuse_s"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

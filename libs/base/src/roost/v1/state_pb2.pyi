@@ -37,6 +37,7 @@ from roost.v1.messages_pb2 import ModelGroup as ModelGroup
 from roost.v1.messages_pb2 import ModelPhase as ModelPhase
 from roost.v1.messages_pb2 import ModelStatus as ModelStatus
 from roost.v1.messages_pb2 import ModelTiming as ModelTiming
+from roost.v1.messages_pb2 import ModelWork as ModelWork
 from roost.v1.messages_pb2 import Move as Move
 from roost.v1.messages_pb2 import PLANE_CENTRAL as PLANE_CENTRAL
 from roost.v1.messages_pb2 import PLANE_GOSSIP as PLANE_GOSSIP
@@ -51,9 +52,11 @@ from roost.v1.messages_pb2 import STORED_TIER_READY as STORED_TIER_READY
 from roost.v1.messages_pb2 import STORED_TIER_UNSPECIFIED as STORED_TIER_UNSPECIFIED
 from roost.v1.messages_pb2 import ScheduleRequest as ScheduleRequest
 from roost.v1.messages_pb2 import ScheduleResponse as ScheduleResponse
+from roost.v1.messages_pb2 import ServerSpeeds as ServerSpeeds
 from roost.v1.messages_pb2 import Storage as Storage
 from roost.v1.messages_pb2 import StoredModel as StoredModel
 from roost.v1.messages_pb2 import StoredTier as StoredTier
+from roost.v1.messages_pb2 import TypicalRequest as TypicalRequest
 from roost.v1.messages_pb2 import WorkerLoadReport as WorkerLoadReport
 
 DESCRIPTOR: _descriptor.FileDescriptor

@@ -49,9 +49,16 @@ class _Steps:
 
 
 class Batch:
-    """The requests of one loaded model. `finished` is called at a request's last token, and must `remove` it."""
+    """One loaded model's requests. `prefilled` is called at a request's first token. `finished` is at its last, and must `remove` it."""
 
-    def __init__(self, server: BatchingServer, event_queue: EventQueue, finished: Callable[[BatchedRequest], None]) -> None:
+    def __init__(
+        self,
+        server: BatchingServer,
+        event_queue: EventQueue,
+        finished: Callable[[BatchedRequest], None],
+        prefilled: Callable[[SimRequest], None],
+    ) -> None:
+        self._prefilled = prefilled
         self._server = server
         self._event_queue = event_queue
         self._finished = finished
@@ -96,14 +103,18 @@ class Batch:
         if steps is not self._steps:
             return  # they were cut short
         now = self._event_queue.now
+        prefilled = []
         for request in self._running:
             request.prefilled_tokens += steps.chunks.get(request, 0)
             if request.prefilled_tokens == request.prompt_tokens:
                 if not request.decoded_tokens:
                     request.first_token_at = now
+                    prefilled.append(request.req)
                 request.decoded_tokens += steps.count
         # `finished` may add and remove other requests. An empty step makes them wait for the plan below.
         self._steps = _Steps(now)
+        for req in prefilled:
+            self._prefilled(req)
         for request in self._running.copy():
             if request.decoded_tokens == request.output_tokens and request in self._running:
                 self._finished(request)

@@ -33,9 +33,13 @@ class PrefixCache:
         shared_tokens = _leading(wanted.ids, self._pins, {}) * wanted.block_tokens
         return self._pinned_tokens + wanted.tokens - shared_tokens <= self._capacity_tokens
 
+    def cached_tokens(self, wanted: Allocation) -> int:
+        """Return how many of an allocation's leading tokens are cached."""
+        return _leading(wanted.ids, self._pins, self._idle) * wanted.block_tokens
+
     def pin(self, wanted: Allocation) -> int:
         """Take the space for an allocation that fits. Return how many of its leading tokens were cached."""
-        cached_blocks = _leading(wanted.ids, self._pins, self._idle)
+        cached_tokens = self.cached_tokens(wanted)
         self._pinned_tokens += wanted.private_tokens
         for block in wanted.ids:
             pins = self._pins.get(block, 0)
@@ -46,7 +50,7 @@ class PrefixCache:
         while self._pinned_tokens + self._idle_tokens > self._capacity_tokens:
             _, tokens = self._idle.popitem(last=False)
             self._idle_tokens -= tokens
-        return cached_blocks * wanted.block_tokens
+        return cached_tokens
 
     def release(self, held: Allocation, computed_blocks: int) -> None:
         """Free an allocation, and keep its first `computed_blocks`. The last of them is evicted first, so a prefix stays usable."""

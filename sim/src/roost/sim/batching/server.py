@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import math
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Final
 
@@ -26,3 +28,15 @@ class BatchingServer:
     attend_s: float = 1e-9
     read_s: float = 4.9e-8
     slowness: float = 1.0
+
+    def lone_s(self, prompt_tokens: int, cached_tokens: int, output_tokens: int) -> float:
+        """Return the time of a request that has the server to itself."""
+        new_tokens = max(1, prompt_tokens - cached_tokens)
+        prefill_s = math.ceil(new_tokens / self.chunk_tokens) * self.step_s
+        prefill_s += new_tokens * (self.token_s + self.attend_s * (prompt_tokens - new_tokens / 2))
+        steps = max(0, output_tokens - 1)
+        decode_s = steps * (self.step_s + self.token_s + self.read_s * (prompt_tokens + output_tokens / 2))
+        return self.slowness * (prefill_s + decode_s)
+
+
+Servers = Sequence[BatchingServer] | Mapping[str, BatchingServer]  # by worker, or by model

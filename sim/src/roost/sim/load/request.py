@@ -34,6 +34,9 @@ class RequestHost(Protocol):
     def record_cache_capacity(self, model: str, tokens: int) -> None:
         """Record the size that a loaded model's server states for its KV cache."""
 
+    def first_token(self, req: SimRequest) -> None:
+        """Record that a running request's prefill is over."""
+
     def fail(self, req: SimRequest, error: RoostError) -> None:
         """End a running request with its server's error."""
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from dataclasses import replace
 from functools import partial
 from random import Random
@@ -12,7 +12,7 @@ from roost.cluster.errors import InvalidField
 from roost.sim.batching.batch import Batch, BatchedRequest
 from roost.sim.batching.prefills import PrefillLog
 from roost.sim.batching.prefix_cache import Allocation
-from roost.sim.batching.server import BatchingServer
+from roost.sim.batching.server import BatchingServer, Servers
 from roost.sim.event_queue import EventQueue
 from roost.sim.load.request import RequestHost, SimRequest
 from roost.sim.prefixes import BlockIds
@@ -20,7 +20,6 @@ from roost.sim.workers.durations import Loads, LoadTimes, TimingModel
 from roost.worker.core.cache.residency import Residency
 from roost.worker.core.published_speeds import SimulatedSpeed
 
-MIN_TIMED_TOKENS: Final = 256  # a worker learns no speed from a shorter prefill
 CHAT_BLOCK_TOKENS: Final = 64  # for requests that have only a conversation's number
 
 
@@ -30,11 +29,9 @@ class _Loaded(NamedTuple):
 
 
 class BatchingTiming(LoadTimes, TimingModel):
-    """Runs each worker's requests on its entry of `servers`."""
+    """Runs each request on its worker's entry of `servers`, at its model's speed, or on its model's entry."""
 
-    def __init__(
-        self, event_queue: EventQueue, loads: Loads, rng: Random, speeds: Mapping[str, SimulatedSpeed], servers: Sequence[BatchingServer]
-    ) -> None:
+    def __init__(self, event_queue: EventQueue, loads: Loads, rng: Random, speeds: Mapping[str, SimulatedSpeed], servers: Servers) -> None:
         super().__init__(loads, rng, speeds)
         self.prefills = PrefillLog()
         self._event_queue = event_queue
@@ -46,7 +43,7 @@ class BatchingTiming(LoadTimes, TimingModel):
     def started(self, worker: RequestHost, req: SimRequest, residency: Residency) -> None:
         batch = self._batch_of(worker, residency)
         allocation = _allocation_of(req)
-        cache_tokens = self._servers[worker.number].cache_tokens
+        cache_tokens = self._server_of(worker, residency.name).cache_tokens
         if allocation.tokens > cache_tokens:
             worker.fail(req, InvalidField("prompt", f"needs {allocation.tokens} tokens of KV cache, but the server has {cache_tokens}"))
             return
@@ -70,14 +67,19 @@ class BatchingTiming(LoadTimes, TimingModel):
     def forget(self, worker: RequestHost) -> None:
         self._loaded[worker.number] = {}
 
+    def _server_of(self, worker: RequestHost, model: str) -> BatchingServer:
+        if isinstance(self._servers, Mapping):
+            return self._servers[model]
+        server = self._servers[worker.number]
+        return replace(server, slowness=server.slowness * self._speeds[model].time_scale)
+
     def _batch_of(self, worker: RequestHost, residency: Residency) -> Batch:
         models = self._loaded[worker.number]
         name = residency.name
         load = residency.key, residency.ready_at
         if name not in models or models[name].load != load:
-            server = self._servers[worker.number]
-            scaled = replace(server, slowness=server.slowness * self._speeds[name].time_scale)
-            models[name] = _Loaded(load, Batch(scaled, self._event_queue, partial(self._finish, worker)))
+            server = self._server_of(worker, name)
+            models[name] = _Loaded(load, Batch(server, self._event_queue, partial(self._finish, worker), worker.first_token))
             worker.record_cache_capacity(name, server.cache_tokens)
         return models[name].batch
 
@@ -93,15 +95,52 @@ class BatchingTiming(LoadTimes, TimingModel):
 
     def _finish(self, worker: RequestHost, request: BatchedRequest) -> None:
         req = request.req
-        computed_tokens = request.prompt_tokens - request.cached_tokens
-        if computed_tokens >= MIN_TIMED_TOKENS:
-            # A worker sees only the TTFT, which includes the wait inside the server.
-            ttft_s = request.first_token_at - request.sent_at
-            worker.record_prefill(req.model, ttft_s / computed_tokens, 0)
         self.prefills.record_finish(request)
         req.cached_tokens = request.cached_tokens
         req.due_at = self._event_queue.now
         worker.finish(req)
+
+
+class MixedTiming(BatchingTiming):
+    """Runs the models in `servers` on those, and times the rest by `others`."""
+
+    def __init__(
+        self,
+        event_queue: EventQueue,
+        loads: Loads,
+        rng: Random,
+        speeds: Mapping[str, SimulatedSpeed],
+        servers: Mapping[str, BatchingServer],
+        *,
+        others: TimingModel,
+    ) -> None:
+        super().__init__(event_queue, loads, rng, speeds, servers)
+        self._others = others
+
+    def counts_tokens(self, model: str) -> bool:
+        return model in self._servers or self._others.counts_tokens(model)
+
+    def started(self, worker: RequestHost, req: SimRequest, residency: Residency) -> None:
+        if residency.name in self._servers:
+            super().started(worker, req, residency)
+        else:
+            self._others.started(worker, req, residency)
+
+    def stopped(self, worker: RequestHost, req: SimRequest, residency: Residency) -> None:
+        if residency.name in self._servers:
+            super().stopped(worker, req, residency)
+        else:
+            self._others.stopped(worker, req, residency)
+
+    def interrupted(self, req: SimRequest) -> None:
+        if req.model in self._servers:
+            super().interrupted(req)
+        else:
+            self._others.interrupted(req)
+
+    def forget(self, worker: RequestHost) -> None:
+        super().forget(worker)
+        self._others.forget(worker)
 
 
 def _allocation_of(req: SimRequest) -> Allocation:

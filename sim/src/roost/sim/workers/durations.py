@@ -24,6 +24,11 @@ from roost.worker.core.published_speeds import SimulatedSpeed
 class TimingModel(Protocol):
     """The interface that determines how long model loads and requests take on a simulated worker."""
 
+    def counts_tokens(self, model: str) -> bool:
+        """Return whether the time of a model's requests follows from their tokens, so that the worker can measure speeds."""
+        del model
+        return True
+
     def load_s(self, spec: ModelSpec) -> float:
         """Return the duration of a model load that starts now."""
 
@@ -71,6 +76,10 @@ class SampledTiming(LoadTimes, TimingModel):
         super().__init__(loads, rng, speeds)
         self._event_queue = event_queue
         self._first_share = first_share
+
+    def counts_tokens(self, model: str) -> bool:
+        del model
+        return False
 
     def started(self, worker: RequestHost, req: SimRequest, residency: Residency) -> None:
         del residency

@@ -229,6 +229,9 @@ class SimWorker:
         job.calls_tool, job.tokens = req.calls_tool, req.prompt_tokens + req.output_tokens
         job.prompt_tokens = req.prompt_tokens
         job.cached_tokens = req.cached_tokens
+        job.answer_tokens = req.output_tokens - round(req.delivered_share * req.output_tokens)
+        job.may_cache_prompt = req.cached_tokens >= 0
+        job.is_restored = req.has_kv_cache
         self.core.release(job, self._event_queue.now, is_ok=is_ok)
         if job.granted_at is not None:
             self._timing.stopped(self, req, residency)
@@ -373,9 +376,19 @@ class SimWorker:
         tokens = req.prompt_tokens + req.output_tokens
         is_too_small = residency.option is not None and tokens > residency.option.tokens and not job.is_preempted
         if not (is_too_small and self.core.resizer.grow(job, CacheNeed(required=tokens), self._event_queue.now)):
-            if req.hashes.blocks and (turn := req.description(job.model)) is not None:
-                self.core.begin_turn(job, turn, req.hashes)
+            turn = req.description(job.model) if req.hashes.blocks else None
+            counts_tokens = self._timing.counts_tokens(req.model)
+            if turn is not None or counts_tokens:
+                self.core.begin_turn(job, turn, req.hashes, self._event_queue.now)
             self._timing.started(self, req, residency)
+            if counts_tokens and req.first_token_at >= self._event_queue.now:
+                self._event_queue.at(req.first_token_at, self.first_token, req)
+
+    def first_token(self, req: SimRequest) -> None:
+        """Record that a running request's prefill is over."""
+        if req.worker is self and req.job is not None:
+            self.core.first_token(req.job, self._event_queue.now)
+            self._perform_effects()
 
     def _abort(self, failure: tuple[Job, RoostError]) -> None:
         """Stop a request that has delivered no output here. A preempted one's was held back, so it starts again from its beginning."""

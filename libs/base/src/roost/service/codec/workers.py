@@ -42,6 +42,7 @@ from roost.service.codec.conversations import read_conversations
 from roost.service.codec.lengths import bounded_list, check_length
 from roost.service.codec.memory_pools import footprint_from_wire, footprint_to_wire, pool_to_wire, pools_from_wire
 from roost.service.codec.storage import rates_from_wire, storage_to_wire, stored_from_wire
+from roost.service.codec.work import speeds_from_wire, speeds_to_wire, typical_from_wire, typical_to_wire, work_from_wire, work_to_wire
 from roost.v1 import scheduler_pb2, state_pb2
 
 MAX_TIMINGS: Final = 256
@@ -89,6 +90,7 @@ def model_to_wire(status: ModelStatus) -> state_pb2.ModelStatus:
         max_parallel=status.max_parallel,
         background=status.background,
         protected=status.is_protected,
+        work=work_to_wire(status.work),
     )
     if status.footprint is not None:
         wire.footprint.CopyFrom(footprint_to_wire(status.footprint))
@@ -136,6 +138,7 @@ def model_from_wire(wire: state_pb2.ModelStatus, pool_count: int = 0) -> ModelSt
         wire.background,
         wire.protected,
         _tasks_from_wire(wire.tasks) if wire.HasField("tasks") else None,
+        work_from_wire(wire.work) if wire.HasField("work") else None,
     )
 
 
@@ -280,6 +283,8 @@ def _timing_from_wire(wire: state_pb2.ModelTiming) -> ModelTiming:
         wire.kv_token_bytes,
         wire.keeps_kv_in_ram,
         wire.checkpoint_tokens,
+        speeds_from_wire(wire.speeds) if wire.HasField("speeds") else None,
+        typical_from_wire(wire.typical) if wire.HasField("typical") else None,
     )
 
 
@@ -290,6 +295,8 @@ def timing_to_wire(name: str, timing: ModelTiming) -> state_pb2.ModelTiming:
         load_time_s=timing.load_time_s,
         prompt_token_s=timing.prompt_token_s,
         service_samples=timing.service_samples,
+        speeds=speeds_to_wire(timing.speeds),
+        typical=typical_to_wire(timing.typical),
     )
     if timing.unload_time_s or timing.wake_time_s:
         wire.wake_time_s, wire.unload_time_s = timing.wake_time_s, timing.unload_time_s

@@ -29,6 +29,7 @@ from roost.cluster.worker_state import (
     ModelTiming,
     WorkerState,
 )
+from roost.gossip.core.work_changes import has_work_changed, have_speeds_changed, published_work
 from roost.gossip.protocol.state.hot_state import Load
 from roost.placement.state.failures import strikes
 
@@ -205,6 +206,7 @@ def published_status(status: ModelStatus, in_use: AbstractSet[str], slots: int) 
         background=status.background,
         is_protected=status.is_protected,
         tasks=status.tasks,
+        work=published_work(status.work),
     )
 
 
@@ -215,7 +217,8 @@ def is_significant_change(before: Record, after: Record) -> bool:  # noqa: PLR09
     if isinstance(before, ModelStatus) and isinstance(after, ModelStatus):
         if _has_doubled_or_halved(before.background, after.background) or _have_tasks_changed(before.tasks, after.tasks):
             return True
-        return replace(before, ready_in_s=after.ready_in_s, background=after.background, tasks=after.tasks) != after
+        unmoved = replace(before, ready_in_s=after.ready_in_s, background=after.background, tasks=after.tasks, work=after.work)
+        return unmoved != after or has_work_changed(before.work, after.work)
     if isinstance(before, ModelTiming) and isinstance(after, ModelTiming):
         return (
             _has_moved(before.service_time_s, after.service_time_s)
@@ -227,6 +230,7 @@ def is_significant_change(before: Record, after: Record) -> bool:  # noqa: PLR09
             or _has_moved(before.checkpoint_tokens, after.checkpoint_tokens)
             or before.keeps_kv_in_ram != after.keeps_kv_in_ram
             or before.service_samples < after.service_samples >= ENOUGH_SAMPLES
+            or have_speeds_changed(before, after)
         )
     if isinstance(before, DemandRecord) and isinstance(after, DemandRecord):
         return not before.rate_per_s / DEMAND_STEP <= after.rate_per_s <= before.rate_per_s * DEMAND_STEP

@@ -38,6 +38,7 @@ from roost.service.codec.catalogue import catalogue_model_from_wire, catalogue_m
 from roost.service.codec.conversations import conversation_from_wire, conversation_to_wire
 from roost.service.codec.memory_pools import footprint_to_wire, pool_from_wire, pool_to_wire
 from roost.service.codec.storage import rates_from_wire, rates_to_wire, stored_model_from_wire, stored_model_to_wire
+from roost.service.codec.work import speeds_from_wire, speeds_to_wire, typical_from_wire, typical_to_wire, work_to_wire
 from roost.service.codec.workers import (
     GPU_SOURCE_OF,
     GPU_SOURCES,
@@ -80,6 +81,8 @@ def _to_wire(record: Record) -> Message:  # noqa: C901, PLR0911  # one for each 
                 kv_token_bytes=record.kv_token_bytes,
                 keeps_kv_in_ram=record.keeps_kv_in_ram,
                 checkpoint_tokens=record.checkpoint_tokens,
+                speeds=speeds_to_wire(record.speeds),
+                typical=typical_to_wire(record.typical),
             )
         case DemandRecord(rate_per_s):
             return gossip_pb2.AskedRecord(rate_per_s=rate_per_s)
@@ -108,6 +111,7 @@ def _to_wire(record: Record) -> Message:  # noqa: C901, PLR0911  # one for each 
                 background=record.background,
                 protected=record.is_protected,
                 tasks=None if record.tasks is None else tasks_to_wire(record.tasks),
+                work=work_to_wire(record.work),
                 footprint=None if record.footprint is None else footprint_to_wire(record.footprint),
             )
         case WorkerRecord():
@@ -145,6 +149,7 @@ def _residency(data: bytes, name: str) -> ModelStatus:
             background=message.background,
             protected=message.protected,
             tasks=message.tasks if message.HasField("tasks") else None,
+            work=message.work if message.HasField("work") else None,
             footprint=message.footprint if message.HasField("footprint") else None,
         ),
         MAX_POOLS,  # the worker's own number is in another record
@@ -181,6 +186,8 @@ def _timing(data: bytes, _name: str) -> ModelTiming:
         timing.kv_token_bytes,
         timing.keeps_kv_in_ram,
         timing.checkpoint_tokens,
+        speeds_from_wire(timing.speeds) if timing.HasField("speeds") else None,
+        typical_from_wire(timing.typical) if timing.HasField("typical") else None,
     )
 
 

@@ -93,6 +93,12 @@ class Job:
     tokens: int = 0  # of its prompt and response; likewise
     prompt_tokens: int = 0  # likewise
     cached_tokens: int = -1  # of its prompt; likewise, if the server says
+    answer_tokens: int = 0  # that this worker generated; likewise
+    prompt_token_s: float = 0.0  # its prefill time per token; likewise, if the server says
+    may_cache_prompt: bool = False  # its server may cache prefixes, but does not time its prefill; likewise
+    is_one_piece: bool = False  # its response was not streamed, so its first token says nothing about the prefill; likewise
+    is_unstreamed: bool = False  # it has asked for its response in one piece; set before it runs
+    is_restored: bool = False  # it went on from another worker's KV cache; likewise
     has_failed: bool = False  # its server has rejected or failed it; likewise
     held_id: int = -1  # of its conversation in the worker's reports, once it runs
 

@@ -66,6 +66,10 @@ class Slots:
         """The number of running and queued jobs."""
         return self.busy + self.queue.depth + len(self.background_queue)
 
+    def mark_changed(self, model: str) -> None:
+        """Have `take_changed` return a model whose running jobs have got further."""
+        self._changed[model] = None
+
     def take_changed(self) -> list[str]:
         """Return the models whose running or queued jobs have changed since the last call."""
         if not self._changed:

@@ -7,8 +7,8 @@ from typing import Final
 
 from roost.cluster.catalogue import Catalogue, ModelSpec
 from roost.cluster.models.tiers import WAKE_BYTES_PER_S
+from roost.placement.cost.caches import RESTORE_BYTES_PER_S
 from roost.placement.cost.estimates import NEVER_MEASURED
-from roost.placement.policies.expected_wait.conversations import RESTORE_BYTES_PER_S
 from roost.worker.core.cache.residency import Residency
 from roost.worker.core.timings import MeasuredTimes
 

@@ -9,6 +9,7 @@ from typing import NamedTuple
 
 from roost.cluster.tracking.change_log import ChangeLog
 from roost.cluster.tracking.table_versions import SMALL, edited
+from roost.cluster.work import ServerSpeeds, TypicalRequest
 from roost.cluster.worker_state import ENOUGH_SAMPLES, MAX_KV_TOKEN_BYTES, MIN_DURATION_S, ModelTiming
 
 MAX_TIMED_MODELS = 256  # the limit in a report; the least recently measured model is dropped first
@@ -78,8 +79,14 @@ class MeasuredTimes:
                 known.kv_token_bytes,
                 known.keeps_kv_in_ram,
                 known.checkpoint_tokens,
+                known.speeds,
+                known.typical,
             ),
         )
+
+    def record_work(self, name: str, speeds: ServerSpeeds, typical: TypicalRequest) -> None:
+        """Record the model's speeds and its typical request, as measured so far."""
+        self._store(name, replace(self._timings.get(name, UNMEASURED), speeds=speeds, typical=typical))
 
     def loaded(self, name: str, load_time_s: float, spare: SpareUse | None = None) -> None:
         """Record the duration of a model load. One that used a spare shows both load times: with all imports, and without."""

@@ -18,6 +18,7 @@ from collections.abc import Callable, Iterator, Mapping
 from collections.abc import Set as AbstractSet
 from contextlib import contextmanager
 from dataclasses import dataclass
+from typing import Final
 
 from roost.cluster.catalogue import Catalogue, ModelSpec
 from roost.cluster.conversations import HeldConversation
@@ -25,6 +26,7 @@ from roost.cluster.errors import HandedOver
 from roost.cluster.memory.pools import MemoryPool
 from roost.cluster.models.tiers import StoredModel
 from roost.cluster.prefix import PromptHashes
+from roost.cluster.work import ModelWork
 from roost.cluster.worker_state import CatalogueModel, PromptCacheUse
 from roost.worker.core.admission.arrivals import JobArrivals
 from roost.worker.core.admission.deadlines import DeadlineAdmission
@@ -49,9 +51,12 @@ from roost.worker.core.reporting.conversations import ConversationTracker, KvInv
 from roost.worker.core.reporting.copy_rate import CopyRate
 from roost.worker.core.reporting.failures import ModelFailures
 from roost.worker.core.reporting.outcomes import Outcomes
+from roost.worker.core.reporting.work import ExpectedPrompt, WorkTracker
 from roost.worker.core.slots import Slots
 from roost.worker.core.time_estimates import TimeEstimates
 from roost.worker.core.timings import MeasuredTimes
+
+MIN_REPORTED_PREFILL_S: Final = 0.1  # the end of a shorter prefill waits for the next report
 
 
 class MigrationReason(enum.Enum):
@@ -101,6 +106,7 @@ class WorkerCore:
         self._migrating_models: Counter[str] = Counter()  # models being unloaded with migration
         self.times = MeasuredTimes()
         self.conversations = ConversationTracker(self.times, kv_inventory)
+        self.work = WorkTracker(self.times)
         self.copy_rate = CopyRate()
         self.outcomes = Outcomes()
         self.failures = ModelFailures()
@@ -134,12 +140,12 @@ class WorkerCore:
         )
         self.resizer = ModelResizer(self.cache, self.sizer, self._dispatcher, self.slots.waits, self.expected.load_s)
         self.spare_process = SpareProcessPolicy(catalogue, self.cache)
-        self.lifecycle = ModelLifecycle(self.cache, self._dispatcher, self.resizer, self.times, self.failures, self.conversations)
+        self.lifecycle = ModelLifecycle(self.cache, self._dispatcher, self.resizer, self.times, self.failures, self._cache_lost)
         self.fetches = ModelFetches(catalogue, self.cache, self._dispatcher, self.lifecycle, self._outbox)
         self.commands = LoadCommands(node_id, catalogue, self.cache, self._dispatcher, self.fetches, self.expected.load_s)
         self._expiry = self.commands.expiry
         self.tiers = self.fetches.tiers
-        self.statuses = Statuses(catalogue, self.cache, self.slots, self.expected, self.tiers, self.tasks)
+        self.statuses = Statuses(catalogue, self.cache, self.slots, self.expected, self.tiers, self.tasks, self._work_of)
         self._arrivals = JobArrivals(
             node_id, catalogue, self._dispatcher, self.fetches, self._expiry, self.statuses, self.expected, self.times
         )
@@ -167,10 +173,19 @@ class WorkerCore:
         """
         self._outbox.record_rejection(decision_id)
 
-    def begin_turn(self, job: Job, turn: HeldConversation, prompt: PromptHashes) -> None:
-        """Have the next report carry the conversation of a request that has started to run."""
-        self.conversations.begin(job, turn, prompt)
-        self.conversations_changed()
+    def begin_turn(self, job: Job, turn: HeldConversation | None, prompt: PromptHashes, now: float) -> None:
+        """Have the next report carry the work of a request that has started to run, and its conversation if it has a `turn`."""
+        expected = ExpectedPrompt() if turn is None else self.conversations.begin(job, turn, prompt)
+        self.work.begin(job, expected, now)
+        self.slots.mark_changed(job.model)
+        if turn is not None:
+            self.conversations_changed()
+
+    def first_token(self, job: Job, now: float) -> None:
+        """Record that a request's prefill is over."""
+        self.slots.mark_changed(job.model)
+        if self.work.first_token(job, now) >= MIN_REPORTED_PREFILL_S:
+            self._outbox.has_load_changes = True
 
     def conversations_changed(self) -> None:
         """Bring the next report forward."""
@@ -199,6 +214,7 @@ class WorkerCore:
                     self.failures.served(holder.adapter)
             self._outbox.count_lookup(holder)
             self.conversations.end(holder, is_ok=is_ok)
+            self.work.end(holder, now, is_ok=is_ok, is_beside_background=self.slots.busy > self.slots.foreground_busy)
             self._dispatcher.end_step(holder, now, is_ok=is_ok)
             self._expiry.renew(holder.model, holder.caller, now)
             if holder.charged_s and holder.granted_at is not None:
@@ -359,6 +375,13 @@ class WorkerCore:
         return self.tiers.with_download_sizes(self.catalogue.as_reported(self.expected.load_s))
 
     # --- internals ---
+
+    def _cache_lost(self, name: str) -> None:
+        self.conversations.unloaded(name)
+        self.work.unloaded(name)
+
+    def _work_of(self, name: str, now: float) -> tuple[ModelWork | None, float]:
+        return self.work.work(name, self.conversations.capacity_tokens(name), now)
 
     def _swap_cost(self, name: str, tokens: int) -> SwapCost:
         return SwapCost(self.expected.reload_s(name, self.cache.get(name)), self.expected.lost_prefill_s(name, tokens))

@@ -107,7 +107,7 @@ class RequestAttempts:
         if self._resizer.prepare(job, job.lease.need, self._clock()):
             await self._wait_in_queue(run)
         model = await self._ready_model(run)
-        progress.granted(self._clock(), job.lease.residency.ready_at)
+        self._grant(run)
         run.resume = request.resume
         if run.resume is not None and state is not None:
             run.resume = replace(run.resume, state=await state)
@@ -150,8 +150,14 @@ class RequestAttempts:
                 model = await self._ready_model(run)
                 self._check_same_model(run, loaded, difference(fingerprint, model.fingerprint))
                 if not job.has_output:
-                    progress.granted(self._clock(), job.lease.residency.ready_at)
+                    self._grant(run)
         self._resizer.record_use(job, progress.prompt_tokens + progress.completion_tokens, self._clock())
+
+    def _grant(self, run: AdmittedRequest) -> None:
+        """Start the clock of the request's prefill."""
+        now = self._clock()
+        run.progress.granted(now, run.job.lease.residency.ready_at)
+        self._core.work.restart(run.job, now)
 
     # --- what follows an attempt ---
 

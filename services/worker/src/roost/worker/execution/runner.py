@@ -111,6 +111,7 @@ class RequestRunner:
         progress = progress or RequestProgress()
         job, fit, position = self._admit(request, engine_input, progress)
         job.must_finish = request.must_finish
+        job.is_unstreamed = request.http is not None and not request.http.is_stream
         job.has_output = request.is_background and request.generated.first_index > 0
         granted = self._waiters.wait(job)
         progress.accepted(job, request.generated.first_index)
@@ -122,9 +123,8 @@ class RequestRunner:
             if request.http is None or accepted.is_waiting or (request.reports_start and accepted.model != request.model):
                 yield accepted
             await granted
-            if request.turn is not None:
-                self._core.begin_turn(job, request.turn, request.hashes)
-                self._driver.dispatch()
+            self._core.begin_turn(job, request.turn, request.hashes, self._clock())
+            self._driver.dispatch()
             if accepted.is_waiting:
                 yield DequeuedEvent()
             async with aclosing(self._attempts.stream(run, accepted, state)) as events:

@@ -3,14 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Final
 
 from roost.cluster.chat import is_plain_text
 from roost.cluster.errors import (
     EngineFailed,
     HandedOver,
 )
-from roost.cluster.prefix import MIN_SAVED_TOKENS, TOKEN_BYTES
+from roost.cluster.prefix import MIN_SAVED_TOKENS
 from roost.cluster.worker_state import PromptCacheUse
 from roost.relay.messages import HttpChunk
 from roost.relay.prompt_reuse import PromptReuse
@@ -33,15 +32,11 @@ from roost.worker.requests.generation import (
     GenerationEvent,
     GenerationRequest,
     NumberedToken,
-    PhaseTimes,
     StartedEvent,
 )
 from roost.worker.requests.progress import RequestProgress
 
 log = get_logger()
-
-MIN_TIMED_PROMPT_TOKENS: Final = 256  # below this, the TTFT is mostly fixed overhead
-PROMPT_TOKENS_PER_OUTPUT_TOKEN: Final = 50  # that take the same time; an assumption, between a CPU's ratio and a large GPU's
 
 
 class StreamRecorder:
@@ -76,14 +71,20 @@ class StreamRecorder:
                 progress.reported_prefill_s = event.prefill_s
                 if reuse is not None and min(reuse.reused, reuse.recomputed) >= 0 and reuse.reused + reuse.recomputed >= MIN_SAVED_TOKENS:
                     progress.prompt_cache = PromptCacheUse(reuse.reused + reuse.recomputed, reuse.reused, event.cache_miss)
-                if prompt_token_s and progress.job is not None:
-                    self._core.times.record_prefill(progress.job.model, prompt_token_s)
-                progress.untimed_reuse = None if prompt_token_s else reuse
-                if reuse is not None and reuse.reused >= 0 and progress.job is not None:
-                    self._metrics.prefilled(progress.job.model, reuse.reused, reuse.recomputed)
+                if progress.job is not None:
+                    self._record_prefill(progress.job, prompt_token_s, reuse)
             case Exported():
                 return event
         return None
+
+    def _record_prefill(self, job: Job, token_s: float, reuse: PromptReuse | None) -> None:
+        """Record what a server has said of a request's prefill. `token_s` is 0.0 if it has not timed that."""
+        job.prompt_token_s = token_s
+        job.may_cache_prompt = reuse is not None and not token_s
+        if token_s:
+            self._core.times.record_prefill(job.model, token_s)
+        if reuse is not None and reuse.reused >= 0:
+            self._metrics.prefilled(job.model, reuse.reused, reuse.recomputed)
 
     def handle_stall(self, request: GenerationRequest, job: Job, progress: RequestProgress, stall: Stalled) -> None:
         """Report a hung engine to the schedulers.
@@ -118,8 +119,12 @@ class StreamRecorder:
 
     def _record_tokens(self, request: GenerationRequest, job: Job, progress: RequestProgress, count: int) -> int:
         """Record `count` new tokens in `progress` and the metrics. Return the position of the first of them in the request's output."""
-        index = progress.token(self._clock(), count)
+        now = self._clock()
+        index = progress.token(now, count)
         before = request.generated
+        if index == before.first_index:
+            self._core.first_token(job, now)
+            self._driver.dispatch()
         if before.handed_over_s is not None and index == before.first_index:
             self._metrics.record_migration_pause(
                 job.model, before.handed_over_s + progress.first_token_s, used_kv_cache=progress.used_kv_cache
@@ -129,26 +134,14 @@ class StreamRecorder:
         self._metrics.generated(job.model, count)
         return index
 
-    def _learn_prefill(
-        self, request: GenerationRequest, model: str, progress: RequestProgress, reuse: PromptReuse, times: PhaseTimes
-    ) -> None:
-        """Estimate the model's prefill speed from a request's TTFT, for a server that reports no timings."""
-        tokens = reuse.recomputed
-        if tokens < 0:
-            tokens = progress.prompt_tokens or (0 if request.http is None else len(request.http.body) // TOKEN_BYTES)
-        if tokens < MIN_TIMED_PROMPT_TOKENS or progress.used_kv_cache:
-            return
-        if not times.decode_s:  # the response came in one piece, so the time includes decoding
-            tokens += PROMPT_TOKENS_PER_OUTPUT_TOKEN * (progress.tokens_here - 1)
-        self._core.times.record_prefill(model, times.prefill_s / tokens, may_be_cached=reuse.recomputed < 0)
-
     def complete(self, request: GenerationRequest, job: Job, progress: RequestProgress) -> CompletedEvent:
         """Record the end of a stream and return its last event. Raises EngineFailed if the engine gave no finish reason."""
         if progress.reason is None:
             raise EngineFailed(job.model, "the stream ended without a finish reason")
         times = progress.times(self._clock())
-        if progress.untimed_reuse is not None and progress.tokens_here > 0 and not progress.is_rejected:
-            self._learn_prefill(request, job.model, progress, progress.untimed_reuse, times)
+        job.answer_tokens = progress.tokens_here
+        job.is_one_piece = progress.is_one_piece
+        job.is_restored = progress.used_kv_cache
         if progress.prompt_cache is not None:
             self._core.report_prompt_cache(job, request.decision_id, progress.prompt_cache)
             job.cached_tokens = progress.prompt_cache.cached_tokens

@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from roost.cluster.worker_state import PromptCacheUse
-from roost.relay.prompt_reuse import PromptReuse
 from roost.worker.core.jobs import Job
 from roost.worker.core.request_status import GenerationPhase, RequestStatus, prefill_status
 from roost.worker.engines.interface import FinishReason, PrefillDone
@@ -26,7 +25,6 @@ class RequestProgress:
         self.approximate_because = ""
         self.used_kv_cache = False
         self.prompt_cache: PromptCacheUse | None = None
-        self.untimed_reuse: PromptReuse | None = None  # set if the engine may cache prefixes but did not time its prefill
         self.request_export: Callable[[int], None] | None = None  # see PrefillDone
         self.is_plain_text = True  # false once a tool call or reasoning was sent: then no other worker can resume it
         self.tool_calls: ToolCallFinder | None = None  # set if the request offers tools
@@ -100,6 +98,11 @@ class RequestProgress:
     def tokens_here(self) -> int:
         """The number of tokens that this worker generated for the request, excluding those from before a failover."""
         return self.completion_tokens - self._resumed_from
+
+    @property
+    def is_one_piece(self) -> bool:
+        """Whether all of the response came at once."""
+        return self._first_at == self._last_at
 
     @property
     def first_token_s(self) -> float:

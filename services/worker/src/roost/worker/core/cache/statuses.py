@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from types import MappingProxyType
 
 from roost.cluster.catalogue import Catalogue
 from roost.cluster.models.tiers import StorageTier, StoredModel
 from roost.cluster.tracking.change_log import ChangeLog
 from roost.cluster.tracking.table_versions import edited
+from roost.cluster.work import ModelWork
 from roost.cluster.worker_state import MIN_READY_IN_S, ModelPhase, ModelStatus
 from roost.worker.core.agent_tasks import TaskTracker
 from roost.worker.core.cache.model_cache import ModelCache
@@ -17,6 +18,8 @@ from roost.worker.core.cache.residency import Residency, Stage
 from roost.worker.core.slots import Slots
 from roost.worker.core.tiers import Tiers
 from roost.worker.core.time_estimates import TimeEstimates
+
+WorkOf = Callable[[str, float], tuple[ModelWork | None, float]]  # a model's work, and when time alone will have changed it
 
 RECHECK_S = 1.0
 # Cached because enum member lookup is slow and every report uses these.
@@ -29,9 +32,17 @@ class Statuses:
     A model that is finishing its last requests before eviction is omitted, unless a reload is already queued.
     """
 
-    def __init__(
-        self, catalogue: Catalogue, cache: ModelCache, slots: Slots, expected: TimeEstimates, tiers: Tiers, tasks: TaskTracker
+    def __init__(  # noqa: PLR0913, PLR0917
+        self,
+        catalogue: Catalogue,
+        cache: ModelCache,
+        slots: Slots,
+        expected: TimeEstimates,
+        tiers: Tiers,
+        tasks: TaskTracker,
+        work_of: WorkOf,
     ) -> None:
+        self._work_of = work_of
         self._tasks = tasks
         self._tiers = tiers
         self._fetching: list[str] = []  # at the last refresh
@@ -130,7 +141,8 @@ class Statuses:
             if is_protected:  # a load command's hold on the model ends without a change of its status
                 self.recheck_at = min(self.recheck_at, max(self._now + RECHECK_S, residency.recent_until))
         tasks, changes_at = self._tasks.tasks(name, self._now)
-        self.recheck_at = min(self.recheck_at, changes_at)
+        work, work_changes_at = self._work_of(name, self._now) if phase is _READY else (None, math.inf)
+        self.recheck_at = min(self.recheck_at, changes_at, work_changes_at)
         return ModelStatus(
             name,
             phase,
@@ -144,6 +156,7 @@ class Statuses:
             background,
             is_protected,
             tasks,
+            work,
         )
 
     def _set(self, status: ModelStatus) -> None:

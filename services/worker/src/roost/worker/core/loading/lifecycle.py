@@ -2,19 +2,23 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
+
 from roost.cluster.errors import RoostError
 from roost.cluster.memory.pools import Holding, MemoryPool
 from roost.worker.core.cache.model_cache import ModelCache
 from roost.worker.core.cache.residency import Cause, Residency, Stage
 from roost.worker.core.dispatcher import JobDispatcher
 from roost.worker.core.memory.resizer import ModelResizer
-from roost.worker.core.reporting.conversations import ConversationTracker
 from roost.worker.core.reporting.failures import ModelFailures
 from roost.worker.core.timings import MeasuredTimes, SpareUse
 
 
 class ModelLifecycle:
-    """Takes the results of the `StartLoad` and `Close` actions, and counts and times them. Times are monotonic seconds."""
+    """Takes the results of the `StartLoad` and `Close` actions, and counts and times them. Times are monotonic seconds.
+
+    `cache_lost` is called with a model whose server has dropped its KV cache.
+    """
 
     def __init__(
         self,
@@ -23,9 +27,9 @@ class ModelLifecycle:
         resizer: ModelResizer,
         times: MeasuredTimes,
         failures: ModelFailures,
-        conversations: ConversationTracker,
+        cache_lost: Callable[[str], None],
     ) -> None:
-        self._conversations = conversations
+        self._cache_lost = cache_lost
         self._resizer = resizer
         self.loads = 0  # successful loads
         self.evictions = 0
@@ -81,14 +85,14 @@ class ModelLifecycle:
     def closed(self, residency: Residency, now: float) -> None:
         """Record that a model has finished unloading, and start the loads that were waiting for its memory."""
         self._count_eviction(residency, now)
-        self._conversations.unloaded(residency.name)
+        self._cache_lost(residency.name)
         self._dispatcher.apply_cache_effects(self._cache.closed(residency, now))
         self._dispatcher.advance(now)
 
     def slept(self, residency: Residency, holding: Holding, now: float) -> None:
         """Record that a model has entered sleep mode, with its weights in host RAM. `holding` is the memory that it still uses."""
         self._count_eviction(residency, now)
-        self._conversations.unloaded(residency.name)
+        self._cache_lost(residency.name)
         self._dispatcher.apply_cache_effects(self._cache.slept(residency, holding, now))
         self._dispatcher.advance(now)
 

@@ -22,10 +22,11 @@ from roost.cluster.conversations import (
     HeldConversations,
     is_next_turn,
 )
-from roost.cluster.prefix import MIN_SAVED_TOKENS, PromptHashes
+from roost.cluster.prefix import MIN_SAVED_TOKENS, TOKEN_BYTES, PromptHashes
 from roost.worker.core.cache.residency import Stage
 from roost.worker.core.jobs import Job
 from roost.worker.core.reporting.cache_capacity import CacheCapacity
+from roost.worker.core.reporting.work import ExpectedPrompt
 from roost.worker.core.timings import UNMEASURED, MeasuredTimes
 
 HIT_SHARE: Final = 0.5  # of a conversation's own tokens, which the server must have had
@@ -82,8 +83,8 @@ class ConversationTracker:
         if not self._times.timings.get(model, UNMEASURED).keeps_kv_in_ram:
             self._capacities[model] = CacheCapacity(tokens)
 
-    def begin(self, job: Job, turn: HeldConversation, prompt: PromptHashes) -> None:
-        """Record that a request has started to run."""
+    def begin(self, job: Job, turn: HeldConversation, prompt: PromptHashes) -> ExpectedPrompt:
+        """Record that a request has started to run, and return how much of its prompt the server should have."""
         is_managed = self._managed is not None and self._managed.manages(job.model)
         entry = _Entry(turn, turn.id, job.model, is_managed, job)
         match = next(self._index.matches(turn.model, turn.tenant, prompt), None)
@@ -104,6 +105,16 @@ class ConversationTracker:
         self._add(entry)
         if len(self._entries) > MAX_REPORTED:
             self._remove(next(iter(self._entries.values())))
+        if entry.earlier is None:
+            shared_tokens = 0 if match is None else match.shared_bytes // TOKEN_BYTES
+            return ExpectedPrompt(turn.tokens, shared_tokens, shared_tokens)
+        cached_tokens = min(turn.tokens, entry.earlier.held.prompt_bytes // TOKEN_BYTES)
+        return ExpectedPrompt(turn.tokens, cached_tokens, min(cached_tokens, entry.shared_tokens), is_next_turn=True)
+
+    def capacity_tokens(self, model: str) -> int:
+        """Return the capacity of the cache that a loaded model's server owns, or 0 if that is unknown."""
+        capacity = self._capacities.get(model)
+        return 0 if capacity is None or capacity.tokens > MAX_TOKENS else round(capacity.tokens)
 
     def end(self, job: Job, *, is_ok: bool) -> None:
         """Record that a request has ended. A cancelled one stays, because a server keeps what it has computed."""

@@ -1,0 +1,99 @@
+"""Learn a server's speeds from its requests. The time of a token is a line over the tokens of context that it reads."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from roost.cluster.work import DECODE_DOUBLING_TOKENS, PREFILL_DOUBLING_TOKENS, UNMEASURED_SPEEDS, ServerSpeeds
+
+DECAY: Final = 0.95  # of the earlier samples' weight, with each new one
+PRIOR_SPREAD_TOKENS: Final = 8000.0  # contexts must differ by about this much before they outweigh the assumed slope
+MAX_CONTEXT_SHARE: Final = 0.9  # of the mean time, so that a short context is never free
+OUTLIER_RATIO: Final = 2.0
+FASTER_IN_A_ROW: Final = 2  # outliers that show a new speed
+SLOWER_IN_A_ROW: Final = 4
+MIN_TOKEN_S: Final = 1e-9
+
+
+class ContextFit:
+    """A weighted least-squares fit of `base_s + context_s * context`, which forgets old samples. Both are 0.0 before the first.
+
+    An outlier is capped, and a run of them starts the fit anew. Fewer faster ones suffice, since a warm-up or a busy machine only slows.
+    """
+
+    def __init__(self, doubling_tokens: int) -> None:
+        self.base_s = 0.0
+        self.context_s = 0.0
+        self._doubling_tokens = doubling_tokens
+        self._weight = 0.0
+        self._mean_context = 0.0
+        self._mean_s = 0.0
+        self._variance = 0.0
+        self._covariance = 0.0
+        self._samples = 0
+        self._outliers: list[float] = []  # the latest samples over their expected times, while they are all too slow or all too fast
+
+    def token_s(self, context: float) -> float:
+        return self.base_s + self.context_s * context
+
+    def add(self, context: float, token_s: float, tokens: float) -> None:
+        """Add the mean time of `tokens` at this mean context."""
+        token_s = self._without_outlier(max(MIN_TOKEN_S, token_s), self.token_s(context))
+        self._samples += 1
+        self._weight = self._weight * DECAY + tokens
+        share = tokens / self._weight
+        context_gap = context - self._mean_context
+        time_gap = token_s - self._mean_s
+        self._mean_context += share * context_gap
+        self._mean_s += share * time_gap
+        self._variance = (1.0 - share) * (self._variance + share * context_gap * context_gap)
+        self._covariance = (1.0 - share) * (self._covariance + share * context_gap * time_gap)
+        self._solve()
+
+    def _without_outlier(self, token_s: float, expected_s: float) -> float:
+        """Return the time to count for a sample. Forget the earlier samples if it shows a new speed."""
+        ratio = token_s / expected_s if expected_s else 1.0
+        if 1.0 / OUTLIER_RATIO <= ratio <= OUTLIER_RATIO:
+            self._outliers = []
+            return token_s
+        is_faster = ratio < 1.0
+        self._outliers = [*(each for each in self._outliers if (each < 1.0) == is_faster), ratio]
+        needed = min(self._samples, FASTER_IN_A_ROW) if is_faster else SLOWER_IN_A_ROW
+        if len(self._outliers) < needed:
+            return expected_s / OUTLIER_RATIO if is_faster else expected_s * OUTLIER_RATIO
+        mildest = max(self._outliers) if is_faster else min(self._outliers)
+        self._outliers = []
+        self._weight = 0.0
+        self._samples = 0
+        return mildest * expected_s
+
+    def _solve(self) -> None:
+        assumed_s = self._mean_s / (self._doubling_tokens + self._mean_context)
+        prior = PRIOR_SPREAD_TOKENS * PRIOR_SPREAD_TOKENS
+        slope_s = (self._covariance + prior * assumed_s) / (self._variance + prior)
+        steepest_s = MAX_CONTEXT_SHARE * self._mean_s / max(1.0, self._mean_context)
+        self.context_s = max(0.0, min(slope_s, steepest_s))
+        self.base_s = self._mean_s - self.context_s * self._mean_context
+
+
+class SpeedMeter:
+    """One model's measured `speeds` on this worker."""
+
+    def __init__(self) -> None:
+        self.speeds = UNMEASURED_SPEEDS
+        self._prefill = ContextFit(PREFILL_DOUBLING_TOKENS)
+        self._decode = ContextFit(DECODE_DOUBLING_TOKENS)
+
+    def record_prefill(self, start: int, end: int, seconds: float) -> None:
+        """Record the prefill of a prompt from token `start` to token `end`."""
+        self._prefill.add((start + end) / 2, seconds / (end - start), end - start)
+        self._update()
+
+    def record_decode(self, steps: int, step_s: float, requests: float, batch_tokens: float) -> None:
+        """Record decode steps, with the mean size of their batch."""
+        others_s = min(step_s / 2, self.speeds.token_s * max(0.0, requests - 1))
+        self._decode.add(batch_tokens, step_s - others_s, steps)
+        self._update()
+
+    def _update(self) -> None:
+        self.speeds = ServerSpeeds(self._prefill.base_s, self._prefill.context_s, self._decode.base_s, self._decode.context_s)

@@ -1,0 +1,302 @@
+"""Follow the requests inside each model's server, to report its work and to time it apart from its queue.
+
+A server prefills in order of arrival, and then decodes the request in a batch:
+
+    request A   |== prefill ==|--- decode --------------------|
+    request B       |.. waits |== prefill ==|--- decode ---------|
+                                            <----- quiet ------->
+
+- A prefill is timed by the server, or else by the TTFT of a request that waited for nothing.
+- Decode steps are timed only while the server is quiet, because a prefill delays them.
+- The rest of a TTFT is a wait inside the server, for a slot or for KV cache. It counts as work ahead of the next request.
+- A response that is not streamed shows no first token, so its prefill is taken to end as predicted.
+"""
+
+from __future__ import annotations
+
+import math
+from dataclasses import dataclass
+from typing import Final, NamedTuple
+
+from roost.cluster.prefix import MIN_SAVED_TOKENS
+from roost.cluster.work import MAX_COUNTED_REQUESTS, MAX_NUMBER, ModelWork, TypicalRequest
+from roost.worker.core.jobs import Job
+from roost.worker.core.reporting.resting import RestingConversations
+from roost.worker.core.reporting.speeds import SpeedMeter
+from roost.worker.core.timings import MAX_TIMED_MODELS, UNMEASURED, MeasuredTimes
+
+MIN_TIMED_PROMPT_TOKENS: Final = MIN_SAVED_TOKENS  # below this, the TTFT is mostly fixed overhead
+MIN_TIMED_STEPS: Final = 4
+MIN_QUIET_SHARE: Final = 0.6  # of a response's time, for its steps to be timed
+PROMPT_TOKENS_PER_OUTPUT_TOKEN: Final = 50  # that take the same time; an assumption, between a CPU's ratio and a large GPU's
+UNMEASURED_TOKEN_S: Final = 1e-4  # a GPU's prefill, which is the least that a prompt costs
+WAIT_WEIGHT: Final = 0.2
+TYPICAL_REQUESTS: Final = 100  # that the typical request is averaged over
+MIN_CONVERSATIONS: Final = 0.05  # fewer are reported as none
+IDLE_HALF_LIFE_S: Final = 600.0  # of the count of requests that the measurements rest on, so that schedulers try an unused server again
+MIN_RECHECK_S: Final = 0.5
+RECHECK_SHARE: Final = 0.25  # of a fading figure's time, after which it is reported anew
+
+
+class ExpectedPrompt(NamedTuple):
+    """A prompt's estimated `tokens`, of which the server should have `cached_tokens`. Other conversations have `shared_tokens` too."""
+
+    tokens: int = 0
+    cached_tokens: int = 0
+    shared_tokens: int = 0
+    is_next_turn: bool = False
+
+
+class _Quiet(NamedTuple):
+    """The time in which a server has had no prefill, and the integrals of its batch over that time."""
+
+    seconds: float = 0.0
+    request_s: float = 0.0
+    token_s: float = 0.0
+
+
+@dataclass(slots=True)
+class _Request:
+    prompt: ExpectedPrompt
+    prefill_s: float  # as predicted
+    began_at: float
+    ended_before: int  # the server's count of ended requests when it began
+    has_waited: bool  # behind another prefill, or maybe for another request's end
+    is_alone: bool  # the server was empty
+    first_token_at: float = -1.0
+    at_front_s: float = 0.0  # the part of its TTFT after the previous first token
+    quiet: _Quiet | None = None  # at its first token
+
+
+class _Server:
+    """The requests and measurements of one model."""
+
+    def __init__(self) -> None:
+        self.meter = SpeedMeter()
+        self.resting = RestingConversations()
+        self.typical = TypicalRequest()
+        self.requests: dict[Job, _Request] = {}
+        self.pending: dict[Job, _Request] = {}  # those without a first token, oldest first
+        self.pending_s = 0.0
+        self.unseen_until = -math.inf  # when the prefills of the unstreamed requests should end
+        self.front_since = 0.0  # when the oldest pending request's turn came
+        self.wait_s = 0.0  # the mean time at the front beyond the prefill, in a server that is not empty
+        self.batch_tokens = 0
+        self.shared_tokens = 0
+        self.ended = 0
+        self.served = 0
+        self.counted_at = 0.0  # when `typical.requests` last changed
+        self.next_turns = 0
+        self.wholes = 0  # requests without output tokens that ran alone
+        self.whole_s = 0.0  # their mean time
+        self.quiet = _Quiet()
+        self._as_of = 0.0
+
+    def advance(self, now: float) -> None:
+        if self.requests and not self.pending:
+            seconds = max(0.0, now - max(self._as_of, self.unseen_until))
+            quiet = self.quiet
+            self.quiet = _Quiet(
+                quiet.seconds + seconds, quiet.request_s + seconds * len(self.requests), quiet.token_s + seconds * self.batch_tokens
+            )
+        self._as_of = now
+
+    def leave_pending(self, job: Job, now: float) -> None:
+        request = self.pending.pop(job)
+        self.pending_s = self.pending_s - request.prefill_s if self.pending else 0.0
+        request.at_front_s = max(0.0, now - max(request.began_at, self.front_since))
+        self.front_since = now
+
+    def prefill_s(self, now: float) -> float:
+        unseen_s = max(0.0, self.unseen_until - now)
+        if not self.pending:
+            return unseen_s
+        wait_s = max(0.0, self.wait_s)
+        front = next(iter(self.pending.values()))
+        done_s = max(0.0, min(now - self.front_since, front.prefill_s + wait_s))
+        return unseen_s + max(0.0, self.pending_s + wait_s * len(self.pending) - done_s)
+
+
+class WorkTracker:
+    """Measures each model's work, and records its speeds in `times`. Background requests are left out."""
+
+    def __init__(self, times: MeasuredTimes) -> None:
+        self._times = times
+        self._servers: dict[str, _Server] = {}  # least recently used first
+
+    def begin(self, job: Job, prompt: ExpectedPrompt, now: float) -> None:
+        """Record that a request has gone to its server."""
+        server = self._server_of(job.model)
+        if job.is_background or job in server.requests:
+            return
+        is_alone = not server.requests
+        server.advance(now)
+        server.resting.wake(job.held_id, now)
+        speeds = server.meter.speeds
+        prefill_s = speeds.prefill_s(prompt.cached_tokens, prompt.tokens)
+        if not speeds.token_s:
+            token_s = self._times.timings.get(job.model, UNMEASURED).prompt_token_s or UNMEASURED_TOKEN_S
+            prefill_s = token_s * (prompt.tokens - prompt.cached_tokens)
+        has_waited = bool(server.pending) or now < server.unseen_until
+        request = server.requests[job] = _Request(prompt, prefill_s, now, server.ended, has_waited, is_alone=is_alone)
+        if job.is_unstreamed:
+            server.unseen_until = max(now, server.unseen_until) + prefill_s
+        else:
+            if not server.pending:
+                server.front_since = max(now, server.unseen_until)
+            server.pending[job] = request
+            server.pending_s += prefill_s
+        server.batch_tokens += prompt.tokens
+        server.shared_tokens += prompt.shared_tokens
+
+    def restart(self, job: Job, now: float) -> None:
+        """Record that a request goes to its server only now, after a restart of that or the load of an adapter."""
+        server = self._servers.get(job.model)
+        request = None if server is None else server.requests.get(job)
+        if request is not None and request.first_token_at < 0:
+            request.began_at = now
+
+    def first_token(self, job: Job, now: float) -> float:
+        """Record a request's first token. Return the seconds by which that shortens the work ahead."""
+        server = self._servers.get(job.model)
+        request = None if server is None else server.requests.get(job)
+        if server is None or request is None or request.first_token_at >= 0:
+            return 0.0
+        server.advance(now)
+        request.first_token_at = now
+        request.has_waited |= server.ended != request.ended_before
+        request.quiet = server.quiet
+        if job not in server.pending:
+            return 0.0
+        server.leave_pending(job, now)
+        return request.prefill_s + server.wait_s
+
+    def end(self, job: Job, now: float, *, is_ok: bool, is_beside_background: bool) -> None:
+        """Record that a request has left its server, and learn from it."""
+        server = self._servers.get(job.model)
+        if server is None or job not in server.requests:
+            return
+        self.first_token(job, now)
+        server.advance(now)
+        request = server.requests.pop(job)
+        server.batch_tokens -= request.prompt.tokens
+        server.shared_tokens -= request.prompt.shared_tokens
+        server.ended += 1
+        if not server.requests:
+            server.unseen_until = -math.inf
+        if not is_ok or job.has_failed:
+            return
+        prompt_tokens = job.prompt_tokens or request.prompt.tokens
+        if job.held_id >= 0:
+            server.resting.add(job.held_id, max(0, max(job.tokens, prompt_tokens) - request.prompt.shared_tokens), now)
+        if not (job.answer_tokens or job.may_cache_prompt or job.prompt_token_s):
+            _time_whole(server, request, now)
+        elif not is_beside_background:
+            self._time_prefill(server, request, job, prompt_tokens)
+            _time_decode(server, request, job, now)
+        _count_request(server, request.prompt, job, prompt_tokens)
+        server.counted_at = now
+        self._times.record_work(job.model, server.meter.speeds, server.typical)
+
+    def unloaded(self, model: str) -> None:
+        """Forget the resting conversations of a model that has lost its cache."""
+        server = self._servers.get(model)
+        timing = self._times.timings.get(model, UNMEASURED)
+        if server is not None and not (timing.kv_token_bytes or timing.keeps_kv_in_ram):
+            server.resting = RestingConversations()
+
+    def work(self, model: str, cache_tokens: int, now: float) -> tuple[ModelWork | None, float]:
+        """Return the model's work, or None if it has had none, and when time alone will have changed that."""
+        server = self._servers.get(model)
+        if server is None:
+            return None, math.inf
+        ages_at = self._age(model, server, now)
+        resting = server.resting
+        resting.advance(now)
+        is_resting = resting.count >= MIN_CONVERSATIONS
+        prefill_s = round(server.prefill_s(now), 3)
+        conversations = len(server.requests) + (resting.count if is_resting else 0.0)
+        tokens = server.batch_tokens - server.shared_tokens + (resting.tokens if is_resting else 0.0)
+        work = ModelWork(prefill_s, server.batch_tokens, cache_tokens, round(conversations, 2), round(min(MAX_NUMBER, tokens)))
+        if prefill_s > MIN_RECHECK_S:
+            return work, now + max(MIN_RECHECK_S, RECHECK_SHARE * min(prefill_s, resting.fade_s))
+        return work, now + RECHECK_SHARE * resting.fade_s if is_resting else ages_at
+
+    def _age(self, model: str, server: _Server, now: float) -> float:
+        """Give less weight to the measurements of a server that is not used. Return when that is next due."""
+        if server.typical.requests > 1 and now >= server.counted_at + IDLE_HALF_LIFE_S and not server.requests:
+            server.typical = server.typical._replace(requests=server.typical.requests // 2)
+            server.counted_at = now
+            self._times.record_work(model, server.meter.speeds, server.typical)
+        return server.counted_at + IDLE_HALF_LIFE_S if server.typical.requests > 1 and not server.requests else math.inf
+
+    def _server_of(self, model: str) -> _Server:
+        server = self._servers.pop(model) if model in self._servers else _Server()
+        self._servers[model] = server
+        if len(self._servers) > MAX_TIMED_MODELS:
+            idle = [name for name, each in self._servers.items() if not each.requests and each is not server]
+            if idle:
+                del self._servers[idle[0]]
+        return server
+
+    def _time_prefill(self, server: _Server, request: _Request, job: Job, prompt_tokens: int) -> None:
+        start = min(prompt_tokens, job.cached_tokens if job.cached_tokens >= 0 else request.prompt.cached_tokens)
+        tokens = prompt_tokens - start
+        speeds = server.meter.speeds
+        expected_s = speeds.prefill_s(start, prompt_tokens)
+        if not (request.is_alone or job.is_one_piece or job.is_unstreamed) and (speeds.token_s or tokens < MIN_TIMED_PROMPT_TOKENS):
+            server.wait_s += WAIT_WEIGHT * (request.at_front_s - expected_s - server.wait_s)
+        if tokens < MIN_TIMED_PROMPT_TOKENS or job.is_restored:
+            return
+        if job.prompt_token_s:
+            server.meter.record_prefill(start, prompt_tokens, job.prompt_token_s * tokens)
+            return
+        seconds = request.first_token_at - request.began_at
+        if job.is_one_piece:  # the time includes decoding
+            seconds *= tokens / (tokens + PROMPT_TOKENS_PER_OUTPUT_TOKEN * max(0, job.answer_tokens - 1))
+        # With a wait, the time is only an upper bound. It still helps if there is no better figure.
+        if request.has_waited and speeds.token_s and seconds >= expected_s:
+            return
+        if job.may_cache_prompt:
+            self._times.record_prefill(job.model, seconds / tokens, may_be_cached=job.cached_tokens < 0)
+        server.meter.record_prefill(start, prompt_tokens, seconds)
+
+
+def _time_decode(server: _Server, request: _Request, job: Job, now: float) -> None:
+    before, steps = request.quiet, job.answer_tokens - 1
+    if before is None or steps < MIN_TIMED_STEPS or job.is_one_piece:
+        return
+    quiet_s = server.quiet.seconds - before.seconds
+    if quiet_s <= MIN_QUIET_SHARE * (now - request.first_token_at):
+        return
+    requests = (server.quiet.request_s - before.request_s) / quiet_s
+    batch_tokens = (server.quiet.token_s - before.token_s) / quiet_s
+    server.meter.record_decode(steps, quiet_s / steps, requests, batch_tokens)
+
+
+def _time_whole(server: _Server, request: _Request, now: float) -> None:
+    """Count an embedding or a transcription as one step. Their sizes vary unseen, so only the mean of many is a speed."""
+    if not request.is_alone or server.typical.answer_tokens >= 1.0:
+        return
+    server.wholes += 1
+    server.whole_s += (now - request.began_at - server.whole_s) / min(server.wholes, TYPICAL_REQUESTS)
+    if server.wholes >= MAX_COUNTED_REQUESTS:
+        server.meter.record_decode(1, server.whole_s, 1, 0)
+
+
+def _count_request(server: _Server, prompt: ExpectedPrompt, job: Job, prompt_tokens: int) -> None:
+    server.served += 1
+    share, before = 1.0 / min(server.served, TYPICAL_REQUESTS), server.typical
+    new_tokens = max(0, prompt_tokens - max(prompt.cached_tokens, job.cached_tokens))
+    turn_tokens = before.turn_tokens
+    if prompt.is_next_turn:
+        server.next_turns += 1
+        turn_tokens += (prompt.tokens - prompt.cached_tokens - turn_tokens) / min(server.next_turns, TYPICAL_REQUESTS)
+    server.typical = TypicalRequest(
+        min(before.requests + 1, MAX_COUNTED_REQUESTS),
+        before.prompt_tokens + share * (min(MAX_NUMBER, prompt_tokens) - before.prompt_tokens),
+        before.new_tokens + share * (min(MAX_NUMBER, new_tokens) - before.new_tokens),
+        before.answer_tokens + share * (min(MAX_NUMBER, max(0, job.answer_tokens)) - before.answer_tokens),
+        before.return_share + share * (prompt.is_next_turn - before.return_share),
+        turn_tokens,
+    )
