@@ -12,6 +12,7 @@ from roost.cluster.conversations import HeldConversation
 from roost.cluster.memory.pools import Footprint, MemoryPool
 from roost.cluster.models.groups import ModelGroup
 from roost.cluster.models.tiers import FetchRates, StorageTier, StoredModel
+from roost.cluster.work import ModelWork, ServerSpeeds, TypicalRequest
 from roost.cluster.worker_state import (
     PRIORITIES,
     AgentTasks,
@@ -55,6 +56,7 @@ FULL = WorkerState(
             background=3,
             is_protected=True,
             tasks=AgentTasks(2, 1, 3, 4.0, 0.5, 0.75),
+            work=ModelWork(1.5, 100, 1000, 2.5, 300),
         ),
         "loading": ModelStatus("loading", ModelPhase.LOADING, 3, ready_in_s=8.0),
     },
@@ -69,7 +71,21 @@ FULL = WorkerState(
     slots=2,
     busy_slots=2,
     queue_by_priority=(1, *[0] * (PRIORITIES - 1)),
-    timings={"ready": ModelTiming(1.0, 2.0, 0.25, 5, 3.0, 4.0, 64, keeps_kv_in_ram=True, checkpoint_tokens=512)},
+    timings={
+        "ready": ModelTiming(
+            1.0,
+            2.0,
+            0.25,
+            5,
+            3.0,
+            4.0,
+            64,
+            keeps_kv_in_ram=True,
+            checkpoint_tokens=512,
+            speeds=ServerSpeeds(0.5, 0.25, 2.0, 1.0),
+            typical=TypicalRequest(3, 9.0, 8.0, 7.0, 0.5, 6.0),
+        )
+    },
     is_draining=True,
     preempts_background=True,
     reports_conversations=True,
@@ -126,6 +142,7 @@ PER_REQUEST = {  # these change too fast to gossip
     "queue_by_priority",
     "models.in_flight",
     "models.queued",
+    "models.work.batch_tokens",
     "outcomes.decision_id",
     "outcomes.cache_result",
     *(f"outcomes.prompt_cache.{name}" for name in ("prompt_tokens", "cached_tokens")),

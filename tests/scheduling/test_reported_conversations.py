@@ -54,15 +54,16 @@ class Worker:
         self.publisher = Publisher(self.cold.write, Counters(), write=record_to_bytes)
         self.changes = {}
 
-    def serve(self, prompt, *, tenant="", session=0, cached=-1, fails=False):
+    def serve(self, prompt, *, tenant="", session=0, cached=-1, fails=False, now=0.0):
         hashes = hash_prompt(prompt)
-        job = self.core.arrive(Request("m"), 0.0)
+        job = self.core.arrive(Request("m"), now)
         if (turn := describe("m", tenant, hashes, session)) is not None:
-            self.core.begin_turn(job, turn, hashes)
+            self.core.begin_turn(job, turn, hashes, now)
         job.tokens = job.prompt_tokens = len(prompt) // 4
         job.cached_tokens = cached
         job.has_failed = fails
-        self.core.release(job, 1.0, is_ok=not fails)
+        job.prompt_token_s = 0.001
+        self.core.release(job, now, is_ok=not fails)
 
     def report(self, now=0.0):
         state = self.reports.next_report(now, now, None, has_catalogue=True, outcomes=(), follows=self.last.sequence if self.last else 0)
@@ -116,7 +117,7 @@ class Cluster:
         return name
 
     def place(self, name, prompt, **more):
-        self.workers[name].serve(prompt, **more)
+        self.workers[name].serve(prompt, now=self.now, **more)
         self.report(name)
 
 

@@ -77,5 +77,5 @@ def test_settings_from_another_release_are_ignored():
 
 def test_every_switch_in_the_code_is_a_listed_rule_and_every_rule_has_one():
     sources = Path(tuning_package.__file__).parents[1].rglob("*.py")
-    calls = [call for path in sources for call in re.findall(r"rules\.apply\(\s*(\"[^\n]*)", path.read_text())]
+    calls = [call for path in sources for call in re.findall(r"rules\.(?:apply|charge)\(\s*(\"[^\n]*)", path.read_text())]
     assert {name for call in calls for name in re.findall(r'"([a-z-]+)"', call)} == set(RULES)

@@ -31,6 +31,22 @@ OUTCOMES = {
     CacheResult.JOIN: "the request joined a load in progress",
     CacheResult.REFUSED: "the request was rejected",
 }
+MAX_PRICED = 4  # workers whose terms are shown; --json has all
+PRICE_TERMS = {
+    "wait for a slot": "queue_s",
+    "wait for memory": "memory_s",
+    "model load": "load_s",
+    "work ahead": "ahead_s",
+    "own prefill": "first_token_s",
+    "own answer": "answer_s",
+    "delay to the batch": "batch_s",
+    "displaced conversations": "displacement_s",
+    "later turns": "later_turns_s",
+    "later reuse": "reuse_s",
+    "evicted models": "eviction_s",
+    "crowding": "crowding_s",
+    "total": "total_s",
+}
 
 
 def register(app: typer.Typer) -> None:
@@ -94,6 +110,7 @@ def explain(
             console.print(describe_decision(decision, number, len(decisions), is_one_machine=is_one_machine), soft_wrap=True)
             if decision.considered and not is_one_machine:
                 console.print(candidates_table(decision))
+                console.print(price_table(decision) or "")
 
     run(main, as_json=as_json)
 
@@ -172,17 +189,33 @@ def _describe_outcome(explained: ExplainedDecision) -> str:
 
 def candidates_table(explained: ExplainedDecision) -> Table:
     """Build a table of the candidate workers, the chosen one first."""
-    numbers = ("QUEUE", "SLOTS", "GPU", "RESERVED", "AGE", "WAIT FOR SLOT", "LOAD", "MEMORY WAIT", "EVICTION", "CROWDING", "TOTAL")
+    numbers = ("QUEUE", "SLOTS", "GPU", "RESERVED", "AGE", "TOTAL")
     has_gpus = any(worker.measured_gpu_utilization is not None for worker in explained.considered)
     has_tiers = any(worker.tier for worker in explained.considered)
     tier = ("TIER",) if has_tiers else ()
     columns = ("WORKER", "MODEL", *tier, "QUEUE", "SLOTS", *(("GPU",) if has_gpus else ()), "RESERVED", "MEMORY", "AGE")
     has_costs = any(worker.cost is not None for worker in explained.considered)
-    costs = ("WAIT FOR SLOT", "LOAD", "MEMORY WAIT", "EVICTION", "CROWDING", "TOTAL") if has_costs else ()
-    result_table = table(*columns, *costs, right=numbers)
+    result_table = table(*columns, *(("TOTAL",) if has_costs else ()), right=numbers)
     for position, worker in enumerate(explained.considered):
         cells = _state_cells(worker, is_chosen=position == 0, has_gpus=has_gpus, has_tiers=has_tiers)
-        result_table.add_row(*cells, *(_cost_cells(worker) if has_costs else ()))
+        if has_costs:
+            cells.append("-" if worker.cost is None else f"{worker.cost.total_s:.3f} s")
+        result_table.add_row(*cells)
+    return result_table
+
+
+def price_table(explained: ExplainedDecision) -> Table | None:
+    """Build a table of the terms of the cheapest workers' prices, without those that are 0 for all. None if the policy has no price."""
+    costs = {each.worker_id: each.cost for each in explained.considered if each.cost is not None}
+    names = list(costs)[:MAX_PRICED]
+    if not names:
+        return None
+    result_table = table("TERM", *names, right=tuple(names))
+    for label, term in PRICE_TERMS.items():
+        seconds = [getattr(costs[name], term) for name in names]
+        if any(seconds) or term == "total_s":
+            sign = -1.0 if term == "reuse_s" else 1.0
+            result_table.add_row(label, *(f"{sign * each or 0.0:.3f} s" for each in seconds))
     return result_table
 
 
@@ -199,13 +232,6 @@ def _state_cells(worker: ConsideredWorker, *, is_chosen: bool, has_gpus: bool, h
         f"{size_text(used)} / {size_text(capacity)}",
         f"{worker.view_age_s:.1f} s",
     ]
-
-
-def _cost_cells(worker: ConsideredWorker) -> list[str]:
-    cost = worker.cost
-    if cost is None:
-        return ["-"] * 6
-    return [f"{seconds:.3f} s" for seconds in (cost.queue_s, cost.load_s, cost.memory_s, cost.eviction_s, cost.crowding_s, cost.total_s)]
 
 
 def explained_json(explained: ExplainedDecision) -> dict[str, Json]:

@@ -1,8 +1,8 @@
 """Recommend a worker count for an external autoscaler.
 
-The count leaves some request slots free, and has memory for one replica of every model in demand. It stays at its peak for 5 minutes,
-because removing a worker also unloads its models. The estimate assumes average workers, so it is poor when workers differ widely or large
-models fragment memory.
+The count leaves some request slots, server time and KV cache free, and has memory for one replica of every model in demand. It stays at
+its peak for 5 minutes, because removing a worker also unloads its models. The estimate assumes average workers, so it is poor when workers
+differ widely or large models fragment memory.
 """
 
 from __future__ import annotations
@@ -11,6 +11,7 @@ import math
 from statistics import fmean
 from typing import Final
 
+from roost.placement.cost.contention import WORK_UTILIZATION, load_of
 from roost.placement.cost.peaks import SlidingPeak
 from roost.placement.plans.plan import PlanContext
 
@@ -42,4 +43,11 @@ def _workers_needed(context: PlanContext, now: float) -> int:
     by_slots = busy_slots / tuning.spare_utilization / fmean([each.state.slots for each in workers]) if estimates.is_service_known else 0.0
     memory_bytes = fmean([each.state.memory_capacity_bytes - each.unusable_bytes for each in workers])
     by_memory = sum(estimates.size_bytes(any_worker, model) for model in rates) / memory_bytes if memory_bytes else 0.0
-    return max(1, math.ceil(max(by_slots, by_memory)))
+    by_work = math.fsum(_replicas_needed(context, model, now) for model in rates)
+    return max(1, math.ceil(max(by_slots, by_memory, by_work)))
+
+
+def _replicas_needed(context: PlanContext, model: str, now: float) -> float:
+    """Return how many replicas the model's work keeps busy, or its conversations fill, with some to spare."""
+    load = load_of(model, context.fleet, context.costs.estimates, now)
+    return max(load.exclusive / WORK_UTILIZATION, load.fill / context.fleet.tuning.spare_utilization)

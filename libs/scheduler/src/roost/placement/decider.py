@@ -4,13 +4,13 @@ With the default `expected-wait` policy, every arrival, worker report and timer 
 
 1. Order the queue (`queueing/`). There is one queue per model. Higher priority goes first, and waiting raises priority. Ties go to the
    tenant with the least weighted usage, then to the oldest request.
-2. Price the workers (`cost/`, `policies/expected_wait/`). Of the workers that can take the request, pick the lowest cost in seconds: the
-   request's own wait for a slot, memory, the load and prefill, plus the delay that eviction and slot contention cause other requests.
+2. Price the workers (`cost/`, `policies/expected_wait/`). Of the workers that can take the request, pick the lowest price in seconds: the
+   work ahead, any load, the request's own prefill and answer, and its delay to the batch, to resting conversations and to evicted models.
 3. Bind or wait (`late_binding.py`). Assign the request if that worker can start it soon, and reserve its slot until a report confirms its
    arrival. Otherwise keep it queued. A load that evicts other users' model waits until the queue's total wait equals their delay, or
    until the queue's starvation deadline. One that interrupts an agent's task waits for a bounded turn (`cost/turns.py`). Reject a request
    that cannot start by its own deadline or within `longest_wait_s`.
-4. Replicate (`plans/replication/`). Load another replica once the model's queueing delay exceeds the replica's cost.
+4. Replicate (`plans/replication/`). Load another replica once the delay that it would remove, in queues or in batches, exceeds its cost.
 
 Sidecars schedule from stale state, so they wait in step 3 only for loads, and correct mistakes by re-routing (`rerouting.py`).
 A request for a group of models first gets one of them (`groups.py`). Background requests skip these steps (`queueing/background.py`).

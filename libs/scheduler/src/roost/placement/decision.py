@@ -73,11 +73,11 @@ class Decision:
 
 @value
 class Cost:
-    """The expected cost of placing a request on a worker, in seconds.
+    """The price of placing a request on a worker, in seconds.
 
     The request itself waits `queue_s` for a slot (beyond the load), `load_s` for the rest of the model load, `memory_s` for free memory,
-    and `first_token_s` for prefill. Other requests wait `eviction_s` because models are evicted and slots idle during the load, and
-    `crowding_s` because they compete for this worker's slots.
+    and `first_token_s` for its prefill. Other requests wait `eviction_s` because models are evicted and slots idle during the load, and
+    `crowding_s` because a newly loaded model competes for this worker's slots. `cost/work.py` describes the remaining terms.
 
     `load_s` includes fetching the model's files and unloading evicted models. `first_token_s` includes loading a LoRA adapter.
     """
@@ -88,12 +88,50 @@ class Cost:
     eviction_s: float = 0.0
     first_token_s: float = 0.0
     crowding_s: float = 0.0
+    ahead_s: float = 0.0
+    answer_s: float = 0.0
+    batch_s: float = 0.0
+    displacement_s: float = 0.0
+    later_turns_s: float = 0.0
+    reuse_s: float = 0.0  # a gain
+
+    def with_load(self, queue_s: float, load_s: float, memory_s: float, eviction_s: float, crowding_s: float) -> Cost:
+        """Return this cost with the terms of a model load."""
+        return Cost(
+            queue_s,
+            load_s,
+            memory_s,
+            eviction_s,
+            self.first_token_s,
+            crowding_s,
+            self.ahead_s,
+            self.answer_s,
+            self.batch_s,
+            self.displacement_s,
+            self.later_turns_s,
+            self.reuse_s,
+        )
 
     @property
     def total_s(self) -> float:
-        return self.queue_s + self.load_s + self.memory_s + self.eviction_s + self.first_token_s + self.crowding_s
+        return self.start_s + self.running_s
 
     @property
     def own_s(self) -> float:
         """This request's expected time to first token on the worker. Unlike the total cost, it excludes delays caused to other requests."""
-        return self.queue_s + self.load_s + self.memory_s + self.first_token_s
+        return self.queue_s + self.load_s + self.memory_s + self.first_token_s + self.ahead_s
+
+    @property
+    def start_s(self) -> float:
+        """The cost of getting the request started: its time to first token, and what a load costs others."""
+        return self.queue_s + self.load_s + self.memory_s + self.eviction_s + self.first_token_s + self.crowding_s + self.ahead_s
+
+    @property
+    def running_s(self) -> float:
+        """The rest of the total."""
+        return self.answer_s + self.batch_s + self.displacement_s + self.later_turns_s - self.reuse_s
+
+    @property
+    def contention_s(self) -> float:
+        """The part of the total that is due to the server's other work, and that an idle replica would avoid."""
+        return self.ahead_s + self.batch_s + self.displacement_s

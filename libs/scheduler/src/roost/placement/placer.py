@@ -18,6 +18,7 @@ from roost.placement.cost.costs import CostModel
 from roost.placement.cost.demand import Demand
 from roost.placement.cost.estimates import LearnedSnapshot, WaitEstimator
 from roost.placement.cost.eviction import EvictionCosts
+from roost.placement.cost.prospects import prompt_tokens_of
 from roost.placement.decision import Action, Decision
 from roost.placement.explain.reasons import reason, with_cached, with_rules
 from roost.placement.explain.records import Considered, DecisionRecords, capture_considered
@@ -33,7 +34,7 @@ from roost.placement.rng import Rng
 from roost.placement.state.candidate import Candidate
 from roost.placement.state.failures import Backoffs, SkippedWorker, exclude_skipped
 from roost.placement.state.fleet import Fleet
-from roost.placement.state.reservations import Reservation
+from roost.placement.state.reservations import Reservation, ReservedWork
 from roost.placement.state.tracker import ReadySince, StateTracker
 from roost.placement.statistics import PlacementStatistics
 from roost.placement.tuning.values import DEFAULT_TUNING, Tuning
@@ -219,7 +220,7 @@ class Placer:
         """
         if choice is None or (cost := choice.cost) is None:
             return choice
-        must_wait = cost.queue_s != 0 or cost.load_s != 0 or queue_state.backlog != 0 or type(choice) is Deferral
+        must_wait = cost.queue_s != 0 or cost.load_s != 0 or cost.contention_s != 0 or queue_state.backlog != 0 or type(choice) is Deferral
         if must_wait and queue_state.is_new and self.on_wait is not None:
             self.on_wait(request, choice, queue_state.backlog, now)
         if self.override is not None and (cost.memory_s > OVERRIDE_AFTER_S or cost.load_s > OVERRIDE_AFTER_S):
@@ -380,6 +381,8 @@ class Placer:
             raise TypeError(f"{self.policy} deferred a request that cannot wait")
         chosen, cost, moves = choice.candidate, choice.cost, choice.moves
         estimate = self._estimates.of(chosen, request, now) if cost is None else choice.considered[chosen][1]
+        if cost is not None and cost.ahead_s and request.model in self._estimates.workloads.typical:
+            estimate = replace(estimate, wait_s=estimate.wait_s + cost.ahead_s)
         if request.deadline_s and request.deadline_s < estimate.wait_s:
             check_worker_wait(request, estimate, self._estimates)
         action, is_join, spare_copies = _SERVE, False, NO_REPLICAS
@@ -400,7 +403,10 @@ class Placer:
                 self.shares.charge(request.tenant, self._costs.request_charge_s(chosen, request.model, loads=loads), now)
             self._decisions += 1
             decision_id = f"{self.scheduler_id}-{self._decisions}"
-            reservation = Reservation(chosen.node_id, request.model, request.priority, now)
+            work = None
+            if request.prefix and cost is not None:
+                work = ReservedWork(round(1000 * cost.first_token_s), prompt_tokens_of(request))
+            reservation = Reservation(chosen.node_id, request.model, request.priority, now, work)
             self._reservations.make(decision_id, reservation, chosen.reserved)
             chosen.reserve()
             if not self.is_view_shared:

@@ -23,20 +23,9 @@ def measured(service_s: float, requests: int) -> dict[str, ModelTiming]:
 
 def test_a_few_samples_from_one_worker_apply_to_all_workers() -> None:
     times = ServiceTimes()
-    times.learn("slow", "m", NOTHING, measured(8.0, FEW))
-    times.learn("fast", "m", NOTHING, measured(2.0, FEW))
-    assert times.of("slow", "m") == times.of("fast", "m") == times.of("another", "m") == pytest.approx(5.0)
-
-
-def test_an_outlier_worker_with_enough_samples_gets_its_own_estimate() -> None:
-    times = ServiceTimes()
-    for name in ("a", "b", "c"):
-        times.learn(name, "m", NOTHING, measured(1.0, ENOUGH_SAMPLES))
-    times.learn("slow", "m", NOTHING, measured(3.0, ENOUGH_SAMPLES - 1))
-    assert times.of("slow", "m") != 3.0
-    times.learn("slow", "m", measured(3.0, ENOUGH_SAMPLES - 1), measured(3.0, ENOUGH_SAMPLES))
-    assert times.of("slow", "m") == pytest.approx(3.0)
-    assert times.of("a", "m") == 1.0
+    times.learn("m", NOTHING, measured(8.0, FEW))
+    times.learn("m", NOTHING, measured(2.0, FEW))
+    assert times.pooled_s("m") == pytest.approx(5.0)
 
 
 @pytest.mark.parametrize(
@@ -51,33 +40,33 @@ def test_an_outlier_worker_with_enough_samples_gets_its_own_estimate() -> None:
 )
 def test_a_model_with_few_samples_is_assumed_to_be_like_the_others(service_s: float, requests: int, believed_s: float) -> None:
     times = ServiceTimes()
-    for number in range(20):
-        times.learn(f"w{number}", "o", NOTHING, {"o": ModelTiming(3.0, service_samples=ENOUGH_SAMPLES)})
-    times.learn("a", "m", NOTHING, measured(service_s, requests))
-    assert times.of("a", "m") == times.of("another", "m") == pytest.approx(believed_s, abs=0.02)
+    for _ in range(20):
+        times.learn("o", NOTHING, {"o": ModelTiming(3.0, service_samples=ENOUGH_SAMPLES)})
+    times.learn("m", NOTHING, measured(service_s, requests))
+    assert times.pooled_s("m") == pytest.approx(believed_s, abs=0.02)
 
 
 def test_a_removed_worker_is_forgotten_but_times_that_only_it_measured_are_kept() -> None:
     times = ServiceTimes()
-    times.learn("a", "m", NOTHING, measured(1.0, ENOUGH_SAMPLES))
-    times.learn("b", "m", NOTHING, measured(4.0, ENOUGH_SAMPLES))
-    times.learn("b", "m", measured(4.0, ENOUGH_SAMPLES), NOTHING)
-    assert times.of("b", "m") == 1.0
-    times.learn("a", "m", measured(1.0, ENOUGH_SAMPLES), NOTHING)
-    assert times.of("a", "m") == 1.0
+    times.learn("m", NOTHING, measured(1.0, ENOUGH_SAMPLES))
+    times.learn("m", NOTHING, measured(4.0, ENOUGH_SAMPLES))
+    times.learn("m", measured(4.0, ENOUGH_SAMPLES), NOTHING)
+    assert times.pooled_s("m") == 1.0
+    times.learn("m", measured(1.0, ENOUGH_SAMPLES), NOTHING)
+    assert times.pooled_s("m") == 1.0
 
 
 @example([("a", 1.0, 0), ("b", 2.0, 0), ("a", 1.0, 1)])
 @given(st.lists(st.tuples(st.sampled_from("abcd"), st.floats(1e-6, 1e6), st.integers(0, ENOUGH_SAMPLES)), min_size=1, max_size=30))
-def test_the_mean_depends_only_on_the_last_reports_of_similar_workers(
+def test_the_mean_depends_only_on_the_last_reports(
     reports: list[tuple[str, float, int]],
 ) -> None:
     times, last = ServiceTimes(), dict[str, dict[str, ModelTiming]]()
     for name, service_s, requests in reports:
         now = measured(service_s, requests)
-        times.learn(name, "m", last.get(name, NOTHING), now)
+        times.learn("m", last.get(name, NOTHING), now)
         last[name] = now
-    alike = [each["m"] for name, each in last.items() if times.of(name, "m") == times.by_model["m"]]
+    alike = [each["m"] for each in last.values()]
     weights = [(each.service_samples or ENOUGH_SAMPLES, each.service_time_s) for each in alike]
     mean_s = math.fsum(weight * service_s for weight, service_s in weights) / sum(weight for weight, _ in weights)
     assert times.by_model["m"] == pytest.approx(mean_s, rel=1e-6, abs=1e-8)

@@ -50,7 +50,7 @@ def test_a_model_that_runs_elsewhere_too_leaves_the_longest_queue() -> None:
         (holder("w0", a=4), holder("w1", a=0)),
         (holder("w0", queued=3, a=3, b=1), holder("w1", a=2)),
         (holder("w0", queued=3, a=3, b=1), holder("w1", b=4)),
-        (holder("w0", queued=3, service_s=0.5, a=3, b=1), holder("w1", a=0)),
+        (holder("w0", queued=3, service_s=0.5, a=3, b=1), holder("w1", service_s=0.5, a=0)),
     ],
     ids=["no queue", "too few slots elsewhere", "no other replica", "requests end sooner"],
 )

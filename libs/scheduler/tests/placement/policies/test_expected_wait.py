@@ -10,6 +10,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from placement_cases import GB, Case, idle_workers, timings, worker
 
+from roost.cluster.work import ServerSpeeds, TypicalRequest
 from roost.cluster.worker_state import ModelFailure, ModelPhase, ModelStatus, ModelTiming, ReportDelta, WorkerState
 from roost.placement.cost.demand import swap_delay_s
 from roost.placement.decision import Action
@@ -22,6 +23,11 @@ from roost.placement.tuning.values import DEFAULT_TUNING
 
 SERVE, COLD_START = Action.SERVE, Action.COLD_START
 MEASURED = timings(llama_7b=(0.1, 2.0), phi_2=(0.1, 1.0))
+
+
+def timed(service_s: float) -> dict[str, ModelTiming]:
+    speeds, typical = ServerSpeeds(step_s=service_s / 10), TypicalRequest(20, answer_tokens=10)
+    return {"llama-7b": ModelTiming(service_s, 2.0, speeds=speeds, typical=typical)}
 
 
 def states_of(*cases: tuple[str, str, dict[str, object]]) -> list[WorkerState]:
@@ -45,12 +51,15 @@ def states_of(*cases: tuple[str, str, dict[str, object]]) -> list[WorkerState]:
             [("a", "llama-7b", {"queue_depth": 30, "busy_slots": 1}), ("b", "", {})], "b", COLD_START, id="three seconds are more"
         ),
         pytest.param(
-            [("a", "llama-7b", {"timings": timings(llama_7b=(0.2, 2.0))}), ("b", "llama-7b", {})], "b", SERVE, id="of idle ones the faster"
+            [("a", "llama-7b", {"timings": timed(0.2)}), ("b", "llama-7b", {"timings": timed(0.1)})],
+            "b",
+            SERVE,
+            id="of idle ones the faster",
         ),
         pytest.param(
             [
-                ("a", "llama-7b", {"queue_depth": 4, "busy_slots": 1, "timings": timings(llama_7b=(0.1, 2.0))}),
-                ("b", "llama-7b", {"queue_depth": 3, "busy_slots": 1, "timings": timings(llama_7b=(0.4, 2.0))}),
+                ("a", "llama-7b", {"queue_depth": 4, "busy_slots": 1, "timings": timed(0.1)}),
+                ("b", "llama-7b", {"queue_depth": 3, "busy_slots": 1, "timings": timed(0.4)}),
             ],
             "a",
             SERVE,
@@ -187,11 +196,12 @@ def test_evicting_one_of_three_lightly_used_replicas_has_a_cost_if_they_have_few
 @st.composite
 def clusters(draw: st.DrawFn) -> list[WorkerState]:
     states = []
+    service_s = draw(st.sampled_from([0.02, 0.3, 2.0]))  # a change of the cluster's mean re-sorts a worker only with its next report
     for number in range(draw(st.integers(1, 12))):
         ready = draw(st.sets(st.sampled_from(["llama-7b", "phi-2"])))
         slots = draw(st.integers(1, 4))
         busy = draw(st.integers(0, slots))
-        service_s, load_s = draw(st.sampled_from([0.02, 0.3, 2.0])), draw(st.sampled_from([0.5, 5.0]))
+        load_s = draw(st.sampled_from([0.5, 5.0]))
         parallel = draw(st.sampled_from([0, 0, 1]))
         states.append(
             worker(
@@ -217,7 +227,7 @@ def test_the_choice_among_ready_workers_matches_a_full_scan(states: list[WorkerS
         request = PlacementRequest("r", model)
         holders = case.placer._fleet.ready_on(model)
         if holders:
-            found = policy._best_ready(request, {})
+            found = policy._replicas.cheapest(request, None, {})
             assert found is not None
             cheapest = min(costs.of(each, request)[0].own_s for each in holders.values())
             assert found[1].own_s == pytest.approx(cheapest, abs=1e-4)  # the load decides between equals, at a microsecond a request
@@ -235,7 +245,7 @@ def test_in_a_small_cluster_the_choice_is_what_a_scan_over_all_workers_would_fin
     assert isinstance(policy, ExpectedWait)
     for _ in range(decisions):
         request = PlacementRequest("r", "llama-7b", priority)
-        found = policy._best(request, {}, QueueState(), policy._best_ready(request, {}))
+        found = policy._with_loads(request, None, {}, QueueState(), policy._replicas.cheapest(request, None, {}))
         assert found is not None
         all_workers = [each for each in map(fleet.get, case.view.entries) if each is not None]
         with_it = [each for each in all_workers if _has(each)]
@@ -249,7 +259,7 @@ def test_a_report_reevaluates_only_models_whose_requests_may_start_earlier() -> 
     names = [f"model-{number}" for number in range(50)]
     holder = worker("w", *names, slots=4)
     case = Case("expected-wait", [holder])
-    keys, candidate = ReadyWorkerKeys(case.placer.plan_context.costs.estimates, DEFAULT_TUNING.prefill_share), case.placer.fleet.get("w")
+    keys, candidate = ReadyWorkerKeys(case.placer.plan_context.costs.estimates), case.placer.fleet.get("w")
     assert candidate is not None
 
     def report(sequence: int, *measured: str) -> set[str]:

@@ -201,14 +201,14 @@ def test_chats_that_share_a_long_system_prompt_are_told_apart_and_spread(opening
     cluster, rng = Cluster(2), random.Random(1)
     system = rng.randbytes(60_000)
     chats = [system + rng.randbytes(opening_bytes) for _ in range(12)]
-    served: list[set[str]] = [set() for _ in chats]
+    served: list[list[str]] = [[] for _ in chats]
     for _ in range(6):
         for at in range(len(chats)):
             blocks, length = hash_prompt(chats[at])
-            served[at].add(cluster.schedule(blocks, prefix_bytes=length).worker_id)
+            served[at].append(cluster.schedule(blocks, prefix_bytes=length).worker_id)
             chats[at] += rng.randbytes(rng.randrange(50, 3_000))
-    assert all(len(workers) == 1 for workers in served)
-    assert min(served.count({node_id}) for node_id in cluster.states) >= 3
+    assert all(len(set(workers[2:])) == 1 for workers in served), "a chat may move only while that costs next to nothing"
+    assert min([workers[-1] for workers in served].count(node_id) for node_id in cluster.states) >= 4
 
 
 def test_a_burst_with_one_prompt_does_not_pile_up_on_one_batching_replica() -> None:

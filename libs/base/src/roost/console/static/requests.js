@@ -84,13 +84,17 @@ function describeDecision({ decided_at: at, request, response, refusal, consider
 }
 
 function consideredTable(considered) {
-  const parts = [["Slot wait", "queue_s"], ["Load", "load_s"], ["Memory wait", "memory_s"], ["Eviction", "eviction_s"], ["First token", "first_token_s"], ["Crowding", "crowding_s"]];
+  const terms = [
+    ["Slot wait", "queue_s"], ["Load", "load_s"], ["Memory wait", "memory_s"], ["Eviction", "eviction_s"], ["Work ahead", "ahead_s"], ["Prefill", "first_token_s"],
+    ["Answer", "answer_s"], ["Batch", "batch_s"], ["Displacement", "displacement_s"], ["Later turns", "later_turns_s"], ["Crowding", "crowding_s"], ["Saved for others", "reuse_s"],
+  ];
+  const parts = terms.filter(([, part]) => considered.some(({ cost }) => cost?.[part]));
   const hasTiers = considered.some(({ tier }) => tier);
   const heads = ["Worker", "Model state", ...(hasTiers ? ["Tier"] : []), "Slots", "Queue", ...parts.map(([name]) => name), "Total"];
   const row = ({ worker_id: name, phase, tier, busy_slots: busy, slots, queue_depth: queue, cost }) => {
     const there = phase.replace("MODEL_PHASE_", "").toLowerCase().replace("unspecified", "absent");
     const costs = parts.map(([, part]) => (cost ? seconds(cost[part]) : "–"));
-    const total = cost ? seconds(parts.reduce((sum, [, part]) => sum + cost[part], 0)) : "–";
+    const total = cost ? seconds(parts.reduce((sum, [, part]) => sum + (part === "reuse_s" ? -cost[part] : cost[part]), 0)) : "–";
     return make("tr", {}, make("th", { scope: "row" }, name), ...[there, ...(hasTiers ? [tier || "–"] : []), `${busy}/${slots}`, queue, ...costs, total].map((text) => make("td", {}, String(text))));
   };
   const table = make("table", { id: "considered" }, make("thead", {}, make("tr", {}, ...heads.map((name) => make("th", { scope: "col" }, name)))));

@@ -5,9 +5,12 @@ from __future__ import annotations
 import math
 from dataclasses import replace
 
+from roost.placement.cost import work
+from roost.placement.cost.caches import CacheLocations
 from roost.placement.cost.demand import Demand
 from roost.placement.cost.eviction import EvictionCosts
 from roost.placement.cost.memory import EvictionForecast
+from roost.placement.cost.prospects import Prospects
 from roost.placement.cost.queueing_theory import mean_queue
 from roost.placement.decision import Cost
 from roost.placement.request import PlacementRequest
@@ -53,6 +56,7 @@ class CostModel:
         self.eviction = eviction
         self.estimates = eviction.estimates
         self.demand = eviction.demand
+        self.prospects = Prospects(fleet, eviction.estimates)
         self._fleet = fleet
         self._backlog = Backlog(eviction.demand)
 
@@ -61,46 +65,67 @@ class CostModel:
         """The scheduler's clock time, in seconds, for the routing decision being made."""
         return self.eviction.now
 
-    def of(self, candidate: Candidate, request: PlacementRequest, at_most: float = math.inf) -> Priced:
-        """Estimate the cost, in seconds, of sending the request to this worker now. Return the cost and the request's expected wait.
+    def of(
+        self, candidate: Candidate, request: PlacementRequest, at_most: float = math.inf, caches: CacheLocations | None = None
+    ) -> Priced:
+        """Price sending the request to this worker now. Return the cost and the request's expected wait.
 
-        To save time, the calculation may stop early once the cost reaches `at_most`.
+        `caches` says where its prompt is cached. To save time, the calculation may stop early once the cost reaches `at_most`.
         """
         estimates, model = self.estimates, request.model
         estimate = estimates.of(candidate, request, self.eviction.now)
-        first_token_s = self._tuning.prefill_share * estimates.model_service_s(candidate, model)
-        if request.adapter:
-            first_token_s += estimates.adapter_load_s(candidate, request.adapter)
+        adapter_s = estimates.adapter_load_s(candidate, request.adapter) if request.adapter else 0.0
+        if self.prospects.has_work(request):
+            cost = self._with_work(candidate, request, caches, estimate, adapter_s)
+        else:
+            first_token_s = self._tuning.prefill_share * estimates.model_service_s(candidate, model)
+            cost = Cost(estimate.wait_s, 0.0, 0.0, 0.0, first_token_s + adapter_s)
         if estimate.load_s is None:
-            return Cost(estimate.wait_s, 0.0, 0.0, 0.0, first_token_s, 0.0), estimate
-        return self._with_load(candidate, model, estimate, estimate.load_s, first_token_s, at_most)
+            return cost, estimate
+        return self._with_load(candidate, model, estimate, estimate.load_s, cost, at_most)
 
-    def _with_load(
-        self, candidate: Candidate, model: str, estimate: Estimate, load_s: float, first_token_s: float, at_most: float
-    ) -> Priced:
+    def _with_work(
+        self, candidate: Candidate, request: PlacementRequest, caches: CacheLocations | None, estimate: Estimate, adapter_s: float
+    ) -> Cost:
+        """Price the request's work, as if the model were ready."""
+        tuning = self._tuning
+        prospect = self.prospects.of(candidate, request, caches, self.eviction.now)
+        prefill_s = work.prefill_s(prospect)
+        slot_wait_s = estimate.wait_s - (estimate.load_s or 0.0)
+        return Cost(
+            queue_s=estimate.wait_s,
+            first_token_s=prefill_s + adapter_s,
+            ahead_s=max(0.0, work.ahead_s(prospect) - slot_wait_s),  # the server works while the request waits for a slot
+            answer_s=work.answer_s(prospect),
+            batch_s=work.batch_s(prospect, prefill_s, tuning),
+            displacement_s=work.displacement_s(prospect, tuning),
+            later_turns_s=work.later_turns_s(prospect, tuning),
+            reuse_s=work.reuse_s(prospect, tuning),
+        )
+
+    def _with_load(self, candidate: Candidate, model: str, estimate: Estimate, load_s: float, ready: Cost, at_most: float) -> Priced:
+        """Add a model load to the price `ready`."""
         queue_s = estimate.wait_s - load_s if estimate.wait_s > load_s else 0.0
         if estimate.is_loading or candidate.reserved.by_model.get(model):
-            return Cost(queue_s, load_s, 0.0, 0.0, first_token_s, 0.0), estimate
+            return ready.with_load(queue_s, load_s, 0.0, 0.0, 0.0), estimate
         load_s, memory_s = load_s - estimate.memory_s, estimate.memory_s
-        own_s = queue_s + load_s + memory_s + first_token_s
-        if own_s >= at_most:
-            return Cost(queue_s, load_s, memory_s, 0.0, first_token_s, 0.0), estimate
+        work_s = ready.first_token_s + ready.ahead_s + ready.running_s
+        if queue_s + load_s + memory_s + work_s >= at_most:
+            return ready.with_load(queue_s, load_s, memory_s, 0.0, 0.0), estimate
         forecast = self.eviction.forecast_for(candidate, model)
         memory_s = max(memory_s, forecast.memory_s - estimate.fetch_s)
         if forecast.unload_s:  # counted as load time: unlike a wait for memory, it does not shrink while the request stays queued
             ready_s = load_s + estimate.memory_s + forecast.unload_s
             queue_s, load_s = max(0.0, queue_s - forecast.unload_s), load_s + forecast.unload_s
             estimate = replace(estimate, wait_s=ready_s + queue_s, load_s=ready_s)
-        own_s = queue_s + load_s + memory_s + first_token_s
         eviction_s = forecast.eviction_s
         if forecast.freed_slots and self.demand.queued_by_model:
             backlog_s = self._backlog_delay_s(candidate, model, load_s - estimate.fetch_s, forecast)
-            if backlog_s and self._fleet.rules.apply("backlog-cost"):
-                eviction_s += backlog_s
+            eviction_s += self._fleet.rules.charge("backlog-cost", backlog_s)
         crowding_s = 0.0
-        if own_s + eviction_s < at_most and self._fleet.rules.apply("crowding-cost"):
-            crowding_s = self.crowding_s(candidate, model, load_s, forecast)
-        return Cost(queue_s, load_s, memory_s, eviction_s, first_token_s, crowding_s), estimate
+        if queue_s + load_s + memory_s + work_s + eviction_s < at_most:
+            crowding_s = self._fleet.rules.charge("crowding-cost", self.crowding_s(candidate, model, load_s, forecast))
+        return ready.with_load(queue_s, load_s, memory_s, eviction_s, crowding_s), estimate
 
     def _backlog_delay_s(self, candidate: Candidate, model: str, load_s: float, forecast: EvictionForecast) -> float:
         """Estimate the total delay to other models' queued requests while this worker swaps models instead of serving them.
@@ -109,11 +134,6 @@ class CostModel:
         """
         idle_share = min(1.0, forecast.freed_slots / candidate.state.slots) / len(self._fleet)  # share of the whole cluster
         return self._tuning.backlog_cost_weight * self._backlog.for_other_models(model, candidate, self.now) * idle_share * load_s
-
-    def prompt_token_s(self, candidate: Candidate, model: str) -> float:
-        """Return the worker's prefill time per token; 0.0 if its engine has no prefix cache or nothing was measured yet."""
-        timing = candidate.state.timings.get(model)
-        return 0.0 if timing is None else timing.prompt_token_s
 
     def request_charge_s(self, candidate: Candidate, model: str, *, loads: bool) -> float:
         """Return the seconds to add to a tenant's fair-share usage for a request: its run time, plus the cost of any load it causes."""

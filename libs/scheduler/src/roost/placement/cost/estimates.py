@@ -27,6 +27,7 @@ from roost.placement.cost.demand import Demand, DemandSnapshot
 from roost.placement.cost.memory import HeldMemory, held_memory
 from roost.placement.cost.pooled_memory import HeldPools
 from roost.placement.cost.service_times import ServiceTimes
+from roost.placement.cost.workloads import Workloads
 from roost.placement.request import PlacementRequest
 from roost.placement.state.candidate import DEPENDS_ON_MODEL, FREE_SLOT, Candidate, Estimate
 from roost.placement.state.occupancy import ahead_and_free, count_blocked
@@ -57,8 +58,14 @@ class WaitEstimator:
         self._has_ready = has_ready
         self.demand = Demand(tuning.demand_window_s, tuning=tuning)
         self.services = ServiceTimes(tuning)
+        self.workloads = Workloads(tuning, self.runs_locally)
         self._load_time_s: dict[str, float] = {}
         self._mean_load_s = 0.0  # over all measured models; 0.0 before the first measurement
+
+    def runs_locally(self, model: str) -> bool:
+        """Return whether a model computes on its worker's own hardware, unlike an external server's or a simulated one."""
+        known = self._view.model(model)
+        return known is not None and known.size_bytes > 0 and not known.is_simulated
 
     def learn(self, before: WorkerEntry | None, after: WorkerEntry | None, delta: ReportDelta | None = None) -> None:
         """Update the service and load time estimates from a worker's report.
@@ -66,6 +73,9 @@ class WaitEstimator:
         `before` and `after` are the worker's old and new state; `before` is None for a new worker, `after` for a removed one. `delta` lists
         the models whose timings may have changed. Without it, all are compared.
         """
+        if before is not None and after is not None and bool(before.state.pools) != bool(after.state.pools):
+            self.learn(before, None)  # its measurements belong to another kind of worker now
+            before, delta = None, None
         if delta is not None and not delta.changed_timings:
             return
         known: Mapping[str, ModelTiming] = NO_TIMINGS if before is None else before.state.timings
@@ -74,10 +84,10 @@ class WaitEstimator:
             return
         named = {*known, *timings} if delta is None else delta.changed_timings
         measured = [name for name in named if (now := timings.get(name)) is not (was := known.get(name)) and now != was]
-        entry = after or before
-        if entry is None or not measured:
+        if not measured:
             return
-        self.services.learn(entry.node_id, measured, known, timings)
+        self.services.learn(measured, known, timings)
+        self.workloads.learn(measured, None if before is None else before.state, None if after is None else after.state)
         has_new_load = False
         for model in measured:
             load_s = timings.get(model, NEVER_MEASURED).load_time_s
@@ -225,9 +235,9 @@ class WaitEstimator:
     def model_service_s(self, candidate: Candidate, model: str) -> float:
         """Return the mean run time of one request for the model on the worker: as measured, else the mean of all models, else a default."""
         services = self.services
-        service_s = (
-            services.of(candidate.node_id, model) if services.offset_by_worker or services.undersampled else services.by_model.get(model)
-        )
+        service_s = services.pooled_s(model) if services.undersampled else services.by_model.get(model)
+        if service_s and model in self.workloads.typical:
+            return service_s * self.workloads.slowness(candidate.state, model)
         return service_s or services.mean_s or self._tuning.default_service_s
 
     def _slot_wait_s(self, candidate: Candidate, model: str, releases: int, concurrency: int = 0) -> float:

@@ -13,6 +13,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from roost.cluster.names import MAX_NAMED_VICTIMS
 from roost.cluster.values import value
 from roost.cluster.worker_state import AgentTasks
+from roost.placement.cost.contention import destroyed_s, load_of
 from roost.placement.cost.demand import eviction_delay_s, swap_delay_s
 from roost.placement.cost.estimates import WaitEstimator
 from roost.placement.cost.memory import EvictionCache, EvictionForecast, Residents, Victim
@@ -324,11 +325,20 @@ class EvictionCosts:
 
     def _eviction_cost_s(self, candidate: Candidate, model: str, usage: ModelUsage) -> float:
         tasks = self._tasks_on(candidate, model)
+        if usage.replicas > 1 and model in self.estimates.workloads.typical:
+            lost_s = max(self._tasks_cost_s(candidate, model), destroyed_s(candidate, model, self.estimates))
+            return max(self._rate_cost_s(candidate, model, usage), self._contention_cost_s(candidate, model, usage)) + lost_s
         if tasks is None:
-            return self._rate_cost_s(candidate, model, usage)
+            return self._rate_cost_s(candidate, model, usage) + destroyed_s(candidate, model, self.estimates)
         if usage.replicas <= 1:  # an agent sends one request and waits, so its steps must not count as arrivals too
             usage = ModelUsage(usage.rate * (1.0 - tasks.return_share), usage.service_s, usage.replicas)
         return self._rate_cost_s(candidate, model, usage) + self._tasks_cost_s(candidate, model)
+
+    def _contention_cost_s(self, candidate: Candidate, model: str, usage: ModelUsage) -> float:
+        """Return how much more the model's requests would delay each other on the other replicas, until this one could be back."""
+        load = load_of(model, self._fleet, self.estimates, self.now)
+        loss = load.delay(usage.replicas - 1) - load.delay(usage.replicas)
+        return loss * self.estimates.disk_load_s(candidate, model) if loss > self._tuning.few_slots_extra_queue else 0.0
 
     def _rate_cost_s(self, candidate: Candidate, model: str, usage: ModelUsage) -> float:
         """Return the delay to the requests that would arrive at the model's rate."""

@@ -1,7 +1,7 @@
 """Estimate each model's service time (how long a request occupies a slot), averaged over all workers.
 
-Completion lengths vary far more than worker speeds, so one worker's mean is mostly noise. A worker gets its own estimate only if it has
-enough samples and differs widely. Likewise, a model with few samples is pulled toward the mean of all models.
+Completion lengths vary far more than worker speeds, so one worker's mean is mostly noise. A model with few samples is pulled toward the
+mean of all models.
 """
 
 from __future__ import annotations
@@ -10,19 +10,18 @@ import math
 from collections.abc import Iterable, Mapping
 
 from roost.cluster.catalogue import MAX_MODELS
-from roost.cluster.worker_state import ENOUGH_SAMPLES, MIN_DURATION_S, ModelTiming
+from roost.cluster.worker_state import ENOUGH_SAMPLES, ModelTiming
 from roost.placement.tuning.values import DEFAULT_TUNING, Tuning
 
 NANOSECONDS = 1_000_000_000
 NO_SAMPLES = 0, 0
-NO_OFFSETS: dict[str, float] = {}
 
 
 class ServiceTimes:
     """Estimates each model's request duration in seconds, by averaging the measurements of all workers.
 
-    `by_model` holds the mean for every model ever measured. For unusually fast or slow workers only, `offset_by_worker` holds the
-    difference from that mean. `undersampled` holds the sample count of each model with fewer than ENOUGH_SAMPLES.
+    `by_model` holds the mean for every model ever measured. `undersampled` holds the sample count of each model with fewer than
+    ENOUGH_SAMPLES.
     """
 
     def __init__(self, tuning: Tuning = DEFAULT_TUNING) -> None:
@@ -33,40 +32,22 @@ class ServiceTimes:
         self._measured: dict[str, tuple[int, int]] = {}  # (requests, nanoseconds); integers, so that report order has no effect
         self._all = NO_SAMPLES  # the sum over all models
         self.undersampled: dict[str, int] = {}
-        self.offset_by_worker: dict[str, dict[str, float]] = {}  # by worker and model, as of the worker's last measurement
-
-    def offset_s(self, node_id: str, model: str) -> float:
-        """Return the seconds by which this worker's service time for the model differs from the cluster mean; 0.0 except for outliers."""
-        return self.offset_by_worker.get(node_id, NO_OFFSETS).get(model, 0.0)
 
     def pooled_s(self, model: str) -> float | None:
         """Return the model's mean service time across workers, in seconds, or None if it was never measured."""
         mean_s = self.by_model.get(model)
         return self._padded_mean(mean_s, self.undersampled[model]) if mean_s and model in self.undersampled else mean_s
 
-    def of(self, node_id: str, model: str) -> float | None:
-        """Return the model's service time on one worker in seconds, or None if it was never measured."""
-        pooled_s = self.pooled_s(model)
-        return max(MIN_DURATION_S, pooled_s + self.offset_s(node_id, model)) if pooled_s and node_id in self.offset_by_worker else pooled_s
-
-    def learn(self, node_id: str, models: Iterable[str], before: Mapping[str, ModelTiming], after: Mapping[str, ModelTiming]) -> None:
+    def learn(self, models: Iterable[str], before: Mapping[str, ModelTiming], after: Mapping[str, ModelTiming]) -> None:
         """Update the mean request duration of each of `models` from a worker's new report.
 
         The worker's timings in `after` replace those in `before`. `after` is empty if the worker left the cluster.
         """
-        offsets = self.offset_by_worker.get(node_id, NO_OFFSETS)
         for model in models:
             requests, total_ns = self._measured.get(model, NO_SAMPLES)
-            was, now = NO_SAMPLES if model in offsets else _sample(before.get(model)), _sample(after.get(model))
-            others, others_ns = requests - was[0], total_ns - was[1]
-            is_outlier = (
-                now[0] >= ENOUGH_SAMPLES <= others
-                and not others_ns / self._tuning.outlier_ratio < now[1] * others / now[0] < others_ns * self._tuning.outlier_ratio
-            )
-            requests, total_ns = (others, others_ns) if is_outlier else (others + now[0], others_ns + now[1])
-            self._count(model, requests, total_ns)
-            if is_outlier or model in offsets:
-                self._set_offset(node_id, model, now[1] / now[0] / NANOSECONDS - self.by_model.get(model, 0.0) if is_outlier else None)
+            old_requests, old_ns = _sample(before.get(model))
+            new_requests, new_ns = _sample(after.get(model))
+            self._count(model, requests - old_requests + new_requests, total_ns - old_ns + new_ns)
 
     def restore(self, by_model: Iterable[tuple[str, float]]) -> None:
         """Replace each model's mean service time with the value saved in a snapshot."""
@@ -110,15 +91,6 @@ class ServiceTimes:
     def _update_mean(self, sum_ns: int) -> None:
         self._sum_ns = sum_ns
         self.mean_s = sum_ns / NANOSECONDS / len(self.by_model) if self.by_model else None
-
-    def _set_offset(self, node_id: str, model: str, seconds: float | None) -> None:
-        if seconds is not None:
-            self.offset_by_worker.setdefault(node_id, {})[model] = seconds
-            return
-        offset_s = self.offset_by_worker[node_id]
-        del offset_s[model]
-        if not offset_s:
-            del self.offset_by_worker[node_id]
 
 
 def _sample(timing: ModelTiming | None) -> tuple[int, int]:

@@ -79,6 +79,8 @@ def _describe_move(move: Move) -> str:
 def _describe_queue(request: PlacementRequest, chosen: Candidate, estimate: Estimate) -> str:
     if estimate.ahead:
         return f"{estimate.ahead} ahead in queue"
+    if chosen.free_slots_for(request.model) > 0 or (chosen.free_slots_for(request.model) == 0 and chosen.reserved.work):
+        return f"about {estimate.wait_s:.1f} s of work ahead"
     slots, at_once = chosen.state.slots, chosen.state.models[request.model].max_parallel
     taken = min(slots, chosen.state.busy_slots + chosen.reserved.count)
     if taken < slots and at_once:

@@ -21,7 +21,7 @@ from dataclasses import replace
 from typing import NamedTuple, TypeVar
 
 from roost.placement.cost.memory import Victim
-from roost.placement.decision import Cost, Move
+from roost.placement.decision import Move
 from roost.placement.plans.plan import Plan, PlanContext
 from roost.placement.policies.policy import Choice, Deferral
 from roost.placement.request import PlacementRequest
@@ -59,13 +59,13 @@ class Migration(Plan):
             return None
         _stamp(self._checked_at, model, now)
         best: Choice | None = None
-        at_most_s = choice.cost.total_s / self._tuning.migration_margin
+        at_most_s = choice.cost.start_s / self._tuning.migration_margin
         for candidate in self._shortlist(request):
             if self._costs.estimates.full_load_s(candidate, model) + self._tuning.migration_pause_s >= at_most_s:
                 continue
             found = self._price_migration(candidate, request, now)
-            if found is not None and found.cost is not None and found.cost.total_s < at_most_s:
-                best, at_most_s = found, found.cost.total_s
+            if found is not None and found.cost is not None and found.cost.start_s < at_most_s:
+                best, at_most_s = found, found.cost.start_s
         if best is None or not self._fleet.rules.apply("migration"):
             return None
         self._start_cooldowns(best, now)
@@ -86,7 +86,7 @@ class Migration(Plan):
         cost, estimate = self._costs.of(candidate, request)
         saved_s = min(cost.memory_s, estimate.memory_s)
         pause_s = self._tuning.migration_pause_s
-        cost = Cost(cost.queue_s, cost.load_s, pause_s, option.others_s, cost.first_token_s, cost.crowding_s)
+        cost = cost.with_load(cost.queue_s, cost.load_s, pause_s, option.others_s, cost.crowding_s)
         estimate = replace(estimate, wait_s=estimate.wait_s - saved_s + pause_s, load_s=cost.load_s + pause_s, memory_s=pause_s)
         return Choice(candidate, cost, {candidate: (cost, estimate)}, option.moves, "migration")
 

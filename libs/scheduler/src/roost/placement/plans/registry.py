@@ -38,12 +38,11 @@ SHARED_PLANS: frozenset[str] = frozenset({"prewarm", "bounds", "release"})
 def enabled_plans(names: Sequence[str], context: PlanContext, *, is_view_shared: bool) -> tuple[Plan, ...]:
     """Build the named plans, which are the scheduler's rules for loading, migrating and evicting models.
 
-    The plan named "housing" evicts a quiet model to replicate a busy one. It is skipped if several schedulers share the workers
-    (`is_view_shared`), because each would evict a different model for the same purpose.
+    If several schedulers share the workers (`is_view_shared`), the plan "housing" acts only on the workers' reported work.
     """
-    replication = [name for name in names if name in REPLICATION_PLANS and not (is_view_shared and name == "housing")]
+    replication = [name for name in names if name in REPLICATION_PLANS]
     others = [plan_factory(name)(context) for name in names if name not in REPLICATION_PLANS]
-    return (ReplicaController(context, replication), *others) if replication else tuple(others)
+    return (ReplicaController(context, replication, is_view_shared=is_view_shared), *others) if replication else tuple(others)
 
 
 def background_plans(context: PlanContext) -> Mapping[str, Plan]:

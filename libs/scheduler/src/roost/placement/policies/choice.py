@@ -6,13 +6,22 @@ import math
 from collections.abc import Mapping
 from dataclasses import field
 from types import MappingProxyType
+from typing import NamedTuple
 
 from roost.cluster.values import value
+from roost.placement.cost.caches import CacheLocations
 from roost.placement.cost.costs import Priced
 from roost.placement.decision import CachedPrompt, Cost, Move
 from roost.placement.state.candidate import Candidate
 
-Best = tuple[Candidate, Cost]
+
+class Best(NamedTuple):
+    """The cheapest worker so far, and its price."""
+
+    worker: Candidate
+    cost: Cost
+
+
 Considered = dict[Candidate, Priced]  # the candidates priced for one request
 NOTHING_PRICED: Mapping[Candidate, Priced] = MappingProxyType({})
 
@@ -66,6 +75,7 @@ class Choice:
     moves: tuple[Move, ...] = ()
     rule: str = ""
     cached: CachedPrompt | None = None
+    caches: CacheLocations | None = None  # of the prompt on all workers
 
 
 def unpriced_choice(candidate: Candidate) -> Choice:

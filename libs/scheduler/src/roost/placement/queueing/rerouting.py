@@ -90,7 +90,7 @@ class Rerouter:
             return _Gain(gained_s, model, 1, other.node_id) if gained_s > 0 and is_for_slot else None
         free, ahead = other.free_slots_for(model), self._longer_queues(own, other, model)
         unpriced_s = 0.0 if free > 0 else math.inf
-        remote_s = unpriced_s if choice.cost is None else choice.cost.total_s
+        remote_s = unpriced_s if choice.cost is None else choice.cost.start_s
         gained_s = local_s - self._tuning.reroute_pause_s - self._tuning.migration_margin * remote_s
         if gained_s <= 0 or (free <= ahead and other.entry.age_s(now) < self._tuning.reroute_stagger_s * ahead):
             return None
@@ -106,7 +106,7 @@ class Rerouter:
         choice = self._choose_other_worker(status.name, now)
         if choice is None or choice.cost is None or choice.cost.memory_s:
             return None
-        gained_s = status.ready_in_s - self._tuning.reroute_load_margin * choice.cost.total_s
+        gained_s = status.ready_in_s - self._tuning.reroute_load_margin * choice.cost.start_s
         return _Gain(gained_s, status.name, status.queued, choice.candidate.node_id) if gained_s > 0 else None
 
     def _choose_other_worker(self, model: str, now: float) -> Choice | None:
@@ -128,7 +128,7 @@ class Rerouter:
         """Estimate how long the model's last queued request will wait if it stays on the local worker."""
         costs = self._placer.plan_context.costs
         cost, _ = costs.of(own, PlacementRequest("", model))
-        return cost.queue_s + cost.load_s + cost.memory_s - costs.estimates.model_service_s(own, model) / own.state.slots
+        return cost.queue_s + cost.ahead_s + cost.load_s + cost.memory_s - costs.estimates.model_service_s(own, model) / own.state.slots
 
 
 def _idle_load_s(choice: Choice) -> float:
@@ -139,5 +139,5 @@ def _idle_load_s(choice: Choice) -> float:
     """
     cost, target = choice.cost, choice.candidate
     return (
-        math.inf if cost is None or cost.queue_s or cost.memory_s or target.loading_into_memory() or target.reserved.count else cost.total_s
+        math.inf if cost is None or cost.queue_s or cost.memory_s or target.loading_into_memory() or target.reserved.count else cost.start_s
     )

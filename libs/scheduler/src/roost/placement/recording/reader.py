@@ -24,7 +24,7 @@ from roost.placement.recording.request_json import request_from_json
 from roost.placement.recording.state_json import LIVENESS, Fields, Json, Rows, counters_from_json, failing_from_json, state_from_json
 from roost.placement.recording.writer import FORMAT, MARK
 from roost.placement.state.failures import ModelBackoff
-from roost.placement.state.reservations import Reservation
+from roost.placement.state.reservations import Reservation, ReservedWork
 from roost.placement.tuning.values import tuning_with
 
 FORMATS: Final = (format1.FORMAT, FORMAT)
@@ -212,8 +212,11 @@ def _placer(fields: Fields) -> PlacerSnapshot:
         cast("int", fields["decisions"]),
         number(fields["now"]),
         tuple(
-            (name, Reservation(node_id=node_id, model=model, priority=priority, made_at=made_at))
-            for name, node_id, model, priority, made_at in cast("Rows", fields["reservations"])
+            (
+                name,
+                Reservation(node_id=node_id, model=model, priority=priority, made_at=made_at, work=ReservedWork(*work) if work else None),
+            )
+            for name, node_id, model, priority, made_at, *work in cast("Rows", fields["reservations"])
         ),
         LearnedSnapshot(
             pairs_from_json(fields["service_time_s"]),

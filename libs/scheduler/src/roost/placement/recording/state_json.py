@@ -16,6 +16,7 @@ from roost.cluster.memory.pools import Footprint, MemoryPool
 from roost.cluster.models.tier_checks import check_rates, check_stored
 from roost.cluster.models.tiers import NOTHING_STORED, FetchRates, StorageTier, StoredModel
 from roost.cluster.report_fields import WIRE_NAMES, scalar_values
+from roost.cluster.work import ModelWork, ServerSpeeds, TypicalRequest, checked
 from roost.cluster.worker_state import (
     NOTHING_FAILS,
     AgentTasks,
@@ -157,8 +158,12 @@ def columns(row: object, *defaults: object) -> Sequence[Any]:
 
 def _optional_status_columns(status: ModelStatus) -> tuple[Json, ...]:
     footprint = None if status.footprint is None else footprint_to_json(status.footprint)
+    row = None
     if (tasks := status.tasks) is not None:
         row = tasks.announced, tasks.inferred, tasks.priority, tasks.reload_s, tasks.prefill_s, tasks.return_share
+    if status.work is not None:
+        return footprint, status.background, status.is_protected, row, tuple(status.work)
+    if row is not None:
         return footprint, status.background, status.is_protected, row
     if status.background or status.is_protected:
         return footprint, status.background, status.is_protected
@@ -168,9 +173,8 @@ def _optional_status_columns(status: ModelStatus) -> tuple[Json, ...]:
 def _models(rows: Json) -> Mapping[str, ModelStatus]:
     models = {}
     for row in cast("Rows", rows):
-        name, phase, size_bytes, in_flight, queued, ready_in_s, is_pinned, max_parallel, footprint, background, is_protected, tasks = (
-            columns(row, "", "", 0, 0, 0, 0.0, False, 0, None, 0, False, None)
-        )
+        *first, tasks, work = columns(row, "", "", 0, 0, 0, 0.0, False, 0, None, 0, False, None, None)
+        name, phase, size_bytes, in_flight, queued, ready_in_s, is_pinned, max_parallel, footprint, background, is_protected = first
         models[name] = ModelStatus(
             name=name,
             phase=PHASE.read(phase),
@@ -183,6 +187,7 @@ def _models(rows: Json) -> Mapping[str, ModelStatus]:
             background=background,
             is_protected=is_protected,
             tasks=None if tasks is None else AgentTasks(*columns(tasks)),
+            work=None if work is None else checked(ModelWork(*columns(work)), "models.work"),
             footprint=None if footprint is None else footprint_from_json(footprint),
         )
     return models
@@ -312,9 +317,8 @@ def failing_from_json(row: object) -> ModelFailure:
 def _timings(rows: Json) -> Mapping[str, ModelTiming]:
     timings = {}
     for row in cast("Rows", rows):
-        name, service_s, load_s, prompt_token_s, samples, wake_s, unload_s, kv_bytes, is_in_ram, checkpoint_tokens = columns(
-            row, "", 0.0, 0.0, 0.0, 0, 0.0, 0.0, 0, False, 0
-        )
+        *first, speeds, typical = columns(row, "", 0.0, 0.0, 0.0, 0, 0.0, 0.0, 0, False, 0, None, None)
+        name, service_s, load_s, prompt_token_s, samples, wake_s, unload_s, kv_bytes, is_in_ram, checkpoint_tokens = first
         timings[name] = ModelTiming(
             service_time_s=service_s,
             load_time_s=load_s,
@@ -325,15 +329,20 @@ def _timings(rows: Json) -> Mapping[str, ModelTiming]:
             kv_token_bytes=kv_bytes,
             keeps_kv_in_ram=is_in_ram,
             checkpoint_tokens=checkpoint_tokens,
+            speeds=None if speeds is None else checked(ServerSpeeds(*columns(speeds)), "timings.speeds"),
+            typical=None if typical is None else checked(TypicalRequest(*columns(typical)), "timings.typical"),
         )
     return timings
 
 
-def _timing_to_json(timing: ModelTiming) -> tuple[float, ...]:
+def _timing_to_json(timing: ModelTiming) -> tuple[Json, ...]:
     """Encode one model's measured load and request times as a JSON array, dropping trailing zeros but keeping at least 2 columns."""
     measured = (timing.service_time_s, timing.load_time_s, timing.prompt_token_s, timing.service_samples)
+    kv_cache = (timing.kv_token_bytes, timing.keeps_kv_in_ram, timing.checkpoint_tokens)
+    if timing.speeds is not None or timing.typical is not None:
+        work = (timing.speeds and tuple(timing.speeds), timing.typical and tuple(timing.typical))
+        return (*measured, timing.wake_time_s, timing.unload_time_s, *kv_cache, *work)
     if timing.checkpoint_tokens:
-        kv_cache = (timing.kv_token_bytes, timing.keeps_kv_in_ram, timing.checkpoint_tokens)
         return (*measured, timing.wake_time_s, timing.unload_time_s, *kv_cache)
     if timing.keeps_kv_in_ram:
         return (*measured, timing.wake_time_s, timing.unload_time_s, timing.kv_token_bytes, True)

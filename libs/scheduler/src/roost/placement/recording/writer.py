@@ -209,7 +209,9 @@ def _placer(placer: PlacerSnapshot) -> Fields:
     return {
         "decisions": placer.decisions,
         "now": placer.now,
-        "reservations": [(name, each.node_id, each.model, each.priority, each.made_at) for name, each in placer.reservations],
+        "reservations": [
+            (name, each.node_id, each.model, each.priority, each.made_at, *(each.work or ())) for name, each in placer.reservations
+        ],
         "service_time_s": cast("Sequence[Json]", learned.service_time_s),
         "load_time_s": cast("Sequence[Json]", learned.load_time_s),
         "demand_since": learned.demand.since,

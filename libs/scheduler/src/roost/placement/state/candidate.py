@@ -16,6 +16,7 @@ from roost.cluster.worker_state import ReportDelta, WorkerState
 from roost.placement.cost.memory import EvictionCache, HeldMemory, Residents
 from roost.placement.cost.pooled_memory import ExpectedMemory, HeldPools
 from roost.placement.state.reservations import ReservationTotals
+from roost.placement.state.sent_conversations import SentConversations
 
 # Less than 1 request on the largest possible worker (10,000 slots), so that GPU utilization only breaks ties.
 _UTILIZATION_WEIGHT = 1e-5
@@ -108,6 +109,7 @@ class Candidate:
         "remeasured",
         "reserved",
         "residents",
+        "sent",
         "service_time_s",
         "sleepers",
         "state",
@@ -126,6 +128,7 @@ class Candidate:
         self.loading: AbstractSet[str] = frozenset()
         self.ready_since: dict[str, float] = {}  # scheduler time at which each model was seen to become ready
         self.position = 0
+        self.sent: dict[str, SentConversations] = {}  # by model, while the worker reports no work for it
         # For the per-model indexes: the `base_s` last used as each model's key (the stored key is at most this), and their maximum.
         self.indexed_keys: dict[str, float] = {}
         self.max_indexed_key = 0.0
@@ -219,6 +222,7 @@ class Candidate:
         lost, gained = before - ready, ready - before
         for model in lost:
             self.ready_since.pop(model, None)
+            self.sent.pop(model, None)
         if not is_new:
             self.ready_since.update(dict.fromkeys(gained, self.entry.received_at))
         return lost, gained

@@ -57,6 +57,7 @@ class Fleet:
         self.conversations = ReportedConversations()
         self.first_report_at = math.inf
         self._reservations = reservations
+        self._gpu_workers: set[str] = set()
         self._candidates: dict[str, Candidate] = {}
         self._draining: dict[str, WorkerEntry] = {}
         self._groups: dict[GroupKey, Group] = {}
@@ -134,6 +135,16 @@ class Fleet:
         known = self._view.model(model) if self._view.bounded_models else None
         return known is None or not known.max_copies or self.replica_count(model) < known.max_copies
 
+    @property
+    def has_gpus_and_cpus(self) -> bool:
+        """Whether some of the available workers have a GPU, and some have none."""
+        return 0 < len(self._gpu_workers) < len(self._candidates)
+
+    def min_replicas(self, model: str) -> int:
+        """Return the model's configured minimum replica count."""
+        known = self._view.model(model) if self._view.bounded_models else None
+        return 0 if known is None else known.min_copies
+
     def is_variant(self, name: str) -> bool:
         """Return whether the name is a model's own weights with other request settings, which need no load."""
         return (known := self._view.model(name)) is not None and known.is_variant
@@ -204,6 +215,8 @@ class Fleet:
 
     def _join(self, candidate: Candidate) -> None:
         self._candidates[candidate.node_id] = candidate
+        if candidate.state.pools:
+            self._gpu_workers.add(candidate.node_id)
         self._group_of(candidate).add(candidate)
         for listener in self._listeners:
             listener.on_joined(candidate)
@@ -217,6 +230,7 @@ class Fleet:
         for listener in self._listeners:
             listener.on_left(candidate)
         del self._candidates[candidate.node_id]
+        self._gpu_workers.discard(candidate.node_id)
         group = candidate.group
         group.remove(candidate)
         if not group.members:
@@ -270,7 +284,7 @@ class Fleet:
 
     def _changes_group(self, candidate: Candidate, entry: WorkerEntry, unpinned: int, *, same_models: bool) -> bool:
         before, state = candidate.entry, entry.state
-        if entry.catalogue is not before.catalogue:
+        if entry.catalogue is not before.catalogue or bool(state.pools) != bool(before.state.pools):
             return True
         same_pools = unpinned_pools(state) == candidate.unpinned_pools if state.pools else not candidate.unpinned_pools
         if same_pools and unpinned == candidate.unpinned_bytes and (same_models or state.models.keys() == before.state.models.keys()):

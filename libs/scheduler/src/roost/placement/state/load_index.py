@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from collections.abc import Set as AbstractSet
 from dataclasses import dataclass
-from heapq import heapify, heappop, heappush, heapreplace
+from heapq import heapify, heappop, heappush, heapreplace, nsmallest
 
 from roost.placement.rng import Rng
 from roost.placement.state.candidate import Candidate
@@ -110,6 +110,18 @@ class LoadIndex:
                 found.append(entry.candidate)
                 if len(found) == count:
                     return found
+        return found
+
+    def lightest(self, count: int, rng: Rng) -> list[Candidate]:
+        """Return up to `count` of the least busy workers by their stored scores, with a random choice among those that tie."""
+        found: list[Candidate] = []
+        for key in nsmallest(count, [key for key in self._heap if self._buckets[key]]):
+            bucket = self._buckets[key]
+            wanted = count - len(found)
+            first = int(rng.random() * len(bucket)) if len(bucket) > 1 else 0
+            found += [bucket[(first + at) % len(bucket)].candidate for at in range(min(wanted, len(bucket)))]
+            if len(found) == count:
+                break
         return found
 
     def draw(self, key: float, position: int) -> Candidate | None:

@@ -78,10 +78,10 @@ class PrefixIndex:
         self._sessions: OrderedDict[Key, str] = OrderedDict()
         self._unreported_at: dict[str, float] = {}  # when each worker that raises the limit on blocks last had a reason to
 
-    def record(self, request: PlacementRequest, node_id: str, visit: Visit, *, is_crowded: bool = False) -> None:
-        """Record that the request was sent to the worker. If it `is_crowded`, even an unchanged prompt counts as a branch."""
+    def record(self, request: PlacementRequest, node_id: str, visit: Visit) -> None:
+        """Record that the request was sent to the worker."""
         scope, table = _scope(request), self._blocks
-        is_branch, has_matched = is_crowded, False
+        is_branch, has_matched = False, False
         new_blocks: list[_Block] = []
         for at in range(len(request.prefix) - 1, -1, -1):  # reversed so that the most shared (first) blocks are evicted last
             key = (scope, request.prefix[at])

@@ -12,6 +12,7 @@ import math
 from collections.abc import Collection, Container, Iterable
 from collections.abc import Set as AbstractSet
 from dataclasses import dataclass, field
+from typing import NamedTuple
 
 from roost.cluster.names import PRIORITIES
 from roost.cluster.tracking.worker_entry import WorkerEntry, has_restarted
@@ -20,6 +21,20 @@ from roost.cluster.worker_state import DecisionOutcome
 
 SIMPLE_REPORTER_BOUND_S = 1.0  # a worker that reports no outcomes is assumed to include a request in its reports after this
 LOAD_COMMAND_TIMEOUT_S = 1.0  # a load command that is not reported within this time is assumed lost
+
+
+class ReservedWork(NamedTuple):
+    """The expected prefill and the prompt tokens of requests that are on their way to a server."""
+
+    prefill_ms: int = 0  # an integer, so that sums do not drift
+    prompt_tokens: int = 0
+
+    @property
+    def prefill_s(self) -> float:
+        return self.prefill_ms / 1000
+
+
+NO_RESERVED_WORK = ReservedWork()
 
 
 @dataclass(slots=True)
@@ -31,6 +46,13 @@ class ReservationTotals:
     by_priority: list[int] = field(default_factory=lambda: [0] * PRIORITIES)  # priority 0 is not counted
     by_model: dict[str, int] = field(default_factory=dict)
     loads: dict[str, str] = field(default_factory=dict)  # reservation id -> model, for load commands
+    work: dict[str, ReservedWork] = field(default_factory=dict)  # by model, if there is any
+
+    def add_work(self, model: str, work: ReservedWork, sign: int) -> None:
+        before = self.work.pop(model, NO_RESERVED_WORK)
+        after = ReservedWork(before.prefill_ms + sign * work.prefill_ms, before.prompt_tokens + sign * work.prompt_tokens)
+        if after != NO_RESERVED_WORK:
+            self.work[model] = after
 
     def at_or_above(self, priority: int) -> int:
         """Count the requests with at least this priority that are assigned to the worker but not yet reported by it."""
@@ -50,6 +72,7 @@ class Reservation:
     model: str
     priority: int
     made_at: float
+    work: ReservedWork | None = None
 
 
 class Reservations:
@@ -94,6 +117,8 @@ class Reservations:
             totals.by_priority[priority] += 1
         by_model = totals.by_model
         by_model[model] = by_model[model] + 1 if model in by_model else 1
+        if reservation.work is not None:
+            totals.add_work(model, reservation.work, 1)
 
     def make_for_load(self, node_id: str, model: str, now: float) -> None:
         """Reserve memory and 1 request slot on a worker ordered to load `model`, until it reports the model. Idempotent."""
@@ -136,6 +161,8 @@ class Reservations:
             del by_model[model]
         else:
             by_model[model] -= 1
+        if reservation.work is not None:
+            totals.add_work(model, reservation.work, -1)
         return node_id
 
     def apply_report(self, before: WorkerEntry | None, after: WorkerEntry, *, is_whole: bool) -> None:

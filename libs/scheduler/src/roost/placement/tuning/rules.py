@@ -22,6 +22,7 @@ RULES: Final[Mapping[str, str]] = MappingProxyType(
         "load-deferral": "Postpone a model load until its requests' total wait equals the delay that its evictions would cause.",
         "agent-turn": "Count an agent's unfinished task in that delay, for at most 4 load times.",
         # Replicate.
+        "work-replica": "Add a replica when the delay that it would remove from a model's batches outweighs its load and its evictions.",
         "queue-replica": "Add a replica when one request's expected wait exceeds the load time plus the delay to other requests.",
         "spare-replica": "Add a replica in memory that no other model needs, once a model's requests have queued long enough.",
         "burst-replica": "Add a replica while a burst of requests waits for a model's first load, if all models fit on a worker.",
@@ -59,3 +60,7 @@ class RuleSwitches:
             return False
         self.fired.add(rule)
         return True
+
+    def charge(self, rule: str, seconds: float) -> float:
+        """Return the `seconds` that a rule adds to a price, or 0.0 if it is disabled."""
+        return seconds if seconds and self.apply(rule) else 0.0

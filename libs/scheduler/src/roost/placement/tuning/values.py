@@ -40,9 +40,14 @@ class Tuning:
     silence_requests: float = 5.0  # expected but missing, before traffic counts as stopped; at most 1 Poisson gap in 150 is longer
     shift_deviations: float = 3.5  # standard deviations that mark a shift in demand: 1 false positive in 2,000 checks
     shift_factor: float = 1.5  # the moving average follows smaller changes in a request rate fast enough
-    outlier_ratio: float = 1.5  # marks a worker's service time as its own: 3 standard deviations of a mean of 20 samples
+    outlier_ratio: float = 1.5  # has no effect; accepted for compatibility
+    speed_noise_ratio: float = 1.2  # a worker's speeds are its own if they differ by more from those of its kind
     service_deviance: float = 6.0  # marks a rarely used model's service time as its own; noise exceeds it 1 time in 50
     default_service_s: float = 2.0  # until measured: 0.1 s TTFT and 128 tokens at 15 ms (llm-d simulator, "small-l40s")
+    default_token_s: float = 1e-4  # until measured: a GPU's prefill, which is the least that a cache saves
+    default_step_s: float = 0.015  # until measured: the same source as `default_service_s`
+    default_return_share: float = 0.5  # until measured: of the requests with a long prompt, those whose conversation goes on
+    cpu_slowdown_factor: float = 10.0  # until both are measured: a CPU's times over a GPU's, about their memory bandwidths
     default_load_bytes_per_s: float = 2.7e9  # until measured: 13.3 GB from NVMe to a GPU in 4.9 s (ServerlessLLM's benchmark)
     llamacpp_start_s: float = 1.0  # until measured: llama.cpp starts a child process before it reads the weights
     llamacpp_load_bytes_per_s: float = 1.0e9  # until measured: with the start, 1.2 s for 253 MB (Gemma 3 270M, 2 cores)
@@ -50,7 +55,13 @@ class Tuning:
     default_adapter_load_s: float = 0.1  # until measured: a LoRA adapter of 250 MB at the default speed
 
     # --- Price the workers ---
-    prefill_share: float = 0.05  # share of a service time: 0.1 s of 2.0 s (llm-d simulator, "small-l40s")
+    prefill_share: float = 0.05  # of a service time, if no tokens are known: 0.1 s of 2.0 s (llm-d simulator, "small-l40s")
+    displacement_weight: float = 8.0  # a lost conversation's prefill also stalls a batch, and displaces others in its turn
+    later_turns_weight: float = 1.5  # the turns that are priced ahead; by then the workers' loads have changed
+    stall_share: float = 0.25  # of a prefill, that each resting conversation waits for on average because it returns meanwhile
+    overlap_share: float = 0.5  # of its time, that a conversation has a request running
+    sharing_factor: float = 2.0  # a request pays n to this negative power of a prefix that n share; 1 leaves replicas idle
+    session_share: float = 0.25  # of a lone response's time, by which a session's replica may be dearer than another
     backlog_cost_weight: float = 3.0  # covers requests that arrive before the queues drain; at 8, queues starve
     residency_loads: float = 0.5  # a new replica's minimum stay while the scheduler has requests queued for it
     spare_utilization: float = 0.8  # above this use of the remaining replicas' slots, evicting a replica makes requests wait
@@ -71,6 +82,7 @@ class Tuning:
 
     # --- Replicate ---
     free_replica_loads: float = 0.3  # cost of a replica in free memory; at 0.1 unneeded replicas load, at 1 the gain is gone
+    replacement_margin: float = 1.5  # a replica's gain over the loss of those that it evicts, because both estimates are rough
     busy_utilization: float = 0.6  # above this use of the loading workers' slots, a model's requests will keep waiting
     min_queue_growth: float = 2.0  # least factor by which a load's queue is expected to grow until the load ends
     max_queue_growth: float = 10.0  # the greatest such factor, because the first moments of a load predict little

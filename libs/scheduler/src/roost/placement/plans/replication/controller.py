@@ -10,7 +10,13 @@ The more a replica would displace, the more waiting it takes to justify it:
 5. `queue-replica`: the policy found that a single request's wait costs more than a load and its evictions. Load where the policy chose,
    while the request stays queued for whichever replica is free first.
 
-The plan `spare-memory` enables steps 1 to 3, `housing` step 4, and `copies` step 5.
+Those count the wait for slots. A batching server has free slots long after its requests have begun to slow each other:
+
+6. `work-replica`: the share of that contention which a replica would have removed reaches its load time. Load into free memory, or else
+   in place of replicas that their models need less (`work_balance.py`).
+
+The plan `spare-memory` enables steps 1 to 3, `housing` step 4, and `copies` step 5. Step 6 needs the first for free memory, and the
+second to evict.
 
 Weaknesses: it ignores that a load can slow running requests. Schedulers that see only part of the demand add replicas later.
 """
@@ -25,6 +31,7 @@ from roost.placement.plans.plan import Plan, PlanContext, PlannedLoad
 from roost.placement.plans.replication.extra_replicas import ExtraReplicas
 from roost.placement.plans.replication.model_balance import ModelBalance
 from roost.placement.plans.replication.queueing_delay import QueueingDelay, QueueingDelays
+from roost.placement.plans.replication.work_balance import WorkBalance
 from roost.placement.policies.policy import Choice, Deferral
 from roost.placement.request import PlacementRequest
 from roost.placement.state.candidate import Candidate
@@ -32,18 +39,24 @@ from roost.placement.state.reservations import LOAD_COMMAND_TIMEOUT_S
 
 REPLICATION_PLANS: Final = ("copies", "spare-memory", "housing")
 RECHECK_S: Final = 0.25  # delay before looking again when no worker was worth a replica
+REPLACEMENT_CHECK_LOADS: Final = 0.05  # between searches for a replica to replace, each of which prices many workers
 MAX_TRACKED: Final = 10_000  # models; beyond this, expired entries are dropped
 
 
 class ReplicaController(Plan):
     """Adds replicas of models whose requests queue or whose workers are nearly full. `plans` names the enabled replication rules."""
 
-    def __init__(self, context: PlanContext, plans: Collection[str] = REPLICATION_PLANS) -> None:
+    def __init__(self, context: PlanContext, plans: Collection[str] = REPLICATION_PLANS, *, is_view_shared: bool = False) -> None:
         self._fleet, self._tuning, self._rules = context.fleet, context.fleet.tuning, context.fleet.rules
+        self._costs = context.costs
         self._follows_policy = "copies" in plans
         self._uses_surplus_memory = "spare-memory" in plans
-        self._rebalances = "housing" in plans
+        self._replaces = "housing" in plans
+        # Each sidecar sees other waits, and would evict another model for the same purpose. They all see the same reported work.
+        self._rebalances = self._replaces and not is_view_shared
         self._delays = QueueingDelays(context)
+        self._contention = QueueingDelays(context)
+        self._work = WorkBalance(context)
         self._extra = ExtraReplicas(context)
         self._balance = ModelBalance(context)
         self._last_command: dict[str, tuple[float, str]] = {}  # time and worker of each model's last `queue-replica`
@@ -57,7 +70,7 @@ class ReplicaController(Plan):
         return self._in_surplus_memory(target, request.model, "its workers are nearly out of slots, and memory is free", now)
 
     def on_wait(self, request: PlacementRequest, choice: Choice | Deferral, backlog: int, now: float) -> Sequence[PlannedLoad]:
-        if not (self._uses_surplus_memory or self._rebalances):
+        if not (self._uses_surplus_memory or self._replaces):
             return ()
         model, extra, load = request.model, self._extra, None
         delay = self._delays.add(request, choice, backlog, now)
@@ -67,7 +80,41 @@ class ReplicaController(Plan):
                 load = self._in_surplus_memory(target, model, "a burst is waiting for its first load; memory is free", now)
         elif delay is not None and now >= delay.next_check_at:
             load = self._for_delay(request, delay, choice.replicate_to if isinstance(choice, Deferral) else "", backlog, now)
+        if load is None and choice.cost is not None and choice.cost.contention_s:
+            load = self._for_contention(request, choice.cost.contention_s, now)
         return () if load is None else (load,)
+
+    def _for_contention(self, request: PlacementRequest, contention_s: float, now: float) -> PlannedLoad | None:
+        """Count a request's contention, and propose another replica if that would have saved more than its load takes."""
+        model = request.model
+        replicas = self._work.replicas(model)
+        if not replicas:
+            return None
+        delay = self._contention.record(request, contention_s, now)
+        if now < delay.next_check_at or delay.total_s / (replicas + 1) < self._tuning.free_replica_loads * self._delays.load_s(model):
+            return None
+        delay.next_check_at = now + RECHECK_S
+        load = self._in_free_memory(request, delay, replicas, now) if self._uses_surplus_memory else None
+        if load is None and self._replaces:
+            delay.next_check_at = now + max(RECHECK_S, REPLACEMENT_CHECK_LOADS * self._delays.load_s(model))
+            load = self._work.replacement(request, now)
+        if load is None or not self._rules.apply("work-replica"):
+            return None
+        self._contention.reset(model, now)
+        self._extra.invalidate()
+        return load
+
+    def _in_free_memory(self, request: PlacementRequest, delay: QueueingDelay, replicas: int, now: float) -> PlannedLoad | None:
+        model = request.model
+        target = self._extra.target(request, "", now, may_replace=False)
+        if target is None:
+            return None
+        speed = self._work.relative_speed(target, model)
+        load_s = self._costs.estimates.full_load_s(target, model)
+        if delay.total_s * speed / (replicas + speed) < self._tuning.free_replica_loads * load_s:
+            return None
+        why = f"its requests delayed each other by {delay.total_s:.1f} s in {now - delay.since:.1f} s, and a load takes {load_s:.1f} s"
+        return PlannedLoad(target.node_id, model, why, evicts_no_other=True)
 
     def on_deferred(self, request: PlacementRequest, deferral: Deferral, now: float) -> PlannedLoad | None:
         """Load the extra replica that the routing policy proposes for a queued request.

@@ -17,6 +17,7 @@ class ExtraReplicas:
     def __init__(self, context: PlanContext) -> None:
         self._tuning = context.fleet.tuning
         self._fleet, self._eviction = context.fleet, context.eviction
+        self._prospects = context.costs.prospects
         self._surplus = SurplusMemory(context.fleet, context.eviction)
 
     def invalidate(self) -> None:
@@ -80,7 +81,12 @@ class ExtraReplicas:
             and (eviction.fits_without_eviction(each, model) or (may_replace and self._may_replace(each, model, rate, replicas)))
             and self._surplus.allows(each, eviction.estimates.size_bytes(each, model), now)
         ]
-        return min(targets, key=eviction.utilization, default=None)
+        return min(targets, key=lambda each: self._rank(each, request), default=None)
+
+    def _rank(self, candidate: Candidate, request: PlacementRequest) -> tuple[float, float]:
+        """Rank a worker for a new replica: the fastest first, and then the least busy."""
+        step_s = self._prospects.speeds_on(candidate, request.model).step_s if self._prospects.has_work(request) else 0.0
+        return step_s, self._eviction.utilization(candidate)
 
     def _may_replace(self, candidate: Candidate, model: str, rate: float, replicas: int) -> bool:
         """Return whether the model has enough traffic to justify evicting unneeded replicas of other models from this worker."""

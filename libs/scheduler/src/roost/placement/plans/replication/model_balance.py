@@ -56,9 +56,7 @@ class ModelBalance:
 
     def _options(self, request: PlacementRequest, hot_worker: Candidate, busy: float) -> Iterator[_BalanceOption]:
         others = (
-            each
-            for each in self._fleet.candidates()
-            if each is not hot_worker and each.node_id not in request.excluded and _is_stable(each)
+            each for each in self._fleet.candidates() if each is not hot_worker and each.node_id not in request.excluded and is_stable(each)
         )
         for other in heapq.nsmallest(MAX_CHECKED, others, key=load):
             if other.state.queue_depth:  # utilization assumes equal use of replicas; a worker with a queue is already busy
@@ -107,6 +105,6 @@ class ModelBalance:
         return islice((each for each in self._eviction.victims(candidate) if not self._fleet.is_at_min_replicas(each.model)), MAX_CHECKED)
 
 
-def _is_stable(candidate: Candidate) -> bool:
+def is_stable(candidate: Candidate) -> bool:
     """Return whether the worker has no pending model loads and no failing models."""
     return not (candidate.loading or candidate.reserved.loads or candidate.state.failing)

@@ -38,10 +38,12 @@ class QueueingDelays:
 
     def add(self, request: PlacementRequest, choice: Choice | Deferral, backlog: int, now: float) -> QueueingDelay | None:
         """Add the request's expected queueing time to its model's total, and return the total. Return None if it will not queue."""
+        waits_s = self._waits_s(request.model, choice, backlog)
+        return self.record(request, waits_s, now) if waits_s > 0 else None
+
+    def record(self, request: PlacementRequest, waits_s: float, now: float) -> QueueingDelay:
+        """Add `waits_s` to the total of the request's model, and return the total."""
         model = request.model
-        waits_s = self._waits_s(model, choice, backlog)
-        if waits_s <= 0:
-            return None
         delay = self._delays.get(model)
         if delay is None:
             if len(self._delays) >= MAX_MODELS:

@@ -1,16 +1,6 @@
-"""Price where a conversation's KV cache is, and move a request to the worker where that saves the most time.
-
-| where the cache is        | the request pays for its known tokens |
-| in a slot of the worker   | nothing                               |
-| kept in the worker's RAM  | nothing, also after a model load      |
-| saved on the worker       | a restore, also after a model load    |
-| saved on another worker   | a copy, then a restore                |
-| nowhere                   | their prefill                         |
+"""Find where a request's prompt is cached.
 
 Workers report the conversations that they hold. The scheduler's own recent decisions (`PrefixIndex`) add what is not in a report.
-
-Two rules protect load balance. A request queues for a cache no longer than the cache saves. And a prefix that many conversations branch
-from, such as a system prompt, is sent to further replicas, because its prefill there is paid once and serves all later ones.
 """
 
 from __future__ import annotations
@@ -21,140 +11,59 @@ from dataclasses import replace
 from itertools import islice
 from typing import Final
 
-from roost.cluster.conversations import ConversationMatch, hash_tenant, is_next_turn, mark_of
-from roost.cluster.prefix import COPY_SHARE, MIN_COPY_S, MIN_SAVED_TOKENS, SAVED_FOR_S, TOKEN_BYTES, PromptHashes
+from roost.cluster.conversations import MIN_PROMPT_BYTES, ConversationMatch, hash_tenant, is_next_turn, mark_of
+from roost.cluster.prefix import MIN_SAVED_TOKENS, SAVED_FOR_S, TOKEN_BYTES, PromptHashes
 from roost.cluster.worker_state import ModelTiming, WorkerState
+from roost.placement.cost.caches import CacheLocations
 from roost.placement.cost.costs import CostModel
-from roost.placement.decision import CachedPrompt, Cost
-from roost.placement.policies.choice import Best, Considered
+from roost.placement.cost.prospects import prompt_tokens_of
 from roost.placement.request import PlacementRequest
 from roost.placement.state.candidate import Candidate
 from roost.placement.state.fleet import Fleet
 from roost.placement.state.prefixes import MAX_HOLDERS, PrefixIndex, PrefixMatch, Rewind, Visit
+from roost.placement.state.sent_conversations import SentConversations
 
-RESTORE_BYTES_PER_S: Final = 1e9
-COPY_SETUP_S: Final = 0.02  # a call to the peer, whatever the size
-FAST_COPY_BYTES_PER_S: Final = 1.25e9  # 10 Gbit/s; a worker tries any copy that would pay at this rate, until it has measured its own
-# A prefix on n replicas goes to one more after this many times n² conversations, so the share that pay its prefill keeps falling.
-BRANCHES_PER_REPLICA: Final = 4
 LOAD_SLACK: Final = 4.0  # a model that is ready within this many load times of a cold request is taken to be that request's load
-CROWD_REQUESTS: Final = 4  # a worker is crowded with this many requests beyond twice those of the least busy replica
-FAST_TOKEN_S: Final = 1e-4  # a GPU's prefill, which is the least that a cache saves
 _UNMEASURED: Final = ModelTiming()
 
 
-class CacheLocations:
-    """Where one request's prompt is cached. `in_slot`, `in_ram` and `saved` give tokens by worker, which may be in several."""
-
-    def __init__(self, match: PrefixMatch) -> None:
-        self.match = match
-        self.reported: dict[str, ConversationMatch] = {}  # each worker's best match
-        self.in_slot: dict[str, int] = {}
-        self.in_ram: dict[str, int] = {}
-        self.saved: dict[str, int] = {}
-        self.token_s = 0.0  # prefill time per token; 0.0 if no worker has measured it
-        self.kv_token_bytes = 0
-
-    def add(self, node_id: str, tokens: int, timing: ModelTiming, *, is_in_slot: bool, is_kept: bool) -> None:
-        """Record that a worker has `tokens` of the prompt. With `is_kept`, they outlast their slot where the server allows it."""
-        if tokens <= 0:
-            return
-        self.token_s = self.token_s or timing.prompt_token_s
-        if is_in_slot:
-            self.in_slot[node_id] = max(tokens, self.in_slot.get(node_id, 0))
-        if is_kept and timing.keeps_kv_in_ram:
-            self.in_ram[node_id] = max(tokens, self.in_ram.get(node_id, 0))
-        if is_kept and timing.kv_token_bytes:
-            self.kv_token_bytes = timing.kv_token_bytes
-            self.saved[node_id] = max(tokens, self.saved.get(node_id, 0))
-
-    def on(self, candidate: Candidate) -> CachedPrompt | None:
-        """Return the cheapest way for the worker to get the prompt's known tokens, or None if that is their prefill."""
-        node_id = candidate.node_id
-        tokens = self.in_slot.get(node_id, 0)
-        best = CachedPrompt(tokens, tokens * self.token_s)
-        if (tokens := self.in_ram.get(node_id, 0)) > best.tokens:
-            best = CachedPrompt(tokens, tokens * self.token_s, is_saved=True)
-        restored_s = self.token_s - self.kv_token_bytes / RESTORE_BYTES_PER_S  # saved per token
-        for holder, tokens in self.saved.items():
-            saved_s = tokens * restored_s
-            if holder != node_id:
-                saved_s = saved_s - self._copy_s(tokens, candidate.state)
-            if saved_s > best.saved_s:
-                best = CachedPrompt(tokens, saved_s, is_saved=True, peer="" if holder == node_id else holder)
-        return best if best.saved_s > 0 else None
-
-    def with_trial_copy(self, candidate: Candidate) -> CachedPrompt | None:
-        """Return the result of `on`, or a copy that may pay and by which the worker measures its rate. No gain is counted for that."""
-        cached = self.on(candidate)
-        state = candidate.state
-        if not self.saved or state.copy_bytes_per_s or not state.reports_conversations:
-            return cached
-        own = cached or CachedPrompt(0, 0.0)
-        holder = max(self.saved, key=self.saved.__getitem__)
-        tokens = self.saved[holder]
-        prefill_s = (tokens - own.tokens) * self.token_s
-        fastest_s = COPY_SETUP_S + tokens * self.kv_token_bytes / FAST_COPY_BYTES_PER_S
-        if holder == candidate.node_id or fastest_s > COPY_SHARE * prefill_s:
-            return cached
-        return CachedPrompt(tokens, own.saved_s, is_saved=True, peer=holder)
-
-    def _copy_s(self, tokens: int, state: WorkerState) -> float:
-        """Return the time to copy a conversation to a worker, or infinity if the worker would give the copy up."""
-        bytes_per_s = state.copy_bytes_per_s or state.fetch_rates.peer_bytes_per_s
-        copy_s = COPY_SETUP_S + tokens * self.kv_token_bytes / bytes_per_s
-        if state.copy_bytes_per_s and copy_s > max(MIN_COPY_S, COPY_SHARE * tokens * self.token_s):
-            return math.inf
-        return copy_s
-
-    def saved_s(self, candidate: Candidate) -> float:
-        """Return the seconds by which caches shorten the request's TTFT on the worker."""
-        cached = self.on(candidate)
-        return 0.0 if cached is None else cached.saved_s
-
-    def replicas_to_outgrow(self) -> list[str]:
-        """Return the workers that have the longest known prefix in a slot, if it is shared enough to be worth another. Otherwise none."""
-        holders = [node_id for node_id, tokens in self.in_slot.items() if tokens == self.match.tokens]
-        is_popular = len(holders) < MAX_HOLDERS and self.match.branches + 1 >= BRANCHES_PER_REPLICA * len(holders) ** 2
-        return holders if is_popular else []
-
-
 class Conversations:
-    """Locates a request's KV caches, and finds the worker where they are worth the most."""
+    """Locates a request's KV caches."""
 
     def __init__(self, fleet: Fleet, costs: CostModel) -> None:
         self._fleet = fleet
         self._costs = costs
         self._prefixes = PrefixIndex()
-        self._located: tuple[PlacementRequest | None, CacheLocations] = None, CacheLocations(PrefixMatch({}, {}))  # the last search
 
-    def record(self, candidate: Candidate, request: PlacementRequest, least_outstanding: int) -> None:
-        """Record that the request was sent to the worker. `least_outstanding` is the load of the least busy worker that was compared."""
+    def record(self, candidate: Candidate, request: PlacementRequest, found: CacheLocations | None) -> None:
+        """Record that the request was sent to the worker. `found` is the result of `locate`, if that was called."""
         model, now = request.model, self._costs.now
         loaded_by = now if model in candidate.ready else now + LOAD_SLACK * self._costs.estimates.full_load_s(candidate, model)
         last_mark = mark_of(request.prefix[-1]) if request.prefix else 0
-        visit = Visit(now, loaded_by, candidate.state.epoch, request.prefix_bytes, last_mark, self._is_reported(candidate, request))
-        self._prefixes.record(request, candidate.node_id, visit, is_crowded=_is_crowded(candidate, least_outstanding))
+        visit = Visit(now, loaded_by, candidate.state.epoch, request.prefix_bytes, last_mark, self._is_reported(candidate, found))
+        self._prefixes.record(request, candidate.node_id, visit)
+        status = candidate.state.models.get(model)
+        is_next = found is not None and found.has_last_turn(candidate.node_id)
+        if request.prefix and not is_next and (status is None or status.work is None):
+            sent = candidate.sent.get(model) or SentConversations()
+            candidate.sent[model] = sent.with_another(prompt_tokens_of(request), now)
 
-    def _is_reported(self, candidate: Candidate, request: PlacementRequest) -> bool:
+    def _is_reported(self, candidate: Candidate, found: CacheLocations | None) -> bool:
         """Return whether the worker is likely to report the request. It cannot if an older client sends it no hashes."""
         if not candidate.state.conversations:
             return False
-        located, found = self._located
-        sent = found.match.holders.get(candidate.node_id) if located is request else None
-        if sent is None or found.match.branches:
+        if found is None or found.match.branches or candidate.node_id not in found.match.holders:
             return True
-        tokens, visit = sent
+        tokens, visit = found.match.holders[candidate.node_id]
         match = found.reported.get(candidate.node_id)
         if tokens < MIN_SAVED_TOKENS or (match is not None and match.is_extended):
             return True
         return self._fleet.conversations.was_evicted(candidate.node_id, visit.last_mark, visit.sent_at)
 
-    def locate(self, request: PlacementRequest, best: Candidate) -> CacheLocations:
-        """Return where the request's prompt is probably cached. `best` is the worker that would be chosen without any cache."""
+    def locate(self, request: PlacementRequest) -> CacheLocations:
+        """Return where the request's prompt is probably cached."""
         sent = self._prefixes.lookup(request)
         found = CacheLocations(sent)
-        self._located = request, found
         prompt = PromptHashes(request.prefix, request.prefix_bytes)
         matches = self._fleet.conversations.index.matches(self._cache_name(request), _tenant_of(request), prompt)
         reported = found.reported = {match.worker: match for match in islice(matches, MAX_HOLDERS)}
@@ -169,18 +78,24 @@ class Conversations:
                 self._add_sent(found, sent, entry.state, request.model)
         for node_id in [each for each in found.saved if each in self._fleet.draining() and each in reported]:
             found.saved[node_id] = found.saved.pop(node_id)  # of equal copies, the one on a worker that may exit is the last choice
-        found.token_s = found.token_s or self._costs.prompt_token_s(best, request.model)
-        if not found.token_s and any(self._awaits_timings(node_id, request.model) for node_id in reported):
-            found.token_s = FAST_TOKEN_S
+        if not found.is_cacheable:
+            found.is_cacheable = any(
+                self._may_cache(node_id, request.model, is_reported=node_id in reported) for node_id in found.holders()
+            )
+        if request.session:
+            found.sessions_replica = self._sessions_replica(request, found)
         return found
 
-    def _awaits_timings(self, node_id: str, model: str) -> bool:
-        """Return whether a worker's prefill speed is yet to come. A second turn can be quicker than the gossip about the first."""
+    def _may_cache(self, node_id: str, model: str, *, is_reported: bool) -> bool:
+        """Return whether a worker without a prefill time may yet have a cache. A second turn can overtake the gossip about the first."""
         holder = self._fleet.get(node_id)
         if holder is None:
             return False
         timing = holder.state.timings.get(model, _UNMEASURED)
-        return timing.kv_token_bytes > 0 or not timing.service_time_s
+        if is_reported and (timing.kv_token_bytes or not timing.service_time_s):
+            return True
+        others = islice(self._fleet.ready_on(model).values(), MAX_HOLDERS)
+        return any(each.state.timings.get(model, _UNMEASURED).prompt_token_s for each in others)
 
     def _add_reported(self, found: CacheLocations, sent: PrefixMatch, state: WorkerState, request: PlacementRequest) -> None:
         """Add a conversation that a worker reports. What follows its last matching mark counts unless it may be another's."""
@@ -220,56 +135,24 @@ class Conversations:
             return request.adapter
         return request.model
 
-    def best(self, request: PlacementRequest, found: CacheLocations, considered: Considered, best: Best, weight: float) -> Best:
-        """Return the worker with the lowest cost once caches are counted: `best`, or one that has the conversation.
+    def _sessions_replica(self, request: PlacementRequest, found: CacheLocations) -> str:
+        """Return the replica that may have a session's conversation although no hash shows it, or "".
 
-        A cache never adds a model load, but it does decide where a needed one happens. `weight` requests wait for that load.
+        That is the session's last replica. A new session whose prompt is too short to be reported is hashed to one, so that schedulers
+        agree without sharing anything.
         """
-        model, first = request.model, best[0]
-        is_load = not first.has_or_loads(model)
-        least = (_weighted_s(best[1], weight) - found.saved_s(first), first.outstanding)
-        for node_id in {**found.in_slot, **found.in_ram, **found.saved}:
-            holder = self._fleet.get(node_id)
-            if holder is None or holder is first or node_id in request.excluded:
-                continue
-            if holder.has_or_loads(model):
-                if model in first.ready and model not in holder.ready:
-                    continue
-            elif not is_load or holder.group not in self._fleet.groups_for(model):
-                continue
-            saved_s = found.saved_s(holder)
-            cost, _ = considered[holder] = self._costs.of(holder, request)
-            key = (_weighted_s(cost, weight) - saved_s, holder.outstanding)
-            if cost.queue_s <= saved_s and key < least:
-                best, least = (holder, cost), key
-        return best
-
-    def by_session(self, request: PlacementRequest, found: CacheLocations, considered: Considered, best: Best, idlest: Candidate) -> Best:
-        """Return the replica of the request's session if it is as good as `best`, else `best`.
-
-        A session stays on its last replica. A new one is hashed to a replica, so that schedulers agree without sharing anything.
-        """
+        if found.in_slot and found.is_cacheable and not found.match.branches:
+            return ""  # a session's subagents and forks may be on several replicas
         replicas = self._fleet.ready_on(request.model)
-        match = found.reported.get(best[0].node_id)
-        if match is not None and match.is_extended and match.held.session == request.session:
-            return best  # a session's subagents and forks may be on several replicas
         last_id = self._prefixes.worker_of_session(request)
         if not last_id:
             last_id = self._fleet.conversations.index.worker_of_session(self._cache_name(request), _tenant_of(request), request.session)
-        last = replicas.get(last_id)
-        replica = last or max(replicas.values(), key=lambda each: _rendezvous(request.session, each.node_id), default=None)
-        if replica is None or replica is best[0] or replica.node_id in request.excluded or _is_crowded(replica, idlest.outstanding):
-            return best
-        is_only_shared = last is not None and found.match.branches > 0  # the session's own turns may have passed another scheduler
-        if found.saved_s(replica) < found.saved_s(best[0]) and not is_only_shared:
-            return best
-        cost, _ = considered[replica] = self._costs.of(replica, request)
-        return (replica, cost) if cost.queue_s <= best[1].queue_s else best
-
-
-def with_saving(cost: Cost, cached: CachedPrompt) -> Cost:
-    """Return the cost without the prefill that the cache saves."""
-    return replace(cost, first_token_s=max(0.0, cost.first_token_s - cached.saved_s))
+        if last_id in replicas:
+            return last_id
+        are_reporting = all(each.state.reports_conversations for each in islice(replicas.values(), MAX_HOLDERS))
+        if are_reporting and request.prefix_bytes >= MIN_PROMPT_BYTES:
+            return ""
+        return max(replicas, key=lambda node_id: _rendezvous(request.session, node_id), default="")
 
 
 def _has_moved_on(request: PlacementRequest, state: WorkerState, sent: PrefixMatch, reported: dict[str, ConversationMatch]) -> bool:
@@ -281,10 +164,6 @@ def _has_moved_on(request: PlacementRequest, state: WorkerState, sent: PrefixMat
         return bool(elsewhere)
     tokens, visit = sent.holders[state.node_id]
     return any(match.held.prompt_bytes >= visit.prompt_bytes and match.shared_bytes >= tokens * TOKEN_BYTES for match in elsewhere)
-
-
-def _weighted_s(cost: Cost, weight: float) -> float:
-    return cost.total_s + (weight - 1.0) * cost.own_s
 
 
 def _resumable_tokens(matched_tokens: int, rewind: Rewind | None, timing: ModelTiming) -> int:
@@ -303,10 +182,6 @@ def _is_in_slot(holder: Candidate, model: str, visit: Visit) -> bool:
         and (model in holder.ready or visit.loaded_by > visit.sent_at)
         and (holder.ready_since.get(model, -math.inf) <= visit.loaded_by)
     )
-
-
-def _is_crowded(candidate: Candidate, least_outstanding: int) -> bool:
-    return candidate.outstanding >= 2 * least_outstanding + CROWD_REQUESTS
 
 
 def _tenant_of(request: PlacementRequest) -> int | None:

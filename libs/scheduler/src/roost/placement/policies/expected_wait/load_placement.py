@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import math
 
+from roost.placement.cost.caches import CacheLocations
 from roost.placement.cost.costs import CostModel
 from roost.placement.policies.choice import Best, Considered
 from roost.placement.request import PlacementRequest
@@ -51,6 +52,7 @@ class LoadPlacement:
         *,
         weight: float = 1.0,
         without_eviction: bool = False,
+        caches: CacheLocations | None = None,
     ) -> Best | None:
         """Return the worker on which loading the request's model causes the least delay. Return None if no delay is below `at_most`.
 
@@ -60,7 +62,7 @@ class LoadPlacement:
         model = request.model
         best: Best | None = None
         seen: list[Candidate] = []
-        for candidate in self.shortlist(request):
+        for candidate in self._with_holders(self.shortlist(request), request, caches):
             if (
                 candidate in seen
                 or candidate.has_or_loads(model)
@@ -68,13 +70,21 @@ class LoadPlacement:
             ):
                 continue
             seen.append(candidate)
-            cost, estimate = self._costs.of(candidate, request, at_most)
+            cost, estimate = self._costs.of(candidate, request, at_most, caches)
             considered[candidate] = cost, estimate
             total_s = cost.total_s + (weight - 1.0) * cost.own_s if weight > 1.0 else cost.total_s
             if total_s < at_most:
-                best = (candidate, cost)
+                best = Best(candidate, cost)
                 at_most = total_s
         return best
+
+    def _with_holders(self, shortlist: list[Candidate], request: PlacementRequest, caches: CacheLocations | None) -> list[Candidate]:
+        """Add the workers that have kept the request's conversation without its model."""
+        if caches is None:
+            return shortlist
+        groups = self._fleet.groups_for(request.model)
+        holders = [self._fleet.get(name) for name in caches.holders() if name not in request.excluded]
+        return [each for each in holders if each is not None and each.group in groups] + shortlist
 
     def shortlist(self, request: PlacementRequest) -> list[Candidate]:
         """Return a few promising workers for loading the request's model. May include duplicates and workers that already have it."""

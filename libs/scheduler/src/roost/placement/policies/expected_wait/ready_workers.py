@@ -20,21 +20,19 @@ UNBOUNDED_KEY = math.inf  # marks an indexed key with no known upper bound
 
 def replicas_by_wait(fleet: Fleet, estimates: WaitEstimator) -> IndexByModel:
     """Build one index per model that orders its workers by expected wait, and keep it updated as the workers change."""
-    keys = ReadyWorkerKeys(estimates, fleet.tuning.prefill_share)
+    keys = ReadyWorkerKeys(estimates)
     return IndexByModel(fleet, keys.key_for, keys.lowered)
 
 
 class ReadyWorkerKeys:
     """Computes the sort keys that order each model's workers by expected wait."""
 
-    def __init__(self, estimates: WaitEstimator, prefill_share: float) -> None:
-        self._prefill_share = prefill_share
+    def __init__(self, estimates: WaitEstimator) -> None:
         self._estimates = estimates
 
     def key_for(self, model: str) -> Callable[[Candidate], float]:
         """Return the function that ranks this model's workers: by a default-priority request's expected wait, then by how busy they are."""
         estimates = self._estimates
-        services = estimates.services
         request = PlacementRequest("", model)
 
         def key(candidate: Candidate) -> float:
@@ -54,8 +52,6 @@ class ReadyWorkerKeys:
                 del candidate.indexed_keys[model]
             if indexed_key > candidate.max_indexed_key:
                 candidate.cache_max_indexed_key(indexed_key)
-            if candidate.node_id in services.offset_by_worker:
-                return base_s + self._prefill_share * services.offset_s(candidate.node_id, model)
             return base_s
 
         return key

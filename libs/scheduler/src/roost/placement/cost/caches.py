@@ -1,0 +1,115 @@
+"""Price where a prompt's KV cache is.
+
+| where the cache is        | the request pays for its known tokens |
+| in a slot of the worker   | nothing                               |
+| kept in the worker's RAM  | nothing, also after a model load      |
+| saved on the worker       | a restore, also after a model load    |
+| saved on another worker   | a copy, then a restore                |
+| nowhere                   | their prefill                         |
+"""
+
+from __future__ import annotations
+
+import math
+from typing import Final
+
+from roost.cluster.conversations import ConversationMatch
+from roost.cluster.prefix import COPY_SHARE, MIN_COPY_S
+from roost.cluster.work import ServerSpeeds
+from roost.cluster.worker_state import ModelTiming, WorkerState
+from roost.placement.decision import CachedPrompt
+from roost.placement.state.candidate import Candidate
+from roost.placement.state.prefixes import PrefixMatch
+
+RESTORE_BYTES_PER_S: Final = 1e9
+COPY_SETUP_S: Final = 0.02  # a call to the peer, whatever the size
+FAST_COPY_BYTES_PER_S: Final = 1.25e9  # 10 Gbit/s; a worker tries any copy that would pay at this rate, until it has measured its own
+
+
+class CacheLocations:
+    """Where one request's prompt is cached. `in_slot`, `in_ram` and `saved` give tokens by worker, which may be in several.
+
+    `is_cacheable` is false if the model's engine has no prefix cache. `sessions_replica` is a worker that may have the conversation
+    although no hash shows it, or "".
+    """
+
+    def __init__(self, match: PrefixMatch) -> None:
+        self.match = match
+        self.reported: dict[str, ConversationMatch] = {}  # each worker's best match
+        self.in_slot: dict[str, int] = {}
+        self.in_ram: dict[str, int] = {}
+        self.saved: dict[str, int] = {}
+        self.is_cacheable = False
+        self.kv_token_bytes = 0
+        self.sessions_replica = ""
+        self._longest_tokens = 0
+        self._longest_on = ""
+
+    def add(self, node_id: str, tokens: int, timing: ModelTiming, *, is_in_slot: bool, is_kept: bool) -> None:
+        """Record that a worker has `tokens` of the prompt. With `is_kept`, they outlast their slot where the server allows it."""
+        if tokens <= 0:
+            return
+        self.is_cacheable |= timing.prompt_token_s > 0
+        if tokens > self._longest_tokens and (is_in_slot or timing.keeps_kv_in_ram or timing.kv_token_bytes):
+            self._longest_tokens = tokens
+            self._longest_on = node_id
+        if is_in_slot:
+            self.in_slot[node_id] = max(tokens, self.in_slot.get(node_id, 0))
+        if is_kept and timing.keeps_kv_in_ram:
+            self.in_ram[node_id] = max(tokens, self.in_ram.get(node_id, 0))
+        if is_kept and timing.kv_token_bytes:
+            self.kv_token_bytes = timing.kv_token_bytes
+            self.saved[node_id] = max(tokens, self.saved.get(node_id, 0))
+
+    def has_last_turn(self, node_id: str) -> bool:
+        """Return whether a worker has the request's own conversation, rather than a shared prefix or an earlier turn."""
+        return not self.match.branches and self._longest_on == node_id
+
+    def holders(self) -> list[str]:
+        """Return the workers that have some of the prompt, and the session's replica."""
+        names = {**self.in_slot, **self.in_ram, **self.saved}
+        if self.sessions_replica:
+            names.setdefault(self.sessions_replica, 0)
+        return list(names)
+
+    def on(self, candidate: Candidate, speeds: ServerSpeeds) -> CachedPrompt | None:
+        """Return the cheapest way for a worker with these speeds to get the prompt's known tokens, or None if that is their prefill."""
+        if not self.is_cacheable:
+            return None
+        node_id = candidate.node_id
+        best = None
+        tokens = self.in_slot.get(node_id, 0)
+        if (kept_tokens := self.in_ram.get(node_id, 0)) > tokens:
+            best = CachedPrompt(kept_tokens, speeds.prefill_s(0, kept_tokens), is_saved=True)
+        elif tokens:
+            best = CachedPrompt(tokens, speeds.prefill_s(0, tokens))
+        for holder, tokens in self.saved.items():
+            prefill_s = speeds.prefill_s(0, tokens)
+            saved_s = prefill_s - tokens * self.kv_token_bytes / RESTORE_BYTES_PER_S
+            if holder != node_id:
+                saved_s -= self._copy_s(tokens, prefill_s, candidate.state)
+            if saved_s > (0.0 if best is None else best.saved_s):
+                best = CachedPrompt(tokens, saved_s, is_saved=True, peer="" if holder == node_id else holder)
+        return best
+
+    def with_trial_copy(self, candidate: Candidate, speeds: ServerSpeeds) -> CachedPrompt | None:
+        """Return the result of `on`, or a copy that may pay and by which the worker measures its rate. No gain is counted for that."""
+        cached = self.on(candidate, speeds)
+        state = candidate.state
+        if not (self.saved and self.is_cacheable) or state.copy_bytes_per_s or not state.reports_conversations:
+            return cached
+        own = cached or CachedPrompt(0, 0.0)
+        holder = max(self.saved, key=self.saved.__getitem__)
+        tokens = self.saved[holder]
+        fastest_s = COPY_SETUP_S + tokens * self.kv_token_bytes / FAST_COPY_BYTES_PER_S
+        if holder == candidate.node_id or fastest_s > COPY_SHARE * speeds.prefill_s(own.tokens, tokens):
+            return cached
+        return CachedPrompt(tokens, own.saved_s, is_saved=True, peer=holder)
+
+    def _copy_s(self, tokens: int, prefill_s: float, state: WorkerState) -> float:
+        """Return the time to copy a conversation to a worker, or infinity if the worker would give the copy up."""
+        bytes_per_s = state.copy_bytes_per_s or state.fetch_rates.peer_bytes_per_s
+        copy_s = COPY_SETUP_S + tokens * self.kv_token_bytes / bytes_per_s
+        if state.copy_bytes_per_s and copy_s > max(MIN_COPY_S, COPY_SHARE * prefill_s):
+            return math.inf
+        return copy_s

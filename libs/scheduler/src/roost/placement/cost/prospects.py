@@ -1,0 +1,126 @@
+"""Gather what is known of a request and a worker's server into the `Prospect` that `work.py` prices."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from roost.cluster.prefix import BLOCK_BYTES, TOKEN_BYTES
+from roost.cluster.work import NO_WORK, ModelWork, ServerSpeeds, TypicalRequest
+from roost.cluster.worker_state import ModelStatus, WorkerState
+from roost.placement.cost.caches import CacheLocations
+from roost.placement.cost.estimates import WaitEstimator
+from roost.placement.cost.work import Prospect
+from roost.placement.cost.workloads import UNMEASURED_TURN_TOKENS, scaled
+from roost.placement.request import PlacementRequest
+from roost.placement.state.candidate import Candidate
+from roost.placement.state.fleet import Fleet
+
+SHORT_PROMPT_TOKENS: Final = BLOCK_BYTES // TOKEN_BYTES // 2  # a prompt without hashes is shorter than a block
+
+
+class Prospects:
+    """Builds prospects. Stateless."""
+
+    def __init__(self, fleet: Fleet, estimates: WaitEstimator) -> None:
+        self._fleet = fleet
+        self._tuning = fleet.tuning
+        self._estimates = estimates
+        self._workloads = estimates.workloads
+
+    def has_work(self, request: PlacementRequest) -> bool:
+        """Return whether the request's time can be told from its tokens. If not, only the workers' slots are priced."""
+        if request.prefix or request.session or request.model in self._workloads.typical:
+            return True
+        return self._fleet.has_gpus_and_cpus and self._estimates.runs_locally(request.model)
+
+    def speeds_on(self, candidate: Candidate, model: str) -> ServerSpeeds:
+        """Return the speeds to expect of a worker. Until any has been measured, a CPU is taken to be slower than a GPU beside it."""
+        speeds = self._workloads.speeds_on(candidate.state, model)
+        if model in self._workloads.typical or candidate.state.pools:
+            return speeds
+        if not (self._fleet.has_gpus_and_cpus and self._estimates.runs_locally(model)):
+            return speeds
+        return scaled(speeds, self._tuning.cpu_slowdown_factor, self._tuning.cpu_slowdown_factor)
+
+    def typical_of(self, candidate: Candidate, model: str) -> TypicalRequest:
+        """Return the model's typical request. Until a worker has reported it, its response fills the service time."""
+        typical = self._workloads.typical.get(model)
+        if typical is not None:
+            return typical
+        answer_tokens = self._estimates.model_service_s(candidate, model) / self._tuning.default_step_s
+        tokens = UNMEASURED_TURN_TOKENS
+        return TypicalRequest(0, tokens, tokens, answer_tokens, self._tuning.default_return_share, tokens)
+
+    def of(self, candidate: Candidate, request: PlacementRequest, caches: CacheLocations | None, now: float) -> Prospect:
+        """Return the request's prospect on a worker. `caches` says where its prompt is cached, if that is known."""
+        model = request.model
+        speeds = self.speeds_on(candidate, model)
+        typical = self.typical_of(candidate, model)
+        prompt_tokens = prompt_tokens_of(request) or min(SHORT_PROMPT_TOKENS, typical.prompt_tokens)
+        answer_tokens = max(1.0, min(request.max_tokens or typical.answer_tokens, typical.answer_tokens))
+        work = _work_on(candidate, model, speeds, prompt_tokens, now)
+        cached = None if caches is None else caches.on(candidate, speeds)
+        cached_tokens = 0 if cached is None else min(cached.tokens, prompt_tokens)
+        sharers = 0 if caches is None else caches.match.branches
+        is_resident = caches is not None and caches.has_last_turn(candidate.node_id)
+        running = candidate.outstanding
+        if is_resident and running == 1 and work.conversations <= 1 and len(candidate.state.models) == 1:
+            running = 0  # that is its own last turn, whose end has yet to be reported
+            work = work._replace(prefill_s=0.0, batch_tokens=0)
+        return Prospect(
+            speeds,
+            typical,
+            work,
+            running,
+            prompt_tokens,
+            answer_tokens,
+            typical.return_share if request.prefix else 0.0,
+            cached_tokens,
+            0.0 if cached is None else cached.saved_s,
+            is_resident,
+            caches.match.tokens if caches is not None and caches.is_cacheable else 0,
+            sharers,
+            caches is not None and caches.sessions_replica == candidate.node_id,
+        )
+
+
+def prompt_tokens_of(request: PlacementRequest) -> int:
+    """Return the length of the request's prompt, or 0 if it is short or unknown. It is in the unit of the prompt's matches."""
+    hashed_bytes = request.prefix_bytes or len(request.prefix) * BLOCK_BYTES
+    return hashed_bytes // TOKEN_BYTES or request.prompt_tokens
+
+
+def _work_on(candidate: Candidate, model: str, speeds: ServerSpeeds, prompt_tokens: float, now: float) -> ModelWork:
+    """Return a server's work now: its last report, less the time since, and with the requests that are on their way."""
+    status = candidate.state.models.get(model)
+    work = None if status is None else status.work
+    if work is None:
+        sent = candidate.sent.get(model)
+        work = NO_WORK if sent is None else sent.as_work(now)
+    if not candidate.outstanding:
+        return work if not work.prefill_s else work._replace(prefill_s=0.0)
+    prefill_s = max(0.0, work.prefill_s - candidate.entry.age_s(now)) if work.prefill_s else 0.0
+    batch_tokens = float(work.batch_tokens)
+    if status is not None and not batch_tokens:  # gossip and older workers give only the number of requests
+        mean_tokens = work.conversation_tokens / work.conversations if work.conversations else prompt_tokens
+        batch_tokens = _running(candidate.state, status, work) * mean_tokens
+    if status is not None and status.queued and model not in candidate.ready:  # they are taken to be like this one
+        prefill_s += status.queued * speeds.prefill_s(0.0, prompt_tokens)
+        batch_tokens += status.queued * prompt_tokens
+    reserved = candidate.reserved.work.get(model)
+    if reserved is None:
+        return ModelWork(prefill_s, round(batch_tokens), work.cache_tokens, work.conversations, work.conversation_tokens)
+    return ModelWork(
+        prefill_s + reserved.prefill_s,
+        round(batch_tokens) + reserved.prompt_tokens,
+        work.cache_tokens,
+        work.conversations,
+        work.conversation_tokens,
+    )
+
+
+def _running(state: WorkerState, status: ModelStatus, work: ModelWork) -> float:
+    """Estimate how many of a worker's running requests are one model's. Gossip says only whether it has any."""
+    if len(state.models) == 1:
+        return state.busy_slots
+    return min(state.busy_slots, max(status.in_flight, work.conversations)) if status.in_flight else 0.0

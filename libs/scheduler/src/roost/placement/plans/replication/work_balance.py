@@ -1,0 +1,125 @@
+"""Find the worker on which another replica would remove the most delay, beyond what its load and its evictions cost.
+
+The gain and the losses are rates (`cost/contention.py`), taken over one demand window. No model's last replica is replaced while it is in
+use, because its next request would take a machine back. Of several replicas, the first by name always stay, so that replacements
+which do not yet know of each other cannot take them all.
+"""
+
+from __future__ import annotations
+
+import heapq
+import math
+from collections.abc import Sequence
+from typing import Final, NamedTuple
+
+from roost.placement.cost.contention import WORK_UTILIZATION, destroyed_s, load_of
+from roost.placement.cost.memory import Victim
+from roost.placement.cost.workloads import lone_request_s
+from roost.placement.plans.plan import PlanContext, PlannedLoad
+from roost.placement.plans.replication.model_balance import is_stable
+from roost.placement.request import PlacementRequest
+from roost.placement.state.candidate import Candidate, load
+
+MAX_CHECKED: Final = 64  # the least loaded workers
+
+
+class _Replacement(NamedTuple):
+    net_s: float
+    planned: PlannedLoad
+
+
+class WorkBalance:
+    """Compares the models' contention. Stateless."""
+
+    def __init__(self, context: PlanContext) -> None:
+        self._tuning = context.fleet.tuning
+        self._fleet = context.fleet
+        self._costs = context.costs
+        self._eviction = context.eviction
+        self._estimates = context.costs.estimates
+
+    def replicas(self, model: str) -> int:
+        """Count the model's replicas, with those that are on their way."""
+        return self._fleet.replica_count(model) + len(self._fleet.about_to_load(model))
+
+    def relative_speed(self, candidate: Candidate, model: str) -> float:
+        """Return how many of the model's present replicas a new one on this worker would be worth."""
+        prospects = self._costs.prospects
+        replicas = self._fleet.ready_on(model) or self._fleet.loading_on(model)
+        typical = prospects.typical_of(candidate, model)
+        own_s = lone_request_s(prospects.speeds_on(candidate, model), typical)
+        if not (replicas and own_s):
+            return 1.0
+        sampled = [replicas[name] for name in sorted(replicas)[:MAX_CHECKED]]
+        present_s = [lone_request_s(prospects.speeds_on(each, model), typical) for each in sampled]
+        return len(sampled) / math.fsum([own_s / each_s if each_s else 1.0 for each_s in present_s])
+
+    def replacement(self, request: PlacementRequest, now: float) -> PlannedLoad | None:
+        """Propose a replica of the request's model in place of other models' replicas, or return None if none would pay."""
+        model, fleet = request.model, self._fleet
+        if not fleet.can_add_replica(model):
+            return None
+        members = [each for group in fleet.groups_for(model) for each in group.members]
+        others = [each for each in members if is_stable(each) and not each.has_or_loads(model) and each.node_id not in request.excluded]
+        losses: dict[str, float] = {}
+        own_load = load_of(model, fleet, self._estimates, now)
+        replicas = max(1, self.replicas(model))
+        best = _Replacement(0.0, PlannedLoad("", model))
+        for candidate in heapq.nsmallest(MAX_CHECKED, others, key=load):
+            victims = self._eviction.victims_for(candidate, model, self._evictable(candidate, request, now))
+            if not victims:
+                continue
+            gain = own_load.delay(replicas) - own_load.delay(replicas + self.relative_speed(candidate, model))
+            for victim in victims:
+                if victim.model not in losses:
+                    losses[victim.model] = self._loss(candidate, victim.model, now)
+            loss = math.fsum([losses[victim.model] for victim in victims])
+            net_s = self._net_s(candidate, model, victims, gain, loss)
+            if net_s > best.net_s:
+                why = f"its requests would wait {gain:.1f} s less each second, and those of the evicted models {loss:.1f} s more"
+                best = _Replacement(net_s, PlannedLoad(candidate.node_id, model, why, tuple([each.model for each in victims])))
+        return best.planned if best.net_s else None
+
+    def _net_s(self, candidate: Candidate, model: str, victims: Sequence[Victim], gain: float, loss: float) -> float:
+        window_s = self._eviction.demand.window_s
+        drain_s = max([victim.evictable_in_s for victim in victims])
+        load_s = self._estimates.full_load_s(candidate, model)
+        lost_s = math.fsum([destroyed_s(candidate, victim.model, self._estimates) for victim in victims])
+        return gain * (window_s - drain_s - load_s) - self._tuning.replacement_margin * (loss * window_s + lost_s + load_s)
+
+    def _loss(self, candidate: Candidate, model: str, now: float) -> float:
+        """Return the delay per second that a model's requests would gain with one replica less."""
+        replicas = len(self._fleet.ready_on(model))
+        if replicas <= 1:
+            return self._eviction.demand.rate(model, now) * self._estimates.disk_load_s(candidate, model)
+        other_load = load_of(model, self._fleet, self._estimates, now)
+        return other_load.delay(replicas - 1) - other_load.delay(replicas)
+
+    def _evictable(self, candidate: Candidate, request: PlacementRequest, now: float) -> list[Victim]:
+        return [each for each in self._eviction.victims(candidate) if self._may_evict(candidate, each.model, request, now)]
+
+    def _may_evict(self, candidate: Candidate, model: str, request: PlacementRequest, now: float) -> bool:
+        fleet = self._fleet
+        if fleet.is_at_min_replicas(model) or now < self._eviction.resident_until(candidate, model):
+            return False
+        if self._eviction.demand.queued(model) or candidate.state.models[model].queued:  # its slots are full, which `load_of` omits
+            return False
+        if len(fleet.ready_on(model)) > 1:
+            return self._is_spare(candidate, model, request, now)
+        if request.tenant is not None or candidate.state.models[model].in_flight:  # the model may serve another tenant
+            return False
+        load_s = self._estimates.disk_load_s(candidate, model)
+        active_share = self._eviction.demand.active_share(model, now, pause_s=load_s)
+        return active_share * self._eviction.demand.rate(model, now) * self._eviction.demand.window_s <= 1.0
+
+    def _is_spare(self, candidate: Candidate, model: str, request: PlacementRequest, now: float) -> bool:
+        """Return whether one of a model's several replicas may go. A tenant may not overload another's model to get more than that has."""
+        ready = self._fleet.ready_on(model)
+        others = len(ready) - 1
+        if candidate.node_id in heapq.nsmallest(max(1, self._fleet.min_replicas(model)), ready):
+            return False
+        is_unfair = request.tenant is not None and others <= self.replicas(request.model)
+        if is_unfair and load_of(model, self._fleet, self._estimates, now).utilization(others) > WORK_UTILIZATION:
+            return False
+        usage = self._eviction.usage(candidate, model)
+        return usage.rate * usage.service_s <= self._tuning.spare_utilization * others * candidate.slots_for(model)

@@ -1,0 +1,83 @@
+"""Find the cheapest of the workers that have a request's model ready, by pricing a shortlist.
+
+The shortlist has the workers with a part of the prompt or with the request's LoRA adapter, and the least busy worker. If the request would
+compute or contend much on the best of those, more workers are priced: all of a few, and else the least busy and some at random.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterable
+from typing import Final
+
+from roost.placement.cost.caches import CacheLocations
+from roost.placement.cost.costs import CostModel
+from roost.placement.policies.choice import Best, Considered
+from roost.placement.request import PlacementRequest
+from roost.placement.rng import Rng
+from roost.placement.state.candidate import Candidate
+from roost.placement.state.fleet import Fleet
+from roost.placement.state.indexes import IndexByModel, least_loaded_among
+from roost.placement.state.load_index import LoadIndex, pick_min
+
+# Further workers to compare for a request with a priority or a LoRA adapter.
+# At 4, priorities 7-9 wait 3-6% less, the overall wait is unchanged (20 workers at 80-90% utilization), and decisions are 20% slower.
+EXTRA_CANDIDATES: Final = 2
+FULL_SCAN_REPLICAS: Final = 8
+MAX_SAMPLED: Final = 12  # of the least busy workers, and as many at random
+STAKE_PER_WORKER_S: Final = 0.25  # one more of each is priced for every such part of the request's prefill and contention
+
+
+class ReadyReplicas:
+    """Prices the workers that have a model ready. `by_wait` orders each model's by their wait for a slot, and then by their requests."""
+
+    def __init__(self, fleet: Fleet, rng: Rng, costs: CostModel, by_wait: IndexByModel) -> None:
+        self._fleet = fleet
+        self._rng = rng
+        self._costs = costs
+        self._by_wait = by_wait
+
+    def cheapest(self, request: PlacementRequest, caches: CacheLocations | None, considered: Considered) -> Best | None:
+        """Return the cheapest replica, or None if there is none that the request may use. Add the prices to `considered`."""
+        index = self._by_wait.get(request.model)
+        if index is None:
+            return None
+        idlest = pick_min((index,), self._rng, request.excluded) if request.excluded else index.pick_min(self._rng)
+        if idlest is None:
+            return None
+        cost, estimate = considered[idlest] = self._costs.of(idlest, request, math.inf, caches)
+        best = Best(idlest, cost)
+        if caches is not None:
+            replicas = self._fleet.ready_on(request.model)
+            best = self._or_cheaper(best, [replicas[name] for name in caches.holders() if name in replicas], request, caches, considered)
+        if request.adapter:
+            with_adapter = least_loaded_among(self._fleet, self._fleet.storage.loaded_adapters.of(request.adapter), request, self._rng)
+            best = self._or_cheaper(best, with_adapter[:EXTRA_CANDIDATES], request, caches, considered)
+        if request.priority and estimate.ahead:  # it may pass more of the queue elsewhere
+            best = self._or_cheaper(best, index.near_min(EXTRA_CANDIDATES), request, caches, considered)
+        if cost.answer_s or cost.later_turns_s or cost.contention_s:  # the workers differ in more than their slots
+            best = self._or_cheaper(best, self._others(index, request, best), request, caches, considered)
+        return best
+
+    def _others(self, index: LoadIndex, request: PlacementRequest, best: Best) -> list[Candidate]:
+        """Return further replicas to price, in random order among equals, because a tie goes to the first."""
+        if len(index) <= FULL_SCAN_REPLICAS:
+            return index.lightest(len(index), self._rng)
+        stake_s = best.cost.first_token_s + best.cost.contention_s
+        count = min(MAX_SAMPLED, int(stake_s / STAKE_PER_WORKER_S))
+        replicas = list(self._fleet.ready_on(request.model).values())
+        drawn = [replicas[int(self._rng.random() * len(replicas))] for _ in range(count + 1)]
+        return index.lightest(count, self._rng) + drawn
+
+    def _or_cheaper(
+        self, best: Best, others: Iterable[Candidate], request: PlacementRequest, caches: CacheLocations | None, considered: Considered
+    ) -> Best:
+        best_s = best.cost.total_s
+        for candidate in others:
+            if candidate in considered or candidate.node_id in request.excluded or request.model not in candidate.ready:
+                continue
+            cost, _ = considered[candidate] = self._costs.of(candidate, request, math.inf, caches)
+            if cost.total_s < best_s:
+                best = Best(candidate, cost)
+                best_s = cost.total_s
+        return best

@@ -1,0 +1,334 @@
+"""Workers' cores measure and report their servers' work, and a scheduler prices it. All in virtual time."""
+
+import math
+import random
+from collections import Counter
+from dataclasses import replace
+
+import pytest
+from core_player import Request
+from steered_engine import catalogue_of
+
+from roost.cluster.conversations import describe
+from roost.cluster.errors import DeadlineImpossible, InvalidField
+from roost.cluster.memory.pools import MemoryPool
+from roost.cluster.prefix import TOKEN_BYTES, hash_prompt
+from roost.cluster.view import ClusterView
+from roost.cluster.work import ModelWork, ServerSpeeds
+from roost.gossip.core.work_changes import has_work_changed, published_work
+from roost.placement.autoscaling import WorkersWanted
+from roost.placement.config import SchedulerConfig
+from roost.placement.decider import Decider
+from roost.placement.effects import LoadEffect
+from roost.placement.inputs import Reported
+from roost.placement.recording.state_json import state_from_json, state_to_json
+from roost.placement.request import PlacementRequest
+from roost.service.codec.workers import state_from_wire, state_to_wire
+from roost.worker.core.reporting.reports import ReportBuilder
+from roost.worker.core.reporting.speeds import SpeedMeter
+from roost.worker.core.reporting.work import IDLE_HALF_LIFE_S
+from roost.worker.core.worker_core import Capacity, WorkerCore
+
+TOKEN_S = 1e-4
+STEP_S = 0.015
+ANSWER_TOKENS = 101
+GPU = (MemoryPool("host", 5 * 10**8), MemoryPool("gpu0", 5 * 10**8))
+
+
+def text(seed, tokens):
+    return random.Random(seed).randbytes(TOKEN_BYTES * tokens)
+
+
+class Worker:
+    """A worker's core in front of a stand-in for a server that reports cached tokens but no timings."""
+
+    def __init__(self, name, loaded="m", *, cache_tokens=430_000, load_s=60.0, slowness=1.0, pools=()):
+        self.core = WorkerCore(name, catalogue_of(m=40, n=40), Capacity(10**9, 64, 64), unmeasured_load_s=lambda _: load_s)
+        self.slowness = slowness
+        self._pools = pools
+        self._reports = ReportBuilder(self.core, epoch=1)
+        for model in loaded:
+            job = self.core.arrive(Request(model), -load_s)
+            self.core.lifecycle.loaded(job.lease.residency, 64, 0.0)
+            self.core.release(job, 0.0)
+            self.core.conversations.set_capacity(model, cache_tokens)
+
+    def report(self, now):
+        return replace(self._reports.next_report(now, now, None, has_catalogue=True, outcomes=(), follows=0), pools=self._pools)
+
+    def start(self, prompt, now, model="m", *, is_unstreamed=False):
+        hashes = hash_prompt(prompt)
+        job = self.core.arrive(Request(model), now)
+        job.prompt_tokens = len(prompt) // TOKEN_BYTES
+        job.is_unstreamed = is_unstreamed
+        self.core.begin_turn(job, describe(model, "", hashes), hashes, now)
+        return job
+
+    def prefill(self, job, now, cached_tokens=0):
+        job.cached_tokens = cached_tokens
+        now += self.slowness * TOKEN_S * (job.prompt_tokens - cached_tokens)
+        self.core.first_token(job, now)
+        return now
+
+    def finish(self, job, first_token_at):
+        now = first_token_at + self.slowness * STEP_S * (ANSWER_TOKENS - 1)
+        job.answer_tokens = ANSWER_TOKENS
+        job.tokens = job.prompt_tokens + ANSWER_TOKENS
+        job.may_cache_prompt = True
+        self.core.release(job, now, is_ok=True)
+        return now
+
+    def serve(self, prompt, now, cached_tokens=0, *, delay_s=0.0):
+        job = self.start(prompt, now)
+        return self.finish(job, self.prefill(job, now + delay_s, cached_tokens))
+
+    def work(self, now):
+        return self.report(now).models["m"].work
+
+    def prefill_s(self, tokens):
+        return self.core.times.timings["m"].speeds.prefill_s(0, tokens)
+
+
+class Cluster:
+    def __init__(self, *workers):
+        self.workers = {worker.core.node_id: worker for worker in workers}
+        self.loads = []
+        config = SchedulerConfig("c", can_send_commands=True, reservation_bound_s=0.01)
+        self.decider = Decider(ClusterView(), config, rng=random.Random(0))
+
+    def report(self, now):
+        for worker in self.workers.values():
+            self.decider.handle_event(Reported(worker.report(now), is_streamed=True, stream=1), now)
+
+    def route(self, prompt, now, **fields):
+        self.report(now)
+        blocks, length = hash_prompt(prompt)
+        decision = self.decider.schedule(PlacementRequest("r", "m", prefix=blocks, prefix_bytes=length, **fields), now)
+        self.loads += [effect.node_id for effect in self.decider.effects() if isinstance(effect, LoadEffect)]
+        return decision.worker_id
+
+    def share_out(self, now, count=100, gap_s=1.0):
+        """Route new conversations of 2,000 tokens, and count each worker's."""
+        served, running = Counter(), []
+        for number in range(count):
+            now += gap_s
+            while running and running[0][0] <= now:
+                _, worker, job, first_token_at = running.pop(0)
+                worker.finish(job, first_token_at)
+            prompt = text(1000 + number, 2000)
+            name = self.route(prompt, now)
+            worker = self.workers[name]
+            job = worker.start(prompt, now)
+            first_token_at = worker.prefill(job, now)
+            running.append((first_token_at + worker.slowness * STEP_S * ANSWER_TOKENS, worker, job, first_token_at))
+            running.sort(key=lambda each: each[0])
+            served[name] += 1
+        return served
+
+
+# --- what a worker measures ---
+
+
+def test_a_wait_inside_the_server_is_work_ahead_and_not_slow_prefill():
+    worker = Worker("a")
+    worker.serve(text(0, 10_000), 1.0)
+    jobs = [worker.start(text(number, 10_000), 10.0) for number in range(1, 9)]
+    assert worker.work(10.0).prefill_s == pytest.approx(8.0, rel=0.05)
+    assert worker.work(10.0).batch_tokens == pytest.approx(80_000, rel=0.02)
+    now = 10.0
+    for job in jobs:
+        now = worker.prefill(job, now)
+    assert worker.work(now).prefill_s == 0
+    for job in jobs:
+        worker.finish(job, now)
+    assert worker.prefill_s(10_000) == pytest.approx(1.0, rel=0.05)
+
+
+def test_a_restart_or_an_adapters_load_is_not_timed_as_prefill():
+    worker = Worker("a")
+    job = worker.start(text(0, 10_000), 1.0)
+    worker.core.work.restart(job, 61.0)
+    worker.finish(job, worker.prefill(job, 61.0))
+    assert worker.prefill_s(10_000) == pytest.approx(1.0, rel=0.05)
+
+
+def test_unstreamed_requests_are_pending_only_for_their_prefill():
+    worker = Worker("a")
+    worker.serve(text(0, 10_000), 1.0)
+    for number in range(1, 21):
+        worker.start(text(number, 10_000), 10.0, is_unstreamed=True)
+    assert worker.work(10.0).prefill_s == pytest.approx(20.0, rel=0.05)
+    assert worker.work(25.0).prefill_s == pytest.approx(5.0, rel=0.2)
+    assert worker.work(35.0).prefill_s == 0
+
+
+def test_resting_conversations_fade_and_end_with_their_cache():
+    worker = Worker("a")
+    now = worker.serve(text(0, 50_000), 1.0)
+    assert worker.work(now).conversation_tokens == pytest.approx(50_000, rel=0.02)
+    assert 0 < worker.work(now + 60).conversation_tokens < 25_000
+    worker.core.work.unloaded("m")
+    assert worker.core.work.work("m", 0, now + 60)[0].conversations == 0
+
+
+def test_the_fit_finds_how_context_slows_a_prefill():
+    true, meter, rng = ServerSpeeds(2.5e-5, 1e-9), SpeedMeter(), random.Random(1)
+    for _ in range(60):
+        start = rng.randrange(100_000)
+        meter.record_prefill(start, start + 2000, true.prefill_s(start, start + 2000))
+    assert meter.speeds.prefill_s(0, 100_000) == pytest.approx(true.prefill_s(0, 100_000), rel=0.05)
+    assert meter.speeds.prefill_s(0, 1000) == pytest.approx(true.prefill_s(0, 1000), rel=0.2)
+
+
+@pytest.mark.parametrize("factor", [0.01, 100.0])
+def test_one_outlier_changes_little_but_a_new_speed_soon_prevails(factor):
+    meter = SpeedMeter()
+    for seconds in [1.0] * 10 + [factor, 1.0]:
+        meter.record_prefill(0, 1000, seconds)
+    assert meter.speeds.prefill_s(0, 1000) == pytest.approx(1.0, rel=0.15)
+    for _ in range(4):
+        meter.record_prefill(0, 1000, factor)
+    assert meter.speeds.prefill_s(0, 1000) == pytest.approx(factor, rel=0.15)
+
+
+# --- what a scheduler makes of it ---
+
+
+def test_a_faster_worker_gets_more_but_the_slower_one_is_used():
+    served = Cluster(Worker("a"), Worker("b", slowness=2.0)).share_out(1.0, count=300, gap_s=0.25)
+    assert served["a"] > served["b"] > 30
+
+
+@pytest.mark.parametrize("delay_s", [0.5, 10.0])
+def test_one_slow_first_request_does_not_starve_a_worker(delay_s):
+    a, b = Worker("a"), Worker("b")
+    a.serve(text(0, 1000), 1.0)
+    b.serve(text(1, 1000), 1.0, delay_s=delay_s)
+    assert Cluster(a, b).share_out(20.0)["b"] > 25
+
+
+def test_a_worker_that_was_slow_for_a_while_is_tried_again():
+    a, b = Worker("a"), Worker("b", slowness=5.0)
+    now = 1.0
+    for number in range(20):
+        now = b.serve(text(number, 2000), now)
+    b.slowness = 1.0
+    assert Cluster(a, b).share_out(now, count=int(6 * IDLE_HALF_LIFE_S / 1.5), gap_s=1.5)["b"] > 100
+
+
+def test_a_gpu_says_nothing_of_a_model_that_runs_elsewhere():
+    a, b = Worker("a", pools=GPU), Worker("b")
+    a.serve(text(0, 2000), 1.0)
+    assert Cluster(a, b).share_out(20.0)["b"] > 25
+
+
+def test_a_new_conversation_avoids_a_full_cache_although_slots_are_free():
+    a, b = Worker("a", cache_tokens=200_000), Worker("b", cache_tokens=200_000)
+    now = 1.0
+    for number in range(2):
+        for worker, tokens in ((a, 100_000), (b, 10_000)):
+            chat = text(tokens + number, tokens + 1000)
+            now = worker.serve(chat[: tokens * TOKEN_BYTES], now)
+            now = worker.serve(chat, now, cached_tokens=tokens)
+    assert Cluster(a, b).route(text(99, 100_000), now) == "b"
+
+
+def test_another_models_requests_are_not_in_the_batch():
+    a, b = Worker("a", "mn", cache_tokens=150_000), Worker("b", cache_tokens=150_000)
+    chat = text(1, 101_000)
+    b.serve(text(3, 100_000), 1.0)
+    a.serve(chat[: 100_000 * TOKEN_BYTES], 1.0)
+    for _ in range(16):
+        a.start(b"hi", 20.0, "n")
+    assert Cluster(a, b).route(chat, 20.0, deadline_s=1.0) == "a"
+
+
+def test_a_deadline_counts_the_work_ahead_on_every_worker():
+    a, b = Worker("a"), Worker("b")
+    chat = text(1, 62_000)
+    a.serve(chat[: 60_000 * TOKEN_BYTES], 1.0)
+    b.serve(text(3, 60_000), 1.0)
+    a.start(text(2, 30_000), 20.0)
+    assert Cluster(a, b).route(chat, 20.0) == "a"
+    assert Cluster(a, b).route(chat, 20.0, deadline_s=2.0) == "b"
+    with pytest.raises(DeadlineImpossible):
+        Cluster(a).route(chat, 20.0, deadline_s=2.0)
+
+
+@pytest.mark.parametrize("load_s", [0.05, 20.0])
+@pytest.mark.parametrize("is_end_reported", [True, False])
+def test_one_chat_uses_one_replica(load_s, is_end_reported):
+    a = Worker("a", cache_tokens=100_000, load_s=load_s)
+    cluster = Cluster(a, Worker("b", "", load_s=load_s))
+    chat, now = text(1, 96_000), 1.0
+    for tokens in range(30_000, 95_000, 1000):
+        job = a.start(chat[: tokens * TOKEN_BYTES], now)
+        first_token_at = a.prefill(job, now, cached_tokens=tokens - 1000 if tokens > 30_000 else 0)
+        if is_end_reported:
+            now = a.finish(job, first_token_at)
+        assert cluster.route(chat[: (tokens + 1000) * TOKEN_BYTES], max(now, first_token_at)) == "a"
+        if not is_end_reported:
+            now = a.finish(job, first_token_at)
+    assert cluster.loads == []
+
+
+def test_contention_adds_a_replica_although_slots_are_free():
+    a = Worker("a")
+    cluster = Cluster(a, Worker("b", ""))
+    now = a.serve(text(0, 60_000), 1.0)
+    for number in range(1, 9):
+        prompt = text(number, 60_000)
+        if cluster.route(prompt, now) == "b" or cluster.loads:
+            return
+        a.start(prompt, now)
+        now += 1.0
+    pytest.fail("no second replica")
+
+
+def test_the_recommended_worker_count_follows_the_work():
+    def recommended(tokens):
+        a = Worker("a")
+        cluster, now = Cluster(a), 1.0
+        for number in range(100):
+            prompt = text(number, tokens)
+            cluster.route(prompt, now)
+            now = a.serve(prompt, now)
+        return WorkersWanted().update(cluster.decider.placer.plan_context, now)
+
+    assert recommended(500) == 1
+    assert recommended(100_000) > 1
+
+
+# --- how it travels ---
+
+
+def busy_state():
+    worker = Worker("a")
+    worker.serve(text(0, 10_000), 1.0)
+    worker.start(text(1, 50_000), 10.0)
+    return worker.report(10.0)
+
+
+def test_work_survives_the_wire_and_a_recording():
+    state = busy_state()
+    for copy in (state_from_wire(state_to_wire(state)), state_from_json(state_to_json(state, None), None, None)):
+        assert copy.models["m"].work == pytest.approx(state.models["m"].work)
+        assert copy.timings["m"].speeds == pytest.approx(state.timings["m"].speeds)
+        assert copy.timings["m"].typical == pytest.approx(state.timings["m"].typical)
+
+
+@pytest.mark.parametrize("number", [-1.0, math.nan, math.inf])
+def test_a_report_with_an_impossible_amount_of_work_is_rejected(number):
+    state = busy_state()
+    status = replace(state.models["m"], work=ModelWork(prefill_s=number))
+    with pytest.raises(InvalidField):
+        state_from_wire(state_to_wire(replace(state, models={"m": status})))
+
+
+def test_gossip_sends_a_new_conversation_or_a_long_prefill_but_not_every_turn():
+    def is_sent(work):
+        return has_work_changed(published_work(ModelWork(0.0, 0, 430_000, 2.8, 200_000)), published_work(work))
+
+    assert not is_sent(ModelWork(0.3, 70_000, 430_000, 3.0, 210_000))
+    assert is_sent(ModelWork(0.3, 70_000, 430_000, 4.0, 270_000))
+    assert is_sent(ModelWork(6.0, 70_000, 430_000, 3.0, 210_000))
