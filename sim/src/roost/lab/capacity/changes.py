@@ -19,6 +19,7 @@ from roost.lab.capacity.history import SLEEPERS, History, Outcome
 from roost.placement.registry import DEFAULT_POLICY, policy_names
 from roost.sim.load.clients import Delays
 from roost.sim.planes.report_links import Reports
+from roost.sim.request_log import RequestLog
 from roost.sim.seeds import rng_for
 from roost.sim.simulation import Progress, Simulation
 from roost.sim.workers.worker import SimWorkerConfig
@@ -152,12 +153,14 @@ def replay(history: History, change: ClusterChange, progress: Progress | None = 
     is_short = len(history.asks) <= SHORT_REQUESTS and history.asks[-1].at_s <= SHORT_S
     workers, waits, runs, requests, loads = workers_with(change, history), list[float](), RUNS if is_short else 1, 0, 0.0
     for seed in range(1, runs + 1):
+        asks = _traffic(history.asks, change.traffic, seed)
         run = Simulation(
             workers=len(workers),
             configs=workers,
             models=history.specs,
-            trace=_traffic(history.asks, change.traffic, seed),
+            trace=asks,
             service="trace",
+            server=history.servers,
             load=history.load_s,
             warm=False,
             policy=history.policy if history.policy in policy_names() else DEFAULT_POLICY,
@@ -166,15 +169,35 @@ def replay(history: History, change: ClusterChange, progress: Progress | None = 
             delays=_DELAYS,
             may_queue=True,
         ).run(progress=progress)
-        waits += run.waits
+        waits += _waits(run.ledger, asks, history)
         requests, loads = requests + len(run.ledger), loads + run.totals["loads"]
     return Outcome(sorted(waits), round(requests / runs), math.ceil((requests - len(waits)) / runs), round(loads / runs))
 
 
+def _waits(log: RequestLog, asks: Sequence[Ask], history: History) -> list[float]:
+    """Return the served requests' waits. On a batching server, that is all of the time beyond a lone request's."""
+    is_batched = [name in history.servers for name in log.models]
+    waits = []
+    for number in log.served():
+        delay_s = log.sojourn_s[number] - asks[number].service_s if is_batched[log.model[number]] else 0.0
+        waits.append(max(log.wait_s[number], delay_s))
+    return waits
+
+
 def _traffic(asks: Sequence[Ask], factor: float, seed: int) -> list[Ask]:
-    """Thin out or repeat the requests. Added ones keep the period's busy hours and mix of models."""
-    rng, spread_s, scaled = rng_for(seed, "traffic"), min(EXTRA_SPREAD_S, asks[-1].at_s / 10), []
+    """Thin out or repeat the requests, or whole conversations. Added ones keep the period's busy hours and mix of models."""
+    rng = rng_for(seed, "traffic")
+    spread_s = min(EXTRA_SPREAD_S, asks[-1].at_s / 10)
+    drawn: dict[tuple[int, int], list[float]] = {}  # the delays of each conversation's copies
+    scaled = []
     for ask in asks:
-        for copy in range(int(factor) + (rng.random() < factor % 1)):
-            scaled.append(ask._replace(at_s=ask.at_s + rng.random() * (spread_s if copy else JITTER_S)))  # noqa: PERF401
+        delays = drawn.get((ask.model, ask.conversation))
+        if delays is None:
+            copies = int(factor) + (rng.random() < factor % 1)
+            delays = [rng.random() * (spread_s if copy else JITTER_S) for copy in range(copies)]
+        if ask.conversation:
+            drawn[ask.model, ask.conversation] = delays
+        for copy, delay_s in enumerate(delays):
+            conversation = ask.conversation and ask.conversation * math.ceil(factor) + copy
+            scaled.append(ask._replace(at_s=ask.at_s + delay_s, conversation=conversation))
     return sorted(scaled, key=lambda ask: ask.at_s) or [asks[0]]

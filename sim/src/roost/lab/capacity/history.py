@@ -5,7 +5,7 @@ from __future__ import annotations
 import statistics
 from collections import defaultdict
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from typing import Final, NamedTuple
 
 from roost.client.records import stays
@@ -13,6 +13,8 @@ from roost.client.results import ClusterState
 from roost.cluster.errors import InvalidField
 from roost.cluster.model_spec import COMMAND, GGUF_ENGINES, SIMULATED, ModelSpec
 from roost.cluster.worker_state import CatalogueModel, Liveness, WorkerState
+from roost.lab.capacity.batches import batch_delays, server_of, turns_of
+from roost.sim.batching.server import BatchingServer
 from roost.sim.workers.storage import Storage
 from roost.sim.workers.worker import SimWorkerConfig
 from roost.sim.workload import Ask
@@ -46,7 +48,10 @@ class Outcome(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class History:
-    """A period's requests, and the models and workers to replay them on. `notes` say where that departs from the records."""
+    """A period's requests, and the models and workers to replay them on. `notes` say where that departs from the records.
+
+    The models in `servers` are replayed by their tokens. Their requests' `service_s` is their time alone on a server.
+    """
 
     asks: Sequence[Ask]
     specs: Sequence[ModelSpec]
@@ -55,6 +60,7 @@ class History:
     policy: str
     real: Outcome
     notes: Sequence[str]
+    servers: Mapping[str, BatchingServer] = field(default_factory=dict)
 
 
 def history_of(requests: Iterable[RecordedRequest], events: Sequence[ModelEvent], state: ClusterState, now: float) -> History:
@@ -84,15 +90,43 @@ def history_of(requests: Iterable[RecordedRequest], events: Sequence[ModelEvent]
         notes.append(f"{len(wanted) - len(kept)} requests are left out: their models are remote, or no longer in the catalogue.")
     if gone := {each.worker for each in kept if each.worker} - {worker.node_id for worker in workers}:
         notes.append(f"The period's requests also ran on {len(gone)} workers that are gone. Only today's are simulated.")
+    specs = [_spec(catalogue[name], sizes[name], loads, workers) for name in names]
+    by_model: dict[str, list[RecordedRequest]] = {name: [] for name in names}
+    for each in kept:
+        by_model[bases[each.model]].append(each)
+    batched = [spec.name for spec in specs if spec.max_parallel > 1 and catalogue[spec.name].engine != SIMULATED]
+    servers = {name: server for name in batched if (server := server_of(name, by_model[name], workers))}
     real = Outcome(
-        sorted(each.queued_s + each.load_s for each in kept if each.outcome == "ok"),
+        sorted(wait_s for name in names for wait_s in _waits(by_model[name], servers.get(name))),
         len(kept),
         sum(each.outcome in REJECTED for each in kept),
         sum(event.event in ("loaded", "woke") and first <= event.at <= last and event.model in load_s for event in events),
     )
-    specs = [_spec(catalogue[name], sizes[name], loads, workers) for name in names]
     configs = [_config(worker, names, at_start, events) for worker in workers]
-    return History(_asks(kept, bases, names), specs, load_s, configs, state.policy, real, notes)
+    asks = _asks(kept, bases, names)
+    for name, server in servers.items():
+        _replay_by_tokens(asks, names.index(name), by_model[name], server)
+    return History(asks, specs, load_s, configs, state.policy, real, notes, servers)
+
+
+def _waits(requests: Sequence[RecordedRequest], server: BatchingServer | None) -> list[float]:
+    """Return the waits of a model's served requests, with their delay by each other if it has a batching server."""
+    served = [each for each in requests if each.outcome == "ok"]
+    delays = [0.0] * len(served) if server is None else batch_delays(served, server)
+    return [each.queued_s + each.load_s + delay_s for each, delay_s in zip(served, delays, strict=True)]
+
+
+def _replay_by_tokens(asks: list[Ask], model: int, requests: Sequence[RecordedRequest], server: BatchingServer) -> None:
+    """Replace a model's entries in `asks`. A request that never ran gets the median lengths."""
+    ran = [each for each in requests if each.worker]
+    usual_prompt_tokens = statistics.median_low([each.prompt_tokens - each.cached_tokens for each in ran])
+    usual_output_tokens = statistics.median_low([each.output_tokens for each in ran])
+    places = [at for at, ask in enumerate(asks) if ask.model == model]
+    for at, request, turn in zip(places, requests, turns_of(requests), strict=True):
+        prompt_tokens = max(1, turn.prompt_tokens if request.worker else usual_prompt_tokens)
+        output_tokens = max(1, request.output_tokens if request.worker else usual_output_tokens)
+        lone_s = server.lone_s(prompt_tokens, turn.cached_tokens, output_tokens)
+        asks[at] = Ask(asks[at].at_s, model, prompt_tokens, output_tokens, lone_s, conversation=turn.conversation)
 
 
 def _at(request: RecordedRequest) -> float:
