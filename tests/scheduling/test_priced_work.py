@@ -162,6 +162,18 @@ def test_unstreamed_requests_are_pending_only_for_their_prefill():
     assert worker.work(35.0).prefill_s == 0
 
 
+def test_unstreamed_turns_tell_the_prefill_from_the_response():
+    worker, now = Worker("a"), 1.0
+    for number in range(60):
+        cached_tokens = 19_900 if number % 3 else 0
+        job = worker.start(text(number, 20_000), now, is_unstreamed=True)
+        job.cached_tokens = cached_tokens
+        job.is_one_piece = True
+        now = worker.finish(job, now + TOKEN_S * (20_000 - cached_tokens))
+    assert worker.prefill_s(20_000) == pytest.approx(2.0, rel=0.15)
+    assert worker.core.times.timings["m"].speeds.decode_s(1, 20_000) == pytest.approx(STEP_S, rel=0.15)
+
+
 def test_resting_conversations_fade_and_end_with_their_cache():
     worker = Worker("a")
     now = worker.serve(text(0, 50_000), 1.0)

@@ -90,6 +90,14 @@ def test_models_with_and_without_speeds_are_replayed_together():
     assert (outcome.requests, outcome.rejected) == (95, 0)
 
 
+def test_a_cluster_of_external_servers_is_replayed():
+    requests, state = recorded(chats(count=3), 2)
+    external = ModelSnapshot(replace(state.models[0].model, engine="openai", size_bytes=0, load_time_s=0.0), (), ())
+    replayed = history_of(requests, [], replace(state, models=(external,)), 10_000.0)
+    assert replayed.servers
+    assert replay(replayed, ClusterChange("", workers=1)).mean_wait_s > replay(replayed, ClusterChange("", workers=3)).mean_wait_s
+
+
 def test_turns_are_linked_by_their_cached_tokens_and_a_shared_prefix_is_left_out():
     lengths = [(9000, 0), (20_000, 6000), (9500, 9088), (21_000, 20_096)]
     turns = turns_of([RecordedRequest(prompt_tokens=prompt, cached_tokens=cached, output_tokens=100) for prompt, cached in lengths])

@@ -38,7 +38,7 @@ PRICE_TERMS = {
     "model load": "load_s",
     "work ahead": "ahead_s",
     "own prefill": "first_token_s",
-    "own answer": "answer_s",
+    "own response": "answer_s",
     "delay to the batch": "batch_s",
     "displaced conversations": "displacement_s",
     "later turns": "later_turns_s",

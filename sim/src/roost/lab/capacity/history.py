@@ -75,6 +75,9 @@ def history_of(requests: Iterable[RecordedRequest], events: Sequence[ModelEvent]
     wanted = sorted(
         (each for each in requests if each.outcome in REJECTED or (each.outcome in ("ok", "cancelled") and each.worker)), key=_at
     )
+    are_external = not any(sizes.get(bases.get(each.model, "")) for each in wanted)
+    if are_external:
+        sizes = dict.fromkeys(bases.values(), 1)
     kept = [each for each in wanted if sizes.get(bases.get(each.model, ""))]
     if (served := sum(each.outcome == "ok" for each in kept)) < MIN_REQUESTS:
         why = f"covers {served} served requests for the workers' models, but a replay needs at least {MIN_REQUESTS}"
@@ -85,7 +88,7 @@ def history_of(requests: Iterable[RecordedRequest], events: Sequence[ModelEvent]
     loads = [event for event in events if event.event == "loaded"]
     load_s = {name: _load_s(catalogue[name], loads, workers) for name in names}
     at_start = {(stay.worker, stay.model) for stay in stays(events, state, 0.0, now) if stay.since <= first <= stay.until}
-    notes = []
+    notes = ["The models run on servers that Roost does not start. Each worker is taken to have its own."] if are_external else []
     if len(kept) < len(wanted):
         notes.append(f"{len(wanted) - len(kept)} requests are left out: their models are remote, or no longer in the catalogue.")
     if gone := {each.worker for each in kept if each.worker} - {worker.node_id for worker in workers}:
@@ -103,6 +106,8 @@ def history_of(requests: Iterable[RecordedRequest], events: Sequence[ModelEvent]
         sum(event.event in ("loaded", "woke") and first <= event.at <= last and event.model in load_s for event in events),
     )
     configs = [_config(worker, names, at_start, events) for worker in workers]
+    if are_external:
+        configs = [replace(config, warm=tuple(names)) for config in configs]
     asks = _asks(kept, bases, names)
     for name, server in servers.items():
         _replay_by_tokens(asks, names.index(name), by_model[name], server)

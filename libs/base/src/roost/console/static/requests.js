@@ -86,7 +86,7 @@ function describeDecision({ decided_at: at, request, response, refusal, consider
 function consideredTable(considered) {
   const terms = [
     ["Slot wait", "queue_s"], ["Load", "load_s"], ["Memory wait", "memory_s"], ["Eviction", "eviction_s"], ["Work ahead", "ahead_s"], ["Prefill", "first_token_s"],
-    ["Answer", "answer_s"], ["Batch", "batch_s"], ["Displacement", "displacement_s"], ["Later turns", "later_turns_s"], ["Crowding", "crowding_s"], ["Saved for others", "reuse_s"],
+    ["Response", "answer_s"], ["Batch", "batch_s"], ["Displacement", "displacement_s"], ["Later turns", "later_turns_s"], ["Crowding", "crowding_s"], ["Saved for others", "reuse_s"],
   ];
   const parts = terms.filter(([, part]) => considered.some(({ cost }) => cost?.[part]));
   const hasTiers = considered.some(({ tier }) => tier);

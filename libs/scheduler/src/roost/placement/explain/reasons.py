@@ -80,7 +80,7 @@ def _describe_queue(request: PlacementRequest, chosen: Candidate, estimate: Esti
     if estimate.ahead:
         return f"{estimate.ahead} ahead in queue"
     if chosen.free_slots_for(request.model) > 0 or (chosen.free_slots_for(request.model) == 0 and chosen.reserved.work):
-        return f"about {estimate.wait_s:.1f} s of work ahead"
+        return f"about {estimate.wait_s:.2f} s of work ahead"
     slots, at_once = chosen.state.slots, chosen.state.models[request.model].max_parallel
     taken = min(slots, chosen.state.busy_slots + chosen.reserved.count)
     if taken < slots and at_once:

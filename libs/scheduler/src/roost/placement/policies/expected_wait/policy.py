@@ -98,7 +98,7 @@ class ExpectedWait(Policy):
     ) -> Best | None:
         """Return the cheapest worker of all. `ready` is the cheapest one that has the model ready, or None."""
         holder = ready
-        would_wait = ready is None or ready.cost.queue_s or ready.cost.ahead_s
+        would_wait = ready is None or ready.cost.queue_s or ready.cost.contention_s
         if would_wait and self._pending_loads.may_have_load(request.model):
             holder = self._cheapest_loading(request, caches, considered, ready)
         if holder is None:
@@ -112,12 +112,13 @@ class ExpectedWait(Policy):
     def _cheapest_loading(
         self, request: PlacementRequest, caches: CacheLocations | None, considered: Considered, ready: Best | None
     ) -> Best | None:
-        """Return the cheapest worker that is loading the model if the request would also start sooner there, and otherwise `ready`."""
+        """Return the cheapest worker that is loading the model if its load is no further wait, and otherwise `ready`."""
         best = ready
         first_token_s = math.inf if ready is None else ready.cost.own_s
         for candidate in self._pending_loads.workers_for(request):
             cost, _ = considered[candidate] = self._costs.of(candidate, request, math.inf, caches)
-            if cost.own_s < first_token_s and (best is None or cost.total_s < best.cost.total_s):
+            is_prompt = cost.own_s < first_token_s or _wait_s(cost) <= self._fleet.tuning.lookahead_s
+            if is_prompt and (best is None or cost.total_s < best.cost.total_s):
                 best = Best(candidate, cost)
         return best
 

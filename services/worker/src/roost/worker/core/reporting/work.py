@@ -192,8 +192,13 @@ class WorkTracker:
         if not (job.answer_tokens or job.may_cache_prompt or job.prompt_token_s):
             _time_whole(server, request, now)
         elif not is_beside_background:
-            self._time_prefill(server, request, job, prompt_tokens)
-            _time_decode(server, request, job, now)
+            start = min(prompt_tokens, job.cached_tokens if job.cached_tokens >= 0 else request.prompt.cached_tokens)
+            speeds = server.meter.speeds
+            self._time_prefill(server, request, job, start, prompt_tokens)
+            if job.is_one_piece:
+                _time_one_piece(server, request, job, 1.0 - _prefill_share(speeds, start, prompt_tokens, job.answer_tokens - 1))
+            else:
+                _time_decode(server, request, job, now)
         _count_request(server, request.prompt, job, prompt_tokens)
         server.counted_at = now
         self._times.record_work(job.model, server.meter.speeds, server.typical)
@@ -239,8 +244,7 @@ class WorkTracker:
                 del self._servers[idle[0]]
         return server
 
-    def _time_prefill(self, server: _Server, request: _Request, job: Job, prompt_tokens: int) -> None:
-        start = min(prompt_tokens, job.cached_tokens if job.cached_tokens >= 0 else request.prompt.cached_tokens)
+    def _time_prefill(self, server: _Server, request: _Request, job: Job, start: int, prompt_tokens: int) -> None:
         tokens = prompt_tokens - start
         speeds = server.meter.speeds
         expected_s = speeds.prefill_s(start, prompt_tokens)
@@ -252,8 +256,8 @@ class WorkTracker:
             server.meter.record_prefill(start, prompt_tokens, job.prompt_token_s * tokens)
             return
         seconds = request.first_token_at - request.began_at
-        if job.is_one_piece:  # the time includes decoding
-            seconds *= tokens / (tokens + PROMPT_TOKENS_PER_OUTPUT_TOKEN * max(0, job.answer_tokens - 1))
+        if job.is_one_piece:
+            seconds *= _prefill_share(speeds, start, prompt_tokens, job.answer_tokens - 1)
         # With a wait, the time is only an upper bound. It still helps if there is no better figure.
         if request.has_waited and speeds.token_s and seconds >= expected_s:
             return
@@ -262,9 +266,27 @@ class WorkTracker:
         server.meter.record_prefill(start, prompt_tokens, seconds)
 
 
+def _prefill_share(speeds: ServerSpeeds, start: int, prompt_tokens: int, steps: int) -> float:
+    """Return the share of an unstreamed response's time that was prefill. Requests of different shapes correct it over time."""
+    if steps <= 0:
+        return 1.0
+    if not (speeds.token_s and speeds.step_s):
+        return (prompt_tokens - start) / (prompt_tokens - start + PROMPT_TOKENS_PER_OUTPUT_TOKEN * steps)
+    prefill_s = speeds.prefill_s(start, prompt_tokens)
+    return prefill_s / (prefill_s + steps * speeds.decode_s(1, prompt_tokens))
+
+
+def _time_one_piece(server: _Server, request: _Request, job: Job, decode_share: float) -> None:
+    """Time the steps of an unstreamed response that had the server to itself."""
+    steps = job.answer_tokens - 1
+    if steps >= MIN_TIMED_STEPS and request.is_alone and not (request.has_waited or server.requests):
+        seconds = decode_share * (request.first_token_at - request.began_at)
+        server.meter.record_decode(steps, seconds / steps, 1, request.prompt.tokens)
+
+
 def _time_decode(server: _Server, request: _Request, job: Job, now: float) -> None:
     before, steps = request.quiet, job.answer_tokens - 1
-    if before is None or steps < MIN_TIMED_STEPS or job.is_one_piece:
+    if before is None or steps < MIN_TIMED_STEPS:
         return
     quiet_s = server.quiet.seconds - before.seconds
     if quiet_s <= MIN_QUIET_SHARE * (now - request.first_token_at):
