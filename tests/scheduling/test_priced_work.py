@@ -192,6 +192,14 @@ def test_the_fit_finds_how_context_slows_a_prefill():
     assert meter.speeds.prefill_s(0, 1000) == pytest.approx(true.prefill_s(0, 1000), rel=0.2)
 
 
+def test_a_large_batch_of_short_prompts_does_not_make_the_server_seem_slow():
+    meter = SpeedMeter()
+    for requests in [1, 2, 4, 8, 16] + [24] * 20:
+        meter.record_decode(20, 0.02 * (1 + requests / 4), requests, 0)
+    assert meter.speeds.decode_s(24, 0) == pytest.approx(0.14, rel=0.15)
+    assert meter.speeds.decode_s(1, 0) < 0.07
+
+
 @pytest.mark.parametrize("factor", [0.01, 100.0])
 def test_one_outlier_changes_little_but_a_new_speed_soon_prevails(factor):
     meter = SpeedMeter()

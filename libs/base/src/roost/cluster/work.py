@@ -12,6 +12,12 @@ MAX_COUNTED_REQUESTS: Final = 20  # a typical request that rests on this many ha
 # Until a server has shown how context slows it, these are the contexts that double its times. They are those of an 8B model.
 PREFILL_DOUBLING_TOKENS: Final = 50_000
 DECODE_DOUBLING_TOKENS: Final = 120_000
+MIN_REQUEST_TOKENS: Final = 4000  # that each further request in a batch counts as, so that short ones show their cost too
+
+
+def read_tokens(requests: float, batch_tokens: float) -> float:
+    """Return the size of a batch, in the unit of `ServerSpeeds.read_s`."""
+    return max(batch_tokens, MIN_REQUEST_TOKENS * (requests - 1.0))
 
 
 class ModelWork(NamedTuple):
@@ -49,7 +55,7 @@ class ServerSpeeds(NamedTuple):
 
     def decode_s(self, requests: float, batch_tokens: float) -> float:
         """Return the time of a step that decodes one token for each of `requests`."""
-        return self.step_s + self.token_s * max(0.0, requests - 1) + self.read_s * batch_tokens
+        return self.step_s + self.token_s * max(0.0, requests - 1) + self.read_s * read_tokens(requests, batch_tokens)
 
 
 class TypicalRequest(NamedTuple):

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from roost.cluster.work import DECODE_DOUBLING_TOKENS, PREFILL_DOUBLING_TOKENS, UNMEASURED_SPEEDS, ServerSpeeds
+from roost.cluster.work import DECODE_DOUBLING_TOKENS, PREFILL_DOUBLING_TOKENS, UNMEASURED_SPEEDS, ServerSpeeds, read_tokens
 
 DECAY: Final = 0.95  # of the earlier samples' weight, with each new one
 PRIOR_SPREAD_TOKENS: Final = 8000.0  # contexts must differ by about this much before they outweigh the assumed slope
@@ -92,7 +92,7 @@ class SpeedMeter:
     def record_decode(self, steps: int, step_s: float, requests: float, batch_tokens: float) -> None:
         """Record decode steps, with the mean size of their batch."""
         others_s = min(step_s / 2, self.speeds.token_s * max(0.0, requests - 1))
-        self._decode.add(batch_tokens, step_s - others_s, steps)
+        self._decode.add(read_tokens(requests, batch_tokens), step_s - others_s, steps)
         self._update()
 
     def _update(self) -> None:

@@ -27,6 +27,7 @@ from roost.worker.core.timings import MAX_TIMED_MODELS, UNMEASURED, MeasuredTime
 
 MIN_TIMED_PROMPT_TOKENS: Final = MIN_SAVED_TOKENS  # below this, the TTFT is mostly fixed overhead
 MIN_TIMED_STEPS: Final = 4
+QUIET_PREFILL_S: Final = 0.005  # so little is always pending in a large batch of short prompts
 MIN_QUIET_SHARE: Final = 0.6  # of a response's time, for its steps to be timed
 PROMPT_TOKENS_PER_OUTPUT_TOKEN: Final = 50  # that take the same time; an assumption, between a CPU's ratio and a large GPU's
 UNMEASURED_TOKEN_S: Final = 1e-4  # a GPU's prefill, which is the least that a prompt costs
@@ -93,7 +94,7 @@ class _Server:
         self._as_of = 0.0
 
     def advance(self, now: float) -> None:
-        if self.requests and not self.pending:
+        if self.requests and self.pending_s <= QUIET_PREFILL_S:
             seconds = max(0.0, now - max(self._as_of, self.unseen_until))
             quiet = self.quiet
             self.quiet = _Quiet(
