@@ -30,7 +30,7 @@ fi
 if [ -n "$(find /my-models \( -type d -o -iname '*.gguf' \) ! -readable -print -quit 2>/dev/null)" ]; then
   echo "Warning: the workers cannot read all of your folder of models. Run chmod -R a+rX on it."
 fi
-case $CATALOGUE in
+case ${CATALOGUE:-} in
 *.toml)
   if [ -n "$(find /my-models -iname '*.gguf' -print -quit 2>/dev/null)" ] && ! grep -qs 'my-models' "$CATALOGUE"; then
     echo 'Note: to serve the GGUF files in your folder too, start your catalogue with: folders = ["/my-models"]'
