@@ -117,6 +117,6 @@ def reuse_s(prospect: Prospect, tuning: Tuning) -> float:
         gain_s = shared_s * (1.0 - (prospect.sharers + 1) ** -tuning.sharing_factor)
     if prospect.is_sessions_replica:  # it may have a cache that no hash shows
         gain_s += tuning.session_share * prospect.answer_tokens * prospect.speeds.step_s
-    if prospect.is_sessions_replica or prospect.is_resident:  # a smaller difference between prices is noise
+    if prospect.is_sessions_replica or (prospect.is_resident and prospect.cached_tokens):  # a smaller difference between prices is noise
         gain_s = max(gain_s, tuning.lookahead_s)
     return gain_s
