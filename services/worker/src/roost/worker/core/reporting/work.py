@@ -19,7 +19,7 @@ from dataclasses import dataclass
 from typing import Final, NamedTuple
 
 from roost.cluster.prefix import MIN_SAVED_TOKENS
-from roost.cluster.work import MAX_COUNTED_REQUESTS, MAX_NUMBER, ModelWork, TypicalRequest
+from roost.cluster.work import MAX_COUNTED_REQUESTS, MAX_NUMBER, ModelWork, ServerSpeeds, TypicalRequest
 from roost.worker.core.jobs import Job
 from roost.worker.core.reporting.resting import RestingConversations
 from roost.worker.core.reporting.speeds import SpeedMeter
