@@ -71,7 +71,7 @@ RUN groupadd --gid 10001 roost && useradd --uid 10001 --gid roost --no-create-ho
     install --directory --owner roost --group roost /var/lib/roost/models /var/lib/roost/state
 # The Compose cluster's files are copied, because a clone's own may not be readable by the user roost.
 COPY deploy/docker/models.toml /catalogue/
-COPY deploy/docker/certificates.sh deploy/docker/join.sh deploy/docker/ready.sh /scripts/
+COPY deploy/docker/*.sh /scripts/
 RUN chmod -R a+rX /catalogue /scripts
 COPY --from=builder /opt/roost /opt/roost
 ENV PATH=/opt/roost/bin:$PATH \

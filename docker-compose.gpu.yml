@@ -13,6 +13,9 @@ x-catalogue: &catalogue
   read_only: true
   bind: {create_host_path: false}
 
+x-opened: &opened
+  open-clone: {condition: service_completed_successfully}
+
 x-off: &off
   profiles: [cpu]
 
@@ -28,6 +31,7 @@ services:
       ROOST_WORKER_HOST_MEMORY: ${ROOST_WORKER_MEMORY:-0}
       ROOST_WORKER_LOAD_TIMEOUT_S: "1800" # a first load includes the download
     volumes: [*catalogue]
+    depends_on: *opened
     deploy:
       resources:
         reservations:
@@ -35,10 +39,12 @@ services:
 
   coordinator:
     volumes: [*catalogue]
+    depends_on: *opened
 
   sidecar-1:
     environment: {ROOST_GOSSIP_SEEDS: "sidecar-1:7946"}
     volumes: [*catalogue]
+    depends_on: *opened
 
   gateway:
     command: !reset null # in the gossip cluster, it names the other sidecars

@@ -1,7 +1,5 @@
 # A complete cluster on one machine: `docker compose up`. See .env.example for its settings, and docs/compose.md.
-#
-# Containers reach each other by service name, which is their peer address. Workers and sidecars also advertise a published port, for
-# clients on the host. The images' tag is the version, so that `up` builds them again after an upgrade.
+# Peers use service names, and the host published ports. The images' tag is the version, so `up` builds them again after an upgrade.
 name: roost
 
 x-hardened: &hardened
@@ -21,6 +19,8 @@ x-build: &build {COMPILED: "${ROOST_COMPILED:-false}", REVISION: "${ROOST_REVISI
 x-folder: &folder {type: bind, source: "${ROOST_MODELS_FOLDER:-./my-models}", target: /my-models, read_only: true, bind: {create_host_path: false}}
 x-models: &models ${ROOST_CATALOGUE:-/catalogue/models.toml} # the images have deploy/docker/models.toml there
 x-healthy: &healthy {condition: service_healthy}
+x-done: &done {condition: service_completed_successfully}
+x-once: &once {<<: *roost, healthcheck: {disable: true}, restart: "no"}
 
 x-cli: &cli # for `docker compose exec SERVICE roost ...`
   ROOST_COORDINATOR: &cluster roost://coordinator:9000/sidecar-1:7846 # the coordinator names the other sidecars
@@ -63,13 +63,11 @@ x-sidecar-environment: &sidecar-environment
 
 services:
   prepare-models: # downloads the built-in model while the cluster starts
-    <<: *roost
+    <<: *once
     image: *worker-image
     command: [prepare, smollm2-135m-instruct]
     environment: [HF_ENDPOINT, HF_TOKEN]
     volumes: ["models:/var/lib/roost/models"]
-    healthcheck: {disable: true}
-    restart: "no"
     mem_limit: 2g
 
   coordinator:
@@ -82,7 +80,7 @@ services:
     ports: ["127.0.0.1:${ROOST_PORT:-9000}:9000", "127.0.0.1:${ROOST_CONSOLE_PORT:-9100}:9100"] # gRPC; web console and metrics
     environment:
       <<: *cli
-      ROOST_COORDINATOR_INSECURE: "true" # trusts this private network and this machine; see docs/security.md
+      ROOST_COORDINATOR_INSECURE: "true" # as for the sidecars
       ROOST_COORDINATOR_GATEWAY_CONSOLE: http://127.0.0.1:${ROOST_GATEWAY_CONSOLE_PORT:-9180}/console/
       ROOST_COORDINATOR_DATABASE: ${ROOST_DATABASE:-/var/lib/roost/state/roost.db} # or a postgresql:// URL
       ROOST_COORDINATOR_MODELS: *models
@@ -211,16 +209,23 @@ services:
       gateway: *healthy
       worker-1: *healthy
       coordinator: {<<: *healthy, required: false} # the gossip cluster has none
-      prepare-models: {condition: service_completed_successfully, required: false} # your own models need no hub
+      prepare-models: {<<: *done, required: false} # your own models need no hub
 
-  gateway-metrics: # hands the gateway's metrics token to Prometheus, which runs as another user
-    <<: *roost
+  open-clone: # undoes a strict umask
+    <<: *once
+    image: *gateway-image
+    entrypoint: [sh, /scripts/open-clone.sh]
+    user: root
+    cap_add: [DAC_OVERRIDE, FOWNER]
+    network_mode: none
+    volumes: [".:/clone"]
+
+  gateway-metrics: # hands the gateway's metrics token to Prometheus's user
+    <<: *once
     image: *gateway-image
     entrypoint: [timeout, "600", sh, -c, "until [ -s /gateways/metrics.token ]; do sleep 1; done; install -m 644 /gateways/metrics.token state"]
     volumes: ["gateways:/gateways:ro", "scraping:/var/lib/roost/state"]
-    healthcheck: {disable: true}
     depends_on: [gateway]
-    restart: "no"
 
   prometheus:
     <<: *hardened
@@ -239,7 +244,7 @@ services:
       - scraping:/scraping:ro
       - prometheus:/prometheus
     healthcheck: {<<: *check, test: [CMD, promtool, check, healthy, "--url=http://127.0.0.1:9090"]}
-    depends_on: {gateway-metrics: {condition: service_completed_successfully}}
+    depends_on: {gateway-metrics: *done, open-clone: *done}
     stop_grace_period: 20s
 
   grafana:
@@ -281,6 +286,7 @@ services:
       - ./deploy/alertmanager:/etc/alertmanager:ro
       - alertmanager:/alertmanager
     healthcheck: {<<: *check, test: [CMD, amtool, "--alertmanager.url=http://127.0.0.1:9093", config, show]}
+    depends_on: {open-clone: *done}
 
   load: # conversations and model swaps, for the dashboards: docker compose run --rm load
     <<: *roost

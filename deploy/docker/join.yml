@@ -51,6 +51,10 @@ services:
     volumes: ["node:/var/lib/roost/state"]
     depends_on: !override
       join: {condition: service_completed_successfully}
+      open-clone: {condition: service_completed_successfully}
+
+  open-clone:
+    image: roost-join:${ROOST_TAG:-0.5.0}
 
   prepare-models: *off
   coordinator: *off

@@ -75,6 +75,22 @@ def test_the_announcement_says_how_to_open_files_that_the_containers_cannot_use(
     assert (printed.count("chmod -R a+rX"), printed.count("folders = ")) == (2, 1)
 
 
+@pytest.mark.parametrize(("clone_mode", "is_opened"), [(0o700, True), (0o750, True), (0o755, False)])
+def test_a_strict_umask_is_undone_only_in_a_clone_that_others_cannot_enter(
+    stack: Stack, tmp_path: Path, clone_mode: int, is_opened: bool
+) -> None:
+    clone = tmp_path / "clone"
+    files = [clone / name for name in ("deploy/prometheus/prometheus.yml", "examples/gpu.toml", "my-models/own.gguf", ".env")]
+    for file in files:
+        file.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+        file.touch(0o600)
+    clone.chmod(clone_mode)
+    stack.compose("run", "--rm", f"--volume={clone}:/clone", "open-clone")
+    assert [bool(file.stat().st_mode & 0o004) for file in files] == [is_opened, is_opened, False, False]
+    assert bool((clone / "deploy/prometheus").stat().st_mode & 0o001) == is_opened
+    assert clone.stat().st_mode & 0o777 == clone_mode
+
+
 @pytest.mark.parametrize(("program", "expected"), [("curl", '"content"'), pytest.param("grpcurl", "Paris", marks=needs("grpcurl"))])
 def test_the_readmes_call_is_answered(stack: Stack, program: str, expected: str) -> None:
     [line] = re.findall(f"^{program} .*", (WORKSPACE / "README.md").read_text(), re.MULTILINE)

@@ -18,7 +18,7 @@ from roost.worker.settings import WorkerSettings
 from tests.containers.stack import COORDINATORS, GOSSIP, HYBRID, INIT, JOIN, REPLICATED, SECURE, WORKSPACE, Stack, StackSpec, succeed
 
 pytestmark = [pytest.mark.containers, pytest.mark.xdist_group("compose")]
-ONE_SHOT = {"prepare-models", "gateway-metrics", "load"}
+ONE_SHOT = {"prepare-models", "open-clone", "gateway-metrics", "load"}
 
 
 class Port(TypedDict):
@@ -275,7 +275,7 @@ def test_nothing_runs_with_more_privileges_than_it_needs(services: dict[str, Ser
     for name, service in services.items():
         assert service.get("read_only") is True, name
         assert service.get("cap_drop") == ["ALL"], name
-        assert "cap_add" not in service, name
+        assert "cap_add" not in service or (name, service["network_mode"]) == ("open-clone", "none"), name
         assert "privileged" not in service, name
         assert service.get("security_opt") == ["no-new-privileges:true"], name
 
