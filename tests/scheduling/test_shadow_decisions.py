@@ -127,3 +127,17 @@ async def test_a_comparison_is_not_explained_as_one_of_the_requests_decisions() 
         await until_counted(cluster, "priced")
         with pytest.raises(UnknownRequest):
             await client.explain(request_id)
+
+
+async def test_a_sidecars_decision_is_explained_to_a_client_that_knows_only_the_coordinator() -> None:
+    async with (
+        running_cluster() as cluster,
+        sidecar_that_knows("worker-2") as address,
+        cluster.worker("worker-1") as worker,
+        RoostClient(address) as of_sidecar,
+        RoostClient(f"127.0.0.1:{cluster.running.port}") as client,
+    ):
+        await worker.report(address)
+        await of_sidecar.schedule("sim-a", request_id="mine")
+        [explained] = await client.explain("mine")
+        assert explained.decision.worker_id == "worker-2"

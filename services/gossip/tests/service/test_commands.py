@@ -13,7 +13,8 @@ from grpc import aio
 from hang_timeout import HANG_TIMEOUT_S
 from unique_ports import free_port
 
-from roost.cluster.errors import RoostError, WorkerUnreachable
+from roost.client import RoostClient
+from roost.cluster.errors import RoostError, UnknownRequest, WorkerUnreachable
 from roost.gossip import remote_outcomes
 from roost.gossip.command_routing import OtherSidecars, SidecarCommandRouter
 from roost.gossip.wire.record_format import sidecar_of
@@ -204,6 +205,20 @@ async def test_a_decision_is_explained_with_what_the_worker_has_reported_to_anot
         await other.await_state(lambda state: bool(ready_on(state, "sim-a")))
         explained = await one.scheduler.ExplainDecision(scheduler_pb2.ExplainDecisionRequest(request_id="r"), timeout=HANG_TIMEOUT_S)
         assert [(each.outcome, each.prompt_cache) for each in explained.records] == [(outcome["cache_result"], use)]
+
+
+async def test_a_decision_is_found_through_a_sidecar_that_did_not_make_it() -> None:
+    async with cluster(3) as (one, other, third), other.worker(), RoostClient(f"127.0.0.1:{third.running.grpc_port}") as client:
+        await one.await_live("worker-2")
+        await third.await_members(**dict.fromkeys(("worker-1", "worker-2", "worker-3"), "alive"))
+        await one.schedule(request_id="r")
+        async with asyncio.timeout(HANG_TIMEOUT_S):
+            while not await client.explain():  # noqa: ASYNC110  # the sidecar's address is gossiped after its membership
+                await asyncio.sleep(0.05)
+        assert [each.request_id for each in await client.explain("r")] == ["r"]
+        await other.stop()
+        with pytest.raises(UnknownRequest):
+            await client.explain("never sent")
 
 
 async def test_an_empty_command_is_rejected() -> None:

@@ -84,8 +84,8 @@ def explain(
 ) -> None:
     """Show why a request was routed to its worker: the candidates, their costs, and the outcome.
 
-    Each scheduler keeps its own recent decisions (1,000 by default; see --remember). All given schedulers are queried. A recording holds
-    more decisions and outlives its scheduler.
+    Each scheduler keeps its own recent decisions (1,000 by default; see --remember). If the given ones have no record, up to 64
+    sidecars that they know are asked. A recording holds more decisions and outlives its scheduler.
     """
     if file is not None and not request_id:
         raise typer.BadParameter("is required with --file", param_hint="REQUEST_ID")

@@ -25,7 +25,8 @@ from roost.client.codec import (
     planned_from_wire,
 )
 from roost.client.collector import EventCollector
-from roost.client.errors import ClusterUnreachable, Failure
+from roost.client.decision_search import DecisionSearch
+from roost.client.errors import ClusterUnreachable
 from roost.client.explain import ExplainedDecision, explained_from_wire
 from roost.client.forwarding import Forward
 from roost.client.generation import GenerationRun
@@ -49,7 +50,7 @@ from roost.client.transport.targets import LOCAL_CLUSTER, Target, parse_schedule
 from roost.cluster.chat import Prompt
 from roost.cluster.conversations import describe
 from roost.cluster.embedding import Input
-from roost.cluster.errors import InvalidField, RoostError, UnknownModel, UnknownRequest
+from roost.cluster.errors import InvalidField, RoostError, UnknownModel
 from roost.cluster.limits import GENERATION_ID_BYTES
 from roost.cluster.names import check_model_name
 from roost.cluster.prefix import PromptHashes, hash_prompt, hash_session, hash_text
@@ -334,6 +335,7 @@ class RoostClient:
     async def explain(self, request_id: str = "") -> tuple[ExplainedDecision, ...]:
         """Return the scheduling decisions that were made for a request, from all configured schedulers, oldest first.
 
+        If those have none, the other sidecars that they know are asked.
         An empty `request_id` returns each scheduler's last 20 decisions. Raises UnknownRequest if no scheduler has a record, and
         ClusterUnreachable if none responds.
         """
@@ -344,29 +346,7 @@ class RoostClient:
 
         When a gateway makes this call for an administrator, `on_behalf_of` is that administrator's name.
         """
-        found: list[scheduler_pb2.DecisionRecord] = []
-        unknown: UnknownRequest | None = None
-        failures: list[Failure] = []
-        has_response = False
-        for target in self._schedulers.order():
-            caller = ClusterCaller(SchedulerPool([target]), self._channels)
-            try:
-                response = await caller.call(
-                    lambda channel: SchedulerStub(channel).ExplainDecision,
-                    scheduler_pb2.ExplainDecisionRequest(request_id=request_id),
-                    timeout_s=self._timeout_s,
-                    on_behalf_of=on_behalf_of,
-                )
-            except UnknownRequest as error:
-                unknown = error
-            except ClusterUnreachable as error:
-                failures += error.tried
-            else:
-                found += response.records
-                has_response = True
-        if not has_response:
-            raise unknown or ClusterUnreachable(failures)
-        return sorted(found, key=lambda record: record.decided_at)
+        return await DecisionSearch(self._channels, self._timeout_s, on_behalf_of).find(request_id, self._schedulers.order())
 
     async def load_model(
         self, model: str, *, replicas: int = 0, worker_id: str = "", pin: bool = False, on_behalf_of: str = ""

@@ -41,9 +41,9 @@ class _LinkedGateway:
 
 
 class GatewayHub(gateway_hub_pb2_grpc.GatewayHubServicer):
-    """Serves gateways' links. `sidecars` lists the first SHARED_SIDECARS by name. Only a coordinator counts requests."""
+    """Serves gateways' links. `sidecars` lists a given number of them, the first by name. Only a coordinator counts requests."""
 
-    def __init__(self, stop: StopSignal, sidecars: Callable[[], scheduler_pb2.Sidecars], *, is_coordinator: bool = False) -> None:
+    def __init__(self, stop: StopSignal, sidecars: Callable[[int], scheduler_pb2.Sidecars], *, is_coordinator: bool = False) -> None:
         self._stop = stop
         self._sidecars = sidecars
         self._epoch = time.time_ns() if is_coordinator else 0
@@ -92,7 +92,7 @@ class GatewayHub(gateway_hub_pb2_grpc.GatewayHubServicer):
             gateway.outbox.offer(roster)
 
     def _roster(self) -> LinkResponse:
-        roster = GatewayRoster(gateways=list(self._gateways), coordinator_epoch=self._epoch, sidecars=self._sidecars())
+        roster = GatewayRoster(gateways=list(self._gateways), coordinator_epoch=self._epoch, sidecars=self._sidecars(SHARED_SIDECARS))
         return LinkResponse(roster=roster)
 
     async def _send_heartbeats(self, gateway: _LinkedGateway) -> None:

@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import itertools
 import time
-from collections.abc import AsyncIterable, Awaitable
+from collections.abc import AsyncIterable, Awaitable, Callable
 
 from grpc import aio
 
 from roost.cluster.errors import RoostError
+from roost.cluster.limits import MAX_SIDECARS
 from roost.cluster.names import check_request_id
 from roost.scheduler.api import SchedulerApi
 from roost.scheduler.codec import ScheduleStreamCodec, watch_interval
@@ -29,7 +30,10 @@ WatchContext = aio.ServicerContext[scheduler_pb2.WatchClusterStateRequest, sched
 
 
 class SchedulerServicer(scheduler_pb2_grpc.SchedulerServicer):
-    """The gRPC handlers of `roost.v1.Scheduler`. `plane` tells clients whether a coordinator or a gossip sidecar responded."""
+    """The gRPC handlers of `roost.v1.Scheduler`. `plane` tells clients whether a coordinator or a gossip sidecar responded.
+
+    `sidecars` lists up to a given number of the cluster's sidecars.
+    """
 
     def __init__(
         self,
@@ -38,8 +42,10 @@ class SchedulerServicer(scheduler_pb2_grpc.SchedulerServicer):
         plane: scheduler_pb2.Plane.ValueType,
         spans: Spans | None = None,
         add_outcomes: AddOutcomes | None = None,
+        sidecars: Callable[[int], scheduler_pb2.Sidecars] | None = None,
     ) -> None:
         self._api = api
+        self._sidecars = sidecars
         self._add_outcomes = add_outcomes
         self._plane = plane
         self._spans = Spans() if spans is None else spans
@@ -96,4 +102,5 @@ class SchedulerServicer(scheduler_pb2_grpc.SchedulerServicer):
         wires = [record_to_wire(record, self._plane, wall_offset_s=wall_offset_s) for record in records]
         if request.request_id and self._add_outcomes is not None:
             await self._add_outcomes(wires)
-        return scheduler_pb2.ExplainDecisionResponse(records=wires)
+        sidecars = None if request.request_id or self._sidecars is None else self._sidecars(MAX_SIDECARS)
+        return scheduler_pb2.ExplainDecisionResponse(records=wires, sidecars=sidecars)

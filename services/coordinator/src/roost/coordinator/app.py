@@ -10,6 +10,7 @@ import socket
 import time
 from collections.abc import AsyncIterator, Sequence
 from dataclasses import dataclass, field, replace
+from functools import partial
 from typing import TYPE_CHECKING, Final
 
 from prometheus_client import CollectorRegistry
@@ -43,7 +44,7 @@ from roost.scheduler.admin.operations import Operations
 from roost.scheduler.api import SchedulerApi
 from roost.scheduler.catalogue import SchedulerCatalogue
 from roost.scheduler.console_source import SchedulerConsoleSource
-from roost.scheduler.gateway_hub import SHARED_SIDECARS, GatewayHub
+from roost.scheduler.gateway_hub import GatewayHub
 from roost.scheduler.observers import Observer
 from roost.scheduler.recorder import StartJournal, recording
 from roost.scheduler.servicer import SchedulerServicer
@@ -237,14 +238,15 @@ def _build(  # noqa: PLR0913 - the parts of a coordinator
         check=None if settings.is_alone else leadership.check,
         admit=None if settings.tenants is None and database is None else tenants.admit,
     )
-    scheduler = SchedulerServicer(api, plane=scheduler_pb2.PLANE_CENTRAL, spans=spans)
+    first_sidecars = partial(_first_sidecars, sidecars)
+    scheduler = SchedulerServicer(api, plane=scheduler_pb2.PLANE_CENTRAL, spans=spans, sidecars=first_sidecars)
     operator = CoordinatorServicer(events, connections, operations, sidecars, command_timeout_s=settings.command_timeout_s)
     services = (
         ServiceBinding(SCHEDULER, lambda server: scheduler_pb2_grpc.add_SchedulerServicer_to_server(scheduler, server)),
         ServiceBinding("roost.v1.Coordinator", lambda server: coordinator_pb2_grpc.add_CoordinatorServicer_to_server(operator, server)),
         ServiceBinding("roost.v1.Admin", lambda server: admin_pb2_grpc.add_AdminServicer_to_server(admin, server)),
         ServiceBinding("roost.v1.Records", lambda server: records_pb2_grpc.add_RecordsServicer_to_server(records, server)),
-        GatewayHub(stop, lambda: _shared_sidecars(sidecars), is_coordinator=True).binding,
+        GatewayHub(stop, first_sidecars, is_coordinator=True).binding,
     )
     console_source = SchedulerConsoleSource(shell, "coordinator", scheduler_pb2.PLANE_CENTRAL, metrics)
     shadow_decisions = ShadowDecisions(shell, sidecars, metrics, tls=settings.tls)
@@ -253,9 +255,9 @@ def _build(  # noqa: PLR0913 - the parts of a coordinator
     )
 
 
-def _shared_sidecars(sidecars: Sidecars) -> scheduler_pb2.Sidecars:
-    addresses = sidecars.addresses()[:SHARED_SIDECARS]
-    peer_addresses = sidecars.peer_addresses()[:SHARED_SIDECARS]
+def _first_sidecars(sidecars: Sidecars, count: int) -> scheduler_pb2.Sidecars:
+    addresses = sidecars.addresses()[:count]
+    peer_addresses = sidecars.peer_addresses()[:count]
     return scheduler_pb2.Sidecars(addresses=addresses, peer_addresses=peer_addresses)
 
 

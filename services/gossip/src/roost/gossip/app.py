@@ -51,7 +51,7 @@ from roost.scheduler.admin.streams import CommandIds
 from roost.scheduler.api import SchedulerApi
 from roost.scheduler.catalogue import SchedulerCatalogue
 from roost.scheduler.console_source import SchedulerConsoleSource
-from roost.scheduler.gateway_hub import SHARED_SIDECARS, GatewayHub
+from roost.scheduler.gateway_hub import GatewayHub
 from roost.scheduler.observers import Observer
 from roost.scheduler.recorder import StartJournal, recording
 from roost.scheduler.servicer import SchedulerServicer
@@ -226,20 +226,21 @@ class _SidecarRuntime:
             plane=scheduler_pb2.PLANE_GOSSIP,
             spans=self._spans,
             add_outcomes=self.add_outcomes,
+            sidecars=self._first_sidecars,
         )
         admin_servicer = SidecarAdminServicer(self._operations, command_timeout_s=timeout_s)
         return (
             ServiceBinding(SCHEDULER, lambda server: scheduler_pb2_grpc.add_SchedulerServicer_to_server(scheduler, server)),
             ServiceBinding(GOSSIP, lambda server: gossip_pb2_grpc.add_GossipServicer_to_server(gossip, server)),
             ServiceBinding(COORDINATOR, lambda server: coordinator_pb2_grpc.add_CoordinatorServicer_to_server(admin_servicer, server)),
-            GatewayHub(self._stop, self._shared_sidecars).binding,
+            GatewayHub(self._stop, self._first_sidecars).binding,
         )
 
-    def _shared_sidecars(self) -> scheduler_pb2.Sidecars:
+    def _first_sidecars(self, count: int) -> scheduler_pb2.Sidecars:
         alive = (peer.name for peer in self._admin.members() if peer.status is Status.ALIVE)
         records = (sidecar_of(self._core.node.keys_of(name)) for name in alive)
         published = (record for record in records if record.grpc_address)
-        first = list(islice(published, SHARED_SIDECARS))
+        first = list(islice(published, count))
         return scheduler_pb2.Sidecars(addresses=[each.grpc_address for each in first], peer_addresses=[each.for_peers for each in first])
 
     def start(self, grpc_port: int) -> None:
