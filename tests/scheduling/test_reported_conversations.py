@@ -239,6 +239,22 @@ def test_a_request_does_not_queue_for_a_cache_that_was_evicted(is_evicted):
     assert (cluster.route(text(1, 9500)).worker_id != home) is is_evicted
 
 
+@pytest.mark.parametrize("members", [0, 2])
+@pytest.mark.parametrize("restarts", [False, True])
+def test_only_the_start_of_a_partly_evicted_conversation_is_expected(members, restarts):
+    cluster = Cluster(count=1, members=members)
+    cluster.workers["w0"].core.conversations.set_capacity("m", 12_000)
+    cluster.send(text(1, 8192))
+    cluster.send(text(2, 10_000))
+    cluster.now += 1
+    cluster.report("w0")
+    if restarts:
+        cluster.restart()
+    assert "2048 prompt tokens" in cluster.route(text(1, 8192) + text(3, 500)).reason
+    cluster.place("w0", text(1, 8192) + text(3, 512), cached=2000)
+    assert "8704 prompt tokens" in cluster.route(text(1, 8192) + text(3, 1024)).reason
+
+
 def test_a_worker_that_reports_nothing_keeps_the_conversations_that_it_was_sent():
     cluster = Cluster()
     for name in ("w0", "w1"):
@@ -417,7 +433,9 @@ def test_conversations_give_way_to_models_in_a_full_gossip_state():
     assert "m" in worker.report().models
 
 
-@pytest.mark.parametrize(("field", "value"), [("prompt_bytes", 0), ("prompt_bytes", 2**31), ("prompt_bytes", 512), ("model", "")])
+@pytest.mark.parametrize(
+    ("field", "value"), [("prompt_bytes", 0), ("prompt_bytes", 2**31), ("prompt_bytes", 512), ("model", ""), ("evicted_bytes", 2**20)]
+)
 def test_a_malformed_conversation_is_rejected(field, value):
     worker = Worker()
     worker.serve(text(1, 5000))

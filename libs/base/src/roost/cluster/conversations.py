@@ -34,13 +34,14 @@ UNCHECKED_SHARE: Final = 1 / 8  # of a conversation, that may follow its last ma
 
 
 class HeldConversation(NamedTuple):
-    """A conversation whose KV cache a worker has. Kept conversations store these fields by position.
+    """A conversation whose KV cache a worker has. Kept conversations and recordings store these fields by position.
 
     - `id`: a hash of the prompt and session with which it started on that worker. It stays the same from turn to turn.
     - `model`: the model or LoRA adapter. `tenant`: from `hash_tenant`. `session`: from `hash_session`.
     - `marks`: a 32-bit hash for each of `mark_ends(prompt_bytes)`.
     - `tokens`: the length of its KV cache; an estimate until the server has counted it.
     - `is_saved`: it is outside the running model's cache, in a file or in the worker's RAM.
+    - `evicted_bytes`: the end of the prompt that its server has probably evicted.
     """
 
     id: int
@@ -51,6 +52,12 @@ class HeldConversation(NamedTuple):
     tokens: int
     session: int = 0
     is_saved: bool = False
+    evicted_bytes: int = 0
+
+    @property
+    def cached_bytes(self) -> int:
+        """The length of the prompt's start that is still cached."""
+        return self.prompt_bytes - self.evicted_bytes
 
 
 HeldConversations = Mapping[int, HeldConversation]
@@ -111,6 +118,8 @@ def check_conversation(held: HeldConversation) -> HeldConversation:
     check_model_name(held.model, "conversations.model")
     if not BLOCK_BYTES <= held.prompt_bytes <= MAX_HASHED_BYTES:
         raise InvalidField("conversations.prompt_bytes", f"must be {BLOCK_BYTES}-{MAX_HASHED_BYTES} (got {held.prompt_bytes})")
+    if not 0 <= held.evicted_bytes <= held.prompt_bytes:
+        raise InvalidField("conversations.evicted_bytes", f"must be 0-{held.prompt_bytes} (got {held.evicted_bytes})")
     expected = len(mark_ends(held.prompt_bytes))
     if len(held.marks) != expected:
         raise InvalidField("conversations.marks", f"must have {expected} entries for this length (got {len(held.marks)})")
@@ -219,4 +228,4 @@ def _is_extended(held: HeldConversation, shared_bytes: int, ends: tuple[int, ...
 
 
 def _rank(match: ConversationMatch) -> tuple[bool, int, bool]:
-    return match.is_extended, match.held.prompt_bytes, not match.held.is_saved
+    return match.is_extended, match.held.cached_bytes, not match.held.is_saved

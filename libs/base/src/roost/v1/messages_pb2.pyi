@@ -383,6 +383,7 @@ class HeldConversation(_message.Message):
     TOKENS_FIELD_NUMBER: _builtins.int
     SESSION_FIELD_NUMBER: _builtins.int
     SAVED_FIELD_NUMBER: _builtins.int
+    EVICTED_BYTES_FIELD_NUMBER: _builtins.int
     id: _builtins.int
     """A hash of the prompt and session with which the conversation started on this worker."""
     model: _builtins.str
@@ -397,6 +398,8 @@ class HeldConversation(_message.Message):
     """That request's session. 0: none."""
     saved: _builtins.bool
     """True if it is outside the running model's cache: in a file, or in the worker's RAM."""
+    evicted_bytes: _builtins.int
+    """The end of that request's prompt that the server has probably evicted, at most prompt_bytes. 0: none."""
     @_builtins.property
     def marks(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """Some of that request's prefix_blocks, each with its two halves XORed: those that end at the last odd multiple of 512 bytes, of 1,024
@@ -414,10 +417,11 @@ class HeldConversation(_message.Message):
         tokens: _builtins.int = ...,
         session: _builtins.int = ...,
         saved: _builtins.bool = ...,
+        evicted_bytes: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["id", b"id", "marks", b"marks", "model", b"model", "prompt_bytes", b"prompt_bytes", "saved", b"saved", "session", b"session", "tenant", b"tenant", "tokens", b"tokens"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["evicted_bytes", b"evicted_bytes", "id", b"id", "marks", b"marks", "model", b"model", "prompt_bytes", b"prompt_bytes", "saved", b"saved", "session", b"session", "tenant", b"tenant", "tokens", b"tokens"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

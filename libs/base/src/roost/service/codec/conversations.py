@@ -17,12 +17,16 @@ def conversation_to_wire(held: HeldConversation) -> messages_pb2.HeldConversatio
         tokens=held.tokens,
         session=held.session,
         saved=held.is_saved,
+        evicted_bytes=held.evicted_bytes,
     )
 
 
 def conversation_from_wire(wire: messages_pb2.HeldConversation) -> HeldConversation:
     """Decode one conversation. Raises InvalidField."""
-    held = HeldConversation(wire.id, wire.model, wire.tenant, wire.prompt_bytes, tuple(wire.marks), wire.tokens, wire.session, wire.saved)
+    marks = tuple(wire.marks)
+    held = HeldConversation(
+        wire.id, wire.model, wire.tenant, wire.prompt_bytes, marks, wire.tokens, wire.session, wire.saved, wire.evicted_bytes
+    )
     return check_conversation(held)
 
 

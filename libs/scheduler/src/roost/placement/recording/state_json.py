@@ -254,7 +254,7 @@ def _conversations_to_json(conversations: HeldConversations, before: HeldConvers
     if conversations is before:
         return {}
     changed, removed = changes_between(before, conversations)
-    rows = [(each.id, each.model, each.tenant, each.prompt_bytes, each.marks, each.tokens, each.session, each.is_saved) for each in changed]
+    rows = [tuple(each) for each in changed]
     fields: Fields = {"conversations": rows, "removed_conversations": removed}
     return {key: value for key, value in fields.items() if value}
 
@@ -266,7 +266,7 @@ def _conversations_from_json(fields: Fields, before: HeldConversations) -> HeldC
 
 
 def _conversation(row: object) -> HeldConversation:
-    key, model, tenant, prompt_bytes, marks, tokens, session, is_saved = columns(row)
+    key, model, tenant, prompt_bytes, marks, tokens, session, is_saved, evicted_bytes = columns(row)
     held = HeldConversation(
         id=index(key),
         model=str(model),
@@ -276,6 +276,7 @@ def _conversation(row: object) -> HeldConversation:
         tokens=index(tokens),
         session=index(session),
         is_saved=bool(is_saved),
+        evicted_bytes=index(evicted_bytes),
     )
     return check_conversation(held)
 

@@ -110,6 +110,7 @@ class Conversations:
             found.match = replace(sent, tokens=tokens, branches=0)
         if not match.is_extended:
             tokens -= timing.checkpoint_tokens
+        tokens = min(tokens, match.held.cached_bytes // TOKEN_BYTES)
         holder = self._fleet.get(state.node_id)
         is_in_slot = not match.held.is_saved and holder is not None and holder.has_or_loads(model)
         found.add(state.node_id, tokens, timing, is_in_slot=is_in_slot, is_kept=True)
@@ -124,6 +125,8 @@ class Conversations:
         tokens = _resumable_tokens(matched_tokens, sent.rewound.get(node_id), timing)
         holder = self._fleet.get(node_id)
         match = found.reported.get(node_id)
+        if match is not None and match.held.evicted_bytes and match.held.marks[-1] == visit.last_mark:
+            tokens = min(tokens, match.held.cached_bytes // TOKEN_BYTES)
         has_left_slot = match is not None and match.is_extended and match.held.is_saved
         is_in_slot = holder is not None and not has_left_slot and _is_in_slot(holder, model, visit)
         is_kept = tokens >= MIN_SAVED_TOKENS and self._costs.now - visit.sent_at < SAVED_FOR_S

@@ -30,6 +30,7 @@ from roost.worker.core.reporting.work import ExpectedPrompt
 from roost.worker.core.timings import UNMEASURED, MeasuredTimes
 
 HIT_SHARE: Final = 0.5  # of a conversation's own tokens, which the server must have had
+EVICTION_STEPS: Final = 4  # in which a partial eviction is reported, rounded down
 
 
 class StoredKv(NamedTuple):
@@ -108,7 +109,7 @@ class ConversationTracker:
         if entry.earlier is None:
             shared_tokens = 0 if match is None else match.shared_bytes // TOKEN_BYTES
             return ExpectedPrompt(turn.tokens, shared_tokens, shared_tokens)
-        cached_tokens = min(turn.tokens, entry.earlier.held.prompt_bytes // TOKEN_BYTES)
+        cached_tokens = min(turn.tokens, entry.earlier.held.cached_bytes // TOKEN_BYTES)
         return ExpectedPrompt(turn.tokens, cached_tokens, min(cached_tokens, entry.shared_tokens), is_next_turn=True)
 
     def capacity_tokens(self, model: str) -> int:
@@ -184,12 +185,28 @@ class ConversationTracker:
         return depth
 
     def _evict(self, model: str, capacity_tokens: float) -> None:
-        """Drop the conversations of which nothing is left. Servers evict a conversation's last tokens first."""
+        """Drop the conversations that no longer fit, and shorten the next. Servers evict a conversation's last tokens first."""
         while self._used_tokens[model] > capacity_tokens:
             oldest = next((each for each in self._entries.values() if each.model == model and each.job is None), None)
-            if oldest is None or self._used_tokens[model] - oldest.own_tokens < capacity_tokens:
+            if oldest is None:
+                return
+            excess_tokens = self._used_tokens[model] - capacity_tokens
+            if excess_tokens < oldest.own_tokens:
+                self._shorten(oldest, excess_tokens)
                 return
             self._remove(oldest)
+
+    def _shorten(self, entry: _Entry, excess_tokens: float) -> None:
+        """Report that a conversation has lost its last tokens. It keeps its place in the LRU list."""
+        held = entry.held
+        steps = EVICTION_STEPS * excess_tokens // entry.own_tokens
+        evicted_bytes = int(held.prompt_bytes * steps * entry.own_tokens / (EVICTION_STEPS * held.tokens))
+        if evicted_bytes <= held.evicted_bytes:
+            return
+        entry.held = self._mirrored[held.id] = held._replace(evicted_bytes=evicted_bytes)
+        self._index.remove(held)
+        self._index.add(entry.held)
+        self._table = None
 
     def _add(self, entry: _Entry) -> None:
         self._entries[entry.held.id] = entry
