@@ -6,7 +6,7 @@ import pytest
 from placement_cases import GB, MODELS, Case, idle_workers, timings, worker
 
 from roost.cluster.errors import DeadlineImpossible, ModelTooLarge, NoWorkers, UnknownModel
-from roost.cluster.worker_state import CacheResult, DecisionOutcome
+from roost.cluster.worker_state import CacheResult, CatalogueModel, DecisionOutcome
 from roost.placement.decision import Action
 
 
@@ -272,3 +272,9 @@ def test_a_forgotten_worker_leaves_nothing_behind() -> None:
     assert (len(case.view.entries), case.placer.reservations) == (0, 0)
     with pytest.raises(NoWorkers):
         case.decide(now=4_000.0)
+
+
+def test_an_external_servers_model_is_not_loaded_from_disk() -> None:
+    case = Case("expected-wait", [worker(name, catalogue=(CatalogueModel("remote", "openai", 0),)) for name in "ab"])
+    assert "connect" in case.decide("remote").reason
+    assert case.placer.estimates.tier_name(case.placer.fleet.get("a"), "remote") == "external"

@@ -22,6 +22,7 @@ from roost.cli.runner import Json, print_json, print_stderr, run
 from roost.cli.subcommands.replay import warnings_of
 from roost.client.client import RoostClient
 from roost.client.explain import ConsideredWorker, ExplainedDecision
+from roost.cluster.models.tiers import EXTERNAL
 from roost.cluster.values import attributes
 from roost.cluster.worker_state import CacheResult, PromptCacheUse
 
@@ -153,9 +154,10 @@ def describe_decision(explained: ExplainedDecision, number: int, count: int, *, 
     if decision is None:
         return f"{head}\nRejected: {explained.refusal} [{explained.refusal_reason}]"
     if is_one_machine:
-        text = head if explained.outcome is None else f"{head}\n{OUTCOMES[explained.outcome].capitalize()}."
+        text = head if explained.outcome is None else f"{head}\n{_outcome_text(explained, explained.outcome).capitalize()}."
     else:
-        chosen = f"{decision.worker_id} ({decision.action.name}), expected to start in {decision.estimated_wait_time:.3f} s"
+        action = "first use" if _connects(explained) else decision.action.name
+        chosen = f"{decision.worker_id} ({action}), expected to start in {decision.estimated_wait_time:.3f} s"
         by = f"Decided by policy {decision.policy} in the {decision.plane.value} plane, from worker state {decision.view_age_s:.1f} s old."
         text = f"{head}\n{chosen}: {decision.reason}.\n{by} {_describe_outcome(explained)}"
     if (use := explained.prompt_cache) is None:
@@ -184,7 +186,18 @@ def _describe_outcome(explained: ExplainedDecision) -> str:
         return "This was a dry run: nothing was reserved or counted."
     if explained.outcome is None:
         return "The worker has reported no outcome: the request has not arrived yet, or was never sent."
-    return f"{explained.settled_after_s:.2f} s later the worker reported that {OUTCOMES[explained.outcome]}."
+    return f"{explained.settled_after_s:.2f} s later the worker reported that {_outcome_text(explained, explained.outcome)}."
+
+
+def _outcome_text(explained: ExplainedDecision, outcome: CacheResult) -> str:
+    if _connects(explained) and outcome in (CacheResult.COLD_START, CacheResult.JOIN):
+        return "the request was among the first on its connection to the external server"
+    return OUTCOMES[outcome]
+
+
+def _connects(explained: ExplainedDecision) -> bool:
+    """Return whether the chosen worker had yet to connect to an external server. On the wire, that is a cold start."""
+    return bool(explained.considered) and explained.considered[0].tier == EXTERNAL
 
 
 def candidates_table(explained: ExplainedDecision) -> Table:

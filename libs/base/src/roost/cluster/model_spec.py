@@ -399,3 +399,8 @@ class ModelSpec:
 def _check_range(key: str, value: int, lowest: int, highest: int) -> None:
     if not lowest <= value <= highest:
         raise InvalidField(key, f"must be {lowest}-{highest} (got {value})")
+
+
+def is_external(model: CatalogueModel) -> bool:
+    """Return whether a model's server already runs outside Roost, and takes none of a worker's memory."""
+    return model.engine == OPENAI and not model.size_bytes

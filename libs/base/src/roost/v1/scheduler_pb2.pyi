@@ -725,7 +725,9 @@ class ConsideredWorker(_message.Message):
     gpu_source: _messages_pb2.GpuSource.ValueType
     """Where gpu_utilization came from."""
     tier: _builtins.str
-    """The nearest place of the model's weights for this worker: "ready", "asleep", "disk", "fetching", "peer" or "hub". Empty: not stated."""
+    """The nearest place of the model's weights for this worker: "ready", "asleep", "disk", "fetching", "peer" or "hub"; or
+    "external" for a server that runs outside Roost. Empty: not stated.
+    """
     @_builtins.property
     def cost(self) -> Global___DecisionCost:
         """The request's expected cost on this worker. Absent: the policy does not use costs."""

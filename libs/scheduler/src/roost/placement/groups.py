@@ -12,7 +12,7 @@ from hashlib import blake2b
 from typing import Final, NamedTuple
 
 from roost.cluster.errors import NoWorkers
-from roost.cluster.model_spec import OPENAI
+from roost.cluster.model_spec import is_external
 from roost.cluster.models.groups import MAX_MEMBERS, ModelGroup, members_of
 from roost.cluster.view import ClusterView
 from roost.cluster.worker_state import MIN_READY_IN_S
@@ -130,7 +130,7 @@ class GroupRouter:
             return math.inf
         candidate, state = choice.candidate, self._dispatcher.queue_state_for(request, now)
         wait_s = placer.estimates.of(candidate, request, now).wait_s
-        if model not in candidate.ready and (known.size_bytes or known.engine != OPENAI):  # a provider's model needs no load
+        if model not in candidate.ready and not is_external(known):
             status = candidate.state.models.get(model)
             if not placer.estimates.is_load_measured(model) or (status is not None and status.ready_in_s <= MIN_READY_IN_S):
                 wait_s = max(wait_s, UNKNOWN_LOAD_S)

@@ -14,6 +14,7 @@ MAX_STORED_MODELS: Final = 10_000  # per report; as many as a catalogue has
 HUB_BYTES_PER_S: Final = 50e6
 PEER_BYTES_PER_S: Final = 110e6  # 1 Gbit/s
 WAKE_BYTES_PER_S: Final = 7e9  # vLLM wakes Qwen3-8B, 16 GB, in 2.2 s
+EXTERNAL: Final = "external"  # shown in place of a tier for a model on an external server
 
 
 class StorageTier(enum.Enum):

@@ -18,7 +18,8 @@ from typing import NamedTuple
 from roost.cluster.catalogue import MAX_MODELS
 from roost.cluster.memory.pools import Holding
 from roost.cluster.model_spec import GGUF_ENGINES
-from roost.cluster.models.tiers import WAKE_BYTES_PER_S, StorageTier
+from roost.cluster.model_spec import is_external
+from roost.cluster.models.tiers import EXTERNAL, WAKE_BYTES_PER_S, StorageTier
 from roost.cluster.tracking.stored_models import has_adapter_loaded, tier_on
 from roost.cluster.tracking.worker_memory import holding_of
 from roost.cluster.view import ClusterView, WorkerEntry
@@ -298,6 +299,9 @@ class WaitEstimator:
 
     def tier_name(self, candidate: Candidate, model: str) -> str:
         """Return a label (such as "disk") for where the worker would get the model's weights from, for `roost explain`."""
+        known = self._view.model(model)
+        if known is not None and is_external(known):
+            return EXTERNAL
         return self.tier(candidate, model).value
 
     def full_load_s(self, candidate: Candidate, model: str) -> float:

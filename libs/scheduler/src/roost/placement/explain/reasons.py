@@ -60,6 +60,8 @@ def _describe_model(
         if not estimate.wait_s:
             return f"{chosen.node_id} has {request.model} ready, none ahead in queue"
         return f"{chosen.node_id} has {request.model} ready, {_describe_queue(request, chosen, estimate)}"
+    if fleet.is_external(request.model):
+        return f"{chosen.node_id} {because} and will connect to the server of {request.model}, which needs no load"
     if len(fleet) == 1 and not fleet.draining():  # there was no choice to explain
         lead = f"{request.model} is not loaded yet; Roost"
     else:

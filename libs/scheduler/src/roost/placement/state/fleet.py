@@ -12,6 +12,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from collections.abc import Set as AbstractSet
 from typing import Protocol
 
+from roost.cluster.model_spec import is_external
 from roost.cluster.models.known_models import SharedCatalogue
 from roost.cluster.tracking.worker_entry import unpinned_memory
 from roost.cluster.tracking.worker_memory import fits_unpinned, unpinned_pools
@@ -148,6 +149,10 @@ class Fleet:
     def is_variant(self, name: str) -> bool:
         """Return whether the name is a model's own weights with other request settings, which need no load."""
         return (known := self._view.model(name)) is not None and known.is_variant
+
+    def is_external(self, model: str) -> bool:
+        """Return whether the model's server runs outside Roost, so that a worker only connects to it."""
+        return (known := self._view.model(model)) is not None and is_external(known)
 
     def cold_start_worth_s(self, model: str) -> float:
         """Return how many seconds the model is worth keeping idle in memory to avoid one cold start, as configured; 0.0 if unset."""
