@@ -144,6 +144,36 @@ def test_a_wait_inside_the_server_is_work_ahead_and_not_slow_prefill():
     assert worker.prefill_s(10_000) == pytest.approx(1.0, rel=0.05)
 
 
+def uncounted(worker, prompt, now, *, new_tokens, is_beside_another=False):
+    """Serve a request whose server prefills `new_tokens`, and does not say so."""
+    other = worker.start(text("other", 300), now - 0.5) if is_beside_another else None
+    job = worker.start(prompt, now)
+    if other is not None:
+        worker.finish(other, worker.prefill(other, now - 0.5, cached_tokens=300) - STEP_S * (ANSWER_TOKENS - 1) + 0.5)
+    first_token_at = worker.prefill(job, now, job.prompt_tokens - new_tokens)
+    job.cached_tokens = -1
+    return worker.finish(job, first_token_at) + 1.0
+
+
+@pytest.mark.parametrize("is_busy", [False, True])
+def test_conversations_that_the_server_had_before_the_worker_do_not_make_prefill_seem_free(is_busy):
+    worker, now = Worker("a"), 1.0
+    for number in range(12):
+        for tokens in range(80_000, 86_000, 1000):
+            now = uncounted(worker, text(number, tokens), now, new_tokens=1000, is_beside_another=is_busy)
+    now = uncounted(worker, text(100, 80_000), now, new_tokens=1000)
+    now = uncounted(worker, text(101, 80_000), now, new_tokens=1000)
+    assert worker.prefill_s(80_000) == pytest.approx(8.0, rel=0.5)
+
+
+def test_a_slow_first_request_is_forgotten_without_a_count_of_cached_tokens():
+    worker = Worker("a", slowness=100.0)
+    now = uncounted(worker, text(0, 2000), 1.0, new_tokens=2000)
+    worker.slowness = 1.0
+    uncounted(worker, text(1, 2000), now, new_tokens=2000)
+    assert worker.prefill_s(2000) == pytest.approx(0.2, rel=0.1)
+
+
 def test_a_restart_or_an_adapters_load_is_not_timed_as_prefill():
     worker = Worker("a")
     job = worker.start(text(0, 10_000), 1.0)
