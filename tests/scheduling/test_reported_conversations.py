@@ -387,6 +387,31 @@ def test_a_shared_system_prompt_takes_its_space_once():
     assert len(worker.lengths()) == 10
 
 
+def test_a_rewound_conversation_still_takes_space_once_its_earlier_form_has_gone():
+    worker = Worker()
+    worker.core.conversations.set_capacity("m", 100_000)
+    worker.serve(text(1, 60_000), cached=0)
+    rewound = text(1, 49_152) + text(2, 10_000)
+    worker.serve(rewound, cached=49_152)
+    worker.serve(rewound + text(3, 1000), cached=59_152)
+    worker.serve(text(4, 85_000), cached=0)
+    [held, _] = worker.report().conversations.values()
+    assert held.tokens == 60_152
+    assert 10_000 < held.cached_bytes // 4 < 25_000
+
+
+@pytest.mark.parametrize(("cached", "capacity_tokens"), [(20_000, 100_000), (40_000, 132_000)], ids=["cut", "whole"])
+def test_a_stated_capacity_is_exceeded_only_if_the_server_has_more(cached, capacity_tokens):
+    worker = Worker()
+    worker.core.conversations.set_capacity("m", 100_000)
+    for number in range(3):
+        worker.serve(text(number, 40_000), cached=0)
+    worker.serve(text(0, 40_000), cached=cached)
+    for _ in range(30):
+        worker.serve(text(0, 40_000), cached=40_000)
+    assert worker.core.conversations.capacity_tokens("m") == pytest.approx(capacity_tokens, rel=0.01)
+
+
 @pytest.mark.parametrize("stated_tokens", [0, 20_000, 10**7], ids=["unknown", "too low", "too high"])
 def test_cached_tokens_correct_the_capacity(stated_tokens):
     worker, rng, cache = Worker(), random.Random(1), []

@@ -22,13 +22,22 @@ class CacheCapacity:
     def __init__(self, stated_tokens: float = math.inf) -> None:
         self.tokens = stated_tokens
         self._stated_tokens = stated_tokens
+        self._is_confirmed = False  # a conversation has lost tokens where the stated capacity ends
         self._deepest_hit = 0
         self._misses: list[int] = []  # depths beyond the deepest hit
 
     def record_request(self) -> None:
-        self.tokens = min(self.tokens * REGROWTH, max(self._stated_tokens, HEADROOM * self._deepest_hit))
+        explored_tokens = 0.0 if self._is_confirmed else HEADROOM * self._deepest_hit
+        self.tokens = min(self.tokens * REGROWTH, max(self._stated_tokens, explored_tokens))
+
+    def record_cut(self, depth: int) -> None:
+        """Record that a conversation has kept its start, up to this depth, and lost the rest."""
+        if self._stated_tokens / HEADROOM <= depth <= self._stated_tokens * HEADROOM:
+            self._is_confirmed = True
 
     def record_hit(self, depth: int) -> None:
+        if depth > self._stated_tokens * HEADROOM:
+            self._is_confirmed = False
         self._deepest_hit = max(self._deepest_hit, depth)
         self._misses = [missed for missed in self._misses if missed > depth]
         self.tokens = max(self.tokens, depth)

@@ -30,7 +30,8 @@ from roost.worker.core.reporting.work import ExpectedPrompt
 from roost.worker.core.timings import UNMEASURED, MeasuredTimes
 
 HIT_SHARE: Final = 0.5  # of a conversation's own tokens, which the server must have had
-EVICTION_STEPS: Final = 4  # in which a partial eviction is reported, rounded down
+CUT_TOKENS: Final = 2048  # a chat template may change fewer at a conversation's end
+EVICTION_STEPS: Final = 8  # in which a partial eviction is reported, rounded down
 
 
 class StoredKv(NamedTuple):
@@ -58,8 +59,10 @@ class _Entry:
     model: str  # for a LoRA adapter, the base model
     is_managed: bool
     job: Job | None  # while its turn runs
+    number: int  # of its last turn, among all of the worker's
     prompt_tokens: int = 0  # of its last finished turn
-    shared_tokens: int = 0  # that were cached before it began, and so take no further space
+    shared_tokens: int = 0  # at its start, which are counted with another conversation
+    sharer_id: int = -1  # that conversation, if it is known
     own_tokens: int = 0  # the rest, with the response
     depth: int = 0  # when its turn began; 0 for a first turn
     earlier: _Entry | None = None  # what the running turn has replaced
@@ -72,6 +75,7 @@ class ConversationTracker:
         self._times = times
         self._managed = managed
         self._entries: dict[int, _Entry] = {}  # least recently used first
+        self._turns = 0
         self._index = ConversationIndex()
         self._mirrored: dict[int, HeldConversation] = {}  # the entries that are reported as they are
         self._used_tokens: Counter[str] = Counter()  # the sum of `own_tokens`, by model
@@ -87,18 +91,22 @@ class ConversationTracker:
     def begin(self, job: Job, turn: HeldConversation, prompt: PromptHashes) -> ExpectedPrompt:
         """Record that a request has started to run, and return how much of its prompt the server should have."""
         is_managed = self._managed is not None and self._managed.manages(job.model)
-        entry = _Entry(turn, turn.id, job.model, is_managed, job)
+        self._turns += 1
+        entry = _Entry(turn, turn.id, job.model, is_managed, job, self._turns)
         match = next(self._index.matches(turn.model, turn.tenant, prompt), None)
         if match is not None and match.held.tenant == turn.tenant and is_next_turn(match):
             earlier = entry.earlier = self._entries[match.held.id]
             earlier.job = earlier.earlier = None
+            self._claim_shared(earlier)
             entry.held = turn._replace(id=match.held.id)
+            entry.sharer_id = earlier.sharer_id
             entry.prompt_tokens = earlier.prompt_tokens
             entry.shared_tokens = earlier.shared_tokens
             entry.own_tokens = earlier.own_tokens
             entry.depth = 0 if is_managed else self._depth(earlier)
             self._remove(earlier)
         elif match is not None:
+            entry.sharer_id = match.held.id
             entry.shared_tokens = self._entries[match.held.id].prompt_tokens * match.shared_bytes // match.held.prompt_bytes
         while entry.held.id in self._entries:  # another conversation had the same start
             entry.held = entry.held._replace(id=(entry.held.id + 1) % 2**64)
@@ -175,6 +183,22 @@ class ConversationTracker:
             return dict(list(table.items())[-MAX_REPORTED:])
         return table or NO_CONVERSATIONS
 
+    def _claim_shared(self, entry: _Entry) -> None:
+        """Count a shared start with this conversation if its sharer has rested for longer, as the one from before a rewind does."""
+        sharer = self._entries.get(entry.sharer_id)
+        if sharer is None or sharer is entry:
+            return
+        tokens = min(entry.shared_tokens - sharer.shared_tokens, sharer.own_tokens)
+        if tokens <= 0:
+            entry.sharer_id = sharer.sharer_id
+        elif sharer.number < entry.number and sharer.job is None:
+            entry.sharer_id = sharer.sharer_id
+            entry.shared_tokens -= tokens
+            entry.own_tokens += tokens
+            sharer.sharer_id = entry.held.id
+            sharer.shared_tokens += tokens
+            sharer.own_tokens -= tokens
+
     def _depth(self, wanted: _Entry) -> int:
         depth = 0
         for entry in reversed(self._entries.values()):
@@ -235,6 +259,8 @@ def _learn(entry: _Entry, cached_tokens: int, capacity: CacheCapacity) -> None:
     if expected < MIN_SAVED_TOKENS:
         return
     depth = entry.depth - entry.own_tokens + max(0, found)
+    if 0 < found < expected - CUT_TOKENS:
+        capacity.record_cut(depth)
     if found >= HIT_SHARE * expected:
         capacity.record_hit(depth)
     else:
