@@ -283,6 +283,16 @@ def test_a_new_conversation_avoids_a_full_cache_although_slots_are_free():
     assert Cluster(a, b).route(text(99, 100_000), now) == "b"
 
 
+@pytest.mark.parametrize("waiting", [0, 30])
+def test_among_many_replicas_a_turn_stays_with_its_cache_unless_much_work_is_ahead(waiting):
+    cluster = Cluster(*(Worker(f"w{number}", cache_tokens=10**7) for number in range(20)))
+    home = cluster.workers[cluster.route(text(1, 50_000), 1.0)]
+    now = home.serve(text(1, 50_000), 1.0)
+    for number in range(waiting):
+        home.start(text(100 + number, 50_000), now)
+    assert (cluster.workers[cluster.route(text(1, 51_000), now)] is home) == (not waiting)
+
+
 def test_another_models_requests_are_not_in_the_batch():
     a, b = Worker("a", "mn", cache_tokens=150_000), Worker("b", cache_tokens=150_000)
     chat = text(1, 101_000)

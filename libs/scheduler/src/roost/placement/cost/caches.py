@@ -30,7 +30,7 @@ class CacheLocations:
     """Where one request's prompt is cached. `in_slot`, `in_ram` and `saved` give tokens by worker, which may be in several.
 
     `is_cacheable` is false if the model's engine has no prefix cache. `sessions_replica` is a worker that may have the conversation
-    although no hash shows it, or "".
+    although no hash shows it, or "". `longest_on` is the worker with most of the prompt, or "".
     """
 
     def __init__(self, match: PrefixMatch) -> None:
@@ -43,7 +43,7 @@ class CacheLocations:
         self.kv_token_bytes = 0
         self.sessions_replica = ""
         self._longest_tokens = 0
-        self._longest_on = ""
+        self.longest_on = ""
 
     def add(self, node_id: str, tokens: int, timing: ModelTiming, *, is_in_slot: bool, is_kept: bool) -> None:
         """Record that a worker has `tokens` of the prompt. With `is_kept`, they outlast their slot where the server allows it."""
@@ -52,7 +52,7 @@ class CacheLocations:
         self.is_cacheable |= timing.prompt_token_s > 0
         if tokens > self._longest_tokens and (is_in_slot or timing.keeps_kv_in_ram or timing.kv_token_bytes):
             self._longest_tokens = tokens
-            self._longest_on = node_id
+            self.longest_on = node_id
         if is_in_slot:
             self.in_slot[node_id] = max(tokens, self.in_slot.get(node_id, 0))
         if is_kept and timing.keeps_kv_in_ram:
@@ -63,7 +63,7 @@ class CacheLocations:
 
     def has_last_turn(self, node_id: str) -> bool:
         """Return whether a worker has the request's own conversation, rather than a shared prefix or an earlier turn."""
-        return not self.match.branches and self._longest_on == node_id
+        return not self.match.branches and self.longest_on == node_id
 
     def holders(self) -> list[str]:
         """Return the workers that have some of the prompt, and the session's replica."""

@@ -83,19 +83,20 @@ class PrefixIndex:
         scope, table = _scope(request), self._blocks
         is_branch, has_matched = False, False
         new_blocks: list[_Block] = []
+        ends = _ends_of(request)
         for at in range(len(request.prefix) - 1, -1, -1):  # reversed so that the most shared (first) blocks are evicted last
             key = (scope, request.prefix[at])
             block = table.get(key)
             if block is None:
                 block = table[key] = _Block()
-                if request.prefix_bytes - (end := _end_of(request, at)) <= LAST_BATCH_BYTES:
-                    block.turn_tokens = end // TOKEN_BYTES
+                if request.prefix_bytes - ends[at] <= LAST_BATCH_BYTES:
+                    block.turn_tokens = ends[at] // TOKEN_BYTES
                 new_blocks.append(block)
                 is_branch = True
             else:
                 table.move_to_end(key)
                 if is_branch and not has_matched:
-                    _record_branch(request, at, block, new_blocks)
+                    _record_branch(ends, at, block, new_blocks)
                 has_matched = True
             visits = block.visits
             visits.pop(node_id, None)
@@ -127,11 +128,12 @@ class PrefixIndex:
         rewound: dict[str, Rewind] = {}
         last_matched: dict[str, int] = {}  # the block number, while no fork has been passed
         longest, branches = 0, 0
+        ends = _ends_of(request)
         for at in range(len(prefix) - 1, -1, -1):
             block = self._blocks.get((scope, prefix[at]))
             if block is None:
                 continue  # prompts of different lengths have only some block ends in common
-            tokens = _end_of(request, at) // TOKEN_BYTES
+            tokens = ends[at] // TOKEN_BYTES
             if not longest:
                 longest, branches = tokens, block.branches
             if block.is_fork:  # the visits from here on may be those of other conversations
@@ -141,7 +143,7 @@ class PrefixIndex:
                     holders[node_id] = (tokens, visit)
                     last_matched[node_id] = at
                 # A later turn has left its visit only in the larger blocks, so each of those is checked.
-                if node_id in last_matched and _diverges(visit, request, last_matched[node_id]):
+                if node_id in last_matched and _diverges(visit, ends, last_matched[node_id]):
                     matched = self._blocks[scope, prefix[last_matched.pop(node_id)]]
                     rewound[node_id] = Rewind(matched.turn_tokens, matched.is_fork)
             if len(holders) >= MAX_HOLDERS:
@@ -156,23 +158,25 @@ class PrefixIndex:
         return len(self._blocks)
 
 
-def _record_branch(request: PlacementRequest, at: int, block: _Block, new_blocks: list[_Block]) -> None:
+def _record_branch(ends: tuple[int, ...], at: int, block: _Block, new_blocks: list[_Block]) -> None:
     """Record that a request goes on with `new_blocks` after its block number `at`, which was known."""
     block.branches += 1
-    block.is_fork = block.is_fork or any(_diverges(visit, request, at) for visit in block.visits.values())
+    block.is_fork = block.is_fork or any(_diverges(visit, ends, at) for visit in block.visits.values())
     for each in (block, *new_blocks):
-        each.turn_tokens = max(each.turn_tokens, _end_of(request, at) // TOKEN_BYTES)
+        each.turn_tokens = max(each.turn_tokens, ends[at] // TOKEN_BYTES)
 
 
-def _diverges(visit: Visit, request: PlacementRequest, at: int) -> bool:
+def _diverges(visit: Visit, ends: tuple[int, ...], at: int) -> bool:
     """Return whether an earlier prompt went on differently after the request's block number `at`, the last that the two share."""
-    return visit.prompt_bytes >= _end_of(request, at + 1) + BLOCK_BYTES
+    return visit.prompt_bytes >= ends[at + 1] + BLOCK_BYTES
 
 
-def _end_of(request: PlacementRequest, at: int) -> int:
-    """Return the offset at which a block of the request's prompt ends, or that of its last block for a later one."""
+def _ends_of(request: PlacementRequest) -> tuple[int, ...]:
+    """Return the offsets at which the blocks of the request's prompt end, and one more for what may follow."""
     ends = block_ends(request.prefix_bytes)
-    return ends[min(at, len(ends) - 1)] if ends else (at + 1) * BLOCK_BYTES
+    if ends:
+        return (*ends, ends[-1])
+    return tuple(range(BLOCK_BYTES, (len(request.prefix) + 2) * BLOCK_BYTES, BLOCK_BYTES))
 
 
 def _scope(request: PlacementRequest) -> str:

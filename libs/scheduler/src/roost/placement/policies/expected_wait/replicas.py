@@ -2,6 +2,8 @@
 
 The shortlist has the workers with a part of the prompt or with the request's LoRA adapter, and the least busy worker. If the request would
 compute or contend much on the best of those, more workers are priced: all of a few, and else the least busy and some at random.
+
+Among many replicas, a turn whose cache saves more than it would wait, compute and contend is compared with only one more worker.
 """
 
 from __future__ import annotations
@@ -49,6 +51,10 @@ class ReadyReplicas:
         best = Best(idlest, cost)
         if caches is not None:
             replicas = self._fleet.ready_on(request.model)
+            if len(replicas) > FULL_SCAN_REPLICAS and caches.longest_on in replicas:
+                best = self._or_cheaper(best, [replicas[caches.longest_on]], request, caches, considered)
+                if self._is_at_home(best, request, caches):
+                    return self._or_cheaper(best, self._drawn(request, 1), request, caches, considered)
             best = self._or_cheaper(best, [replicas[name] for name in caches.holders() if name in replicas], request, caches, considered)
         if request.adapter:
             with_adapter = least_loaded_among(self._fleet, self._fleet.storage.loaded_adapters.of(request.adapter), request, self._rng)
@@ -65,9 +71,18 @@ class ReadyReplicas:
             return index.lightest(len(index), self._rng)
         stake_s = best.cost.first_token_s + best.cost.contention_s
         count = min(MAX_SAMPLED, int(stake_s / STAKE_PER_WORKER_S))
+        return index.lightest(count, self._rng) + self._drawn(request, count + 1)
+
+    def _drawn(self, request: PlacementRequest, count: int) -> list[Candidate]:
         replicas = list(self._fleet.ready_on(request.model).values())
-        drawn = [replicas[int(self._rng.random() * len(replicas))] for _ in range(count + 1)]
-        return index.lightest(count, self._rng) + drawn
+        return [replicas[int(self._rng.random() * len(replicas))] for _ in range(count)]
+
+    def _is_at_home(self, best: Best, request: PlacementRequest, caches: CacheLocations) -> bool:
+        """Return whether the worker has the request's last turn, and that saves more than another worker is likely to."""
+        if not caches.has_last_turn(best.worker.node_id):
+            return False
+        cached = caches.on(best.worker, self._costs.prospects.speeds_on(best.worker, request.model))
+        return cached is not None and cached.saved_s > best.cost.queue_s + best.cost.first_token_s + best.cost.contention_s
 
     def _or_cheaper(
         self, best: Best, others: Iterable[Candidate], request: PlacementRequest, caches: CacheLocations | None, considered: Considered
