@@ -77,7 +77,7 @@ def test_the_announcement_says_how_to_open_files_that_the_containers_cannot_use(
 
 @pytest.mark.parametrize(("clone_mode", "is_opened"), [(0o700, True), (0o750, True), (0o755, False)])
 def test_a_strict_umask_is_undone_only_in_a_clone_that_others_cannot_enter(
-    stack: Stack, tmp_path: Path, clone_mode: int, is_opened: bool
+    stack: Stack, tmp_path: Path, clone_mode: int, *, is_opened: bool
 ) -> None:
     clone = tmp_path / "clone"
     files = [clone / name for name in ("deploy/prometheus/prometheus.yml", "examples/gpu.toml", "my-models/own.gguf", ".env")]
