@@ -254,8 +254,7 @@ def _conversations_to_json(conversations: HeldConversations, before: HeldConvers
     if conversations is before:
         return {}
     changed, removed = changes_between(before, conversations)
-    rows = [tuple(each) for each in changed]
-    fields: Fields = {"conversations": rows, "removed_conversations": removed}
+    fields: Fields = {"conversations": changed, "removed_conversations": removed}
     return {key: value for key, value in fields.items() if value}
 
 
