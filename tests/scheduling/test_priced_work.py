@@ -161,9 +161,20 @@ def test_conversations_that_the_server_had_before_the_worker_do_not_make_prefill
     for number in range(12):
         for tokens in range(80_000, 86_000, 1000):
             now = uncounted(worker, text(number, tokens), now, new_tokens=1000, is_beside_another=is_busy)
-    now = uncounted(worker, text(100, 80_000), now, new_tokens=1000)
-    now = uncounted(worker, text(101, 80_000), now, new_tokens=1000)
+        if number == 5:  # the first prompt that the server has not seen
+            now = uncounted(worker, text(100, 80_000), now, new_tokens=80_000, is_beside_another=is_busy)
     assert worker.prefill_s(80_000) == pytest.approx(8.0, rel=0.5)
+
+
+@pytest.mark.parametrize("is_busy", [False, True])
+@pytest.mark.parametrize("miss_share", [0.5, 1.0])
+def test_turns_that_miss_the_cache_unannounced_do_not_make_prefill_seem_slow(is_busy, miss_share):
+    worker, now, rng = Worker("a"), 1.0, random.Random(1)
+    for number in range(6):
+        for tokens in range(20_000, 28_000, 1000):
+            new_tokens = tokens if tokens == 20_000 or rng.random() < miss_share else 1000
+            now = uncounted(worker, text(number, tokens), now, new_tokens=new_tokens, is_beside_another=is_busy)
+            assert worker.prefill_s(20_000) == pytest.approx(2.0, rel=0.3)
 
 
 def test_a_slow_first_request_is_forgotten_without_a_count_of_cached_tokens():
@@ -291,6 +302,14 @@ def test_among_many_replicas_a_turn_stays_with_its_cache_unless_much_work_is_ahe
     for number in range(waiting):
         home.start(text(100 + number, 50_000), now)
     assert (cluster.workers[cluster.route(text(1, 51_000), now)] is home) == (not waiting)
+
+
+def test_among_many_replicas_a_turn_goes_to_an_idle_worker_that_has_nearly_all_of_it():
+    cluster = Cluster(*(Worker(f"w{number}", cache_tokens=10**7) for number in range(20)))
+    cluster.workers["w3"].serve(text(1, 98_304), 1.0)
+    now = cluster.workers["w7"].serve(text(1, 99_000), 1.0)
+    cluster.workers["w7"].start(text(2, 20_000), now)
+    assert cluster.route(text(1, 100_000), now) == "w3"
 
 
 def test_another_models_requests_are_not_in_the_batch():

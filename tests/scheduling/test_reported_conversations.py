@@ -239,20 +239,36 @@ def test_a_request_does_not_queue_for_a_cache_that_was_evicted(is_evicted):
     assert (cluster.route(text(1, 9500)).worker_id != home) is is_evicted
 
 
-@pytest.mark.parametrize("members", [0, 2])
+@pytest.mark.parametrize("members", [0, 2, 100])
 @pytest.mark.parametrize("restarts", [False, True])
 def test_only_the_start_of_a_partly_evicted_conversation_is_expected(members, restarts):
     cluster = Cluster(count=1, members=members)
     cluster.workers["w0"].core.conversations.set_capacity("m", 12_000)
     cluster.send(text(1, 8192))
     cluster.send(text(2, 10_000))
-    cluster.now += 1
+    cluster.now += 100
     cluster.report("w0")
     if restarts:
         cluster.restart()
     assert "2048 prompt tokens" in cluster.route(text(1, 8192) + text(3, 500)).reason
     cluster.place("w0", text(1, 8192) + text(3, 512), cached=2000)
+    cluster.restart()
     assert "8704 prompt tokens" in cluster.route(text(1, 8192) + text(3, 1024)).reason
+
+
+@pytest.mark.parametrize("seed", range(10))
+def test_reports_stay_valid_through_cancels_rewinds_long_responses_and_evictions(seed):
+    worker, rng = Worker(), random.Random(seed)
+    worker.core.conversations.set_capacity("m", 60_000)
+    for _ in range(150):
+        prompt = text(rng.randrange(12), rng.choice((2000, 2500, 3000, 9000)))
+        hashes = hash_prompt(prompt)
+        job = worker.core.arrive(Request("m"), 0.0)
+        worker.core.begin_turn(job, describe("m", "", hashes), hashes, 0.0)
+        job.prompt_tokens = len(prompt) // 4
+        job.tokens = job.prompt_tokens + rng.choice((10, 20_000))
+        worker.core.release(job, 0.0, is_ok=rng.random() < 0.7)
+        assert all(0 < held.cached_bytes <= held.prompt_bytes for held in worker.report().conversations.values())
 
 
 def test_a_worker_that_reports_nothing_keeps_the_conversations_that_it_was_sent():

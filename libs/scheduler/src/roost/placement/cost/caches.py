@@ -72,6 +72,11 @@ class CacheLocations:
             names.setdefault(self.sessions_replica, 0)
         return list(names)
 
+    def nearly_longest(self) -> list[str]:
+        """Return the workers that have at least half as much of the prompt as any."""
+        places = (self.in_slot, self.in_ram, self.saved)
+        return [name for place in places for name, tokens in place.items() if 2 * tokens >= self._longest_tokens]
+
     def on(self, candidate: Candidate, speeds: ServerSpeeds) -> CachedPrompt | None:
         """Return the cheapest way for a worker with these speeds to get the prompt's known tokens, or None if that is their prefill."""
         if not self.is_cacheable:

@@ -3,7 +3,8 @@
 The shortlist has the workers with a part of the prompt or with the request's LoRA adapter, and the least busy worker. If the request would
 compute or contend much on the best of those, more workers are priced: all of a few, and else the least busy and some at random.
 
-Among many replicas, a turn whose cache saves more than it would wait, compute and contend is compared with only one more worker.
+Among many replicas, a turn whose cache saves more than it would wait, compute and contend is compared with only one worker at random, and
+those that have most of its prompt too.
 """
 
 from __future__ import annotations
@@ -54,7 +55,8 @@ class ReadyReplicas:
             if len(replicas) > FULL_SCAN_REPLICAS and caches.longest_on in replicas:
                 best = self._or_cheaper(best, [replicas[caches.longest_on]], request, caches, considered)
                 if self._is_at_home(best, request, caches):
-                    return self._or_cheaper(best, self._drawn(request, 1), request, caches, considered)
+                    rivals = [replicas[name] for name in caches.nearly_longest() if name in replicas]
+                    return self._or_cheaper(best, rivals + self._drawn(request, 1), request, caches, considered)
             best = self._or_cheaper(best, [replicas[name] for name in caches.holders() if name in replicas], request, caches, considered)
         if request.adapter:
             with_adapter = least_loaded_among(self._fleet, self._fleet.storage.loaded_adapters.of(request.adapter), request, self._rng)
@@ -79,7 +81,7 @@ class ReadyReplicas:
 
     def _is_at_home(self, best: Best, request: PlacementRequest, caches: CacheLocations) -> bool:
         """Return whether the worker has the request's last turn, and that saves more than another worker is likely to."""
-        if not caches.has_last_turn(best.worker.node_id):
+        if not caches.has_last_turn(best.worker.node_id) or 0 < request.deadline_s < best.cost.own_s:
             return False
         cached = caches.on(best.worker, self._costs.prospects.speeds_on(best.worker, request.model))
         return cached is not None and cached.saved_s > best.cost.queue_s + best.cost.first_token_s + best.cost.contention_s

@@ -224,7 +224,8 @@ class ConversationTracker:
         """Report that a conversation has lost its last tokens. It keeps its place in the LRU list."""
         held = entry.held
         steps = EVICTION_STEPS * excess_tokens // entry.own_tokens
-        evicted_bytes = int(held.prompt_bytes * steps * entry.own_tokens / (EVICTION_STEPS * held.tokens))
+        own_share = min(1.0, entry.own_tokens / held.tokens)  # a cancelled turn has only its prompt's estimate
+        evicted_bytes = int(held.prompt_bytes * own_share * steps / EVICTION_STEPS)
         if evicted_bytes <= held.evicted_bytes:
             return
         entry.held = self._mirrored[held.id] = held._replace(evicted_bytes=evicted_bytes)

@@ -89,6 +89,11 @@ class SpeedMeter:
         self._prefill.add((start + end) / 2, seconds / (end - start), end - start)
         self._update()
 
+    def restart_prefill(self, start: int, end: int, seconds: float) -> None:
+        """Record a prefill in place of all earlier ones."""
+        self._prefill = ContextFit(PREFILL_DOUBLING_TOKENS)
+        self.record_prefill(start, end, seconds)
+
     def record_decode(self, steps: int, step_s: float, requests: float, batch_tokens: float) -> None:
         """Record decode steps, with the mean size of their batch."""
         others_s = min(step_s / 2, self.speeds.token_s * max(0.0, requests - 1))

@@ -9,7 +9,6 @@ A server prefills in order of arrival, and then decodes the request in a batch:
 - A prefill is timed by the server, or else by the TTFT of a request that waited for nothing.
 - Decode steps are timed only while the server is quiet, because a prefill delays them.
 - The rest of a TTFT is a wait inside the server, for a slot or for KV cache. It counts as work ahead of the next request.
-- A server that counts no cached tokens may have more of a new conversation than expected. The speed of its next turns then prevails.
 - A response that is not streamed shows no first token, so its prefill is taken to end as predicted.
 """
 
@@ -22,6 +21,7 @@ from typing import Final, NamedTuple
 from roost.cluster.prefix import MIN_SAVED_TOKENS
 from roost.cluster.work import MAX_COUNTED_REQUESTS, MAX_NUMBER, ModelWork, ServerSpeeds, TypicalRequest
 from roost.worker.core.jobs import Job
+from roost.worker.core.reporting.hidden_cache import HiddenCache, TimedPrefill
 from roost.worker.core.reporting.resting import RestingConversations
 from roost.worker.core.reporting.speeds import SpeedMeter
 from roost.worker.core.timings import MAX_TIMED_MODELS, UNMEASURED, MeasuredTimes
@@ -32,8 +32,6 @@ QUIET_PREFILL_S: Final = 0.005  # so little is always pending in a large batch o
 MIN_QUIET_SHARE: Final = 0.6  # of a response's time, for its steps to be timed
 PROMPT_TOKENS_PER_OUTPUT_TOKEN: Final = 50  # that take the same time; an assumption, between a CPU's ratio and a large GPU's
 UNMEASURED_TOKEN_S: Final = 1e-4  # a GPU's prefill, which is the least that a prompt costs
-HIDDEN_HIT_RATIO: Final = 8.0  # of two prefill speeds, beyond which a cache hit is likelier than noise
-MAX_HIDDEN_HITS: Final = 20  # in a row; more show that the server is that fast
 WAIT_WEIGHT: Final = 0.2
 TYPICAL_REQUESTS: Final = 100  # that the typical request is averaged over
 MIN_CONVERSATIONS: Final = 0.05  # fewer are reported as none
@@ -78,6 +76,7 @@ class _Server:
 
     def __init__(self) -> None:
         self.meter = SpeedMeter()
+        self.hidden_cache = HiddenCache(self.meter)
         self.resting = RestingConversations()
         self.typical = TypicalRequest()
         self.requests: dict[Job, _Request] = {}
@@ -90,8 +89,6 @@ class _Server:
         self.shared_tokens = 0
         self.ended = 0
         self.ended_at = -math.inf
-        self.is_speed_trusted = False  # the prefill speed does not rest on new conversations alone
-        self.hidden_hits_left = MAX_HIDDEN_HITS
         self.served = 0
         self.counted_at = 0.0  # when `typical.requests` last changed
         self.next_turns = 0
@@ -258,40 +255,35 @@ class WorkTracker:
         tokens = prompt_tokens - start
         earlier_token_s = self._times.timings.get(job.model, UNMEASURED).prompt_token_s
         if earlier_token_s and tokens > 0 and job.cached_tokens < 0 and not (server.meter.speeds.token_s or job.prompt_token_s):
-            server.meter.record_prefill(start, prompt_tokens, earlier_token_s * tokens)
-            server.is_speed_trusted = True
+            server.hidden_cache.assume(start, prompt_tokens, earlier_token_s * tokens)
         speeds = server.meter.speeds
-        expected_s = speeds.prefill_s(start, prompt_tokens)
         if not (request.is_alone or job.is_one_piece or job.is_unstreamed) and (speeds.token_s or tokens < MIN_TIMED_PROMPT_TOKENS):
-            server.wait_s += WAIT_WEIGHT * (request.at_front_s - expected_s - server.wait_s)
+            server.wait_s += WAIT_WEIGHT * (request.at_front_s - speeds.prefill_s(start, prompt_tokens) - server.wait_s)
         if tokens < MIN_TIMED_PROMPT_TOKENS or job.is_restored:
             return
         if job.prompt_token_s:
             server.meter.record_prefill(start, prompt_tokens, job.prompt_token_s * tokens)
-            return
+        else:
+            self._time_by_ttft(server, request, job, start, prompt_tokens)
+
+    def _time_by_ttft(self, server: _Server, request: _Request, job: Job, start: int, end: int) -> None:
+        speeds = server.meter.speeds
         seconds = request.first_token_at - request.began_at
         if job.is_one_piece:
-            seconds *= _prefill_share(speeds, start, prompt_tokens, job.answer_tokens - 1)
-        if job.cached_tokens < 0 and _is_hidden_hit(server, request, min(seconds, request.at_front_s or seconds), expected_s):
-            return
-        # With a wait, the time is only an upper bound. It still helps if there is no better figure.
-        if request.has_waited and speeds.token_s and seconds >= expected_s:
-            if job.cached_tokens >= 0 or job.is_one_piece or request.unblocked_s < HIDDEN_HIT_RATIO * expected_s:
+            seconds *= _prefill_share(speeds, start, end, job.answer_tokens - 1)
+        if job.cached_tokens < 0:
+            at_most_s = min(seconds, request.at_front_s or seconds)
+            at_least_s = min(at_most_s, request.unblocked_s) if request.has_waited else at_most_s
+            probable_start = server.hidden_cache.start_of(TimedPrefill(start, end, request.prompt.is_next_turn, at_least_s, at_most_s))
+            if probable_start is None:
                 return
-            seconds = request.unblocked_s  # the speed has come from hidden hits, and a busy server may never show a better sample
+            start = probable_start
+        # With a wait, the time is only an upper bound. It still helps if there is no better figure.
+        if request.has_waited and speeds.token_s and seconds >= speeds.prefill_s(start, end):
+            return
         if job.may_cache_prompt:
-            self._times.record_prefill(job.model, seconds / tokens, may_be_cached=job.cached_tokens < 0)
-        server.meter.record_prefill(start, prompt_tokens, seconds)
-        server.is_speed_trusted |= request.prompt.is_next_turn
-
-
-def _is_hidden_hit(server: _Server, request: _Request, seconds: float, expected_s: float) -> bool:
-    """Return whether a new conversation was too quick for a prefill, as after a worker's restart beside a running server."""
-    if request.prompt.is_next_turn or not server.is_speed_trusted or seconds * HIDDEN_HIT_RATIO >= expected_s:
-        server.hidden_hits_left = MAX_HIDDEN_HITS
-        return False
-    server.hidden_hits_left -= 1
-    return server.hidden_hits_left >= 0
+            self._times.record_prefill(job.model, seconds / (end - start), may_be_cached=job.cached_tokens < 0)
+        server.meter.record_prefill(start, end, seconds)
 
 
 def _prefill_share(speeds: ServerSpeeds, start: int, prompt_tokens: int, steps: int) -> float:
