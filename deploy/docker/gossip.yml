@@ -64,13 +64,13 @@ services:
       pod-1: {condition: service_started}
 
   sidecar-2:
-    network_mode: service:pod-2
+    extends: &in-pod-2 {<<: *by-count, service: "in-pod-2-if-ROOST_WORKERS-is-${ROOST_WORKERS:-3}"}
     ports: !reset []
     depends_on:
       pod-2: {condition: service_started}
 
   sidecar-3:
-    network_mode: service:pod-3
+    extends: &in-pod-3 {<<: *by-count, service: "in-pod-3-if-ROOST_WORKERS-is-${ROOST_WORKERS:-3}"}
     ports: !reset []
     depends_on:
       pod-3: {condition: service_started}
@@ -84,7 +84,7 @@ services:
       sidecar-1: {condition: service_started}
 
   worker-2:
-    network_mode: service:pod-2
+    extends: *in-pod-2
     ports: !reset []
     environment: *worker-environment
     depends_on: !override
@@ -92,7 +92,7 @@ services:
       sidecar-2: {condition: service_started}
 
   worker-3:
-    network_mode: service:pod-3
+    extends: *in-pod-3
     ports: !reset []
     environment: *worker-environment
     depends_on: !override

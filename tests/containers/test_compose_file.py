@@ -148,6 +148,8 @@ def test_no_pod_is_idle_and_the_gateway_names_only_running_sidecars(
     sidecars = {name for name in running if name.startswith("sidecar")}
     assert named == (sidecars if spec is GOSSIP else {"sidecar-1"})
     assert {name.replace("pod", "sidecar") for name in running if name.startswith("pod")} <= sidecars
+    networks = {service.get("network_mode", "") for service in services.values()}
+    assert {mode.removeprefix("service:") for mode in networks if mode.startswith("service:")} <= running
 
 
 @pytest.mark.parametrize("spec", [HYBRID, REPLICATED], ids=lambda spec: spec.file)
