@@ -215,6 +215,14 @@ def test_unstreamed_turns_tell_the_prefill_from_the_response():
     assert worker.core.times.timings["m"].speeds.decode_s(1, 20_000) == pytest.approx(STEP_S, rel=0.15)
 
 
+def test_a_prefill_that_the_server_has_timed_is_no_part_of_an_unstreamed_responses_steps():
+    worker = Worker("a")
+    job = worker.start(text(0, 1000), 1.0, is_unstreamed=True)
+    job.cached_tokens, job.prompt_token_s, job.is_one_piece = 0, 0.02, True
+    worker.finish(job, 1.0 + 20.0)
+    assert worker.core.times.timings["m"].speeds.decode_s(1, 1000) == pytest.approx(STEP_S, rel=0.05)
+
+
 def test_resting_conversations_fade_and_end_with_their_cache():
     worker = Worker("a")
     now = worker.serve(text(0, 50_000), 1.0)

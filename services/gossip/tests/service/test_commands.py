@@ -205,6 +205,8 @@ async def test_a_decision_is_explained_with_what_the_worker_has_reported_to_anot
         await other.await_state(lambda state: bool(ready_on(state, "sim-a")))
         explained = await one.scheduler.ExplainDecision(scheduler_pb2.ExplainDecisionRequest(request_id="r"), timeout=HANG_TIMEOUT_S)
         assert [(each.outcome, each.prompt_cache) for each in explained.records] == [(outcome["cache_result"], use)]
+        listed = await one.scheduler.ExplainDecision(scheduler_pb2.ExplainDecisionRequest(), timeout=HANG_TIMEOUT_S)
+        assert [each.outcome for each in listed.records] == [outcome["cache_result"]]
 
 
 async def test_a_decision_is_found_through_a_sidecar_that_did_not_make_it() -> None:

@@ -22,6 +22,7 @@ from roost.cli.runner import Json, print_json, print_stderr, run
 from roost.cli.subcommands.replay import warnings_of
 from roost.client.client import RoostClient
 from roost.client.explain import ConsideredWorker, ExplainedDecision
+from roost.client.results import Decision
 from roost.cluster.models.tiers import EXTERNAL
 from roost.cluster.values import attributes
 from roost.cluster.worker_state import CacheResult, PromptCacheUse
@@ -32,6 +33,7 @@ OUTCOMES = {
     CacheResult.JOIN: "the request joined a load in progress",
     CacheResult.REFUSED: "the request was rejected",
 }
+_FIRST_OUTCOMES = (CacheResult.COLD_START, CacheResult.JOIN)
 MAX_PRICED = 4  # workers whose terms are shown; --json has all
 PRICE_TERMS = {
     "wait for a slot": "queue_s",
@@ -135,8 +137,10 @@ def recent_decisions_table(decisions: Sequence[ExplainedDecision]) -> Table:
     result_table = table("AT (UTC)", "REQUEST", "MODEL", "WORKER", "ACTION", "WAITED", "OUTCOME", right=("WAITED",))
     for each in decisions:
         at = datetime.fromtimestamp(each.decided_at, UTC).strftime("%H:%M:%S")
-        route = ("-", each.refusal_reason) if each.decision is None else (each.decision.worker_id, each.decision.action.name)
+        route = ("-", each.refusal_reason) if each.decision is None else (each.decision.worker_id, _action_text(each, each.decision))
         found = "-" if each.outcome is None else each.outcome.value
+        if _connects(each) and each.outcome in _FIRST_OUTCOMES:
+            found = "connected"
         model = f"{each.model} (background)" if each.is_background else each.model
         result_table.add_row(at, each.request_id, model, *route, f"{each.waited_s:.1f} s" if each.waited_s else "-", found)
     return result_table
@@ -156,8 +160,7 @@ def describe_decision(explained: ExplainedDecision, number: int, count: int, *, 
     if is_one_machine:
         text = head if explained.outcome is None else f"{head}\n{_outcome_text(explained, explained.outcome).capitalize()}."
     else:
-        action = "first use" if _connects(explained) else decision.action.name
-        chosen = f"{decision.worker_id} ({action}), expected to start in {decision.estimated_wait_time:.3f} s"
+        chosen = f"{decision.worker_id} ({_action_text(explained, decision)}), expected to start in {decision.estimated_wait_time:.3f} s"
         by = f"Decided by policy {decision.policy} in the {decision.plane.value} plane, from worker state {decision.view_age_s:.1f} s old."
         text = f"{head}\n{chosen}: {decision.reason}.\n{by} {_describe_outcome(explained)}"
     if (use := explained.prompt_cache) is None:
@@ -189,8 +192,12 @@ def _describe_outcome(explained: ExplainedDecision) -> str:
     return f"{explained.settled_after_s:.2f} s later the worker reported that {_outcome_text(explained, explained.outcome)}."
 
 
+def _action_text(explained: ExplainedDecision, decision: Decision) -> str:
+    return "first use" if _connects(explained) else decision.action.name
+
+
 def _outcome_text(explained: ExplainedDecision, outcome: CacheResult) -> str:
-    if _connects(explained) and outcome in (CacheResult.COLD_START, CacheResult.JOIN):
+    if _connects(explained) and outcome in _FIRST_OUTCOMES:
         return "the request was among the first on its connection to the external server"
     return OUTCOMES[outcome]
 

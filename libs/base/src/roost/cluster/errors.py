@@ -122,7 +122,7 @@ class UnknownRequest(RoostError):
 
     def __init__(self, request_id: str, remembered: int) -> None:
         kept = f"only its last {remembered} decisions" if remembered else "no decisions (--remember 0)"
-        super().__init__(f"no decision record for request {request_id!r}; this scheduler keeps {kept}")
+        super().__init__(f"no decision record for request {request_id!r}; a scheduler loses them when it stops, and this one keeps {kept}")
         self.request_id = request_id
         self.remembered = remembered
 

@@ -20,7 +20,7 @@ from roost.placement.cost.estimates import LearnedSnapshot, WaitEstimator
 from roost.placement.cost.eviction import EvictionCosts
 from roost.placement.cost.prospects import prompt_tokens_of
 from roost.placement.decision import Action, Decision
-from roost.placement.explain.reasons import reason, with_cached, with_rules
+from roost.placement.explain.reasons import background_state, reason, with_cached, with_rules
 from roost.placement.explain.records import Considered, DecisionRecords, capture_considered
 from roost.placement.forecast.forecaster import Forecaster
 from roost.placement.plans.plan import PlanContext
@@ -269,7 +269,7 @@ class Placer:
         self._decisions += 1
         if not self.is_view_shared:
             self.statistics.record_decision(self._decisions, action, is_join=model in chosen.loading)
-        state = f"has {model} ready" if action is _SERVE else f"can load {model} in memory that other requests have not used lately"
+        state = background_state(self._fleet, chosen, model)
         decision = Decision(
             f"{self.scheduler_id}-{self._decisions}",
             request.request_id,

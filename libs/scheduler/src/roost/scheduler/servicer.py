@@ -100,7 +100,7 @@ class SchedulerServicer(scheduler_pb2_grpc.SchedulerServicer):
         records = self._api.explain(check_request_id(request.request_id))
         wall_offset_s = time.time() - self._api.now
         wires = [record_to_wire(record, self._plane, wall_offset_s=wall_offset_s) for record in records]
-        if request.request_id and self._add_outcomes is not None:
+        if self._add_outcomes is not None:
             await self._add_outcomes(wires)
         sidecars = None if request.request_id or self._sidecars is None else self._sidecars(MAX_SIDECARS)
         return scheduler_pb2.ExplainDecisionResponse(records=wires, sidecars=sidecars)

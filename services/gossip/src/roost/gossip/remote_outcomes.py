@@ -15,7 +15,7 @@ from roost.service.rpc.channels import open_channel
 from roost.v1 import gossip_pb2, gossip_pb2_grpc, scheduler_pb2
 
 TIMEOUT_S: Final = 2.0
-MAX_CALLS: Final = 8  # for one explanation; a request has a decision for each attempt
+MAX_CALLS: Final = 20  # as many as a listing of recent decisions has
 
 
 async def add_remote_outcomes(own_worker: str, others: OtherSidecars, records: Sequence[scheduler_pb2.DecisionRecord]) -> None:

@@ -86,7 +86,8 @@ async def diagnose_connection(target: Target, failed: CannotConnect, tls: TlsFil
         return "it accepts connections but does not respond"
     if tls is not None and (mismatch := await diagnose_tls(target.host, target.port, tls, DIAGNOSIS_S)):
         return mismatch
-    return "the port is open but the gRPC handshake failed (another service, TLS on one side only, or a certificate that is not trusted)"
+    causes = "a stopped container behind it, another service, TLS on one side only, or a certificate that is not trusted"
+    return f"the port is open but the gRPC handshake failed ({causes})"
 
 
 async def accepts_connections(address: str) -> bool:

@@ -299,7 +299,7 @@ class WaitEstimator:
     def tier_name(self, candidate: Candidate, model: str) -> str:
         """Return a label (such as "disk") for where the worker would get the model's weights from, for `roost explain`."""
         known = self._view.model(model)
-        if known is not None and is_external(known):
+        if known is not None and is_external(known) and model not in candidate.ready:
             return EXTERNAL
         return self.tier(candidate, model).value
 

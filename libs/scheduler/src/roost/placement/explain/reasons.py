@@ -28,6 +28,15 @@ def reason(fleet: Fleet, request: PlacementRequest, chosen: Candidate, because: 
     return f"{text}; adapter {request.adapter} {'is' if has_adapter_loaded(chosen.state, request.adapter) else 'will be'} loaded there"
 
 
+def background_state(fleet: Fleet, chosen: Candidate, model: str) -> str:
+    """Return why a worker can take background work, as a phrase such as "has gemma ready"."""
+    if model in chosen.ready:
+        return f"has {model} ready"
+    if fleet.is_external(model):
+        return f"will connect to the server of {model}"
+    return f"can load {model} in memory that other requests have not used lately"
+
+
 def with_cached(text: str, cached: CachedPrompt) -> str:
     """Add to a routing explanation how many of the prompt's tokens are expected to be cached, and where."""
     if cached.peer:

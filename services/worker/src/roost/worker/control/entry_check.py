@@ -43,7 +43,7 @@ class EntryCheck:
         try:
             path = self._settings.models_dir.expanduser() / expand_home(spec.source.removeprefix("path:"))
             if not (is_trusted or all(is_inside(each, self._folders) for each in named_files(spec, path))):
-                raise NotData("source", "must be in one of the worker's model folders (--model-folders), and not hidden,")
+                raise NotData("source", "must be in one of the worker's model folders (--model-folders), and not hidden")
             path.stat()
         except OSError as error:
             raise InvalidField("source", f"{error.filename}: {error.strerror}") from error

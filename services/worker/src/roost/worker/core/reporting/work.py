@@ -203,7 +203,7 @@ class WorkTracker:
             speeds = server.meter.speeds
             self._time_prefill(server, request, job, start, prompt_tokens)
             if job.is_one_piece:
-                _time_one_piece(server, request, job, 1.0 - _prefill_share(speeds, start, prompt_tokens, job.answer_tokens - 1))
+                _time_one_piece(server, request, job, speeds, start)
             else:
                 _time_decode(server, request, job, now)
         _count_request(server, request.prompt, job, prompt_tokens)
@@ -296,12 +296,16 @@ def _prefill_share(speeds: ServerSpeeds, start: int, prompt_tokens: int, steps: 
     return prefill_s / (prefill_s + steps * speeds.decode_s(1, prompt_tokens))
 
 
-def _time_one_piece(server: _Server, request: _Request, job: Job, decode_share: float) -> None:
-    """Time the steps of an unstreamed response that had the server to itself."""
+def _time_one_piece(server: _Server, request: _Request, job: Job, speeds: ServerSpeeds, start: int) -> None:
+    """Time the steps of an unstreamed response that had the server to itself. `speeds` are those from before it."""
     steps = job.answer_tokens - 1
-    if steps >= MIN_TIMED_STEPS and request.is_alone and not (request.has_waited or server.requests):
-        seconds = decode_share * (request.first_token_at - request.began_at)
-        server.meter.record_decode(steps, seconds / steps, 1, request.prompt.tokens)
+    if steps < MIN_TIMED_STEPS or not request.is_alone or request.has_waited or server.requests:
+        return
+    end = job.prompt_tokens or request.prompt.tokens
+    total_s = request.first_token_at - request.began_at
+    prefill_s = job.prompt_token_s * (end - start) or total_s * _prefill_share(speeds, start, end, steps)
+    if prefill_s < total_s:
+        server.meter.record_decode(steps, (total_s - prefill_s) / steps, 1, request.prompt.tokens)
 
 
 def _time_decode(server: _Server, request: _Request, job: Job, now: float) -> None:
