@@ -221,6 +221,20 @@ def test_a_turn_that_left_a_queue_is_not_expected_on_that_worker():
         assert cluster.route(text(number, 6000)).worker_id == "w2"
 
 
+def test_a_turn_that_a_worker_gave_back_is_not_expected_there_before_any_report():
+    cluster = Cluster(count=2)
+    for worker in cluster.workers.values():
+        worker.core.times.record_saving("m", 1000)
+    cluster.restart()
+    first = cluster.route(text(1, 9000)).worker_id
+    second = cluster.route(text(1, 9000), excluded=frozenset({first}))
+    assert not second.cache_peer
+    cluster.workers[second.worker_id].changes = {"busy_slots": 4, "queue_depth": 50}
+    cluster.report(second.worker_id)
+    third = cluster.route(text(1, 9500))
+    assert (third.worker_id, third.cache_peer) == (first, second.worker_id)
+
+
 def test_another_tenants_conversation_is_not_used():
     cluster = Cluster()
     cluster.place("w1", text(1, 9000), tenant="a")

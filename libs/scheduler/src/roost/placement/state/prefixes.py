@@ -110,6 +110,19 @@ class PrefixIndex:
             if len(self._sessions) > MAX_SESSIONS_TRACKED:
                 self._sessions.popitem(last=False)
 
+    def withdraw(self, request: PlacementRequest, node_id: str, last_mark: int) -> None:
+        """Forget that a request was sent to a worker that has given it back. A prefix that others share stays."""
+        scope = _scope(request)
+        for key in reversed(request.prefix):
+            block = self._blocks.get((scope, key))
+            if block is None:
+                continue
+            if block.is_fork:
+                return
+            visit = block.visits.get(node_id)
+            if visit is not None and visit.last_mark == last_mark:
+                del block.visits[node_id]
+
     def _trim(self, node_id: str, visit: Visit) -> None:
         """Drop the oldest blocks. Only workers with conversations that they do not report raise the limit."""
         workers = self._unreported_at

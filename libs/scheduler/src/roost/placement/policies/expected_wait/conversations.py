@@ -41,6 +41,9 @@ class Conversations:
         loaded_by = now if model in candidate.ready else now + LOAD_SLACK * self._costs.estimates.full_load_s(candidate, model)
         last_mark = mark_of(request.prefix[-1]) if request.prefix else 0
         visit = Visit(now, loaded_by, candidate.state.epoch, request.prefix_bytes, last_mark, self._is_reported(candidate, found))
+        for node_id in request.excluded:
+            if (earlier := self._fleet.get(node_id)) is not None and earlier.state.reports_conversations:
+                self._prefixes.withdraw(request, node_id, last_mark)
         self._prefixes.record(request, candidate.node_id, visit)
         status = candidate.state.models.get(model)
         is_next = found is not None and found.has_last_turn(candidate.node_id)
@@ -163,9 +166,9 @@ def _has_moved_on(request: PlacementRequest, state: WorkerState, sent: PrefixMat
     if not state.reports_conversations or state.node_id in sent.rewound:
         return False
     elsewhere = [match for match in reported.values() if match.worker != state.node_id and is_next_turn(match)]
-    if state.node_id in request.excluded:
-        return bool(elsewhere)
     tokens, visit = sent.holders[state.node_id]
+    if state.node_id in request.excluded:
+        return bool(elsewhere) or visit.last_mark == mark_of(request.prefix[-1])
     return any(match.held.prompt_bytes >= visit.prompt_bytes and match.shared_bytes >= tokens * TOKEN_BYTES for match in elsewhere)
 
 
