@@ -149,21 +149,50 @@ def uncounted(worker, prompt, now, *, new_tokens, is_beside_another=False):
     other = worker.start(text("other", 300), now - 0.5) if is_beside_another else None
     job = worker.start(prompt, now)
     if other is not None:
-        worker.finish(other, worker.prefill(other, now - 0.5, cached_tokens=300) - STEP_S * (ANSWER_TOKENS - 1) + 0.5)
+        worker.finish(other, worker.prefill(other, now - 0.5, cached_tokens=300) - worker.slowness * STEP_S * (ANSWER_TOKENS - 1) + 0.5)
     first_token_at = worker.prefill(job, now, job.prompt_tokens - new_tokens)
     job.cached_tokens = -1
     return worker.finish(job, first_token_at) + 1.0
 
 
 @pytest.mark.parametrize("is_busy", [False, True])
-def test_conversations_that_the_server_had_before_the_worker_do_not_make_prefill_seem_free(is_busy):
-    worker, now = Worker("a"), 1.0
+@pytest.mark.parametrize("slowness", [1.0, 20.0], ids=["too quick to be a prefill", "shown by a new prompt"])
+def test_conversations_that_the_server_had_before_the_worker_do_not_make_prefill_seem_free(is_busy, slowness):
+    worker, now, length = Worker("a", slowness=slowness), 1.0, 80_000
     for number in range(12):
-        for tokens in range(80_000, 86_000, 1000):
+        for tokens in range(length, length + 4000, 1000):
             now = uncounted(worker, text(number, tokens), now, new_tokens=1000, is_beside_another=is_busy)
-        if number == 5:  # the first prompt that the server has not seen
-            now = uncounted(worker, text(100, 80_000), now, new_tokens=80_000, is_beside_another=is_busy)
-    assert worker.prefill_s(80_000) == pytest.approx(8.0, rel=0.5)
+        if number == 5 and slowness > 1:
+            now = uncounted(worker, text(100, length), now, new_tokens=length, is_beside_another=is_busy)
+    for number in (101, 102):
+        now = uncounted(worker, text(number, length), now, new_tokens=1000)
+    assert worker.prefill_s(length) == pytest.approx(slowness * TOKEN_S * length, rel=0.5)
+
+
+def test_a_turn_that_waited_for_a_slot_is_not_taken_for_a_quick_miss():
+    worker = Worker("a")
+    now = uncounted(worker, text(1, 40_000), 1.0, new_tokens=40_000)
+    for tokens in range(40_500, 44_000, 500):
+        other = worker.start(text("other", 300), now)
+        other_at = worker.prefill(other, now, cached_tokens=300)
+        job = worker.start(text(1, tokens), now)
+        first_token_at = worker.prefill(job, worker.finish(other, other_at), tokens - 500)
+        job.cached_tokens = -1
+        now = worker.finish(job, first_token_at)
+    assert worker.prefill_s(40_000) == pytest.approx(4.0, rel=0.3)
+
+
+def test_many_quick_new_conversations_in_a_row_show_a_faster_server():
+    worker, now = Worker("a", slowness=20.0), 1.0
+    now = uncounted(worker, text(0, 20_000), now, new_tokens=20_000)
+    now = uncounted(worker, text(0, 21_000), now, new_tokens=1000)
+    worker.slowness = 1.0
+    estimates_s = []
+    for number in range(1, 70):
+        now = uncounted(worker, text(number, 2000), now, new_tokens=2000)
+        estimates_s.append(worker.prefill_s(2000))
+    assert estimates_s[10] > 2.0
+    assert estimates_s[-1] == pytest.approx(0.2, rel=0.1)
 
 
 @pytest.mark.parametrize("is_busy", [False, True])

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import asyncio
 import itertools
 import time
 from collections.abc import AsyncIterable, Awaitable, Callable
+from contextlib import suppress
 
 from grpc import aio
 
@@ -21,6 +23,8 @@ from roost.service.rpc.incoming import Incoming
 from roost.service.rpc.streams import open_poster, open_writer
 from roost.service.telemetry.tracing import Spans
 from roost.v1 import scheduler_pb2, scheduler_pb2_grpc
+
+LISTED_OUTCOMES_S = 0.5  # that a listing waits for other sidecars; the shell's completion uses it too
 
 UnaryContext = aio.ServicerContext[scheduler_pb2.ScheduleRequest, scheduler_pb2.ScheduleResponse]
 StreamContext = aio.ServicerContext[scheduler_pb2.ScheduleStreamRequest, scheduler_pb2.ScheduleStreamResponse]
@@ -101,6 +105,8 @@ class SchedulerServicer(scheduler_pb2_grpc.SchedulerServicer):
         wall_offset_s = time.time() - self._api.now
         wires = [record_to_wire(record, self._plane, wall_offset_s=wall_offset_s) for record in records]
         if self._add_outcomes is not None:
-            await self._add_outcomes(wires)
+            with suppress(TimeoutError):
+                async with asyncio.timeout(None if request.request_id else LISTED_OUTCOMES_S):
+                    await self._add_outcomes(wires)
         sidecars = None if request.request_id or self._sidecars is None else self._sidecars(MAX_SIDECARS)
         return scheduler_pb2.ExplainDecisionResponse(records=wires, sidecars=sidecars)

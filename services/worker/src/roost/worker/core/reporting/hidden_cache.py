@@ -6,12 +6,14 @@ restart. Either would make its prefill speed wrong by the ratio of a conversatio
 
 from __future__ import annotations
 
+import math
 from typing import Final, NamedTuple
 
 from roost.worker.core.reporting.speeds import SpeedMeter
 
 HIT_RATIO: Final = 8.0  # of two prefill times, beyond which a cache is a likelier cause than noise
 AGREEING_RATIO: Final = 3.0
+FASTEST_TOKEN_S: Final = 1e-5  # of a real prefill: a model of 3B parameters on the largest GPUs
 MAX_HIDDEN_HITS: Final = 64  # new conversations in a row; more show that the server is that fast
 
 
@@ -47,15 +49,19 @@ class HiddenCache:
             return prefill.start
         return self._of_next_turn(prefill) if prefill.is_next_turn else self._of_first_turn(prefill)
 
-    def _of_next_turn(self, prefill: TimedPrefill) -> int:
-        hit_s = self._meter.speeds.prefill_s(prefill.start, prefill.end)
-        miss_s = self._meter.speeds.prefill_s(0, prefill.end)
-        is_nearer_to_miss = prefill.at_most_s * prefill.at_most_s > hit_s * miss_s
-        if is_nearer_to_miss:
-            self._missed_token_s = prefill.at_most_s / (prefill.end - prefill.start)
-            return 0
-        self._is_speed_trusted |= HIT_RATIO * prefill.at_most_s < miss_s
-        return prefill.start
+    def _of_next_turn(self, prefill: TimedPrefill) -> int | None:
+        start, end = prefill.start, prefill.end
+        hit_s = self._meter.speeds.prefill_s(start, end)
+        miss_s = self._meter.speeds.prefill_s(0, end)
+        is_like_miss = prefill.at_least_s > max(miss_s / 2, math.sqrt(hit_s * miss_s))
+        if not is_like_miss:
+            self._is_speed_trusted |= HIT_RATIO * prefill.at_most_s < miss_s
+            return start
+        if prefill.at_most_s < FASTEST_TOKEN_S * end and not self._is_speed_trusted:  # so the speed has come from a hidden hit
+            self.assume(start, end, prefill.at_least_s)
+            return None
+        self._missed_token_s = prefill.at_least_s / (end - start)
+        return 0
 
     def _of_first_turn(self, prefill: TimedPrefill) -> int | None:
         start, end = prefill.start, prefill.end
