@@ -90,7 +90,7 @@ FULL = WorkerState(
     preempts_background=True,
     reports_conversations=True,
     copy_bytes_per_s=5,
-    conversations={9: HeldConversation(9, "ready", 3, 1024, (1, 2), 300, 2**64 - 1, is_saved=True)},
+    conversations={9: HeldConversation(9, "ready", 3, 1024, (1, 2), 300, 2**64 - 1, is_saved=True, evicted_bytes=512)},
     gpu_source=GpuSource.NVML,
     catalogue=(
         CatalogueModel(
