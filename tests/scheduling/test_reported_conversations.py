@@ -235,16 +235,6 @@ def test_a_turn_that_a_worker_gave_back_is_not_expected_there_before_any_report(
     assert (third.worker_id, third.cache_peer) == (first, second.worker_id)
 
 
-def test_a_turn_that_a_worker_gave_back_copies_the_unreported_turn_before_it():
-    cluster = Cluster(count=2)
-    for worker in cluster.workers.values():
-        worker.core.times.record_saving("m", 1000)
-    cluster.restart()
-    home = cluster.route(text(1, 9000)).worker_id
-    assert cluster.route(text(1, 9500)).worker_id == home
-    assert cluster.route(text(1, 9500), excluded=frozenset({home})).cache_peer == home
-
-
 def test_another_tenants_conversation_is_not_used():
     cluster = Cluster()
     cluster.place("w1", text(1, 9000), tenant="a")

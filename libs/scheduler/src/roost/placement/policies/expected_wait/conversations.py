@@ -40,9 +40,7 @@ class Conversations:
         model, now = request.model, self._costs.now
         loaded_by = now if model in candidate.ready else now + LOAD_SLACK * self._costs.estimates.full_load_s(candidate, model)
         last_mark = mark_of(request.prefix[-1]) if request.prefix else 0
-        is_reported = self._is_reported(candidate, found)
-        earlier_tokens = 0 if found is None else _tokens_sent(request, found.match, candidate.node_id)
-        visit = Visit(now, loaded_by, candidate.state.epoch, request.prefix_bytes, last_mark, is_reported, earlier_tokens)
+        visit = Visit(now, loaded_by, candidate.state.epoch, request.prefix_bytes, last_mark, self._is_reported(candidate, found))
         for node_id in request.excluded:
             if (earlier := self._fleet.get(node_id)) is not None and earlier.state.reports_conversations:
                 self._prefixes.withdraw(request, node_id, last_mark)
@@ -80,7 +78,7 @@ class Conversations:
             if node_id in reported:
                 self._add_reported(found, sent, entry.state, request)
             if node_id in sent.holders and not _has_moved_on(request, entry.state, sent, reported):
-                self._add_sent(found, sent, entry.state, request)
+                self._add_sent(found, sent, entry.state, request.model)
         for node_id in [each for each in found.saved if each in self._fleet.draining() and each in reported]:
             found.saved[node_id] = found.saved.pop(node_id)  # of equal copies, the one on a worker that may exit is the last choice
         if not found.is_cacheable:
@@ -120,12 +118,10 @@ class Conversations:
         is_in_slot = not match.held.is_saved and holder is not None and holder.has_or_loads(model)
         found.add(state.node_id, tokens, timing, is_in_slot=is_in_slot, is_kept=True)
 
-    def _add_sent(self, found: CacheLocations, sent: PrefixMatch, state: WorkerState, request: PlacementRequest) -> None:
+    def _add_sent(self, found: CacheLocations, sent: PrefixMatch, state: WorkerState, model: str) -> None:
         """Add a prompt that this scheduler has sent to a worker, unless the worker's reports say what has become of it."""
-        node_id, model = state.node_id, request.model
+        node_id = state.node_id
         matched_tokens, visit = sent.holders[node_id]
-        if state.reports_conversations:
-            matched_tokens = _tokens_sent(request, sent, node_id)
         if state.epoch != visit.epoch or self._fleet.conversations.was_evicted(node_id, visit.last_mark, visit.sent_at):
             return
         timing = state.timings.get(model, _UNMEASURED)
@@ -165,23 +161,14 @@ class Conversations:
         return max(replicas, key=lambda node_id: _rendezvous(request.session, node_id), default="")
 
 
-def _tokens_sent(request: PlacementRequest, sent: PrefixMatch, node_id: str) -> int:
-    """Return how much of a prompt a worker was sent. The request's own attempt there does not count."""
-    if node_id not in sent.holders:
-        return 0
-    tokens, visit = sent.holders[node_id]
-    is_own_attempt = node_id in request.excluded and visit.last_mark == mark_of(request.prefix[-1])
-    return min(tokens, visit.earlier_tokens) if is_own_attempt else tokens
-
-
 def _has_moved_on(request: PlacementRequest, state: WorkerState, sent: PrefixMatch, reported: dict[str, ConversationMatch]) -> bool:
     """Return whether a turn that was sent to a worker may have left before it ran there. Only the worker's own report then counts."""
     if not state.reports_conversations or state.node_id in sent.rewound:
         return False
     elsewhere = [match for match in reported.values() if match.worker != state.node_id and is_next_turn(match)]
-    if state.node_id in request.excluded:
-        return bool(elsewhere)
     tokens, visit = sent.holders[state.node_id]
+    if state.node_id in request.excluded:
+        return bool(elsewhere) or visit.last_mark == mark_of(request.prefix[-1])
     return any(match.held.prompt_bytes >= visit.prompt_bytes and match.shared_bytes >= tokens * TOKEN_BYTES for match in elsewhere)
 
 
