@@ -1,5 +1,5 @@
 # A complete cluster on one machine: `docker compose up`. See .env.example for its settings, and docs/compose.md.
-# Peers use service names, and the host published ports. The images' tag is the version, so `up` builds them again after an upgrade.
+# The images' tag is the version, so `up` builds them again after an upgrade.
 name: roost
 
 x-hardened: &hardened
@@ -30,7 +30,7 @@ x-cli: &cli # for `docker compose exec SERVICE roost ...`
 x-worker-environment: &worker-environment
   <<: *cli
   ROOST_WORKER_COORDINATOR_HOST: coordinator
-  ROOST_WORKER_INSECURE: "true" # lets other workers fetch the KV cache of migrated requests; see docs/security.md
+  ROOST_WORKER_INSECURE: "true" # lets other workers fetch KV caches; see docs/security.md
   ROOST_WORKER_MEMORY: ${ROOST_WORKER_MEMORY:-1/${ROOST_WORKERS:-3}}
   ROOST_WORKER_LOCAL_WORKERS: ${ROOST_WORKERS:-3} # they divide the cores
   ROOST_WORKER_MODELS: *models
