@@ -61,6 +61,10 @@ class CacheLocations:
             self.kv_token_bytes = timing.kv_token_bytes
             self.saved[node_id] = max(tokens, self.saved.get(node_id, 0))
 
+    def tokens_on(self, node_id: str) -> int:
+        """Return how much of the prompt a worker has, in any place."""
+        return max(self.in_slot.get(node_id, 0), self.in_ram.get(node_id, 0), self.saved.get(node_id, 0))
+
     def has_last_turn(self, node_id: str) -> bool:
         """Return whether a worker has the request's own conversation, rather than a shared prefix or an earlier turn."""
         return not self.match.branches and self.longest_on == node_id

@@ -34,6 +34,7 @@ class Visit:
     prompt_bytes: int = 0
     last_mark: int = 0
     is_reported: bool = False  # the worker reports conversations, and has reported this one's last turn if it had one
+    earlier_tokens: int = 0  # of the prompt, that the worker had before
 
 
 class _Block:
@@ -111,16 +112,15 @@ class PrefixIndex:
                 self._sessions.popitem(last=False)
 
     def withdraw(self, request: PlacementRequest, node_id: str, last_mark: int) -> None:
-        """Forget that a request was sent to a worker that has given it back. A prefix that others share stays."""
+        """Forget that a request was sent to a worker that has given it back. What it was sent earlier stays."""
         scope = _scope(request)
-        for key in reversed(request.prefix):
-            block = self._blocks.get((scope, key))
-            if block is None:
+        ends = _ends_of(request)
+        for at in range(len(request.prefix) - 1, -1, -1):
+            block = self._blocks.get((scope, request.prefix[at]))
+            visit = None if block is None else block.visits.get(node_id)
+            if block is None or visit is None or visit.last_mark != last_mark:
                 continue
-            if block.is_fork:
-                return
-            visit = block.visits.get(node_id)
-            if visit is not None and visit.last_mark == last_mark:
+            if ends[at] // TOKEN_BYTES > visit.earlier_tokens:
                 del block.visits[node_id]
 
     def _trim(self, node_id: str, visit: Visit) -> None:

@@ -65,9 +65,9 @@ class ConversationRecords:
         return held.prompt_bytes - (0 if published is None else published.held.prompt_bytes)
 
     def _is_needed(self, held: HeldConversation) -> bool:
-        """Return whether other sidecars could no longer tell the conversation from those that share its start, or miss its refill."""
+        """Return whether other sidecars would miss a refill or a withdrawn turn, or mistake the conversation for one with its start."""
         published = self._published.get(held.id)
-        if published is None or held.evicted_bytes < published.held.evicted_bytes:
+        if published is None or held.evicted_bytes < published.held.evicted_bytes or held.prompt_bytes < published.held.prompt_bytes:
             return True
         own_bytes = max(0, published.held.prompt_bytes - published.first_bytes)
         return self._unpublished_bytes(held) > min(GROWTH_MULTIPLE * own_bytes, published.held.prompt_bytes // 2)

@@ -202,6 +202,8 @@ class WorkerCore:
         A request that is still queued leaves the queue. Only successful requests (`is_ok`) update the service time estimate.
         """
         if self._dispatcher.holders.pop(holder.lease, None) is None:
+            if isinstance(holder, Job):  # it may have begun, and then been rejected while it waited for KV cache or a restart
+                self._withdraw_turn(holder, now)
             return
         if isinstance(holder, Job):
             if is_ok and holder.granted_at is not None:
@@ -224,6 +226,12 @@ class WorkerCore:
             self._dispatcher.preloads.remove(holder)
         self._dispatcher.apply_cache_effects(self.cache.release(holder.lease, now))
         self._dispatcher.advance(now)
+
+    def _withdraw_turn(self, job: Job, now: float) -> None:
+        self.conversations.withdraw(job)
+        self.work.end(job, now, is_ok=False, is_beside_background=False)
+        self.slots.mark_changed(job.model)
+        self.conversations_changed()
 
     def restart_for(self, job: Job, now: float, cause: Cause) -> None:
         """Restart a model's server before the request `job` runs.

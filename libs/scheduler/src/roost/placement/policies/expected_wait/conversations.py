@@ -40,7 +40,9 @@ class Conversations:
         model, now = request.model, self._costs.now
         loaded_by = now if model in candidate.ready else now + LOAD_SLACK * self._costs.estimates.full_load_s(candidate, model)
         last_mark = mark_of(request.prefix[-1]) if request.prefix else 0
-        visit = Visit(now, loaded_by, candidate.state.epoch, request.prefix_bytes, last_mark, self._is_reported(candidate, found))
+        is_reported = self._is_reported(candidate, found)
+        earlier_tokens = 0 if found is None else found.tokens_on(candidate.node_id)
+        visit = Visit(now, loaded_by, candidate.state.epoch, request.prefix_bytes, last_mark, is_reported, earlier_tokens)
         for node_id in request.excluded:
             if (earlier := self._fleet.get(node_id)) is not None and earlier.state.reports_conversations:
                 self._prefixes.withdraw(request, node_id, last_mark)
@@ -75,9 +77,13 @@ class Conversations:
             entry = self._fleet.draining().get(node_id) if holder is None else holder.entry
             if entry is None:
                 continue
+            attempt = _own_attempt(request, entry.state, sent)
+            if attempt is not None and holder is not None:  # a draining worker may have run it
+                self._add_earlier(found, entry.state, attempt, request.model)
+                continue
             if node_id in reported:
                 self._add_reported(found, sent, entry.state, request)
-            if node_id in sent.holders and not _has_moved_on(request, entry.state, sent, reported):
+            if node_id in sent.holders and attempt is None and not _has_moved_on(entry.state, sent, reported):
                 self._add_sent(found, sent, entry.state, request.model)
         for node_id in [each for each in found.saved if each in self._fleet.draining() and each in reported]:
             found.saved[node_id] = found.saved.pop(node_id)  # of equal copies, the one on a worker that may exit is the last choice
@@ -117,6 +123,11 @@ class Conversations:
         holder = self._fleet.get(state.node_id)
         is_in_slot = not match.held.is_saved and holder is not None and holder.has_or_loads(model)
         found.add(state.node_id, tokens, timing, is_in_slot=is_in_slot, is_kept=True)
+
+    def _add_earlier(self, found: CacheLocations, state: WorkerState, attempt: Visit, model: str) -> None:
+        """Add what a worker had before it gave this request back. Its last report may still list the request as running."""
+        if state.epoch == attempt.epoch:
+            found.add(state.node_id, attempt.earlier_tokens, state.timings.get(model, _UNMEASURED), is_in_slot=False, is_kept=True)
 
     def _add_sent(self, found: CacheLocations, sent: PrefixMatch, state: WorkerState, model: str) -> None:
         """Add a prompt that this scheduler has sent to a worker, unless the worker's reports say what has become of it."""
@@ -161,14 +172,20 @@ class Conversations:
         return max(replicas, key=lambda node_id: _rendezvous(request.session, node_id), default="")
 
 
-def _has_moved_on(request: PlacementRequest, state: WorkerState, sent: PrefixMatch, reported: dict[str, ConversationMatch]) -> bool:
+def _own_attempt(request: PlacementRequest, state: WorkerState, sent: PrefixMatch) -> Visit | None:
+    """Return the visit of this very request to a worker that has given it back, or None."""
+    if state.node_id not in request.excluded or state.node_id not in sent.holders or not state.reports_conversations:
+        return None
+    visit = sent.holders[state.node_id][1]
+    return visit if visit.last_mark == mark_of(request.prefix[-1]) else None
+
+
+def _has_moved_on(state: WorkerState, sent: PrefixMatch, reported: dict[str, ConversationMatch]) -> bool:
     """Return whether a turn that was sent to a worker may have left before it ran there. Only the worker's own report then counts."""
     if not state.reports_conversations or state.node_id in sent.rewound:
         return False
     elsewhere = [match for match in reported.values() if match.worker != state.node_id and is_next_turn(match)]
     tokens, visit = sent.holders[state.node_id]
-    if state.node_id in request.excluded:
-        return bool(elsewhere) or visit.last_mark == mark_of(request.prefix[-1])
     return any(match.held.prompt_bytes >= visit.prompt_bytes and match.shared_bytes >= tokens * TOKEN_BYTES for match in elsewhere)
 
 

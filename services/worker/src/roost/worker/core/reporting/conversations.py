@@ -125,18 +125,24 @@ class ConversationTracker:
         capacity = self._capacities.get(model)
         return 0 if capacity is None or capacity.tokens > MAX_TOKENS else round(capacity.tokens)
 
-    def end(self, job: Job, *, is_ok: bool) -> None:
-        """Record that a request has ended. A cancelled one stays, because a server keeps what it has computed."""
+    def withdraw(self, job: Job) -> None:
+        """Forget a turn that has failed or was rejected, and go back to the turn before it."""
         entry = self._entries.get(job.held_id)
         if entry is None or entry.job is not job:
             return
         self._remove(entry)
-        earlier = entry.earlier
-        entry.job = entry.earlier = None
+        if entry.earlier is not None and job.lease.residency.stage is Stage.READY:
+            self._add(entry.earlier)
+
+    def end(self, job: Job, *, is_ok: bool) -> None:
+        """Record that a request has ended. A cancelled one stays, because a server keeps what it has computed."""
         if job.has_failed:
-            if earlier is not None and job.lease.residency.stage is Stage.READY:
-                self._add(earlier)
+            self.withdraw(job)
+        entry = self._entries.get(job.held_id)
+        if entry is None or entry.job is not job:
             return
+        self._remove(entry)
+        entry.job = entry.earlier = None
         if entry.is_managed or not is_ok:
             self._add(entry)
             return
