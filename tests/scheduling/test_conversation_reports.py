@@ -173,3 +173,31 @@ def test_a_turn_that_is_rerouted_while_it_waits_for_cache_leaves_no_trace(member
     assert worker.lengths() == earlier
     work, _ = worker.core.work.work("m", 0, 0.0)
     assert (work.prefill_s, work.batch_tokens) == (0, 0)
+
+
+@pytest.mark.parametrize("has_lmcache", [False, True])
+@pytest.mark.parametrize("ending", ["cancelled", "failed"])
+def test_a_turn_that_ends_around_a_restart_leaves_only_what_has_survived(ending, has_lmcache):
+    worker = Worker()
+    worker.core.times.record_kv_in_ram("m", is_kept=has_lmcache)
+    worker.serve(text(1, 9000))
+    job = worker.begin(text(1, 9500))
+    old = job.lease.residency
+    worker.core.restart_for(job, 1.0, Cause("restarted"))
+    worker.core.lifecycle.closed(old, 2.0)
+    if ending == "failed":
+        worker.core.lifecycle.loaded(job.lease.residency, 4, 3.0)
+        job.has_failed = True
+    worker.core.release(job, 4.0)
+    assert worker.lengths() == ([9000] if has_lmcache else [])
+
+
+@pytest.mark.parametrize("order", [(0, 1), (1, 0)])
+@pytest.mark.parametrize("failing", [{0}, {1}, {0, 1}])
+def test_a_prompt_that_runs_twice_at_once_stays_only_if_one_run_succeeds(order, failing):
+    worker = Worker()
+    jobs = [worker.begin(text(1, 9000)) for _ in range(2)]
+    for number in order:
+        jobs[number].has_failed = number in failing
+        worker.core.release(jobs[number], 1.0, is_ok=number not in failing)
+    assert len(worker.lengths()) == (len(failing) < 2)

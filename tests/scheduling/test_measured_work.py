@@ -208,3 +208,13 @@ def test_gossip_sends_a_new_conversation_or_a_long_prefill_but_not_every_turn():
     assert not is_sent(ModelWork(0.3, 70_000, 430_000, 3.0, 210_000))
     assert is_sent(ModelWork(0.3, 70_000, 430_000, 4.0, 270_000))
     assert is_sent(ModelWork(6.0, 70_000, 430_000, 3.0, 210_000))
+
+
+@pytest.mark.parametrize(("first_slowness", "cached_tokens"), [(2.2, 0), (3.0, 0), (1.0, 24_000)])
+def test_a_miss_that_is_quicker_than_expected_is_not_taken_for_a_slow_hit(first_slowness, cached_tokens):
+    worker = Worker("a", slowness=first_slowness)
+    now = uncounted(worker, text(1, 40_000), 1.0, new_tokens=40_000)
+    worker.slowness = 1.0
+    for tokens in range(40_500, 45_000, 500):
+        now = uncounted(worker, text(1, tokens), now, new_tokens=tokens - cached_tokens)
+    assert worker.prefill_s(40_000) < 4.4 * first_slowness

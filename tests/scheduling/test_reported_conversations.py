@@ -107,10 +107,7 @@ def test_a_second_turn_is_found_before_any_speed_is_known():
 
 
 def test_a_turn_that_left_a_queue_is_not_expected_on_that_worker():
-    cluster = Cluster(3)
-    for worker in cluster.workers.values():
-        worker.core.times.record_saving("m", 1000)
-    cluster.restart()
+    cluster = saving_cluster()
     for number in range(10):
         cluster.place("w0", text(number, 5000))
         cluster.route(text(number, 5500), excluded=frozenset({"w0", "w2"}))
@@ -276,10 +273,7 @@ def test_many_holders_of_one_prompt_hide_no_other_worker_or_tenant():
 
 
 def test_a_retry_copies_the_last_turn_and_not_its_own_attempt():
-    cluster = Cluster(count=3)
-    for worker in cluster.workers.values():
-        worker.core.times.record_saving("m", 1000)
-    cluster.restart()
+    cluster = saving_cluster()
     cluster.place("w0", text(1, 9000))
     cluster.route(text(1, 9500), excluded=frozenset({"w0", "w2"}))
     cluster.workers["w1"].begin(text(1, 9500))
@@ -299,3 +293,55 @@ def test_a_client_sends_one_next_turn_to_the_last_worker_until_that_fails():
     assert take(text(1, 12_000)) is None
     known.if_usable(None, {decision.worker_id})
     assert known.if_usable(decision, ()) is None
+
+
+def saving_cluster():
+    cluster = Cluster(count=3)
+    for worker in cluster.workers.values():
+        worker.core.times.record_saving("m", 1000)
+    cluster.restart()
+    return cluster
+
+
+def evict_all(cluster, name):
+    cluster.workers[name].core.conversations.set_capacity("m", 5000)
+    for seed in (7, 8):
+        cluster.place(name, text(seed, 4990))
+
+
+def test_a_retry_copies_its_attempt_once_that_is_reported_as_saved():
+    cluster = saving_cluster()
+    home = cluster.send(text(1, 9000))
+    core = cluster.workers[home].core
+    core.lifecycle.closed(core.commands.unload("m", cluster.now), cluster.now)
+    cluster.report(home)
+    assert cluster.route(text(1, 9000), excluded=frozenset({home})).cache_peer == home
+
+
+def test_a_retry_copies_nothing_from_a_worker_that_has_evicted_its_last_turn():
+    cluster = saving_cluster()
+    home = cluster.send(text(1, 9000))
+    cluster.route(text(1, 9500))
+    evict_all(cluster, home)
+    assert not cluster.route(text(1, 9500), excluded=frozenset({home})).cache_peer
+
+
+def test_a_second_retry_does_not_copy_the_first_attempt():
+    cluster = saving_cluster()
+    first = cluster.route(text(1, 9000)).worker_id
+    cluster.workers[first].begin(text(1, 9000))
+    cluster.report(first)
+    second = cluster.route(text(1, 9000), excluded=frozenset({first})).worker_id
+    assert not cluster.route(text(1, 9000), excluded=frozenset({first, second})).cache_peer
+
+
+def test_an_eviction_counts_at_a_worker_that_gave_a_later_turn_back():
+    cluster = Cluster(count=2)
+    home = cluster.send(text(1, 9000))
+    cluster.route(text(1, 9500))
+    other = cluster.route(text(1, 9500), excluded=frozenset({home})).worker_id
+    cluster.place(other, text(1, 9500))
+    evict_all(cluster, home)
+    cluster.workers[other].changes = {"busy_slots": 4, "queue_depth": 5}
+    cluster.report(other)
+    assert cluster.route(text(1, 10_000)).worker_id == other

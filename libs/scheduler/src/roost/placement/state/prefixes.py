@@ -34,7 +34,20 @@ class Visit:
     prompt_bytes: int = 0
     last_mark: int = 0
     is_reported: bool = False  # the worker reports conversations, and has reported this one's last turn if it had one
-    earlier_tokens: int = 0  # of the prompt, that the worker had before
+    earlier: Earlier | None = None
+
+    def alone(self) -> Visit:
+        """Return the visit without its history."""
+        return Visit(self.sent_at, self.loaded_by, self.epoch, self.prompt_bytes, self.last_mark, self.is_reported)
+
+
+@value
+class Earlier:
+    """What a worker had of a prompt before a visit. Its last `visit` had shared `sent_tokens` with the prompt."""
+
+    cached_tokens: int
+    sent_tokens: int = 0
+    visit: Visit | None = None
 
 
 class _Block:
@@ -120,7 +133,10 @@ class PrefixIndex:
             visit = None if block is None else block.visits.get(node_id)
             if block is None or visit is None or visit.last_mark != last_mark:
                 continue
-            if ends[at] // TOKEN_BYTES > visit.earlier_tokens:
+            earlier = visit.earlier
+            if earlier is not None and earlier.visit is not None and ends[at] // TOKEN_BYTES <= earlier.sent_tokens:
+                block.visits[node_id] = earlier.visit
+            else:
                 del block.visits[node_id]
 
     def _trim(self, node_id: str, visit: Visit) -> None:

@@ -20,7 +20,7 @@ from roost.placement.cost.prospects import prompt_tokens_of
 from roost.placement.request import PlacementRequest
 from roost.placement.state.candidate import Candidate
 from roost.placement.state.fleet import Fleet
-from roost.placement.state.prefixes import MAX_HOLDERS, PrefixIndex, PrefixMatch, Rewind, Visit
+from roost.placement.state.prefixes import MAX_HOLDERS, Earlier, PrefixIndex, PrefixMatch, Rewind, Visit
 from roost.placement.state.sent_conversations import SentConversations
 
 LOAD_SLACK: Final = 4.0  # a model that is ready within this many load times of a cold request is taken to be that request's load
@@ -41,10 +41,10 @@ class Conversations:
         loaded_by = now if model in candidate.ready else now + LOAD_SLACK * self._costs.estimates.full_load_s(candidate, model)
         last_mark = mark_of(request.prefix[-1]) if request.prefix else 0
         is_reported = self._is_reported(candidate, found)
-        earlier_tokens = 0 if found is None else found.tokens_on(candidate.node_id)
-        visit = Visit(now, loaded_by, candidate.state.epoch, request.prefix_bytes, last_mark, is_reported, earlier_tokens)
+        earlier = None if found is None else _earlier_on(candidate.node_id, found)
+        visit = Visit(now, loaded_by, candidate.state.epoch, request.prefix_bytes, last_mark, is_reported, earlier)
         for node_id in request.excluded:
-            if (earlier := self._fleet.get(node_id)) is not None and earlier.state.reports_conversations:
+            if (tried := self._fleet.get(node_id)) is not None and tried.state.reports_conversations:
                 self._prefixes.withdraw(request, node_id, last_mark)
         self._prefixes.record(request, candidate.node_id, visit)
         status = candidate.state.models.get(model)
@@ -68,6 +68,7 @@ class Conversations:
     def locate(self, request: PlacementRequest) -> CacheLocations:
         """Return where the request's prompt is probably cached."""
         sent = self._prefixes.lookup(request)
+        attempts = self._undo_attempts(request, sent)
         found = CacheLocations(sent)
         prompt = PromptHashes(request.prefix, request.prefix_bytes)
         matches = self._fleet.conversations.index.matches(self._cache_name(request), _tenant_of(request), prompt)
@@ -77,13 +78,14 @@ class Conversations:
             entry = self._fleet.draining().get(node_id) if holder is None else holder.entry
             if entry is None:
                 continue
-            attempt = _own_attempt(request, entry.state, sent)
-            if attempt is not None and holder is not None:  # a draining worker may have run it
-                self._add_earlier(found, entry.state, attempt, request.model)
-                continue
-            if node_id in reported:
+            if (
+                node_id in reported and holder is not None and _lists_attempt(request, reported[node_id])
+            ):  # a draining worker may have run it
+                timing = entry.state.timings.get(request.model, _UNMEASURED)
+                found.add(node_id, attempts.get(node_id, 0), timing, is_in_slot=False, is_kept=True)
+            elif node_id in reported:
                 self._add_reported(found, sent, entry.state, request)
-            if node_id in sent.holders and attempt is None and not _has_moved_on(entry.state, sent, reported):
+            if node_id in sent.holders and not _has_moved_on(entry.state, sent, reported):
                 self._add_sent(found, sent, entry.state, request.model)
         for node_id in [each for each in found.saved if each in self._fleet.draining() and each in reported]:
             found.saved[node_id] = found.saved.pop(node_id)  # of equal copies, the one on a worker that may exit is the last choice
@@ -94,6 +96,25 @@ class Conversations:
         if request.session:
             found.sessions_replica = self._sessions_replica(request, found)
         return found
+
+    def _undo_attempts(self, request: PlacementRequest, sent: PrefixMatch) -> dict[str, int]:
+        """Take a retry's own attempts out of `sent`. Return how many of its tokens each of those workers had before."""
+        tokens_before = {}
+        for node_id in request.excluded:
+            entry = self._fleet.get(node_id) or self._fleet.draining().get(node_id)
+            if node_id not in sent.holders or entry is None or not entry.state.reports_conversations:
+                continue
+            visit = sent.holders[node_id][1]
+            if visit.last_mark != mark_of(request.prefix[-1]):
+                continue
+            sent.rewound.pop(node_id, None)
+            earlier = visit.earlier or Earlier(0)
+            tokens_before[node_id] = earlier.cached_tokens
+            if earlier.visit is None:
+                del sent.holders[node_id]
+            else:
+                sent.holders[node_id] = earlier.sent_tokens, earlier.visit
+        return tokens_before
 
     def _may_cache(self, node_id: str, model: str, *, is_reported: bool) -> bool:
         """Return whether a worker without a prefill time may yet have a cache. A second turn can overtake the gossip about the first."""
@@ -123,11 +144,6 @@ class Conversations:
         holder = self._fleet.get(state.node_id)
         is_in_slot = not match.held.is_saved and holder is not None and holder.has_or_loads(model)
         found.add(state.node_id, tokens, timing, is_in_slot=is_in_slot, is_kept=True)
-
-    def _add_earlier(self, found: CacheLocations, state: WorkerState, attempt: Visit, model: str) -> None:
-        """Add what a worker had before it gave this request back. Its last report may still list the request as running."""
-        if state.epoch == attempt.epoch:
-            found.add(state.node_id, attempt.earlier_tokens, state.timings.get(model, _UNMEASURED), is_in_slot=False, is_kept=True)
 
     def _add_sent(self, found: CacheLocations, sent: PrefixMatch, state: WorkerState, model: str) -> None:
         """Add a prompt that this scheduler has sent to a worker, unless the worker's reports say what has become of it."""
@@ -172,12 +188,18 @@ class Conversations:
         return max(replicas, key=lambda node_id: _rendezvous(request.session, node_id), default="")
 
 
-def _own_attempt(request: PlacementRequest, state: WorkerState, sent: PrefixMatch) -> Visit | None:
-    """Return the visit of this very request to a worker that has given it back, or None."""
-    if state.node_id not in request.excluded or state.node_id not in sent.holders or not state.reports_conversations:
-        return None
-    visit = sent.holders[state.node_id][1]
-    return visit if visit.last_mark == mark_of(request.prefix[-1]) else None
+def _earlier_on(node_id: str, found: CacheLocations) -> Earlier:
+    """Return what a worker has of a prompt before it is sent there."""
+    if node_id not in found.match.holders:
+        return Earlier(found.tokens_on(node_id))
+    sent_tokens, visit = found.match.holders[node_id]
+    return Earlier(found.tokens_on(node_id), sent_tokens, visit.alone())
+
+
+def _lists_attempt(request: PlacementRequest, match: ConversationMatch) -> bool:
+    """Return whether a report is from the time when this very request was at a worker that has since given it back."""
+    is_same_prompt = match.held.marks[-1] == mark_of(request.prefix[-1])
+    return match.worker in request.excluded and is_same_prompt and not match.held.is_saved
 
 
 def _has_moved_on(state: WorkerState, sent: PrefixMatch, reported: dict[str, ConversationMatch]) -> bool:

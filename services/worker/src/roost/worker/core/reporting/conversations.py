@@ -23,7 +23,6 @@ from roost.cluster.conversations import (
     is_next_turn,
 )
 from roost.cluster.prefix import MIN_SAVED_TOKENS, TOKEN_BYTES, PromptHashes
-from roost.worker.core.cache.residency import Stage
 from roost.worker.core.jobs import Job
 from roost.worker.core.reporting.cache_capacity import CacheCapacity
 from roost.worker.core.reporting.work import ExpectedPrompt
@@ -96,7 +95,6 @@ class ConversationTracker:
         match = next(self._index.matches(turn.model, turn.tenant, prompt), None)
         if match is not None and match.held.tenant == turn.tenant and is_next_turn(match):
             earlier = entry.earlier = self._entries[match.held.id]
-            earlier.job = earlier.earlier = None
             self._claim_shared(earlier)
             entry.held = turn._replace(id=match.held.id)
             entry.sharer_id = earlier.sharer_id
@@ -126,20 +124,24 @@ class ConversationTracker:
         return 0 if capacity is None or capacity.tokens > MAX_TOKENS else round(capacity.tokens)
 
     def withdraw(self, job: Job) -> None:
-        """Forget a turn that has failed or was rejected, and go back to the turn before it."""
+        """Forget a turn that has failed or never ran, and go back to the turn before it."""
         entry = self._entries.get(job.held_id)
-        if entry is None or entry.job is not job:
-            return
-        self._remove(entry)
-        if entry.earlier is not None and job.lease.residency.stage is Stage.READY:
-            self._add(entry.earlier)
+        if entry is not None and entry.job is job:
+            self._remove(entry)
+            if entry.earlier is not None:
+                self._add(entry.earlier)
+        elif (later := _replacement_of(job, entry)) is not None and later.earlier is not None:
+            later.earlier = later.earlier.earlier
 
     def end(self, job: Job, *, is_ok: bool) -> None:
-        """Record that a request has ended. A cancelled one stays, because a server keeps what it has computed."""
-        if job.has_failed:
+        """Record that a request has ended. One that was cancelled as it ran stays, because a server keeps what it has computed."""
+        if job.has_failed or job.granted_at is None:
             self.withdraw(job)
+            return
         entry = self._entries.get(job.held_id)
         if entry is None or entry.job is not job:
+            if (later := _replacement_of(job, entry)) is not None and later.earlier is not None:
+                later.earlier.job = later.earlier.earlier = None
             return
         self._remove(entry)
         entry.job = entry.earlier = None
@@ -161,9 +163,13 @@ class ConversationTracker:
         """Record that a model has lost its cache."""
         self._capacities.pop(model, None)
         timing = self._times.timings.get(model, UNMEASURED)
-        for entry in [each for each in self._entries.values() if each.model == model and each.job is None]:
+        is_kept = timing.keeps_kv_in_ram or timing.kv_token_bytes > 0
+        for entry in [each for each in self._entries.values() if each.model == model]:
+            if entry.job is not None:
+                _unload_earlier(entry, is_kept=is_kept)
+                continue
             self._remove(entry)
-            if timing.keeps_kv_in_ram or timing.kv_token_bytes:
+            if is_kept:
                 entry.held = entry.held._replace(is_saved=True)
                 self._add(entry)
 
@@ -253,6 +259,25 @@ class ConversationTracker:
         self._used_tokens[entry.model] -= entry.own_tokens
         self._mirrored.pop(entry.held.id, None)
         self._table = None
+
+
+def _replacement_of(job: Job, entry: _Entry | None) -> _Entry | None:
+    """Return the turn, at or before `entry`, that began while this job ran and has replaced it."""
+    while entry is not None and entry.earlier is not None:
+        if entry.earlier.job is job:
+            return entry
+        entry = entry.earlier
+    return None
+
+
+def _unload_earlier(entry: _Entry, *, is_kept: bool) -> None:
+    """Record that the finished turn before a running one has left its server's cache."""
+    while entry.earlier is not None and entry.earlier.job is not None:
+        entry = entry.earlier
+    if entry.earlier is not None and is_kept:
+        entry.earlier.held = entry.earlier.held._replace(is_saved=True)
+    else:
+        entry.earlier = None
 
 
 def _learn(entry: _Entry, cached_tokens: int, capacity: CacheCapacity) -> None:

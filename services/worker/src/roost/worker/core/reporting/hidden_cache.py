@@ -53,10 +53,11 @@ class HiddenCache:
         start, end = prefill.start, prefill.end
         hit_s = self._meter.speeds.prefill_s(start, end)
         miss_s = self._meter.speeds.prefill_s(0, end)
-        is_like_miss = prefill.at_least_s > max(miss_s / 2, math.sqrt(hit_s * miss_s))
-        if not is_like_miss:
+        if prefill.at_least_s <= math.sqrt(hit_s * miss_s):
             self._is_speed_trusted |= HIT_RATIO * prefill.at_most_s < miss_s
             return start
+        if prefill.at_least_s <= miss_s / 2:  # a part was cached, or the speed so far is too low
+            return None
         if prefill.at_most_s < FASTEST_TOKEN_S * end and not self._is_speed_trusted:  # so the speed has come from a hidden hit
             self.assume(start, end, prefill.at_least_s)
             return None
