@@ -1,4 +1,4 @@
-"""What `Generate` and `Forward` share around a call to a model server: its slot, its part of the KV cache, and its pause or export."""
+"""What a call to a model server holds: its slot and its part of the KV cache, which it may pause or export."""
 
 from __future__ import annotations
 
@@ -12,10 +12,11 @@ from roost.relay.json_fields import join_object, raw, split_object
 from roost.relay.messages import HttpRequest
 from roost.relay.stream_rules import Continues
 from roost.service.telemetry.logs import get_logger
-from roost.worker.engines.interface import Exported, Finished, KvCache, Paused, Resume, Stalled
+from roost.worker.engines.interface import Exported, Finished, KvCache, Paused, Resume
 from roost.worker.engines.upstream.client import Call, UpstreamClient
 from roost.worker.engines.upstream.generation_body import GENERATING_PATHS, GenerationBody
 from roost.worker.engines.upstream.segments import SegmentedResponse
+from roost.worker.engines.upstream.server import ServerKind
 from roost.worker.engines.upstream.slots import RequestOrigin, Shortage, SlotLease, SlotPool
 from roost.worker.engines.upstream.sse import StreamParser
 
@@ -30,7 +31,7 @@ class ServerTraits:
     continues: Continues
     slots: SlotPool | None = None  # None if the server assigns them itself
     can_chat: bool = True
-    takes_salt: bool = False  # it divides its prefix cache by `cache_salt`
+    kind: ServerKind = ServerKind.OTHER
 
 
 def split_resume(resume: Resume | None) -> tuple[Resume | None, Paused | None]:
@@ -126,11 +127,6 @@ class ServerRequest:
             fields = self._response.begin(allowance.max_tokens, is_last=allowance.is_last, may_be_damaged=slot.is_restored)
         return join_object({**fields, **{name: raw(value) for name, value in slot.request_fields.items()}})
 
-    def replace_body(self, body: bytes) -> None:
-        """Take note of a body that lacks an option which the server has rejected."""
-        if self._response is not None:
-            self._response.request = GenerationBody(self._response.request.path, body)
-
     def attach(self, call: Call[Any]) -> None:
         """Take note of the call. One that an earlier attempt has left keeps its own response."""
         self._call = call
@@ -166,8 +162,3 @@ class ServerRequest:
         """Export the slot's KV cache, of about `tokens` tokens, after the call has been closed."""
         kv_cache = () if self._slot is None else await self._slot.export_kv_cache(tokens, self._max_bytes)
         return Exported(KvCache(self._traits.fingerprint, kv_cache) if kv_cache else None)
-
-
-def stalled(client: UpstreamClient) -> Stalled:
-    """Return the event for a call that has stalled."""
-    return Stalled(f"{client.server} accepts requests but does not respond to them")

@@ -7,9 +7,11 @@ from dataclasses import replace
 from typing import Any, Final
 
 from roost.cluster.chat import Chat, ChatMessage
+from roost.cluster.errors import InvalidField
 from roost.cluster.models.request_settings import MAX_TOKENS_FIELDS, RequestSettings
 from roost.worker.requests.generation import GenerationRequest
 
+_ALWAYS_SENT: Final = ("temperature", "top_p")
 _UNSET: Final[dict[str, Any]] = {
     "temperature": 1.0,
     "top_p": 0.0,
@@ -23,8 +25,25 @@ _UNSET: Final[dict[str, Any]] = {
 }
 
 
+def _with_stated_sampling(request: GenerationRequest) -> GenerationRequest:
+    """Move `temperature` and `top_p` from a chat's options to their own fields, where those are unset. They would be overwritten."""
+    chat = request.chat
+    if chat is None or not any(f'"{name}"' in chat.options for name in _ALWAYS_SENT):
+        return request
+    options = chat.option_values()
+    stated: dict[str, Any] = {}
+    for name in _ALWAYS_SENT:
+        value = options.pop(name, None)
+        if value is not None and type(value) not in (int, float):
+            raise InvalidField(f"chat_options_json.{name}", "must be a number")
+        if value is not None and not getattr(request, name):
+            stated[name] = value
+    return replace(request, chat=Chat(chat.messages, json.dumps(options) if options else ""), **stated)
+
+
 def with_settings(request: GenerationRequest, settings: RequestSettings) -> GenerationRequest:
     """Return the request with the settings. A field that it has no place for goes into a chat's options. Raises InvalidField."""
+    request = _with_stated_sampling(request)
     if not settings or request.http is not None or request.embedding is not None:
         return request
     options = dict(request.chat.option_values()) if request.chat else {}

@@ -78,9 +78,8 @@ class Conversations:
             entry = self._fleet.draining().get(node_id) if holder is None else holder.entry
             if entry is None:
                 continue
-            if (
-                node_id in reported and holder is not None and _lists_attempt(request, reported[node_id])
-            ):  # a draining worker may have run it
+            is_draining = holder is None  # it may have run the attempt
+            if node_id in reported and not is_draining and _lists_attempt(request, reported[node_id]):
                 timing = entry.state.timings.get(request.model, _UNMEASURED)
                 found.add(node_id, attempts.get(node_id, 0), timing, is_in_slot=False, is_kept=True)
             elif node_id in reported:

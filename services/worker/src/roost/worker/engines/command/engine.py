@@ -46,7 +46,6 @@ from roost.worker.engines.command.presets import PRESETS, READ_BYTES_PER_S
 from roost.worker.engines.command.sleep_calls import SleepCalls
 from roost.worker.engines.command.starter import ReadyServer, ServerStarter, ServerStartRequest, VllmSpeedup
 from roost.worker.engines.context import EngineContext
-from roost.worker.engines.forward.server_quirks import is_llama_cpp
 from roost.worker.engines.gguf.memory import CONTEXT_STEP, mtp_token_bytes, saved_state_bytes
 from roost.worker.engines.gguf.settings import (
     FULL_WINDOWS,
@@ -72,7 +71,7 @@ from roost.worker.engines.slots.server_slots import ServerSlots, SlotLayout
 from roost.worker.engines.text import MAX_CHARACTERS_PER_TOKEN
 from roost.worker.engines.upstream.connections import authorization, new_client
 from roost.worker.engines.upstream.pool import ConnectionPool
-from roost.worker.engines.upstream.server import Server
+from roost.worker.engines.upstream.server import Server, ServerKind
 from roost.worker.engines.upstream.ttft_limit import TtftLimit
 from roost.worker.engines.upstream.watch import ServerWatch
 
@@ -191,7 +190,8 @@ class CommandEngine:
                 slots_fingerprint = await self._with_build(spec, slots_fingerprint, calls, ready)
             endpoints = SERVER_ENDPOINTS[preset_of(spec).sleep_endpoints] if sleeps(spec) else None
             sleep_calls = None if endpoints is None else SleepCalls(spec.name, endpoints, ControlApi(server, endpoints.needs, client))
-            batch_s = partial(_batch_s, spec, slots) if is_llama_cpp(spec, listed.owner) else None
+            is_llama_cpp = ServerKind.of(spec, replace(server, owner=listed.owner)) is ServerKind.LLAMA_CPP
+            batch_s = partial(_batch_s, spec, slots) if is_llama_cpp else None
             freeze_check = FreezeCheck(server, client, watch, batch_s)
             started = StartedServer(
                 ready.process, port, port_lock.pop_all(), freeze_check, sleep_calls, slots=slots, spare_use=ready.spare_use

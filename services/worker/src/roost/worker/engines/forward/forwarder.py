@@ -4,9 +4,7 @@ from __future__ import annotations
 
 import math
 from collections import defaultdict
-from collections.abc import AsyncGenerator, Mapping
-from contextlib import aclosing
-from dataclasses import replace
+from collections.abc import Hashable, Mapping, Sequence
 from itertools import groupby
 from typing import Final
 
@@ -21,14 +19,16 @@ from roost.relay.stream_rules import server_continues
 from roost.worker.engines.forward.llama_completions import LlamaCompletionRelay, echoed_prompts
 from roost.worker.engines.forward.response_relay import ResponseRelay, packed_embeddings
 from roost.worker.engines.forward.schema_grammar import grammar_fields
-from roost.worker.engines.forward.server_quirks import counting_all_choices, is_llama_cpp, quirk_fields, relay_for
-from roost.worker.engines.interface import NO_CHAT_TEMPLATE, Finished, FinishReason, GenerationEvent, Paused, PrefillDone, Resume
-from roost.worker.engines.server_request import ServerRequest, ServerTraits, split_resume, stalled
+from roost.worker.engines.forward.server_quirks import counting_all_choices, quirk_fields, relay_for
+from roost.worker.engines.interface import NO_CHAT_TEMPLATE, Events, Finished, FinishReason, GenerationEvent, PrefillDone, Resume
+from roost.worker.engines.request_loop import PreparedCall, Translation, run_request
+from roost.worker.engines.server_request import ServerRequest, ServerTraits, split_resume
 from roost.worker.engines.upstream.cache_salt import salt_fields
 from roost.worker.engines.upstream.client import Call, UpstreamClient
 from roost.worker.engines.upstream.errors import relayed_error
 from roost.worker.engines.upstream.option_support import OptionTrial, RejectedOptions
 from roost.worker.engines.upstream.request_body import PLAIN_PROMPT_ROUTES, UpstreamBody
+from roost.worker.engines.upstream.server import ServerKind
 from roost.worker.engines.upstream.sse import StreamBroken, StreamParser, prefill_s, prompt_reuse, prompt_token_s, token_count
 
 CHUNK_BYTES: Final = 1024 * 1024  # of a message to the gateway
@@ -43,110 +43,131 @@ class Forwarder:
     def __init__(self, spec: ModelSpec, client: UpstreamClient, traits: ServerTraits) -> None:
         self._spec = spec
         self._client = client
-        self._server = client.server
         self._traits = traits
-        self._asks_usage = not is_llama_cpp(spec, client.server.owner)  # llama.cpp ends every stream with its timings
         self._rejected_options: defaultdict[str, RejectedOptions] = defaultdict(RejectedOptions)  # by path
 
-    def forward(self, request: UpstreamBody, request_id: str, resume: Resume | None) -> AsyncGenerator[GenerationEvent, None]:
+    def forward(self, request: UpstreamBody, request_id: str, resume: Resume | None) -> Events:
         """Proxy a request. See `Forwarding.forward`. If the server rejects an option that the worker added, retry without it."""
-        added = request.usage_fields() if self._asks_usage else {}
-        return self._attempt(request, request_id, resume, OptionTrial(self._rejected_options[request.route.path], added))
-
-    async def _attempt(  # noqa: C901
-        self, request: UpstreamBody, request_id: str, resume: Resume | None, trial: OptionTrial
-    ) -> AsyncGenerator[GenerationEvent, None]:
         resume, paused = split_resume(resume)
-        can_continue = request.http.can_continue and server_continues(self._traits.continues, request.route)
-        if resume is not None and not (can_continue and resume.first_index < (request.max_tokens or math.inf)):
-            resume = None
-        async with self._client:
-            with ServerRequest(self._client, self._traits, paused) as running:
-                call = await self._start(request, request_id, resume, running, trial, paused)
-                if isinstance(call, Paused):
-                    yield call
-                    return
-                relay, has_started, has_sent = call.parser, False, paused is not None and running.has_sent
-                with call:
-                    while not (call.is_ended or running.is_exporting):
-                        call.may_stall_midway = can_continue and relay.is_plain_text
-                        counted = relay.events
-                        events = await call.read()
-                        if events and not has_started:
-                            self._check_streaming(request)
-                            has_started, call.park_key = True, None
-                            trial.succeeded()
-                            why = "" if resume is None else "the response was continued from its text"
-                            yield PrefillDone(0, why, running.has_kv_cache, running.exporter if can_continue else None, can_continue)
-                        if events and has_sent:
-                            yield HttpChunk(events, relay.events - counted, True, is_plain_text=relay.is_plain_text)
-                        elif events:
-                            has_sent, headers = True, _public_headers(call.exchange.headers)
-                            yield HttpChunk(events, relay.events - counted, True, 200, headers, resume is not None, relay.is_plain_text)
-                        elif call.is_stalled:
-                            yield stalled(self._client)
-                if running.is_exporting and not (relay.is_over or relay.is_whole):
-                    yield await running.export(len(request.http.body) // TOKEN_BYTES + relay.events)
-                    return
-                if (pause := await running.pause()) is not None:
-                    yield pause
-                    return
-                rest = await self._final_chunks(request, call)
-            if rest and rest[0].status in (400, 422) and trial.should_retry(rest[0].body.decode(errors="replace")):
-                async with aclosing(self._attempt(request, request_id, resume, trial)) as again:
-                    async for event in again:
-                        yield event
-                return
-            for chunk in rest:
-                yield chunk
-        yield running.finished(_finished(request, relay, resume))
+        # llama.cpp ends every stream with its timings.
+        added = {} if self._traits.kind is ServerKind.LLAMA_CPP else request.usage_fields()
+        trial = OptionTrial(self._rejected_options[request.route.path], added)
+        forwarded = _Forwarded(self._spec, self._client, self._traits, request, request_id, resume, trial)
+        return run_request(self._client, self._traits, forwarded, paused)
 
-    async def _start(
+
+class _Forwarded(Translation):
+    """An HTTP request, whose response is relayed in chunks."""
+
+    _call: Call[ResponseRelay]
+    _running: ServerRequest
+
+    def __init__(  # noqa: PLR0913, PLR0917
         self,
+        spec: ModelSpec,
+        client: UpstreamClient,
+        traits: ServerTraits,
         request: UpstreamBody,
         request_id: str,
         resume: Resume | None,
-        running: ServerRequest,
         trial: OptionTrial,
-        paused: Paused | None,
-    ) -> Call[ResponseRelay] | Paused:
-        """Send the request or its next segment, or find the call that its earlier attempt left. Return Paused if it cannot run now."""
-        http, route, server = request.http, request.route, self._server
-        if not self._traits.can_chat and route not in PLAIN_PROMPT_ROUTES and (route.task is Task.GENERATE or route is APPLY_TEMPLATE):
+    ) -> None:
+        self._can_continue = request.http.can_continue and server_continues(traits.continues, request.route)
+        if resume is not None and not (self._can_continue and resume.first_index < (request.max_tokens or math.inf)):
+            resume = None
+        super().__init__(request_id, resume)
+        self._spec = spec
+        self._client = client
+        self._server = client.server
+        self._traits = traits
+        self._request = request
+        self._trial = trial
+        self._has_started = False
+        self._has_sent = False
+        self._counted_events = 0
+
+    async def prepare(self, running: ServerRequest, parser: StreamParser | None) -> PreparedCall:
+        request, server, traits = self._request, self._server, self._traits
+        http, route = request.http, request.route
+        if not traits.can_chat and route not in PLAIN_PROMPT_ROUTES and (route.task is Task.GENERATE or route is APPLY_TEMPLATE):
             raise InvalidField("messages", NO_CHAT_TEMPLATE)
-        quirks = quirk_fields(request, self._spec, server.owner)
+        quirks = quirk_fields(request, traits.kind)
         if self._spec.engine == LLAMA_SERVER:
             quirks = {**quirks, **await grammar_fields(request, quirks)}
-        relay = None if paused is None else paused.parser
-        if not isinstance(relay, ResponseRelay):
-            relay = await self._new_relay(request, request_id)
-            relay.hides_usage = bool(trial.options)
+        self._has_sent = running.has_sent
+        relay = parser if isinstance(parser, ResponseRelay) else await self._new_relay()
         salt: Mapping[str, object] = {}
-        if self._traits.takes_salt:
+        if traits.kind.owns_cache:
             salt = salt_fields(route, request.origin.tenant, lambda name: request.field(name, object), server.cache_scope)
-        fields = {**running.adapter_fields, **quirks, **trial.options, **salt, **relay.request_fields}
-        body = request.encode(server.model, fields, None if resume is None else (resume.text, resume.first_index))
-        if (slots := self._traits.slots) is not None and route.task is not Task.TOKENIZE:
-            if route is MESSAGES and (slots.saves or slots.shares_cache):  # the gateway then sends a chat
-                raise NotServedHere(f"llama.cpp cannot select a slot on {MESSAGES.path}", f"forward to {CHAT.path}")
-            takes_one = (route is CHAT or route in PLAIN_PROMPT_ROUTES) and request.is_one_generation
-            text = request.prompt_text() if takes_one else None
-            if (shortage := await running.take_slot(replace(http, body=body), text, request.origin, resume)) is not None:
-                return running.lacking(shortage, relay)
-            body = running.body_for(body)
-        key = request_id, body
-        call: Call[ResponseRelay] = self._client.reattach(key) or self._client.call(
-            route, HttpRequest(http.path, body, request.headers, http.method, http.is_stream), request_id, relay
-        )
-        call.park_key, call.is_single = key, route.stream is StreamFormat.OPENAI and request.is_one_generation
-        running.attach(call)
-        return call
+        fields = {**running.adapter_fields, **quirks, **self._trial.options, **salt, **relay.request_fields}
+        sent = None if self.resume is None else (self.resume.text, self.resume.first_index)
+        body = request.encode(server.model, fields, sent)
+        outgoing = HttpRequest(http.path, body, request.headers, http.method, http.is_stream)
+        return PreparedCall(route, outgoing, relay, self._slot_text(), request.origin)
 
-    async def _new_relay(self, request: UpstreamBody, request_id: str) -> ResponseRelay:
-        relay = relay_for(request, self._spec, self._server.owner)
+    def _slot_text(self) -> bytes | None:
+        request, slots = self._request, self._traits.slots
+        if slots is None:
+            return None
+        if request.route is MESSAGES and (slots.saves or slots.shares_cache):  # the gateway then sends a chat
+            raise NotServedHere(f"llama.cpp cannot select a slot on {MESSAGES.path}", f"forward to {CHAT.path}")
+        takes_one = (request.route is CHAT or request.route in PLAIN_PROMPT_ROUTES) and request.is_one_generation
+        return request.prompt_text() if takes_one else None
+
+    def park_key(self, body: bytes) -> Hashable:
+        return None if self._has_started else (self.request_id, body)
+
+    def begin(self, call: Call[ResponseRelay], running: ServerRequest) -> None:
+        self._call = call
+        self._running = running
+        self._counted_events = call.parser.events
+        call.is_single = self._request.route.stream is StreamFormat.OPENAI and self._request.is_one_generation
+        call.may_stall_midway = self._can_continue and call.parser.is_plain_text
+
+    def take(self, data: bytes) -> Sequence[GenerationEvent]:
+        call = self._call
+        relay = call.parser
+        tokens = relay.events - self._counted_events
+        self._counted_events = relay.events
+        call.may_stall_midway = self._can_continue and relay.is_plain_text
+        if not data:
+            return ()
+        if self._has_sent:
+            chunk = HttpChunk(data, tokens, True, is_plain_text=relay.is_plain_text)
+        else:
+            self._has_sent = True
+            chunk = HttpChunk(data, tokens, True, 200, _public_headers(call.exchange.headers), self.resume is not None, relay.is_plain_text)
+        return (chunk,) if self._has_started else (self._start_stream(), chunk)
+
+    def _start_stream(self) -> PrefillDone:
+        if not self._request.http.is_stream and self._request.route.stream is StreamFormat.OPENAI:
+            raise NotServedHere(f"{self._server} streams even when not asked to", "call Generate")
+        self._has_started = True
+        self._trial.succeeded()
+        why = "" if self.resume is None else "the response was continued from its text"
+        exporter = self._running.exporter if self._can_continue else None
+        return PrefillDone(0, why, self._running.has_kv_cache, exporter, self._can_continue)
+
+    def tokens_to_export(self) -> int | None:
+        relay = self._call.parser
+        return None if relay.is_over or relay.is_whole else len(self._request.http.body) // TOKEN_BYTES + relay.events
+
+    async def end(self) -> Sequence[GenerationEvent] | None:
+        rest = await self._final_chunks(self._request, self._call)
+        is_rejected = bool(rest) and rest[0].status in (400, 422)
+        return None if is_rejected and self._trial.should_retry(rest[0].body.decode(errors="replace")) else rest
+
+    def finished(self) -> Finished:
+        return _finished(self._request, self._call.parser, self.resume)
+
+    async def _new_relay(self) -> ResponseRelay:
+        request, kind = self._request, self._traits.kind
+        relay = relay_for(request, self._spec, kind)
         if isinstance(relay, LlamaCompletionRelay):
-            relay.echoed = [await self._text_of(prompt, request_id) for prompt in echoed_prompts(request)]
-        return counting_all_choices(request, relay, self._spec, self._server.owner)
+            relay.echoed = [await self._text_of(prompt, self.request_id) for prompt in echoed_prompts(request)]
+        relay = counting_all_choices(request, relay, kind)
+        relay.hides_usage = bool(self._trial.options)
+        return relay
 
     async def _text_of(self, prompt: list[object], request_id: str) -> str:
         """Return the text of a prompt that consists of texts and token ids. Raises InvalidField or EngineFailed."""
@@ -165,10 +186,6 @@ class Forwarder:
                 raise InvalidField("prompt", "must be text, or token ids of this model")
             texts.append(text)
         return "".join(texts)
-
-    def _check_streaming(self, request: UpstreamBody) -> None:
-        if not request.http.is_stream and request.route.stream is StreamFormat.OPENAI:
-            raise NotServedHere(f"{self._server} streams even when not asked to", "call Generate")
 
     async def _final_chunks(self, request: UpstreamBody, call: Call[ResponseRelay]) -> list[HttpChunk]:
         """Finish a response. Return its body in chunks unless it was streamed. Raises if it is truncated or the server failed."""

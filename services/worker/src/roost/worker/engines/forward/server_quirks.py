@@ -17,20 +17,21 @@ from roost.worker.engines.forward.llama_responses import LlamaChatRelay, LlamaMe
 from roost.worker.engines.forward.response_relay import ResponseRelay
 from roost.worker.engines.upstream.llama_fields import chat_fields, completion_fields
 from roost.worker.engines.upstream.request_body import UpstreamBody
+from roost.worker.engines.upstream.server import ServerKind
 
 # What llama.cpp's Messages route drops: top-level fields, and parts of messages. Within a string, the quotes would be escaped.
 _DROPPED_FIELDS: Final = ("compaction", "container", "mcp_servers", "output_config", "output_format", "resumption", "thread")
 _DROPPED_CONTENT: Final = re.compile(rb'"type"\s*:\s*"document"|"is_error"\s*:\s*true')
 
 
-def quirk_fields(request: UpstreamBody, spec: ModelSpec, owner: str) -> Mapping[str, object]:
-    """Return the fields to replace in a request, for a server known by `spec` or by `owned_by` in its model list. Raises InvalidField.
+def quirk_fields(request: UpstreamBody, kind: ServerKind) -> Mapping[str, object]:
+    """Return the fields to replace in a request for this kind of server. Raises InvalidField.
 
     Raises NotServedHere where a route of llama.cpp would drop a part of the request, so that the gateway translates it. The Responses
     route drops `namespace` and `custom` tools, ignores `text.format`, and reports a truncated response as completed.
     """
-    if not is_llama_cpp(spec, owner):
-        return lowest_first_fields(request.priority) if "vllm" in (spec.preset, owner) else {}
+    if kind is not ServerKind.LLAMA_CPP:
+        return lowest_first_fields(request.priority) if kind is ServerKind.VLLM else {}
     route = request.route
     if route is RESPONSES or (route is MESSAGES and _loses_part_of_messages(request)):
         raise NotServedHere(f"llama.cpp supports only a part of {route.path}", f"forward to {CHAT.path}")
@@ -54,12 +55,7 @@ def _loses_part_of_messages(request: UpstreamBody) -> bool:
     )
 
 
-def is_llama_cpp(spec: ModelSpec, owner: str) -> bool:
-    """Return whether the model's server is llama.cpp's."""
-    return spec.engine == LLAMA_SERVER or spec.preset == "llama.cpp" or owner == "llamacpp"
-
-
-def relay_for(request: UpstreamBody, spec: ModelSpec, owner: str) -> ResponseRelay:
+def relay_for(request: UpstreamBody, spec: ModelSpec, kind: ServerKind) -> ResponseRelay:
     """Return the relay for the response of the model that was loaded as `spec`.
 
     Raises NotServedHere for more choices than llama.cpp has slots, so that the gateway runs each choice as a request of its own.
@@ -73,7 +69,7 @@ def relay_for(request: UpstreamBody, spec: ModelSpec, owner: str) -> ResponseRel
         if request.field("echo", bool):
             raise InvalidField("n", f"must be at most {spec.max_parallel} with echo, because {spec.name} has that many slots")
         raise NotServedHere(f"{spec.name} generates at most {spec.max_parallel} choices at a time", "call Generate for each")
-    if is_llama_cpp(spec, owner):
+    if kind is ServerKind.LLAMA_CPP:
         if route in (CHAT, MESSAGES):
             return (LlamaChatRelay if route is CHAT else LlamaMessagesRelay)(request)
         if route in (LLAMA_COMPLETION, INFILL):
@@ -85,8 +81,8 @@ def relay_for(request: UpstreamBody, spec: ModelSpec, owner: str) -> ResponseRel
     return ResponseRelay(request.client_model, route.stream)
 
 
-def counting_all_choices(request: UpstreamBody, relay: ResponseRelay, spec: ModelSpec, owner: str) -> ResponseRelay:
+def counting_all_choices(request: UpstreamBody, relay: ResponseRelay, kind: ServerKind) -> ResponseRelay:
     """Return `relay`, wrapped in one that adds up the tokens of several choices or prompts if the server does not."""
-    if is_llama_cpp(spec, owner) and request.route in (CHAT, COMPLETIONS) and not request.is_one_generation:
+    if kind is ServerKind.LLAMA_CPP and request.route in (CHAT, COMPLETIONS) and not request.is_one_generation:
         return LlamaChoicesRelay(request, relay)
     return relay

@@ -9,14 +9,14 @@ from typing import Final, Protocol
 from roost.cluster.chat import Chat, Prompt
 from roost.cluster.errors import InvalidField
 from roost.cluster.fingerprints import ADAPTER, WEIGHTS
-from roost.relay.routes import Route, StreamFormat, Task
+from roost.relay.routes import CHAT, Route, StreamFormat, Task
 from roost.relay.stream_rules import Continues, request_continues, server_continues
 from roost.worker.engines.interface import NO_CHAT_TEMPLATE, Resume, Sampling
 from roost.worker.engines.openai.wire import continued, request_body, route_of
 from roost.worker.engines.replay import TokenReplay, choose_replay
 from roost.worker.engines.seeds import token_seed
 from roost.worker.engines.upstream.llama_fields import chat_fields
-from roost.worker.engines.upstream.server import Server
+from roost.worker.engines.upstream.server import Server, ServerKind
 
 BATCHED: Final = "llama-server batches requests, which may change the output"
 LLAMA_COMPLETION: Final = Route("/completion", Task.GENERATE, StreamFormat.OPENAI, ("prompt",))  # as `ChunkParser` reads it
@@ -102,7 +102,7 @@ class LlamaServer:
             raise InvalidField("messages", NO_CHAT_TEMPLATE)
         request = self._chats.build_request(chat, sampling, resume)
         own = {name: value for name, value in request.body.items() if name not in sampling.inherited_sampling}
-        return replace(request, body={**llama_sampling(sampling), **own, **chat_fields(own.get), "return_progress": True})
+        return replace(request, body={**llama_sampling(sampling), **own, "return_progress": True})
 
 
 class WithAdapter:
@@ -124,6 +124,25 @@ class WithAdapter:
         elif resume is not None and resume.fingerprint == self._base.fingerprint:
             resume = replace(resume, fingerprint=self.fingerprint)
         return self._base.build_request(prompt, sampling, resume)
+
+
+def fields_for(kind: ServerKind, request: UpstreamRequest, sampling: Sampling) -> Mapping[str, object]:
+    """Return the fields to replace in a request for this kind of server. Raises InvalidField.
+
+    A stop string ends the call before the server's usage comes, so the server is asked for its counts early.
+    """
+    fields: dict[str, object] = {}
+    if kind.owns_cache and sampling.stop:
+        fields["stream_options"] = {"include_usage": True, "continuous_usage_stats": True}
+    if kind is not ServerKind.LLAMA_CPP:
+        return fields
+    if request.route is CHAT:
+        fields.update(chat_fields(request.body.get))
+    if sampling.stop:
+        fields["return_progress"] = True
+    if sampling.temperature > 0 and "top_k" not in request.body and "top_k" not in sampling.inherited_sampling:
+        fields["top_k"] = 0  # its own default is 40
+    return fields
 
 
 def remaining_sampling(sampling: Sampling, resume: Resume) -> Sampling:

@@ -1,10 +1,10 @@
-"""The `Generate` RPC's adapter over the upstream client: build a request from a prompt, and turn the response into tokens."""
+"""Translate the `Generate` RPC for the request loop: build a call from a prompt, and turn the response into tokens."""
 
 from __future__ import annotations
 
 import json
 from collections import defaultdict
-from collections.abc import AsyncGenerator, Mapping
+from collections.abc import Hashable, Mapping, Sequence
 from dataclasses import replace
 from typing import Final
 
@@ -14,10 +14,12 @@ from roost.cluster.errors import EngineFailed, InvalidField
 from roost.cluster.model_spec import ModelSpec
 from roost.relay.media import with_short_media
 from roost.relay.messages import Headers, HttpRequest
+from roost.relay.prompt_reuse import PromptReuse
 from roost.relay.routes import EMBEDDINGS, Route
 from roost.worker.engines.interface import (
     NO_EMBEDDINGS,
     PREFILL_PROGRESS_S,
+    Events,
     Finished,
     FinishReason,
     GeneratedToken,
@@ -28,11 +30,12 @@ from roost.worker.engines.interface import (
     Sampling,
 )
 from roost.worker.engines.openai.chunks import Chunk, ChunkParser
-from roost.worker.engines.openai.dialects import Dialect, UpstreamRequest
+from roost.worker.engines.openai.dialects import Dialect, UpstreamRequest, fields_for
 from roost.worker.engines.openai.embedding import embedding_body, read_embeddings
 from roost.worker.engines.openai.rerun import SentPrefix
 from roost.worker.engines.openai.wire import ResponseParser, usage_after_resume
-from roost.worker.engines.server_request import ServerRequest, ServerTraits, split_resume, stalled
+from roost.worker.engines.request_loop import PreparedCall, Translation, run_request
+from roost.worker.engines.server_request import ServerRequest, ServerTraits, split_resume
 from roost.worker.engines.upstream.cache_salt import salt_fields
 from roost.worker.engines.upstream.client import Call, UpstreamClient
 from roost.worker.engines.upstream.errors import NO_SUCH_ROUTE, error_for_response
@@ -66,7 +69,8 @@ class _Generation(ChunkParser):
     def __init__(self, model: str, request: UpstreamRequest, sampling: Sampling, resume: Resume | None) -> None:
         super().__init__()
         self.request = request
-        self.has_begun, self.reported_at = False, 0.0
+        self.has_begun = False
+        self.reported_at = 0.0
         self.next_index = 0 if resume is None else resume.first_index
         self.prefill = Chunk()  # the last report of prefill progress
         self._resume = resume
@@ -100,139 +104,169 @@ class _Generation(ChunkParser):
 
     def finished(self) -> Finished:
         """Return the final event, with the token counts of the whole generation."""
+        finished, prefill = self.tokens.finished(), self.prefill
+        if finished.prompt_tokens < 0 and prefill.prefill_total:  # a stop string has ended the call before its usage came
+            reuse = PromptReuse(prefill.prefill_cached, prefill.prefill_total - prefill.prefill_cached)
+            finished = replace(finished, prompt_tokens=prefill.prefill_total, reuse=reuse)
         if self._sent_prefix is None:
-            return usage_after_resume(self.tokens.finished(), self._resume)
+            return usage_after_resume(finished, self._resume)
         self._sent_prefix.check_complete()
-        return self.tokens.finished()
+        return finished
 
 
 class Generator:
     """Runs one model's generations and embeddings on its server. A request is sent again without options that the server rejects."""
 
     def __init__(self, spec: ModelSpec, client: UpstreamClient, traits: ServerTraits, dialect: Dialect) -> None:
-        self._spec = spec
-        self._client = client
-        self._traits = traits
-        self._dialect = dialect
+        self.spec = spec
+        self.client = client
+        self.traits = traits
+        self.dialect = dialect
         self._rejected_options: defaultdict[str, RejectedOptions] = defaultdict(RejectedOptions)  # by path
 
-    async def generate(self, prompt: Prompt, sampling: Sampling, resume: Resume | None) -> AsyncGenerator[GenerationEvent, None]:  # noqa: C901
+    def generate(self, prompt: Prompt, sampling: Sampling, resume: Resume | None) -> Events:
         """Stream a generation, treating each chunk as one token. Token ids come only from llama-server's /completion."""
         if not prompt:
             raise InvalidField("prompt", "is empty; there is nothing to continue")
         resume, paused = split_resume(resume)
-        client, request = self._client, self._dialect.build_request(prompt, sampling, resume)
-        if resume is not None and resume.first_index >= sampling.max_tokens:  # all tokens were sent, but not the final event
-            yield PrefillDone(0, request.approximate_because)
-            yield Finished(FinishReason.LENGTH)
-            return
-        trial = self._trial(request.route, request.body, sampling.origin.tenant)
-        async with client:
-            with ServerRequest(client, self._traits, paused) as running:
-                run = None if paused is None else paused.parser
-                if not isinstance(run, _Generation):
-                    run = _Generation(client.name, request, sampling, resume)
-                http = _http_request(request.route, trial, running)
-                original = request if resume is None else self._dialect.build_request(prompt, sampling, None)
-                text = b"" if self._traits.slots is None else _slot_text(original)
-                if (shortage := await running.take_slot(http, text, sampling.origin, resume)) is not None:
-                    yield running.lacking(shortage, run)
-                    return
-                while True:
-                    call = self._start(prompt, sampling, run, running, http)
-                    run = call.parser
-                    with call:
-                        while not (call.is_ended or run.tokens.is_over or running.is_exporting):
-                            await call.read()
-                            if call.is_stalled:
-                                call.park_key = sampling.request_id, prompt, sampling, run.next_index
-                                yield stalled(client)
-                            for event in run.take_events(client.now(), running):
-                                yield event
-                    if running.is_exporting and not (run.tokens.is_over or run.tokens.is_complete):
-                        yield await running.export(run.prefill.prefill_total + run.next_index)
-                        return
-                    if not run.tokens.is_over and (pause := await running.pause()) is not None:
-                        yield pause
-                        return
-                    if run.tokens.is_over or self._read_end(call, request.route, trial):
-                        break
-                    run = _Generation(client.name, request, sampling, resume)
-                    http = _http_request(request.route, trial, running)
-                    running.replace_body(http.body)
-            trial.succeeded()
-            for event in run.take_events(client.now(), running, is_last=True):
-                yield event
-        client.owner.record_success()
-        yield running.finished(run.finished())
+        request = self.build_request(prompt, sampling, resume)
+        if resume is not None and resume.first_index >= sampling.max_tokens:
+            return _end_at_limit(request)
+        return run_request(self.client, self.traits, _Generated(self, prompt, sampling, resume, request), paused)
 
-    def _start(self, prompt: Prompt, sampling: Sampling, run: _Generation, running: ServerRequest, http: HttpRequest) -> Call[_Generation]:
-        """Send the request, or find the call that its earlier attempt left."""
-        call: Call[_Generation] = self._client.reattach((sampling.request_id, prompt, sampling, run.next_index)) or self._client.call(
-            run.request.route, replace(http, body=running.body_for(http.body)), sampling.request_id, run
-        )
-        running.attach(call)
-        call.is_single, call.may_stall_midway = True, not (isinstance(prompt, Chat) and "tools" in prompt.option_values())
-        call.parser.has_begun, call.parser.reported_at = False, self._client.now()
-        return call
-
-    def _read_end(self, call: Call[_Generation], route: Route, trial: OptionTrial) -> bool:
-        """Check how a call ended, and parse its response if that was not streamed. Return False if the request should be sent again."""
-        if (whole := call.result()) is None:
-            return True
-        if not self._is_accepted(route, trial, whole):
-            return False
-        call.parser.feed_whole(whole[2])
-        if call.parser.broken:
-            raise EngineFailed(self._spec.name, f"the server reported an error with status {whole[0]}: {call.parser.broken}")
-        return True
-
-    async def embed(self, embedding: Embedding, request_id: str) -> AsyncGenerator[GenerationEvent, None]:
+    def embed(self, embedding: Embedding, request_id: str) -> Events:
         """Compute embeddings. See `Embedder.embed`."""
-        client, key, whole = self._client, (request_id, embedding), None
-        trial = self._trial(EMBEDDINGS, embedding_body(client.server.model, embedding), embedding.tenant)
-        async with client:
-            with ServerRequest(client, self._traits) as running:
-                if (shortage := await running.take_slot(_http_request(EMBEDDINGS, trial, running), None, _EMBEDDING_ORIGIN)) is not None:
-                    yield running.lacking(shortage)
-                    return
-                while whole is None or not self._is_accepted(EMBEDDINGS, trial, whole):
-                    parser = StreamParser(EMBEDDINGS.stream)
-                    http = _http_request(EMBEDDINGS, trial, running)
-                    call = client.reattach(key) or client.call(
-                        EMBEDDINGS, replace(http, body=running.body_for(http.body)), request_id, parser
-                    )
-                    call.park_key, call.may_stall = key, True
-                    with call:
-                        while not call.is_ended:
-                            await call.read()
-                            if call.is_stalled:
-                                yield stalled(client)
-                    whole = call.result() or (200, (), b"")
-            try:
-                tokens, prompt_tokens = read_embeddings(whole[2], len(embedding.inputs), embedding.dimensions)
-            except ValueError as error:
-                raise EngineFailed(self._spec.name, f"the response of {client.server} cannot be read: {error}") from error
-        trial.succeeded()
-        client.owner.record_success()
-        yield PrefillDone(prompt_tokens)
-        for token in tokens:
-            yield token
-        yield Finished(FinishReason.STOP, completion_tokens=0)
+        return run_request(self.client, self.traits, _Embedded(self, embedding, request_id))
 
-    def _trial(self, route: Route, body: Mapping[str, object], tenant: str) -> OptionTrial:
+    def build_request(self, prompt: Prompt, sampling: Sampling, resume: Resume | None) -> UpstreamRequest:
+        """Build a generation's request for this kind of server. Raises InvalidField."""
+        request = self.dialect.build_request(prompt, sampling, resume)
+        return replace(request, body={**request.body, **fields_for(self.traits.kind, request, sampling)})
+
+    def trial(self, route: Route, body: Mapping[str, object], tenant: str) -> OptionTrial:
         """Begin the attempts to send `body`, with the salt of its tenant's prefix cache."""
-        if self._traits.takes_salt:
-            body = {**body, **salt_fields(route, tenant, body.get, self._client.server.cache_scope)}
+        if self.traits.kind.owns_cache:
+            body = {**body, **salt_fields(route, tenant, body.get, self.client.server.cache_scope)}
         return OptionTrial(self._rejected_options[route.path], body)
 
-    def _is_accepted(self, route: Route, trial: OptionTrial, response: tuple[int, Headers, bytes]) -> bool:
+    def is_accepted(self, route: Route, trial: OptionTrial, response: tuple[int, Headers, bytes]) -> bool:
         """Return True for a success, and False if the server rejected an option that the next attempt omits. Raises any other error."""
         if 200 <= response[0] < 300:
             return True
-        error = error_for_response(self._spec, *response)
+        error = error_for_response(self.spec, *response)
         if route is EMBEDDINGS and response[0] in NO_SUCH_ROUTE:
             raise InvalidField("input", NO_EMBEDDINGS) from error
         if isinstance(error, InvalidField) and trial.should_retry(error.problem):
             return False
         raise error
+
+
+async def _end_at_limit(request: UpstreamRequest) -> Events:
+    """End a generation whose client has all its tokens, but not the final event."""
+    yield PrefillDone(0, request.approximate_because)
+    yield Finished(FinishReason.LENGTH)
+
+
+class _Generated(Translation):
+    """A prompt or chat, whose response is decoded into tokens."""
+
+    _call: Call[_Generation]
+    _running: ServerRequest
+    _run: _Generation
+
+    def __init__(self, model: Generator, prompt: Prompt, sampling: Sampling, resume: Resume | None, request: UpstreamRequest) -> None:
+        super().__init__(sampling.request_id, resume)
+        self._model = model
+        self._prompt = prompt
+        self._sampling = sampling
+        self._request = request
+        self._trial = model.trial(request.route, request.body, sampling.origin.tenant)
+
+    async def prepare(self, running: ServerRequest, parser: StreamParser | None) -> PreparedCall:
+        model, request = self._model, self._request
+        self._run = parser if isinstance(parser, _Generation) else _Generation(model.client.name, request, self._sampling, self.resume)
+        text = b""
+        if model.traits.slots is not None:
+            text = _slot_text(request if self.resume is None else model.build_request(self._prompt, self._sampling, None))
+        http = _http_request(request.route, self._trial, running)
+        return PreparedCall(request.route, http, self._run, text, self._sampling.origin)
+
+    def park_key(self, body: bytes) -> Hashable:  # noqa: ARG002
+        return self.request_id, self._prompt, self._sampling, self._run.next_index
+
+    def begin(self, call: Call[_Generation], running: ServerRequest) -> None:
+        self._call = call
+        self._running = running
+        self._run = call.parser
+        self._run.has_begun = False
+        self._run.reported_at = self._model.client.now()
+        call.is_single = True
+        call.may_stall_midway = not (isinstance(self._prompt, Chat) and "tools" in self._prompt.option_values())
+
+    def take(self, data: bytes) -> Sequence[GenerationEvent]:  # noqa: ARG002 - the parser has kept its chunks
+        events = self._run.take_events(self._model.client.now(), self._running)
+        self.is_stopped = self._run.tokens.is_over
+        return events
+
+    def tokens_to_export(self) -> int | None:
+        run = self._run
+        return None if run.tokens.is_over or run.tokens.is_complete else run.prefill.prefill_total + run.next_index
+
+    async def end(self) -> Sequence[GenerationEvent] | None:
+        model, run = self._model, self._run
+        whole = None if self.is_stopped else self._call.result()
+        if whole is not None:
+            if not model.is_accepted(self._request.route, self._trial, whole):
+                return None
+            run.feed_whole(whole[2])
+            if run.broken:
+                raise EngineFailed(model.spec.name, f"the server reported an error with status {whole[0]}: {run.broken}")
+        self._trial.succeeded()
+        events = run.take_events(model.client.now(), self._running, is_last=True)
+        model.client.owner.record_success()
+        return events
+
+    def finished(self) -> Finished:
+        return self._run.finished()
+
+
+class _Embedded(Translation):
+    """Texts to embed, each of whose vectors becomes a token."""
+
+    _call: Call[StreamParser]
+
+    def __init__(self, model: Generator, embedding: Embedding, request_id: str) -> None:
+        super().__init__(request_id)
+        self._model = model
+        self._embedding = embedding
+        self._trial = model.trial(EMBEDDINGS, embedding_body(model.client.server.model, embedding), embedding.tenant)
+
+    async def prepare(self, running: ServerRequest, parser: StreamParser | None) -> PreparedCall:  # noqa: ARG002
+        http = _http_request(EMBEDDINGS, self._trial, running)
+        return PreparedCall(EMBEDDINGS, http, StreamParser(EMBEDDINGS.stream), None, _EMBEDDING_ORIGIN)
+
+    def park_key(self, body: bytes) -> Hashable:  # noqa: ARG002
+        return self.request_id, self._embedding
+
+    def begin(self, call: Call[StreamParser], running: ServerRequest) -> None:  # noqa: ARG002
+        self._call = call
+        call.may_stall = True
+
+    def take(self, data: bytes) -> Sequence[GenerationEvent]:  # noqa: ARG002
+        return ()
+
+    async def end(self) -> Sequence[GenerationEvent] | None:
+        model = self._model
+        whole = self._call.result() or (200, (), b"")
+        if not model.is_accepted(EMBEDDINGS, self._trial, whole):
+            return None
+        try:
+            tokens, prompt_tokens = read_embeddings(whole[2], len(self._embedding.inputs), self._embedding.dimensions)
+        except ValueError as error:
+            raise EngineFailed(model.spec.name, f"the response of {model.client.server} cannot be read: {error}") from error
+        self._trial.succeeded()
+        model.client.owner.record_success()
+        return [PrefillDone(prompt_tokens), *tokens]
+
+    def finished(self) -> Finished:
+        return Finished(FinishReason.STOP, completion_tokens=0)

@@ -16,12 +16,11 @@ from roost.worker.engines.openai.cache_capacity import read_cache_tokens
 from roost.worker.engines.openai.dialects import Completions, Dialect, WithAdapter
 from roost.worker.engines.openai.generator import Generator
 from roost.worker.engines.server_request import ServerTraits
-from roost.worker.engines.upstream.cache_salt import takes_salt
 from roost.worker.engines.upstream.client import ServerOwner, UpstreamClient
 from roost.worker.engines.upstream.httpx_sender import HttpxSender
 from roost.worker.engines.upstream.pool import ConnectionPool
 from roost.worker.engines.upstream.request_body import UpstreamBody
-from roost.worker.engines.upstream.server import Server
+from roost.worker.engines.upstream.server import Server, ServerKind
 from roost.worker.engines.upstream.slots import SlotPool
 from roost.worker.engines.upstream.watch import ServerWatch
 
@@ -51,7 +50,8 @@ class OpenAIModel:
         self.watch = watch or ServerWatch(server, client)
         fallback = HttpxSender(client, server.base_url)
         self._upstream = UpstreamClient(spec, server, pool or fallback, fallback, self.watch)
-        traits = ServerTraits(dialect.fingerprint, dialect.continues, slots, dialect.can_chat, takes_salt(server))
+        self._kind = ServerKind.of(spec, server)
+        traits = ServerTraits(dialect.fingerprint, dialect.continues, slots, dialect.can_chat, self._kind)
         self._forwarder = Forwarder(spec, self._upstream, traits)
         self._generator = Generator(spec, self._upstream, traits, dialect)
 
@@ -108,7 +108,7 @@ class OpenAIModel:
 
     async def cache_tokens(self) -> int:
         server = self._upstream.server
-        return await read_cache_tokens(server, self._client) if self.is_open and takes_salt(server) else 0
+        return await read_cache_tokens(server, self._client) if self.is_open and self._kind.owns_cache else 0
 
     async def wait_lost(self) -> str:
         return await self.watch.wait_lost()

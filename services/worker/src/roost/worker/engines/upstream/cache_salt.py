@@ -7,17 +7,10 @@ from collections.abc import Callable, Mapping
 from typing import Final
 
 from roost.relay.routes import ModelIn, Route, Task
-from roost.worker.engines.upstream.server import Server
 
 SALT: Final = "cache_salt"
 # A client's own fields that select a cache. Some SGLang versions append `extra_key` to the salt, so it could spell another tenant's.
 _CLIENT_FIELDS: Final = (SALT, "extra_key")
-_SERVERS: Final = frozenset({"vllm", "sglang"})
-
-
-def takes_salt(server: Server) -> bool:
-    """Return whether the model's server is vLLM or SGLang, by its preset, its command or `owned_by` in its model list."""
-    return server.owner in _SERVERS or server.kind in _SERVERS
 
 
 def salt_fields(route: Route, tenant: str, client_field: Callable[[str], object], scope: str = "") -> Mapping[str, object]:

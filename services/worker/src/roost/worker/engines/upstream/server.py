@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+import enum
 from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Final
 
-from roost.cluster.model_spec import ModelSpec
+from roost.cluster.model_spec import LLAMA_SERVER, ModelSpec
 from roost.cluster.redaction import without_secrets
 from roost.flow import config
 from roost.relay.messages import Headers
@@ -53,6 +54,30 @@ class Server:
     def root_url(self) -> str:
         """The base URL without /v1, for the server's native routes."""
         return self.base_url.removesuffix("/v1")
+
+
+class ServerKind(enum.Enum):
+    """The servers whose differences Roost allows for."""
+
+    LLAMA_CPP = enum.auto()
+    VLLM = enum.auto()
+    SGLANG = enum.auto()
+    OTHER = enum.auto()
+
+    @classmethod
+    def of(cls, spec: ModelSpec, server: Server) -> ServerKind:
+        """Recognize a loaded model's server by its engine, its preset, its command or its model list."""
+        if spec.engine == LLAMA_SERVER or spec.preset == "llama.cpp" or server.owner == "llamacpp":
+            return cls.LLAMA_CPP
+        names = (spec.preset, server.owner, server.kind)
+        if "vllm" in names:
+            return cls.VLLM
+        return cls.SGLANG if "sglang" in names else cls.OTHER
+
+    @property
+    def owns_cache(self) -> bool:
+        """Whether it manages its prefix cache itself, and divides it by `cache_salt`."""
+        return self in (ServerKind.VLLM, ServerKind.SGLANG)
 
 
 def request_id_header(request_id: str) -> Headers:
