@@ -101,7 +101,7 @@ fmt: $(STAMP) ## format code and protos, and apply automatic lint fixes
 	$(BIN)/buf format -w
 
 .PHONY: proto
-proto: $(STAMP) ## generate libs/base/src/roost/v1 from proto/
+proto: $(STAMP) ## generate the Python modules of proto/
 	@PATH="$(CURDIR)/$(BIN):$$PATH" scripts/generate_proto.sh libs/base/src
 
 .PHONY: docs

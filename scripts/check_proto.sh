@@ -16,9 +16,10 @@ fi
 fresh=$(mktemp -d)
 trap 'rm -rf "${promised:-}" "$fresh"' EXIT
 scripts/generate_proto.sh "$fresh"
-cp libs/base/src/roost/v1/__init__.py libs/base/src/roost/v1/py.typed "$fresh/roost/v1/" 2>/dev/null || true
-if ! diff -r --exclude=__pycache__ "$fresh/roost/v1" libs/base/src/roost/v1; then
-  echo "libs/base/src/roost/v1 is out of date with proto/: run make proto and commit the result" >&2
-  exit 1
-fi
+for package in roost/v1 roost/api/v1; do
+  if ! diff -r --exclude={__pycache__,__init__.py,py.typed} "$fresh/$package" "libs/base/src/$package"; then
+    echo "libs/base/src/$package is out of date with proto/: run make proto and commit the result" >&2
+    exit 1
+  fi
+done
 echo "proto: lint, format, breaking and generated code are OK"

@@ -13,6 +13,7 @@ from command_pages import commands_markdown, manual_page
 from prometheus_client import CollectorRegistry
 from prometheus_client.metrics import MetricWrapperBase
 
+from roost.api.v1 import inference_pb2 as api_pb2
 from roost.cluster.lineage import Lineage
 from roost.cluster.model_spec import engine_kind, engine_names
 from roost.coordinator.metrics import CoordinatorMetrics
@@ -68,13 +69,14 @@ def options_table(engine: str) -> str:
 def services_table() -> str:
     """Render a Markdown table of every RPC with its comment from the .proto file."""
     rows = ["| RPC | Request | Response | Meaning |", "| --- | --- | --- | --- |"]
-    for module in (inference_pb2, scheduler_pb2, coordinator_pb2, admin_pb2, records_pb2, gateway_hub_pb2, worker_pb2, gossip_pb2):
+    for module in (api_pb2, inference_pb2, scheduler_pb2, coordinator_pb2, admin_pb2, records_pb2, gateway_hub_pb2, worker_pb2, gossip_pb2):
         text = (PROTO / module.DESCRIPTOR.name).read_text("utf-8")
         for service in module.DESCRIPTOR.services_by_name.values():
             for method in service.methods:
                 request = f"{'stream ' if method.client_streaming else ''}`{method.input_type.name}`"
                 response = f"{'stream ' if method.server_streaming else ''}`{method.output_type.name}`"
-                rows.append(f"| `{service.name}.{method.name}` | {request} | {response} | {_comment(text, service.name, method.name)} |")
+                name = service.full_name.removeprefix("roost.v1.")
+                rows.append(f"| `{name}.{method.name}` | {request} | {response} | {_comment(text, service.name, method.name)} |")
     return "\n".join(rows)
 
 

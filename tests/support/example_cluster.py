@@ -53,6 +53,7 @@ class ExampleCluster:
 
     cluster: LocalCluster
     http: httpx.Client
+    grpc_address: str = ""
 
     def start_worker(self, *flags: str) -> None:
         """Start the worker, and wait until the coordinator has its report."""
@@ -138,15 +139,16 @@ def example_cluster(folder: Path, catalogue: str, *flags: str) -> Iterator[Examp
         (folder / "models.toml").write_text(catalogue)
         worker_args += ("--models", str(folder / "models.toml"))
     cluster, port = LocalCluster(folder, coordinator_args=("--database", str(folder / "roost.db")), worker_args=worker_args), free_port()
+    grpc_port = free_port()
     try:
         cluster.start_coordinator()
         with (
-            gateway(cluster, port, free_port()),
+            gateway(cluster, port, grpc_port),
             httpx.Client(
                 base_url=f"http://127.0.0.1:{port}", timeout=HANG_TIMEOUT_S, trust_env=False, headers={"Connection": "close"}
             ) as http,
         ):
-            started = ExampleCluster(cluster, http)
+            started = ExampleCluster(cluster, http, f"127.0.0.1:{grpc_port}")
             started.start_worker(*flags)
             yield started
     finally:

@@ -25,7 +25,7 @@ class ScriptedHandler(BaseHTTPRequestHandler):
 
     def do_GET(self):
         if self.path == "/v1/models":
-            self.reply({"data": [{"id": "upstream", "owned_by": "vllm"}]})
+            self.reply({"data": [{"id": "upstream", "owned_by": self.server.owner}]})
         elif self.path == "/metrics":
             self.reply(b'vllm:cache_config_info{block_size="16",engine="0",num_gpu_blocks="27000"} 1.0\n')
         else:
@@ -72,8 +72,9 @@ class ScriptedServer(ThreadingHTTPServer):
 
 
 @contextmanager
-def scripted_server():
+def scripted_server(owner="vllm"):
     with ScriptedServer(("127.0.0.1", 0), ScriptedHandler) as server:
+        server.owner = owner
         server.received, server.script = [], lambda call: call.reply({})
         threading.Thread(target=server.serve_forever, args=(0.05,), daemon=True).start()
         try:

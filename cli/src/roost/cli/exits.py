@@ -10,6 +10,7 @@ from roost.client.errors import ClusterUnreachable, NotRecorded, NoWorkerTookIt
 from roost.cluster.errors import (
     ChangeRefused,
     CommandFailed,
+    ContextExceeded,
     DatabaseUnavailable,
     InvalidField,
     NoCapacity,
@@ -66,6 +67,7 @@ _BY_STATUS = {
 
 _BY_WORKER_REASON = {
     InvalidField.reason: ExitCode.USAGE,
+    ContextExceeded.reason: ExitCode.USAGE,
     UnknownModel.reason: ExitCode.UNKNOWN_NAME,
     NoCapacity.reason: ExitCode.NO_CAPACITY,
 }

@@ -68,6 +68,12 @@ class ChangeRefused(InvalidField):
     reason = "CHANGE_REFUSED"
 
 
+class ContextExceeded(InvalidField):
+    """The prompt does not fit the model's context. The message has both lengths where the server gives them."""
+
+    reason = "CONTEXT_LENGTH_EXCEEDED"
+
+
 class UnknownModel(RoostError):
     """The model is not in any catalogue. `nearest` lists similar names. `why` is the reason if its file was found and left out."""
 

@@ -60,6 +60,7 @@ EMBEDDINGS: Final = Route("/v1/embeddings", Task.EMBED)
 RESPONSES: Final = Route("/v1/responses", Task.GENERATE, StreamFormat.RESPONSES, ("tools", "instructions", "input"), ("max_output_tokens",))
 MESSAGES: Final = Route("/v1/messages", Task.GENERATE, StreamFormat.ANTHROPIC, ("tools", "system", "messages"), ("max_tokens",))
 COUNT_TOKENS: Final = Route("/v1/messages/count_tokens", Task.TOKENIZE)
+RERANK: Final = Route("/v1/rerank", Task.RERANK)
 TOKENIZE: Final = Route("/tokenize", Task.TOKENIZE)
 _LLAMA_LIMITS: Final = ("n_predict", "max_tokens", "max_completion_tokens")
 LLAMA_COMPLETION: Final = Route("/completion", Task.GENERATE, StreamFormat.OTHER, ("prompt",), _LLAMA_LIMITS)
@@ -81,7 +82,7 @@ ROUTES: Final = (
     LLAMA_COMPLETION,
     INFILL,
     APPLY_TEMPLATE,
-    Route("/v1/rerank", Task.RERANK),
+    RERANK,
     Route("/v2/rerank"),
     Route("/rerank", Task.RERANK),
     Route("/v1/score"),

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
-from typing import Final
+from typing import Final, cast
 
 import grpc
 from google.protobuf.any_pb2 import Any as AnyMessage
@@ -22,6 +22,7 @@ PUSHBACK_KEY: Final = "grpc-retry-pushback-ms"  # a negative value disables gRPC
 MAX_TEXT_BYTES: Final = 800  # the message appears up to 3 times in 8 KiB of trailers, once percent-encoded
 MAX_VALUE_BYTES: Final = 256
 _NAMES_SEPARATOR: Final = ", "
+_PROMPT_FIELDS: Final = ("prompt", "messages", "input")
 
 Parse = Callable[[str], object]
 
@@ -65,6 +66,9 @@ STATUS: Final[Mapping[type[RoostError], StatusMapping]] = {
     ),
     errors.ChangeRefused: StatusMapping(
         _CODE.INVALID_ARGUMENT, _CALLER, "The edit or restart would take a working model down.", {"field": str, "problem": str}
+    ),
+    errors.ContextExceeded: StatusMapping(
+        _CODE.INVALID_ARGUMENT, _CALLER, "The prompt does not fit the model's context.", {"field": str, "problem": str}
     ),
     errors.UnknownModel: StatusMapping(
         _CODE.NOT_FOUND, _CALLER, "The model is in no catalogue. Similar names are suggested.", {"name": str, "nearest": _names}
@@ -311,9 +315,10 @@ def truncate_utf8(text: str, max_bytes: int) -> str:
 # --- wire to domain -------------------------------------------------------------------------------
 
 
-def from_rpc_error(error: grpc.aio.AioRpcError) -> RoostError:
+def from_rpc_error(error: grpc.aio.AioRpcError | grpc.RpcError) -> RoostError:
     """Rebuild the error that the server raised, or return RemoteError if its type is unknown."""
-    serialized = next((value for key, value in error.trailing_metadata() or () if key == DETAILS_KEY), None)
+    trailers = cast("Iterable[tuple[str, str | bytes]]", error.trailing_metadata() or ())
+    serialized = next((value for key, value in trailers if key == DETAILS_KEY), None)
     message = error.details() or ""
     if not isinstance(serialized, bytes):
         return RemoteError(error.code(), message)
@@ -348,6 +353,9 @@ def _to_typed_error(remote: RemoteError, message: str, metadata: Mapping[str, st
         attributes = {name: parse(metadata[name]) for name, parse in STATUS[kind].attributes.items() if name in metadata}
     except ValueError:  # unparsable number, probably from another version
         return remote
+    # Workers send INVALID_FIELD for this, because older gateways know no other reason.
+    if kind is InvalidField and metadata.get("field") in _PROMPT_FIELDS and "context" in metadata.get("problem", ""):
+        kind = errors.ContextExceeded
     is_complete = all(name in attributes or hasattr(kind, name) for name in STATUS[kind].attributes)
     return _rebuild(kind, message, attributes) if is_complete else remote
 

@@ -289,20 +289,24 @@ class InferTensorContents(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     BOOL_CONTENTS_FIELD_NUMBER: _builtins.int
+    UINT_CONTENTS_FIELD_NUMBER: _builtins.int
     BYTES_CONTENTS_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def bool_contents(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bool]: ...
+    @_builtins.property
+    def uint_contents(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
     @_builtins.property
     def bytes_contents(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]: ...
     def __init__(
         self,
         *,
         bool_contents: _abc.Iterable[_builtins.bool] | None = ...,
+        uint_contents: _abc.Iterable[_builtins.int] | None = ...,
         bytes_contents: _abc.Iterable[_builtins.bytes] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["bool_contents", b"bool_contents", "bytes_contents", b"bytes_contents"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["bool_contents", b"bool_contents", "bytes_contents", b"bytes_contents", "uint_contents", b"uint_contents"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

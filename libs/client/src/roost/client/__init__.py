@@ -1,5 +1,7 @@
-"""The Python client of a Roost cluster: `RoostClient`, its result types and its errors."""
+"""Roost's Python clients. Applications call a gateway with `Client` or `AsyncClient`. `RoostClient` talks to schedulers and workers."""
 
+from roost.client.api import AsyncClient, Client
+from roost.client.api_requests import image, tool
 from roost.client.client import RoostClient
 from roost.client.errors import CallTimedOut, ClusterUnreachable, Failure, GenerationInterrupted, NoWorkerTookIt
 from roost.client.results import (
@@ -38,9 +40,11 @@ from roost.placement.decision import Action
 __all__ = [
     "Accepted",
     "Action",
+    "AsyncClient",
     "CallTimedOut",
     "Chat",
     "ChatMessage",
+    "Client",
     "ClusterState",
     "ClusterUnreachable",
     "Completed",
@@ -74,4 +78,6 @@ __all__ = [
     "Usage",
     "WorkerOutcome",
     "WorkerSnapshot",
+    "image",
+    "tool",
 ]

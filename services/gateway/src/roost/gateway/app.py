@@ -13,6 +13,7 @@ from typing import Final
 
 from prometheus_client import CollectorRegistry
 
+from roost.api.v1 import inference_pb2_grpc as api_pb2_grpc
 from roost.client import RoostClient
 from roost.client.transport.targets import parse_schedulers
 from roost.console.pages import console
@@ -42,6 +43,9 @@ from roost.gateway.requests.generations import Generations
 from roost.gateway.requests.open_requests import OpenRequests, TrackingInterceptor
 from roost.gateway.requests.reporting import RequestReporter
 from roost.gateway.requests.request import GatewayLimits
+from roost.gateway.servicers.api import SERVICE as API_SERVICE
+from roost.gateway.servicers.api import ApiServicer
+from roost.gateway.servicers.api_calls import ApiCalls
 from roost.gateway.servicers.endpoint_picker import EndpointPicker
 from roost.gateway.servicers.inference import InferenceServicer
 from roost.gateway.servicers.open_inference import OpenInferenceServicer
@@ -149,7 +153,7 @@ async def gateway(  # noqa: PLR0915 - it only connects the parts
             rpc_server(
                 host=grpc_host or settings.host,
                 port=settings.port,
-                services=_services(client, generations, settings),
+                services=_services(client, generations, backend, settings),
                 metrics=service_metrics.grpc,
                 shares_port=settings.share_ports,
                 tls=settings.tls,
@@ -185,13 +189,20 @@ async def gateway(  # noqa: PLR0915 - it only connects the parts
                 following.cancel()
 
 
-def _services(client: RoostClient, generations: Generations, settings: GatewaySettings) -> Sequence[ServiceBinding]:
+def _services(client: RoostClient, generations: Generations, backend: Backend, settings: GatewaySettings) -> Sequence[ServiceBinding]:
     inference = InferenceServicer(client, generations)
-    open_inference = OpenInferenceServicer(client, generations)
+    calls = ApiCalls(backend, generations, settings.max_body_bytes)
+    open_inference = OpenInferenceServicer(client, generations, calls)
     picker = EndpointPicker(
         UpstreamPicker(client, clock=time.monotonic), max_body_bytes=settings.max_body_bytes, limits=generations.model_limits
     )
     return (
+        ServiceBinding(
+            API_SERVICE,
+            lambda server: api_pb2_grpc.add_InferenceServicer_to_server(ApiServicer(calls), server),
+            large_methods=("Chat", "StreamChat", "Complete", "StreamComplete", "Embed", "Rerank", "CountTokens"),
+            max_message_bytes=settings.max_body_bytes,
+        ),
         ServiceBinding(
             "roost.v1.Inference",
             lambda server: inference_pb2_grpc.add_InferenceServicer_to_server(inference, server),

@@ -112,6 +112,9 @@ class Backend:
                         request = self._request(call, route, path or route.path, summary, reply.failover)
                         async with aclosing(self._generations.run(request)) as events:
                             async for event in events:
+                                if call.on_event is not None and not isinstance(event, HttpChunk):
+                                    call.on_event(event)
+                                    yield b""
                                 if part := reply.accept(event):
                                     if not reply.has_started:
                                         yield reply.start(event, part)

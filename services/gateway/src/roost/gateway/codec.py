@@ -107,7 +107,12 @@ def _completion(completed: Completed) -> worker_pb2.Completion:
     usage, timings = completed.usage, completed.timings
     return worker_pb2.Completion(
         finish_reason=_REASONS.get(completed.finish_reason, worker_pb2.FINISH_REASON_UNSPECIFIED),
-        usage=worker_pb2.Usage(prompt_tokens=usage.prompt_tokens, completion_tokens=usage.completion_tokens),
+        usage=worker_pb2.Usage(
+            prompt_tokens=usage.prompt_tokens,
+            completion_tokens=usage.completion_tokens,
+            cached_tokens=usage.cached_tokens,
+            is_estimate=usage.is_estimate,
+        ),
         timings=worker_pb2.Timings(
             queued_s=timings.queued_s, load_s=timings.load_s, prefill_s=timings.prefill_s, decode_s=timings.decode_s
         ),

@@ -105,6 +105,10 @@ _BY_SERVICE: Final[Mapping[str, Mapping[str, frozenset[Role]]]] = {
         "UseKey": _OPERATING,
         "RemoveKey": _OPERATING,
     },
+    "roost.api.v1.Inference": {
+        **dict.fromkeys(("Chat", "StreamChat", "Complete", "StreamComplete", "Embed", "Rerank", "CountTokens"), _REQUESTING),
+        "ListModels": _ALL,
+    },
     "roost.v1.Inference": {"Generate": _REQUESTING, "Chat": _REQUESTING, "Embed": _REQUESTING, "ListModels": _ALL},
     "inference.GRPCInferenceService": {
         **dict.fromkeys(

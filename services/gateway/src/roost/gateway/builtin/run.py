@@ -12,7 +12,7 @@ from contextlib import aclosing, nullcontext
 from dataclasses import replace
 from typing import Final
 
-from roost.client import Scheduled
+from roost.client import Scheduled, Token
 from roost.cluster.errors import RoostError
 from roost.gateway.builtin.request import Body, BuiltinRequest, read_body, read_chat, read_completion, read_embedding
 from roost.gateway.builtin.response import BuiltinResponse
@@ -55,6 +55,9 @@ async def run_builtin(generations: Generations, models: ModelDirectory, call: Ht
     with generations.admission.request_memory.holding(extra_bytes) if extra_bytes else nullcontext():
         async with aclosing(_single(streams[0]) if len(streams) == 1 else _merged(streams)) as events:
             async for index, event in events:
+                if call.on_event is not None and not isinstance(event, Token | HttpChunk):
+                    call.on_event(event)
+                    yield b""
                 if isinstance(event, Scheduled):
                     routing, response.head["model"] = worker_headers(event.decision), event.decision.model or response.head["model"]
                 elif isinstance(event, HttpChunk):

@@ -8,6 +8,7 @@ from collections.abc import AsyncGenerator, Callable, Iterable, Mapping
 from dataclasses import dataclass, field
 from typing import Final
 
+from roost.client import Event
 from roost.service.process.slices import collect_in_slices
 
 RawHeaders = list[tuple[bytes, bytes]]
@@ -22,6 +23,7 @@ class HttpCall:
     """An incoming HTTP request, with its body already read and decompressed.
 
     `protocol` names the request's API in metrics and logs. `received_at` is the monotonic arrival time, at which its timeout starts.
+    `on_event` gets the events of its scheduling and progress. The reply yields empty bytes after each, so that they can be sent on.
     """
 
     method: str
@@ -32,6 +34,7 @@ class HttpCall:
     protocol: str
     received_at: float = field(default_factory=time.monotonic)
     query: bytes = b""
+    on_event: Callable[[Event], None] | None = None
 
     def header(self, name: bytes) -> str:
         """Return the value of the first header called `name` (given in lower case), or "" if there is none."""

@@ -12,7 +12,9 @@ import grpc
 
 from roost.client import CallTimedOut, ClusterUnreachable, GenerationInterrupted, NoWorkerTookIt
 from roost.cluster.errors import (
+    ContextExceeded,
     EditConflict,
+    EngineFailed,
     InvalidField,
     ModelInUse,
     ModelLoadFailed,
@@ -24,8 +26,9 @@ from roost.cluster.errors import (
     UnknownModel,
 )
 from roost.cluster.names import MAX_MODEL_NAME
+from roost.relay.routes import MISSING_ROUTE_STATUSES
 from roost.relay.sse import write_event
-from roost.service.errors import MAX_TEXT_BYTES, retry_after_s, status_of, truncate_utf8
+from roost.service.errors import MAX_TEXT_BYTES, RemoteError, retry_after_s, status_of, truncate_utf8
 
 CONTEXT_EXCEEDED: Final = "context_length_exceeded"
 _INVALID: Final = "invalid_request_error"
@@ -165,6 +168,17 @@ def api_error_of_response(status: int, body: bytes) -> ApiError:
     kind, code, param = (value if isinstance(value := details.get(name), str) else "" for name in ("type", "code", "param"))
     message = truncate_utf8(str(details.get("message") or details.get("detail") or error), MAX_TEXT_BYTES)
     return ApiError(status, kind or _INVALID, code or "invalid_value", message, param or None)
+
+
+def rpc_error_of(error: ApiError, model: str) -> RoostError:
+    """Return the gRPC form of an error from the HTTP path, such as a model server's."""
+    if error.code == CONTEXT_EXCEEDED:
+        return ContextExceeded("prompt", error.message)
+    if error.code == GenerationInterrupted.reason.lower():
+        return RemoteError(grpc.StatusCode.ABORTED, error.message, GenerationInterrupted.reason)
+    if error.status < 500 or error.status in MISSING_ROUTE_STATUSES:
+        return InvalidField(error.param or "request", error.message)
+    return EngineFailed(model, error.message)
 
 
 def api_error_of(error: RoostError) -> ApiError:

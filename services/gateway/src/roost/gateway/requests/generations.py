@@ -24,7 +24,7 @@ from roost.client import (
 )
 from roost.client.forwarding import Forward
 from roost.cluster.chat import Chat
-from roost.cluster.errors import InvalidField, NoCapacity, NotAllowed, NotIdentified, QuotaExceeded, RoostError
+from roost.cluster.errors import ContextExceeded, InvalidField, NoCapacity, NotAllowed, NotIdentified, QuotaExceeded, RoostError
 from roost.gateway.forwarding.failover import StreamComplete
 from roost.gateway.models.limits import ModelLimits
 from roost.gateway.peers.tenant_limits import SharedLimits
@@ -97,7 +97,7 @@ class Generations:
                         yield event
                 result = "invalid_field" if served.is_rejected else "ok"  # even if the client leaves while its slot is freed
         except RoostError as error:
-            result = (CallTimedOut if isinstance(error, GenerationInterrupted) and error.is_timeout else error).reason.lower()
+            result = _result_of(error)
             served.keep_error(str(error))
             falls_back = request.has_fallback and status_of(error) is grpc.StatusCode.UNIMPLEMENTED
             if isinstance(error, InvalidField | NotAllowed | NotIdentified | QuotaExceeded):
@@ -136,3 +136,10 @@ class Generations:
             return None
         has_begun = any(run.used.output_tokens for run in served.replaces)
         return KeyChecks(identity, served.request.model, self.model_limits, None if has_begun else self.reporter.recorder)
+
+
+def _result_of(error: RoostError) -> str:
+    """Return the label of a failed request in metrics and records."""
+    if isinstance(error, GenerationInterrupted) and error.is_timeout:
+        return CallTimedOut.reason.lower()
+    return (InvalidField if isinstance(error, ContextExceeded) else error).reason.lower()

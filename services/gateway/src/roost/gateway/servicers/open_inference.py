@@ -10,13 +10,25 @@ from typing import Final
 
 from grpc import aio
 
-from roost.client import ModelSnapshot, RoostClient, Scheduled, Token
+from roost.api.v1 import inference_pb2 as api
+from roost.client import Completed, FinishReason, ModelSnapshot, RoostClient, Scheduled, Token, Usage
 from roost.cluster.errors import RoostError, UnknownModel
 from roost.cluster.names import nearest_names
 from roost.gateway.errors import REQUEST_MEMORY_FACTOR, translate_errors, with_translated_errors
 from roost.gateway.requests.generations import Generations
 from roost.gateway.requests.request import GatewayRequest
-from roost.gateway.servicers.triton_tensors import TextRequest, final_response, metadata, read_request, text_response
+from roost.gateway.servicers.api_calls import ApiCalls
+from roost.gateway.servicers.triton_tensors import (
+    TextOutput,
+    TextRequest,
+    as_completion,
+    final_response,
+    metadata,
+    read_request,
+    text_response,
+)
+from roost.gateway.translation.grpc_request import body_of, completion_fields
+from roost.relay.routes import COMPLETIONS
 from roost.service.auth.delegation import authenticated_operator
 from roost.service.telemetry.tracing import enter_trace
 from roost.v1 import open_inference_pb2 as wire
@@ -32,7 +44,8 @@ Context = aio.ServicerContext[object, object]
 class OpenInferenceServicer(GRPCInferenceServiceServicer):
     """Serves the Open Inference Protocol for text models."""
 
-    def __init__(self, client: RoostClient, generations: Generations) -> None:
+    def __init__(self, client: RoostClient, generations: Generations, calls: ApiCalls) -> None:
+        self._calls = calls
         self._client = client
         self._generations = generations
 
@@ -92,9 +105,7 @@ class OpenInferenceServicer(GRPCInferenceServiceServicer):
 
     async def ModelInfer(self, request: wire.ModelInferRequest, context: Context) -> wire.ModelInferResponse:
         enter_trace(context.invocation_metadata() or ())
-        parsed = read_request(request)
-        async with aclosing(self._texts(request, parsed, context.time_remaining())) as texts:
-            return text_response(request, parsed.output_prefix + "".join([text async for text in texts]), is_raw=parsed.is_raw)
+        return await self._whole_response(request, read_request(request), context, context.time_remaining())
 
     async def ModelStreamInfer(
         self, request_iterator: AsyncIterable[wire.ModelInferRequest], context: Context
@@ -106,7 +117,7 @@ class OpenInferenceServicer(GRPCInferenceServiceServicer):
 
         async def serve(request: wire.ModelInferRequest) -> None:
             try:
-                async with aclosing(self._stream_responses(request)) as responses:
+                async with aclosing(self._stream_responses(request, context)) as responses:
                     async for response in responses:
                         await outbox.put(wire.ModelStreamInferResponse(infer_response=response))
             except RoostError as error:
@@ -130,25 +141,63 @@ class OpenInferenceServicer(GRPCInferenceServiceServicer):
             finally:
                 serving.cancel()
 
-    async def _stream_responses(self, request: wire.ModelInferRequest) -> AsyncGenerator[wire.ModelInferResponse, None]:
+    async def _stream_responses(self, request: wire.ModelInferRequest, context: Context) -> AsyncGenerator[wire.ModelInferResponse, None]:
         parsed = read_request(request)
-        async with aclosing(self._texts(request, parsed)) as texts:
-            if parsed.is_streamed:
-                async for text in texts:
-                    yield text_response(request, text, is_raw=parsed.is_raw)
-            else:
-                yield text_response(request, parsed.output_prefix + "".join([text async for text in texts]), is_raw=parsed.is_raw)
+        if parsed.is_streamed:
+            async with aclosing(self._outputs(request, parsed, context)) as outputs:
+                async for output in outputs:
+                    if output.text or parsed.outputs:
+                        yield text_response(request, parsed, output)
+        else:
+            yield await self._whole_response(request, parsed, context)
         if parsed.wants_final:
             yield final_response(request)
 
-    async def _texts(
-        self, request: wire.ModelInferRequest, parsed: TextRequest, time_left_s: float | None = None
-    ) -> AsyncGenerator[str, None]:
+    async def _whole_response(
+        self, request: wire.ModelInferRequest, parsed: TextRequest, context: Context, time_left_s: float | None = None
+    ) -> wire.ModelInferResponse:
+        async with aclosing(self._outputs(request, parsed, context, time_left_s)) as outputs:
+            pieces = [output async for output in outputs]
+        text = parsed.output_prefix + "".join(piece.text for piece in pieces)
+        return text_response(request, parsed, pieces[-1]._replace(text=text, tokens=sum(piece.tokens for piece in pieces)))
+
+    def _outputs(
+        self, request: wire.ModelInferRequest, parsed: TextRequest, context: Context, time_left_s: float | None = None
+    ) -> AsyncGenerator[TextOutput, None]:
+        """Yield the output's pieces, the last of which has the finish reason. The responses name a group's choice of model."""
+        return self._forwarded(request, parsed, context) if parsed.server_settings else self._generated(request, parsed, time_left_s)
+
+    async def _generated(
+        self, request: wire.ModelInferRequest, parsed: TextRequest, time_left_s: float | None
+    ) -> AsyncGenerator[TextOutput, None]:
         call = GatewayRequest(PROTOCOL, request.model_name, parsed.prompt, request.id[:128] or uuid.uuid4().hex, parsed.options)
+        counted = 0
         with self._generations.admission.request_memory.holding(REQUEST_MEMORY_FACTOR * request.ByteSize()):
             async with aclosing(with_translated_errors(self._generations.generate(call.within(time_left_s)))) as events:
                 async for event in events:
                     if isinstance(event, Token) and event.text:
-                        yield event.text
-                    elif isinstance(event, Scheduled) and event.decision.model:  # the responses then name the group's choice
+                        counted += 1
+                        yield TextOutput(event.text, 1)
+                    elif isinstance(event, Scheduled) and event.decision.model:
                         request.model_name = event.decision.model
+                    elif isinstance(event, Completed):
+                        yield _last_output(event.usage, counted, is_cut=event.finish_reason is FinishReason.LENGTH)
+
+    async def _forwarded(self, request: wire.ModelInferRequest, parsed: TextRequest, context: Context) -> AsyncGenerator[TextOutput, None]:
+        completion = as_completion(request, parsed)
+        counted = 0
+        with self._calls.open(PROTOCOL, completion, context, PROTOCOL) as call:
+            body = body_of(completion, completion_fields(completion), is_stream=True)
+            async with aclosing(self._calls.stream(call, COMPLETIONS, body)) as events:
+                async for event in events:
+                    if event.delta.content:
+                        counted += 1
+                        yield TextOutput(event.delta.content, 1)
+                    elif event.HasField("scheduled"):
+                        request.model_name = event.scheduled.model
+                    elif event.HasField("finished"):
+                        yield _last_output(event.finished.usage, counted, is_cut=event.finished.finish_reason == api.FINISH_REASON_LENGTH)
+
+
+def _last_output(usage: Usage | api.Usage, counted_tokens: int, *, is_cut: bool) -> TextOutput:
+    return TextOutput("", max(0, usage.completion_tokens - counted_tokens), "length" if is_cut else "stop", usage.prompt_tokens)

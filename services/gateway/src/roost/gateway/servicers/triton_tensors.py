@@ -9,9 +9,10 @@ import json
 import math
 import struct
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
-from typing import Final
+from dataclasses import dataclass, field
+from typing import Final, NamedTuple
 
+from roost.api.v1 import inference_pb2 as api
 from roost.client.requests import GenerateOptions
 from roost.cluster.chat import json_object
 from roost.cluster.errors import InvalidField
@@ -26,7 +27,19 @@ TEXT_OUTPUT: Final = "text_output"
 FINAL_WANTED: Final = "triton_enable_empty_final_response"
 FINAL: Final = "triton_final_response"
 
+FINISH_REASON: Final = "finish_reason"
+INPUT_TOKENS: Final = "num_input_tokens"
+OUTPUT_TOKENS: Final = "num_output_tokens"
+_OPTIONAL_OUTPUTS: Final = {FINISH_REASON: "BYTES", INPUT_TOKENS: "UINT32", OUTPUT_TOKENS: "UINT32"}
+_MISSING_OUTPUTS: Final = ("logprobs", "cumulative_logprob")  # they are keyed by token id, which most servers do not send
 _INPUTS: Final = {TEXT_INPUT: "BYTES", STREAM: "BOOL", SAMPLING: "BYTES", WITHOUT_INPUT: "BOOL"}
+_SWITCHES: Final = {f"return_{name}": "BOOL" for name in (*_OPTIONAL_OUTPUTS, *_MISSING_OUTPUTS)}
+# Settings that only a model's HTTP server applies, and their values without effect.
+_SERVER_SETTINGS: Final[Mapping[str, object]] = {
+    "bad_words": [], "best_of": 1, "ignore_eos": False, "include_stop_str_in_output": False, "length_penalty": 1, "logit_bias": {},
+    "min_p": 0, "min_tokens": 0, "n": 1, "skip_special_tokens": True, "spaces_between_special_tokens": True, "stop_token_ids": [],
+    "use_beam_search": False,
+}  # fmt: skip
 _NAMES: Final = frozenset(
     {
         "frequency_penalty", "max_tokens", "presence_penalty", "repetition_penalty", "seed", "stop", "temperature", "top_k", "top_p",
@@ -45,6 +58,17 @@ class TextRequest:
     is_raw: bool  # tensors are sent as raw bytes
     wants_final: bool  # the stream ends with an empty response
     output_prefix: str = ""  # the prompt, if the output should echo it
+    outputs: tuple[str, ...] = ()  # the optional tensors that are wanted
+    server_settings: Mapping[str, object] = field(default_factory=dict)
+
+
+class TextOutput(NamedTuple):
+    """A piece of the output. Only the last has a `finish_reason` and the count of the input."""
+
+    text: str = ""
+    tokens: int = 0
+    finish_reason: str = ""
+    input_tokens: int = 0
 
 
 def read_request(request: wire.ModelInferRequest) -> TextRequest:
@@ -59,9 +83,15 @@ def read_request(request: wire.ModelInferRequest) -> TextRequest:
     has_input = values.get(WITHOUT_INPUT, b"\1") == b"\0"
     if has_input and is_streamed:
         raise InvalidField(WITHOUT_INPUT, "must be true for a stream")
+    for name in _MISSING_OUTPUTS:
+        if _is_wanted(values, name):
+            raise InvalidField(f"return_{name}", "is not supported; use roost.api.v1.Inference or HTTP for log probabilities")
+    settings = json_object(_text(values, SAMPLING), SAMPLING) if SAMPLING in values else _parameters(request)
     return TextRequest(
         prompt=prompt,
-        options=read_sampling(json_object(_text(values, SAMPLING), SAMPLING) if SAMPLING in values else _parameters(request)),
+        options=read_sampling(settings),
+        outputs=tuple(name for name in _OPTIONAL_OUTPUTS if _is_wanted(values, name)),
+        server_settings=_server_settings(settings),
         is_streamed=is_streamed,
         output_prefix=prompt if has_input else "",
         is_raw=is_raw,
@@ -69,9 +99,29 @@ def read_request(request: wire.ModelInferRequest) -> TextRequest:
     )
 
 
+def _is_wanted(values: Mapping[str, bytes], output: str) -> bool:
+    return values.get(f"return_{output}", b"\0") != b"\0"
+
+
+def _server_settings(settings: Mapping[str, object]) -> dict[str, object]:
+    """Return those of _SERVER_SETTINGS that have an effect. A value may be JSON in a string, as request parameters have no lists."""
+    found = {}
+    for name, neutral in _SERVER_SETTINGS.items():
+        value = settings.get(name)
+        try:
+            value = json.loads(value.lower() if isinstance(neutral, bool) else value) if isinstance(value, str) else value
+        except (ValueError, RecursionError):
+            raise InvalidField(f"{SAMPLING}.{name}", f"must be a value such as {json.dumps(neutral)}") from None
+        if value not in (None, neutral):
+            found[name] = value
+    if "n" in found:
+        raise InvalidField(f"{SAMPLING}.n", "must be 1; send a request for each output")
+    return found
+
+
 def _value(request: wire.ModelInferRequest, at: int, tensor: wire.ModelInferRequest.InferInputTensor) -> bytes:
     """Return a tensor's single element."""
-    expected = _INPUTS.get(tensor.name)
+    expected = _INPUTS.get(tensor.name) or _SWITCHES.get(tensor.name)
     if expected is None:
         raise InvalidField(tensor.name or f"inputs[{at}]", f"is not an input of a text model; the inputs are {', '.join(_INPUTS)}")
     if tensor.datatype != expected:
@@ -101,15 +151,15 @@ def _text(values: Mapping[str, bytes], name: str) -> str:
 
 def _parameters(request: wire.ModelInferRequest) -> Mapping[str, object]:
     """Return the sampling options in a Triton request's `parameters` map, the alternative to a `sampling_parameters` tensor."""
-    parameters = {name: request.parameters[name] for name in request.parameters.keys() & _NAMES}
+    parameters = {name: request.parameters[name] for name in request.parameters.keys() & {*_NAMES, *_SERVER_SETTINGS}}
     return {name: getattr(one, one.WhichOneof("parameter_choice") or "", None) for name, one in parameters.items()}
 
 
 def read_sampling(values: Mapping[str, object]) -> GenerateOptions:
     """Parse sampling options with vLLM's names. Numbers may be strings. Raises InvalidField."""
     given = {name: value for name, value in values.items() if value is not None}
-    for name in given.keys() - _NAMES:
-        hint = ", ".join(nearest_names(name, _NAMES)) or ", ".join(sorted(_NAMES))
+    for name in given.keys() - _NAMES - _SERVER_SETTINGS.keys():
+        hint = ", ".join(nearest_names(name, [*_NAMES, *_SERVER_SETTINGS])) or ", ".join(sorted(_NAMES))
         raise InvalidField(f"{SAMPLING}.{name}", f"is not supported; try {hint}")
     stop = given.get("stop", [])
     options = GenerateOptions(
@@ -139,15 +189,43 @@ def _number(given: Mapping[str, object], name: str) -> float:
     return number
 
 
-def text_response(request: wire.ModelInferRequest, text: str, *, is_raw: bool) -> wire.ModelInferResponse:
-    """Build a Triton response with `text` in its `text_output` tensor, as raw bytes if `is_raw` is true."""
-    written = text.encode("utf-8", "replace")
+def as_completion(request: wire.ModelInferRequest, parsed: TextRequest) -> api.CompleteRequest:
+    """Restate a request with `server_settings` for the model's HTTP server. It keeps the greedy default."""
+    options, extra = parsed.options, dict(parsed.server_settings)
+    sampling = api.Sampling(temperature=options["temperature"], stop=options["stop"], seed=options.get("seed"))
+    for name in ("max_tokens", "top_p", "top_k", "presence_penalty", "frequency_penalty"):
+        if value := options.get(name):
+            try:
+                setattr(sampling, name, value)
+            except ValueError:
+                raise InvalidField(f"{SAMPLING}.{name}", "is too large") from None
+    if options["repeat_penalty"]:  # vLLM reads the first name, and llama.cpp the second
+        extra["repetition_penalty"] = extra["repeat_penalty"] = options["repeat_penalty"]
+    scheduling = api.RequestOptions(request_id=request.id[:128])
+    return api.CompleteRequest(
+        model=request.model_name, prompt=parsed.prompt, sampling=sampling, options=scheduling, extra_json=json.dumps(extra)
+    )
+
+
+def text_response(request: wire.ModelInferRequest, parsed: TextRequest, output: TextOutput) -> wire.ModelInferResponse:
+    """Build a Triton response with `text_output`, and with the optional tensors that the request wants."""
     response = wire.ModelInferResponse(model_name=request.model_name, model_version="1", id=request.id)
-    output = response.outputs.add(name=TEXT_OUTPUT, datatype="BYTES", shape=[1])
-    if is_raw:
-        response.raw_output_contents.append(_LENGTH.pack(len(written)) + written)
-    else:
-        output.contents.bytes_contents.append(written)
+    values: Mapping[str, str | int] = {
+        TEXT_OUTPUT: output.text,
+        FINISH_REASON: output.finish_reason or "None",  # as that backend spells it
+        INPUT_TOKENS: output.input_tokens,
+        OUTPUT_TOKENS: output.tokens,
+    }
+    for name in (TEXT_OUTPUT, *parsed.outputs):
+        value = values[name]
+        tensor = response.outputs.add(name=name, datatype=_OPTIONAL_OUTPUTS.get(name, "BYTES"), shape=[1])
+        element = _LENGTH.pack(value) if isinstance(value, int) else value.encode("utf-8", "replace")
+        if parsed.is_raw:
+            response.raw_output_contents.append(element if isinstance(value, int) else _LENGTH.pack(len(element)) + element)
+        elif isinstance(value, int):
+            tensor.contents.uint_contents.append(value)
+        else:
+            tensor.contents.bytes_contents.append(element)
     return response
 
 

@@ -1,8 +1,9 @@
-"""Read a chat or completion response, whole or streamed, for the Anthropic and Ollama translations."""
+"""Read a chat or completion response, whole or streamed, for the Anthropic, Ollama and gRPC translations."""
 
 from __future__ import annotations
 
 import json
+from collections.abc import Sequence
 from contextlib import aclosing
 from dataclasses import dataclass
 from typing import Any
@@ -10,6 +11,7 @@ from typing import Any
 from roost.gateway.http.call import FullResponse, RawHeaders, Reply
 from roost.gateway.http.errors import ApiError, api_error_of_response
 from roost.gateway.translation.to_chat import Json
+from roost.relay.logprobs import from_completion_logprobs
 from roost.relay.tool_calls import JoinedCall, ToolCallJoiner
 
 
@@ -22,11 +24,12 @@ class BadServerOutput(ApiError):
 
 @dataclass(frozen=True, slots=True)
 class TextPiece:
-    """The reasoning, text and log probabilities that one stream event adds to a chat completion."""
+    """The reasoning, text, log probabilities and repaired pieces of tool calls that one stream event adds to a chat completion."""
 
     thinking: str
     text: str
     logprobs: list[Any]
+    calls: Sequence[Json] = ()
 
 
 class ChatOutput:
@@ -48,15 +51,17 @@ class ChatOutput:
         self.timings = _object(data.get("timings")) or self.timings
         choice = _object(next(iter(_list(data.get("choices"))), None))
         message = _object(choice.get("delta") or choice.get("message"))
-        if fragments := message.get("tool_calls"):
-            self._joiner.add(fragments, are_whole="delta" not in choice)
+        fragments = message.get("tool_calls")
+        calls = self._joiner.add(fragments, are_whole="delta" not in choice) if fragments else ()
         if reason := _text(choice.get("finish_reason")):
             self.finish_reason, self.matched_stop = reason, choice.get("stop_reason") or choice.get("matched_stop")
         text = message.get("content") or message.get("refusal") or choice.get("text") or ""
         if not isinstance(text, str):
             raise BadServerOutput("sent content that is not a string")
         thinking = _text(message.get("reasoning_content") or message.get("reasoning"))
-        return TextPiece(thinking, text, _list(_object(choice.get("logprobs")).get("content")))
+        reported = choice.get("logprobs")
+        logprobs = _list(_object(reported).get("content")) or from_completion_logprobs(_object(reported)) if reported else []
+        return TextPiece(thinking, text, logprobs, calls)
 
     def read_whole(self, whole: FullResponse) -> TextPiece:
         """Read a response that is not streamed. Raises BadServerOutput."""

@@ -12,8 +12,9 @@ import math
 from collections.abc import Callable, Mapping, Sequence
 from typing import Final
 
+from roost.relay.logprobs import logprob_entry
+
 KEY: Final = "logprobs"
-MIN_LOGPROB: Final = -9999.0  # OpenAI's stand-in for minus infinity, which JSON cannot represent
 
 
 def top_logprobs(logits: Sequence[float], token: int, top: int) -> tuple[float, list[tuple[int, float]]]:
@@ -28,35 +29,11 @@ def top_logprobs(logits: Sequence[float], token: int, top: int) -> tuple[float, 
 def logprobs_delta(logits: Sequence[float], token: int, top: int, token_text: Callable[[int], str]) -> str:
     """Build a token's logprobs JSON from the logits. `token_text` maps a token id to its text."""
     own, likely = top_logprobs(logits, token, top)
-    alternatives = [_entry(token_text(other), logprob) for other, logprob in likely]
-    return json.dumps({KEY: [{**_entry(token_text(token), own), "top_logprobs": alternatives}]})
+    alternatives = [logprob_entry(token_text(other), logprob) for other, logprob in likely]
+    return json.dumps({KEY: [{**logprob_entry(token_text(token), own), "top_logprobs": alternatives}]})
 
 
 def merge_delta(delta: Mapping[str, object], entries: object) -> str:
     """Encode a streamed chunk's non-text output, such as tool calls, and its logprobs as one JSON object. Return "" if it has neither."""
     likely = {KEY: entries} if isinstance(entries, list) and entries else {}
     return json.dumps({**delta, **likely}) if delta or likely else ""
-
-
-def from_completion_logprobs(raw: Mapping[str, object]) -> list[dict[str, object]]:
-    """Convert completions-API logprobs (parallel lists) to chat-API entries. Return [] if they are malformed."""
-    tokens, logprobs, tops = (raw.get(name) for name in ("tokens", "token_logprobs", "top_logprobs"))
-    if not isinstance(tokens, list) or not isinstance(logprobs, list) or len(tokens) != len(logprobs):
-        return []
-    tops = tops if isinstance(tops, list) and len(tops) == len(tokens) else [None] * len(tokens)
-    return [
-        {**_entry(str(token), _number(logprob)), "top_logprobs": [_entry(str(other), _number(one)) for other, one in _items(top)]}
-        for token, logprob, top in zip(tokens, logprobs, tops, strict=True)
-    ]
-
-
-def _items(top: object) -> list[tuple[object, object]]:
-    return list(top.items()) if isinstance(top, dict) else []
-
-
-def _number(value: object) -> float:
-    return float(value) if isinstance(value, int | float) else MIN_LOGPROB
-
-
-def _entry(text: str, logprob: float) -> dict[str, object]:
-    return {"token": text, "logprob": max(logprob, MIN_LOGPROB), "bytes": list(text.encode("utf-8", "replace"))}

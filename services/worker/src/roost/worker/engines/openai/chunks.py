@@ -7,6 +7,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Final
 
+from roost.relay.logprobs import MIN_LOGPROB, from_completion_logprobs
 from roost.relay.prompt_reuse import UNKNOWN_REUSE, PromptReuse
 from roost.relay.routes import StreamFormat
 from roost.worker.engines import logprobs
@@ -57,7 +58,7 @@ class ChunkParser(StreamParser):
 
     def _output(self, event: Event, data: bytes) -> bytes:  # noqa: ARG002
         # -Infinity is the logprob of an impossible token.
-        chunk = _chunk(json.loads(data.decode("utf-8", "replace"), parse_constant=lambda _: logprobs.MIN_LOGPROB))
+        chunk = _chunk(json.loads(data.decode("utf-8", "replace"), parse_constant=lambda _: MIN_LOGPROB))
         self._chunks.append(chunk)
         self.is_over = chunk.is_done
         return data
@@ -112,7 +113,7 @@ def _text_and_delta(choice: Mapping[str, object]) -> tuple[str, str]:
     if not isinstance(payload, dict):
         text = choice.get("text")
         return text if isinstance(text, str) else "", logprobs.merge_delta(
-            {}, reported.get("content") or logprobs.from_completion_logprobs(reported)
+            {}, reported.get("content") or from_completion_logprobs(reported)
         )
     more = {name: value for name, value in payload.items() if name not in ("role", "content") and value}
     return _joined(payload.get("content")), logprobs.merge_delta(more, reported.get("content"))

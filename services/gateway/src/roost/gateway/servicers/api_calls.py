@@ -1,0 +1,108 @@
+"""Run a gRPC call as an HTTP request, so that both take one path to the model's server."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncGenerator, Iterator
+from contextlib import aclosing, contextmanager
+from typing import NamedTuple
+
+from grpc import aio
+
+from roost.api.v1 import inference_pb2 as wire
+from roost.cluster.errors import InvalidField
+from roost.cluster.names import PRIORITIES, check_request_id
+from roost.flow.config import MAX_ADMISSION_S
+from roost.flow.flow import MIN_TIMEOUT_S
+from roost.gateway.backend import Backend
+from roost.gateway.codec import PROTOCOL
+from roost.gateway.errors import REQUEST_MEMORY_FACTOR, translate_errors
+from roost.gateway.http.call import FullResponse, HttpCall, RawHeaders
+from roost.gateway.http.deadlines import TIMEOUT_HEADER
+from roost.gateway.http.errors import ApiError, rpc_error_of
+from roost.gateway.http.request_ids import request_id_of
+from roost.gateway.records.recorder import EndedRun, runs_of_call
+from roost.gateway.requests.generations import Generations
+from roost.gateway.translation.from_chat import error_of, read_full_response
+from roost.gateway.translation.grpc_request import Request
+from roost.gateway.translation.grpc_response import ResponseWriter
+from roost.relay.routes import CHAT, Route
+from roost.service.telemetry.tracing import enter_trace
+
+Context = aio.ServicerContext[object, object]
+
+
+class OpenCall(NamedTuple):
+    """A gRPC call in the form of an HTTP request, and the writer of its response."""
+
+    http: HttpCall
+    writer: ResponseWriter
+
+
+class ApiCalls:
+    """Sends translated requests to the backend. Their JSON may have `max_body_bytes`, as over HTTP."""
+
+    def __init__(self, backend: Backend, generations: Generations, max_body_bytes: int) -> None:
+        self.backend = backend
+        self._generations = generations
+        self._max_body_bytes = max_body_bytes
+
+    @contextmanager
+    def open(self, route: str, request: Request, context: Context, protocol: str = PROTOCOL) -> Iterator[OpenCall]:
+        """Count a call's memory, give its errors their gRPC form, and write its one usage record under `route`."""
+        headers = _headers_of(request.options, context)
+        enter_trace(headers)
+        request_id = request.options.request_id or request_id_of({"headers": headers})
+        writer = ResponseWriter(request.model, request_id)
+        http = HttpCall("POST", route, headers, b"", request_id, protocol, on_event=writer.observe)
+        runs: list[EndedRun] = []
+        outside = runs_of_call.set(runs)
+        try:
+            with self._generations.admission.request_memory.holding(REQUEST_MEMORY_FACTOR * request.ByteSize()), translate_errors():
+                yield OpenCall(http, writer)
+        except ApiError as error:
+            raise rpc_error_of(error, request.model) from None
+        finally:
+            runs_of_call.reset(outside)
+            if runs and (recorder := self._generations.reporter.recorder) is not None:
+                recorder.record(runs, route, request_id)
+
+    async def send(self, call: OpenCall, route: Route, body: bytes) -> FullResponse:
+        """Return the response to a request that is not streamed."""
+        return await read_full_response(self.backend.send(call.http, route, self._checked(body)))
+
+    async def stream(self, call: OpenCall, route: Route, body: bytes) -> AsyncGenerator[wire.StreamEvent, None]:
+        """Yield the events of a streamed chat or completion."""
+        async with aclosing(self.backend.send(call.http, route, self._checked(body))) as reply:
+            async for item in reply:
+                if type(item) is bytes:
+                    for event in call.writer.feed(item):
+                        yield event
+                elif isinstance(item, FullResponse):
+                    raise error_of(item)
+        yield call.writer.finished(is_chat=route is CHAT)
+
+    def _checked(self, body: bytes) -> bytes:
+        if len(body) > self._max_body_bytes:
+            raise InvalidField("request", f"takes {len(body)} bytes as JSON; at most {self._max_body_bytes} are allowed (--max-body-bytes)")
+        return body
+
+
+def _headers_of(options: wire.RequestOptions, context: Context) -> RawHeaders:
+    """Return the call's options and deadline as HTTP headers, and then its metadata. Of two with one name, the first counts."""
+    check_request_id(options.request_id)
+    if not 0 <= options.priority < PRIORITIES:
+        raise InvalidField("options.priority", f"must be 0-{PRIORITIES - 1} (got {options.priority})")
+    headers: RawHeaders = []
+    if options.session:
+        headers.append((b"x-session-id", options.session.encode()))
+    if options.background:
+        headers.append((b"x-roost-priority", b"background"))
+    elif options.priority:
+        headers.append((b"x-roost-priority", b"%d" % options.priority))
+    time_left_s: float | None = context.time_remaining()
+    if time_left_s is not None and time_left_s < MAX_ADMISSION_S:
+        headers.append((TIMEOUT_HEADER, b"%.3f" % max(MIN_TIMEOUT_S, time_left_s)))
+    for name, value in context.invocation_metadata() or ():
+        if isinstance(value, str):
+            headers.append((name.encode(), value.encode("latin-1", "replace")))
+    return headers

@@ -1,0 +1,221 @@
+"""Translate OpenAI's responses, and the events of their requests, into the messages of `roost.api.v1`. No IO."""
+
+from __future__ import annotations
+
+import binascii
+import struct
+from typing import Any, Final
+
+import msgspec
+
+from roost.api.v1 import inference_pb2 as wire
+from roost.client import Action, Completed, Event, Phase, Progress, Scheduled
+from roost.gateway.builtin.response import decode_embedding
+from roost.gateway.http.call import FullResponse
+from roost.gateway.translation.from_chat import BadServerOutput, ChatOutput, TextPiece
+from roost.gateway.translation.to_chat import Json
+from roost.relay.sse import split_events
+
+_ACTIONS: Final = {Action.SERVE: wire.ACTION_SERVE, Action.COLD_START: wire.ACTION_COLD_START, Action.MIGRATE: wire.ACTION_MIGRATE}
+_PHASES: Final = {
+    Phase.QUEUED: wire.PHASE_QUEUED,
+    Phase.LOADING: wire.PHASE_LOADING,
+    Phase.PREFILL: wire.PHASE_PREFILL,
+    Phase.DECODE: wire.PHASE_DECODE,
+}
+_EARLY_ENDS: Final = {
+    **dict.fromkeys(("length", "max_tokens", "max_length", "model_length"), wire.FINISH_REASON_LENGTH),
+    "content_filter": wire.FINISH_REASON_CONTENT_FILTER,
+}
+_MAX_TOKENS: Final = 2**31 - 1
+_MALFORMED: Final = (LookupError, TypeError, ValueError, AttributeError, RecursionError, struct.error, binascii.Error)
+
+
+class ResponseWriter:
+    """Builds one call's response. Pass the request's events to `observe`, and then its body to one of the other methods.
+
+    Those raise BadServerOutput.
+    """
+
+    def __init__(self, model: str, request_id: str) -> None:
+        self.scheduled = wire.Scheduled(model=model)
+        self._output = ChatOutput(request_id)
+        self._completed: Completed | None = None
+        self._pending: list[wire.StreamEvent] = []
+        self._content: list[str] = []
+        self._reasoning: list[str] = []
+        self._half = ""  # of a surrogate pair that a server has split
+        self._output_on = ""  # the worker that has sent the last delta
+        self._failure = ""
+
+    def observe(self, event: Event) -> None:
+        """Take an event of the request."""
+        if type(event) is Completed:
+            self._completed = event
+        elif type(event) is Scheduled:
+            decision = event.decision
+            self.scheduled = wire.Scheduled(
+                worker_id=decision.worker_id,
+                action=_ACTIONS[decision.action],
+                reason=decision.reason,
+                estimated_wait_s=decision.estimated_wait_time,
+                attempt=event.attempt,
+                request_id=decision.request_id,
+                model=decision.model or self.scheduled.model,
+            )
+            self._pending.append(wire.StreamEvent(scheduled=self.scheduled))
+            if self._output_on and not self._failure:
+                self._failure = event.previous or "the response was run again"
+        elif type(event) is Progress:
+            progress = wire.Progress(
+                phase=_PHASES.get(event.phase, wire.PHASE_UNSPECIFIED),
+                ahead=event.ahead,
+                fraction=event.fraction,
+                eta_s=event.eta_s,
+                fetched_bytes=event.fetched_bytes,
+                fetch_total_bytes=event.fetch_total_bytes,
+            )
+            self._pending.append(wire.StreamEvent(progress=progress))
+
+    def feed(self, chunk: bytes) -> list[wire.StreamEvent]:
+        """Return the events that have been observed, and those of a stream's next bytes."""
+        events, self._pending = self._pending, []
+        for _, data in split_events(chunk):
+            if data is None:
+                continue
+            piece = self._output.read(data)
+            if not (piece.text or piece.thinking or piece.logprobs or piece.calls):
+                continue
+            if self._failure:
+                failover = wire.Failover(from_worker=self._output_on, to_worker=self.scheduled.worker_id, reason=self._failure)
+                events.append(wire.StreamEvent(failover=failover))
+                self._failure = ""
+            self._output_on = self.scheduled.worker_id
+            events.append(self._delta(piece))
+        return events
+
+    def _delta(self, piece: TextPiece) -> wire.StreamEvent:
+        event = wire.StreamEvent()
+        delta = event.delta
+        delta.content = text = self._whole_characters(piece.text)
+        self._content.append(text)
+        if piece.thinking:
+            delta.reasoning = self._whole_characters(piece.thinking)
+            self._reasoning.append(delta.reasoning)
+        if piece.logprobs:
+            delta.logprobs.extend(_logprobs(piece.logprobs))
+        for call in piece.calls:
+            function = call.get("function", {})
+            arguments = self._whole_characters(function.get("arguments", ""))
+            delta.tool_calls.add(index=call["index"], id=call.get("id"), name=function.get("name"), arguments_json=arguments)
+        return event
+
+    def _whole_characters(self, text: str) -> str:
+        """Join the halves of a surrogate pair that came in two events, because protobuf takes only valid text."""
+        if not text or (text.isascii() and not self._half):
+            return text
+        text, self._half = self._half + text, ""
+        if "\ud800" <= text[-1] <= "\udbff":
+            text, self._half = text[:-1], text[-1]
+        return _valid(text)
+
+    def finished(self, *, is_chat: bool) -> wire.StreamEvent:
+        """Return a stream's last event."""
+        message = self._message("".join(self._content), "".join(self._reasoning)) if is_chat else None
+        return wire.StreamEvent(finished=wire.Finished(finish_reason=self._finish_reason(), usage=self.usage(), message=message))
+
+    def chat(self, whole: FullResponse) -> wire.ChatResponse:
+        """Return the response to a chat that was not streamed."""
+        piece = self._output.read_whole(whole)
+        return wire.ChatResponse(
+            message=self._message(_valid(piece.text), _valid(piece.thinking)),
+            finish_reason=self._finish_reason(),
+            usage=self.usage(),
+            logprobs=_logprobs(piece.logprobs),
+            scheduled=self.scheduled,
+        )
+
+    def completion(self, whole: FullResponse) -> wire.CompleteResponse:
+        """Return the response to a completion that was not streamed."""
+        piece = self._output.read_whole(whole)
+        return wire.CompleteResponse(
+            text=_valid(piece.text),
+            finish_reason=self._finish_reason(),
+            usage=self.usage(),
+            logprobs=_logprobs(piece.logprobs),
+            scheduled=self.scheduled,
+        )
+
+    def embeddings(self, whole: FullResponse, count: int) -> wire.EmbedResponse:
+        """Return the embeddings of `count` inputs."""
+        response = wire.EmbedResponse(scheduled=self.scheduled)
+        try:
+            for entry in sorted(self._fields_of(whole)["data"], key=lambda each: each.get("index") or 0):
+                vector = entry["embedding"]
+                response.embeddings.add(values=decode_embedding(vector) if isinstance(vector, str) else vector)
+        except _MALFORMED as error:
+            raise BadServerOutput("sent embeddings that cannot be read") from error
+        if len(response.embeddings) != count:
+            raise BadServerOutput(f"sent {len(response.embeddings)} embeddings for {count} inputs")
+        response.usage.CopyFrom(self.usage())
+        return response
+
+    def ranking(self, whole: FullResponse, top_n: int) -> wire.RerankResponse:
+        """Return the best `top_n` documents."""
+        try:
+            entries = self._fields_of(whole)["results"]
+            results = [wire.RankedDocument(index=each["index"], score=each.get("relevance_score", each.get("score"))) for each in entries]
+        except _MALFORMED as error:
+            raise BadServerOutput("sent a ranking that cannot be read") from error
+        results.sort(key=lambda each: -each.score)
+        return wire.RerankResponse(results=results[:top_n], usage=self.usage(), scheduled=self.scheduled)
+
+    def _fields_of(self, whole: FullResponse) -> Json:
+        data = msgspec.json.decode(whole.body)
+        fields: Json = {"results": data} if isinstance(data, list) else data  # SGLang's ranking is a bare list
+        self._output.read(fields)
+        return fields
+
+    def _message(self, content: str, reasoning: str) -> wire.Message:
+        message = wire.Message(role="assistant", content=content, reasoning=reasoning)
+        for call in self._output.calls:
+            arguments = _valid("".join(call.fragments))
+            is_cut = self._output.finish_reason in _EARLY_ENDS and call is self._output.calls[-1]
+            message.tool_calls.add(id=call.id, name=call.name, arguments_json=arguments if call.has_arguments or is_cut else "{}")
+        return message
+
+    def _finish_reason(self) -> wire.FinishReason.ValueType:
+        usual = wire.FINISH_REASON_TOOL_CALLS if self._output.calls else wire.FINISH_REASON_STOP
+        return _EARLY_ENDS.get(self._output.finish_reason.lower(), usual)
+
+    def usage(self) -> wire.Usage:
+        """Return the worker's counts, which the records have too. A stream may end without them, if its worker dies at the very end."""
+        if self._completed is not None:
+            used = self._completed.usage
+            counts = used.prompt_tokens, used.completion_tokens, used.cached_tokens
+            is_estimate = used.is_estimate
+        else:
+            tokens = self._output.tokens
+            counts = tokens("prompt_tokens"), tokens("completion_tokens"), tokens("cached_tokens", "prompt_tokens_details")
+            is_estimate = not self._output.usage
+        prompt, completion, cached = (min(count, _MAX_TOKENS) for count in counts)
+        return wire.Usage(prompt_tokens=prompt, completion_tokens=completion, cached_tokens=cached, is_estimate=is_estimate)
+
+
+def _valid(text: str) -> str:
+    return text if text.isascii() else text.encode("utf-16-le", "surrogatepass").decode("utf-16-le", "replace")
+
+
+def _logprobs(entries: list[Any]) -> list[wire.TokenLogprob]:
+    try:
+        return [
+            wire.TokenLogprob(
+                token=_valid(entry["token"]),
+                logprob=entry["logprob"],
+                token_bytes=bytes(iter(entry.get("bytes") or ())),
+                alternatives=_logprobs(entry.get("top_logprobs") or []),
+            )
+            for entry in entries
+        ]
+    except _MALFORMED as error:
+        raise BadServerOutput("sent log probabilities that cannot be read") from error

@@ -1,0 +1,249 @@
+"""The same requests go through every API to every kind of server. The server, the caller and the records see the same each time.
+
+The servers that show what they receive are stand-ins, which name themselves as vLLM, SGLang and llama.cpp do. The GGUF engines are real.
+"""
+
+import base64
+import json
+import uuid
+from contextlib import ExitStack
+
+import gguf
+import pytest
+from engine_subjects import needs_xllamacpp
+from every_api import CURRENT, OLDER, TRANSLATED, Result
+from example_cluster import example_cluster, needs, ok
+from installed_servers import SEARCH_PATH, missing
+from scripted_server import scripted_server
+from tiny_encoders import write_tiny_bert
+from tiny_gguf import write_tiny_gguf, write_tiny_hybrid_gguf
+
+from roost.api.v1 import inference_pb2 as api
+from roost.client import Client, tool
+from roost.cluster.errors import InvalidField
+from tests.serving.test_request_fields import TEMPLATE
+
+pytestmark = [pytest.mark.slow, needs_xllamacpp, pytest.mark.xdist_group("api table")]
+OWNERS = ("vllm", "sglang", "llamacpp", "other")
+REAL = ["built-in", "hybrid", pytest.param("preset", marks=needs("llama-server"))]
+EVERY = CURRENT | OLDER | TRANSLATED
+NATIVE = CURRENT | OLDER
+
+HELLO = [{"role": "user", "content": "hello"}]
+FLAG = {"type": "object", "properties": {"ok": {"type": "boolean"}}, "required": ["ok"], "additionalProperties": False}
+TOOLS = [{"type": "function", "function": {"name": name, "parameters": FLAG}} for name in ("read", "write")]
+NAMED = {"type": "function", "function": {"name": "write"}}
+CALL = {"id": "c1", "type": "function", "function": {"name": "read", "arguments": '{"ok": true}'}}
+PICTURE = {"type": "image_url", "image_url": {"url": "data:image/png;base64," + base64.b64encode(b"\x89PNG....").decode()}}
+SCHEMA = {"type": "json_schema", "json_schema": {"name": "response", "schema": FLAG}}
+SAMPLED = {"max_tokens": 7, "temperature": 0.5, "top_p": 0.9}
+GREEDY = {"max_tokens": 7, "temperature": 0}
+USAGE = {"prompt_tokens": 9, "completion_tokens": 2, "total_tokens": 11, "prompt_tokens_details": {"cached_tokens": 7}}
+# The APIs that can state it, its messages and its fields.
+REQUESTS = {
+    "plain": (EVERY, HELLO, SAMPLED),
+    "tools": (EVERY, HELLO, {**SAMPLED, "tools": TOOLS}),
+    "a named tool": (NATIVE, HELLO, {**SAMPLED, "tools": TOOLS, "tool_choice": NAMED}),
+    "a tool's result": (
+        NATIVE,
+        [*HELLO, {"role": "assistant", "content": "", "tool_calls": [CALL]}, {"role": "tool", "content": "7", "tool_call_id": "c1"}],
+        SAMPLED,
+    ),
+    "a picture": (NATIVE, [{"role": "user", "content": [{"type": "text", "text": "see"}, PICTURE]}], SAMPLED),
+    "a schema": (NATIVE, HELLO, {**SAMPLED, "response_format": SCHEMA}),
+    "an engine's own field": (NATIVE, HELLO, {**SAMPLED, "min_p": 0.25}),
+}
+COMPARED = ("messages", "tools", "tool_choice", "response_format", "max_tokens", "temperature", "top_p", "min_p")
+
+
+def respond(call):
+    """Answer a chat with two tokens, or with a call if it offers tools. Like vLLM, count in every event if that is asked for."""
+    if call.path != "/v1/chat/completions":
+        return call.reply({"error": {"message": "no such route"}}, 404)
+    request = call.request_seen.json
+    if request["messages"][0]["content"] == "long":
+        return call.reply({"error": {"message": "This model's maximum context length is 8 tokens.", "code": 400}}, 400)
+    deltas = [{"tool_calls": [{"index": 0, **CALL}]}] if request.get("tools") else [{"content": "It"}, {"content": " is"}]
+    reason = "tool_calls" if request.get("tools") else "stop"
+    if not request.get("stream"):
+        message = {"content": None, "tool_calls": [CALL]} if request.get("tools") else {"content": "It is"}
+        return call.reply({"choices": [{"index": 0, "message": {"role": "assistant", **message}, "finish_reason": reason}], "usage": USAGE})
+    events = [{"choices": [{"index": 0, "delta": delta}]} for delta in deltas]
+    if request.get("stream_options", {}).get("continuous_usage_stats"):
+        events = [{**event, "usage": {"prompt_tokens": 9, "completion_tokens": at + 1}} for at, event in enumerate(events)]
+    if request.get("return_progress"):
+        events.insert(0, {"choices": [], "prompt_progress": {"total": 9, "cache": 7, "processed": 9}})
+    events += [{"choices": [{"index": 0, "delta": {}, "finish_reason": reason}]}, {"choices": [], "usage": USAGE}]
+    return call.stream([*events, b"data: [DONE]\n\n"])
+
+
+@pytest.fixture(scope="module")
+def servers():
+    with ExitStack() as stack:
+        started = {owner: stack.enter_context(scripted_server(owner)) for owner in OWNERS}
+        for server in started.values():
+            server.script = respond
+        yield started
+
+
+@pytest.fixture(scope="module")
+def roost(servers, tmp_path_factory):
+    folder = tmp_path_factory.mktemp("table")
+    dense = write_tiny_gguf(folder / "dense.gguf", chat_template=TEMPLATE, trained=1024)
+    entries = {
+        owner: f'engine = "openai"\nsource = "http://127.0.0.1:{server.server_port}/v1#upstream"' for owner, server in servers.items()
+    }
+    entries["tuned"] = entries["vllm"] + "\nrequest.defaults = { temperature = 0.6, top_p = 0.95 }"
+    entries["forced"] = entries["vllm"] + "\nrequest.forced = { temperature = 0 }"
+    entries["built-in"] = f'source = "path:{dense}"'
+    hybrid = write_tiny_hybrid_gguf(folder / "hybrid.gguf", trained=1024)
+    entries["hybrid"] = f'source = "path:{hybrid}"\noptions.chat_template = {json.dumps(TEMPLATE)}'
+    if not missing("llama-server"):
+        entries["preset"] = f'source = "path:{dense}"\npreset = "llama.cpp"'
+    entries["simulated"] = 'engine = "simulated"\nsource = "published"\nsize = "10MB"\noptions = { time_scale = 0.01 }'
+    entries["embedder"] = f'source = "path:{write_tiny_bert(folder / "e.gguf", pooling=gguf.PoolingType.MEAN)}"'
+    entries["reranker"] = f'source = "path:{write_tiny_bert(folder / "r.gguf", is_reranker=True)}"'
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setenv("PATH", SEARCH_PATH)
+        with example_cluster(folder, "".join(f"[models.{name}]\n{entry}\n" for name, entry in entries.items())) as cluster:
+            yield cluster
+
+
+@pytest.fixture
+def client(roost):
+    with Client(roost.grpc_address) as opened:
+        yield opened
+
+
+def through(apis, roost, model, messages=HELLO, **fields):
+    return {name: send(roost, model, messages, uuid.uuid4().hex, **fields) for name, send in apis.items()}
+
+
+def assert_all_equal(results, expected=None):
+    assert results == dict.fromkeys(results, results["OpenAI"] if expected is None else expected)
+
+
+@pytest.mark.parametrize("owner", OWNERS)
+@pytest.mark.parametrize("name", REQUESTS)
+def test_the_server_receives_the_same_request_and_the_caller_the_same_answer(roost, servers, owner, name):
+    apis, messages, fields = REQUESTS[name]
+    received, results = {}, {}
+    for label, send in apis.items():
+        results[label] = send(roost, owner, messages, uuid.uuid4().hex, **fields)
+        body = servers[owner].received[-1].json
+        received[label] = {field: body.get(field) for field in COMPARED}
+    assert_all_equal(received)
+    assert_all_equal(results, Result("", [("read", {"ok": True})], (9, 2)) if "tools" in fields else Result("It is", [], (9, 2)))
+    assert {result.cached_tokens for result in results.values()} <= {7, None}
+
+
+@pytest.mark.parametrize("model", ["vllm", "llamacpp", "built-in", "simulated"])
+def test_the_records_are_the_same(roost, model):
+    ids = {name: uuid.uuid4().hex for name in EVERY.keys() - {"RoostClient"}}  # that one passes no gateway
+    results = {name: EVERY[name](roost, model, HELLO, request_id, **GREEDY) for name, request_id in ids.items()}
+    records = {name: roost.record(request_id) for name, request_id in ids.items()}
+    seen = {name: (each.model, each.outcome, each.prompt_tokens, each.output_tokens, each.is_estimate) for name, each in records.items()}
+    assert_all_equal(seen, (model, "ok", *results["OpenAI"].usage, False))
+    assert records["gRPC stream"].route == "/roost.api.v1.Inference/StreamChat"
+
+
+def test_an_absent_field_takes_the_models_default_except_in_the_older_apis(roost, servers):
+    for name, send in NATIVE.items():
+        send(roost, "tuned", HELLO, uuid.uuid4().hex)
+        assert servers["vllm"].received[-1].json["temperature"] == (0 if name in OLDER else 0.6), name
+
+
+@pytest.mark.parametrize(("model", "expected"), [("vllm", 0.9), ("forced", 0)])
+def test_a_temperature_among_the_older_apis_json_options_applies_unless_another_is_forced(roost, servers, monkeypatch, model, expected):
+    monkeypatch.setattr("every_api.TYPED", ())
+    for send in OLDER.values():
+        send(roost, model, HELLO, uuid.uuid4().hex, temperature=0.9)
+        assert servers["vllm"].received[-1].json["temperature"] == expected
+
+
+@pytest.mark.parametrize("owner", ["vllm", "sglang", "llamacpp"])
+def test_a_stop_string_keeps_the_prompts_count_in_the_older_apis(roost, owner):
+    for result in through(OLDER, roost, owner, stop=[" is"]).values():
+        assert (result.text, result.usage[0]) == ("It", 9)
+
+
+def test_the_older_apis_turn_off_the_top_k_of_llama_cpp(roost, servers):
+    through(OLDER, roost, "llamacpp", **SAMPLED)
+    assert servers["llamacpp"].received[-1].json["top_k"] == 0
+
+
+@pytest.mark.parametrize("model", [*REAL, "simulated"])
+def test_a_greedy_chat_has_the_same_text_and_counts(roost, model):
+    results = through(EVERY, roost, model, **GREEDY)
+    assert results["OpenAI"].text
+    assert_all_equal(results)
+
+
+@pytest.mark.parametrize("model", REAL)
+def test_a_real_server_calls_the_named_tool_and_follows_a_schema(roost, model):
+    calls = through(NATIVE, roost, model, tools=TOOLS, tool_choice=NAMED, parallel_tool_calls=False, temperature=0, max_tokens=200)
+    assert_all_equal(calls)
+    texts = through(NATIVE, roost, model, response_format=SCHEMA, temperature=0, max_tokens=200)
+    assert_all_equal({name: texts[name] for name in CURRENT})  # the older APIs keep llama.cpp's own grammar, which allows more white space
+    assert {tuple(json.loads(each.text)) for each in texts.values()} == {("ok",)}
+
+
+@pytest.mark.parametrize("model", REAL)
+def test_a_stop_string_ends_a_real_servers_text_at_the_same_place(roost, model):
+    text = CURRENT["OpenAI"](roost, model, HELLO, "whole", **GREEDY).text
+    results = through(NATIVE, roost, model, stop=[text[len(text) // 2 :][:3]], **GREEDY)
+    assert_all_equal({name: (result.text, result.usage[0]) for name, result in results.items()})
+
+
+@pytest.mark.parametrize(
+    ("model", "messages", "fields", "reason"),
+    [
+        ("unknown", HELLO, {}, "UNKNOWN_MODEL"),
+        *((owner, [{"role": "user", "content": "long"}], {}, "CONTEXT_LENGTH_EXCEEDED") for owner in OWNERS),
+        ("built-in", [{"role": "user", "content": "a b " * 900}], {}, "CONTEXT_LENGTH_EXCEEDED"),
+        *((model, HELLO, {"functions": [TOOLS[0]["function"]]}, "INVALID_FIELD") for model in ("llamacpp", "built-in")),
+    ],
+    ids=lambda value: value if isinstance(value, str) else "",
+)
+def test_an_error_has_the_same_reason(roost, model, messages, fields, reason):
+    assert_all_equal(through(NATIVE, roost, model, messages, **GREEDY, **fields), Result(error=reason))
+
+
+@pytest.mark.parametrize("model", [*REAL, "simulated", "vllm"])
+def test_a_count_of_tokens_is_that_of_the_chat(client, model):
+    options = {} if model == "simulated" else {"tools": [tool("read", "Reads.", FLAG)]}
+    assert client.count_tokens(model, HELLO, **options) == client.chat(model, HELLO, max_tokens=1, **options).usage.prompt_tokens
+
+
+@pytest.mark.parametrize("model", REAL)
+def test_a_completion_has_the_text_and_logprobs_of_http(roost, client, model):
+    expected = ok(roost.http.post("/v1/completions", json={"model": model, "prompt": "hello", "logprobs": 2, **GREEDY}))["choices"][0]
+    whole = client.complete(model, "hello", top_logprobs=2, **GREEDY)
+    deltas = [event.delta for event in client.stream_complete(model, "hello", top_logprobs=2, **GREEDY)]
+    assert whole.text == "".join(delta.content for delta in deltas) == expected["text"]
+    assert [each.token for each in whole.logprobs] == expected["logprobs"]["tokens"]
+    assert [each.logprob for delta in deltas for each in delta.logprobs] == pytest.approx(expected["logprobs"]["token_logprobs"], abs=0.05)
+    assert whole.finish_reason == api.FINISH_REASON_LENGTH
+
+
+def test_reasoning_and_logprobs_are_typed(roost, client):
+    thinking = [{"role": "user", "content": "think"}]
+    expected = ok(roost.http.post("/v1/chat/completions", json={"model": "built-in", "messages": thinking, **GREEDY}))
+    assert client.chat("built-in", thinking, **GREEDY).message.reasoning == expected["choices"][0]["message"]["reasoning_content"]
+    assert "".join(event.delta.reasoning for event in client.stream_chat("built-in", thinking, **GREEDY))
+    assert {len(each.alternatives) for each in client.chat("built-in", HELLO, top_logprobs=2, **GREEDY).logprobs} == {2}
+    assert client.count_tokens("built-in", HELLO, reasoning=False) > client.count_tokens("built-in", HELLO)
+
+
+def test_embeddings_and_rankings_are_those_of_http(roost, client):
+    texts = ["a b", "c", "b a c"]
+    expected = ok(roost.http.post("/v1/embeddings", json={"model": "embedder", "input": texts, "dimensions": 8}))
+    embedded = client.embed("embedder", texts, dimensions=8)
+    assert [list(each.values) for each in embedded.embeddings] == [pytest.approx(each["embedding"], abs=1e-4) for each in expected["data"]]
+    assert embedded.usage.prompt_tokens == expected["usage"]["prompt_tokens"]
+    ranked = ok(roost.http.post("/v1/rerank", json={"model": "reranker", "query": "a", "documents": texts}))["results"]
+    best = client.rerank("reranker", "a", texts, top_n=2).results
+    assert [(each.index, each.score) for each in best] == [(each["index"], pytest.approx(each["relevance_score"])) for each in ranked[:2]]
+    for model in ("built-in", "simulated"):
+        with pytest.raises(InvalidField):
+            client.rerank(model, "a", texts)
