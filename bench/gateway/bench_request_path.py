@@ -2,7 +2,8 @@
 
 `bench_request_path.py [--smg PROGRAM] [--nginx PROGRAM] [--baseline PYTHON]`. Linux only. The figures are the CPU time of all of a
 router's processes (for Roost: gateway, coordinator and worker), and the time to the first token. Each is the median of the rounds.
-Install smg in an environment of its own. A peer that is not found is left out.
+Roost is also called over gRPC. Install smg in an environment of its own.
+A peer that is not found is left out.
 """
 
 from __future__ import annotations
@@ -25,6 +26,7 @@ from pathlib import Path
 import httptools
 import uvloop
 
+from roost.client import AsyncClient
 from roost.service.process.lifecycle import raise_open_file_limit
 
 sys.path.extend(str(Path(__file__).parents[2] / folder) for folder in ("bench/support", "tests/support"))
@@ -32,6 +34,7 @@ from subprocesses import cpu_s
 from unique_ports import free_port
 
 HOST = "127.0.0.1"
+GRPC = "Roost over gRPC"
 START_S = 60.0
 TOKEN_S = 0.02  # between the tokens of a long stream
 NGINX = """daemon off; worker_processes 1; pid {folder}/nginx.pid; error_log {folder}/nginx.log;
@@ -165,6 +168,31 @@ async def run_load(port: int, load: Workload, seconds: float) -> list[float]:
     return times
 
 
+async def run_grpc_load(port: int, load: Workload, seconds: float) -> list[float]:
+    """Run the same load through `roost.api.v1`, and return each request's time to its first text."""
+    prompt = "word " * (load.prompt_bytes // 5)
+    until, times = time.monotonic() + seconds, list[float]()
+
+    async def call(client: AsyncClient) -> float:
+        began_at = time.perf_counter()
+        if not load.stream:
+            response = await client.chat("m", prompt, max_tokens=load.tokens)
+            assert response.message.content == "Paris."
+            return time.perf_counter() - began_at
+        arrivals = [time.perf_counter() async for event in client.stream_chat("m", prompt, max_tokens=load.tokens) if event.delta.content]
+        assert len(arrivals) == load.tokens
+        return arrivals[0] - began_at
+
+    async def loop(number: int) -> None:
+        async with AsyncClient(f"{HOST}:{port}", load.key) as client:
+            await asyncio.sleep(TOKEN_S * number / load.callers)
+            while not times or time.monotonic() < until:
+                times.append(await call(client))
+
+    await asyncio.gather(*map(loop, range(load.callers)))
+    return times
+
+
 def with_children(pid: int) -> list[int]:
     children = [child for task in Path(f"/proc/{pid}/task").iterdir() for child in (task / "children").read_text().split()]
     return [pid, *(each for child in children for each in with_children(int(child)))]
@@ -188,11 +216,13 @@ def process(log: Path, *command: object) -> Iterator[int]:
             child.terminate()
 
 
-def start_roost(stack: ExitStack, folder: Path, server: int, gateways: int = 1, python: str = sys.executable) -> tuple[int, list[int]]:
+def start_roost(
+    stack: ExitStack, folder: Path, server: int, gateways: int = 1, python: str = sys.executable, grpc_port: int = 0
+) -> tuple[int, list[int]]:
     """Start Roost with default settings, except for slots. Return the HTTP port and the process ids."""
     models, port, coordinator = folder / "models.toml", free_port(), free_port()
     models.write_text(f'[models.m]\nengine = "openai"\nsource = "http://{HOST}:{server}/v1#m"\nlimits = {{ parallel = 1024 }}\n')
-    gateway = ("gateway", "--cluster", f"{HOST}:{coordinator}", "--http-port", port, "--port", free_port())
+    gateway = ("gateway", "--cluster", f"{HOST}:{coordinator}", "--http-port", port, "--port", grpc_port or free_port())
     commands = [
         *[(*gateway, *(["--share-ports"] if gateways > 1 else []))] * gateways,
         ("coordinator", "--port", coordinator, "--models", models),
@@ -205,7 +235,9 @@ def start_roost(stack: ExitStack, folder: Path, server: int, gateways: int = 1, 
 
 
 def start_routers(stack: ExitStack, folder: Path, server: int, options: argparse.Namespace) -> dict[str, tuple[int, list[int]]]:
-    routers = {"Roost": start_roost(stack, folder, server, options.gateways)}
+    grpc_port = free_port()
+    routers = {"Roost": start_roost(stack, folder, server, options.gateways, grpc_port=grpc_port)}
+    routers[GRPC] = grpc_port, routers["Roost"][1]
     if options.baseline:
         routers["baseline"] = start_roost(stack, folder, server, options.gateways, options.baseline)
     if shutil.which(options.smg):
@@ -230,10 +262,12 @@ async def wait_ready(name: str, port: int, load: Workload = WORKLOADS[0]) -> Non
         await asyncio.sleep(0.5)
 
 
-async def measure(port: int, pids: Sequence[int], load: Workload, seconds: float) -> tuple[float, list[float], float]:
+async def measure(
+    port: int, pids: Sequence[int], load: Workload, seconds: float, *, is_grpc: bool = False
+) -> tuple[float, list[float], float]:
     """Return the load's figure in microseconds, each process's share of it, and the requests per second."""
     before, began_at = [tree_cpu_s(pid) for pid in pids], time.monotonic()
-    times = await run_load(port, load, seconds)
+    times = await (run_grpc_load if is_grpc else run_load)(port, load, seconds)
     units = len(times) * (load.tokens if load.per_token else 1)
     shares = [(tree_cpu_s(pid) - earlier) / units * 1e6 for pid, earlier in zip(pids, before, strict=True)]
     return statistics.median(times) * 1e6 if load.ttft else sum(shares), shares, len(times) / (time.monotonic() - began_at)
@@ -241,13 +275,18 @@ async def measure(port: int, pids: Sequence[int], load: Workload, seconds: float
 
 async def compare(routers: dict[str, tuple[int, list[int]]], options: argparse.Namespace) -> None:
     for name, (port, _) in routers.items():
-        await wait_ready(name, port)
+        if name != GRPC:
+            await wait_ready(name, port)
     for load in (load for load in WORKLOADS if options.only in load.name):
-        runs = [{name: await measure(*router, load, options.seconds) for name, router in routers.items()} for _ in range(options.rounds)]
+        runs = [
+            {name: await measure(*router, load, options.seconds, is_grpc=name == GRPC) for name, router in routers.items()}
+            for _ in range(options.rounds)
+        ]
         medians = {name: sorted(run[name] for run in runs)[len(runs) // 2] for name in routers}
         figures = ", ".join(f"{name} {figure:,.0f} µs" for name, (figure, _, _) in medians.items())
         peers = [peer for peer in ("smg", "baseline") if peer in routers]
         ratio = "".join(f"; {statistics.median(run['Roost'][0] / run[peer][0] for run in runs):.2f} × {peer}" for peer in peers)
+        ratio += f"; gRPC {statistics.median(run[GRPC][0] / run['Roost'][0] for run in runs):.2f} × HTTP"
         shares = " + ".join(f"{share:.0f}" for share in medians["Roost"][1])
         print(
             f"{load.name}: {figures}{ratio} (gateway + coordinator + worker CPU: {shares}; {medians['Roost'][2]:.0f} requests/s)",

@@ -1,4 +1,4 @@
-"""A worker is killed in the middle of a forwarded stream: the official SDK gets the whole right response or an error.
+"""A worker is killed in the middle of a forwarded stream: OpenAI's SDK and the gRPC client get the whole right response or an error.
 
 The gateway and workers are real processes. The model server is a stand-in, which holds each stream at a seeded random point for the kill.
 """
@@ -14,6 +14,9 @@ from hang_timeout import HANG_TIMEOUT_S
 from local_cluster import LocalCluster
 from scripted_server import scripted_server
 from unique_ports import free_port
+
+from roost.client import Client, tool
+from roost.cluster.errors import RoostError
 
 pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("forwarded failover")]
 WORDS = ["The", " quick", " brown", " fox", " jumps", " over", " the", " lazy", " dog", "."]
@@ -47,7 +50,7 @@ def joined(deltas):
 
 @pytest.fixture(scope="module")
 def running(tmp_path_factory):
-    folder, port = tmp_path_factory.mktemp("failover"), free_port()
+    folder, port, grpc_port = tmp_path_factory.mktemp("failover"), free_port(), free_port()
     with scripted_server() as server:
         source = f"http://127.0.0.1:{server.server_port}/v1#upstream"
         (folder / "models.toml").write_text(f'[models.m]\nengine = "openai"\nsource = "{source}"\nlimits = {{ parallel = 64 }}\n')
@@ -55,14 +58,14 @@ def running(tmp_path_factory):
         try:
             cluster.start_coordinator()
             client = openai.OpenAI(base_url=f"http://127.0.0.1:{port}/v1", api_key="any", max_retries=0, timeout=HANG_TIMEOUT_S)
-            with gateway(cluster, port, free_port()), client:
-                yield cluster, server, client
+            with gateway(cluster, port, grpc_port), client, Client(f"127.0.0.1:{grpc_port}") as grpc_client:
+                yield cluster, server, client, grpc_client
         finally:
             cluster.stop()
 
 
 def test_a_stream_is_whole_and_right_or_an_error_and_a_deterministic_one_always_finishes(running):
-    cluster, server, client = running
+    cluster, server, client, grpc_client = running
     rng, killed = random.Random(51), threading.Event()
     cases = [(kind, is_greedy, rng.randrange(1, 10)) for kind in OPTIONS for is_greedy in (True, False) for _ in range(3)]
     reached, results = threading.Semaphore(0), {}
@@ -99,13 +102,26 @@ def test_a_stream_is_whole_and_right_or_an_error_and_a_deterministic_one_always_
         except openai.APIError as error:
             results[number] = error
 
+    def run_grpc(number):
+        kind, is_greedy, cut = cases[number]
+        options = {"tools": [tool("pay")] * (kind == "tool call"), "json_object": kind == "schema"}
+        events = grpc_results[number] = []
+        try:
+            for event in grpc_client.stream_chat("m", str(number), temperature=0 if is_greedy else 1, **options):
+                events.append(event)
+                if event.HasField("delta") and sum(each.HasField("delta") for each in events) == cut:
+                    reached.release()
+        except RoostError as error:
+            grpc_results[number] = error
+
+    grpc_results = {}
     server.script = script
     cluster.start_worker("worker-1")
     cluster.await_live(1)
-    threads = [threading.Thread(target=run, args=(number,)) for number in range(len(cases))]
+    threads = [threading.Thread(target=each, args=(number,)) for number in range(len(cases)) for each in (run, run_grpc)]
     for thread in threads:
         thread.start()
-    assert all(reached.acquire(timeout=HANG_TIMEOUT_S) for _ in cases)
+    assert all(reached.acquire(timeout=HANG_TIMEOUT_S) for _ in threads)
     cluster.start_worker("worker-2")
     cluster.await_live(2)
     cluster.workers["worker-1"].kill()
@@ -123,3 +139,17 @@ def test_a_stream_is_whole_and_right_or_an_error_and_a_deterministic_one_always_
             assert joined([chunk["choices"][0]["delta"] for chunk in result]) == joined(deltas_of(kind, "")), cases[number]
             assert len({chunk["id"] for chunk in result}) == 1
             assert result[-1]["choices"][0]["finish_reason"] == "stop"
+        assert_grpc_agrees(grpc_results[number], kind, is_greedy=is_greedy)
+
+
+def assert_grpc_agrees(events, kind, *, is_greedy):
+    if isinstance(events, RoostError):
+        assert (events.remote_reason, is_greedy, kind == "text") == ("GENERATION_INTERRUPTED", False, False)
+    elif is_greedy or kind != "text, restarted":
+        expected, message = joined(deltas_of(kind, "")), events[-1].finished.message
+        assert "".join(event.delta.content for event in events) == message.content == expected["content"]
+        assert message.reasoning == expected["reasoning_content"]
+        assert "".join(call.arguments_json for call in message.tool_calls) == expected["arguments"]
+        assert [(each.failover.from_worker, each.failover.to_worker) for each in events if each.HasField("failover")] == [
+            ("worker-1", "worker-2")
+        ]

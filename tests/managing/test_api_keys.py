@@ -14,6 +14,8 @@ from managed_cluster import SIMULATED, managed_cluster
 from tiny_adapters import write_adapters
 from tiny_gguf import write_tiny_gguf
 
+from roost.client import Client
+from roost.cluster.errors import NotAllowed, NotIdentified, QuotaExceeded
 from roost.v1 import (
     endpoint_picking_pb2,
     endpoint_picking_pb2_grpc,
@@ -70,6 +72,37 @@ def test_a_limited_key_reaches_only_its_model_over_http(cluster, path):
 
     assert {model: status(model) for model in FORBIDDEN} == dict.fromkeys(FORBIDDEN, 403)
     assert [status(model) for model in ("mine", "mine-alias", "own")] == [200] * 3
+
+
+@pytest.mark.parametrize("method", ["chat", "complete", "embed", "count_tokens"])
+def test_a_limited_key_reaches_only_its_model_through_the_python_client(cluster, method):
+    address = f"127.0.0.1:{cluster.gateway.port}"
+    options = {} if method == "embed" else {"max_tokens": 2}
+    with Client(address, cluster.key) as client, Client(address, "") as stranger:
+        assert getattr(client, method)("own", "a", **options)
+        with pytest.raises(NotAllowed):
+            getattr(client, method)("mixed", "a", **options)
+        with pytest.raises(NotIdentified):
+            getattr(stranger, method)("mine", "a", **options)
+        assert {model.name for model in client.models()} == {"mine", "own"}
+
+
+def test_a_stream_that_the_python_client_leaves_frees_its_slot_and_counts_toward_the_quota(cluster):
+    key = cluster.roost("api-keys", "create", "small", "--tokens-per-day", "1").strip()
+    with Client(f"127.0.0.1:{cluster.gateway.port}", key) as client:
+        events = client.stream_complete("endless", "a", max_tokens=100_000)
+        next(event for event in events if event.HasField("delta"))
+        events.close()
+        cluster.processes.await_state(lambda state: not state.workers[0].report.busy_slots)
+
+        def is_refused():
+            try:
+                client.complete("mine", "a", max_tokens=1)
+            except QuotaExceeded as error:
+                return error.retry_after_s > 0
+            return False
+
+        eventually(is_refused)
 
 
 def test_keep_alive_0_frees_a_model_only_when_every_key_is_done_with_it(cluster):

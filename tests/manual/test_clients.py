@@ -11,7 +11,7 @@ from pathlib import Path
 import grpc
 import openai
 import pytest
-from client_examples import EXAMPLES, ROOT, example, install, need
+from client_examples import EXAMPLES, example, install, need
 from hang_timeout import HANG_TIMEOUT_S
 from local_cluster import LocalCluster, await_port, clean_environment
 from unique_ports import free_port
@@ -32,7 +32,7 @@ ELSEWHERE = {"endpoint-picker.yaml"}  # tests/serving/test_envoy_endpoint_picker
 
 @dataclass(frozen=True)
 class Workspace:
-    """A folder with the examples and proto files, configured for a running gateway."""
+    """A folder with the examples, configured for a running gateway."""
 
     folder: Path
     envoy_port: int
@@ -59,16 +59,13 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
 
 
 @pytest.fixture(scope="module")
-def workspace(request: pytest.FixtureRequest, cluster: LocalCluster, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Workspace]:
-    """Start a gateway, using the test's parameter as `--front` if there is one."""
+def workspace(cluster: LocalCluster, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Workspace]:
     folder = tmp_path_factory.mktemp("clients")
-    (folder / "proto").symlink_to(ROOT / "proto")
     http_port, port, envoy_port = free_port(), free_port(), free_port()
     ports = {"8080": http_port, "9080": port, "9000": cluster.port, "10000": envoy_port}
     for name in EXAMPLES.keys() - ELSEWHERE:
         (folder / name).write_text(example(name, ports))
     flags = ["--http-port", str(http_port), "--port", str(port), "--metrics-port", "0", "--cluster", cluster.address]
-    flags += ["--front", request.param] if hasattr(request, "param") else []
     with (folder / "gateway.log").open("wb") as log:
         gateway = subprocess.Popen([sys.executable, "-m", "roost.gateway", *flags], stdout=log, stderr=log, env=clean_environment())
     try:
@@ -79,11 +76,8 @@ def workspace(request: pytest.FixtureRequest, cluster: LocalCluster, tmp_path_fa
         assert gateway.wait() == 0, (folder / "gateway.log").read_text()
 
 
-with_each_grpc_server = pytest.mark.parametrize("workspace", ["native", "grpc"], indirect=True)
-
-
 def test_every_example_is_run_here() -> None:
-    assert set(EXAMPLES) - ELSEWHERE == {"curl", "openai.py", "roost.py", "client.js", "client.cpp", "build.sh", "triton.py", "envoy.yaml"}
+    assert set(EXAMPLES) - ELSEWHERE == {"curl", "openai.py", "triton.py", "envoy.yaml"}
 
 
 def test_the_curl_example_streams_a_completion(workspace: Workspace) -> None:
@@ -93,26 +87,10 @@ def test_the_curl_example_streams_a_completion(workspace: Workspace) -> None:
     assert output.rstrip().endswith("data: [DONE]")
 
 
-@pytest.mark.parametrize("name", ["openai.py", "roost.py"])
-def test_a_python_example_prints_a_completion(name: str, workspace: Workspace) -> None:
-    program = workspace.folder / f"example_{name}"  # a file named openai.py would hide the package
-    (workspace.folder / name).replace(program)
+def test_the_openai_example_prints_a_completion(workspace: Workspace) -> None:
+    program = workspace.folder / "example.py"  # a file named openai.py would hide the package
+    (workspace.folder / "openai.py").replace(program)
     assert SIMULATED_MARKER in workspace.run(sys.executable, str(program))
-
-
-@with_each_grpc_server
-@pytest.mark.sweep(1)
-def test_the_node_example_prints_a_completion(workspace: Workspace) -> None:
-    need("node", "npm")
-    workspace.run("npm", "install", "--no-audit", "--no-fund", "--silent", "@grpc/grpc-js", "@grpc/proto-loader")
-    assert SIMULATED_MARKER in workspace.run("node", "client.js")
-
-
-@pytest.mark.theory  # compiling takes about 30 s, so only the other examples call both gRPC servers
-@pytest.mark.sweep(0)
-def test_the_cpp_example_prints_a_completion(workspace: Workspace) -> None:
-    need("protoc", "grpc_cpp_plugin", "g++", "pkg-config")
-    assert SIMULATED_MARKER in workspace.run("bash", "build.sh")
 
 
 def test_the_triton_example_prints_a_completion(workspace: Workspace) -> None:

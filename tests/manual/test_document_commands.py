@@ -23,8 +23,8 @@ from unique_ports import free_port, free_ports
 
 pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("document commands")]
 ROOT = Path(__file__).parents[2]
-# By test_clients.py, test_join_in_namespaces.py, test_documents.py, test_upgrading.py, test_guides.py and tests/containers.
-TESTED_ELSEWHERE = ("clients.md", "cluster.md", "quickstart.md", "upgrading.md", "models.md", "http-api.md", "compose.md")
+# By the other tests of this folder, test_join_in_namespaces.py and tests/containers.
+TESTED_ELSEWHERE = ("clients.md", "grpc.md", "cluster.md", "quickstart.md", "upgrading.md", "models.md", "http-api.md", "compose.md")
 DOCUMENTS = sorted(path for path in (ROOT / "docs").glob("*.md") if path.name not in TESTED_ELSEWHERE)
 SHELL_LANGUAGES = ("", "sh", "bash", "console")
 FIRST_WORDS = ("roost", ".venv/bin/roost", "grpcurl", "docker", "make", "export", "curl", "helm", "kubectl")

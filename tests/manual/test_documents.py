@@ -144,7 +144,7 @@ def test_the_readme_grpc_call_names_a_worker_and_completes(command: str, running
     port = int(running[1]["GATEWAY"].rpartition(":")[2]) + GATEWAY_GRPC_OFFSET
     output = succeeds(command.replace(":9080", f":{port}"), running[1] | {"PATH": SEARCH_PATH})
     assert re.search(r"worker-[123]", output)
-    assert '"completion"' in output
+    assert '"finish_reason"' in output
 
 
 @pytest.mark.xdist_group("make run")

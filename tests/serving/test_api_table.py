@@ -9,18 +9,21 @@ import uuid
 from contextlib import ExitStack
 
 import gguf
+import grpc
 import pytest
 from engine_subjects import needs_xllamacpp
 from every_api import CURRENT, OLDER, TRANSLATED, Result
 from example_cluster import example_cluster, needs, ok
 from installed_servers import SEARCH_PATH, missing
+from scripted_gguf import write_weather_model
 from scripted_server import scripted_server
 from tiny_encoders import write_tiny_bert
 from tiny_gguf import write_tiny_gguf, write_tiny_hybrid_gguf
 
 from roost.api.v1 import inference_pb2 as api
-from roost.client import Client, tool
+from roost.client import Client, image, tool
 from roost.cluster.errors import InvalidField
+from roost.v1 import inference_pb2, inference_pb2_grpc, open_inference_pb2, open_inference_pb2_grpc
 from tests.serving.test_request_fields import TEMPLATE
 
 pytestmark = [pytest.mark.slow, needs_xllamacpp, pytest.mark.xdist_group("api table")]
@@ -98,7 +101,9 @@ def roost(servers, tmp_path_factory):
     entries["built-in"] = f'source = "path:{dense}"'
     hybrid = write_tiny_hybrid_gguf(folder / "hybrid.gguf", trained=1024)
     entries["hybrid"] = f'source = "path:{hybrid}"\noptions.chat_template = {json.dumps(TEMPLATE)}'
+    entries["weather"] = f'source = "path:{write_weather_model(folder / "weather.gguf")}"'
     if not missing("llama-server"):
+        entries["weather-preset"] = entries["weather"] + '\npreset = "llama.cpp"'
         entries["preset"] = f'source = "path:{dense}"\npreset = "llama.cpp"'
     entries["simulated"] = 'engine = "simulated"\nsource = "published"\nsize = "10MB"\noptions = { time_scale = 0.01 }'
     entries["embedder"] = f'source = "path:{write_tiny_bert(folder / "e.gguf", pooling=gguf.PoolingType.MEAN)}"'
@@ -147,6 +152,11 @@ def test_the_records_are_the_same(roost, model):
     assert records["gRPC stream"].route == "/roost.api.v1.Inference/StreamChat"
 
 
+def test_a_picture_may_be_larger_than_the_clusters_own_messages(client, servers):
+    client.chat("vllm", [{"role": "user", "parts": [image(b"\x89PNG" + bytes(17_000_000))]}])
+    assert len(servers["vllm"].received.pop().body) > 17_000_000
+
+
 def test_an_absent_field_takes_the_models_default_except_in_the_older_apis(roost, servers):
     for name, send in NATIVE.items():
         send(roost, "tuned", HELLO, uuid.uuid4().hex)
@@ -179,10 +189,19 @@ def test_a_greedy_chat_has_the_same_text_and_counts(roost, model):
     assert_all_equal(results)
 
 
+@pytest.mark.parametrize("model", ["weather", pytest.param("weather-preset", marks=needs("llama-server"))])
+def test_a_real_servers_tool_call_is_the_same(roost, model):
+    weather = {
+        "type": "function",
+        "function": {"name": "get_weather", "parameters": {"type": "object", "properties": {"city": {"type": "string"}}}},
+    }
+    results = through(EVERY, roost, model, [{"role": "user", "content": "The weather?"}], tools=[weather], temperature=0, max_tokens=32_000)
+    assert results["OpenAI"].calls == [("get_weather", {"city": "Paris"})]
+    assert_all_equal(results)
+
+
 @pytest.mark.parametrize("model", REAL)
-def test_a_real_server_calls_the_named_tool_and_follows_a_schema(roost, model):
-    calls = through(NATIVE, roost, model, tools=TOOLS, tool_choice=NAMED, parallel_tool_calls=False, temperature=0, max_tokens=200)
-    assert_all_equal(calls)
+def test_a_real_server_follows_a_schema(roost, model):
     texts = through(NATIVE, roost, model, response_format=SCHEMA, temperature=0, max_tokens=200)
     assert_all_equal({name: texts[name] for name in CURRENT})  # the older APIs keep llama.cpp's own grammar, which allows more white space
     assert {tuple(json.loads(each.text)) for each in texts.values()} == {("ok",)}
@@ -247,3 +266,34 @@ def test_embeddings_and_rankings_are_those_of_http(roost, client):
     for model in ("built-in", "simulated"):
         with pytest.raises(InvalidField):
             client.rerank(model, "a", texts)
+
+
+def triton(roost, *, is_streamed, **settings):
+    """Return the tensors of each response, by name."""
+    request = open_inference_pb2.ModelInferRequest(model_name="built-in")
+    for name, text in {"text_input": "hello", "sampling_parameters": json.dumps({"max_tokens": 7, **settings})}.items():
+        request.inputs.add(name=name, datatype="BYTES", shape=[1]).contents.bytes_contents.append(text.encode())
+    switches = {"stream": is_streamed, "return_finish_reason": True, "return_num_input_tokens": True, "return_num_output_tokens": True}
+    for name, is_on in {**switches, "return_logprobs": False}.items():
+        request.inputs.add(name=name, datatype="BOOL", shape=[1]).contents.bool_contents.append(is_on)
+    with grpc.insecure_channel(roost.grpc_address) as channel:
+        responses = list(open_inference_pb2_grpc.GRPCInferenceServiceStub(channel).ModelStreamInfer(iter([request])))
+    assert not responses[-1].error_message
+    outputs = [each.infer_response.outputs for each in responses]
+    return [{one.name: [*one.contents.bytes_contents, *one.contents.uint_contents][0] for one in each} for each in outputs]
+
+
+@pytest.mark.parametrize("is_streamed", [False, True])
+@pytest.mark.parametrize("settings", [{"n": 1}, {"ignore_eos": "True", "min_p": "0.1"}], ids=["neutral", "for the server"])
+def test_tritons_port_has_the_same_text_and_counts(roost, client, is_streamed, settings):
+    expected = client.complete("built-in", "hello", **GREEDY)
+    responses = triton(roost, is_streamed=is_streamed, **settings)
+    assert b"".join(each["text_output"] for each in responses).decode() == expected.text
+    assert sum(each["num_output_tokens"] for each in responses) == 7
+    assert (responses[-1]["finish_reason"], responses[-1]["num_input_tokens"]) == (b"length", expected.usage.prompt_tokens)
+
+
+def test_every_listing_leaves_out_the_same_models(roost, client):
+    with grpc.insecure_channel(roost.grpc_address) as channel:
+        older = inference_pb2_grpc.InferenceStub(channel).ListModels(inference_pb2.InferenceListModelsRequest()).models
+    assert {each.name for each in client.models()} == {each.model.name for each in older} == roost.offered()

@@ -149,7 +149,7 @@ def roles_table() -> str:
     for method, roles in ROLES.items():
         if not method.startswith("/grpc."):
             name = (
-                method.removeprefix("/roost.v1.").removeprefix("/inference.").removeprefix("/envoy.service.ext_proc.v3.").replace("/", ".")
+                method[1:].removeprefix("roost.v1.").removeprefix("inference.").removeprefix("envoy.service.ext_proc.v3.").replace("/", ".")
             )
             rows.append(f"| `{name}` | " + " | ".join("yes" if role in roles else "" for role in Role) + " |")
     return "\n".join(rows)

@@ -62,7 +62,11 @@ class GrpcListener:
 
     def __init__(self, interceptors: Sequence[WrappingInterceptor], *, max_message_bytes: int, shares_port: bool) -> None:
         """Create the server with `interceptors`, outermost first. `shares_port` lets identical processes listen on the same port."""
-        overrides = {"grpc.max_receive_message_length": max_message_bytes, "grpc.so_reuseport": int(shares_port)}
+        overrides = {
+            "grpc.max_receive_message_length": max_message_bytes,
+            "grpc.max_send_message_length": max(max_message_bytes, MAX_MESSAGE_BYTES),
+            "grpc.so_reuseport": int(shares_port),
+        }
         self.registry = grpc.aio.server(interceptors=interceptors, options=tuple((dict(SERVER_OPTIONS) | overrides).items()))
         self._draining: asyncio.Task[None] | None = None
 

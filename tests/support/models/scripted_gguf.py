@@ -1,0 +1,68 @@
+"""A GGUF model for the real llama.cpp whose next token depends on the last token alone, so that a test can script its answers."""
+
+from collections.abc import Mapping, Sequence
+from itertools import pairwise
+from pathlib import Path
+
+import gguf
+import numpy as np
+
+WIDTH = 64
+END = "</s>"
+
+
+def write_scripted_gguf(path: Path, chat_template: str, answers: Mapping[str, Sequence[str]]) -> Path:
+    """Write a model that follows each key of `answers` with its pieces, and ends. A piece is one token, and may occur only once."""
+    following = {piece: after for cue, pieces in answers.items() for piece, after in pairwise([cue, *pieces, END])}
+    tokens = ["<unk>", "<s>", END, *(f"<0x{byte:02X}>" for byte in range(256)), "▁", *following]
+    kinds = [gguf.TokenType.UNKNOWN, *[gguf.TokenType.CONTROL] * 2, *[gguf.TokenType.BYTE] * 256, gguf.TokenType.NORMAL]
+    embeddings = np.zeros((len(tokens), WIDTH), np.float32)
+    output = np.zeros_like(embeddings)
+    embeddings[: -len(following), 0] = output[tokens.index(END), 0] = 8
+    for axis, (piece, after) in enumerate(following.items(), 1):
+        embeddings[tokens.index(piece), axis] = output[tokens.index(after), axis] = 8
+    writer = gguf.GGUFWriter(str(path), "llama")
+    writer.add_context_length(8192)
+    writer.add_embedding_length(WIDTH)
+    writer.add_block_count(1)
+    writer.add_feed_forward_length(WIDTH)
+    writer.add_head_count(2)
+    writer.add_head_count_kv(2)
+    writer.add_layer_norm_rms_eps(1e-5)
+    writer.add_tokenizer_model("llama")
+    writer.add_token_list(tokens)
+    writer.add_token_scores([0.0] * len(tokens))
+    writer.add_token_types(kinds + [gguf.TokenType.USER_DEFINED] * len(following))
+    writer.add_bos_token_id(1)
+    writer.add_eos_token_id(2)
+    writer.add_chat_template(chat_template)
+    writer.add_tensor("token_embd.weight", embeddings)
+    writer.add_tensor("output.weight", output)
+    for name in ("output_norm", "blk.0.attn_norm", "blk.0.ffn_norm"):
+        writer.add_tensor(f"{name}.weight", np.ones(WIDTH, np.float32))
+    for name in ("attn_q", "attn_k", "attn_v", "attn_output", "ffn_gate", "ffn_up", "ffn_down"):
+        writer.add_tensor(f"blk.0.{name}.weight", np.zeros((WIDTH, WIDTH), np.float32))
+    writer.write_header_to_file()
+    writer.write_kv_data_to_file()
+    writer.write_tensors_to_file()
+    writer.close()
+    return path
+
+
+# Qwen's format for tool calls. The prompt ends with a cue, which is <result> only if the tool's result has reached the template.
+WEATHER_TEMPLATE = (
+    "{% for tool in tools or [] %}{{ tool.function.name }} {% endfor %}"
+    "{% for m in messages %}<|im_start|>{{ m.role }}\n{{ m.content or '' }}"
+    '{% for call in m.tool_calls or [] %}<tool_call>\n{"name": "{{ call.function.name }}", '
+    '"arguments": {{ call.function.arguments | tojson }}}\n</tool_call>{% endfor %}<|im_end|>\n{% endfor %}'
+    "{% if add_generation_prompt %}<|im_start|>assistant\n"
+    "{% if messages[-1].role == 'tool' and 'Paris' in messages[-1].content %}<result>"
+    "{% elif 'weather' in (messages[-1].content or '') %}<question>{% endif %}{% endif %}"
+)
+WEATHER = "It is sunny in Paris."
+
+
+def write_weather_model(path: Path) -> Path:
+    """Write a model that calls get_weather for Paris when it is asked about the weather, and says WEATHER once it has the result."""
+    call = ["<tool_call>", '\n{"name": "get_weather",', ' "arguments": {"city": "Par', 'is"}}\n', "</tool_call>"]
+    return write_scripted_gguf(path, WEATHER_TEMPLATE, {"<question>": call, "<result>": ["It is", " sunny in Paris."]})
