@@ -91,6 +91,12 @@ def mark_ends(prompt_bytes: int) -> tuple[int, ...]:
     return tuple(sorted(ends))
 
 
+@lru_cache(maxsize=2048)
+def _marked_blocks(prompt_bytes: int) -> tuple[int, ...]:
+    """Return the number of the block at each of `mark_ends`."""
+    return tuple(map(block_ends(prompt_bytes).index, mark_ends(prompt_bytes)))
+
+
 def hash_tenant(name: str) -> int:
     """Return a 32-bit hash of a tenant's name, or 0 for no tenant."""
     return zlib.crc32(name.encode())
@@ -105,9 +111,9 @@ def describe(model: str, tenant: str, prompt: PromptHashes, session: int = 0) ->
     """Describe the conversation that starts with this prompt. Return None if the prompt is too short to matter."""
     if prompt.length < MIN_PROMPT_BYTES:
         return None
-    ends = block_ends(prompt.length)
-    length = ends[-1]
-    marks = tuple([mark_of(prompt.blocks[ends.index(end)]) for end in mark_ends(length)])
+    length = block_ends(prompt.length)[-1]
+    blocks = prompt.blocks
+    marks = tuple([mark_of(blocks[at]) for at in _marked_blocks(length)])
     start = f"{model} {tenant} {session} {prompt.blocks[-1]}"
     digest = hashlib.blake2b(start.encode(), digest_size=8).digest()
     return HeldConversation(int.from_bytes(digest), model, hash_tenant(tenant), length, marks, length // TOKEN_BYTES, session)

@@ -28,7 +28,9 @@ from roost.service.telemetry.logs import get_logger
 EXIT_OK: Final = 0
 EXIT_BUG: Final = 1
 LARGE_BLOCK_BYTES: Final = 1024 * 1024  # well above a typical request's allocations, because unmapping a block causes page faults later
-M_MMAP_THRESHOLD: Final = -3  # malloc.h
+KEPT_HEAP_BYTES: Final = 16 * 1024 * 1024  # free, at the heap's end; with the default of 128 KiB, each long prompt causes page faults
+M_TRIM_THRESHOLD: Final = -1  # malloc.h
+M_MMAP_THRESHOLD: Final = -3
 RELOAD_POLL_S: Final = 1.0  # interval between checks for changed files
 FORCED_EXIT_FLUSH_S: Final = 0.2  # how long a forced exit waits for the log
 WARN_INTERVAL_S: Final = 10.0
@@ -87,7 +89,9 @@ def set_mmap_threshold() -> None:
     have neither this behaviour nor `mallopt`.
     """
     with contextlib.suppress(AttributeError, OSError):
-        ctypes.CDLL(None).mallopt(M_MMAP_THRESHOLD, LARGE_BLOCK_BYTES)
+        mallopt = ctypes.CDLL(None).mallopt
+        mallopt(M_MMAP_THRESHOLD, LARGE_BLOCK_BYTES)
+        mallopt(M_TRIM_THRESHOLD, KEPT_HEAP_BYTES)  # fixing the other also keeps glibc from raising this one
 
 
 GC_THRESHOLD: Final = 20_000  # net object allocations between collections: a few MB

@@ -13,6 +13,7 @@ from roost.cluster.errors import InvalidField
 from roost.cluster.limits import GENERATION_ID_BYTES, MAX_PROMPT_BYTES, MAX_WAITED_S, REROUTE_ATTEMPTS
 from roost.cluster.names import check_model_name, check_priority, check_request_id, check_victims, check_worker_name
 from roost.cluster.prefix import NO_HASHES, PromptHashes, check_hashes
+from roost.cluster.values import value
 from roost.cluster.worker_state import CacheResult
 from roost.placement.queueing.fairness import Tenant
 from roost.relay.messages import MAX_BODY_BYTES, HttpChunk, HttpRequest
@@ -198,7 +199,7 @@ def _check_stops(stops: tuple[str, ...]) -> None:
             raise InvalidField(f"stop[{index}]", f"must have 1-{MAX_STOP_CHARACTERS} characters (has {len(stop)})")
 
 
-@dataclass(frozen=True, slots=True)
+@value
 class AcceptedEvent:
     """Event: the worker has accepted the request and queued it behind `queue_position` others.
 
@@ -237,7 +238,7 @@ class NumberedToken:
     delta: str = ""
 
 
-@dataclass(frozen=True, slots=True)
+@value
 class PhaseTimes:
     """The seconds (0.0 or more) that a request spent in each phase."""
 
@@ -247,7 +248,7 @@ class PhaseTimes:
     decode_s: float
 
 
-@dataclass(frozen=True, slots=True)
+@value
 class CompletedEvent:
     """The final event of a generation, with token counts over all attempts.
 
