@@ -22,7 +22,7 @@ from tiny_gguf import write_tiny_gguf, write_tiny_hybrid_gguf
 
 from roost.api.v1 import inference_pb2 as api
 from roost.client import Client, image, tool
-from roost.cluster.errors import InvalidField
+from roost.cluster.errors import EngineFailed, InvalidField
 from roost.v1 import inference_pb2, inference_pb2_grpc, open_inference_pb2, open_inference_pb2_grpc
 from tests.serving.test_request_fields import TEMPLATE
 
@@ -56,6 +56,11 @@ REQUESTS = {
     "a schema": (NATIVE, HELLO, {**SAMPLED, "response_format": SCHEMA}),
     "an engine's own field": (NATIVE, HELLO, {**SAMPLED, "min_p": 0.25}),
 }
+REJECTIONS = {
+    "long": "This model's maximum context length is 8 tokens.",
+    "longer": "The decoder prompt (length 5000) is longer than the maximum model length of 4096.",
+    "schema": "Invalid schema for function 'f': In context=(), 'required' is missing.",
+}
 COMPARED = ("messages", "tools", "tool_choice", "response_format", "max_tokens", "temperature", "top_p", "min_p")
 
 
@@ -64,8 +69,8 @@ def respond(call):
     if call.path != "/v1/chat/completions":
         return call.reply({"error": {"message": "no such route"}}, 404)
     request = call.request_seen.json
-    if request["messages"][0]["content"] == "long":
-        return call.reply({"error": {"message": "This model's maximum context length is 8 tokens.", "code": 400}}, 400)
+    if rejection := REJECTIONS.get(str(request["messages"][0]["content"])):
+        return call.reply({"error": {"message": rejection, "code": 400}}, 400)
     deltas = [{"tool_calls": [{"index": 0, **CALL}]}] if request.get("tools") else [{"content": "It"}, {"content": " is"}]
     reason = "tool_calls" if request.get("tools") else "stop"
     if not request.get("stream"):
@@ -96,6 +101,7 @@ def roost(servers, tmp_path_factory):
     entries = {
         owner: f'engine = "openai"\nsource = "http://127.0.0.1:{server.server_port}/v1#upstream"' for owner, server in servers.items()
     }
+    entries["basic"] = entries["other"]
     entries["tuned"] = entries["vllm"] + "\nrequest.defaults = { temperature = 0.6, top_p = 0.95 }"
     entries["forced"] = entries["vllm"] + "\nrequest.forced = { temperature = 0 }"
     entries["built-in"] = f'source = "path:{dense}"'
@@ -105,6 +111,7 @@ def roost(servers, tmp_path_factory):
     if not missing("llama-server"):
         entries["weather-preset"] = entries["weather"] + '\npreset = "llama.cpp"'
         entries["preset"] = f'source = "path:{dense}"\npreset = "llama.cpp"'
+    entries["exact"] = entries["built-in"] + "\nexact = true"
     entries["simulated"] = 'engine = "simulated"\nsource = "published"\nsize = "10MB"\noptions = { time_scale = 0.01 }'
     entries["embedder"] = f'source = "path:{write_tiny_bert(folder / "e.gguf", pooling=gguf.PoolingType.MEAN)}"'
     entries["reranker"] = f'source = "path:{write_tiny_bert(folder / "r.gguf", is_reranker=True)}"'
@@ -182,7 +189,7 @@ def test_the_older_apis_turn_off_the_top_k_of_llama_cpp(roost, servers):
     assert servers["llamacpp"].received[-1].json["top_k"] == 0
 
 
-@pytest.mark.parametrize("model", [*REAL, "simulated"])
+@pytest.mark.parametrize("model", [*REAL, "exact", "simulated"])
 def test_a_greedy_chat_has_the_same_text_and_counts(roost, model):
     results = through(EVERY, roost, model, **GREEDY)
     assert results["OpenAI"].text
@@ -219,7 +226,9 @@ def test_a_stop_string_ends_a_real_servers_text_at_the_same_place(roost, model):
     [
         ("unknown", HELLO, {}, "UNKNOWN_MODEL"),
         *((owner, [{"role": "user", "content": "long"}], {}, "CONTEXT_LENGTH_EXCEEDED") for owner in OWNERS),
-        ("built-in", [{"role": "user", "content": "a b " * 900}], {}, "CONTEXT_LENGTH_EXCEEDED"),
+        *((model, [{"role": "user", "content": "a b " * 900}], {}, "CONTEXT_LENGTH_EXCEEDED") for model in ("built-in", "exact")),
+        ("vllm", [{"role": "user", "content": "longer"}], {}, "CONTEXT_LENGTH_EXCEEDED"),
+        ("other", [{"role": "user", "content": "schema"}], {}, "INVALID_FIELD"),
         *((model, HELLO, {"functions": [TOOLS[0]["function"]]}, "INVALID_FIELD") for model in ("llamacpp", "built-in")),
     ],
     ids=lambda value: value if isinstance(value, str) else "",
@@ -266,6 +275,73 @@ def test_embeddings_and_rankings_are_those_of_http(roost, client):
     for model in ("built-in", "simulated"):
         with pytest.raises(InvalidField):
             client.rerank(model, "a", texts)
+
+
+@pytest.mark.parametrize("choice", ["auto", "none", "required", "write"])
+def test_a_count_follows_the_tool_choice_and_may_exceed_the_context(client, choice):
+    options = {"tools": [tool("read", "Reads.", FLAG), tool("write", "Writes.", FLAG)], "tool_choice": choice}
+    assert client.count_tokens("weather", HELLO, **options) == client.chat("weather", HELLO, max_tokens=1, **options).usage.prompt_tokens
+    assert client.count_tokens("built-in", "a b " * 900, **options) > 1024
+
+
+def test_a_count_generates_one_token_under_the_callers_name_for_the_limit(client, servers):
+    assert client.count_tokens("other", HELLO, extra={"max_completion_tokens": 50}) == 9
+    received = servers["other"].received[-1].json
+    assert (received["max_completion_tokens"], "max_tokens" in received) == (1, False)
+
+
+@pytest.mark.parametrize("wanted", [0, 2])
+def test_a_sampled_completion_has_as_many_alternatives_as_were_asked_for(client, wanted):
+    logprobs = client.complete("built-in", "hello", max_tokens=8, temperature=2, seed=1, top_logprobs=wanted).logprobs
+    assert {len(each.alternatives) for each in logprobs} == {wanted}
+
+
+def test_a_server_that_knows_only_the_basics_is_served(client, servers, monkeypatch):
+    def basic(call):
+        for name in call.request_seen.json.keys() & {"stream_options", "encoding_format"}:
+            return call.reply({"error": {"message": f"unknown field {name}"}}, 400)
+        return call.reply({"choices": [{"message": {"content": "Hi"}, "finish_reason": "stop"}], "data": [{"embedding": [3, 4, 5]}]})
+
+    monkeypatch.setattr(servers["other"], "script", basic)
+    events = list(client.stream_chat("basic", HELLO))
+    assert "".join(event.delta.content for event in events) == events[-1].finished.message.content == "Hi"
+    assert list(client.embed("basic", "a").embeddings[0].values) == [3, 4, 5]
+    assert list(client.embed("basic", "a", dimensions=2).embeddings[0].values) == pytest.approx([0.6, 0.8])
+
+
+def test_a_model_that_its_server_lacks_is_not_the_callers_fault(client, servers, monkeypatch):
+    with pytest.raises(InvalidField) as caught:
+        client.rerank("basic", "a", ["b"])
+    assert caught.value.field == "model"
+    monkeypatch.setattr(servers["other"], "script", lambda call: call.reply({"error": {"message": "The model x does not exist."}}, 404))
+    with pytest.raises(EngineFailed):
+        client.chat("basic", HELLO)
+
+
+def test_an_unsupported_switch_is_named_as_in_the_proto(client):
+    with pytest.raises(InvalidField) as caught:
+        client.chat("simulated", HELLO, reasoning=False)
+    assert caught.value.field == "reasoning.enabled"
+
+
+def test_a_json_temperature_is_not_checked_beside_a_typed_one(roost, servers):
+    request = inference_pb2.ChatRequest(model="vllm", messages=HELLO, options=SAMPLED, chat_options_json='{"temperature": "0.9"}')
+    with grpc.insecure_channel(roost.grpc_address) as channel:
+        list(inference_pb2_grpc.InferenceStub(channel).Chat(request))
+    assert servers["vllm"].received[-1].json["temperature"] == 0.5
+
+
+@pytest.mark.parametrize("model", ["built-in", "exact", "simulated"])
+def test_tritons_request_parameters_fail_no_request_and_keep_its_length(roost, model):
+    def text_with(**parameters):
+        request = open_inference_pb2.ModelInferRequest(model_name=model, parameters=parameters)
+        request.inputs.add(name="text_input", datatype="BYTES", shape=[1]).contents.bytes_contents.append(b"hello")
+        request.inputs.add(name="return_num_output_tokens", datatype="BOOL", shape=[1]).contents.bool_contents.append(True)
+        with grpc.insecure_channel(roost.grpc_address) as channel:
+            text, count = open_inference_pb2_grpc.GRPCInferenceServiceStub(channel).ModelInfer(request).outputs
+        return text.contents.bytes_contents[0][:10], count.contents.uint_contents[0]
+
+    assert text_with(min_p={"string_param": "0.1"}, n={"int64_param": 2}, bad_words={"string_param": "no"}) == text_with()
 
 
 def triton(roost, *, is_streamed, **settings):

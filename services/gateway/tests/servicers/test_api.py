@@ -14,6 +14,7 @@ from roost.api.v1.inference_pb2_grpc import InferenceStub
 from roost.client import AsyncClient, Client, image, tool
 from roost.cluster.errors import InvalidField, UnknownModel
 from roost.gateway.http.call import FullResponse
+from roost.gateway.requests.request import GatewayRequest, ServedRequest
 from roost.gateway.translation.from_chat import BadServerOutput
 from roost.gateway.translation.grpc_request import body_of, chat_fields
 from roost.gateway.translation.grpc_response import ResponseWriter
@@ -64,7 +65,21 @@ async def test_the_calls_deadline_reaches_the_worker_and_ends_the_request(caller
     assert 0 < worker.requests[0].time_left_s <= 501
     with pytest.raises(RemoteError) as caught:
         await caller.chat("tiny", "Hi", timeout_s=0.2)
-    assert caught.value.code is grpc.StatusCode.DEADLINE_EXCEEDED
+    assert (caught.value.code, caught.value.reason) == (grpc.StatusCode.DEADLINE_EXCEEDED, "TIMED_OUT")
+
+
+@pytest.mark.parametrize(("timeout_s", "cancelled_at", "expected"), [(None, 99, False), (10.1, 5, False), (10.1, 10, True)])
+def test_a_cancel_at_the_deadline_counts_as_a_timeout(timeout_s, cancelled_at, expected):
+    served = ServedRequest(GatewayRequest("grpc", "tiny", "Hi", "r", {"timeout_s": timeout_s}), "", 0.0)
+    assert served.is_at_deadline(cancelled_at) is expected
+
+
+async def test_an_error_without_a_class_has_the_gateways_reason(caller, cluster):
+    await cluster.add_worker("a", WorkerScript(breaks_after=1))
+    with pytest.raises(RemoteError) as caught:
+        await caller.chat("tiny", "Hi")
+    assert caught.value.reason == "GENERATION_INTERRUPTED"
+    assert str(caught.value).count("ABORTED") == 1
 
 
 async def test_the_synchronous_client_raises_typed_errors_and_lists_models(running, cluster):
@@ -76,10 +91,22 @@ async def test_the_synchronous_client_raises_typed_errors_and_lists_models(runni
                 list(client.stream_chat("lama-7b", "Hi"))
             with pytest.raises(TypeError):
                 client.chat("tiny", "Hi", temprature=1)
+            with pytest.raises(TypeError, match="parts"):
+                client.chat("tiny", [{"role": "user", "content": [{"type": "text", "text": "Hi"}]}])
             return client.complete("tiny", "Hi", stop="never").text, [model.name for model in client.models()]
 
     text, names = await asyncio.to_thread(calls)
     assert (text, "tiny" in names) == ("Hello, world", True)
+
+
+@pytest.mark.parametrize("front", ["native", "grpc"])
+async def test_a_response_may_exceed_the_limit_on_requests(cluster, front):
+    await cluster.add_worker("a", WorkerScript(tokens=["x" * 1_000_000] * 18))
+    async with (
+        gateway_for(cluster.scheduler.address, front=front, max_body_bytes=1 << 20) as running,
+        AsyncClient(f"127.0.0.1:{running.port}") as caller,
+    ):
+        assert len((await caller.complete("tiny", "Hi")).text) == 18_000_000
 
 
 def test_an_absent_gateway_is_named():
@@ -120,6 +147,8 @@ async def test_models_come_in_pages(stub):
         ({"tool_choice": {"mode": api.TOOL_MODE_REQUIRED}}, "tool_choice.mode"),
         ({"response_format": {"schema_json": '{"a": 1}, "stream": {}'}}, "response_format.schema_json"),
         ({"options": {"priority": 10}}, "options.priority"),
+        ({"options": {"session": "a\nb"}}, "options.session"),
+        ({"sampling": {"seed": 2**32 - 1}}, "sampling.seed"),
         ({"extra_json": "{"}, "extra_json"),
         ({"extra_json": '{"n": 2}'}, "extra_json.n"),
         ({"extra_json": '{"Stream": true}'}, "extra_json.Stream"),
@@ -159,6 +188,6 @@ def test_split_characters_and_calls_without_ids_or_arguments_are_repaired():
 @pytest.mark.parametrize("body", [b"<html>", b"{}", b'{"data": [{"embedding": "A"}], "results": [{}]}', b'{"data": [], "results": 1}'])
 def test_a_malformed_embedding_or_ranking_is_the_servers_fault(body):
     with pytest.raises(BadServerOutput):
-        ResponseWriter("m", "r").embeddings(FullResponse(200, [], [body]), 1)
+        list(ResponseWriter("m", "r").embeddings(FullResponse(200, [], [body]), 1))
     with pytest.raises(BadServerOutput):
         ResponseWriter("m", "r").ranking(FullResponse(200, [], [body]), 1)

@@ -14,6 +14,7 @@ from google.rpc import error_details_pb2, status_pb2
 
 from roost.cluster import errors
 from roost.cluster.errors import CommandFailed, InvalidField, RoostError
+from roost.cluster.overlong import is_overlong
 from roost.v1 import scheduler_pb2
 
 DOMAIN: Final = "roost"
@@ -22,7 +23,6 @@ PUSHBACK_KEY: Final = "grpc-retry-pushback-ms"  # a negative value disables gRPC
 MAX_TEXT_BYTES: Final = 800  # the message appears up to 3 times in 8 KiB of trailers, once percent-encoded
 MAX_VALUE_BYTES: Final = 256
 _NAMES_SEPARATOR: Final = ", "
-_PROMPT_FIELDS: Final = ("prompt", "messages", "input")
 
 Parse = Callable[[str], object]
 
@@ -212,6 +212,7 @@ class RemoteError(RoostError):
     reason = "REMOTE_ERROR"
 
     def __init__(self, code: grpc.StatusCode, message: str, remote_reason: str = "", retry_after_s: float = 0.0) -> None:
+        message = message.removeprefix(f"{code.name}: ")  # a gateway has passed it on
         description = f"{code.name}: {message}" if message else code.name
         if code is grpc.StatusCode.UNIMPLEMENTED:
             description = f"the server does not implement this call; it may be a worker, an older Roost or another service ({description})"
@@ -353,8 +354,7 @@ def _to_typed_error(remote: RemoteError, message: str, metadata: Mapping[str, st
         attributes = {name: parse(metadata[name]) for name, parse in STATUS[kind].attributes.items() if name in metadata}
     except ValueError:  # unparsable number, probably from another version
         return remote
-    # Workers send INVALID_FIELD for this, because older gateways know no other reason.
-    if kind is InvalidField and metadata.get("field") in _PROMPT_FIELDS and "context" in metadata.get("problem", ""):
+    if kind is InvalidField and is_overlong(metadata.get("field", ""), metadata.get("problem", "")):
         kind = errors.ContextExceeded
     is_complete = all(name in attributes or hasattr(kind, name) for name in STATUS[kind].attributes)
     return _rebuild(kind, message, attributes) if is_complete else remote

@@ -36,6 +36,7 @@ from roost.cluster.models.tier_use import TierUse
 from roost.cluster.models.tiers import StorageTier, StoredModel
 from roost.flow.effects import Pause
 from roost.placement.decision import Action
+from roost.service.errors import RemoteError
 
 __all__ = [
     "Accepted",
@@ -66,6 +67,7 @@ __all__ = [
     "PlannedStep",
     "PoolUse",
     "Progress",
+    "RemoteError",
     "ResumePolicy",
     "Resumed",
     "RoostClient",

@@ -26,6 +26,7 @@ from roost.service.errors import RemoteError, from_rpc_error
 DEFAULT_ADDRESS: Final = "127.0.0.1:9080"
 KEY_VARIABLE: Final = "ROOST_API_KEY"
 LIST_TIMEOUT_S: Final = 30.0
+_LOCAL_REASONS: Final = {grpc.StatusCode.DEADLINE_EXCEEDED: "TIMED_OUT", grpc.StatusCode.UNAVAILABLE: "CLUSTER_UNREACHABLE"}
 _CHANNEL_OPTIONS: Final = (("grpc.max_receive_message_length", -1), ("grpc.max_reconnect_backoff_ms", 1000))
 
 Request = TypeVar("Request")
@@ -48,8 +49,11 @@ class _Gateway:
     def error_of(self, error: grpc.RpcError) -> RoostError:
         """Return the error that the gateway has raised, or one that says why it did not answer."""
         found = from_rpc_error(error)
-        if isinstance(found, RemoteError) and found.code is grpc.StatusCode.UNAVAILABLE and not found.remote_reason:
-            return RemoteError(found.code, f"no gateway answers at {self.address}; check its gRPC port, and `tls` ({error.details()})")
+        if not isinstance(found, RemoteError):
+            return found
+        if found.code is grpc.StatusCode.UNAVAILABLE and not found.remote_reason:
+            found = RemoteError(found.code, f"no gateway answers at {self.address}; check its gRPC port, and `tls` ({error.details()})")
+        found.reason = found.remote_reason or _LOCAL_REASONS.get(found.code, found.reason)  # type: ignore[misc]
         return found
 
 

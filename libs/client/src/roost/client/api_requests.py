@@ -69,7 +69,7 @@ def chat_request(model: str, messages: Messages, options: ChatOptions) -> wire.C
     listed = [{"role": "user", "content": messages}] if isinstance(messages, str) else messages
     request = wire.ChatRequest(
         model=model,
-        messages=[each if isinstance(each, wire.Message) else wire.Message(**each) for each in listed],
+        messages=[_message(each) for each in listed],
         tools=options.get("tools"),
         parallel_tool_calls=options.get("parallel_tool_calls"),
         **_text_fields(options),
@@ -101,6 +101,14 @@ def rerank_request(model: str, query: str, documents: Sequence[str], top_n: int 
     """Build a request to order documents. Raises TypeError for an unknown option."""
     _check_names(options, CallOptions)
     return wire.RerankRequest(model=model, query=query, documents=_listed(documents), top_n=top_n, **_call_fields(options))
+
+
+def _message(given: wire.Message | Mapping[str, Any]) -> wire.Message:
+    if isinstance(given, wire.Message):
+        return given
+    if not isinstance(given.get("content"), str | None):
+        raise TypeError('a message\'s content must be a text; put images and further texts in its "parts"')
+    return wire.Message(**given)
 
 
 def _check_names(options: Mapping[str, object], kind: Any) -> None:

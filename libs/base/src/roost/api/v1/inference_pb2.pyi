@@ -635,7 +635,7 @@ class Sampling(_message.Message):
     top_k: _builtins.int
     """Sample from the k most likely tokens. 0: from all."""
     seed: _builtins.int
-    """The sampler's seed. With it, a stream of tool calls or reasoning also survives a failover."""
+    """The sampler's seed, below 2^32 - 1. With it, a stream of tool calls or reasoning also survives a failover."""
     presence_penalty: _builtins.float
     """-2.0 to 2.0."""
     frequency_penalty: _builtins.float
@@ -710,9 +710,9 @@ class RequestOptions(_message.Message):
     REQUEST_ID_FIELD_NUMBER: _builtins.int
     USER_FIELD_NUMBER: _builtins.int
     session: _builtins.str
-    """A name for the conversation, which keeps its turns on one worker. Roost also finds conversations without it."""
+    """A name of up to 256 characters for the conversation, which keeps its turns on one worker. Roost also finds conversations without it."""
     priority: _builtins.int
-    """0-9; higher is served first."""
+    """0-9; higher is served first. To order vLLM's own queue too, put "priority" in `extra_json` instead."""
     background: _builtins.bool
     """True for background work, which gives way to other requests."""
     request_id: _builtins.str

@@ -64,7 +64,7 @@ class GrpcListener:
         """Create the server with `interceptors`, outermost first. `shares_port` lets identical processes listen on the same port."""
         overrides = {
             "grpc.max_receive_message_length": max_message_bytes,
-            "grpc.max_send_message_length": max(max_message_bytes, MAX_MESSAGE_BYTES),
+            "grpc.max_send_message_length": -1,  # a batch of embeddings is far larger than its request
             "grpc.so_reuseport": int(shares_port),
         }
         self.registry = grpc.aio.server(interceptors=interceptors, options=tuple((dict(SERVER_OPTIONS) | overrides).items()))

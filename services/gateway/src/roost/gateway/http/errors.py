@@ -176,7 +176,11 @@ def rpc_error_of(error: ApiError, model: str) -> RoostError:
         return ContextExceeded("prompt", error.message)
     if error.code == GenerationInterrupted.reason.lower():
         return RemoteError(grpc.StatusCode.ABORTED, error.message, GenerationInterrupted.reason)
-    if error.status < 500 or error.status in MISSING_ROUTE_STATUSES:
+    if error.status == 404 and "model" in error.message.lower():  # the server lacks the model that Roost's entry names
+        return EngineFailed(model, error.message)
+    if error.status in MISSING_ROUTE_STATUSES:
+        return InvalidField("model", f"the server of {model} does not support this method: {error.message}")
+    if error.status < 500:
         return InvalidField(error.param or "request", error.message)
     return EngineFailed(model, error.message)
 

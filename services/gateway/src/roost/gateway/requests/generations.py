@@ -67,7 +67,7 @@ class Generations:
         if not (directory.has_name(request.model) or type(request.prompt) is Forward):  # `Backend.send` has spelled that one
             request = replace(request, model=await directory.spelled(request.model))
         served = self._admit(request)
-        result, falls_back = "cancelled", False
+        result, falls_back = "", False
         try:
             if (checks := self._key_checks(served)) is not None:
                 await checks.admit()
@@ -110,11 +110,14 @@ class Generations:
             admission.leave(served)
             if served.lacks_route and isinstance(request.prompt, Forward):
                 falls_back = is_translated(request.prompt.http.path)
-            self.reporter.record_end(served, result, falls_back=falls_back)
+            self.reporter.record_end(served, result or self._result_of_cancel(served), falls_back=falls_back)
 
     def generate(self, request: GatewayRequest) -> AsyncGenerator[Event, None]:
         """Run a text generation and yield its events. This is `run()` with a narrower return type, which excludes raw HTTP chunks."""
         return cast("AsyncGenerator[Event, None]", self.run(request))
+
+    def _result_of_cancel(self, served: ServedRequest) -> str:
+        return CallTimedOut.reason.lower() if served.is_at_deadline(self._clock()) else "cancelled"
 
     def _admit(self, request: GatewayRequest) -> ServedRequest:
         served = ServedRequest(request, tenant_of_caller(), self._clock())

@@ -36,6 +36,8 @@ from roost.service.telemetry.tracing import OpenSpan, Spans, trace_id, tracepare
 
 NAME: Final = "the gateway"
 WAITING: Final = "waiting"  # for a worker
+DEADLINE_ROUNDING: Final = 0.01  # gRPC rounds a timeout up to 3 digits
+TRANSIT_S: Final = 0.05  # that a request may take to get here, beyond what its cancel takes
 _QUOTED_OBJECT: Final = re.compile(r"""\{\s*["'].*""", re.DOTALL)  # and all that follows it
 _WAITS: Final = (WAITING, Phase.QUEUED.value, Phase.LOADING.value)
 
@@ -124,6 +126,11 @@ class ServedRequest:
     def is_waiting(self) -> bool:
         """Whether it waits for a worker, a load or a slot."""
         return self.phase in _WAITS and self.tokens == self._tokens_at_phase
+
+    def is_at_deadline(self, now: float) -> bool:
+        """Return whether its time is about over. A caller's own timer ends first, and the gateway sees only a cancel."""
+        timeout_s = self.request.options.get("timeout_s")
+        return timeout_s is not None and now - self.began_at >= (1 - DEADLINE_ROUNDING) * timeout_s - TRANSIT_S
 
     def enter_phase(self, phase: str) -> None:
         self.phase, self._tokens_at_phase = phase, self.tokens

@@ -14,10 +14,22 @@ from roost.cluster.errors import InvalidField
 from roost.cluster.model_spec import LLAMA_SERVER
 from roost.cluster.models.listing import listed, shown_names
 from roost.gateway.errors import translate_errors
+from roost.gateway.http.call import FullResponse
+from roost.gateway.http.errors import ApiError
 from roost.gateway.servicers.api_calls import ApiCalls, Context, OpenCall
-from roost.gateway.translation.grpc_request import Request, body_of, chat_fields, completion_fields, embedding_fields, rerank_fields
+from roost.gateway.translation.grpc_request import (
+    Request,
+    body_of,
+    chat_fields,
+    clear_output_settings,
+    completion_fields,
+    embedding_fields,
+    rerank_fields,
+)
+from roost.relay import llama_fields
 from roost.relay.json_fields import join_object, raw, split_object, value_of
 from roost.relay.routes import APPLY_TEMPLATE, CHAT, COMPLETIONS, EMBEDDINGS, RERANK, TOKENIZE
+from roost.service.process.slices import collect_in_slices
 
 SERVICE: Final = "roost.api.v1.Inference"
 PAGE: Final = 1_000
@@ -32,30 +44,33 @@ class ApiServicer(inference_pb2_grpc.InferenceServicer):
 
     async def Chat(self, request: wire.ChatRequest, context: Context) -> wire.ChatResponse:
         with self._open("Chat", request, context) as call:
-            return call.writer.chat(await self._calls.send(call, CHAT, body_of(request, chat_fields(request))))
+            whole = await self._calls.send(call, CHAT, body_of(request, chat_fields(request)))
+            return call.writer.chat(whole)
 
     async def Complete(self, request: wire.CompleteRequest, context: Context) -> wire.CompleteResponse:
         with self._open("Complete", request, context) as call:
-            return call.writer.completion(await self._calls.send(call, COMPLETIONS, body_of(request, completion_fields(request))))
+            whole = await self._calls.send(call, COMPLETIONS, body_of(request, completion_fields(request)))
+            return call.writer.completion(whole)
 
     async def StreamChat(self, request: wire.ChatRequest, context: Context) -> AsyncGenerator[wire.StreamEvent, None]:
         with self._open("StreamChat", request, context) as call:
-            async with aclosing(self._calls.stream(call, CHAT, body_of(request, chat_fields(request), is_stream=True))) as events:
+            body = body_of(request, chat_fields(request), is_stream=True)
+            async with aclosing(self._calls.stream(call, CHAT, body)) as events:
                 async for event in events:
                     yield event
 
     async def StreamComplete(self, request: wire.CompleteRequest, context: Context) -> AsyncGenerator[wire.StreamEvent, None]:
         with self._open("StreamComplete", request, context) as call:
-            async with aclosing(
-                self._calls.stream(call, COMPLETIONS, body_of(request, completion_fields(request), is_stream=True))
-            ) as events:
+            body = body_of(request, completion_fields(request), is_stream=True)
+            async with aclosing(self._calls.stream(call, COMPLETIONS, body)) as events:
                 async for event in events:
                     yield event
 
     async def Embed(self, request: wire.EmbedRequest, context: Context) -> wire.EmbedResponse:
         with self._open("Embed", request, context) as call:
-            whole = await self._calls.send(call, EMBEDDINGS, body_of(request, embedding_fields(request)))
-            return call.writer.embeddings(whole, len(request.inputs))
+            whole = await self._embed(call, request)
+            embeddings = await collect_in_slices(call.writer.embeddings(whole, len(request.inputs), request.dimensions))
+            return wire.EmbedResponse(embeddings=embeddings, usage=call.writer.usage(), scheduled=call.writer.scheduled)
 
     async def Rerank(self, request: wire.RerankRequest, context: Context) -> wire.RerankResponse:
         with self._open("Rerank", request, context) as call:
@@ -66,7 +81,6 @@ class ApiServicer(inference_pb2_grpc.InferenceServicer):
         if request.WhichOneof("request") is None:
             raise InvalidField("request", "is empty; set chat or complete")
         counted = request.chat if request.HasField("chat") else request.complete
-        counted.ClearField("sampling")
         with self._open("CountTokens", counted, context) as call:
             return wire.CountTokensResponse(tokens=await self._count(call, counted))
 
@@ -86,21 +100,32 @@ class ApiServicer(inference_pb2_grpc.InferenceServicer):
     def _open(self, method: str, request: Request, context: Context) -> AbstractContextManager[OpenCall]:
         return self._calls.open(f"/{SERVICE}/{method}", request, context)
 
+    async def _embed(self, call: OpenCall, request: wire.EmbedRequest) -> FullResponse:
+        """Ask for base64, which is much cheaper to read, and for numbers if the server rejects that."""
+        fields = embedding_fields(request)
+        try:
+            return await self._calls.send(call, EMBEDDINGS, body_of(request, {**fields, "encoding_format": "base64"}))
+        except ApiError as error:
+            if "encoding_format" not in error.message and "base64" not in error.message:
+                raise
+        return await self._calls.send(call, EMBEDDINGS, body_of(request, fields))
+
     async def _count(self, call: OpenCall, request: wire.ChatRequest | wire.CompleteRequest) -> int:
         """Count with the tokenizer where that is known to give the same number. Else generate 1 token, and read its usage."""
+        limit_field = clear_output_settings(request)
         if isinstance(request, wire.ChatRequest):
             route, fields = CHAT, chat_fields(request)
             has_images = any(part.HasField("image") for message in request.messages for part in message.parts)
         else:
             route, fields = COMPLETIONS, completion_fields(request)
             has_images = False
-        if has_images or "tool_choice" in fields or await self._backend.models.engine_of(request.model) != LLAMA_SERVER:
-            await self._calls.send(call, route, body_of(request, {**fields, "max_tokens": 1}))
+        if has_images or await self._backend.models.engine_of(request.model) != LLAMA_SERVER:
+            await self._calls.send(call, route, body_of(request, {**fields, limit_field: 1}))
             usage = call.writer.usage()
             if usage.is_estimate or not usage.prompt_tokens:
                 raise InvalidField("model", f"the server of {request.model} does not count tokens")
             return usage.prompt_tokens
-        body = body_of(request, fields)
+        body = body_of(request, {**fields, **llama_fields.chat_fields(fields.get)})
         if route is CHAT:
             body = (await self._calls.send(call, APPLY_TEMPLATE, body)).body
         model = call.writer.scheduled.model  # of a group, the one whose template that was

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import AsyncGenerator, Iterator
 from contextlib import aclosing, contextmanager
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
 from grpc import aio
 
@@ -27,6 +27,10 @@ from roost.gateway.translation.grpc_request import Request
 from roost.gateway.translation.grpc_response import ResponseWriter
 from roost.relay.routes import CHAT, Route
 from roost.service.telemetry.tracing import enter_trace
+
+MAX_SESSION_CHARACTERS: Final = 256
+# Fields of the translated request that an error may name, and their names in the proto.
+_PROTO_FIELDS: Final = {"chat_template_kwargs": "reasoning.enabled", "reasoning_effort": "reasoning.effort"}
 
 Context = aio.ServicerContext[object, object]
 
@@ -52,7 +56,7 @@ class ApiCalls:
         headers = _headers_of(request.options, context)
         enter_trace(headers)
         request_id = request.options.request_id or request_id_of({"headers": headers})
-        writer = ResponseWriter(request.model, request_id)
+        writer = ResponseWriter(request.model, request_id, _alternatives_of(request))
         http = HttpCall("POST", route, headers, b"", request_id, protocol, on_event=writer.observe)
         runs: list[EndedRun] = []
         outside = runs_of_call.set(runs)
@@ -61,6 +65,10 @@ class ApiCalls:
                 yield OpenCall(http, writer)
         except ApiError as error:
             raise rpc_error_of(error, request.model) from None
+        except InvalidField as error:
+            if error.field in _PROTO_FIELDS and error.field not in request.extra_json:
+                raise InvalidField(_PROTO_FIELDS[error.field], error.problem) from None
+            raise
         finally:
             runs_of_call.reset(outside)
             if runs and (recorder := self._generations.reporter.recorder) is not None:
@@ -78,7 +86,9 @@ class ApiCalls:
                     for event in call.writer.feed(item):
                         yield event
                 elif isinstance(item, FullResponse):
-                    raise error_of(item)
+                    if item.status >= 400:
+                        raise error_of(item)
+                    yield call.writer.feed_whole(item)
         yield call.writer.finished(is_chat=route is CHAT)
 
     def _checked(self, body: bytes) -> bytes:
@@ -87,11 +97,19 @@ class ApiCalls:
         return body
 
 
+def _alternatives_of(request: Request) -> int | None:
+    if isinstance(request, wire.ChatRequest | wire.CompleteRequest) and request.sampling.HasField("top_logprobs"):
+        return request.sampling.top_logprobs
+    return None
+
+
 def _headers_of(options: wire.RequestOptions, context: Context) -> RawHeaders:
     """Return the call's options and deadline as HTTP headers, and then its metadata. Of two with one name, the first counts."""
     check_request_id(options.request_id)
     if not 0 <= options.priority < PRIORITIES:
         raise InvalidField("options.priority", f"must be 0-{PRIORITIES - 1} (got {options.priority})")
+    if len(options.session) > MAX_SESSION_CHARACTERS or not options.session.isprintable():
+        raise InvalidField("options.session", f"must have at most {MAX_SESSION_CHARACTERS} characters, all printable")
     headers: RawHeaders = []
     if options.session:
         headers.append((b"x-session-id", options.session.encode()))

@@ -12,13 +12,15 @@ from grpc import aio
 
 from roost.api.v1 import inference_pb2 as api
 from roost.client import Completed, FinishReason, ModelSnapshot, RoostClient, Scheduled, Token, Usage
-from roost.cluster.errors import RoostError, UnknownModel
+from roost.cluster.errors import ContextExceeded, InvalidField, RoostError, UnknownModel
+from roost.cluster.model_spec import may_have_http_server
 from roost.cluster.names import nearest_names
 from roost.gateway.errors import REQUEST_MEMORY_FACTOR, translate_errors, with_translated_errors
 from roost.gateway.requests.generations import Generations
 from roost.gateway.requests.request import GatewayRequest
 from roost.gateway.servicers.api_calls import ApiCalls
 from roost.gateway.servicers.triton_tensors import (
+    SAMPLING,
     TextOutput,
     TextRequest,
     as_completion,
@@ -161,11 +163,25 @@ class OpenInferenceServicer(GRPCInferenceServiceServicer):
         text = parsed.output_prefix + "".join(piece.text for piece in pieces)
         return text_response(request, parsed, pieces[-1]._replace(text=text, tokens=sum(piece.tokens for piece in pieces)))
 
-    def _outputs(
+    async def _outputs(
         self, request: wire.ModelInferRequest, parsed: TextRequest, context: Context, time_left_s: float | None = None
     ) -> AsyncGenerator[TextOutput, None]:
         """Yield the output's pieces, the last of which has the finish reason. The responses name a group's choice of model."""
-        return self._forwarded(request, parsed, context) if parsed.server_settings else self._generated(request, parsed, time_left_s)
+        if parsed.server_settings:
+            has_output = False
+            try:
+                async with aclosing(self._forwarded(request, parsed, context)) as outputs:
+                    async for output in outputs:
+                        has_output = True
+                        yield output
+            except InvalidField as error:
+                if has_output or isinstance(error, ContextExceeded) or not parsed.may_ignore_settings:
+                    raise
+            else:
+                return
+        async with aclosing(self._generated(request, parsed, time_left_s)) as outputs:
+            async for output in outputs:
+                yield output
 
     async def _generated(
         self, request: wire.ModelInferRequest, parsed: TextRequest, time_left_s: float | None
@@ -184,7 +200,11 @@ class OpenInferenceServicer(GRPCInferenceServiceServicer):
                         yield _last_output(event.usage, counted, is_cut=event.finish_reason is FinishReason.LENGTH)
 
     async def _forwarded(self, request: wire.ModelInferRequest, parsed: TextRequest, context: Context) -> AsyncGenerator[TextOutput, None]:
-        completion = as_completion(request, parsed)
+        engine = await self._calls.backend.models.engine_of(request.model_name)
+        if not may_have_http_server(engine):
+            name = min(parsed.server_settings)
+            raise InvalidField(f"{SAMPLING}.{name}", f"is not supported by the {engine} engine; remove it, or use another model")
+        completion = as_completion(request, parsed, engine)
         counted = 0
         with self._calls.open(PROTOCOL, completion, context, PROTOCOL) as call:
             body = body_of(completion, completion_fields(completion), is_stream=True)

@@ -16,6 +16,7 @@ from roost.api.v1 import inference_pb2 as api
 from roost.client.requests import GenerateOptions
 from roost.cluster.chat import json_object
 from roost.cluster.errors import InvalidField
+from roost.cluster.model_spec import DEFAULT_MAX_TOKENS, LLAMA_SERVER
 from roost.cluster.names import nearest_names
 from roost.v1 import open_inference_pb2 as wire
 
@@ -60,6 +61,7 @@ class TextRequest:
     output_prefix: str = ""  # the prompt, if the output should echo it
     outputs: tuple[str, ...] = ()  # the optional tensors that are wanted
     server_settings: Mapping[str, object] = field(default_factory=dict)
+    may_ignore_settings: bool = False  # they came as request parameters, which other software also fills
 
 
 class TextOutput(NamedTuple):
@@ -91,7 +93,8 @@ def read_request(request: wire.ModelInferRequest) -> TextRequest:
         prompt=prompt,
         options=read_sampling(settings),
         outputs=tuple(name for name in _OPTIONAL_OUTPUTS if _is_wanted(values, name)),
-        server_settings=_server_settings(settings),
+        server_settings=_server_settings(settings, is_strict=SAMPLING in values),
+        may_ignore_settings=SAMPLING not in values,
         is_streamed=is_streamed,
         output_prefix=prompt if has_input else "",
         is_raw=is_raw,
@@ -103,20 +106,31 @@ def _is_wanted(values: Mapping[str, bytes], output: str) -> bool:
     return values.get(f"return_{output}", b"\0") != b"\0"
 
 
-def _server_settings(settings: Mapping[str, object]) -> dict[str, object]:
-    """Return those of _SERVER_SETTINGS that have an effect. A value may be JSON in a string, as request parameters have no lists."""
+def _server_settings(settings: Mapping[str, object], *, is_strict: bool) -> dict[str, object]:
+    """Return those of _SERVER_SETTINGS that have an effect. Unless `is_strict`, leave out the invalid ones."""
     found = {}
     for name, neutral in _SERVER_SETTINGS.items():
-        value = settings.get(name)
         try:
-            value = json.loads(value.lower() if isinstance(neutral, bool) else value) if isinstance(value, str) else value
-        except (ValueError, RecursionError):
-            raise InvalidField(f"{SAMPLING}.{name}", f"must be a value such as {json.dumps(neutral)}") from None
+            value = _server_setting(name, settings.get(name), neutral)
+        except InvalidField:
+            if is_strict:
+                raise
+            continue
         if value not in (None, neutral):
             found[name] = value
-    if "n" in found:
-        raise InvalidField(f"{SAMPLING}.n", "must be 1; send a request for each output")
     return found
+
+
+def _server_setting(name: str, value: object, neutral: object) -> object:
+    """Parse a value, which may be JSON in a string, as request parameters have no lists. Raises InvalidField."""
+    if isinstance(value, str):
+        try:
+            value = json.loads(value.lower() if isinstance(neutral, bool) else value)
+        except (ValueError, RecursionError):
+            raise InvalidField(f"{SAMPLING}.{name}", f"must be a value such as {json.dumps(neutral)}") from None
+    if name == "n" and value not in (None, 1):
+        raise InvalidField(f"{SAMPLING}.n", "must be 1; send a request for each output")
+    return value
 
 
 def _value(request: wire.ModelInferRequest, at: int, tensor: wire.ModelInferRequest.InferInputTensor) -> bytes:
@@ -189,10 +203,18 @@ def _number(given: Mapping[str, object], name: str) -> float:
     return number
 
 
-def as_completion(request: wire.ModelInferRequest, parsed: TextRequest) -> api.CompleteRequest:
-    """Restate a request with `server_settings` for the model's HTTP server. It keeps the greedy default."""
-    options, extra = parsed.options, dict(parsed.server_settings)
-    sampling = api.Sampling(temperature=options["temperature"], stop=options["stop"], seed=options.get("seed"))
+def as_completion(request: wire.ModelInferRequest, parsed: TextRequest, engine: str) -> api.CompleteRequest:
+    """Restate a request with `server_settings` for the model's HTTP server. It keeps the defaults of a request without them."""
+    options = parsed.options
+    extra = dict(parsed.server_settings)
+    sampling = api.Sampling(
+        max_tokens=DEFAULT_MAX_TOKENS, temperature=options["temperature"], top_p=1.0, stop=options["stop"], seed=options.get("seed")
+    )
+    if engine == LLAMA_SERVER:
+        sampling.top_k = 0
+        extra.setdefault("min_p", 0)
+    if sampling.seed == 2**32 - 1:  # -1, which asks for a random one
+        sampling.ClearField("seed")
     for name in ("max_tokens", "top_p", "top_k", "presence_penalty", "frequency_penalty"):
         if value := options.get(name):
             try:

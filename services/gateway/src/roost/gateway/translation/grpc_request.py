@@ -13,15 +13,15 @@ from msgspec import Raw
 from roost.api.v1 import inference_pb2 as wire
 from roost.cluster.errors import InvalidField
 from roost.cluster.models.request_settings import MAX_TOKENS_FIELDS
-from roost.gateway.translation.to_chat import Json, schema_format, stream_fields
-from roost.relay.json_fields import split_object, value_of
+from roost.gateway.translation.to_chat import Json, schema_format
+from roost.relay.json_fields import join_object, split_object, value_of
 
 _RANGES: Final = {
     "max_tokens": (1, math.inf),
     "temperature": (0, 2),
     "top_p": (0, 1),
     "top_k": (0, math.inf),
-    "seed": (0, math.inf),
+    "seed": (0, 2**32 - 2),  # llama.cpp takes the highest for "at random"
     "presence_penalty": (-2, 2),
     "frequency_penalty": (-2, 2),
     "top_logprobs": (0, 20),
@@ -84,7 +84,7 @@ def embedding_fields(request: wire.EmbedRequest) -> Json:
     """Return the fields of an embedding request. Raises InvalidField."""
     if not request.inputs:
         raise InvalidField("inputs", "is empty; send at least one text")
-    fields: Json = {"input": list(request.inputs), "encoding_format": "base64"}
+    fields: Json = {"input": list(request.inputs)}
     if request.HasField("dimensions"):
         fields["dimensions"] = _in_range("dimensions", request.dimensions, 1, math.inf)
     return fields
@@ -102,9 +102,22 @@ def rerank_fields(request: wire.RerankRequest) -> Json:
     return fields
 
 
+def clear_output_settings(request: wire.ChatRequest | wire.CompleteRequest) -> str:
+    """Remove a request's sampling and its limits on the output. Return the name under which to set a limit. Raises InvalidField."""
+    request.ClearField("sampling")
+    if not request.extra_json:
+        return "max_tokens"
+    extra = split_object(bytes(_json_object(request.extra_json, "extra_json")))
+    kept = {name: value for name, value in extra.items() if name not in MAX_TOKENS_FIELDS}
+    request.extra_json = join_object(kept).decode()
+    return "max_completion_tokens" if "max_completion_tokens" in extra else "max_tokens"
+
+
 def body_of(request: Request, fields: Json, *, is_stream: bool = False) -> bytes:
     """Encode the fields, with the request's model, its user and its `extra_json`. Raises InvalidField."""
-    body = {"model": request.model, **fields, **stream_fields(is_stream=is_stream)}
+    body = {"model": request.model, **fields}
+    if is_stream:  # the worker asks for the usage, if the server can give it
+        body["stream"] = True
     if request.options.user:
         body["user"] = request.options.user
     if request.extra_json:

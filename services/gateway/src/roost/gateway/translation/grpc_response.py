@@ -2,19 +2,19 @@
 
 from __future__ import annotations
 
-import binascii
-import struct
+from collections.abc import Iterator
 from typing import Any, Final
 
 import msgspec
+from google.protobuf.message import DecodeError
+from google.protobuf.wrappers_pb2 import BytesValue
 
 from roost.api.v1 import inference_pb2 as wire
 from roost.client import Action, Completed, Event, Phase, Progress, Scheduled
-from roost.gateway.builtin.response import decode_embedding
 from roost.gateway.http.call import FullResponse
 from roost.gateway.translation.from_chat import BadServerOutput, ChatOutput, TextPiece
-from roost.gateway.translation.to_chat import Json
 from roost.relay.sse import split_events
+from roost.relay.vectors import shortened
 
 _ACTIONS: Final = {Action.SERVE: wire.ACTION_SERVE, Action.COLD_START: wire.ACTION_COLD_START, Action.MIGRATE: wire.ACTION_MIGRATE}
 _PHASES: Final = {
@@ -28,16 +28,26 @@ _EARLY_ENDS: Final = {
     "content_filter": wire.FINISH_REASON_CONTENT_FILTER,
 }
 _MAX_TOKENS: Final = 2**31 - 1
-_MALFORMED: Final = (LookupError, TypeError, ValueError, AttributeError, RecursionError, struct.error, binascii.Error)
+_MALFORMED: Final = (LookupError, TypeError, ValueError, AttributeError, RecursionError, DecodeError)
+
+
+class _EmbeddingEntry(msgspec.Struct):
+    embedding: msgspec.Raw
+    index: int | None = None
+
+
+class _Embeddings(msgspec.Struct):
+    data: list[_EmbeddingEntry]
 
 
 class ResponseWriter:
     """Builds one call's response. Pass the request's events to `observe`, and then its body to one of the other methods.
 
-    Those raise BadServerOutput.
+    Those raise BadServerOutput. `alternatives` is the request's `top_logprobs`, or None to keep all that the server sends.
     """
 
-    def __init__(self, model: str, request_id: str) -> None:
+    def __init__(self, model: str, request_id: str, alternatives: int | None = None) -> None:
+        self._alternatives = alternatives
         self.scheduled = wire.Scheduled(model=model)
         self._output = ChatOutput(request_id)
         self._completed: Completed | None = None
@@ -94,6 +104,10 @@ class ResponseWriter:
             events.append(self._delta(piece))
         return events
 
+    def feed_whole(self, whole: FullResponse) -> wire.StreamEvent:
+        """Return the one delta of a response that its server did not stream."""
+        return self._delta(self._output.read_whole(whole))
+
     def _delta(self, piece: TextPiece) -> wire.StreamEvent:
         event = wire.StreamEvent()
         delta = event.delta
@@ -103,7 +117,7 @@ class ResponseWriter:
             delta.reasoning = self._whole_characters(piece.thinking)
             self._reasoning.append(delta.reasoning)
         if piece.logprobs:
-            delta.logprobs.extend(_logprobs(piece.logprobs))
+            delta.logprobs.extend(_logprobs(piece.logprobs, self._alternatives))
         for call in piece.calls:
             function = call.get("function", {})
             arguments = self._whole_characters(function.get("arguments", ""))
@@ -131,7 +145,7 @@ class ResponseWriter:
             message=self._message(_valid(piece.text), _valid(piece.thinking)),
             finish_reason=self._finish_reason(),
             usage=self.usage(),
-            logprobs=_logprobs(piece.logprobs),
+            logprobs=_logprobs(piece.logprobs, self._alternatives),
             scheduled=self.scheduled,
         )
 
@@ -142,39 +156,36 @@ class ResponseWriter:
             text=_valid(piece.text),
             finish_reason=self._finish_reason(),
             usage=self.usage(),
-            logprobs=_logprobs(piece.logprobs),
+            logprobs=_logprobs(piece.logprobs, self._alternatives),
             scheduled=self.scheduled,
         )
 
-    def embeddings(self, whole: FullResponse, count: int) -> wire.EmbedResponse:
-        """Return the embeddings of `count` inputs."""
-        response = wire.EmbedResponse(scheduled=self.scheduled)
+    def embeddings(self, whole: FullResponse, count: int, dimensions: int = 0) -> Iterator[wire.Embedding]:
+        """Yield the embeddings of `count` inputs. Raises InvalidField if they have fewer than `dimensions`."""
+        for embedding in self._read_embeddings(whole, count):
+            is_as_wanted = dimensions in (0, len(embedding.values))
+            yield embedding if is_as_wanted else wire.Embedding(values=shortened(embedding.values, dimensions))
+
+    def _read_embeddings(self, whole: FullResponse, count: int) -> Iterator[wire.Embedding]:
         try:
-            for entry in sorted(self._fields_of(whole)["data"], key=lambda each: each.get("index") or 0):
-                vector = entry["embedding"]
-                response.embeddings.add(values=decode_embedding(vector) if isinstance(vector, str) else vector)
+            entries = msgspec.json.decode(whole.body, type=_Embeddings).data
+            if len(entries) != count:
+                raise BadServerOutput(f"sent {len(entries)} embeddings for {count} inputs")
+            for entry in sorted(entries, key=lambda each: each.index or 0):
+                yield _embedding(entry.embedding)
         except _MALFORMED as error:
             raise BadServerOutput("sent embeddings that cannot be read") from error
-        if len(response.embeddings) != count:
-            raise BadServerOutput(f"sent {len(response.embeddings)} embeddings for {count} inputs")
-        response.usage.CopyFrom(self.usage())
-        return response
 
     def ranking(self, whole: FullResponse, top_n: int) -> wire.RerankResponse:
         """Return the best `top_n` documents."""
         try:
-            entries = self._fields_of(whole)["results"]
+            data = msgspec.json.decode(whole.body)
+            entries = data if isinstance(data, list) else data["results"]  # SGLang's is a bare list
             results = [wire.RankedDocument(index=each["index"], score=each.get("relevance_score", each.get("score"))) for each in entries]
         except _MALFORMED as error:
             raise BadServerOutput("sent a ranking that cannot be read") from error
         results.sort(key=lambda each: -each.score)
         return wire.RerankResponse(results=results[:top_n], usage=self.usage(), scheduled=self.scheduled)
-
-    def _fields_of(self, whole: FullResponse) -> Json:
-        data = msgspec.json.decode(whole.body)
-        fields: Json = {"results": data} if isinstance(data, list) else data  # SGLang's ranking is a bare list
-        self._output.read(fields)
-        return fields
 
     def _message(self, content: str, reasoning: str) -> wire.Message:
         message = wire.Message(role="assistant", content=content, reasoning=reasoning)
@@ -190,30 +201,42 @@ class ResponseWriter:
 
     def usage(self) -> wire.Usage:
         """Return the worker's counts, which the records have too. A stream may end without them, if its worker dies at the very end."""
-        if self._completed is not None:
-            used = self._completed.usage
-            counts = used.prompt_tokens, used.completion_tokens, used.cached_tokens
-            is_estimate = used.is_estimate
-        else:
-            tokens = self._output.tokens
-            counts = tokens("prompt_tokens"), tokens("completion_tokens"), tokens("cached_tokens", "prompt_tokens_details")
-            is_estimate = not self._output.usage
-        prompt, completion, cached = (min(count, _MAX_TOKENS) for count in counts)
-        return wire.Usage(prompt_tokens=prompt, completion_tokens=completion, cached_tokens=cached, is_estimate=is_estimate)
+        if self._completed is None:
+            return wire.Usage(completion_tokens=len(self._content), is_estimate=True)
+        used = self._completed.usage
+        return wire.Usage(
+            prompt_tokens=min(used.prompt_tokens, _MAX_TOKENS),
+            completion_tokens=min(used.completion_tokens, _MAX_TOKENS),
+            cached_tokens=min(used.cached_tokens, _MAX_TOKENS),
+            is_estimate=used.is_estimate,
+        )
+
+
+def _embedding(encoded: msgspec.Raw) -> wire.Embedding:
+    vector = msgspec.json.decode(encoded, type=bytes | list[float])
+    if isinstance(vector, list):
+        return wire.Embedding(values=vector)
+    # Little-endian floats are already protobuf's packed form, and both messages have them in field 1. So no Python float is made.
+    return wire.Embedding.FromString(BytesValue(value=vector).SerializeToString())
 
 
 def _valid(text: str) -> str:
     return text if text.isascii() else text.encode("utf-16-le", "surrogatepass").decode("utf-16-le", "replace")
 
 
-def _logprobs(entries: list[Any]) -> list[wire.TokenLogprob]:
+def _most_likely(entries: list[Any], count: int | None) -> list[Any]:
+    """Sort and cut a token's alternatives. Those of a completion also have the token itself, however unlikely."""
+    return sorted(entries, key=lambda each: -each["logprob"])[:count]
+
+
+def _logprobs(entries: list[Any], alternatives: int | None = None) -> list[wire.TokenLogprob]:
     try:
         return [
             wire.TokenLogprob(
                 token=_valid(entry["token"]),
                 logprob=entry["logprob"],
                 token_bytes=bytes(iter(entry.get("bytes") or ())),
-                alternatives=_logprobs(entry.get("top_logprobs") or []),
+                alternatives=_logprobs(_most_likely(entry.get("top_logprobs") or [], alternatives)),
             )
             for entry in entries
         ]

@@ -34,10 +34,11 @@ def _with_stated_sampling(request: GenerationRequest) -> GenerationRequest:
     stated: dict[str, Any] = {}
     for name in _ALWAYS_SENT:
         value = options.pop(name, None)
-        if value is not None and type(value) not in (int, float):
+        if value is None or getattr(request, name):
+            continue
+        if type(value) not in (int, float):
             raise InvalidField(f"chat_options_json.{name}", "must be a number")
-        if value is not None and not getattr(request, name):
-            stated[name] = value
+        stated[name] = value
     return replace(request, chat=Chat(chat.messages, json.dumps(options) if options else ""), **stated)
 
 

@@ -7,10 +7,10 @@ from msgspec import Raw
 
 from roost.cluster.errors import InvalidField
 from roost.relay.json_fields import join_object, raw, split_object, value_of
+from roost.relay.vectors import shortened
 from roost.worker.engines.forward.response_relay import ResponseRelay
 from roost.worker.engines.upstream.request_body import UpstreamBody
 from roost.worker.engines.upstream.sse import StreamBroken
-from roost.worker.engines.upstream.vectors import shortened
 
 
 class LlamaEmbeddingRelay(ResponseRelay):

@@ -8,6 +8,7 @@ from typing import Final
 
 from roost.cluster.errors import InvalidField, NotServedHere
 from roost.cluster.model_spec import LLAMA_SERVER, ModelSpec
+from roost.relay.llama_fields import chat_fields, completion_fields
 from roost.relay.priority import lowest_first_fields
 from roost.relay.routes import CHAT, COMPLETIONS, EMBEDDINGS, INFILL, LLAMA_COMPLETION, MESSAGES, RESPONSES
 from roost.worker.engines.forward.llama_choices import LlamaChoicesRelay
@@ -15,7 +16,6 @@ from roost.worker.engines.forward.llama_completions import LlamaCompletionRelay,
 from roost.worker.engines.forward.llama_embeddings import LlamaEmbeddingRelay
 from roost.worker.engines.forward.llama_responses import LlamaChatRelay, LlamaMessagesRelay
 from roost.worker.engines.forward.response_relay import ResponseRelay
-from roost.worker.engines.upstream.llama_fields import chat_fields, completion_fields
 from roost.worker.engines.upstream.request_body import UpstreamBody
 from roost.worker.engines.upstream.server import ServerKind
 

@@ -9,13 +9,13 @@ from typing import Final, Protocol
 from roost.cluster.chat import Chat, Prompt
 from roost.cluster.errors import InvalidField
 from roost.cluster.fingerprints import ADAPTER, WEIGHTS
+from roost.relay.llama_fields import chat_fields
 from roost.relay.routes import CHAT, Route, StreamFormat, Task
 from roost.relay.stream_rules import Continues, request_continues, server_continues
 from roost.worker.engines.interface import NO_CHAT_TEMPLATE, Resume, Sampling
 from roost.worker.engines.openai.wire import continued, request_body, route_of
 from roost.worker.engines.replay import TokenReplay, choose_replay
 from roost.worker.engines.seeds import token_seed
-from roost.worker.engines.upstream.llama_fields import chat_fields
 from roost.worker.engines.upstream.server import Server, ServerKind
 
 BATCHED: Final = "llama-server batches requests, which may change the output"

@@ -8,9 +8,9 @@ import struct
 from collections.abc import Mapping, Sequence
 
 from roost.cluster.embedding import Embedding
+from roost.relay.vectors import shortened
 from roost.worker.engines.interface import GeneratedToken
 from roost.worker.engines.upstream.errors import error_text
-from roost.worker.engines.upstream.vectors import shortened
 
 
 def embedding_body(model: str, embedding: Embedding) -> Mapping[str, object]:

@@ -11,6 +11,7 @@ from typing import Final
 
 from roost.cluster.errors import EngineFailed, InvalidField, NoCapacity, RoostError
 from roost.cluster.model_spec import LLAMA_SERVER, ModelSpec
+from roost.cluster.overlong import SERVER_SAYS_TOO_LONG
 from roost.cluster.redaction import without_secrets
 from roost.relay.messages import Headers, header_of
 
@@ -33,10 +34,6 @@ _CLIENT_ERRORS: Final = (
     _WRONG_ROUTE,
 )
 _RELAYED: Final = frozenset({404, 405, 406, 409, 410, 411, 412, 414, 415, 416, 451})  # beside those that `error_for_status` calls invalid
-_TOO_LONG: Final = re.compile(
-    r"context (length|size|window)|(prompt|input|messages?)\b[^.]{0,40} too (long|large)|too many (input )?tokens|maximum model length",
-    re.IGNORECASE,
-)
 
 
 def context_setting(spec: ModelSpec) -> str:
@@ -135,7 +132,7 @@ def relayed_error(spec: ModelSpec, status: int, headers: Headers, body: bytes) -
     if not isinstance(error, InvalidField) and status not in _RELAYED:
         raise error
     details = parsed.get("error", parsed) if isinstance(parsed, dict) else None
-    if isinstance(details, dict) and not isinstance(details.get("code"), str) and _TOO_LONG.search(message):
+    if isinstance(details, dict) and not isinstance(details.get("code"), str) and SERVER_SAYS_TOO_LONG.search(message):
         details["code"] = "context_length_exceeded"
         if spec.engine == LLAMA_SERVER:
             is_batch = _TOO_LARGE in message and "batch_tokens" in spec.options
