@@ -2,6 +2,7 @@
 
 import asyncio
 import json
+import sys
 
 import grpc
 import pytest
@@ -12,6 +13,7 @@ from unique_ports import free_port
 from roost.api.v1 import inference_pb2 as api
 from roost.api.v1.inference_pb2_grpc import InferenceStub
 from roost.client import AsyncClient, Client, image, tool
+from roost.client.api_requests import chat_request
 from roost.cluster.errors import InvalidField, UnknownModel
 from roost.gateway.http.call import FullResponse
 from roost.gateway.requests.request import GatewayRequest, ServedRequest
@@ -89,10 +91,6 @@ async def test_the_synchronous_client_raises_typed_errors_and_lists_models(runni
         with Client(f"127.0.0.1:{running.port}") as client:
             with pytest.raises(UnknownModel):
                 list(client.stream_chat("lama-7b", "Hi"))
-            with pytest.raises(TypeError):
-                client.chat("tiny", "Hi", temprature=1)
-            with pytest.raises(TypeError, match="parts"):
-                client.chat("tiny", [{"role": "user", "content": [{"type": "text", "text": "Hi"}]}])
             return client.complete("tiny", "Hi", stop="never").text, [model.name for model in client.models()]
 
     text, names = await asyncio.to_thread(calls)
@@ -107,6 +105,51 @@ async def test_a_response_may_exceed_the_limit_on_requests(cluster, front):
         AsyncClient(f"127.0.0.1:{running.port}") as caller,
     ):
         assert len((await caller.complete("tiny", "Hi")).text) == 18_000_000
+
+
+@pytest.mark.parametrize(
+    ("arguments", "named"),
+    [
+        ({"temprature": 1}, "temprature"),
+        ({"timeout": 3}, "timeout_s"),
+        ({"timeout_s": "3"}, "timeout_s"),
+        ({"seed": -1}, "seed"),
+        ({"max_tokens": "3"}, "max_tokens"),
+        ({"reasoning": {"effort": "low"}}, "reasoning"),
+        ({"tool_choice": {"type": "function"}}, "tool_choice"),
+        ({"tools": [{"type": "function"}]}, "tools"),
+        ({"messages": HI[0]}, "messages"),
+        ({"messages": [{"role": "user", "content": [{"type": "text", "text": "Hi"}]}]}, "parts"),
+    ],
+)
+def test_an_argument_of_the_wrong_form_is_named(arguments, named):
+    with Client(f"127.0.0.1:{free_port()}") as client, pytest.raises(TypeError, match=named):
+        client.chat(**{"model": "tiny", "messages": HI, **arguments})
+
+
+def test_a_schema_may_be_a_text():
+    assert chat_request("m", HI, {"schema": '{"type": "integer"}'}) == chat_request("m", HI, {"schema": {"type": "integer"}})
+
+
+async def test_an_asynchronous_client_may_be_made_outside_its_event_loops(running, cluster):
+    await cluster.add_worker("a")
+    program = f"""
+import asyncio
+from roost.client import AsyncClient
+client = AsyncClient("127.0.0.1:{running.port}")
+for _ in range(2):
+    print(asyncio.run(client.chat("tiny", "Hi")).message.content)
+"""
+    process = await asyncio.create_subprocess_exec(sys.executable, "-c", program, stdout=asyncio.subprocess.PIPE)
+    printed, _ = await process.communicate()
+    assert printed == b"Hello, world\n" * 2
+
+
+async def test_a_schedulers_port_is_not_taken_for_a_gateway(cluster):
+    async with AsyncClient(cluster.scheduler.address) as caller:
+        with pytest.raises(RemoteError, match=cluster.scheduler.address) as caught:
+            await caller.chat("tiny", "Hi")
+    assert caught.value.reason == "CLUSTER_UNREACHABLE"
 
 
 def test_an_absent_gateway_is_named():

@@ -215,7 +215,8 @@ class RemoteError(RoostError):
         message = message.removeprefix(f"{code.name}: ")  # a gateway has passed it on
         description = f"{code.name}: {message}" if message else code.name
         if code is grpc.StatusCode.UNIMPLEMENTED:
-            description = f"the server does not implement this call; it may be a worker, an older Roost or another service ({description})"
+            others = "it may be a worker, an older Roost, or a gateway or sidecar where a coordinator is needed"
+            description = f"the server does not implement this call; {others} ({description})"
         super().__init__(description)
         self.code = code
         self.remote_reason = remote_reason

@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+import asyncio
 import os
 from collections.abc import AsyncGenerator, Generator, Sequence
-from typing import Any, Final, Self, TypeVar, Unpack
+from typing import TYPE_CHECKING, Final, NamedTuple, Self, TypeVar, Unpack
 
 import grpc
 
@@ -23,10 +24,24 @@ from roost.client.api_requests import (
 from roost.cluster.errors import InvalidField, RoostError
 from roost.service.errors import RemoteError, from_rpc_error
 
+if TYPE_CHECKING:
+    from roost.api.v1.inference_pb2_grpc import InferenceAsyncStub
+
 DEFAULT_ADDRESS: Final = "127.0.0.1:9080"
 KEY_VARIABLE: Final = "ROOST_API_KEY"
 LIST_TIMEOUT_S: Final = 30.0
-_LOCAL_REASONS: Final = {grpc.StatusCode.DEADLINE_EXCEEDED: "TIMED_OUT", grpc.StatusCode.UNAVAILABLE: "CLUSTER_UNREACHABLE"}
+# The statuses that gRPC gives by itself, with their reasons and messages.
+_LOCAL_ERRORS: Final = {
+    grpc.StatusCode.DEADLINE_EXCEEDED: ("TIMED_OUT", "the call to {address} did not finish within its timeout_s"),
+    grpc.StatusCode.UNAVAILABLE: (
+        "CLUSTER_UNREACHABLE",
+        "no gateway answers at {address}; check its gRPC port, and set `tls` only if the gateway has a certificate ({details})",
+    ),
+    grpc.StatusCode.UNIMPLEMENTED: (
+        "CLUSTER_UNREACHABLE",
+        "{address} is no gateway of Roost 0.5 or later; use a gateway's gRPC port, which is 9080 by default",
+    ),
+}
 _CHANNEL_OPTIONS: Final = (("grpc.max_receive_message_length", -1), ("grpc.max_reconnect_backoff_ms", 1000))
 
 Request = TypeVar("Request")
@@ -39,9 +54,11 @@ class _Gateway:
     def __init__(self, address: str, api_key: str | None, tls: bool | grpc.ChannelCredentials) -> None:  # noqa: FBT001
         if address.startswith(("http://", "https://")):
             raise InvalidField("address", f"must be the gateway's gRPC port, such as {DEFAULT_ADDRESS}, and no URL")
-        key = (os.environ.get(KEY_VARIABLE, "") if api_key is None else api_key).strip()
+        key = (os.environ.get(KEY_VARIABLE, "") if api_key is None else api_key).strip().removeprefix("Bearer ")
         if not (key.isascii() and key.isprintable()):
             raise InvalidField("api_key", "has characters that no key has")
+        if not isinstance(tls, bool | grpc.ChannelCredentials | None):
+            raise TypeError("tls must be True, or grpc.ssl_channel_credentials(PEM) with the bytes of your authority's certificate")
         self.address = address
         self.metadata = (("authorization", f"Bearer {key}"),) if key else ()
         self.credentials = grpc.ssl_channel_credentials() if tls is True else tls or None
@@ -51,9 +68,11 @@ class _Gateway:
         found = from_rpc_error(error)
         if not isinstance(found, RemoteError):
             return found
-        if found.code is grpc.StatusCode.UNAVAILABLE and not found.remote_reason:
-            found = RemoteError(found.code, f"no gateway answers at {self.address}; check its gRPC port, and `tls` ({error.details()})")
-        found.reason = found.remote_reason or _LOCAL_REASONS.get(found.code, found.reason)  # type: ignore[misc]
+        reason = found.remote_reason or found.reason
+        if not found.remote_reason and found.code in _LOCAL_ERRORS:
+            reason, message = _LOCAL_ERRORS[found.code]
+            found.args = (message.format(address=self.address, details=error.details()),)
+        found.reason = reason  # type: ignore[misc]
         return found
 
 
@@ -87,7 +106,7 @@ class Client:
 
     def stream_chat(self, model: str, messages: Messages, **options: Unpack[ChatOptions]) -> Generator[wire.StreamEvent, None, None]:
         """Yield the events of the next message. Closing the generator cancels the request."""
-        return self._stream(self._stub.StreamChat, chat_request(model, messages, options), options)
+        return self._stream("StreamChat", chat_request(model, messages, options), options)
 
     def complete(self, model: str, prompt: str, **options: Unpack[TextOptions]) -> wire.CompleteResponse:
         """Continue a text."""
@@ -95,7 +114,7 @@ class Client:
 
     def stream_complete(self, model: str, prompt: str, **options: Unpack[TextOptions]) -> Generator[wire.StreamEvent, None, None]:
         """Yield the events of a text's continuation. Closing the generator cancels the request."""
-        return self._stream(self._stub.StreamComplete, complete_request(model, prompt, options), options)
+        return self._stream("StreamComplete", complete_request(model, prompt, options), options)
 
     def embed(
         self, model: str, inputs: str | Sequence[str], *, dimensions: int | None = None, **options: Unpack[CallOptions]
@@ -132,8 +151,8 @@ class Client:
         except grpc.RpcError as error:
             raise self._gateway.error_of(error) from None
 
-    def _stream(self, method: Any, request: object, options: CallOptions) -> Generator[wire.StreamEvent, None, None]:
-        call = method(request, timeout=options.get("timeout_s"), metadata=self._gateway.metadata)
+    def _stream(self, method: str, request: object, options: CallOptions) -> Generator[wire.StreamEvent, None, None]:
+        call = getattr(self._stub, method)(request, timeout=options.get("timeout_s"), metadata=self._gateway.metadata)
         try:
             yield from call
         except grpc.RpcError as error:
@@ -142,16 +161,31 @@ class Client:
             call.cancel()
 
 
+class _Connection(NamedTuple):
+    loop: asyncio.AbstractEventLoop
+    channel: grpc.aio.Channel
+    stub: InferenceAsyncStub
+
+
 class AsyncClient:
-    """`Client` for asyncio. Create it in the event loop that uses it."""
+    """`Client` for asyncio. It connects at its first call, and serves one event loop at a time."""
 
     def __init__(self, address: str = DEFAULT_ADDRESS, api_key: str | None = None, *, tls: bool | grpc.ChannelCredentials = False) -> None:
         self._gateway = _Gateway(address, api_key, tls)
-        if self._gateway.credentials is None:
-            self._channel = grpc.aio.insecure_channel(address, _CHANNEL_OPTIONS)
-        else:
-            self._channel = grpc.aio.secure_channel(address, self._gateway.credentials, _CHANNEL_OPTIONS)
-        self._stub = InferenceStub(self._channel)
+        self._connection: _Connection | None = None
+
+    @property
+    def _stub(self) -> InferenceAsyncStub:
+        """The stub for the running event loop. A channel works only in the loop that has made it."""
+        loop = asyncio.get_running_loop()
+        if self._connection is None or self._connection.loop is not loop:
+            gateway = self._gateway
+            if gateway.credentials is None:
+                channel = grpc.aio.insecure_channel(gateway.address, _CHANNEL_OPTIONS)
+            else:
+                channel = grpc.aio.secure_channel(gateway.address, gateway.credentials, _CHANNEL_OPTIONS)
+            self._connection = _Connection(loop, channel, InferenceStub(channel))
+        return self._connection.stub
 
     async def __aenter__(self) -> Self:
         return self
@@ -161,7 +195,9 @@ class AsyncClient:
 
     async def close(self) -> None:
         """Cancel the open calls, and close the connection."""
-        await self._channel.close(None)
+        connection, self._connection = self._connection, None
+        if connection is not None:
+            await connection.channel.close(None)
 
     async def chat(self, model: str, messages: Messages, **options: Unpack[ChatOptions]) -> wire.ChatResponse:
         """Return the next message of a conversation."""
@@ -169,7 +205,7 @@ class AsyncClient:
 
     def stream_chat(self, model: str, messages: Messages, **options: Unpack[ChatOptions]) -> AsyncGenerator[wire.StreamEvent, None]:
         """Yield the events of the next message. Closing the generator cancels the request."""
-        return self._stream(self._stub.StreamChat, chat_request(model, messages, options), options)
+        return self._stream("StreamChat", chat_request(model, messages, options), options)
 
     async def complete(self, model: str, prompt: str, **options: Unpack[TextOptions]) -> wire.CompleteResponse:
         """Continue a text."""
@@ -177,7 +213,7 @@ class AsyncClient:
 
     def stream_complete(self, model: str, prompt: str, **options: Unpack[TextOptions]) -> AsyncGenerator[wire.StreamEvent, None]:
         """Yield the events of a text's continuation. Closing the generator cancels the request."""
-        return self._stream(self._stub.StreamComplete, complete_request(model, prompt, options), options)
+        return self._stream("StreamComplete", complete_request(model, prompt, options), options)
 
     async def embed(
         self, model: str, inputs: str | Sequence[str], *, dimensions: int | None = None, **options: Unpack[CallOptions]
@@ -214,8 +250,8 @@ class AsyncClient:
         except grpc.RpcError as error:
             raise self._gateway.error_of(error) from None
 
-    async def _stream(self, method: Any, request: object, options: CallOptions) -> AsyncGenerator[wire.StreamEvent, None]:
-        call = method(request, timeout=options.get("timeout_s"), metadata=self._gateway.metadata)
+    async def _stream(self, method: str, request: object, options: CallOptions) -> AsyncGenerator[wire.StreamEvent, None]:
+        call = getattr(self._stub, method)(request, timeout=options.get("timeout_s"), metadata=self._gateway.metadata)
         try:
             async for event in call:
                 yield event

@@ -139,7 +139,7 @@ class InferenceServicer:
         raise NotImplementedError('Method not implemented!')
 
     def ListModels(self, request, context):
-        """Lists the models that the caller can use.
+        """Lists the models that the caller can use. Once the cluster has models of its own, a built-in one is listed only while it is loaded.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

@@ -53,7 +53,7 @@ class InferenceStub:
     CountTokens: _grpc.UnaryUnaryMultiCallable[_inference_pb2.CountTokensRequest, _inference_pb2.CountTokensResponse]
     """Counts the tokens of a prompt or a conversation. This loads the model."""
     ListModels: _grpc.UnaryUnaryMultiCallable[_inference_pb2.ListModelsRequest, _inference_pb2.ListModelsResponse]
-    """Lists the models that the caller can use."""
+    """Lists the models that the caller can use. Once the cluster has models of its own, a built-in one is listed only while it is loaded."""
 
 @_typing.type_check_only
 class InferenceAsyncStub(InferenceStub):
@@ -80,7 +80,7 @@ class InferenceAsyncStub(InferenceStub):
     CountTokens: _aio.UnaryUnaryMultiCallable[_inference_pb2.CountTokensRequest, _inference_pb2.CountTokensResponse]  # type: ignore[assignment]
     """Counts the tokens of a prompt or a conversation. This loads the model."""
     ListModels: _aio.UnaryUnaryMultiCallable[_inference_pb2.ListModelsRequest, _inference_pb2.ListModelsResponse]  # type: ignore[assignment]
-    """Lists the models that the caller can use."""
+    """Lists the models that the caller can use. Once the cluster has models of its own, a built-in one is listed only while it is loaded."""
 
 class InferenceServicer(metaclass=_abc_1.ABCMeta):
     """Runs requests on the worker that suits them best, and fails over if it is lost.
@@ -152,6 +152,6 @@ class InferenceServicer(metaclass=_abc_1.ABCMeta):
         request: _inference_pb2.ListModelsRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_inference_pb2.ListModelsResponse, _abc.Awaitable[_inference_pb2.ListModelsResponse]]:
-        """Lists the models that the caller can use."""
+        """Lists the models that the caller can use. Once the cluster has models of its own, a built-in one is listed only while it is loaded."""
 
 def add_InferenceServicer_to_server(servicer: InferenceServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

@@ -142,7 +142,7 @@ class KeyRing:
             if not (secret := parse_bearer_token(authorization)).startswith(KEY_PREFIX):
                 return None
             if self._by_hash is None:
-                raise DatabaseUnavailable("this gateway has not received the API keys from a coordinator yet")
+                raise DatabaseUnavailable("this gateway has not received the API keys from a coordinator yet; a gossip cluster has none")
             if (key := self._by_hash.get(_hash(secret))) is None:
                 return None
             canonical = f"Bearer {secret}"  # only this form, to keep the cache bounded
