@@ -53,7 +53,7 @@ class OllamaWriter:
         pieces = [self._output.read(data) for _, data in split_events(chunk) if data is not None]
         if pieces and self._first_event_at is None:
             self._first_event_at = now
-        pieces = [piece for piece in pieces if piece != _NO_TEXT]
+        pieces = [piece for piece in pieces if piece.text or piece.thinking or piece.logprobs]
         if not pieces and (chunk.startswith(b":") or (self._output.calls and now >= self._written_at + KEEPALIVE_S)):
             pieces = [_NO_TEXT]
         if pieces:
