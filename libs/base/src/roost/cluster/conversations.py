@@ -189,12 +189,13 @@ class ConversationIndex:
             entries = self._by_key.get(end << 32 | mark_of(prompt.blocks[at]))
             if entries is None:
                 continue
-            found = [
-                ConversationMatch(held, worker, end, _is_extended(held, end, ends))
-                for held, worker in entries
-                if worker not in workers and _is_visible(held, model, tenant)
-            ]
-            for match in sorted(found, key=_rank, reverse=True):
+            found = []
+            for held, worker in entries:
+                if worker not in workers and _is_visible(held, model, tenant):
+                    found.append(ConversationMatch(held, worker, end, _is_extended(held, end, ends)))
+            if len(found) > 1:
+                found.sort(key=_rank, reverse=True)
+            for match in found:
                 if match.worker not in workers:
                     workers.add(match.worker)
                     yield match
@@ -230,6 +231,8 @@ def _is_visible(held: HeldConversation, model: str, tenant: int | None) -> bool:
 def _is_extended(held: HeldConversation, shared_bytes: int, ends: tuple[int, ...]) -> bool:
     if held.prompt_bytes > ends[-1]:
         return False
+    if shared_bytes >= held.prompt_bytes:
+        return True
     return not any(end > shared_bytes and end in ends for end in mark_ends(held.prompt_bytes))
 
 

@@ -8,8 +8,8 @@ the point where they part: it is at most 512 bytes, or a third of the longer rem
 from __future__ import annotations
 
 import hashlib
-import zlib
-from collections.abc import Iterable
+import importlib.util
+from collections.abc import Callable, Iterable
 from functools import lru_cache
 from typing import Final, NamedTuple
 
@@ -19,6 +19,9 @@ BLOCK_BYTES: Final = 512  # the smallest block
 BLOCKS_PER_SIZE: Final = 8
 MAX_BLOCKS: Final = 64
 MAX_HASHED_BYTES: Final = 64 * 1024 * 1024  # the longest prompt that MAX_BLOCKS cover
+# zlib-ng computes the same checksum over 10 times as fast. Gateways and workers have it, and a client need not.
+_ZLIB: Final = "zlib_ng.zlib_ng" if importlib.util.find_spec("zlib_ng") else "zlib"
+_crc32: Final[Callable[[memoryview, int], int]] = importlib.import_module(_ZLIB).crc32
 
 TOKEN_BYTES: Final = 4  # of text that no tokenizer has counted; the rule of thumb for English (OpenAI, "What are tokens")
 # Which conversations workers save, and for how long. Schedulers predict it by the same rule.
@@ -74,7 +77,7 @@ def hash_prompt(prompt: bytes) -> PromptHashes:
     view, start, checksum = memoryview(prompt), 0, 0
     blocks = []
     for end in block_ends(len(prompt)):
-        checksum = zlib.crc32(view[start:end], checksum)
+        checksum = _crc32(view[start:end], checksum)
         blocks.append(end << 32 | checksum)
         start = end
     return PromptHashes(tuple(blocks), start)

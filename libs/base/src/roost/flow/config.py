@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import math
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from typing import Final
 
 from roost.cluster.errors import InvalidField
+from roost.cluster.values import value
 from roost.flow.stream_events import ResumePolicy
 from roost.placement.rng import Rng
 
@@ -56,7 +57,10 @@ class Backoff:
         return max(jittered, hint_s * (1.0 + rng.random() / 4)) if hint_s > 0 else jittered
 
 
-@dataclass(frozen=True, slots=True)
+DEFAULT_BACKOFF: Final = Backoff()
+
+
+@value
 class FlowConfig:
     """The client's timeout, retry and failover settings for one inference request. Raises InvalidField if a value is out of range.
 
@@ -83,7 +87,7 @@ class FlowConfig:
     scheduler_failover_s: float = SCHEDULER_FAILOVER_S
     resume: ResumePolicy = ResumePolicy.FAST
     silence_s: float = SILENCE_S
-    backoff: Backoff = field(default_factory=Backoff)
+    backoff: Backoff = DEFAULT_BACKOFF
     path: str = ""
     unfit_models: tuple[str, ...] = ()
     background_wait_s: float = 0.0

@@ -11,6 +11,10 @@ MEDIA_BYTES: Final = 2048  # stand for one file: about 500 tokens of text, which
 _STEP: Final = MEDIA_BYTES // 2  # a longer string covers one whole step
 _SAMPLED_BYTES: Final = 16_384  # of a file, for its checksum; a false match costs only a prefill
 _MAX_STRINGS: Final = 1024  # per prompt, to bound the time that a request can take
+# Every _STRIDE-th byte is enough to show that most texts have no run of MEDIA_BYTES without a space.
+_STRIDE: Final = 23
+_ONLY_SPACES: Final = bytes(byte == ord(" ") for byte in range(256))
+_WITHOUT_SPACES: Final = bytes(MEDIA_BYTES // _STRIDE)
 # What precedes base64 data in the APIs of OpenAI, Anthropic and model servers, up to the string's opening quote.
 _MEDIA_KEY: Final = re.compile(rb'"(?:\w{0,24}_)?(?:data|url|images?|audio|video|file|mask|b64_json|base64)"\s{0,16}:[\s\[]{0,64}"$')
 _NEXT_IN_LIST: Final = re.compile(rb'"\s{0,16},\s{0,64}"')
@@ -18,6 +22,8 @@ _NEXT_IN_LIST: Final = re.compile(rb'"\s{0,16},\s{0,64}"')
 
 def with_short_media(prompt: bytes) -> bytes:
     """Replace each long base64 string that holds media by MEDIA_BYTES that depend on its content."""
+    if _WITHOUT_SPACES not in prompt[::_STRIDE].translate(_ONLY_SPACES):
+        return prompt
     parts: list[bytes] = []
     kept_from = at = 0
     for _ in range(_MAX_STRINGS):

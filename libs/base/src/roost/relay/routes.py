@@ -51,6 +51,9 @@ class Route:
     model_in: ModelIn = ModelIn.JSON
     method: str = "POST"
 
+    def __hash__(self) -> int:
+        return hash(self.path)  # each request looks its route up several times
+
 
 CHAT: Final = Route(
     "/v1/chat/completions", Task.GENERATE, StreamFormat.OPENAI, ("tools", "messages"), ("max_tokens", "max_completion_tokens")

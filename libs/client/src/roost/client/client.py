@@ -270,7 +270,7 @@ class RoostClient:
             return self._schedule_streams.submit(effect.target, schedule_request)
 
         max_tokens, now = request.max_tokens, asyncio.get_running_loop().time()
-        flow = Flow[Target, Decision](
+        flow: Flow[Target, Decision] = Flow(
             config,
             self._schedulers,
             self._rng,

@@ -60,6 +60,7 @@ from roost.worker.tasks import task_scope, wait_at_most
 
 SERVICE = worker_pb2.DESCRIPTOR.services_by_name["Worker"].full_name
 IDLE_CHECK_S = 1.0  # interval between checks for idle models to unload
+MAX_GAUGE_GAP_S = 0.5  # well below any interval between scrapes
 HEALTH_INTERVAL_S = 1.0  # health is polled, because losing all schedulers raises no event
 LINK_CLOSE_TIMEOUT_S = 3.0  # time allowed to send the final reports and close the streams
 
@@ -271,14 +272,21 @@ async def _shut_down(
 async def _update_health(server: RpcServer, runtime: Runtime, links: Links) -> None:
     """Set gRPC health to NOT_SERVING while the worker drains or no scheduler can route to it."""
     changed = asyncio.Event()
-    runtime.subscribe(changed.set)
     reported = True
+
+    def is_serving() -> bool:
+        return not runtime.core.is_draining and (not links or any(link.can_route_here for link in links))
+
+    def wake_if_changed() -> None:
+        if is_serving() != reported:
+            changed.set()
+
+    runtime.subscribe(wake_if_changed)
     while True:
         changed.clear()
-        is_serving = not runtime.core.is_draining and (not links or any(link.can_route_here for link in links))
-        if is_serving != reported:
-            await server.set_serving(is_serving)
-            reported = is_serving
+        if is_serving() != reported:
+            reported = not reported
+            await server.set_serving(reported)
         await wait_at_most(HEALTH_INTERVAL_S, changed.wait())
 
 
@@ -290,7 +298,8 @@ async def _unload_idle(runtime: Runtime, store: ConversationStore) -> None:
 
 
 async def _update_gauges(reporter: Reporter, runtime: Runtime, metrics: WorkerMetrics) -> None:
-    """Update the gauges from the worker's state after each change, at most 20 times per second."""
+    """Update the gauges from the worker's state after each change, and less often while the changes never stop."""
+    gap_s = MIN_GAP_S
     changed, catalogue = asyncio.Event(), None
     runtime.subscribe(changed.set)
     while True:
@@ -299,7 +308,8 @@ async def _update_gauges(reporter: Reporter, runtime: Runtime, metrics: WorkerMe
             catalogue = runtime.core.catalogue
             metrics.init_series([spec.name for spec in catalogue])
         metrics.update_gauges(reporter.state())
-        await asyncio.sleep(MIN_GAP_S)
+        await asyncio.sleep(gap_s)
+        gap_s = min(MAX_GAUGE_GAP_S, 1.2 * gap_s) if changed.is_set() else MIN_GAP_S
         await wait_at_most(1.0, changed.wait())  # GPU utilisation changes without an event
 
 

@@ -31,7 +31,9 @@ def request_from_wire(wire: scheduler_pb2.ScheduleRequest, fallback_id: str = ""
         check_length("excluded_workers", len(excluded), MAX_EXCLUDED)
         for name in excluded:
             check_worker_name(name, "excluded_workers")
-    request = PlacementRequest(  # hot path: keyword arguments would be 50% slower
+    prefix = tuple(wire.prefix_blocks[:])  # see `workers.bounded_list`
+    has_conversation = bool(prefix or wire.session)
+    request = PlacementRequest(  # hot path: keyword arguments are slower, and `replace` much slower
         wire.request_id or fallback_id,
         wire.model_required,
         wire.priority,
@@ -40,10 +42,11 @@ def request_from_wire(wire: scheduler_pb2.ScheduleRequest, fallback_id: str = ""
         wire.deadline_s,
         frozenset(excluded) if excluded else NO_WORKERS,
         wire.allow_queueing,
-        tuple(wire.prefix_blocks[:]),  # see `workers.bounded_list`
+        prefix,
+        prefix_bytes=wire.prefix_bytes if has_conversation else 0,
+        session=wire.session,
+        last_worker=_last_worker_from_wire(wire) if has_conversation else None,
     )
-    if request.prefix or wire.session:
-        request = replace(request, prefix_bytes=wire.prefix_bytes, session=wire.session, last_worker=_last_worker_from_wire(wire))
     if wire.background:
         request = replace(request, is_background=True, is_continued=wire.continued)
     if wire.failed_models:

@@ -225,7 +225,9 @@ def _continued_by(callers: _ModelCallers, owner: tuple[str, str], step: TaskStep
     if not prompt:
         return None
     length = _length_of(prompt)
-    idle = [each for each in reversed(callers.conversations) if each.ended_at < math.inf and each.length and each.owner == owner]
+    max_length = math.inf if step.has_tool_result else length
+    shorter = [each for each in reversed(callers.conversations) if 0 < each.length < max_length]
+    idle = [each for each in shorter if each.ended_at < math.inf and each.owner == owner]
     found = next((each for each in idle if each.length < length and each.end_checksum == _checksum(prompt, each.length)), None)
     if found is None and step.has_tool_result:
         found = next((each for each in idle if each.calls_tool and each.middle_checksum == _checksum(prompt, each.length // 2)), None)

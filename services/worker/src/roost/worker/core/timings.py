@@ -66,27 +66,12 @@ class MeasuredTimes:
             counted = max(ENOUGH_SAMPLES, min(counted, int(min(MAX_SAMPLES, SMOOTHED_S / known.service_time_s))))
         mean_s = known.service_time_s + (max(service_time_s, MIN_DURATION_S) - known.service_time_s) / counted
         self._recent[name] = counted
-        # `dataclasses.replace` takes 3 times as long.
-        self._store(
-            name,
-            ModelTiming(
-                mean_s,
-                known.load_time_s,
-                known.prompt_token_s,
-                min(counted, ENOUGH_SAMPLES),
-                known.wake_time_s,
-                known.unload_time_s,
-                known.kv_token_bytes,
-                known.keeps_kv_in_ram,
-                known.checkpoint_tokens,
-                known.speeds,
-                known.typical,
-            ),
-        )
+        self._store(name, _after_request(known, mean_s, min(counted, ENOUGH_SAMPLES), known.speeds, known.typical))
 
     def record_work(self, name: str, speeds: ServerSpeeds, typical: TypicalRequest) -> None:
         """Record the model's speeds and its typical request, as measured so far."""
-        self._store(name, replace(self._timings.get(name, UNMEASURED), speeds=speeds, typical=typical))
+        known = self._timings.get(name, UNMEASURED)
+        self._store(name, _after_request(known, known.service_time_s, known.service_samples, speeds, typical))
 
     def loaded(self, name: str, load_time_s: float, spare: SpareUse | None = None) -> None:
         """Record the duration of a model load. One that used a spare shows both load times: with all imports, and without."""
@@ -208,3 +193,20 @@ def _smooth(known_s: float, measured_s: float) -> float:
     """Update a moving average. The first sample replaces the initial 0."""
     measured_s = max(measured_s, MIN_DURATION_S)
     return measured_s if known_s <= 0 else known_s + EWMA_WEIGHT * (measured_s - known_s)
+
+
+def _after_request(known: ModelTiming, service_time_s: float, samples: int, speeds: ServerSpeeds, typical: TypicalRequest) -> ModelTiming:
+    """Replace the fields that each request changes. `dataclasses.replace` takes 3 times as long."""
+    return ModelTiming(
+        service_time_s,
+        known.load_time_s,
+        known.prompt_token_s,
+        samples,
+        known.wake_time_s,
+        known.unload_time_s,
+        known.kv_token_bytes,
+        known.keeps_kv_in_ram,
+        known.checkpoint_tokens,
+        speeds,
+        typical,
+    )

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections.abc import Hashable, Sequence
-from dataclasses import replace
 from typing import Any, NamedTuple
 
 from roost.relay.messages import HttpRequest
@@ -84,7 +83,8 @@ async def run_request(client: UpstreamClient, traits: ServerTraits, request: Tra
                 body = running.body_for(prepared.http.body)
                 call = client.reattach(request.park_key(body))
                 if call is None:
-                    call = client.call(prepared.route, replace(prepared.http, body=body), request.request_id, prepared.parser)
+                    prepared.http.body = body
+                    call = client.call(prepared.route, prepared.http, request.request_id, prepared.parser)
                 running.attach(call)
                 request.begin(call, running)
                 with call:

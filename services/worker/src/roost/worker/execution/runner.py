@@ -31,6 +31,7 @@ from roost.worker.engines.interface import (
     Sampling,
 )
 from roost.worker.engines.upstream.request_body import UpstreamBody
+from roost.worker.engines.upstream.slots import RequestOrigin
 from roost.worker.execution.attempts import AdmittedRequest, RequestAttempts
 from roost.worker.execution.kv_transfer import PendingKvCache
 from roost.worker.execution.preparation import ModelPreparation
@@ -105,8 +106,9 @@ class RequestRunner:
         """
         with self.count_rejections(request.model, request.decision_id):
             spec = self._core.catalogue.get(request.model)
-            request = with_settings(request, spec.request_for(request.model)).described(spec.name)
-            engine_input = self._engine_input(request, spec)
+            request = with_settings(request, spec.request_for(request.model))
+            origin = request.origin_for(spec)
+            engine_input = self._engine_input(request, spec, origin)
             await self._preparation.preflight(spec, engine_input)
         progress = progress or RequestProgress()
         job, fit, position = self._admit(request, engine_input, progress)
@@ -123,7 +125,7 @@ class RequestRunner:
             if request.http is None or accepted.is_waiting or (request.reports_start and accepted.model != request.model):
                 yield accepted
             await granted
-            self._core.begin_turn(job, request.turn, request.hashes, self._clock())
+            self._core.begin_turn(job, origin.turn, request.hashes, self._clock())
             self._driver.dispatch()
             if accepted.is_waiting:
                 yield DequeuedEvent()
@@ -219,7 +221,7 @@ class RequestRunner:
         self._metrics.record_rejection(model if model in self._core.catalogue else "other")
         self._driver.dispatch()
 
-    def _engine_input(self, request: GenerationRequest, spec: ModelSpec) -> Input | UpstreamBody:
+    def _engine_input(self, request: GenerationRequest, spec: ModelSpec, origin: RequestOrigin) -> Input | UpstreamBody:
         """Return the engine's input for the request. Raises UnknownModel, NotServedHere or InvalidField."""
         if spec.name in self._core.catalogue.retired:
             raise UnknownModel(request.model)
@@ -227,4 +229,4 @@ class RequestRunner:
             return request.engine_input
         if engine_kind(spec.engine).routes is None:
             raise NotServedHere(f"{spec.name} runs on the {spec.engine} engine, which has no HTTP server", "call Generate")
-        return UpstreamBody(request.http, request.model, spec, request.origin)
+        return UpstreamBody(request.http, request.model, spec, origin)

@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import math
-from dataclasses import KW_ONLY, dataclass, field, fields, replace
+from dataclasses import KW_ONLY, dataclass, field, fields
 
 from roost.cluster.catalogue import ModelSpec
 from roost.cluster.chat import Chat
-from roost.cluster.conversations import HeldConversation, describe
+from roost.cluster.conversations import describe
 from roost.cluster.embedding import Embedding, Input
 from roost.cluster.errors import InvalidField
 from roost.cluster.limits import GENERATION_ID_BYTES, MAX_PROMPT_BYTES, MAX_WAITED_S, REROUTE_ATTEMPTS
@@ -36,8 +36,8 @@ MAX_STALL_FAILOVERS = 8  # attempts after which a stalled generation no longer f
 _SAMPLING_FIELDS = tuple(each.name for each in fields(SamplingParams))
 
 
-@dataclass(frozen=True, slots=True)
-class GenerationRequest(SamplingParams):
+@value
+class GenerationRequest:
     """A validated request. Fields are as in GenerateRequest in worker.proto. Raises InvalidField if one is out of range."""
 
     model: str
@@ -46,8 +46,17 @@ class GenerationRequest(SamplingParams):
     priority: int = 0
     max_tokens: int = 0
     _: KW_ONLY
+    # Those of SamplingParams. Inheriting them would make this class frozen, and several times slower to construct.
+    temperature: float = 0.0
     top_p: float = 0.0  # as on the wire, 0 means unset
     repeat_penalty: float = 0.0  # likewise
+    top_k: int = 0
+    seed: int | None = None
+    stop: tuple[str, ...] = ()
+    presence_penalty: float = 0.0
+    frequency_penalty: float = 0.0
+    logprobs: int | None = None
+    inherited_sampling: tuple[str, ...] = ()
     decision_id: str = ""
     waited_s: float = 0.0
     time_left_s: float = 0.0
@@ -62,7 +71,6 @@ class GenerationRequest(SamplingParams):
     cache_peer: str = ""
     hashes: PromptHashes = NO_HASHES  # `prefix_blocks` and `prefix_bytes`
     session: int = 0
-    turn: HeldConversation | None = None  # set by `described`
     tenant: Tenant | None = None  # verified against the caller's identity
     requested_priority: int = 0  # `asked_priority` in worker.proto
     caller: str = ""  # scoped to the identity of the RPC's caller
@@ -98,20 +106,15 @@ class GenerationRequest(SamplingParams):
             check_worker_name(self.cache_peer, "cache_peer")
         check_hashes(*self.hashes)
 
-    def described(self, model: str) -> GenerationRequest:
-        """Return the request with the description of its conversation. `model` is the name that its own stands for."""
-        turn = describe(model, self.origin.tenant, self.hashes, self.session) if self.hashes.length else None
-        return self if turn is None else replace(self, turn=turn)
+    def origin_for(self, spec: ModelSpec) -> RequestOrigin:
+        """Return whose KV caches the request may use, where its conversation may be, and how schedulers know that conversation."""
+        tenant = "" if self.tenant is None else self.tenant.name
+        return RequestOrigin(tenant, self.cache_peer, describe(spec.name, tenant, self.hashes, self.session))
 
     @property
     def engine_input(self) -> Input:
         """The input for the engine: a chat, an embedding request or a plain prompt."""
         return self.chat or self.embedding or self.prompt
-
-    @property
-    def origin(self) -> RequestOrigin:
-        """Whose KV caches the request may use, and where its conversation may be."""
-        return RequestOrigin("" if self.tenant is None else self.tenant.name, self.cache_peer, self.turn)
 
     @property
     def is_resumable(self) -> bool:
@@ -144,7 +147,7 @@ class GenerationRequest(SamplingParams):
         params = {name: getattr(self, name) for name in _SAMPLING_FIELDS}
         params.update(top_p=self.top_p or 1.0, repeat_penalty=self.repeat_penalty or 1.0)
         is_explicit = self.max_tokens > 0 or self.chat is None
-        return Sampling(max_tokens, self.request_id, is_explicit, self.origin, **params)
+        return Sampling(max_tokens, self.request_id, is_explicit, self.origin_for(spec), **params)
 
 
 def _check_prompt(prompt: str) -> None:

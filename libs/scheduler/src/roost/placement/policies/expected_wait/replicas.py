@@ -63,7 +63,7 @@ class ReadyReplicas:
             best = self._or_cheaper(best, with_adapter[:EXTRA_CANDIDATES], request, caches, considered)
         if request.priority and estimate.ahead:  # it may pass more of the queue elsewhere
             best = self._or_cheaper(best, index.near_min(EXTRA_CANDIDATES), request, caches, considered)
-        if cost.answer_s or cost.later_turns_s or cost.contention_s:  # the workers differ in more than their slots
+        if len(index) > 1 and (cost.answer_s or cost.later_turns_s or cost.contention_s):  # the workers differ in more than their slots
             best = self._or_cheaper(best, self._others(index, request, best), request, caches, considered)
         return best
 
