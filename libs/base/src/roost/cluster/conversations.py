@@ -216,11 +216,14 @@ def _with_space_for(new: HeldConversation, new_worker: str, holders: _Holders) -
     return holders[:oldest] + holders[oldest + 1 :]
 
 
-def _keys_of(held: HeldConversation) -> list[int]:
-    keys = [end << 32 | mark for end, mark in zip(mark_ends(held.prompt_bytes), held.marks, strict=True)]
-    if held.session:
-        keys.append(-held.session)
-    return keys
+def _keys_of(held: HeldConversation) -> tuple[int, ...]:
+    keys = _keys_of_marks(held.prompt_bytes, held.marks)
+    return (*keys, -held.session) if held.session else keys
+
+
+@lru_cache(maxsize=256)  # a turn enters and leaves an index several times
+def _keys_of_marks(prompt_bytes: int, marks: tuple[int, ...]) -> tuple[int, ...]:
+    return tuple([end << 32 | mark for end, mark in zip(mark_ends(prompt_bytes), marks, strict=True)])
 
 
 def _is_visible(held: HeldConversation, model: str, tenant: int | None) -> bool:

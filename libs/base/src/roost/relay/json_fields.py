@@ -5,6 +5,8 @@ from __future__ import annotations
 import codecs
 import itertools
 import re
+from collections.abc import Callable
+from functools import cache
 from typing import Any, Final, TypeVar
 
 import msgspec
@@ -18,6 +20,8 @@ T = TypeVar("T")
 MAX_FIELDS: Final = 10_000
 _SMALL_BYTES: Final = 256 * 1024  # a smaller body cannot have enough fields to take much memory
 _OBJECT: Final = msgspec.json.Decoder(Fields)
+_NUMBER: Final = msgspec.json.Decoder(int | float)
+_decoder_for: Final[Callable[[Any], msgspec.json.Decoder[Any]]] = cache(msgspec.json.Decoder)
 _NULL: Final = Raw(b"null")
 _ESCAPE: Final = re.compile(rb"\\(?:\\|u[dD][89abAB]..\\u[dD][c-fC-F]..|(u[dD][89a-fA-F]..))")  # group 1: half a surrogate pair
 
@@ -70,11 +74,12 @@ def value_of(fields: Fields, name: str, kind: type[T]) -> T | None:
         return None
     try:
         if kind is int:
-            number: Any = msgspec.json.decode(field, type=int | float)
+            number: Any = _NUMBER.decode(field)
             return int(number) if number % 1 == 0 else None  # type: ignore[return-value]
-        return msgspec.json.decode(field, type=kind)
+        found: T = _decoder_for(kind).decode(field)
     except (msgspec.DecodeError, UnicodeDecodeError):
         return None
+    return found
 
 
 def is_set(fields: Fields, name: str) -> bool:

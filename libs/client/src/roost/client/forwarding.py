@@ -47,5 +47,5 @@ def chunk_from_wire(wire: worker_pb2.HttpChunk) -> HttpChunk:
     """Decode one chunk of a model server's HTTP response, as relayed by a worker."""
     if not wire.status:
         return HttpChunk(wire.body, wire.tokens, wire.stream)
-    flat = list(wire.headers)
+    flat = wire.headers[:]
     return HttpChunk(wire.body, wire.tokens, wire.stream, wire.status, tuple(zip(flat[::2], flat[1::2], strict=False)), wire.continuation)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from typing import TypedDict
+from typing import Any, Final, TypedDict
 
 from roost.client.codec import RESUME_POLICIES
 from roost.cluster.chat import Chat, ChatMessage
@@ -71,6 +71,16 @@ class GenerateOptions(TypedDict, total=False):
     background_wait_s: float
 
 
+# The options that are fields of GenerateRequest as they are.
+_WIRE_OPTIONS: Final = frozenset(
+    {
+        "asked_priority", "background", "caller", "frequency_penalty", "inherited_sampling", "logprobs", "max_tokens", "presence_penalty",
+        "priority", "repeat_penalty", "reports_start", "seed", "stop", "temperature", "tenant", "tenant_weight", "top_k", "top_p",
+        "traceparent",
+    }
+)  # fmt: skip
+
+
 def generate_request(
     model: str, prompt: Input | None, request_id: str, options: GenerateOptions, generation_id: bytes = b""
 ) -> worker_pb2.GenerateRequest:
@@ -89,36 +99,19 @@ def generate_request(
     ):
         if not 0 <= value <= bound:
             raise InvalidField(name, f"must be 0-{bound} (got {value})")
+    given: dict[str, Any] = {name: option for name, option in options.items() if name in _WIRE_OPTIONS}
     try:
         return worker_pb2.GenerateRequest(
             request_id=request_id,
             model=check_model_name(model),
             prompt=text,
-            priority=options.get("priority", 0),
-            max_tokens=options.get("max_tokens", 0),
-            temperature=options.get("temperature", 0.0),
-            top_p=options.get("top_p", 0.0),
-            top_k=options.get("top_k", 0),
-            seed=options.get("seed"),
-            stop=options.get("stop", ()),
             generation_id=generation_id,
-            presence_penalty=options.get("presence_penalty", 0.0),
-            frequency_penalty=options.get("frequency_penalty", 0.0),
-            repeat_penalty=options.get("repeat_penalty", 0.0),
-            logprobs=options.get("logprobs"),
-            inherited_sampling=options.get("inherited_sampling", ()),
-            messages=[] if chat is None else map(_message_to_wire, chat.messages),
+            messages=None if chat is None else map(_message_to_wire, chat.messages),
             chat_options_json="" if chat is None else chat.options,
-            embed=() if embedding is None else embedding.inputs,
+            embed=None if embedding is None else embedding.inputs,
             dimensions=0 if embedding is None else embedding.dimensions,
-            traceparent=options.get("traceparent", ""),
-            tenant=options.get("tenant", ""),
-            tenant_weight=options.get("tenant_weight", 0.0),
-            asked_priority=options.get("asked_priority", 0),
-            caller=options.get("caller", ""),
-            reports_start=options.get("reports_start", False),
-            background=options.get("background", False),
             resume_policy=RESUME_POLICIES[options.get("resume", ResumePolicy.FAST)],
+            **given,
         )
     except UnicodeEncodeError as error:
         raise InvalidField("request", f"has text that is not valid Unicode: {error.object[:40]!r}") from error

@@ -23,6 +23,11 @@ class ReportedConversations:
         self._tables: dict[str, HeldConversations] = {}  # the part of each report that is in the index
         self._evicted: OrderedDict[tuple[str, int], float] = OrderedDict()  # when, by worker and last mark
 
+    @property
+    def workers(self) -> int:
+        """How many workers the index may name."""
+        return len(self._tables)
+
     def update(self, node_id: str, entry: WorkerEntry | None) -> None:
         """Apply a worker's latest entry, which is None if the worker was removed."""
         before = self._tables.get(node_id, NO_CONVERSATIONS)

@@ -195,7 +195,9 @@ def _smooth(known_s: float, measured_s: float) -> float:
     return measured_s if known_s <= 0 else known_s + EWMA_WEIGHT * (measured_s - known_s)
 
 
-def _after_request(known: ModelTiming, service_time_s: float, samples: int, speeds: ServerSpeeds, typical: TypicalRequest) -> ModelTiming:
+def _after_request(
+    known: ModelTiming, service_time_s: float, samples: int, speeds: ServerSpeeds | None, typical: TypicalRequest | None
+) -> ModelTiming:
     """Replace the fields that each request changes. `dataclasses.replace` takes 3 times as long."""
     return ModelTiming(
         service_time_s,

@@ -58,7 +58,7 @@ _POLICIES_FROM_WIRE: Mapping[worker_pb2.ResumePolicy.ValueType, ResumePolicy] = 
 
 def forward_request_from_wire(wire: worker_pb2.ForwardRequest, share: TenantShare | None = None) -> GenerationRequest:
     """Decode and validate a client's HTTP request that the worker is to forward to the model's server. Raises InvalidField."""
-    flat = list(wire.headers)
+    flat = wire.headers[:]  # a slice is several times faster than iterating
     if len(flat) % 2:
         raise InvalidField("headers", "must alternate names and values")
     headers = tuple(zip(flat[::2], flat[1::2], strict=True))
@@ -82,14 +82,14 @@ def generation_request_from_wire(
         top_p=wire.top_p,
         top_k=wire.top_k,
         seed=wire.seed if wire.HasField("seed") else None,
-        stop=tuple(wire.stop),
+        stop=tuple(wire.stop[:]),
         decision_id=wire.decision_id,
         waited_s=wire.waited_s,
         time_left_s=wire.time_left_s,
         waited_for_load=wire.waited_for_load,
-        spare_copies=tuple(wire.spare_copies),
+        spare_copies=tuple(wire.spare_copies[:]),
         cache_peer=wire.cache_peer,
-        hashes=PromptHashes(tuple(wire.prefix_blocks), wire.prefix_bytes) if wire.prefix_bytes else NO_HASHES,
+        hashes=PromptHashes(tuple(wire.prefix_blocks[:]), wire.prefix_bytes) if wire.prefix_bytes else NO_HASHES,
         session=wire.session,
         generated=generated_from_wire(wire.generated) if wire.HasField("generated") else NOTHING_GENERATED,
         generation_id=wire.generation_id,
@@ -99,7 +99,7 @@ def generation_request_from_wire(
         frequency_penalty=wire.frequency_penalty,
         repeat_penalty=wire.repeat_penalty,
         logprobs=wire.logprobs if wire.HasField("logprobs") else None,
-        inherited_sampling=tuple(wire.inherited_sampling),
+        inherited_sampling=tuple(wire.inherited_sampling[:]),
         chat=_chat_from_wire(wire) if wire.messages or wire.chat_options_json else None,
         embedding=Embedding(tuple(wire.embed), wire.dimensions) if wire.embed else None,
         caller=scoped_caller(wire.caller),

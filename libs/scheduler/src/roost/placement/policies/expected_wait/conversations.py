@@ -72,7 +72,8 @@ class Conversations:
         found = CacheLocations(sent)
         prompt = PromptHashes(request.prefix, request.prefix_bytes)
         matches = self._fleet.conversations.index.matches(self._cache_name(request), _tenant_of(request), prompt)
-        reported = found.reported = {match.worker: match for match in islice(matches, MAX_HOLDERS)}
+        max_matches = min(MAX_HOLDERS, self._fleet.conversations.workers)  # a shared system prompt soon matches on all
+        reported = found.reported = {match.worker: match for match in islice(matches, max_matches)}
         for node_id in {**sent.holders, **reported}:
             holder = self._fleet.get(node_id)
             entry = self._fleet.draining().get(node_id) if holder is None else holder.entry
