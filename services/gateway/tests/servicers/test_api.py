@@ -19,7 +19,7 @@ from roost.gateway.http.call import FullResponse
 from roost.gateway.requests.request import GatewayRequest, ServedRequest
 from roost.gateway.translation.from_chat import BadServerOutput
 from roost.gateway.translation.grpc_request import body_of, chat_fields
-from roost.gateway.translation.grpc_response import ResponseWriter
+from roost.gateway.translation.grpc_response import GrpcResponseWriter
 from roost.relay.sse import write_event
 from roost.service.errors import RemoteError, from_rpc_error
 
@@ -219,7 +219,7 @@ def test_a_schema_keeps_its_order_and_template_options_are_merged():
 
 
 def test_split_characters_and_calls_without_ids_or_arguments_are_repaired():
-    writer = ResponseWriter("m", "r")
+    writer = GrpcResponseWriter("m", "r")
     deltas = [{"content": "\ud83d"}, {"content": "\ude00"}, {"tool_calls": [{"function": {"name": "now"}}]}]
     events = writer.feed(b"".join(write_event({"choices": [{"delta": delta}]}) for delta in deltas))
     finished = writer.finished(is_chat=True).finished
@@ -231,6 +231,6 @@ def test_split_characters_and_calls_without_ids_or_arguments_are_repaired():
 @pytest.mark.parametrize("body", [b"<html>", b"{}", b'{"data": [{"embedding": "A"}], "results": [{}]}', b'{"data": [], "results": 1}'])
 def test_a_malformed_embedding_or_ranking_is_the_servers_fault(body):
     with pytest.raises(BadServerOutput):
-        list(ResponseWriter("m", "r").embeddings(FullResponse(200, [], [body]), 1))
+        list(GrpcResponseWriter("m", "r").embeddings(FullResponse(200, [], [body]), 1))
     with pytest.raises(BadServerOutput):
-        ResponseWriter("m", "r").ranking(FullResponse(200, [], [body]), 1)
+        GrpcResponseWriter("m", "r").ranking(FullResponse(200, [], [body]), 1)

@@ -17,6 +17,7 @@ from grpc_health.v1 import health_pb2
 from hang_timeout import HANG_TIMEOUT_S
 from prometheus_client import CollectorRegistry
 
+import roost.api.v1
 import roost.v1
 from roost.cluster.errors import NotAllowed, NotIdentified
 from roost.service.auth.bearer_token import BearerToken
@@ -46,10 +47,10 @@ from roost.v1 import coordinator_pb2, coordinator_pb2_grpc, messages_pb2
 
 def methods() -> Iterator[str]:
     """List every method of every service in the contract, except third-party services that Roost only calls."""
-    for module in pkgutil.iter_modules(roost.v1.__path__):
-        if module.name.startswith("etcd"):
+    for module in (*pkgutil.iter_modules(roost.v1.__path__, "roost.v1."), *pkgutil.iter_modules(roost.api.v1.__path__, "roost.api.v1.")):
+        if module.name.startswith("roost.v1.etcd"):
             continue
-        descriptor = getattr(importlib.import_module(f"roost.v1.{module.name}"), "DESCRIPTOR", None)
+        descriptor = getattr(importlib.import_module(module.name), "DESCRIPTOR", None)
         for service in descriptor.services_by_name.values() if descriptor else ():
             yield from (f"/{service.full_name}/{method.name}" for method in service.methods)
 

@@ -20,6 +20,7 @@ from google.protobuf.message_factory import GetMessageClass
 from hang_timeout import HANG_TIMEOUT_S
 from prometheus_client import CollectorRegistry
 
+import roost.api.v1
 import roost.v1
 from roost.cluster.errors import NotAllowed, NotIdentified
 from roost.service.auth.guard import AccessConfig
@@ -43,9 +44,9 @@ One = grpc.aio.UnaryStreamMultiCallable[bytes, bytes]
 
 def services() -> Iterator[ServiceDescriptor]:
     """List all services that a Roost process may serve."""
-    for module in pkgutil.iter_modules(roost.v1.__path__):
-        descriptor = getattr(importlib.import_module(f"roost.v1.{module.name}"), "DESCRIPTOR", None)
-        if descriptor is not None and not module.name.startswith("etcd"):
+    for module in (*pkgutil.iter_modules(roost.v1.__path__, "roost.v1."), *pkgutil.iter_modules(roost.api.v1.__path__, "roost.api.v1.")):
+        descriptor = getattr(importlib.import_module(module.name), "DESCRIPTOR", None)
+        if descriptor is not None and not module.name.startswith("roost.v1.etcd"):
             yield from descriptor.services_by_name.values()
 
 

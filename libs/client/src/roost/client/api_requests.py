@@ -1,4 +1,4 @@
-"""Build the requests of `roost.api.v1` from Python values. No IO."""
+"""Build the requests of `roost.api.v1` from Python values."""
 
 from __future__ import annotations
 

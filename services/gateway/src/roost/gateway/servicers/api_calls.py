@@ -24,7 +24,7 @@ from roost.gateway.records.recorder import EndedRun, runs_of_call
 from roost.gateway.requests.generations import Generations
 from roost.gateway.translation.from_chat import error_of, read_full_response
 from roost.gateway.translation.grpc_request import Request
-from roost.gateway.translation.grpc_response import ResponseWriter
+from roost.gateway.translation.grpc_response import GrpcResponseWriter
 from roost.relay.routes import CHAT, Route
 from roost.service.telemetry.tracing import enter_trace
 
@@ -39,7 +39,7 @@ class OpenCall(NamedTuple):
     """A gRPC call in the form of an HTTP request, and the writer of its response."""
 
     http: HttpCall
-    writer: ResponseWriter
+    writer: GrpcResponseWriter
 
 
 class ApiCalls:
@@ -56,7 +56,7 @@ class ApiCalls:
         headers = _headers_of(request.options, context)
         enter_trace(headers)
         request_id = request.options.request_id or request_id_of({"headers": headers})
-        writer = ResponseWriter(request.model, request_id, _alternatives_of(request))
+        writer = GrpcResponseWriter(request.model, request_id, _alternatives_of(request))
         http = HttpCall("POST", route, headers, b"", request_id, protocol, on_event=writer.observe)
         runs: list[EndedRun] = []
         outside = runs_of_call.set(runs)

@@ -1,4 +1,4 @@
-"""Translate OpenAI's responses, and the events of their requests, into the messages of `roost.api.v1`. No IO."""
+"""Translate OpenAI's responses, and the events of their requests, into the messages of `roost.api.v1`."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ class _Embeddings(msgspec.Struct):
     data: list[_EmbeddingEntry]
 
 
-class ResponseWriter:
+class GrpcResponseWriter:
     """Builds one call's response. Pass the request's events to `observe`, and then its body to one of the other methods.
 
     Those raise BadServerOutput. `alternatives` is the request's `top_logprobs`, or None to keep all that the server sends.

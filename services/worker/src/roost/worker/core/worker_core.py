@@ -231,7 +231,8 @@ class WorkerCore:
         self.conversations.withdraw(job)
         self.work.end(job, now, is_ok=False, is_beside_background=False)
         self.slots.mark_changed(job.model)
-        self.conversations_changed()
+        if job.held_id >= 0:
+            self.conversations_changed()
 
     def restart_for(self, job: Job, now: float, cause: Cause) -> None:
         """Restart a model's server before the request `job` runs.
