@@ -111,6 +111,7 @@ def roost(servers, tmp_path_factory):
     if not missing("llama-server"):
         entries["weather-preset"] = entries["weather"] + '\npreset = "llama.cpp"'
         entries["preset"] = f'source = "path:{dense}"\npreset = "llama.cpp"'
+    entries["brief"] = entries["built-in"] + "\nlimits.default_max_tokens = 20"
     entries["exact"] = entries["built-in"] + "\nexact = true"
     entries["simulated"] = 'engine = "simulated"\nsource = "published"\nsize = "10MB"\noptions = { time_scale = 0.01 }'
     entries["embedder"] = f'source = "path:{write_tiny_bert(folder / "e.gguf", pooling=gguf.PoolingType.MEAN)}"'
@@ -310,8 +311,9 @@ def test_a_server_that_knows_only_the_basics_is_served(client, servers, monkeypa
 
 
 def test_a_model_that_its_server_lacks_is_not_the_callers_fault(client, servers, monkeypatch):
+    monkeypatch.setattr(servers["other"], "script", lambda call: call.reply({"error": {"message": "This is a chat model."}}, 404))
     with pytest.raises(InvalidField) as caught:
-        client.rerank("basic", "a", ["b"])
+        client.complete("basic", "a")
     assert caught.value.field == "model"
     monkeypatch.setattr(servers["other"], "script", lambda call: call.reply({"error": {"message": "The model x does not exist."}}, 404))
     with pytest.raises(EngineFailed):
@@ -331,7 +333,7 @@ def test_a_json_temperature_is_not_checked_beside_a_typed_one(roost, servers):
     assert servers["vllm"].received[-1].json["temperature"] == 0.5
 
 
-@pytest.mark.parametrize("model", ["built-in", "exact", "simulated"])
+@pytest.mark.parametrize("model", ["built-in", "brief", "exact", "simulated"])
 def test_tritons_request_parameters_fail_no_request_and_keep_its_length(roost, model):
     def text_with(**parameters):
         request = open_inference_pb2.ModelInferRequest(model_name=model, parameters=parameters)
@@ -342,6 +344,20 @@ def test_tritons_request_parameters_fail_no_request_and_keep_its_length(roost, m
         return text.contents.bytes_contents[0][:10], count.contents.uint_contents[0]
 
     assert text_with(min_p={"string_param": "0.1"}, n={"int64_param": 2}, bad_words={"string_param": "no"}) == text_with()
+
+
+def test_a_request_parameter_that_the_server_rejects_is_dropped_and_leaves_one_record(roost, servers, monkeypatch):
+    def strict(call):
+        if "min_p" in call.request_seen.json:
+            return call.reply({"error": {"message": "unknown field min_p"}}, 400)
+        return call.stream([{"choices": [{"index": 0, "text": "Hi", "finish_reason": "stop"}]}, b"data: [DONE]\n\n"])
+
+    monkeypatch.setattr(servers["other"], "script", strict)
+    request = open_inference_pb2.ModelInferRequest(model_name="basic", id="strict", parameters={"min_p": {"string_param": "0.1"}})
+    request.inputs.add(name="text_input", datatype="BYTES", shape=[1]).contents.bytes_contents.append(b"hello")
+    with grpc.insecure_channel(roost.grpc_address) as channel:
+        [text] = open_inference_pb2_grpc.GRPCInferenceServiceStub(channel).ModelInfer(request).outputs
+    assert (text.contents.bytes_contents[0], roost.record("strict").outcome) == (b"Hi", "ok")
 
 
 def triton(roost, *, is_streamed, **settings):

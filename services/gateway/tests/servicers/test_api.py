@@ -234,3 +234,22 @@ def test_a_malformed_embedding_or_ranking_is_the_servers_fault(body):
         list(GrpcResponseWriter("m", "r").embeddings(FullResponse(200, [], [body]), 1))
     with pytest.raises(BadServerOutput):
         GrpcResponseWriter("m", "r").ranking(FullResponse(200, [], [body]), 1)
+
+
+@pytest.mark.parametrize(
+    "counts",
+    [
+        {"usage": {"prompt_tokens": 9, "completion_tokens": 3, "prompt_tokens_details": {"cached_tokens": 7}}},
+        {"timings": {"cache_n": 7, "prompt_n": 2, "predicted_n": 3}},
+    ],
+)
+def test_a_stream_whose_worker_dies_at_its_end_has_the_servers_counts(counts):
+    writer = GrpcResponseWriter("m", "r")
+    writer.feed(write_event({"choices": [{"delta": {"content": "Hi"}}], **counts}))
+    assert writer.usage() == api.Usage(prompt_tokens=9, completion_tokens=3, cached_tokens=7)
+
+
+def test_an_impossible_alternative_comes_last():
+    entry = {"token": "a", "logprob": -1, "top_logprobs": [{"token": "b", "logprob": None}, {"token": "a", "logprob": -1}]}
+    [event] = GrpcResponseWriter("m", "r").feed(write_event({"choices": [{"delta": {"content": "a"}, "logprobs": {"content": [entry]}}]}))
+    assert [each.token for each in event.delta.logprobs[0].alternatives] == ["a", "b"]

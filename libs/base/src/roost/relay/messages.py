@@ -33,6 +33,7 @@ class HttpRequest:
     is_stream: bool = False
     can_continue: bool = False  # after a failover, another server could resume the response
     is_deterministic: bool = False  # a rerun should give the same response
+    has_generate_defaults: bool = False  # see ForwardRequest in worker.proto
 
 
 @dataclass(slots=True)

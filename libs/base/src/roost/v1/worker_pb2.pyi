@@ -555,6 +555,7 @@ class ForwardRequest(_message.Message):
     STREAM_FIELD_NUMBER: _builtins.int
     CONTINUABLE_FIELD_NUMBER: _builtins.int
     DETERMINISTIC_FIELD_NUMBER: _builtins.int
+    GENERATE_DEFAULTS_FIELD_NUMBER: _builtins.int
     method: _builtins.str
     """POST or GET."""
     path: _builtins.str
@@ -567,6 +568,8 @@ class ForwardRequest(_message.Message):
     """The response is one plain text, which another server could continue."""
     deterministic: _builtins.bool
     """Sampling is greedy or seeded, so a rerun should repeat the response."""
+    generate_defaults: _builtins.bool
+    """For a completion: a limit or a sampling filter that neither the body nor the model's settings have is Generate's, not the server's."""
     @_builtins.property
     def envelope(self) -> Global___GenerateRequest:
         """The model, priority, decision, generation id and attempt, as for Generate. Its prompt and sampling fields stay unset.
@@ -588,10 +591,11 @@ class ForwardRequest(_message.Message):
         stream: _builtins.bool = ...,
         continuable: _builtins.bool = ...,
         deterministic: _builtins.bool = ...,
+        generate_defaults: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["envelope", b"envelope"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["body", b"body", "continuable", b"continuable", "deterministic", b"deterministic", "envelope", b"envelope", "headers", b"headers", "method", b"method", "path", b"path", "stream", b"stream"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["body", b"body", "continuable", b"continuable", "deterministic", b"deterministic", "envelope", b"envelope", "generate_defaults", b"generate_defaults", "headers", b"headers", "method", b"method", "path", b"path", "stream", b"stream"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

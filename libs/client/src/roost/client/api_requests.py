@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from types import UnionType
 from typing import Any, Final, TypedDict, TypeVar
 
@@ -24,7 +24,7 @@ _FORMS: Final[Mapping[str, tuple[type | UnionType, str]]] = {
     "schema": (Mapping | str, "a JSON Schema, as a dict or a text"),
     "timeout_s": (int | float, "a number"),
     "tool_choice": (str, '"auto", "none", "required" or the name of a tool'),
-    "tools": (Sequence, "a list of tool(name, description, parameters)"),
+    "tools": (Iterable, "a list of tool(name, description, parameters)"),
 }
 # What stands in for the arguments of OpenAI's SDK.
 _INSTEAD: Final = {
@@ -72,7 +72,7 @@ class TextOptions(CallOptions, total=False):
 class ChatOptions(TextOptions, total=False):
     """Adds tools and reasoning. `tool_choice` is "auto", "none", "required" or a tool's name. `reasoning` may be a level of effort."""
 
-    tools: Sequence[wire.Tool]
+    tools: Iterable[wire.Tool]
     tool_choice: str
     parallel_tool_calls: bool
     reasoning: bool | str

@@ -40,6 +40,7 @@ class Forward:
             stream=http.is_stream,
             continuable=http.can_continue,
             deterministic=http.is_deterministic,
+            generate_defaults=http.has_generate_defaults,
         )
 
 

@@ -161,6 +161,7 @@ class Backend:
             summary.is_stream,
             failover.can_continue,
             summary.is_deterministic,
+            call.has_generate_defaults,
         )
         options = GenerateOptions(
             priority=scheduled_priority(summary.priority), max_tokens=summary.max_tokens, background=summary.is_background

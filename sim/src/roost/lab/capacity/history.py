@@ -26,7 +26,7 @@ MAX_GAP_S: Final = 900.0  # a longer pause is shortened, which saves simulating 
 QUEUE_CAPACITY: Final = 256  # a worker's default, which it does not report
 SLEEPERS: Final = 4
 # The outcomes that more capacity could have prevented.
-REJECTED: Final = frozenset({"no_capacity", "no_workers", "no_worker_took_it", "deadline_impossible", "call_timed_out"})
+REJECTED: Final = frozenset({"no_capacity", "no_workers", "no_worker_took_it", "deadline_impossible", "timed_out"})
 
 
 class Outcome(NamedTuple):

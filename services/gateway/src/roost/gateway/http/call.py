@@ -35,6 +35,7 @@ class HttpCall:
     received_at: float = field(default_factory=time.monotonic)
     query: bytes = b""
     on_event: Callable[[Event], None] | None = None
+    has_generate_defaults: bool = False  # see ForwardRequest in worker.proto
 
     def header(self, name: bytes) -> str:
         """Return the value of the first header called `name` (given in lower case), or "" if there is none."""

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import math
+import re
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from typing import Final
@@ -66,6 +67,7 @@ _CODES: Final[Mapping[type[RoostError], str]] = {
     QuotaExceeded: _NO_QUOTA,
 }
 _TOO_LONG: Final = "context"  # occurs in the message of every built-in engine for a prompt that does not fit
+_NO_SUCH_MODEL: Final = re.compile(r"model.{0,300}(not found|does not exist)", re.IGNORECASE)
 _RETRIED: Final = frozenset({429, 502, 503, 504})
 _ANTHROPIC_TYPES: Final = {
     400: _INVALID, 401: "authentication_error", 403: "permission_error", 404: "not_found_error", 405: _INVALID, 413: "request_too_large",
@@ -176,7 +178,7 @@ def rpc_error_of(error: ApiError, model: str) -> RoostError:
         return ContextExceeded("prompt", error.message)
     if error.code == GenerationInterrupted.reason.lower():
         return RemoteError(grpc.StatusCode.ABORTED, error.message, GenerationInterrupted.reason)
-    if error.status == 404 and "model" in error.message.lower():  # the server lacks the model that Roost's entry names
+    if error.status == 404 and _NO_SUCH_MODEL.search(error.message):  # the server lacks the model that Roost's entry names
         return EngineFailed(model, error.message)
     if error.status in MISSING_ROUTE_STATUSES:
         return InvalidField("model", f"the server of {model} does not support this method: {error.message}")

@@ -128,9 +128,11 @@ class ServedRequest:
         return self.phase in _WAITS and self.tokens == self._tokens_at_phase
 
     def is_at_deadline(self, now: float) -> bool:
-        """Return whether its time is about over. A caller's own timer ends first, and the gateway sees only a cancel."""
+        """Return whether a gRPC call's time is about over. Its caller's own timer ends first, and the gateway sees only a cancel."""
         timeout_s = self.request.options.get("timeout_s")
-        return timeout_s is not None and now - self.began_at >= (1 - DEADLINE_ROUNDING) * timeout_s - TRANSIT_S
+        if timeout_s is None or self.request.protocol != "grpc":
+            return False
+        return now - self.began_at >= (1 - DEADLINE_ROUNDING) * timeout_s - TRANSIT_S
 
     def enter_phase(self, phase: str) -> None:
         self.phase, self._tokens_at_phase = phase, self.tokens

@@ -12,13 +12,14 @@ from grpc import aio
 
 from roost.api.v1 import inference_pb2 as api
 from roost.client import Completed, FinishReason, ModelSnapshot, RoostClient, Scheduled, Token, Usage
-from roost.cluster.errors import ContextExceeded, InvalidField, RoostError, UnknownModel
+from roost.cluster.errors import InvalidField, RoostError, UnknownModel
 from roost.cluster.model_spec import may_have_http_server
 from roost.cluster.names import nearest_names
 from roost.gateway.errors import REQUEST_MEMORY_FACTOR, translate_errors, with_translated_errors
+from roost.gateway.http.errors import ApiError
 from roost.gateway.requests.generations import Generations
 from roost.gateway.requests.request import GatewayRequest
-from roost.gateway.servicers.api_calls import ApiCalls
+from roost.gateway.servicers.api_calls import ApiCalls, OpenCall
 from roost.gateway.servicers.triton_tensors import (
     SAMPLING,
     TextOutput,
@@ -163,25 +164,32 @@ class OpenInferenceServicer(GRPCInferenceServiceServicer):
         text = parsed.output_prefix + "".join(piece.text for piece in pieces)
         return text_response(request, parsed, pieces[-1]._replace(text=text, tokens=sum(piece.tokens for piece in pieces)))
 
-    async def _outputs(
+    def _outputs(
         self, request: wire.ModelInferRequest, parsed: TextRequest, context: Context, time_left_s: float | None = None
     ) -> AsyncGenerator[TextOutput, None]:
         """Yield the output's pieces, the last of which has the finish reason. The responses name a group's choice of model."""
         if parsed.server_settings:
-            has_output = False
+            return self._with_server_settings(request, parsed, context, time_left_s)
+        return self._generated(request, parsed, time_left_s)
+
+    async def _with_server_settings(
+        self, request: wire.ModelInferRequest, parsed: TextRequest, context: Context, time_left_s: float | None
+    ) -> AsyncGenerator[TextOutput, None]:
+        """Forward the request to the model's server. If its settings are rejected and may be ignored, generate without them."""
+        completion = as_completion(request, parsed)
+        has_output = False
+        with self._calls.open(PROTOCOL, completion, context, PROTOCOL) as call:
             try:
-                async with aclosing(self._forwarded(request, parsed, context)) as outputs:
+                async with aclosing(self._forwarded(request, parsed, completion, call)) as outputs:
                     async for output in outputs:
                         has_output = True
                         yield output
-            except InvalidField as error:
-                if has_output or isinstance(error, ContextExceeded) or not parsed.may_ignore_settings:
+            except (ApiError, InvalidField):
+                if has_output or not parsed.may_ignore_settings:
                     raise
-            else:
-                return
-        async with aclosing(self._generated(request, parsed, time_left_s)) as outputs:
-            async for output in outputs:
-                yield output
+                async with aclosing(self._generated(request, parsed, time_left_s)) as outputs:
+                    async for output in outputs:
+                        yield output
 
     async def _generated(
         self, request: wire.ModelInferRequest, parsed: TextRequest, time_left_s: float | None
@@ -199,24 +207,25 @@ class OpenInferenceServicer(GRPCInferenceServiceServicer):
                     elif isinstance(event, Completed):
                         yield _last_output(event.usage, counted, is_cut=event.finish_reason is FinishReason.LENGTH)
 
-    async def _forwarded(self, request: wire.ModelInferRequest, parsed: TextRequest, context: Context) -> AsyncGenerator[TextOutput, None]:
+    async def _forwarded(
+        self, request: wire.ModelInferRequest, parsed: TextRequest, completion: api.CompleteRequest, call: OpenCall
+    ) -> AsyncGenerator[TextOutput, None]:
         engine = await self._calls.backend.models.engine_of(request.model_name)
         if not may_have_http_server(engine):
             name = min(parsed.server_settings)
             raise InvalidField(f"{SAMPLING}.{name}", f"is not supported by the {engine} engine; remove it, or use another model")
-        completion = as_completion(request, parsed, engine)
+        call.http.has_generate_defaults = True
+        body = body_of(completion, completion_fields(completion), is_stream=True)
         counted = 0
-        with self._calls.open(PROTOCOL, completion, context, PROTOCOL) as call:
-            body = body_of(completion, completion_fields(completion), is_stream=True)
-            async with aclosing(self._calls.stream(call, COMPLETIONS, body)) as events:
-                async for event in events:
-                    if event.delta.content:
-                        counted += 1
-                        yield TextOutput(event.delta.content, 1)
-                    elif event.HasField("scheduled"):
-                        request.model_name = event.scheduled.model
-                    elif event.HasField("finished"):
-                        yield _last_output(event.finished.usage, counted, is_cut=event.finished.finish_reason == api.FINISH_REASON_LENGTH)
+        async with aclosing(self._calls.stream(call, COMPLETIONS, body)) as events:
+            async for event in events:
+                if event.delta.content:
+                    counted += 1
+                    yield TextOutput(event.delta.content, 1)
+                elif event.HasField("scheduled"):
+                    request.model_name = event.scheduled.model
+                elif event.HasField("finished"):
+                    yield _last_output(event.finished.usage, counted, is_cut=event.finished.finish_reason == api.FINISH_REASON_LENGTH)
 
 
 def _last_output(usage: Usage | api.Usage, counted_tokens: int, *, is_cut: bool) -> TextOutput:

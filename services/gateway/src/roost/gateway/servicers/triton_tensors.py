@@ -16,7 +16,6 @@ from roost.api.v1 import inference_pb2 as api
 from roost.client.requests import GenerateOptions
 from roost.cluster.chat import json_object
 from roost.cluster.errors import InvalidField
-from roost.cluster.model_spec import DEFAULT_MAX_TOKENS, LLAMA_SERVER
 from roost.cluster.names import nearest_names
 from roost.v1 import open_inference_pb2 as wire
 
@@ -203,16 +202,11 @@ def _number(given: Mapping[str, object], name: str) -> float:
     return number
 
 
-def as_completion(request: wire.ModelInferRequest, parsed: TextRequest, engine: str) -> api.CompleteRequest:
-    """Restate a request with `server_settings` for the model's HTTP server. It keeps the defaults of a request without them."""
+def as_completion(request: wire.ModelInferRequest, parsed: TextRequest) -> api.CompleteRequest:
+    """Restate a request with `server_settings` for the model's HTTP server. It keeps the greedy default."""
     options = parsed.options
     extra = dict(parsed.server_settings)
-    sampling = api.Sampling(
-        max_tokens=DEFAULT_MAX_TOKENS, temperature=options["temperature"], top_p=1.0, stop=options["stop"], seed=options.get("seed")
-    )
-    if engine == LLAMA_SERVER:
-        sampling.top_k = 0
-        extra.setdefault("min_p", 0)
+    sampling = api.Sampling(temperature=options["temperature"], stop=options["stop"], seed=options.get("seed"))
     if sampling.seed == 2**32 - 1:  # -1, which asks for a random one
         sampling.ClearField("seed")
     for name in ("max_tokens", "top_p", "top_k", "presence_penalty", "frequency_penalty"):

@@ -10,9 +10,10 @@ from google.protobuf.message import DecodeError
 from google.protobuf.wrappers_pb2 import BytesValue
 
 from roost.api.v1 import inference_pb2 as wire
-from roost.client import Action, Completed, Event, Phase, Progress, Scheduled
+from roost.client import Action, Completed, Event, Phase, Progress, Scheduled, Usage
 from roost.gateway.http.call import FullResponse
 from roost.gateway.translation.from_chat import BadServerOutput, ChatOutput, TextPiece
+from roost.relay.logprobs import MIN_LOGPROB
 from roost.relay.sse import split_events
 from roost.relay.vectors import shortened
 
@@ -201,15 +202,24 @@ class GrpcResponseWriter:
 
     def usage(self) -> wire.Usage:
         """Return the worker's counts, which the records have too. A stream may end without them, if its worker dies at the very end."""
-        if self._completed is None:
-            return wire.Usage(completion_tokens=len(self._content), is_estimate=True)
-        used = self._completed.usage
+        used = self._usage_in_body() if self._completed is None else self._completed.usage
         return wire.Usage(
             prompt_tokens=min(used.prompt_tokens, _MAX_TOKENS),
             completion_tokens=min(used.completion_tokens, _MAX_TOKENS),
             cached_tokens=min(used.cached_tokens, _MAX_TOKENS),
             is_estimate=used.is_estimate,
         )
+
+    def _usage_in_body(self) -> Usage:
+        tokens = self._output.tokens
+        if self._output.usage:
+            return Usage(
+                tokens("prompt_tokens"), tokens("completion_tokens"), cached_tokens=tokens("cached_tokens", "prompt_tokens_details")
+            )
+        match self._output.timings:
+            case {"cache_n": int(cached), "prompt_n": int(computed), "predicted_n": int(predicted)}:
+                return Usage(cached + computed, predicted, cached_tokens=cached)
+        return Usage(0, len(self._content), is_estimate=True)
 
 
 def _embedding(encoded: msgspec.Raw) -> wire.Embedding:
@@ -224,9 +234,13 @@ def _valid(text: str) -> str:
     return text if text.isascii() else text.encode("utf-16-le", "surrogatepass").decode("utf-16-le", "replace")
 
 
+def _logprob_of(entry: Any) -> float:
+    return MIN_LOGPROB if entry["logprob"] is None else float(entry["logprob"])  # JSON has no minus infinity
+
+
 def _most_likely(entries: list[Any], count: int | None) -> list[Any]:
     """Sort and cut a token's alternatives. Those of a completion also have the token itself, however unlikely."""
-    return sorted(entries, key=lambda each: -each["logprob"])[:count]
+    return sorted(entries, key=_logprob_of, reverse=True)[:count]
 
 
 def _logprobs(entries: list[Any], alternatives: int | None = None) -> list[wire.TokenLogprob]:
@@ -234,7 +248,7 @@ def _logprobs(entries: list[Any], alternatives: int | None = None) -> list[wire.
         return [
             wire.TokenLogprob(
                 token=_valid(entry["token"]),
-                logprob=entry["logprob"],
+                logprob=_logprob_of(entry),
                 token_bytes=bytes(iter(entry.get("bytes") or ())),
                 alternatives=_logprobs(_most_likely(entry.get("top_logprobs") or [], alternatives)),
             )

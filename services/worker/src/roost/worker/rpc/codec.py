@@ -62,7 +62,9 @@ def forward_request_from_wire(wire: worker_pb2.ForwardRequest, share: TenantShar
     if len(flat) % 2:
         raise InvalidField("headers", "must alternate names and values")
     headers = tuple(zip(flat[::2], flat[1::2], strict=True))
-    http = HttpRequest(wire.path, wire.body, headers, wire.method, wire.stream, wire.continuable, wire.deterministic)
+    http = HttpRequest(
+        wire.path, wire.body, headers, wire.method, wire.stream, wire.continuable, wire.deterministic, wire.generate_defaults
+    )
     return generation_request_from_wire(wire.envelope, http, share)
 
 

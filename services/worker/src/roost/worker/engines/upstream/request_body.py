@@ -99,6 +99,9 @@ class UpstreamBody:
         default = spec.default_max_tokens or limit
         if self.route in (COMPLETIONS, LLAMA_COMPLETION) and spec.engine == LLAMA_SERVER:  # an infill would make space for it
             default = spec.default_max_tokens or min(COMPLETION_TOKENS, spec.max_tokens)
+        if self.http.has_generate_defaults:
+            default = spec.tokens_unless_told(is_chat=False)
+            _disable_unset_filters(fields, spec)
         most = limit or (MAX_CONTEXT_TOKENS if spec.engine == LLAMA_SERVER else 0)  # llama.cpp has 32 bits for it
         for name in names:
             if not is_set(fields, name):
@@ -229,6 +232,13 @@ def _apply_settings(fields: Fields, settings: RequestSettings, route: Route) -> 
             fields[name] = raw(value)
     if (settings.system or settings.messages) and (messages := value_of(fields, "messages", list[Raw])):
         fields["messages"] = raw(settings.with_opening(messages, _role_of, lambda role, text: raw({"role": role, "content": text})))
+
+
+def _disable_unset_filters(fields: Fields, spec: ModelSpec) -> None:
+    fields.setdefault("top_p", raw(1.0))
+    if spec.engine == LLAMA_SERVER:
+        fields.setdefault("top_k", raw(0))
+        fields.setdefault("min_p", raw(0.0))
 
 
 def _role_of(message: Raw) -> str:
