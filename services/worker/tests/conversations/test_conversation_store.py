@@ -52,6 +52,13 @@ async def test_a_conversation_may_take_the_whole_budget_and_replaces_its_earlier
         assert list(saving) == [saved]
 
 
+async def test_a_new_turn_takes_the_space_of_its_last_turn_before_that_of_an_older_conversation(saving):
+    other = finish(saving, begin(saving, "b"))
+    finish(saving, begin(saving, "a"))
+    newest = finish(saving, begin(saving, "a"))
+    assert list(saving) == [newest, other]
+
+
 async def test_the_last_descriptor_of_a_file_is_closed_in_another_thread(saving, monkeypatch):
     saved, folder, close, closed_by = finish(saving, begin(saving, "a")), saving.new_folder(), os.close, []
     await saved.checksum

@@ -187,7 +187,10 @@ class ConversationStore:
     def begin(self, conversation: Conversation, token_s: float, size_bytes: int) -> SavedConversation:
         """Announce a conversation, and reserve `size_bytes` for it. Write it after `wait_closed`, and follow with `finish` or `drop`."""
         self.reserved_bytes += size_bytes
-        self._evict(self._capacity() - self.reserved_bytes)
+        max_bytes = self._capacity() - self.reserved_bytes
+        if self.size_bytes > max_bytes or len(self._saved) >= MAX_SAVED:  # otherwise they stay, in case this save fails
+            self._drop_earlier_turns(conversation)
+        self._evict(max_bytes)
         saved = SavedConversation(conversation, token_s, time.monotonic(), size_bytes=size_bytes)
         saved.path = None if self._archive is None else self._archive.new_path()
         self._saved[saved] = None
@@ -200,9 +203,7 @@ class ConversationStore:
             close_later(file)
             self.drop(saved)
             return
-        for other in self:
-            if other.file >= 0 and new.replaces(other.conversation):
-                self.drop(other)
+        self._drop_earlier_turns(new)
         self.reserved_bytes -= saved.size_bytes
         self._evict(self.budget_bytes - self.reserved_bytes - size_bytes)
         saved.file, saved.size_bytes = file, size_bytes
@@ -285,6 +286,11 @@ class ConversationStore:
         if time.monotonic() >= self._sweep_at:
             self._sweep_at = time.monotonic() + SWEEP_S
             remove_expired(self._archive_root)
+
+    def _drop_earlier_turns(self, conversation: Conversation) -> None:
+        for other in self:
+            if other.file >= 0 and conversation.replaces(other.conversation):
+                self.drop(other)
 
     def _evict(self, to_bytes: int) -> None:
         for saved in list(self._saved):
