@@ -15,7 +15,7 @@ from engine_subjects import needs_xllamacpp
 from every_api import CURRENT, OLDER, TRANSLATED, Result
 from example_cluster import example_cluster, needs, ok
 from installed_servers import SEARCH_PATH, missing
-from scripted_gguf import write_weather_model
+from scripted_gguf import WEATHER, write_weather_model
 from scripted_server import scripted_server
 from tiny_encoders import write_tiny_bert
 from tiny_gguf import write_tiny_gguf, write_tiny_hybrid_gguf
@@ -206,6 +206,16 @@ def test_a_real_servers_tool_call_is_the_same(roost, model):
     results = through(EVERY, roost, model, [{"role": "user", "content": "The weather?"}], tools=[weather], temperature=0, max_tokens=32_000)
     assert results["OpenAI"].calls == [("get_weather", {"city": "Paris"})]
     assert_all_equal(results)
+
+
+@pytest.mark.parametrize("model", ["weather", pytest.param("weather-preset", marks=needs("llama-server"))])
+def test_a_chat_goes_on_after_a_cut_tool_call(roost, client, model):
+    cut = {**CALL, "function": {"name": "read", "arguments": '{"city": "Par'}}
+    result = {"role": "tool", "content": "Paris is cut", "tool_call_id": "c1"}
+    results = through(NATIVE, roost, model, [*HELLO, {"role": "assistant", "content": "", "tool_calls": [cut]}, result], **GREEDY)
+    assert {each.text for each in results.values()} == {WEATHER}
+    typed = {"role": "assistant", "tool_calls": [{"id": "c1", "name": "read", "arguments_json": '{"city": "Par'}]}
+    assert client.count_tokens(model, [*HELLO, typed, result]) == results["OpenAI"].usage[0]
 
 
 @pytest.mark.parametrize("model", REAL)

@@ -22,6 +22,7 @@ from roost.worker.engines.interface import UnloadFailed
 from roost.worker.engines.openai.model import OpenAIModel
 from roost.worker.engines.slots.server_slots import ServerSlots
 from roost.worker.engines.upstream.client import ServerOwner
+from roost.worker.engines.upstream.errors import is_compute_error
 from roost.worker.engines.wrapped_model import WrappedModel
 from roost.worker.tasks import task_scope, wait_at_most
 
@@ -117,10 +118,10 @@ class CommandModel(WrappedModel, ServesAdapters, ServerOwner):
         return not self._spec.stop_command and await asyncio.to_thread(self._process.listens_on, self._server.port)
 
     async def diagnose(self, error: RoostError | None) -> None:
-        """Raise an error that marks the model as crashed, if its server has exited or is lost."""
+        """Raise an error that marks the model as crashed, if its server has exited, is lost or can no longer compute."""
         if isinstance(error, EngineFailed) and (self.is_open or self._why_lost):
             await asyncio.wait({self._process.ended}, timeout=EXIT_NOTICE_S)
-            if self._process.ended.done() or error.is_model_lost:
+            if self._process.ended.done() or error.is_model_lost or is_compute_error(error):
                 raise EngineFailed(self._spec.name, self._mark_lost(error.why), is_model_lost=True) from error
 
     def record_success(self) -> None:

@@ -6,16 +6,19 @@ import re
 from collections.abc import Mapping
 from typing import Final
 
+from msgspec import Raw
+
 from roost.cluster.errors import InvalidField, NotServedHere
 from roost.cluster.model_spec import LLAMA_SERVER, ModelSpec
 from roost.relay.llama_fields import chat_fields, completion_fields
 from roost.relay.priority import lowest_first_fields
-from roost.relay.routes import CHAT, COMPLETIONS, EMBEDDINGS, INFILL, LLAMA_COMPLETION, MESSAGES, RESPONSES
+from roost.relay.routes import APPLY_TEMPLATE, CHAT, COMPLETIONS, EMBEDDINGS, INFILL, LLAMA_COMPLETION, MESSAGES, RESPONSES
 from roost.worker.engines.forward.llama_choices import LlamaChoicesRelay
 from roost.worker.engines.forward.llama_completions import LlamaCompletionRelay, LlamaNativeRelay
 from roost.worker.engines.forward.llama_embeddings import LlamaEmbeddingRelay
 from roost.worker.engines.forward.llama_responses import LlamaChatRelay, LlamaMessagesRelay
 from roost.worker.engines.forward.response_relay import ResponseRelay
+from roost.worker.engines.upstream.cut_calls import without_cut_arguments
 from roost.worker.engines.upstream.request_body import UpstreamBody
 from roost.worker.engines.upstream.server import ServerKind
 
@@ -36,10 +39,17 @@ def quirk_fields(request: UpstreamBody, kind: ServerKind) -> Mapping[str, object
     if route is RESPONSES or (route is MESSAGES and _loses_part_of_messages(request)):
         raise NotServedHere(f"llama.cpp supports only a part of {route.path}", f"forward to {CHAT.path}")
     if route is CHAT:
-        return chat_fields(lambda name: request.field(name, object))
+        return {**chat_fields(lambda name: request.field(name, object)), **_history_fields(request)}
+    if route is APPLY_TEMPLATE:
+        return _history_fields(request)
     if route is COMPLETIONS:
         return completion_fields(lambda name: request.field(name, object))
     return {}
+
+
+def _history_fields(request: UpstreamBody) -> Mapping[str, object]:
+    messages = request.field("messages", Raw) if b'"tool_calls"' in request.http.body else None
+    return {} if messages is None else without_cut_arguments(messages)
 
 
 def _loses_part_of_messages(request: UpstreamBody) -> bool:

@@ -54,6 +54,7 @@ from roost.worker.engines.slots.calls import SlotCalls
 from roost.worker.engines.slots.pool import AdapterSlots
 from roost.worker.engines.slots.server_slots import ServerSlots, SlotLayout
 from roost.worker.engines.upstream.client import ServerOwner
+from roost.worker.engines.upstream.errors import is_compute_error
 from roost.worker.engines.upstream.pool import CONNECT_TIMEOUT_S, ConnectionPool
 from roost.worker.engines.upstream.request_body import UpstreamBody
 from roost.worker.engines.upstream.server import Server
@@ -239,7 +240,9 @@ class LlamaServerModel(GgufModel, ServesAdapters, ServerOwner):
         return self._upstream
 
     async def diagnose(self, error: RoostError | None) -> None:
-        """Raise an error that marks the model as crashed, if its process has died."""
+        """Raise an error that marks the model as crashed, if its process has died or can no longer compute."""
+        if isinstance(error, EngineFailed) and is_compute_error(error):
+            self._process.mark_lost(f"llama.cpp failed to compute, as when GPU memory runs out; see `roost logs {self._spec.name}`")
         if isinstance(error, EngineFailed) and await self._process.is_gone():
             raise self._process.failure() from error
 

@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+import json
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from typing import Final, Protocol
+
+from msgspec import Raw
 
 from roost.cluster.chat import Chat, Prompt
 from roost.cluster.errors import InvalidField
@@ -16,6 +19,7 @@ from roost.worker.engines.interface import NO_CHAT_TEMPLATE, Resume, Sampling
 from roost.worker.engines.openai.wire import continued, request_body, route_of
 from roost.worker.engines.replay import TokenReplay, choose_replay
 from roost.worker.engines.seeds import token_seed
+from roost.worker.engines.upstream.cut_calls import without_cut_arguments
 from roost.worker.engines.upstream.server import Server, ServerKind
 
 BATCHED: Final = "llama-server batches requests, which may change the output"
@@ -138,6 +142,7 @@ def fields_for(kind: ServerKind, request: UpstreamRequest, sampling: Sampling) -
         return fields
     if request.route is CHAT:
         fields.update(chat_fields(request.body.get))
+        fields.update(without_cut_arguments(Raw(json.dumps(request.body["messages"]))))
     if sampling.stop:
         fields["return_progress"] = True
     if sampling.temperature > 0 and "top_k" not in request.body and "top_k" not in sampling.inherited_sampling:

@@ -113,7 +113,7 @@ class ModelProcess:
         try:
             log = self._logs.begin_run(self._spec.name, self._spec.engine)
             self._child = await self._launcher.start(self._spec)
-            self._child.report_to(self._on_message, self._on_lost, log.write)
+            self._child.report_to(self._on_message, self.mark_lost, log.write)
             self._child.send(command)
             reply = await self._await_monitored(self._loaded)  # within --load-timeout
             if reply.get("is") != "ready" and "sizes" in reply:
@@ -147,7 +147,7 @@ class ModelProcess:
             if stalled_s < self._stall_timeout_s:
                 continue
             if self._child.is_stopped() or stalled_s >= idle_limit_s(SLEEP_MULTIPLE * self._stall_timeout_s, self._client.batch_s()):
-                self._on_lost(f"its process made no progress for {stalled_s:g} s")
+                self.mark_lost(f"its process made no progress for {stalled_s:g} s")
         return await asyncio.shield(awaited)
 
     async def wait_lost(self) -> str:
@@ -180,7 +180,8 @@ class ModelProcess:
         elif not self._loaded.done():
             self._loaded.set_result(message)
 
-    def _on_lost(self, why: str) -> None:
+    def mark_lost(self, why: str) -> None:
+        """Declare the child unusable, which fails its requests and has the worker end it. Only the first reason is kept."""
         if not self._loaded.done():
             self._loaded.set_result({"is": "load_failed", "why": why})
         if not self._is_closed and not self._lost.done():

@@ -33,6 +33,10 @@ _CLIENT_ERRORS: Final = (
     "does not support logits",
     _WRONG_ROUTE,
 )
+# The whole message must match, because other errors quote what a client has sent.
+_COMPUTE_ERROR: Final = re.compile(
+    r'the server (returned 500: Compute error\.$|reported an error in its stream: .*"message": ?"Compute error\.")'
+)
 _RELAYED: Final = frozenset({404, 405, 406, 409, 410, 411, 412, 414, 415, 416, 451})  # beside those that `error_for_status` calls invalid
 
 
@@ -49,6 +53,11 @@ def _with_advice(spec: ModelSpec, message: str) -> str:
 def is_client_error(message: str) -> bool:
     """Return whether llama-server's message for status 500 is about a mistake in the request."""
     return _TOO_LARGE in message or any(phrase in message for phrase in _CLIENT_ERRORS)
+
+
+def is_compute_error(error: EngineFailed) -> bool:
+    """Return whether llama.cpp's back end has failed a batch. Metal then fails all later ones, although the server stays healthy."""
+    return _COMPUTE_ERROR.match(error.why) is not None
 
 
 def error_for_status(spec: ModelSpec, status: int, message: str, retry_after_s: float = RETRY_AFTER_S) -> RoostError:
