@@ -19,6 +19,7 @@ from roost.gateway.http.request_ids import header, request_id_of
 from roost.gateway.http.server import DISCONNECT_CALLBACKS
 from roost.gateway.records.recorder import EndedRun, runs_of_call
 from roost.gateway.requests.generations import Generations
+from roost.gateway.translation.idle_events import IdleEvents, idle_events_for
 from roost.gateway.translation.ollama_management import BLOBS_PATH
 from roost.service.process.request_memory import clear_tracebacks
 from roost.service.telemetry.logs import get_logger
@@ -52,7 +53,7 @@ class HttpEndpoint:
                 call = HttpCall(scope["method"], scope["path"], scope["headers"], body, writer.request_id, style.protocol, query=query)
                 callbacks.add(cancel)
                 async with aclosing(handler(call)) as reply:
-                    await writer.write(reply)
+                    await writer.write(call, reply)
         except _Disconnected:
             pass
         except asyncio.CancelledError:
@@ -105,14 +106,17 @@ class _ReplyWriter:
         self.request_id = request_id
         self.is_used = False
 
-    async def write(self, reply: Reply) -> None:
+    async def write(self, call: HttpCall, reply: Reply) -> None:
         self.is_used = True
         whole: FullResponse | None = None
+        idle: IdleEvents | None = None
         async for item in reply:
             if type(item) is bytes:
-                await self._send({"type": "http.response.body", "body": item, "more_body": True})
+                body = item if idle is None else idle.feed(item)
+                await self._send({"type": "http.response.body", "body": body, "more_body": True})
             elif isinstance(item, StreamStart):
                 self._is_streaming = True
+                idle = idle_events_for(call)
                 await self._start(200, [*item.headers, *_NO_BUFFERING])
             elif isinstance(item, FullResponse):
                 whole = item

@@ -22,6 +22,7 @@ from roost.gateway.http.call import BODY_COPIES, JSON, FullResponse, Handler, Ht
 from roost.gateway.http.errors import ApiError, api_error_of, api_error_of_response
 from roost.gateway.peers.response_store import BODY
 from roost.gateway.peers.responses import Reserve, SharedResponses
+from roost.gateway.translation.idle_events import IdleResponseEvents
 from roost.gateway.translation.responses_conversation import NOT_STORED, ResponsesTurn, start_turn
 from roost.gateway.translation.responses_from_chat import ResponseBuilder
 from roost.gateway.translation.responses_to_chat import RESPONSES_NAMES, needs_rearranging, translate_request
@@ -57,10 +58,11 @@ class ResponsesApi:
         has_started = False
         try:
             turn = await start_turn(call.body, self._store, tenant_of_caller(), self._reserver(call, held))
+            idle = IdleResponseEvents(lambda: _new_response(turn))
             async with aclosing(self._run(call, turn)) as reply:
                 async for item in reply:
                     if isinstance(item, bytes):
-                        yield turn.record_events(item)
+                        yield turn.record_events(idle.feed(item))
                     elif isinstance(item, FullResponse):
                         if has_started:  # keep-alive comments of the forwarded attempt started the stream
                             raise api_error_of_response(item.status, item.body)
@@ -71,9 +73,8 @@ class ResponsesApi:
         except (ApiError, RoostError) as error:
             if not has_started:
                 raise
-            head = {"id": f"resp_{uuid.uuid4().hex}", "object": "response", "created_at": int(time.time()), "model": turn.model}
             cause = error if isinstance(error, ApiError) else api_error_of(error)
-            yield turn.failure_events(cause, {**head, "status": "in_progress", "output": []})
+            yield turn.failure_events(cause, _new_response(turn))
         finally:
             held.close()
 
@@ -170,6 +171,12 @@ class ResponsesApi:
         self._translate_until[model] = self._clock() + TRANSLATE_FOR_S
         if len(self._translate_until) > MAX_TRANSLATED_MODELS:
             del self._translate_until[next(iter(self._translate_until))]
+
+
+def _new_response(turn: ResponsesTurn) -> dict[str, object]:
+    """Return the response object for a stream that must begin before the model's server has sent one."""
+    head = {"id": f"resp_{uuid.uuid4().hex}", "object": "response", "created_at": int(time.time()), "model": turn.model}
+    return {**head, "status": "in_progress", "output": []}
 
 
 def _not_found(call: HttpCall) -> ApiError:

@@ -1,0 +1,71 @@
+"""A waiting stream gets events, and the real SDKs still assemble the same response. The worker is a stand-in."""
+
+import anthropic
+import httpx
+import openai
+import pytest
+from client_peers import WorkerScript
+
+from roost.gateway.translation import idle_events
+from roost.gateway.translation.idle_events import IDLE_S, IdleChunks
+from roost.relay.sse import DONE, split_events, write_event
+from roost.v1 import worker_pb2
+
+HI = [{"role": "user", "content": "Hi"}]
+COMMENT = b": loading m\n\n"
+WAIT = (worker_pb2.GenerateResponse(progress={"phase": worker_pb2.GENERATION_PHASE_LOADING}),) * 5
+FIRST, SECOND = (worker_pb2.GenerateResponse(token={"index": at, "text": text}) for at, text in enumerate(["Hello", " world"]))
+END = worker_pb2.GenerateResponse(completion={"finish_reason": worker_pb2.FINISH_REASON_STOP})
+WAITS = {"before": (*WAIT, FIRST, SECOND), "amid": (FIRST, *WAIT, SECOND), "both": (*WAIT, FIRST, *WAIT, SECOND)}
+
+
+@pytest.fixture(params=WAITS)
+async def url(request, running, cluster, monkeypatch):
+    monkeypatch.setattr(idle_events, "IDLE_S", 0.0)
+    await cluster.add_worker("a", WorkerScript(tokens=(), events=(*WAITS[request.param], END)))
+    return f"http://127.0.0.1:{running.http_port}"
+
+
+async def test_a_chat_and_a_completion_have_one_id_and_one_role(url):
+    async with openai.AsyncOpenAI(base_url=f"{url}/v1", api_key="any") as client:
+        async with client.chat.completions.stream(model="tiny", messages=HI) as stream:
+            chunks = [event.chunk async for event in stream if event.type == "chunk"]
+            message = (await stream.get_final_completion()).choices[0].message
+        pieces = [chunk async for chunk in await client.completions.create(model="tiny", prompt="Hi", stream=True)]
+    assert (message.role, message.content, "".join(each.choices[0].text for each in pieces)) == ("assistant", "Hello world", "Hello world")
+    for events in (chunks, pieces):
+        assert len(events) >= 6
+        assert len({(each.id, each.created, each.model, each.object) for each in events}) == 1
+
+
+async def test_a_response_is_numbered_in_order_and_stored_under_its_first_id(url):
+    async with openai.AsyncOpenAI(base_url=f"{url}/v1", api_key="any") as client:
+        async with client.responses.stream(model="tiny", input="Hi") as stream:
+            events = [event async for event in stream]
+            final = await stream.get_final_response()
+        stored = await client.responses.retrieve(events[0].response.id)
+    kinds = [event.type for event in events]
+    assert (kinds.count("response.created"), "keepalive" in kinds) == (1, True)
+    assert [event.sequence_number for event in events] == list(range(len(events)))
+    assert final.output_text == stored.output_text == "Hello world"
+
+
+async def test_a_message_gets_pings(url):
+    request = {"model": "tiny", "messages": HI, "max_tokens": 9}
+    async with anthropic.AsyncAnthropic(base_url=url, api_key="any") as client, client.messages.stream(**request) as stream:
+        assert await stream.get_final_text() == "Hello world"
+    async with httpx.AsyncClient() as http:
+        assert "event: ping" in (await http.post(f"{url}/v1/messages", json={**request, "stream": True})).text
+
+
+def test_only_a_long_wait_adds_an_event_and_none_follows_the_end():
+    now = 0.0
+    idle = IdleChunks(b'{"model": "m"}', is_chat=True, clock=lambda: now)
+    token = write_event({"id": "c", "choices": [{"index": 0, "delta": {"role": "assistant"}}]})
+    added = []
+    for chunk in (COMMENT, COMMENT, token, COMMENT, COMMENT, COMMENT, COMMENT, DONE, COMMENT, COMMENT, COMMENT):
+        now += 0.6 * IDLE_S
+        sent = idle.feed(chunk)
+        assert sent.startswith(chunk)
+        added += [data["id"] for _, data in split_events(sent.removeprefix(chunk))]
+    assert added == ["c"]
