@@ -63,7 +63,7 @@ def ttft_s(url: str, model: str, number: int) -> float:
     request = httpx.stream("POST", url + CHAT, json=chat(model, number, 8) | {"stream": True}, timeout=MAX_WAIT_S, trust_env=False)
     with suppress(httpx.ReadTimeout), request as response:
         for line in response.raise_for_status().iter_lines():
-            if line.startswith("data:") and not first_s:
+            if line.startswith("data:") and '"content":""' not in line and not first_s:  # an empty chunk only keeps a stream alive
                 first_s = time.monotonic() - began
     return first_s or MAX_WAIT_S
 

@@ -109,8 +109,18 @@ def answer(http, path, body):
     response = http.post(path, json=body)
     assert response.status_code == 200, (path, response.text)
     if body.get("stream"):
-        return [json.loads(line[6:]) for line in response.text.splitlines() if line.startswith("data: {")]
+        events = [json.loads(line[6:]) for line in response.text.splitlines() if line.startswith("data: {")]
+        return [event for event in events if not is_empty(event)]
     return response.json()
+
+
+def is_empty(event):
+    """Return whether a chunk has no output. Roost adds such chunks during a long wait."""
+    choice, *_ = event.get("choices") or [None]
+    if choice is None:
+        return False
+    parts = {**choice.get("delta", {}), **{name: choice.get(name) for name in ("text", "logprobs", "finish_reason")}}
+    return not any(value for name, value in parts.items() if name != "role")
 
 
 def assert_same(roost, name, plain, requests, tolerance):

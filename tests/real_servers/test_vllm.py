@@ -82,8 +82,9 @@ async def test_32_streams_run_together(http):
 
     async def read_until_all_began(number):
         async with aclosing(stream(http, f"{number} was", 1000)) as texts:
-            async for _ in texts:
-                began.add(number)
+            async for text in texts:
+                if text:
+                    began.add(number)
                 if len(began) == STREAMS:
                     all_began.set()
                 if all_began.is_set():

@@ -6,8 +6,12 @@ import openai
 import pytest
 from client_peers import WorkerScript
 
+from roost.gateway.backend import _ForwardedReply
+from roost.gateway.forwarding.summary import RequestSummary
 from roost.gateway.translation import idle_events
-from roost.gateway.translation.idle_events import IDLE_S, IdleChunks
+from roost.gateway.translation.idle_events import CHUNK_IDLE_S, IdleChunks, IdlePings, IdleResponseEvents
+from roost.relay.messages import HttpChunk
+from roost.relay.routes import CHAT
 from roost.relay.sse import DONE, split_events, write_event
 from roost.v1 import worker_pb2
 
@@ -22,6 +26,7 @@ WAITS = {"before": (*WAIT, FIRST, SECOND), "amid": (FIRST, *WAIT, SECOND), "both
 @pytest.fixture(params=WAITS)
 async def url(request, running, cluster, monkeypatch):
     monkeypatch.setattr(idle_events, "IDLE_S", 0.0)
+    monkeypatch.setattr(idle_events, "CHUNK_IDLE_S", 0.0)
     await cluster.add_worker("a", WorkerScript(tokens=(), events=(*WAITS[request.param], END)))
     return f"http://127.0.0.1:{running.http_port}"
 
@@ -45,7 +50,9 @@ async def test_a_response_is_numbered_in_order_and_stored_under_its_first_id(url
             final = await stream.get_final_response()
         stored = await client.responses.retrieve(events[0].response.id)
     kinds = [event.type for event in events]
-    assert (kinds.count("response.created"), "keepalive" in kinds) == (1, True)
+    assert (kinds.count("response.created"), "keepalive" in kinds) == (1, False)
+    assert kinds.count("response.in_progress") + kinds.count("response.output_text.delta") >= 5
+    openai.types.responses.Response.model_validate(events[0].response.to_dict())
     assert [event.sequence_number for event in events] == list(range(len(events)))
     assert final.output_text == stored.output_text == "Hello world"
 
@@ -58,14 +65,39 @@ async def test_a_message_gets_pings(url):
         assert "event: ping" in (await http.post(f"{url}/v1/messages", json={**request, "stream": True})).text
 
 
-def test_only_a_long_wait_adds_an_event_and_none_follows_the_end():
+@pytest.mark.parametrize("end", [DONE, write_event({"choices": [], "usage": {}}), write_event({"choices": [{"finish_reason": "stop"}]})])
+def test_only_a_long_wait_adds_an_event_and_none_follows_the_end(end):
     now = 0.0
     idle = IdleChunks(b'{"model": "m"}', is_chat=True, clock=lambda: now)
     token = write_event({"id": "c", "choices": [{"index": 0, "delta": {"role": "assistant"}}]})
     added = []
-    for chunk in (COMMENT, COMMENT, token, COMMENT, COMMENT, COMMENT, COMMENT, DONE, COMMENT, COMMENT, COMMENT):
-        now += 0.6 * IDLE_S
+    for chunk in (COMMENT, COMMENT, token, COMMENT, COMMENT, COMMENT, COMMENT, end, COMMENT, COMMENT, COMMENT):
+        now += 0.6 * CHUNK_IDLE_S
         sent = idle.feed(chunk)
         assert sent.startswith(chunk)
         added += [data["id"] for _, data in split_events(sent.removeprefix(chunk))]
     assert added == ["c"]
+
+
+@pytest.mark.parametrize(
+    ("last", "added"),
+    [
+        ({"type": "response.output_item.added", "item": {"type": "custom_tool_call"}}, ["response.custom_tool_call_input.delta"]),
+        ({"type": "response.output_item.done"}, ["keepalive"]),
+        ({"type": "response.completed", "response": {}}, []),
+        ({"type": "content_block_delta", "delta": {"type": "text_delta", "text": "a"}}, ["ping", "content_block_delta"]),
+    ],
+)
+def test_the_added_event_suits_the_last_one(monkeypatch, last, added):
+    monkeypatch.setattr(idle_events, "IDLE_S", 0.0)
+    idle = IdleResponseEvents(dict) if last["type"].startswith("response") else IdlePings()
+    idle.feed(write_event(last))
+    assert [data["type"] for _, data in split_events(idle.feed(COMMENT)) if data] == added
+
+
+def test_a_rerun_that_takes_long_to_catch_up_keeps_the_stream_alive():
+    seconds = iter(range(100))
+    reply = _ForwardedReply(CHAT, RequestSummary("m", b"", is_stream=True), lambda: next(seconds))
+    token = write_event({"choices": [{"index": 0, "delta": {"content": "a"}}]})
+    attempt = [HttpChunk(token, 1, True, 200), *[HttpChunk(token, 1, True)] * 4]
+    assert [reply.accept(chunk)[:1] for chunk in attempt * 2] == [b"d"] * 5 + [b""] * 3 + [b":"] * 2

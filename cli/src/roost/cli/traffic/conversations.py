@@ -133,6 +133,9 @@ class ChatCaller:
                 if counts := chunk.get("usage"):
                     usage = Usage(counts["prompt_tokens"], counts["completion_tokens"])
                 for choice in chunk.get("choices", ()):
+                    has_output = any(value for name, value in choice["delta"].items() if name != "role")
+                    if not (has_output or choice.get("finish_reason")):  # a gateway sends such chunks during a long wait
+                        continue
                     yield Token(index, -1, choice["delta"].get("content") or "")
                     index += 1
         reason = FinishReason.LENGTH if usage.completion_tokens >= max_tokens else FinishReason.STOP

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+import time
+from collections.abc import Callable, Iterable
 from contextlib import aclosing, suppress
 from typing import Final
 
@@ -22,7 +23,7 @@ from roost.gateway.forwarding.summary import RequestSummary, summarize_form, sum
 from roost.gateway.http.call import EVENT_STREAM, FullResponse, HttpCall, RawHeaders, Reply, StreamStart
 from roost.gateway.http.deadlines import time_left_s
 from roost.gateway.http.errors import CONTEXT_EXCEEDED, ApiError, api_error_of_response
-from roost.gateway.http.keepalive import keepalive_comment, stream_headers, worker_headers
+from roost.gateway.http.keepalive import CATCHING_UP, HEARTBEAT_S, QUIET_HEARTBEATS, keepalive_comment, stream_headers, worker_headers
 from roost.gateway.models.directory import ModelDirectory
 from roost.gateway.models.expiry import ModelExpirer
 from roost.gateway.requests.generations import Generations
@@ -104,7 +105,7 @@ class Backend:
             yield await joined(route, lambda: self.send(call, route, streamed, path, is_joined=True))
             return
         should_forward = await self._should_forward(route, summary)
-        reply = _ForwardedReply(route, summary)
+        reply = _ForwardedReply(route, summary, time.monotonic)
         if should_forward:
             try:
                 while True:  # inlined, because another generator would add cost per token
@@ -195,12 +196,14 @@ def _session_of(call: HttpCall) -> str:
 class _ForwardedReply:
     """Turns the events of a forwarded request into its HTTP reply, across failovers. No IO."""
 
-    def __init__(self, route: Route, summary: RequestSummary) -> None:
+    def __init__(self, route: Route, summary: RequestSummary, clock: Callable[[], float]) -> None:
+        self._clock = clock
         self.failover = StreamFailover(route.stream, can_continue=summary.can_continue)
         self.has_started = False
         self._summary = summary
         self._is_flex = summary.is_background and route in (CHAT, COMPLETIONS)
         self._heartbeats = 0
+        self._next_comment_at: float | None = None  # while a rerun repeats what the client has
         self._chosen = ""
         self._routing: RawHeaders = []
         self._whole: FullResponse | None = None
@@ -213,6 +216,9 @@ class _ForwardedReply:
                 if self._chosen:  # a rerun must stay on the group's model that has begun the response
                     self._summary.model = self._chosen
                 events = self.failover.accept(event)
+                if not events:
+                    return self._while_catching_up()
+                self._next_comment_at = None
                 return with_flex_tier(events, is_stream=True) if self._is_flex else events
             if event.status:
                 body = with_flex_tier(event.body, is_stream=False) if self._is_flex and event.status == 200 else event.body
@@ -227,6 +233,16 @@ class _ForwardedReply:
         elif type(event) is Completed and self._whole is None:
             self.failover.check_complete()
         return b""
+
+    def _while_catching_up(self) -> bytes:
+        """Return a keep-alive comment if one is due. A worker that generates sends no heartbeats."""
+        now = self._clock()
+        if self._next_comment_at is None:
+            self._next_comment_at = now + QUIET_HEARTBEATS * HEARTBEAT_S
+        if now < self._next_comment_at or self._summary.is_joined:
+            return b""
+        self._next_comment_at = now + HEARTBEAT_S
+        return CATCHING_UP
 
     def start(self, event: GatewayEvent, first_part: bytes) -> StreamStart:
         """Return the headers of a stream that begins with `first_part`, which came from `event`."""

@@ -11,6 +11,8 @@ from roost.gateway.http.call import RawHeaders
 
 # A comment starts the stream with status 200, so the first heartbeats (1 per second) are skipped: a rejection keeps its own status.
 QUIET_HEARTBEATS: Final = 3
+HEARTBEAT_S: Final = 1.0
+CATCHING_UP: Final = b": running the request again after a failover\n\n"
 _WORKER: Final = b"x-roost-worker"
 MODEL_HEADER: Final = b"x-roost-model"
 _PHASES: Final = {Phase.LOADING: "loading", Phase.QUEUED: "waiting for", Phase.PREFILL: "reading the prompt for", Phase.DECODE: "running"}

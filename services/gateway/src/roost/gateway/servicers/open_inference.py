@@ -16,7 +16,7 @@ from roost.cluster.errors import InvalidField, RoostError, UnknownModel
 from roost.cluster.model_spec import may_have_http_server
 from roost.cluster.names import nearest_names
 from roost.gateway.errors import REQUEST_MEMORY_FACTOR, translate_errors, with_translated_errors
-from roost.gateway.http.errors import ApiError
+from roost.gateway.http.errors import ApiError, rpc_error_of
 from roost.gateway.requests.generations import Generations
 from roost.gateway.requests.request import GatewayRequest
 from roost.gateway.servicers.api_calls import ApiCalls, OpenCall
@@ -184,8 +184,9 @@ class OpenInferenceServicer(GRPCInferenceServiceServicer):
                     async for output in outputs:
                         has_output = True
                         yield output
-            except (ApiError, InvalidField):
-                if has_output or not parsed.may_ignore_settings:
+            except (ApiError, InvalidField) as error:
+                cause = rpc_error_of(error, request.model_name) if isinstance(error, ApiError) else error
+                if has_output or type(cause) is not InvalidField or not parsed.may_ignore_settings:
                     raise
                 async with aclosing(self._generated(request, parsed, time_left_s)) as outputs:
                     async for output in outputs:

@@ -25,7 +25,8 @@ from roost.gateway.peers.responses import Reserve, SharedResponses
 from roost.gateway.translation.idle_events import IdleResponseEvents
 from roost.gateway.translation.responses_conversation import NOT_STORED, ResponsesTurn, start_turn
 from roost.gateway.translation.responses_from_chat import ResponseBuilder
-from roost.gateway.translation.responses_to_chat import RESPONSES_NAMES, needs_rearranging, translate_request
+from roost.gateway.translation.responses_to_chat import RESPONSES_NAMES, echoed_fields, needs_rearranging, translate_request
+from roost.relay.json_fields import is_set, split_object, value_of
 from roost.relay.routes import CHAT, RESPONSES
 from roost.service.auth.tenants import tenant_of_caller
 from roost.service.process.request_memory import RequestMemory
@@ -175,8 +176,11 @@ class ResponsesApi:
 
 def _new_response(turn: ResponsesTurn) -> dict[str, object]:
     """Return the response object for a stream that must begin before the model's server has sent one."""
-    head = {"id": f"resp_{uuid.uuid4().hex}", "object": "response", "created_at": int(time.time()), "model": turn.model}
-    return {**head, "status": "in_progress", "output": []}
+    head = {"id": f"resp_{uuid.uuid4().hex}", "object": "response", "created_at": int(time.time())}
+    fields = split_object(turn.body)
+    request = {name: value_of(fields, name, object) for name in fields if name != "input" and is_set(fields, name)}
+    unknown = dict.fromkeys(("error", "incomplete_details", "previous_response_id", "usage"))
+    return {**head, **echoed_fields(request), **unknown, "status": "in_progress", "output": []}
 
 
 def _not_found(call: HttpCall) -> ApiError:

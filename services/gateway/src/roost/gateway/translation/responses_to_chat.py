@@ -80,10 +80,15 @@ def translate_request(body: bytes) -> ChatForResponse:
     }
     if chat["tools"] is None:  # some servers reject it without tools
         chat.pop("parallel_tool_calls", None)
+    return ChatForResponse(msgspec.json.encode(without_none(chat)), echoed_fields(request), tools)
+
+
+def echoed_fields(request: Json) -> Json:
+    """Return the fields of a request that its response repeats."""
     echoed = {name: request.get(name, default) for name, default in _ECHOED.items()}
     if request.get("service_tier") == "flex":
         echoed["service_tier"] = "flex"
-    return ChatForResponse(msgspec.json.encode(without_none(chat)), echoed, tools)
+    return echoed
 
 
 def needs_rearranging(body: bytes) -> bool:
