@@ -12,6 +12,7 @@ import argparse
 import asyncio
 import json
 import os
+import random
 import shutil
 import statistics
 import subprocess
@@ -278,10 +279,11 @@ async def compare(routers: dict[str, tuple[int, list[int]]], options: argparse.N
         if name != GRPC:
             await wait_ready(name, port)
     for load in (load for load in WORKLOADS if options.only in load.name):
-        runs = [
-            {name: await measure(*router, load, options.seconds, is_grpc=name == GRPC) for name, router in routers.items()}
-            for _ in range(options.rounds)
-        ]
+        runs = []
+        order = list(routers)
+        for _ in range(options.rounds):
+            random.shuffle(order)  # a turn pays for some of what the turn before it has left
+            runs.append({name: await measure(*routers[name], load, options.seconds, is_grpc=name == GRPC) for name in order})
         medians = {name: sorted(run[name] for run in runs)[len(runs) // 2] for name in routers}
         figures = ", ".join(f"{name} {figure:,.0f} µs" for name, (figure, _, _) in medians.items())
         peers = [peer for peer in ("smg", "baseline") if peer in routers]
