@@ -18,11 +18,13 @@ from tiny_gguf import TINY_KINDS
 from roost.cluster.catalogue import parse_catalogue
 from roost.cluster.chat import Chat, ChatMessage
 from roost.cluster.errors import HandedOver, InvalidField, NotServedHere
+from roost.cluster.prefix import hash_prompt
 from roost.placement.queueing.fairness import Tenant
 from roost.relay.messages import HttpChunk, HttpRequest
 from roost.relay.sse import DONE, split_events
 from roost.worker.conversations.matching import Owner
 from roost.worker.conversations.store import disabled_store
+from roost.worker.core.cache.residency import Residency
 from roost.worker.engines.slots import admission, calls, pool, server_slots
 from roost.worker.engines.slots.leases import UnpinnedSlots
 from roost.worker.engines.upstream import segments
@@ -249,6 +251,31 @@ async def test_a_paused_stream_does_not_go_on_with_other_weights(tmp_path, short
         with pytest.raises(HandedOver):
             async for _ in stream:
                 pass
+
+
+async def test_a_paused_turn_that_is_cancelled_in_the_queue_is_still_reported(tmp_path, short_segments, monkeypatch):
+    def give_way(_model):
+        """Act as if other requests needed the cache, and then took every slot."""
+        monkeypatch.setattr(Residency, "can_run", False)
+        is_queued.set()
+        return True
+
+    async def run(request):
+        return [event async for event in running.runtime.generate(request)]
+
+    async with serving(tmp_path) as running:
+        short_segments()
+        core = running.runtime.core
+        is_queued = asyncio.Event()
+        monkeypatch.setattr(core.slots.waits, "is_awaited", give_way)
+        body = json.dumps({**prompt_fields(CHAT, words(1000)), "stream": True, "max_tokens": 400, "ignore_eos": True}).encode()
+        hashes = hash_prompt(body)
+        task = asyncio.create_task(run(GenerationRequest(model="m", http=HttpRequest(CHAT, body, is_stream=True), hashes=hashes)))
+        await is_queued.wait()
+        assert core.slots.busy == 0
+        task.cancel()
+        await asyncio.wait({task})
+        assert [held.prompt_bytes for held in core.conversations.table().values()] == [hashes.length]
 
 
 async def test_a_stop_string_is_found_across_a_pause(tmp_path, short_segments):
