@@ -15,6 +15,7 @@ from example_cluster import ONE_AT_A_TIME, WORKER, example_cluster, ok
 from hang_timeout import HANG_TIMEOUT_S
 from installed_servers import descendants, is_alive, missing, pss_bytes
 
+from roost.client import Client
 from roost.v1 import worker_pb2
 
 pytestmark = [
@@ -102,6 +103,12 @@ def test_the_size_of_the_kv_cache_is_read(roost):
 
 def test_a_stream_without_usage_is_counted(roost):
     roost.assert_stream_is_counted("smol")
+
+
+def test_tokens_are_counted_as_a_chat_counts_them_and_beyond_the_context(roost):
+    with Client(roost.grpc_address) as client:
+        assert client.count_tokens("smol", "Hello") == client.chat("smol", "Hello", max_tokens=1).usage.prompt_tokens
+        assert client.count_tokens("smol", "tide " * 20_000) >= 20_000
 
 
 def test_tenants_share_no_prefix_cache_and_hits_are_reported(roost):

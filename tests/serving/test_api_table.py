@@ -66,6 +66,8 @@ COMPARED = ("messages", "tools", "tool_choice", "response_format", "max_tokens",
 
 def respond(call):
     """Answer a chat with two tokens, or with a call if it offers tools. Like vLLM, count in every event if that is asked for."""
+    if call.path == "/tokenize" and "messages" in call.request_seen.json and call.server.owner == "vllm":
+        return call.reply({"count": 9, "max_model_len": 8, "tokens": [1] * 9})
     if call.path != "/v1/chat/completions":
         return call.reply({"error": {"message": "no such route"}}, 404)
     request = call.request_seen.json
@@ -104,6 +106,7 @@ def roost(servers, tmp_path_factory):
     entries["basic"] = entries["other"]
     entries["tuned"] = entries["vllm"] + "\nrequest.defaults = { temperature = 0.6, top_p = 0.95 }"
     entries["forced"] = entries["vllm"] + "\nrequest.forced = { temperature = 0 }"
+    entries["instructed"] = entries["vllm"] + '\nrequest.system = "Be brief."'
     entries["built-in"] = f'source = "path:{dense}"'
     hybrid = write_tiny_hybrid_gguf(folder / "hybrid.gguf", trained=1024)
     entries["hybrid"] = f'source = "path:{hybrid}"\noptions.chat_template = {json.dumps(TEMPLATE)}'
@@ -295,10 +298,24 @@ def test_a_count_follows_the_tool_choice_and_may_exceed_the_context(client, choi
     assert client.count_tokens("built-in", "a b " * 900, **options) > 1024
 
 
+@needs("llama-server")
+def test_a_count_on_a_started_llama_cpp_may_exceed_the_context(client):
+    assert client.count_tokens("preset", "a b " * 900) > 1024
+
+
+def test_vllm_counts_with_its_tokenizer_unless_that_would_ignore_a_field(client, servers):
+    assert client.count_tokens("instructed", HELLO) == 9
+    received = servers["vllm"].received[-1]
+    assert (received.path, [each["role"] for each in received.json["messages"]]) == ("/tokenize", ["system", "user"])
+    assert client.count_tokens("vllm", HELLO, extra={"reasoning_effort": "low"}) == 9
+    assert servers["vllm"].received[-1].path == "/v1/chat/completions"
+
+
 def test_a_count_generates_one_token_under_the_callers_name_for_the_limit(client, servers):
     assert client.count_tokens("other", HELLO, extra={"max_completion_tokens": 50}) == 9
     received = servers["other"].received[-1].json
     assert (received["max_completion_tokens"], "max_tokens" in received) == (1, False)
+    assert "/tokenize" not in [each.path for each in servers["other"].received]
 
 
 @pytest.mark.parametrize("wanted", [0, 2])

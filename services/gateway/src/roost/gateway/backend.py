@@ -177,7 +177,7 @@ class Backend:
             call.request_id,
             options,
             summary.user,
-            has_fallback=route in BUILTIN_ROUTES or is_translated(route.path),
+            has_fallback=call.has_fallback or route in BUILTIN_ROUTES or is_translated(route.path),
             is_joined=summary.is_joined,
         )
 

@@ -36,6 +36,7 @@ class HttpCall:
     query: bytes = b""
     on_event: Callable[[Event], None] | None = None
     has_generate_defaults: bool = False  # see ForwardRequest in worker.proto
+    has_fallback: bool = False  # see GatewayRequest
 
     def header(self, name: bytes) -> str:
         """Return the value of the first header called `name` (given in lower case), or "" if there is none."""

@@ -7,6 +7,8 @@ from collections.abc import AsyncGenerator
 from contextlib import AbstractContextManager, aclosing
 from typing import Final
 
+from msgspec import Raw
+
 from roost.api.v1 import inference_pb2 as wire
 from roost.api.v1 import inference_pb2_grpc
 from roost.client import ModelSnapshot
@@ -27,8 +29,8 @@ from roost.gateway.translation.grpc_request import (
     rerank_fields,
 )
 from roost.relay import llama_fields
-from roost.relay.json_fields import join_object, raw, split_object, value_of
-from roost.relay.routes import APPLY_TEMPLATE, CHAT, COMPLETIONS, EMBEDDINGS, RERANK, TOKENIZE
+from roost.relay.json_fields import Fields, join_object, raw, split_object, value_of
+from roost.relay.routes import APPLY_TEMPLATE, CHAT, COMPLETIONS, COUNTED_REQUEST, EMBEDDINGS, RERANK, TOKENIZE, Route
 from roost.service.process.slices import collect_in_slices
 
 SERVICE: Final = "roost.api.v1.Inference"
@@ -111,7 +113,7 @@ class ApiServicer(inference_pb2_grpc.InferenceServicer):
         return await self._calls.send(call, EMBEDDINGS, body_of(request, fields))
 
     async def _count(self, call: OpenCall, request: wire.ChatRequest | wire.CompleteRequest) -> int:
-        """Count with the tokenizer where that is known to give the same number. Else generate 1 token, and read its usage."""
+        """Count with the server's tokenizer if it can take the request. Else generate 1 token, and read its usage."""
         limit_field = clear_output_settings(request)
         if isinstance(request, wire.ChatRequest):
             route, fields = CHAT, chat_fields(request)
@@ -119,13 +121,32 @@ class ApiServicer(inference_pb2_grpc.InferenceServicer):
         else:
             route, fields = COMPLETIONS, completion_fields(request)
             has_images = False
-        if has_images or await self._backend.models.engine_of(request.model) != LLAMA_SERVER:
-            await self._calls.send(call, route, body_of(request, {**fields, limit_field: 1}))
-            usage = call.writer.usage()
-            if usage.is_estimate or not usage.prompt_tokens:
-                raise InvalidField("model", f"the server of {request.model} does not count tokens")
-            return usage.prompt_tokens
-        body = body_of(request, {**fields, **llama_fields.chat_fields(fields.get)})
+        is_llama_cpp = await self._backend.models.engine_of(request.model) == LLAMA_SERVER
+        if not (has_images or is_llama_cpp):
+            counts = await self._try_tokenizer(call, request.model, body_of(request, fields))
+            if tokens := value_of(counts, "count", int):
+                return tokens
+            is_llama_cpp = value_of(counts, "tokens", list[int]) == []  # it takes only a text, in another field
+        if is_llama_cpp and not has_images:
+            return await self._count_on_llama_cpp(call, route, body_of(request, {**fields, **llama_fields.chat_fields(fields.get)}))
+        await self._calls.send(call, route, body_of(request, {**fields, limit_field: 1}))
+        usage = call.writer.usage()
+        if usage.is_estimate or not usage.prompt_tokens:
+            raise InvalidField("model", f"the server of {request.model} does not count tokens")
+        return usage.prompt_tokens
+
+    async def _try_tokenizer(self, call: OpenCall, model: str, body: bytes) -> Fields:
+        """Return what the server's tokenizer says to a chat or completion, or {} if it rejects that."""
+        call.http.has_fallback = True
+        try:
+            whole = await self._calls.send(call, TOKENIZE, join_object({"model": raw(model), COUNTED_REQUEST: Raw(body)}))
+            return split_object(whole.body)
+        except (ApiError, InvalidField):
+            return {}
+        finally:
+            call.http.has_fallback = False
+
+    async def _count_on_llama_cpp(self, call: OpenCall, route: Route, body: bytes) -> int:
         if route is CHAT:
             body = (await self._calls.send(call, APPLY_TEMPLATE, body)).body
         model = call.writer.scheduled.model  # of a group, the one whose template that was

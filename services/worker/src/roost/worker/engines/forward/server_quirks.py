@@ -25,6 +25,8 @@ from roost.worker.engines.upstream.server import ServerKind
 # What llama.cpp's Messages route drops: top-level fields, and parts of messages. Within a string, the quotes would be escaped.
 _DROPPED_FIELDS: Final = ("compaction", "container", "mcp_servers", "output_config", "output_format", "resumption", "thread")
 _DROPPED_CONTENT: Final = re.compile(rb'"type"\s*:\s*"document"|"is_error"\s*:\s*true')
+# What may change the prompt of a chat or completion on vLLM, although its tokenizer route ignores it.
+_UNCOUNTED_FIELDS: Final = ("documents", "reasoning_effort", "response_format", "suffix", "truncate_prompt_tokens")
 
 
 def quirk_fields(request: UpstreamBody, kind: ServerKind) -> Mapping[str, object]:
@@ -33,6 +35,8 @@ def quirk_fields(request: UpstreamBody, kind: ServerKind) -> Mapping[str, object
     Raises NotServedHere where a route of llama.cpp would drop a part of the request, so that the gateway translates it. The Responses
     route drops `namespace` and `custom` tools, ignores `text.format`, and reports a truncated response as completed.
     """
+    if request.is_count and not _can_count(request, kind):
+        raise NotServedHere("the server's tokenizer cannot count this request", "generate 1 token, and read its usage")
     if kind is not ServerKind.LLAMA_CPP:
         return lowest_first_fields(request.priority) if kind is ServerKind.VLLM else {}
     route = request.route
@@ -45,6 +49,13 @@ def quirk_fields(request: UpstreamBody, kind: ServerKind) -> Mapping[str, object
     if route is COMPLETIONS:
         return completion_fields(lambda name: request.field(name, object))
     return {}
+
+
+def _can_count(request: UpstreamBody, kind: ServerKind) -> bool:
+    if kind is not ServerKind.VLLM:
+        return kind is ServerKind.LLAMA_CPP
+    is_uncounted = any(request.field(name, object) for name in _UNCOUNTED_FIELDS)
+    return not is_uncounted and request.field("tool_choice", object) in (None, "auto")
 
 
 def _history_fields(request: UpstreamBody) -> Mapping[str, object]:

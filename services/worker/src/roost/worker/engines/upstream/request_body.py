@@ -25,6 +25,7 @@ from roost.relay.routes import (
     CHAT,
     COMPLETIONS,
     COUNT_TOKENS,
+    COUNTED_REQUEST,
     DETOKENIZE,
     EMBEDDINGS,
     INFILL,
@@ -73,6 +74,7 @@ class UpstreamBody:
         self.client_model = client_model  # the name by which the client asked, which may be an alias
         self._fields: Fields = {}
         self._form_model: slice | None = None
+        self.is_count = False  # it asks a tokenizer for the prompt tokens of a chat or completion
         self.max_tokens = 0  # 0: not bounded
         self.headers = _checked_headers(request.headers)
         if route.model_in is ModelIn.FORM:
@@ -81,13 +83,17 @@ class UpstreamBody:
                 raise InvalidField("model", "is required")
         elif route.model_in is ModelIn.JSON:
             self._fields = fields = split_object(request.body)
+            if route is TOKENIZE and COUNTED_REQUEST in fields:
+                self._fields = fields = split_object(bytes(fields[COUNTED_REQUEST]))
+                self.is_count = True
             _check_reserved(fields)
             _check_stream(fields)
-            if settings and route not in (TOKENIZE, DETOKENIZE):
+            if settings and (self.is_count or route not in (TOKENIZE, DETOKENIZE)):
                 _apply_settings(fields, settings, route)
             if route.max_tokens_fields:
                 self._apply_limits(spec)
-            if route is TOKENIZE and spec.engine == LLAMA_SERVER and "content" not in fields:  # it would return no tokens for "prompt"
+            # llama.cpp would return no tokens for "prompt".
+            if route is TOKENIZE and spec.engine == LLAMA_SERVER and not (self.is_count or "content" in fields):
                 if "prompt" not in fields:
                     raise InvalidField("prompt", "is required; to count a chat's tokens, use /v1/messages/count_tokens")
                 fields["content"] = fields["prompt"]
