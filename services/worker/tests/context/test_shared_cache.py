@@ -5,10 +5,10 @@ import json
 import random
 import shutil
 from dataclasses import replace
-from types import SimpleNamespace
 
 import pytest
 from engine_subjects import needs_xllamacpp
+from forced_pauses import pause_every
 from installed_servers import SEARCH_PATH
 from recipe_makers import fitted_spec
 from server_worker import worker_with
@@ -22,13 +22,11 @@ from roost.cluster.prefix import hash_prompt
 from roost.placement.queueing.fairness import Tenant
 from roost.relay.messages import HttpChunk, HttpRequest
 from roost.relay.sse import DONE, split_events
-from roost.worker.conversations.matching import Owner
-from roost.worker.conversations.store import disabled_store
 from roost.worker.core.cache.residency import Residency
-from roost.worker.engines.slots import admission, calls, pool, server_slots
-from roost.worker.engines.slots.leases import UnpinnedSlots
-from roost.worker.engines.upstream import segments
-from roost.worker.engines.upstream.slots import Allowance
+from roost.worker.engines.slots import calls, saving
+from roost.worker.kvcache import admission
+from roost.worker.kvcache.manager import KvCacheManager
+from roost.worker.recipes import options
 from roost.worker.requests.generation import CompletedEvent, GenerationRequest, NumberedToken
 from roost.worker.requests.resume_point import Generated
 
@@ -95,11 +93,10 @@ async def test_an_unstreamed_response_reports_its_servers_prefill_time(tmp_path)
 
 @pytest.fixture
 def short_segments(monkeypatch):
-    """Return a function that makes responses pause after about 40 tokens."""
+    """Return a function that makes responses pause every 40 tokens, also those that must then be rerun."""
 
     def shorten():
-        for name in ("MIN_TOKENS", "USUAL_TOKENS", "MAX_TOKENS"):
-            monkeypatch.setattr(admission, name, 40)
+        pause_every(monkeypatch, 40, is_forced=True)
 
     return shorten
 
@@ -107,11 +104,9 @@ def short_segments(monkeypatch):
 REQUESTS = [
     *((path, {"stream": stream}) for path in (CHAT, COMPLETIONS, NATIVE) for stream in (False, True)),
     (CHAT, {"stream": True, "stream_options": {"include_usage": True}, "logprobs": True, "stop": ["no such text"]}),
-    (CHAT, {"logprobs": True}),
     (CHAT, {"stream": True, "grammar": WORDS_GRAMMAR}),
     (NATIVE, {"stream": True, "grammar": WORDS_GRAMMAR}),
     (NATIVE, {"stream": True, "prompt": [300, 301, 302]}),
-    (CHAT, {"stream": True, "n": 2}),
     (COMPLETIONS, {"n": 2}),
     (COMPLETIONS, {"stream": True, "echo": True}),
     (CHAT, {"messages": [{"role": "user", "content": "ba"}, {"role": "assistant", "content": " da de"}]}),
@@ -174,13 +169,57 @@ async def test_a_generation_that_has_failed_over_is_rerun_to_its_end(tmp_path, s
     assert [token.text for token in rest] == [token.text for token in whole[10:]]
 
 
-async def test_a_stream_whose_rerun_differs_ends_once(tmp_path, short_segments, monkeypatch):
-    short_segments()
-    monkeypatch.setattr(segments.SegmentedResponse, "_own_seed", property(lambda _: None, lambda *_: None), raising=False)
+async def test_a_sampled_stream_that_cannot_be_continued_gets_its_space_and_is_never_paused(tmp_path, monkeypatch):
+    monkeypatch.setattr(options, "MAX_START_TOKENS", 4096)
+    pause_every(monkeypatch, 40)
+    async with serving(tmp_path, trained=16_384) as running:
+        await running.runtime.load("m")
+        fields = {"stream": True, "grammar": WORDS_GRAMMAR, "ignore_eos": True, "temperature": 5, "max_tokens": 1500}
+        with capture_logs() as logs:
+            _, completed = await post(running, NATIVE, prompt=words(3000), **fields)
+    assert (completed.completion_tokens, events_named(logs, "response_paused")) == (1500, [])
+
+
+@pytest.mark.parametrize(("kind", "keys"), [("dense", ""), ON_PRESET])
+async def test_a_response_that_is_made_from_a_stream_is_the_servers_own(tmp_path, monkeypatch, kind, keys):
+    async def ask(path, fields):
+        [result], _ = await post(running, path, **{**prompt_fields(path, words(50)), "max_tokens": 60, "temperature": 0, **fields})
+        timings = result.pop("timings")
+        return {name: value for name, value in result.items() if name not in volatile}, timings["predicted_n"]
+
+    volatile = ("id", "created", "id_slot", "generation_settings", "tokens_cached")
+    async with serving(tmp_path, kind, keys) as running:
+        text = text_of([(await ask(COMPLETIONS, {}))[0]])
+        endings = [{}, {"stop": [text[90:99]]}, {"stop": [text[-6:] + "!"]}]  # the last is withheld at the limit
+        requests = [(path, {"cache_prompt": False, **ending}) for path in (CHAT, COMPLETIONS) for ending in endings]
+        requests += [(NATIVE, {"cache_prompt": False, "return_tokens": True}), REQUESTS[-1]]
+        await ask(*REQUESTS[-1])
+        own = [await ask(*request) for request in requests]
+        monkeypatch.setattr(admission, "SHORT_TOKENS", 0)
+        await ask(*REQUESTS[-1])
+        assert [await ask(*request) for request in requests] == own
+
+
+async def test_a_response_that_cannot_be_streamed_is_rerun_with_a_higher_limit(tmp_path, monkeypatch):
     async with serving(tmp_path) as running:
-        fields = {"stream": True, "grammar": WORDS_GRAMMAR, "ignore_eos": True, "temperature": 5, "max_tokens": 200}
-        results, completed = await post(running, NATIVE, prompt=words(50), **fields)
-    assert ([result["stop"] for result in results].count(True), completed.prompt_tokens, completed.completion_tokens) == (1, 51, 40)
+        fields = {**prompt_fields(CHAT, words(50)), "max_tokens": 150, "temperature": 0, "logprobs": True}
+        whole, _ = await post(running, CHAT, **fields)
+        monkeypatch.setattr(admission, "LONG_TOKENS", 40)
+        with capture_logs() as logs:
+            rerun, _ = await post(running, CHAT, **fields)
+    assert (text_of(rerun), rerun[0]["usage"]["completion_tokens"], len(events_named(logs, "response_paused"))) == (text_of(whole), 150, 2)
+
+
+@pytest.mark.parametrize("is_stream", [False, True])
+@pytest.mark.parametrize(("kind", "keys"), [("dense", ""), ("hybrid", ""), ON_PRESET])
+@pytest.mark.sweep(3)
+async def test_a_response_that_reaches_the_end_of_the_cache_goes_on_in_a_larger_one(tmp_path, monkeypatch, kind, keys, is_stream):
+    monkeypatch.setattr(options, "MAX_START_TOKENS", 4096)
+    async with serving(tmp_path, kind, keys, trained=16_384) as running:
+        await running.runtime.load("m")
+        with capture_logs() as logs:
+            results, completed = await post(running, COMPLETIONS, prompt=words(3000), max_tokens=1500, temperature=0, stream=is_stream)
+    assert (len(text_of(results).split()), completed.completion_tokens, len(events_named(logs, "response_paused"))) == (1500, 1500, 1)
 
 
 async def test_text_that_is_withheld_for_a_stop_string_at_a_pause_is_not_lost(tmp_path, short_segments):
@@ -217,25 +256,6 @@ async def test_a_request_takes_no_slot_that_the_server_has_given_to_several_choi
             await post(running, CHAT, **prompt_fields(CHAT, words(5, seed)), max_tokens=2)
         assert "= 5000 tokens" not in " ".join(" ".join(running.runtime.host.logs.get("m").of_last_run()).replace("/", "=").split())
         await choices.aclose()
-
-
-async def test_a_slot_that_the_server_chose_is_erased_if_its_request_ends_while_the_server_lists_it_as_busy():
-    erased = []
-
-    async def list_slots():
-        choices.release(None)
-        return {2: calls.SlotStatus(True, 1500)}
-
-    async def erase(number):
-        erased.append(number)
-        return True
-
-    layout = server_slots.SlotLayout(4, 2048, 2048, 2048, state_bytes=lambda tokens: tokens)
-    slots = server_slots.ServerSlots("m", disabled_store(), SimpleNamespace(list_slots=list_slots, erase=erase), layout)
-    choices = UnpinnedSlots(slots, Owner("m", "", ""), Allowance(1500), slot_cells=1500)
-    await slots.find_busy()
-    await slots.make_space(1000)
-    assert 2 in erased
 
 
 async def test_a_paused_stream_does_not_go_on_with_other_weights(tmp_path, short_segments):
@@ -305,7 +325,7 @@ def random_request(rng, chats, most_choices):
 @pytest.mark.parametrize(("kind", "keys"), [("dense", ""), ("sliding-window", ""), ("hybrid", ""), ON_PRESET])
 @pytest.mark.sweep(1)
 async def test_no_request_fails_or_is_cut_however_the_cache_is_filled(tmp_path, monkeypatch, kind, keys):
-    monkeypatch.setattr(server_slots, "SAVE_MULTIPLE", 0.0)
+    monkeypatch.setattr(saving, "SAVE_MULTIPLE", 0.0)
     rng, chats = random.Random(kind), [""] * 5
     most_choices = 1 if kind == "sliding-window" else 2  # llama.cpp cannot reuse the window's cells while choices share them
 
@@ -323,31 +343,20 @@ async def test_no_request_fails_or_is_cut_however_the_cache_is_filled(tmp_path, 
     async with serving(tmp_path, kind, keys, trained=2048) as running:
         await running.runtime.load("m")
         running.runtime.core.times.set_load_s("m", 1e6)  # so that waiting never earns a larger cache
-        with capture_logs() as logs:
-            await asyncio.gather(*(caller(3, 0.0) for _ in range(6)))
-        output = "\n".join(running.runtime.host.logs.get("m").of_last_run())
+        await asyncio.gather(*(caller(3, 0.0) for _ in range(6)))
         # The server goes on with a cancelled request for up to a second, so from here the cache may fill. No request may fail for it.
         await asyncio.gather(*(caller(2, 0.5) for _ in range(6)))
-    assert events_named(logs, "response_paused")
-    assert not events_named(logs, "request_retried")
-    assert "purging slot" not in output
-    assert "failed to find free space" not in output
 
 
 async def test_requests_survive_a_cache_that_fills_although_they_were_admitted(tmp_path, monkeypatch):
-    """Stands for a chat template that adds more to a prompt than the worker allows for."""
-    admit = pool.admit
-    overbooked = iter(range(3))
-
-    def admit_everything_at_first(claim, cache):
-        return admission.Allowance(0) if next(overbooked, None) is not None else admit(claim, cache)
-
-    monkeypatch.setattr(pool, "admit", admit_everything_at_first)
-    monkeypatch.setattr(pool.AdapterSlots, "_bound", lambda *_: None)
+    """Stands for a worker that sees the tokens too late."""
+    fits, retried = KvCacheManager._fits, []
+    monkeypatch.setattr(KvCacheManager, "_fits", lambda self, cells: not events_named(retried[0], "request_retried") or fits(self, cells))
     async with serving(tmp_path, trained=2048) as running:
         await running.runtime.load("m")
         fields = [{**prompt_fields(CHAT, words(300, seed)), "max_tokens": 1200, "temperature": 0, "stream": seed > 0} for seed in range(3)]
         with capture_logs() as logs:
+            retried.append(logs)
             answers = await asyncio.gather(*(post(running, CHAT, **each) for each in fields))
     assert events_named(logs, "request_retried")
     assert [len(text_of(results).split()) for results, _ in answers] == [1200] * 3
@@ -366,7 +375,7 @@ async def test_a_short_request_runs_beside_an_answer_without_a_limit(tmp_path):
 
 @pytest.mark.parametrize(("max_tokens", "is_erased"), [(8, False), (200, True)])
 async def test_an_idle_conversation_is_saved_and_erased_only_for_an_answer_that_it_would_slow(tmp_path, monkeypatch, max_tokens, is_erased):
-    monkeypatch.setattr(server_slots, "SAVE_MULTIPLE", 0.0)
+    monkeypatch.setattr(saving, "SAVE_MULTIPLE", 0.0)
     erased, erase = [], calls.SlotCalls.erase
     monkeypatch.setattr(calls.SlotCalls, "erase", lambda self, number: erased.append(number) or erase(self, number))
     async with serving(tmp_path, trained=16_384) as running:

@@ -17,7 +17,7 @@ from roost.relay.messages import HttpChunk, HttpRequest
 from roost.relay.sse import split_events
 from roost.worker.conversations import store
 from roost.worker.core.memory import resizer
-from roost.worker.engines.slots import server_slots
+from roost.worker.engines.slots import saving
 from roost.worker.recipes import options
 from roost.worker.requests.generation import GenerationRequest
 
@@ -30,9 +30,9 @@ EXACT = 'options = { flash_attn = "off", cache_type_k = "f32", cache_type_v = "f
 
 @pytest.fixture(autouse=True)
 def saves_although_the_prefill_is_quick(monkeypatch):
-    monkeypatch.setattr(server_slots, "SAVE_MULTIPLE", 0.0)
+    monkeypatch.setattr(saving, "SAVE_MULTIPLE", 0.0)
     monkeypatch.setattr(store, "MIN_COPY_S", HANG_TIMEOUT_S)
-    monkeypatch.setattr(server_slots, "MIN_COPY_S", HANG_TIMEOUT_S)
+    monkeypatch.setattr(saving, "MIN_COPY_S", HANG_TIMEOUT_S)
 
 
 def serving(folder, kind):

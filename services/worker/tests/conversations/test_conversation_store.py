@@ -8,24 +8,45 @@ from unittest.mock import AsyncMock, Mock
 
 import pytest
 
+from roost.cluster.conversations import describe
+from roost.cluster.prefix import hash_prompt
 from roost.worker.conversations import files, store, transfer
 from roost.worker.conversations.archive import ConversationArchive, archive_root, has_conversations
 from roost.worker.conversations.matching import Conversation, Owner
+from roost.worker.conversations.returns import ConversationUse
+from roost.worker.core.jobs import OpenPrompt
 
 GB = 10**9
 
 
 @pytest.fixture
-def saving(tmp_path, monkeypatch):
+def waiting():
+    return []
+
+
+@pytest.fixture
+def reads(monkeypatch):
+    """The files whose checksums have been computed."""
+    found = []
+    monkeypatch.setattr("roost.worker.conversations.saved.checksum_of", lambda source: found.append(source) or os.close(source) or 0)
+    return found
+
+
+@pytest.fixture
+def saving(tmp_path, monkeypatch, waiting, reads):
     monkeypatch.setattr(store, "FREE_BYTES", -(10**15))  # only the budget counts
-    monkeypatch.setattr(store, "checksum_of", lambda source: os.close(source) or 0)
-    made = store.ConversationStore(tmp_path, 10 * GB, Mock(), AsyncMock(), Mock())
+    made = store.ConversationStore(tmp_path, 10 * GB, Mock(), AsyncMock(), Mock(), lambda: waiting)
     yield made
     made.close()
 
 
-def begin(saving, name, size_bytes=4 * GB):
-    return saving.begin(Conversation(Owner("m", "f", name), name.encode(), 1000, 1000), 0.01, size_bytes)
+def conversation(name):
+    text = name.encode() * 4000
+    return Conversation(Owner("m", "f", name), text, 1000, 1000, turn=describe("m", name, hash_prompt(text)))
+
+
+def begin(saving, name, size_bytes=4 * GB, **use):
+    return saving.begin(conversation(name), 0.01, size_bytes, ConversationUse(**use))
 
 
 def finish(saving, saved):
@@ -37,17 +58,17 @@ def finish(saving, saved):
 
 async def test_saves_under_way_count_in_the_budget_until_they_end(saving):
     first, second = begin(saving, "a"), begin(saving, "b")
-    assert not saving.has_space(4 * GB)
+    assert not saving.has_space(conversation("c"), 4 * GB)
     saving.drop(first)
     saving.drop(first)
-    assert saving.has_space(4 * GB)
+    assert saving.has_space(conversation("c"), 4 * GB)
     finish(saving, second)
     assert (saving.size_bytes, saving.reserved_bytes) == (4 * GB, 0)
 
 
 async def test_a_conversation_may_take_the_whole_budget_and_replaces_its_earlier_turn(saving):
     for _ in range(2):
-        assert saving.has_space(9 * GB)
+        assert saving.has_space(conversation("a"), 9 * GB)
         saved = finish(saving, begin(saving, "a", 9 * GB))
         assert list(saving) == [saved]
 
@@ -59,9 +80,51 @@ async def test_a_new_turn_takes_the_space_of_its_last_turn_before_that_of_an_old
     assert list(saving) == [newest, other]
 
 
+async def test_a_file_that_a_waiting_request_needs_stays_and_another_goes_or_the_save_is_skipped(saving, waiting):
+    needed = finish(saving, begin(saving, "a"))
+    finish(saving, begin(saving, "b"))
+    hashes = hash_prompt(needed.conversation.text + b"next turn" * 100)
+    waiting.append(OpenPrompt(describe("m", "a", hashes), hashes))
+    newest = finish(saving, begin(saving, "c"))
+    assert begin(saving, "d", 7 * GB) is None
+    assert list(saving) == [newest, needed]
+
+
+async def test_background_work_goes_first_and_displaces_no_foreground_conversation(saving):
+    chat = finish(saving, begin(saving, "a"))
+    finish(saving, begin(saving, "b", is_background=True))
+    other = finish(saving, begin(saving, "c"))
+    assert begin(saving, "d", is_background=True) is None
+    assert list(saving) == [other, chat]
+
+
+async def test_of_two_conversations_that_take_turns_and_do_not_both_fit_one_stays(saving):
+    first = finish(saving, begin(saving, "a", 6 * GB))
+    second = finish(saving, begin(saving, "b", 6 * GB))
+    second.used_at = first.used_at + 1
+    assert begin(saving, "a", 6 * GB, previous_at=first.used_at) is None
+    assert begin(saving, "a", 6 * GB, previous_at=second.used_at + 1) is not None  # the other has not come back since
+
+
+async def test_a_file_of_this_run_is_not_read_for_a_restore_and_one_of_an_earlier_run_once(saving, tmp_path, reads):
+    assert await saving.is_intact(finish(saving, begin(saving, "a")))
+    assert not reads
+    saving.open_archive()
+    kept = begin(saving, "b", 1000)
+    kept.path.write_bytes(bytes(1000))
+    saving.finish(kept, os.open(kept.path, os.O_RDONLY))
+    await saving.keep_all()
+    saving.close()
+    reads.clear()
+    later = store.ConversationStore(tmp_path, GB, Mock(), AsyncMock(), Mock(), tuple)
+    later.open_archive()
+    assert [await later.is_intact(saved) for saved in list(later) * 2] == [True, True]
+    assert len(reads) == 1
+    later.close()
+
+
 async def test_the_last_descriptor_of_a_file_is_closed_in_another_thread(saving, monkeypatch):
     saved, folder, close, closed_by = finish(saving, begin(saving, "a")), saving.new_folder(), os.close, []
-    await saved.checksum
 
     def watched(descriptor):
         if os.fstat(descriptor).st_size >= GB:

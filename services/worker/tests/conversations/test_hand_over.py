@@ -43,7 +43,7 @@ async def test_conversations_are_handed_over(tmp_path, monkeypatch, front, budge
     monkeypatch.setattr(store, "FREE_BYTES", -(10**15))
     monkeypatch.setattr(transfer, "LINGER_S", 0)
     async with AsyncExitStack() as stack:
-        own, *heirs = (store.ConversationStore(tmp_path, budget or 0, Mock(), AsyncMock(), Mock()) for budget in (FREE, *budgets))
+        own, *heirs = (store.ConversationStore(tmp_path, budget or 0, Mock(), AsyncMock(), Mock(), tuple) for budget in (FREE, *budgets))
         for each in (own, *heirs):
             stack.callback(each.close)
         for number, length in enumerate([24_000] * 4 + [0]):  # every heir rejects the newest, which has no text

@@ -14,6 +14,7 @@ import signal
 import struct
 import threading
 from contextlib import asynccontextmanager, nullcontext
+from dataclasses import replace
 from types import SimpleNamespace
 
 import pytest
@@ -28,9 +29,10 @@ from tiny_gguf import TINY_KINDS, write_tiny_gguf
 
 from roost.placement.queueing.fairness import Tenant
 from roost.relay.messages import HttpChunk, HttpRequest
-from roost.worker.conversations import files, store, transfer
+from roost.worker.conversations import files, returns, store, transfer
+from roost.worker.conversations.saved import SavedConversation
 from roost.worker.engines.slots import calls as slot_calls
-from roost.worker.engines.slots import server_slots as slots
+from roost.worker.engines.slots import saving
 from roost.worker.requests.generation import GenerationRequest
 
 pytestmark = [needs_xllamacpp, pytest.mark.slow]
@@ -42,7 +44,7 @@ ENGINES = ["", pytest.param(PRESET, marks=pytest.mark.skipif(not PROGRAM, reason
 @pytest.fixture(autouse=True)
 def stores(monkeypatch):
     """The stores of the test's workers. They save and restore although the tiny model's prefill is quick."""
-    monkeypatch.setattr(slots, "SAVE_MULTIPLE", 0.0)
+    monkeypatch.setattr(saving, "SAVE_MULTIPLE", 0.0)
     monkeypatch.setattr(store, "MIN_COPY_S", HANG_TIMEOUT_S)
     made, init = [], store.ConversationStore.__init__
 
@@ -71,9 +73,10 @@ class Talk:
         self.messages = [{"role": "user", "content": " ".join(rng.choice("bcdfg") + rng.choice("aeiou") for _ in range(300))}]
         self.tenant = tenant and Tenant(tenant)
 
-    async def ask(self, running, cache_peer="", **fields):
+    async def ask(self, running, cache_peer="", *, is_background=False, **fields):
         body = json.dumps({"messages": self.messages, "max_tokens": 4, "temperature": 0, **fields}).encode()
         request = GenerationRequest(model="m", http=HttpRequest("/v1/chat/completions", body), tenant=self.tenant, cache_peer=cache_peer)
+        request = replace(request, is_background=is_background)
         return json.loads(b"".join([event.body async for event in running.runtime.generate(request) if isinstance(event, HttpChunk)]))
 
     async def turn(self, running, cache_peer="", **fields):
@@ -192,14 +195,14 @@ async def test_restores_of_mere_prefixes_do_not_end_the_saving_of_a_sliding_wind
 
 @pytest.fixture
 def slow_disk(monkeypatch):
-    """Holds up the worker's reading of a saved conversation until the event is set."""
-    may_copy, checksum_of = threading.Event(), store.checksum_of
+    """Holds up the worker's check of a saved conversation until the event is set."""
+    may_copy, is_intact = threading.Event(), SavedConversation.is_intact
 
-    def held_up(source):
-        assert may_copy.wait(HANG_TIMEOUT_S)
-        return checksum_of(source)
+    async def held_up(self):
+        assert await asyncio.to_thread(may_copy.wait, HANG_TIMEOUT_S)
+        return await is_intact(self)
 
-    monkeypatch.setattr(store, "checksum_of", held_up)
+    monkeypatch.setattr(SavedConversation, "is_intact", held_up)
     yield may_copy
     may_copy.set()
 
@@ -276,7 +279,7 @@ async def test_saves_that_exceed_the_disk_together_keep_the_newest_conversations
         for talk in talks:
             await talk.turn(running)
         [server] = stores[-1].servers
-        free = store.FREE_BYTES + round(2.5 * server.layout.state_bytes(max(each.conversation.tokens for each in server.free.values())))
+        free = store.FREE_BYTES + round(2.5 * server.layout.state_bytes(max(each.tokens for each in server.idle_conversations())))
         monkeypatch.setattr(shutil, "disk_usage", lambda _: SimpleNamespace(free=free - stores[-1].size_bytes))
         await running.runtime.unload("m")
         assert len(list(stores[-1])) == 2
@@ -350,6 +353,35 @@ async def test_the_least_recently_used_go_first_and_all_expire(tmp_path, stores,
         await eventually(lambda: stores[-1].size_bytes == 0)
 
 
+@pytest.mark.parametrize("is_background", [True, False])
+async def test_a_batch_that_never_returns_is_soon_no_longer_saved(tmp_path, stores, monkeypatch, is_background):
+    monkeypatch.setattr(returns, "MAX_UNRETURNED", 4)
+    monkeypatch.setattr(returns, "MAX_BACKGROUND_UNRETURNED", 4)
+    async with serving(tmp_path) as running:
+        talk = Talk()
+        for _ in range(2):
+            await talk.turn(running)
+        lines = [Talk(seed) for seed in range(1, 13)]
+        for line in lines:
+            await line.turn(running, is_background=is_background)
+        assert len(list(stores[-1])) == 1 + 4
+        assert await talk.turn(running) > 0.9
+        await lines[-2].turn(running, is_background=is_background)  # it was not saved, but shows that this caller does return
+        later = Talk(20)
+        await later.turn(running, is_background=is_background)
+        await running.runtime.unload("m")
+        assert await later.turn(running, is_background=is_background) > 0.9
+
+
+async def test_background_work_leaves_a_conversation_in_its_slot(tmp_path):
+    async with serving(tmp_path, parallel=2, conversation_disk=0) as running:
+        talk = Talk()
+        await talk.turn(running)
+        for seed in range(1, 5):
+            await Talk(seed).turn(running, is_background=True)
+        assert await talk.turn(running) > 0.9
+
+
 def flip_bytes(file, size_bytes):
     os.pwrite(file, b"\x55" * 4096, size_bytes // 2)
 
@@ -361,7 +393,6 @@ async def test_a_damaged_file_costs_a_prefill(tmp_path, stores, damage):
         await talk.turn(running)
         await running.runtime.unload("m")
         [saved] = stores[-1]
-        await saved.checksum
         with open(f"/proc/self/fd/{saved.file}", "r+b") as file:  # noqa: ASYNC230, PTH123
             damage(file.fileno(), saved.size_bytes)
         assert await talk.turn(running) == 0

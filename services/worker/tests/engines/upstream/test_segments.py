@@ -1,12 +1,14 @@
-"""Pausing a chat that reasons and calls tools, which a random model never does. The events have the form of llama.cpp's."""
+"""Pausing a chat that reasons and calls tools, at events that a real server cannot be stopped at. They have the form of llama.cpp's."""
 
 import json
+from unittest.mock import Mock
 
 import pytest
 
 from roost.relay.sse import DONE, split_events, write_event
 from roost.worker.engines.upstream.generation_body import GenerationBody
 from roost.worker.engines.upstream.segments import SegmentedResponse
+from roost.worker.kvcache.admission import Allowance
 
 USER = {"role": "user", "content": "hi"}
 TOOLS = [{"type": "function", "function": {"name": "read"}}]
@@ -20,18 +22,26 @@ def response_to(**fields):
     return SegmentedResponse(body, 7, can_continue=body.can_continue(resumes_grammars=True), is_read_live=True)
 
 
+def space_of(limit, *, has_call_space=False, can_go_on=True):
+    allowance = Allowance(0, 0, limit, context=1000, is_last=False, is_watched=True)
+    return Mock(allowance=allowance, **{"start_tool_call.return_value": has_call_space, "can_go_on.return_value": can_go_on})
+
+
 def event(delta, reason=None, identity="first", **more):
     return write_event({"id": identity, "choices": [{"finish_reason": reason, "index": 0, "delta": delta}], **more})
 
 
-def run_segment(response, limit, deltas, reason, *, prompt=10, identity="first"):
+def events_in(passed):
+    return [data for _, data in split_events(passed) if data is not None]
+
+
+def run_segment(response, limit, deltas, reason, *, prompt=10, identity="first", **space):
     """Play one call, whose last delta comes with its end. Return its request, and the events that were passed on."""
-    request = {name: json.loads(bytes(value)) for name, value in response.begin(limit, is_last=False).items()}
+    request = {name: json.loads(bytes(value)) for name, value in response.begin(space_of(limit, **space)).items()}
     timings = {"cache_n": 0, "prompt_n": prompt, "predicted_n": limit if reason == "length" else len(deltas)}
     reads = [event(delta, identity=identity) for delta in (OPENING, *deltas)]
     reads[-1] += event({}, reason, identity, timings=timings) + DONE
-    passed = b"".join(response.feed(data, is_end=False) for data in reads)
-    return request, [data for _, data in split_events(passed) if data is not None]
+    return request, events_in(b"".join(response.feed(data, is_end=False) for data in reads))
 
 
 def deltas_of(events):
@@ -69,7 +79,7 @@ def test_a_response_that_has_only_begun_a_tool_call_starts_again():
 def test_a_rerun_that_differs_ends_the_response_where_it_was_paused():
     response = response_to(grammar="root ::= [a-z]+")
     _, first = run_segment(response, 3, [{"content": "a"}, {"content": "b"}, {"content": "c"}], "length")
-    response.begin(6, is_last=False)
+    response.begin(space_of(6))
     passed = response.feed(event(OPENING) + event({"content": "a"}) + event({"content": "x"}), is_end=False)
     rest = [data for _, data in split_events(passed) if data is not None]
     assert "".join(delta.get("content") or "" for delta in deltas_of(first + rest)) == "abc"
@@ -79,7 +89,7 @@ def test_a_rerun_that_differs_ends_the_response_where_it_was_paused():
 def test_a_continuation_that_the_server_rejects_is_rerun():
     response = response_to()
     run_segment(response, 3, [{"content": "a"}, {"content": "b"}, {"content": "c"}], "length")
-    response.begin(6, is_last=False)
+    response.begin(space_of(6))
     response.take_whole(400, b'{"error": {"message": "Assistant response prefill is incompatible with enable_thinking."}}')
     request, second = run_segment(response, 6, [{"content": letter} for letter in "abcd"], "stop")
     assert (request["messages"], deltas_of(second)) == ([USER], [{"content": "c"}, {"content": "d"}, {}])
@@ -98,6 +108,42 @@ def test_only_errors_of_the_cache_are_retried_and_only_a_few_times(message, may_
     response, count = response_to(), 0
     while not count or response.is_paused:
         count += 1
-        response.begin(10, is_last=False, may_be_damaged=may_be_damaged)
+        response.begin(space_of(10), may_be_damaged=may_be_damaged)
         response.take_whole(500, json.dumps({"error": {"message": message}}).encode())
     assert count == attempts
+
+
+def test_a_held_tool_call_is_passed_on_as_soon_as_it_has_its_space():
+    response, space = response_to(tools=TOOLS), space_of(0)
+    response.begin(space)
+    assert deltas_of(events_in(response.feed(event(OPENING) + event(CALL), is_end=False))) == [OPENING]
+    space.start_tool_call.return_value = True
+    assert deltas_of(events_in(response.feed(event(ARGUMENTS), is_end=False))) == [CALL, ARGUMENTS]
+
+
+def test_a_response_that_can_get_no_more_space_ends_at_its_length_with_the_call_so_far():
+    response = response_to(tools=TOOLS)
+    _, passed = run_segment(response, 20, [CALL], "length", can_go_on=False)
+    assert (response.is_paused, deltas_of(passed), passed[-1]["choices"][0]["finish_reason"]) == (False, [OPENING, CALL, {}], "length")
+
+
+@pytest.mark.parametrize("asked", [{}, {"timings_per_token": True, "return_progress": True}])
+def test_the_counts_and_the_progress_reach_only_a_client_that_has_asked_for_them(asked):
+    response, space = response_to(**asked), space_of(0)
+    response.begin(space)
+    progress = event(OPENING, prompt_progress={"total": 10, "cache": 0, "processed": 5})
+    text = event({"content": ',"timings":{}'}, timings={"cache_n": 4, "prompt_n": 6, "predicted_n": 3})
+    passed = events_in(response.feed(progress + text, is_end=False))
+    assert (len(passed), "timings" in passed[-1]) == (1 + bool(asked), bool(asked))
+    assert deltas_of(passed)[-1] == {"content": ',"timings":{}'}
+    space.record_progress.assert_called_with(10, 3, 0.0)
+
+
+def test_a_pause_between_the_finish_reason_and_the_end_of_the_stream_does_not_end_the_response_twice():
+    response = response_to()
+    response.begin(space_of(0))
+    timings = {"cache_n": 0, "prompt_n": 10, "predicted_n": 1}
+    first = response.feed(event({"content": "a"}, timings=timings), is_end=False) + response.feed(event({}, "stop"), is_end=False)
+    response.interrupt()
+    _, second = run_segment(response, 20, [], "stop")
+    assert deltas_of(events_in(first) + second) == [{"content": "a"}, {}]

@@ -12,7 +12,9 @@ from roost.cluster.prefix import TOKEN_BYTES
 from roost.relay.media import with_short_media
 from roost.relay.routes import COMPLETIONS, INFILL, LLAMA_COMPLETION, Task
 from roost.worker.core.memory.options import NO_NEED, CacheNeed
+from roost.worker.engines.upstream.generation_body import GENERATING_PATHS, GenerationBody
 from roost.worker.engines.upstream.request_body import UpstreamBody
+from roost.worker.kvcache.admission import LONG_TOKENS
 
 DENSE_FACTOR: Final = 1.5  # code, JSON and other languages have up to this many more tokens per byte, and indented text as many fewer
 SIDE_SHARE: Final = 0.125  # of a long prompt, left free beside it for short requests
@@ -37,6 +39,11 @@ class ContextDemand(NamedTuple):
         likely = round((1 + SIDE_SHARE) * self.prompt_tokens) + output_tokens
         return CacheNeed(required, min(likely, context_limit), self.ample_after(self.prompt_tokens))
 
+    def need_with(self, output_tokens: int, context_limit: int) -> CacheNeed:
+        """Return the cache that holds the prompt and this much output, which could not pause for a restart later."""
+        likely = min(round((1 + SIDE_SHARE) * self.prompt_tokens) + output_tokens, context_limit)
+        return CacheNeed(0, likely, round(DENSE_FACTOR * self.prompt_tokens) + output_tokens + USUAL_ANSWER_TOKENS)
+
     def exact_need(self, prompt_tokens: int, context_limit: int) -> CacheNeed:
         """Return the cache that the request needs, given the length of its prompt."""
         required = min(prompt_tokens + self._output_up_to(SHORT_ANSWER_TOKENS), context_limit)
@@ -53,6 +60,22 @@ class ContextDemand(NamedTuple):
 
 
 NO_DEMAND: Final = ContextDemand(0, 1)
+
+
+def unpausable_tokens(prompt: Input | UpstreamBody, max_tokens: int, *, resumes_grammars: bool) -> int:
+    """Return the output that a stream is promised, or 0: all of one that cannot be continued, and a tool call if it offers tools."""
+    if isinstance(prompt, UpstreamBody):
+        if not prompt.http.is_stream or prompt.route.task is not Task.GENERATE:
+            return 0
+        has_tools = prompt.offers_tools
+        if prompt.route.path in GENERATING_PATHS and prompt.route is not INFILL:
+            body = GenerationBody(prompt.route.path, prompt.http.body)
+            if not body.can_continue(resumes_grammars=resumes_grammars):
+                return max_tokens or LONG_TOKENS
+    else:
+        has_tools = isinstance(prompt, Chat) and bool(prompt.option_values().get("tools"))
+    tokens = LONG_TOKENS + SHORT_ANSWER_TOKENS
+    return min(max_tokens or tokens, tokens) if has_tools else 0
 
 
 def demand_of(prompt: Input | UpstreamBody, max_tokens: int) -> ContextDemand:

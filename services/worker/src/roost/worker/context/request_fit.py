@@ -9,16 +9,16 @@ from typing import Final
 from roost.cluster.catalogue import ModelSpec
 from roost.cluster.embedding import Input
 from roost.cluster.errors import InvalidField
-from roost.cluster.model_spec import COMMAND, MAX_CONTEXT_TOKENS, engine_kind
+from roost.cluster.model_spec import COMMAND, LLAMACPP, MAX_CONTEXT_TOKENS, engine_kind
 from roost.relay.messages import HttpChunk
-from roost.worker.context.demand import ContextDemand, demand_of
+from roost.worker.context.demand import ContextDemand, demand_of, unpausable_tokens
 from roost.worker.context.overflow import is_cache_full, lowered_max_tokens, rejected_prompt_tokens, with_context
 from roost.worker.core.memory.options import NO_NEED, CacheNeed
 from roost.worker.engines.interface import Sampling
 from roost.worker.engines.upstream.request_body import UpstreamBody
+from roost.worker.kvcache.admission import LONG_TOKENS, Shortage
 
 MAX_ERROR_BYTES: Final = 8192  # of a response that are searched; some servers repeat the prompt
-LONG_OUTPUT_TOKENS: Final = 8192  # from here on, a response without a limit ends rather than evict a model or push weights to RAM
 
 
 class RequestFit:
@@ -40,14 +40,26 @@ class RequestFit:
         limit = spec.context_limit or MAX_CONTEXT_TOKENS  # it is unknown until the model's file is there
         need = self._demand.need(limit)
         if spec.engine == COMMAND and not spec.cache_tokens and need is not NO_NEED:  # its responses cannot be paused
-            whole = self._demand.prompt_tokens + min(self._demand.max_tokens, LONG_OUTPUT_TOKENS)
+            whole = self._demand.prompt_tokens + min(self._demand.max_tokens, LONG_TOKENS)
             return need.merged(CacheNeed(likely=min(whole, limit)))
-        return need
+        if spec.engine == LLAMACPP or need is NO_NEED:
+            return need
+        tokens = unpausable_tokens(self._prompt, self._demand.max_tokens, resumes_grammars=spec.engine != COMMAND)
+        return need.merged(self._demand.need_with(tokens, limit)) if tokens else need
 
     def need_to_go_on(self, tokens: int, output_tokens: int) -> CacheNeed:
         """Return the need of a request that cannot start or go on in less than `tokens`. It has generated `output_tokens`."""
-        is_optional = not self._demand.max_tokens and self._resumed_tokens + output_tokens >= LONG_OUTPUT_TOKENS
+        # A long response without a limit ends rather than evict a model or push weights to RAM.
+        is_optional = not self._demand.max_tokens and self._resumed_tokens + output_tokens >= LONG_TOKENS
         return CacheNeed(0 if is_optional else tokens, tokens, self._demand.ample_after(tokens))
+
+    def needs_for(self, shortage: Shortage, output_tokens: int) -> list[CacheNeed]:
+        """Return the needs to try in turn for a request that has the cache to itself. What it merely wants evicts no model."""
+        least = self.need_to_go_on(shortage.own_tokens, output_tokens)
+        if shortage.wanted_tokens <= shortage.own_tokens:
+            return [least]
+        least = least.merged(CacheNeed(ample=shortage.wanted_tokens))
+        return [least.merged(CacheNeed(likely=shortage.wanted_tokens)), least]
 
     def need_after_rejection(self, loaded: ModelSpec, message: str) -> CacheNeed | None:
         """Return the need of a request that the server has rejected with `message`, or None if no larger cache would help."""

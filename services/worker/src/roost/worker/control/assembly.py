@@ -31,8 +31,10 @@ from roost.worker.control.server_sync import ServerSync
 from roost.worker.control.spare_keeper import SpareKeeper
 from roost.worker.conversations.archive import archive_root, has_conversations
 from roost.worker.conversations.matching import Conversation
-from roost.worker.conversations.store import ConversationStore, SavedConversation
+from roost.worker.conversations.saved import SavedConversation
+from roost.worker.conversations.store import ConversationStore
 from roost.worker.conversations.transfer import ConversationTransfer
+from roost.worker.core.jobs import OpenPrompt
 from roost.worker.core.worker_core import Capacity, WorkerCore
 from roost.worker.driver import EffectDriver
 from roost.worker.engines.command.engine import CommandEngine
@@ -127,7 +129,12 @@ class WorkerModels:
             settings.protect_s,
         )
         self.conversations = ConversationStore(
-            models_dir, settings.conversation_disk, self._record_saving, self._fetch_conversation, metrics.conversation_event
+            models_dir,
+            settings.conversation_disk,
+            self._record_saving,
+            self._fetch_conversation,
+            metrics.conversation_event,
+            self._open_prompts,
         )
         core = WorkerCore(
             settings.name,
@@ -248,6 +255,9 @@ class WorkerModels:
 
     def _record_saving(self, model: str, token_bytes: int, checkpoint_tokens: int) -> None:
         self._driver.core.times.record_saving(model, token_bytes, checkpoint_tokens)
+
+    def _open_prompts(self) -> list[OpenPrompt]:
+        return self._driver.core.open_prompts()
 
     def _report_saved(self, saved: SavedConversation) -> None:
         """Report a conversation that was computed elsewhere, with the figures that schedulers need to price it."""

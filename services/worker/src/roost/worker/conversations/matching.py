@@ -11,6 +11,7 @@ from typing import Final, NamedTuple
 
 from roost.cluster.conversations import HeldConversation, describe
 from roost.cluster.prefix import MIN_SAVED_TOKENS, TOKEN_BYTES, hash_prompt
+from roost.worker.conversations.returns import FIRST_USE, ConversationUse
 
 MIN_PREFIX_SHARE: Final = 0.1  # of a prompt; a shorter match does not justify overwriting another conversation
 LONG_PREFILL_TOKENS: Final = 1024  # llama.cpp prefills the lowest slot first, so a prefill of this length delays the higher ones
@@ -94,6 +95,7 @@ class SlotContent(NamedTuple):
     cells: int = 0
     is_counted: bool = False
     is_cut: bool = False
+    use: ConversationUse = FIRST_USE
 
     @property
     def unsaved_tokens(self) -> int:
@@ -164,9 +166,10 @@ def _fresh_slot(free: Mapping[int, SlotContent], text: bytes, *, can_save: bool,
     def cost(number: int) -> tuple[bool, bool, bool, int]:
         content = free[number]
         is_misplaced = number == 0 and can_leave_first if is_long else prefilling is not None and number > prefilling
-        is_protected = protects_long and content.unsaved_tokens >= MIN_SAVED_TOKENS
+        is_foreground = not content.use.is_background
+        is_protected = protects_long and is_foreground and content.unsaved_tokens >= MIN_SAVED_TOKENS
         if content is not EMPTY:
-            return is_protected, is_misplaced, True, 0
+            return is_protected, is_misplaced, True, is_foreground
         return is_protected, is_misplaced, False, -number if is_long else number
 
     return min(free, key=cost)

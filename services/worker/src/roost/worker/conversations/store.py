@@ -1,4 +1,4 @@
-"""The saved conversations of a worker, under a byte budget with LRU and an expiry.
+"""The saved conversations of a worker, under a byte budget and an expiry. `eviction.py` chooses which make space for another.
 
 A saved KV cache reveals its conversation. Each is therefore a file without a name, which no other user can open and which goes when the
 worker's process does. It has a name only while a server writes it, in a folder that only this user can enter. With an archive,
@@ -13,18 +13,22 @@ import shutil
 import tempfile
 import time
 from collections import Counter
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
 from concurrent.futures import Future
-from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Final, Protocol
 
 from roost.cluster.prefix import COPY_SHARE, MAX_KEEP_S, MIN_COPY_S, SAVED_FOR_S
 from roost.service.telemetry.logs import get_logger
 from roost.worker.conversations.archive import VERSION, ConversationArchive, Index, archive_root, remove_expired
-from roost.worker.conversations.files import SlotFolder, checksum_of, close_later
+from roost.worker.conversations.disk_speed import DiskSpeed
+from roost.worker.conversations.eviction import Newcomer, choose_victims, needed_by
+from roost.worker.conversations.files import SlotFolder, close_later
 from roost.worker.conversations.matching import Conversation, Owner
 from roost.worker.conversations.misses import EVICTED, EXPIRED, NOT_RESTORED, PromptHistory
+from roost.worker.conversations.returns import FIRST_USE, ConversationUse, ReturnTracker
+from roost.worker.conversations.saved import SavedConversation
+from roost.worker.core.jobs import OpenPrompt
 from roost.worker.core.reporting.conversations import StoredKv
 
 UNLOAD_SAVE_S: Final = 20.0  # that saving may delay an unload, beyond the time that a slow disk needs
@@ -40,26 +44,13 @@ UNMEASURED_TOKEN_S: Final = 0.01  # of a prefill
 log = get_logger()
 
 
-@dataclass(eq=False, slots=True)
-class SavedConversation:
-    """One saved KV cache. `checksum` resolves once it has been written, to None if that failed. `token_s` is its model's prefill time.
-
-    Until it has a `file`, `size_bytes` is the space that is reserved for it. `path` is the name that its writer gives it in the archive.
-    """
-
-    conversation: Conversation
-    token_s: float
-    used_at: float
-    checksum: asyncio.Future[int | None] = field(default_factory=lambda: asyncio.get_running_loop().create_future())
-    file: int = -1
-    size_bytes: int = 0
-    path: Path | None = None
-
-
 class LiveSlots(Protocol):
     """The slots of a running server."""
 
     model: str
+
+    def files_to_restore(self) -> Sequence[object]:
+        """Return the saved conversations that admitted requests are about to start from."""
 
     def idle_conversations(self) -> list[Conversation]:
         """Return what the idle slots probably hold, least recently used first."""
@@ -88,6 +79,7 @@ class ConversationStore:
     - `fetch` copies a conversation from another worker into this store, if it has one that shares over `Conversation.tokens` tokens.
       It is given the prefill time per token, or 0.0, and the bytes per token.
     - `on_event` is told what happens to a conversation, for metrics.
+    - `open_prompts` returns the prompts of the worker's queued and running requests, whose files are never evicted.
     """
 
     def __init__(
@@ -97,17 +89,20 @@ class ConversationStore:
         on_saving: Callable[[str, int, int], None],
         fetch: Callable[[str, Conversation, float, int], Awaitable[None]],
         on_event: Callable[[str], None],
+        open_prompts: Callable[[], Iterable[OpenPrompt]],
     ) -> None:
         self.folder, self.budget_bytes = folder, budget_bytes
         self.on_saving, self.fetch, self.on_event = on_saving, fetch, on_event
+        self._open_prompts = open_prompts
         self.history = PromptHistory()
+        self.returns = ReturnTracker()
+        self.disk_speed = DiskSpeed()
         self.servers: set[LiveSlots] = set()
         self._archive_root = archive_root(folder)
         self._sweep_at = 0.0
         self._archive: ConversationArchive | None = None
         self.size_bytes = 0  # of the complete files
         self.reserved_bytes = 0  # for those that are being written
-        self.bytes_per_s = 1e9  # of a save; measured
         self._saved: dict[SavedConversation, None] = {}  # least recently used first
         self._closing: dict[Future[None], int] = {}  # the sizes of the dropped files that may still be on the disk
         self._useless: Counter[tuple[str, str]] = Counter()  # by model and fingerprint
@@ -134,13 +129,11 @@ class ConversationStore:
         archive = self._archive = ConversationArchive(self._archive_root)
         for index, path, file, unused_s in sorted(archive.read(), key=lambda each: -each.unused_s):
             used_at = time.monotonic() - unused_s
-            saved = SavedConversation(
-                index.conversation.described(), index.token_s, used_at, file=file, size_bytes=index.size_bytes, path=path
-            )
-            saved.checksum.set_result(index.checksum)
+            saved = SavedConversation(index.conversation.described(), index.token_s, used_at, index.size_bytes, path=path)
+            saved.adopt(file, index.checksum)
             self._saved[saved] = None
             self.size_bytes += saved.size_bytes
-        self._evict(self.budget_bytes)
+        self._evict_oldest()
 
     def new_folder(self) -> SlotFolder:
         """Create the folder for one server's slot files. Raises OSError."""
@@ -154,9 +147,20 @@ class ConversationStore:
         """Return whether this model's conversations are saved."""
         return self.budget_bytes > 0 and self._useless[owner[:2]] < MAX_USELESS_RESTORES
 
-    def has_space(self, size_bytes: int) -> bool:
-        """Return whether a KV cache of this size can be saved, if older ones are evicted."""
-        return size_bytes + self.reserved_bytes <= self._capacity()
+    def has_space(self, conversation: Conversation, size_bytes: int, use: ConversationUse = FIRST_USE) -> bool:
+        """Return whether a KV cache of this size can be saved, if those that it may displace are evicted."""
+        return self._victims(conversation, size_bytes, use) is not None
+
+    def _victims(self, conversation: Conversation, size_bytes: int, use: ConversationUse) -> list[SavedConversation] | None:
+        excess_bytes = self.size_bytes + self.reserved_bytes + size_bytes - self._capacity()
+        excess_files = len(self._saved) + 1 - MAX_SAVED
+        if excess_bytes <= 0 and excess_files <= 0:
+            return []
+        files = [saved for saved in self._saved if saved.file >= 0]
+        prompts = list(self._open_prompts())
+        needed = needed_by(prompts, files)
+        needed += [file for server in self.servers for file in server.files_to_restore() if isinstance(file, SavedConversation)]
+        return choose_victims(files, needed, Newcomer(conversation, use), excess_bytes, excess_files)
 
     def _capacity(self) -> int:
         """Return the most bytes that the files may take: the budget, or less on a full disk."""
@@ -184,49 +188,54 @@ class ConversationStore:
         latest = [saved for saved in self if saved.file >= 0 and saved.conversation.owner.model == model]
         return [os.dup(saved.file) for saved in latest[:count]]
 
-    def begin(self, conversation: Conversation, token_s: float, size_bytes: int) -> SavedConversation:
-        """Announce a conversation, and reserve `size_bytes` for it. Write it after `wait_closed`, and follow with `finish` or `drop`."""
+    def begin(
+        self, conversation: Conversation, token_s: float, size_bytes: int, use: ConversationUse = FIRST_USE
+    ) -> SavedConversation | None:
+        """Announce a conversation, and reserve `size_bytes` for it. Return None if it would displace one that is worth more.
+
+        Write it after `wait_closed`, and follow with `finish` or `drop`.
+        """
+        victims = self._victims(conversation, size_bytes, use)
+        if victims is None:
+            return None
+        for victim in victims:
+            if conversation.replaces(victim.conversation):
+                self.drop(victim)
+            else:
+                self._evict(victim)
         self.reserved_bytes += size_bytes
-        max_bytes = self._capacity() - self.reserved_bytes
-        if self.size_bytes > max_bytes or len(self._saved) >= MAX_SAVED:  # otherwise they stay, in case this save fails
-            self._drop_earlier_turns(conversation)
-        self._evict(max_bytes)
-        saved = SavedConversation(conversation, token_s, time.monotonic(), size_bytes=size_bytes)
+        saved = SavedConversation(conversation, token_s, time.monotonic(), size_bytes, use)
         saved.path = None if self._archive is None else self._archive.new_path()
         self._saved[saved] = None
         return saved
 
-    def finish(self, saved: SavedConversation, file: int) -> None:
+    def finish(self, saved: SavedConversation, file: int, checksum: int | None = None) -> None:
         """Take over the descriptor of a complete file without a name. Earlier turns of the same conversation are dropped."""
-        size_bytes, new = os.fstat(file).st_size, saved.conversation
+        size_bytes = os.fstat(file).st_size
         if saved not in self._saved or size_bytes > self.budget_bytes:
             close_later(file)
             self.drop(saved)
             return
-        self._drop_earlier_turns(new)
+        for other in self:
+            if other.file >= 0 and saved.conversation.replaces(other.conversation):
+                self.drop(other)
         self.reserved_bytes -= saved.size_bytes
-        self._evict(self.budget_bytes - self.reserved_bytes - size_bytes)
-        saved.file, saved.size_bytes = file, size_bytes
+        saved.size_bytes = size_bytes
         self.size_bytes += size_bytes
+        saved.complete(file, checksum)
+        self._evict_oldest()  # its size was an estimate
+        if self._archive is not None and saved.file >= 0:
+            saved.checksum().add_done_callback(lambda done: self._write_index(saved, done.result()))
 
-        def set_checksum(done: asyncio.Future[int | None]) -> None:
-            if saved.checksum.done():
-                return
-            checksum = None if done.cancelled() else done.result()
-            saved.checksum.set_result(checksum)
-            if self._archive is not None and saved.path is not None and checksum is not None:
-                self._archive.write_index(saved.path, Index(VERSION, new, saved.token_s, size_bytes, checksum))
-
-        asyncio.get_running_loop().run_in_executor(None, checksum_of, os.dup(file)).add_done_callback(set_checksum)
+    def _write_index(self, saved: SavedConversation, checksum: int | None) -> None:
+        if self._archive is not None and saved.path is not None and saved.file >= 0 and checksum is not None:
+            self._archive.write_index(saved.path, Index(VERSION, saved.conversation, saved.token_s, saved.size_bytes, checksum))
+            saved.is_indexed = True
 
     async def is_intact(self, saved: SavedConversation) -> bool:
         """Wait until a conversation has been written, and check its file. A damaged one is dropped: it could crash a server."""
-        expected = await asyncio.shield(saved.checksum)
-        if expected is None or saved.file < 0:
-            return False
         self.touch(saved)
-        found = await asyncio.shield(asyncio.get_running_loop().run_in_executor(None, checksum_of, os.dup(saved.file)))
-        if found != expected:
+        if not await saved.is_intact() and saved.file >= 0:
             log.warning("conversation_damaged", model=saved.conversation.owner.model, size_bytes=saved.size_bytes)
             self.drop(saved, NOT_RESTORED)
         return saved.file >= 0
@@ -237,7 +246,8 @@ class ConversationStore:
             saved.used_at = time.monotonic()
             self._saved[saved] = self._saved.pop(saved)
             if self._archive is not None and saved.path is not None:
-                self._archive.touch(saved.path)
+                with saved.keeping_trust():
+                    self._archive.touch(saved.path)
 
     def record_reuse(self, owner: Owner, *, is_reused: bool) -> None:
         """Record whether the server reused a restored conversation. If it never has and keeps failing to, stop saving.
@@ -276,8 +286,7 @@ class ConversationStore:
         elif saved in self._saved:
             self.reserved_bytes -= saved.size_bytes
         self._saved.pop(saved, None)
-        if not saved.checksum.done():
-            saved.checksum.set_result(None)
+        saved.written.set()
 
     def expire(self) -> None:
         """Delete the conversations that have been unused for SAVED_FOR_S. Call this periodically."""
@@ -287,16 +296,16 @@ class ConversationStore:
             self._sweep_at = time.monotonic() + SWEEP_S
             remove_expired(self._archive_root)
 
-    def _drop_earlier_turns(self, conversation: Conversation) -> None:
-        for other in self:
-            if other.file >= 0 and conversation.replaces(other.conversation):
-                self.drop(other)
+    def _evict_oldest(self) -> None:
+        """Keep to the budget, whatever that costs. Background work goes first."""
+        for saved in sorted(self._saved, key=lambda each: not each.use.is_background):
+            is_over = self.size_bytes + self.reserved_bytes > self.budget_bytes or len(self._saved) > MAX_SAVED
+            if is_over and saved.file >= 0:
+                self._evict(saved)
 
-    def _evict(self, to_bytes: int) -> None:
-        for saved in list(self._saved):
-            if saved.file >= 0 and (self.size_bytes > to_bytes or len(self._saved) > MAX_SAVED):
-                self.on_event("evicted")
-                self.drop(saved, EVICTED)
+    def _evict(self, saved: SavedConversation) -> None:
+        self.on_event("evicted")
+        self.drop(saved, EVICTED)
 
     async def keep_all(self) -> None:
         """If there is an archive, save the conversations in idle slots, and wait until all are in it."""
@@ -304,7 +313,7 @@ class ConversationStore:
             return
         log.info("keeping_conversations", at_most_s=MAX_KEEP_S)
         await asyncio.gather(*(server.save_idle() for server in list(self.servers)))
-        if written := [saved.checksum for saved in self if saved.file >= 0]:
+        if written := [saved.checksum() for saved in self if saved.file >= 0]:
             await asyncio.wait(written, timeout=save_limit_s(self.size_bytes))
 
     def close(self) -> None:
@@ -312,7 +321,7 @@ class ConversationStore:
         self.budget_bytes = 0
         if self._archive is not None:
             for saved in self:
-                if not saved.checksum.done():
+                if not saved.is_indexed:
                     self.drop(saved)
             self._archive.close()
             self._archive = None
@@ -322,4 +331,4 @@ class ConversationStore:
 
 def disabled_store() -> ConversationStore:
     """Return a store that saves nothing, for an engine that runs outside a worker."""
-    return ConversationStore(Path(tempfile.gettempdir()), 0, lambda *_: None, lambda *_: asyncio.sleep(0), lambda _: None)
+    return ConversationStore(Path(tempfile.gettempdir()), 0, lambda *_: None, lambda *_: asyncio.sleep(0), lambda _: None, tuple)

@@ -28,7 +28,8 @@ from roost.v1 import state_pb2, worker_pb2, worker_pb2_grpc
 from roost.worker.byte_chunks import CHUNK_BYTES
 from roost.worker.conversations.files import close_later, wait_closed
 from roost.worker.conversations.matching import MAX_TEXT_BYTES, Conversation, Owner
-from roost.worker.conversations.store import UNLOAD_SAVE_S, ConversationStore, SavedConversation, copy_limit_s, save_limit_s
+from roost.worker.conversations.saved import SavedConversation
+from roost.worker.conversations.store import UNLOAD_SAVE_S, ConversationStore, copy_limit_s, save_limit_s
 from roost.worker.core.reporting.copy_rate import CopyRate
 from roost.worker.timeouts import cpu_slowdown, scaled_timeout
 
@@ -87,7 +88,7 @@ class ConversationTransfer:
 
     async def _parts(self, saved: SavedConversation) -> AsyncGenerator[Part, None]:
         """Yield a conversation's messages. Raises StateGone if it has been dropped."""
-        checksum = await asyncio.shield(saved.checksum)
+        checksum = await asyncio.shield(saved.checksum()) if await saved.is_intact() else None
         if checksum is None or saved.file < 0:
             raise StateGone(self._name)
         file = os.dup(saved.file)  # its own descriptor outlives an eviction
@@ -110,16 +111,16 @@ class ConversationTransfer:
         conversation, store = _from_wire(head.conversation).described(), self._store
         if not head.size_bytes or not 0 <= head.token_s < 1e6:
             raise InvalidField("part", "must start with the conversation and its size")
-        if not (store.saves(conversation.owner) and store.has_space(head.size_bytes)):
+        saved = store.begin(conversation, head.token_s, head.size_bytes) if store.saves(conversation.owner) else None
+        if saved is None:
             raise NoCapacity(f"{self._name} has no space for this conversation (--conversation-disk)", 60.0)
-        saved = store.begin(conversation, head.token_s, head.size_bytes)
         file = -1
         try:
             with tempfile.TemporaryFile(dir=store.folder) if saved.path is None else saved.path.open("x+b") as target:
                 file = os.dup(target.fileno())
             await wait_closed()
             await self._write_pieces(file, head, parts, deadline)
-            store.finish(saved, os.dup(file))
+            store.finish(saved, os.dup(file), head.checksum)
         except TimeoutError:
             raise
         except OSError as error:

@@ -148,10 +148,11 @@ class JobDispatcher:
             run_s = now - job.granted_at if is_ok and job.granted_at is not None else None
             self.tasks.end(job.model, job.conversation, now, run_s=run_s, calls_tool=job.calls_tool, tokens=job.tokens)
 
-    def requeue(self, job: Job, now: float, *, lacks_cache: bool = False, is_parked: bool = False) -> None:
+    def requeue(self, job: Job, now: float, *, lacks_cache: bool = False, needs_restart: bool = False, is_parked: bool = False) -> None:
         """Put a running job back in the queue, at its old place. Raises EngineFailed if its model has crashed, or Preempted.
 
-        With `lacks_cache`, it waits until another job has freed some KV cache. With `is_parked`, it waits until its model may restart.
+        With `lacks_cache`, it waits until another job has freed some KV cache; see `CacheWaits.wait` for `needs_restart`.
+        With `is_parked`, it waits until its model may restart.
         """
         _check_running(job)
         slots = self.slots
@@ -160,7 +161,7 @@ class JobDispatcher:
         self.cache.pause(job.lease)
         slots.requeue(job, now)
         if lacks_cache:
-            slots.waits.wait(job)
+            slots.waits.wait(job, needs_restart=needs_restart)
         else:
             slots.waits.freed(job)
         if is_parked:
@@ -168,7 +169,7 @@ class JobDispatcher:
         self.advance(now)
 
     def restart_for(self, job: Job, now: float, cause: Cause, *, is_for_cache: bool = False) -> None:
-        """Put a running job back in the queue, and restart its model once the other running jobs have ended. See `requeue`."""
+        """Put a running job back in the queue, and restart its model once the other running jobs have ended or paused. See `requeue`."""
         _check_running(job)
         job.can_reroute = False  # the next replica would restart for it too
         job.lease.residency.is_growing |= is_for_cache

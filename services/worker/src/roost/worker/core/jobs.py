@@ -3,14 +3,17 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, field
-from typing import Protocol
+from typing import NamedTuple, Protocol
 
+from roost.cluster.conversations import HeldConversation
+from roost.cluster.prefix import PromptHashes
 from roost.cluster.tracking.run_times import RunEstimate
 from roost.cluster.worker_state import CacheResult
 from roost.placement.queueing.fairness import NO_TENANT, Tenant
 from roost.placement.queueing.priority_queue import QueueHandle
 from roost.worker.core.agent_tasks import TrackedConversation
 from roost.worker.core.cache.residency import Lease
+from roost.worker.core.memory.options import NO_NEED, CacheNeed
 
 
 class IncomingRequest(Protocol):
@@ -46,6 +49,13 @@ class IncomingRequest(Protocol):
     def caller(self) -> str: ...
     @property
     def is_background(self) -> bool: ...
+
+
+class OpenPrompt(NamedTuple):
+    """The prompt of a request that has not ended."""
+
+    turn: HeldConversation
+    hashes: PromptHashes
 
 
 @dataclass(eq=False, slots=True)
@@ -87,6 +97,7 @@ class Job:
     outgrown_tokens: int = 0  # the KV cache that its model had when it last restarted for this job
     was_growth_required: bool = False  # that restart could evict
     cache_wait_began_at: float | None = None  # while it waits for other requests' KV cache
+    crowded_need: CacheNeed = NO_NEED  # the cache that would have ended its last such wait
     conversation: TrackedConversation | None = None  # None for background work
     calls_tool: bool = False  # its response does; set by the caller before it releases the job
     will_be_resent: bool = False  # the model's server lacks its API; set in the same way
@@ -100,7 +111,13 @@ class Job:
     is_unstreamed: bool = False  # it has asked for its response in one piece; set before it runs
     is_restored: bool = False  # it went on from another worker's KV cache; likewise
     has_failed: bool = False  # its server has rejected or failed it; likewise
+    prompt: OpenPrompt | None = None  # unless it is short; set before it runs
     held_id: int = -1  # of its conversation in the worker's reports, once it runs
+
+    @property
+    def rank(self) -> tuple[int, int]:
+        """Higher for a job that keeps its part of the KV cache before another."""
+        return self.lease.priority, -self.number
 
     def record_output(self) -> None:
         """Record that a part of the response exists, so that the job is neither re-routed nor too late if it returns to the queue."""

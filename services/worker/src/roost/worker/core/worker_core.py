@@ -38,7 +38,7 @@ from roost.worker.core.cache.statuses import Statuses
 from roost.worker.core.concurrency import CPU_SLOTS
 from roost.worker.core.dispatcher import JobDispatcher, arrival_order
 from roost.worker.core.effects import LOAD_CHANGED, STATE_CHANGED, Effect, ExpectLoad
-from roost.worker.core.jobs import Holder, IncomingRequest, Job
+from roost.worker.core.jobs import Holder, IncomingRequest, Job, OpenPrompt
 from roost.worker.core.loading.commands import LoadCommands
 from roost.worker.core.loading.fetches import ModelFetches
 from roost.worker.core.loading.lifecycle import ModelLifecycle
@@ -180,6 +180,10 @@ class WorkerCore:
         self.slots.mark_changed(job.model)
         if turn is not None:
             self.conversations_changed()
+
+    def open_prompts(self) -> list[OpenPrompt]:
+        """Return the prompts of the queued and running requests."""
+        return [each.prompt for each in self._dispatcher.holders.values() if isinstance(each, Job) and each.prompt is not None]
 
     def first_token(self, job: Job, now: float) -> None:
         """Record that a request's prefill is over."""

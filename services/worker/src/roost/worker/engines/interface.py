@@ -21,8 +21,9 @@ from roost.worker.byte_chunks import ByteChunks
 from roost.worker.core.timings import SpareUse
 from roost.worker.engines.upstream.request_body import UpstreamBody
 from roost.worker.engines.upstream.segments import SegmentedResponse
-from roost.worker.engines.upstream.slots import NO_ORIGIN, RequestOrigin, Shortage
+from roost.worker.engines.upstream.slots import NO_ORIGIN, RequestOrigin
 from roost.worker.engines.upstream.sse import StreamParser
+from roost.worker.kvcache.admission import Shortage
 
 PREFILL_PROGRESS_S: Final = 0.5  # interval between PrefillProgress events
 NO_CHAT_TEMPLATE: Final = (
@@ -116,7 +117,7 @@ class KvCache:
 class Paused:
     """The last event of a call whose response is not complete. Start the request again, on any server of the model, with `Resume.paused`.
 
-    `shortage` is set if the KV cache cannot hold the request now. Otherwise its segment has ended, with `tokens` of prompt and output.
+    `shortage` is set if the KV cache cannot hold the request now. Otherwise its call has ended, with `tokens` of prompt and output.
     `response` and `parser` are its state so far.
     """
 

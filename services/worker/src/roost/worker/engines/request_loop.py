@@ -98,7 +98,7 @@ async def run_request(client: UpstreamClient, traits: ServerTraits, request: Tra
                 if running.is_exporting and (tokens := request.tokens_to_export()) is not None:
                     yield await running.export(tokens)
                     return
-                if not request.is_stopped and (pause := await running.pause()) is not None:
+                if not request.is_stopped and (pause := running.pause()) is not None:
                     yield pause
                     return
                 rest = await request.end()

@@ -17,8 +17,10 @@ from roost.worker.engines.upstream.client import Call, UpstreamClient
 from roost.worker.engines.upstream.generation_body import GENERATING_PATHS, GenerationBody
 from roost.worker.engines.upstream.segments import SegmentedResponse
 from roost.worker.engines.upstream.server import ServerKind
-from roost.worker.engines.upstream.slots import RequestOrigin, Shortage, SlotLease, SlotPool
+from roost.worker.engines.upstream.slots import RequestOrigin, SlotLease, SlotPool
 from roost.worker.engines.upstream.sse import StreamParser
+from roost.worker.kvcache.admission import Shortage
+from roost.worker.kvcache.slots import Ending
 
 log = get_logger()
 
@@ -52,7 +54,6 @@ class ServerRequest:
         self._slot: SlotLease | None = None
         self._response = None if paused is None else paused.response
         self._call: Call[Any] | None = None
-        self._earlier_events = 0
         self._max_bytes = 0
         self.has_kv_cache = False  # that of a migrated request was restored
         self.is_exporting = False  # the request must stop and call `export`
@@ -65,17 +66,33 @@ class ServerRequest:
             return
         if isinstance(error, EngineFailed) and self._slot.is_restored:  # the file may have crashed the server
             self._slot.distrust()
-        self._slot.release(self._timings(), is_cut=self._call is not None and not self._call.is_ended)
+        self._release()
 
-    def _timings(self) -> object:
-        """Return the call's timings, {} if it has output but no timings, or None if it has neither."""
-        call = self._call
+    def _release(self) -> None:
+        slot, call = self._slot, self._call
+        if slot is None:
+            return
         if call is None:
-            return None
-        timings = call.parser.timings if call.response is None else call.response.timings
-        if call.response is not None and not call.response.request.is_single:  # they are those of any one prompt
-            return {}
-        return timings or ({} if call.parser.events > self._earlier_events else None)
+            slot.release(Ending.UNSENT)
+            return
+        timings = call.parser.timings
+        if call.response is not None:
+            timings = call.response.timings if call.response.request.is_single else None  # or they are those of any one prompt
+        if call.response is not None and call.response.has_failed:
+            ending = Ending.DAMAGED
+        elif not call.is_ended or call.is_interrupted or call.exchange.error is not None:
+            ending = Ending.CUT
+        elif call.exchange.status >= 400:
+            ending = Ending.UNSENT if call.exchange.status < 500 else Ending.CUT
+        else:
+            ending = Ending.COMPLETE
+        slot.release(ending, timings)
+
+    def _interrupt(self) -> None:
+        """Pause the call. Its slot is freed at once, because its reader may be waiting for a slow client."""
+        if self._call is not None:
+            self._call.interrupt()
+        self._release()
 
     def finished(self, event: Finished) -> Finished:
         """Add to a response's last event why it missed the cache. Call this after the `with` block."""
@@ -120,24 +137,23 @@ class ServerRequest:
         slot = self._slot
         if slot is None or not (slot.request_fields or self._response):
             return body
-        if self._response is None:
-            fields = split_object(body)
-        else:
-            allowance = slot.allowance
-            fields = self._response.begin(allowance.max_tokens, is_last=allowance.is_last, may_be_damaged=slot.is_restored)
+        fields = split_object(body) if self._response is None else self._response.begin(slot, may_be_damaged=slot.is_restored)
         return join_object({**fields, **{name: raw(value) for name, value in slot.request_fields.items()}})
 
     def attach(self, call: Call[Any]) -> None:
         """Take note of the call. One that an earlier attempt has left keeps its own response."""
         self._call = call
-        self._earlier_events = call.parser.events
+        if call.response is not None and self._slot is not None:
+            call.response.move_to(self._slot)
         self._response = call.response = call.response or self._response
+        if self._slot is not None and self._slot.allowance.is_watched:
+            self._slot.watch(self._interrupt)
 
     def lacking(self, shortage: Shortage, parser: StreamParser | None = None) -> Paused:
         """Return the event for a request that `take_slot` has turned away."""
         return Paused(shortage, 0, self._response, parser)
 
-    async def pause(self) -> Paused | None:
+    def pause(self) -> Paused | None:
         """Return the event for a call that has ended before its response, or None."""
         response, slot = self._response, self._slot
         if response is None or slot is None or self._call is None or not response.is_paused:
@@ -145,8 +161,8 @@ class ServerRequest:
         if response.has_failed:
             log.warning("request_retried", model=self._client.name, was_restored=slot.is_restored)
             slot.distrust()
-            await slot.erase()
-        return Paused(None, slot.allowance.cells, response, self._call.parser)
+        response.starts_tool_call = slot.wants_larger_cache
+        return Paused(None, response.context_tokens, response, self._call.parser)
 
     @property
     def exporter(self) -> Callable[[int], None] | None:

@@ -14,7 +14,7 @@ from roost.cluster.catalogue import ModelSpec
 from roost.cluster.embedding import Input
 from roost.cluster.errors import EngineFailed, HandedOver, InvalidField, NotServedHere, RoostError
 from roost.cluster.fingerprints import ADAPTER, WEIGHTS, difference
-from roost.cluster.model_spec import LLAMACPP
+from roost.cluster.model_spec import COMMAND, LLAMA_SERVER, LLAMACPP
 from roost.relay.messages import HttpChunk
 from roost.service.telemetry.logs import get_logger
 from roost.worker.context.overflow import is_cache_full
@@ -37,6 +37,7 @@ from roost.worker.engines.interface import (
     Stalled,
 )
 from roost.worker.engines.upstream.request_body import UpstreamBody
+from roost.worker.execution.cache_user import JobCacheUser
 from roost.worker.execution.kv_transfer import PendingKvCache
 from roost.worker.execution.preparation import ModelPreparation
 from roost.worker.execution.stream_recorder import StreamRecorder
@@ -98,7 +99,7 @@ class RequestAttempts:
         self._recorder = StreamRecorder(driver, metrics, clock=clock)
         self._clock = clock
 
-    async def stream(  # noqa: C901, PLR0912 - one loop, because each generator costs every token some CPU
+    async def stream(  # noqa: C901, PLR0912, PLR0915 - one loop, because each generator costs every token some CPU
         self, run: AdmittedRequest, accepted: AcceptedEvent, state: PendingKvCache | None
     ) -> AsyncGenerator[GenerationEvent | Exported, None]:
         """Send a request to its model and yield the response."""
@@ -108,6 +109,7 @@ class RequestAttempts:
             await self._wait_in_queue(run)
         model = await self._ready_model(run)
         self._grant(run)
+        self._introduce(run)
         run.resume = request.resume
         if run.resume is not None and state is not None:
             run.resume = replace(run.resume, state=await state)
@@ -153,6 +155,16 @@ class RequestAttempts:
                     self._grant(run)
         self._resizer.record_use(job, progress.prompt_tokens + progress.completion_tokens, self._clock())
 
+    def _introduce(self, run: AdmittedRequest) -> None:
+        """Let the engine's KV cache ask about the request's job."""
+        if run.spec.engine not in (LLAMA_SERVER, COMMAND):
+            return
+        user = JobCacheUser(run.job, run.fit, self._resizer, self._clock)
+        if isinstance(run.engine_input, UpstreamBody):
+            run.engine_input.origin = run.engine_input.origin._replace(user=user)
+        else:
+            run.fit.sampling = replace(run.fit.sampling, origin=run.fit.sampling.origin._replace(user=user))
+
     def _grant(self, run: AdmittedRequest) -> None:
         """Start the clock of the request's prefill."""
         now = self._clock()
@@ -168,16 +180,20 @@ class RequestAttempts:
         run.resume = replace(run.resume or Resume(0), paused=paused)
         run.progress.request_export = None
         if shortage is None:
-            log.info("response_paused", model=job.model, request_id=run.request.request_id, reserved_tokens=paused.tokens)
+            log.info("response_paused", model=job.model, request_id=run.request.request_id, tokens=paused.tokens)
             run.is_queued = self._resizer.give_way(job, paused.tokens, now)
         elif shortage.all_tokens:
-            self._resizer.wait_for_cache(job, shortage.own_tokens, shortage.all_tokens, now, shortage.max_restart_s)
+            self._resizer.wait_for_cache(
+                job, shortage.own_tokens, shortage.all_tokens, now, shortage.max_restart_s, delays_restart=shortage.delays_restart
+            )
             run.is_queued = True
         elif shortage.max_restart_s and response is not None:
             response.may_evict = True
             run.is_queued = self._resizer.grow_for_conversations(job, shortage.own_tokens, shortage.max_restart_s, now)
         elif response is not None:
-            response.may_grow = self._grow(run, run.fit.need_to_go_on(shortage.own_tokens, response.generated_tokens))
+            grow = self._resizer.wait_to_grow if shortage.delays_restart else self._resizer.grow
+            run.is_queued = any(grow(job, need, now) for need in run.fit.needs_for(shortage, response.generated_tokens))
+            response.may_grow = run.is_queued
 
     def _after_cut(self, run: AdmittedRequest, loaded: ModelSpec, fingerprint: str) -> None:
         """Handle a response that has ended at its length on an engine that does not pause. If it can, it goes on as after a failover."""

@@ -23,7 +23,7 @@ from roost.cluster.errors import (
 )
 from roost.cluster.model_spec import engine_kind
 from roost.worker.context.request_fit import RequestFit
-from roost.worker.core.jobs import Job
+from roost.worker.core.jobs import Job, OpenPrompt
 from roost.worker.core.request_status import RequestStatus, waiting_status
 from roost.worker.driver import EffectDriver
 from roost.worker.engines.interface import (
@@ -113,6 +113,7 @@ class RequestRunner:
         progress = progress or RequestProgress()
         job, fit, position = self._admit(request, engine_input, progress)
         job.must_finish = request.must_finish
+        job.prompt = None if origin.turn is None else OpenPrompt(origin.turn, request.hashes)
         job.is_unstreamed = request.http is not None and not request.http.is_stream
         job.has_output = request.is_background and request.generated.first_index > 0
         granted = self._waiters.wait(job)

@@ -62,6 +62,8 @@ class ModelResizer:
         demand = self._sizer.demand.get(job.model)
         if demand is not None and demand.outgrown_tokens >= running.tokens:
             need = need.merged(CacheNeed(likely=running.tokens + 1))
+        if demand is not None and demand.waited_s >= MIN_WAITED_S and self._has_waited_long(job.model):
+            need = need.merged(CacheNeed(likely=min(2 * running.tokens, self._sizer.recent_tokens(job.model, now))))
         if not (running.is_on_cpu or (need.likely > running.tokens and residency.running == 1)):
             return False
         options = self._sizer.options_of(job.model)
@@ -91,6 +93,20 @@ class ModelResizer:
             )
         return True
 
+    def can_grow(self, job: Job, need: CacheNeed, now: float) -> bool:
+        """Return whether `grow` would succeed."""
+        return self._growth_for(job, need, now) is not _Growth.NEVER
+
+    def wait_to_grow(self, job: Job, need: CacheNeed, now: float) -> bool:
+        """Put a job that can get a larger cache back in the queue, until a request that cannot pause has ended. Return whether it can.
+
+        The model stays open for other requests meanwhile.
+        """
+        if not self.can_grow(job, need, now):
+            return False
+        self._dispatcher.requeue(job, now, lacks_cache=job.lease.residency.stage is Stage.READY, needs_restart=True)
+        return True
+
     def grow_for_conversations(self, job: Job, tokens: int, max_restart_s: float, now: float) -> bool:
         """Get a cache that holds the `tokens` of conversations which evict each other, if a restart takes at most `max_restart_s`.
 
@@ -108,26 +124,37 @@ class ModelResizer:
         options = self._sizer.options_of(name)
         return options is not None and not self._sizer.for_restart(name, options, need, now).shrunk
 
-    def wait_for_cache(self, job: Job, own_tokens: int, all_tokens: int, now: float, max_restart_s: float = 0.0) -> None:
+    def wait_for_cache(
+        self, job: Job, own_tokens: int, all_tokens: int, now: float, max_restart_s: float = 0.0, *, delays_restart: bool = False
+    ) -> None:
         """Put a job back in the queue until other requests free `own_tokens`. Together they would need `all_tokens`.
 
-        The cache grows for them once they have waited long, or at once if a restart takes less than `max_restart_s`.
+        The cache grows for them once they have waited long, or at once if a restart takes less than `max_restart_s`. With
+        `delays_restart`, one of them cannot pause. A restart then waits until it costs no further request its turn.
         """
         residency = job.lease.residency
         job.lease.need = job.lease.need.merged(CacheNeed(required=own_tokens))
         if not job.is_background:
-            demand = self._sizer.demand[job.model]
-            demand.record(all_tokens, now)
-            restart_s = self._restart_s(job.model)
+            self._sizer.demand[job.model].record(all_tokens, now)
             need = CacheNeed(own_tokens, all_tokens)
-            is_quick = restart_s < max_restart_s and self._fits_free_memory(job.model, need, now)
-            if (is_quick or demand.waited_s >= CROWDED_RESTARTS * restart_s) and self.grow(job, need, now):
+            is_quick = self._restart_s(job.model) < max_restart_s and self._fits_free_memory(job.model, need, now)
+            is_due = is_quick or self._has_waited_long(job.model)
+            is_first_in_line = not self._waits.has_senior_running(job)
+            if is_due and (is_first_in_line or not delays_restart) and self.grow(job, need, now):
                 return
             job.cache_wait_began_at = now
+            job.crowded_need = need
         self._dispatcher.requeue(job, now, lacks_cache=residency.stage is Stage.READY)
 
+    def _has_waited_long(self, name: str, more_s: float = 0.0) -> bool:
+        return self._sizer.demand[name].waited_s + more_s >= CROWDED_RESTARTS * self._restart_s(name)
+
+    def must_pause(self, job: Job) -> bool:
+        """Return whether a running job should pause if it can: for a larger cache, or for a senior job that lacks its space."""
+        return job.lease.residency.is_growing or (bool(self._waits.waiting) and self._waits.must_give_way(job))
+
     def give_way(self, job: Job, tokens: int, now: float) -> bool:
-        """Between two segments of a response, queue the job if others wait for the cache, and return whether. It has `tokens` so far."""
+        """Queue a job that has paused if others wait for the cache, and return whether. It has `tokens` so far."""
         job.record_output()
         job.lease.need = job.lease.need.merged(CacheNeed(required=tokens))
         residency = job.lease.residency
@@ -137,6 +164,13 @@ class ModelResizer:
             return False
         self._dispatcher.requeue(job, now)
         return True
+
+    def record_wait(self, job: Job, tokens: int, seconds: float, now: float) -> None:
+        """Record that a job's output was held back for this long, because the cache had fewer than `tokens`."""
+        if not job.is_background:
+            demand = self._sizer.demand[job.model]
+            demand.record(tokens, now)
+            demand.waited_s += seconds
 
     def resumed(self, job: Job, now: float) -> None:
         """Record that a job has been granted again."""
@@ -193,6 +227,7 @@ class ModelResizer:
         3. A model whose requests have waited for each other gets a larger cache, if memory is free.
         """
         self._wake_parked(now)
+        self._wake_crowded(now)
         resident = list(self._cache.resident)
         if any(each.stage is Stage.CLOSING and not each.is_stuck for each in resident):  # that may be enough
             return
@@ -214,6 +249,16 @@ class ModelResizer:
         for job in list(self._waits.parked):
             if job.lease.residency.stage is not Stage.READY or self._growth_for(job, job.lease.need, now) is not _Growth.LATER:
                 del self._waits.parked[job]
+                self._dispatcher.advance(now)
+
+    def _wake_crowded(self, now: float) -> None:
+        """Wake the jobs whose wait has earned a larger cache. The running responses may go on for minutes without freeing any."""
+        for job in self._waits.asleep():
+            began_at = job.cache_wait_began_at
+            if began_at is None or job.lease.residency.stage is not Stage.READY or not self._has_waited_long(job.model, now - began_at):
+                continue
+            if self._growth_for(job, job.crowded_need, now) is _Growth.NOW:
+                self._waits.wake(job)
                 self._dispatcher.advance(now)
 
     def _relieve(self, residency: Residency, pressure: GpuPressure, now: float) -> bool:

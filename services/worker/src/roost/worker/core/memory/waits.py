@@ -8,13 +8,13 @@ from roost.worker.core.jobs import Job
 class CacheWaits:
     """Says which queued jobs may try to start.
 
-    A job that has found the cache too full sleeps until another job of its model frees some. Younger jobs may pass it as long as an older
-    one runs, since it would wait for that one anyway. If it is then still kept out, it sleeps until they have all paused or ended, and no
-    others start. A *parked* job is background work that waits until its model may restart.
+    A job that has found the cache too full sleeps until another job of its model frees some. Junior jobs may pass it as long as a senior
+    one runs, since it would wait for that one anyway. If it is then still kept out, they must pause or end, and no others start. A job is
+    senior by its priority, and then by its age. A *parked* job is background work that waits until its model may restart.
     """
 
     def __init__(self) -> None:
-        self.waiting: dict[Job, None] = {}  # from its first wait until it runs a segment or ends
+        self.waiting: dict[Job, bool] = {}  # from its first wait until it pauses or ends; whether it needs a restart rather than space
         self.parked: dict[Job, None] = {}
         self._asleep: dict[Job, bool] = {}  # whether it waits for all running jobs
         self._running: set[Job] = set()
@@ -25,6 +25,17 @@ class CacheWaits:
             return False
         return not any(self._holds_back(other, job) for other in self.waiting)
 
+    def must_give_way(self, job: Job) -> bool:
+        """Return whether a senior job waits for a running job's part of the cache."""
+        return any(not self.waiting[other] and self._holds_back(other, job) for other in self._asleep)
+
+    def asleep(self) -> list[Job]:
+        return list(self._asleep)
+
+    def wake(self, job: Job) -> None:
+        """Let a job try again, although no cache has been freed."""
+        self._asleep.pop(job, None)
+
     def is_awaited(self, model: str) -> bool:
         """Return whether a job waits for the model's cache."""
         return any(job.model == model and job.granted_at is None for job in self.waiting)
@@ -33,11 +44,11 @@ class CacheWaits:
         """Record that a job has been granted."""
         self._running.add(job)
 
-    def wait(self, job: Job) -> None:
-        """Record that a job, which is no longer running, has found too little free cache."""
-        self.waiting[job] = None
+    def wait(self, job: Job, *, needs_restart: bool = False) -> None:
+        """Record that a job, which is no longer running, has found too little free cache, or a request that delays its restart."""
+        self.waiting[job] = needs_restart
         if any(other.model == job.model for other in self._running):
-            self._asleep[job] = not self._has_older_running(job)
+            self._asleep[job] = not self.has_senior_running(job)
         else:  # nobody is left to free any
             self._wake(job.model)
 
@@ -56,14 +67,16 @@ class CacheWaits:
 
     def _wake(self, model: str) -> None:
         is_busy = any(job.model == model for job in self._running)
-        self._asleep = {job: needs_all for job, needs_all in self._asleep.items() if job.model != model or (needs_all and is_busy)}
+        for job, needs_all in list(self._asleep.items()):
+            if job.model == model and not (needs_all and is_busy and not self.waiting[job]):
+                del self._asleep[job]
 
-    def _has_older_running(self, job: Job) -> bool:
-        return any(other.model == job.model and other.number < job.number for other in self._running)
+    def has_senior_running(self, job: Job) -> bool:
+        return any(other.model == job.model and other.rank > job.rank for other in self._running)
 
     def _holds_back(self, waiting: Job, job: Job) -> bool:
         if waiting.model != job.model or waiting.granted_at is not None or waiting.lease.residency is not job.lease.residency:
             return False
-        if (waiting.lease.priority, -waiting.number) <= (job.lease.priority, -job.number):
+        if waiting.rank <= job.rank:
             return False
-        return not self._has_older_running(waiting)
+        return not self.has_senior_running(waiting)

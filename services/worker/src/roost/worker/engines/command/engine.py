@@ -67,13 +67,14 @@ from roost.worker.engines.openai.wire import ListedModel
 from roost.worker.engines.process.model_process import expected_load_s
 from roost.worker.engines.slots.calls import SlotCalls, lend_through_proc
 from roost.worker.engines.slots.pool import AdapterSlots
-from roost.worker.engines.slots.server_slots import ServerSlots, SlotLayout
+from roost.worker.engines.slots.server_slots import ServerSlots
 from roost.worker.engines.text import MAX_CHARACTERS_PER_TOKEN
 from roost.worker.engines.upstream.connections import authorization, new_client
 from roost.worker.engines.upstream.pool import ConnectionPool
 from roost.worker.engines.upstream.server import Server, ServerKind
 from roost.worker.engines.upstream.ttft_limit import TtftLimit
 from roost.worker.engines.upstream.watch import ServerWatch
+from roost.worker.kvcache.layout import SlotLayout
 
 DEFAULT_CHECK_TIMEOUT_S: Final = 30.0  # longer than for a remote server, because a server that counts as hung is killed
 MIN_STALL_S: Final = 4 * MEASURE_S  # several samples must show that a silent server is not computing

@@ -51,14 +51,16 @@ from roost.worker.engines.process.model_process import ModelProcess
 from roost.worker.engines.process.stall_detection import CHECK_S
 from roost.worker.engines.sizes import SizeReport, parse_sizes
 from roost.worker.engines.slots.calls import SlotCalls
+from roost.worker.engines.slots.exact_prompt import with_hook
 from roost.worker.engines.slots.pool import AdapterSlots
-from roost.worker.engines.slots.server_slots import ServerSlots, SlotLayout
+from roost.worker.engines.slots.server_slots import ServerSlots
 from roost.worker.engines.upstream.client import ServerOwner
 from roost.worker.engines.upstream.errors import is_compute_error
 from roost.worker.engines.upstream.pool import CONNECT_TIMEOUT_S, ConnectionPool
 from roost.worker.engines.upstream.request_body import UpstreamBody
 from roost.worker.engines.upstream.server import Server
 from roost.worker.engines.upstream.watch import ServerWatch
+from roost.worker.kvcache.layout import SlotLayout
 
 _UNREADABLE: Final = re.compile(r"error loading model: (?!(?:unable|failed) to allocate)")
 DRAFT_CONTEXT_TOKENS: Final = 1024  # of a restored conversation that a draft model sees; its guesses depend mostly on recent text
@@ -310,6 +312,15 @@ def _slot_layout(spec: ModelSpec, header: Header, draft_token_bytes: int) -> Slo
     )
 
 
+def _chat_template(spec: ModelSpec, header: Header) -> str:
+    """Return the template to use instead of the file's, or "". llama.cpp would then ignore a second one that the file has for tools."""
+    if template := str(spec.options.get("chat_template", "")):
+        return with_hook(template) or template
+    if f"{CHAT_TEMPLATE}.tool_use" in header.metadata:
+        return ""
+    return with_hook(str(header.metadata.get(CHAT_TEMPLATE, "")))
+
+
 def load_command(spec: ModelSpec, path: Path, header: Header, threads: int) -> Message:
     """Return the settings from which the child process builds llama.cpp's parameters."""
     (keys, values), setup, pooling = cache_types_of(spec), spec.gpu_setup, pooling_of(spec, header)
@@ -331,7 +342,7 @@ def load_command(spec: ModelSpec, path: Path, header: Header, threads: int) -> M
         "batch_tokens": batch_tokens,
         "may_shrink_batch": not (needs_whole_batch or "batch_tokens" in spec.options),
         "threads": int(spec.options.get("threads", threads)),
-        "chat_template": str(spec.options.get("chat_template", "")),
+        "chat_template": _chat_template(spec, header),
         "n_gpu_layers": int(spec.options.get("n_gpu_layers", 0 if spec.gpus == 0 else -1)) if setup is None else setup.layers,
         "split": ",".join(map(str, setup.split if setup else ())),
         "host_override": host_override(setup.host_experts if setup else ()),

@@ -20,6 +20,7 @@ from roost.worker.conversations.files import SlotFolder, close_later, copy_file
 from roost.worker.conversations.store import FREE_BYTES
 from roost.worker.engines.upstream.sse import token_count
 from roost.worker.engines.upstream.watch import ServerWatch
+from roost.worker.kvcache.slots import SlotStatus
 
 _UNKNOWN_BUILD: Final = secrets.token_hex(8)
 T = TypeVar("T")
@@ -36,17 +37,11 @@ async def lend_through_proc(descriptor: int) -> AsyncIterator[Path]:
 
 
 class SlotFile(NamedTuple):
-    """The descriptor of a saved slot's file, and the tokens in it; -1 if the server does not say."""
+    """The descriptor of a saved slot's file, the tokens in it, and the time that writing took. -1 and 0.0 if the server does not say."""
 
     descriptor: int
     tokens: int
-
-
-class SlotStatus(NamedTuple):
-    """Whether a slot is running a request, and the tokens that it holds; -1 if its server does not say."""
-
-    is_busy: bool
-    tokens: int
+    seconds: float = 0.0
 
 
 class SlotCalls:
@@ -74,7 +69,10 @@ class SlotCalls:
                 if kept_as is not None:
                     with suppress(OSError):  # the user has removed the archive
                         path.rename(kept_as)
-                return SlotFile(descriptor, token_count(reply.get("n_saved")))
+                milliseconds = table(reply.get("timings")).get("save_ms")  # without the wait for the server's current batch
+                return SlotFile(
+                    descriptor, token_count(reply.get("n_saved")), milliseconds / 1000 if isinstance(milliseconds, float) else 0.0
+                )
         return None
 
     async def restore(self, number: int, path: Path) -> bool:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from roost.cluster.prefix import MIN_SAVED_TOKENS, TOKEN_BYTES
 from roost.worker.conversations.matching import NEAR_BYTES, Conversation, SlotContent
 from roost.worker.conversations.prefixes import differing_at, shared_prefix_length
+from roost.worker.conversations.returns import FIRST_USE
 from roost.worker.engines.slots.counting import common_ids
 from roost.worker.engines.slots.leases import Slot
 from roost.worker.engines.slots.server_slots import ServerSlots
@@ -21,15 +22,15 @@ async def share_prefix(
     length = shared_prefix_length(prompt, fields, slots.siblings.waiting, earlier)
     if not length or _is_saved_up_to(slots, prompt, length) or length + NEAR_BYTES < slot.held_bytes:
         return
-    estimate = Conversation(prompt.owner, tokens=length // TOKEN_BYTES)
-    if not slots.would_save(SlotContent(estimate), estimate.tokens):
+    estimate = Conversation(prompt.owner, tokens=length // TOKEN_BYTES, is_prefix=True)
+    if not slots.saver.would_save(SlotContent(estimate, use=response.use or FIRST_USE), estimate.tokens):
         return
     variant = differing_at(fields, names, length)
     if variant is None:
         return
     other_fields, end = variant
     ids = await common_ids(slots.calls, response.request.path, fields, other_fields)
-    if len(ids) >= MIN_SAVED_TOKENS and slot.allowance.cells >= (0 if slots.layout.is_divided else len(ids)):
+    if len(ids) >= MIN_SAVED_TOKENS and slot.allowance.limit_cells >= (0 if slots.layout.is_divided else len(ids)):
         response.record_prefix(await slot.share_prefix(prompt.text[:end], ids))
 
 

@@ -11,7 +11,7 @@ import asyncio
 import json
 import math
 from collections.abc import Callable, Hashable
-from typing import Any, Final, Generic, Protocol, TypeVar
+from typing import Any, Final, Generic, Protocol, TypeVar, cast
 from urllib.parse import quote, urlsplit
 
 from roost.cluster.errors import EngineFailed, InvalidField, RoostError
@@ -31,6 +31,7 @@ PARKED_S: Final = 10.0  # how long a parked call waits for its caller's return, 
 USAGE_WAIT_S: Final = 2.0  # wait for usage after the finish reason, from a server that sends no [DONE] and keeps the connection open
 MAX_ERROR_BYTES: Final = 1024 * 1024
 _REDIRECTS: Final = (307, 308)
+_JSON: Final = (("content-type", "application/json; charset=utf-8"),)
 
 P = TypeVar("P", bound=StreamParser)
 
@@ -61,7 +62,7 @@ class Call(Generic[P]):
         self.park_key: Hashable = None
         self.response: SegmentedResponse | None = None
         self.is_stream: bool | None = None  # whether the response is one, known from its first bytes
-        self.has_output = self.is_stalled = self.is_ended = False
+        self.has_output = self.is_stalled = self.is_ended = self.is_interrupted = False
         self.waiting_since = math.inf
         self._client, self._route, self._http, self._watch = client, route, http, client.watch
         self._parts: list[bytes] = []  # of a response that is not a stream
@@ -91,10 +92,18 @@ class Call(Generic[P]):
         self._watch.end_request(self._pending)
         if self.exchange.is_complete:
             return
-        if self.parser.is_over:
+        if self.parser.is_over or (self.response is not None and self.response.whole is not None):
             asyncio.get_running_loop().call_later(LAST_BYTES_S, self.exchange.close)
         else:
             self.exchange.close()
+
+    def interrupt(self) -> None:
+        """Stop the server's work on a `response`, which the next `read` then pauses. One that has arrived whole is left alone."""
+        if not self.exchange.is_complete:
+            self.is_interrupted = True
+            self._watch.end_request(self._pending)
+            self.exchange.close()
+            self.exchange.wake()
 
     async def read(self) -> bytes:  # noqa: C901 - runs for every token
         """Wait for the server, and return the stream's new events. Return b"" if there are none, as when `is_stalled` has become true.
@@ -102,7 +111,7 @@ class Call(Generic[P]):
         Raises InvalidField if a response that is not a stream is too large.
         """
         exchange, parser, self.is_stalled = self.exchange, self.parser, False
-        if not (exchange.buffered_bytes or exchange.is_complete or exchange.error):
+        if not (exchange.buffered_bytes or exchange.is_complete or exchange.error or self.is_interrupted):
             self.waiting_since = self._client.now()
             await exchange.changed()
             self.waiting_since = math.inf
@@ -110,17 +119,18 @@ class Call(Generic[P]):
                 return b""
         data, is_last = exchange.take(), exchange.is_complete
         self.is_ended = is_last or exchange.error is not None
+        if self.is_interrupted and not self.is_stream:
+            return self._read_segment(b"", is_last=False)
         if not self.is_stream and not self._read_start(data):
             if self.is_ended and self.response is not None and exchange.error is None:
                 self._parts = [self.response.take_whole(exchange.status, b"".join(self._parts))]
                 parser.broken = self.response.broken
             return b""
         counted = parser.events
-        passed = data if self.response is None else self.response.feed(data, is_end=is_last)
+        passed = data if self.response is None else self._read_segment(data, is_last=is_last)
         events = parser.feed(passed) if passed else b""
         if self.response is not None:
             parser.broken = parser.broken or self.response.broken
-            self.is_ended |= self.response.is_paused or self.response.is_over
         if is_last and not parser.broken:
             events += parser.feed(b"")
         if parser.events:  # comments count too, once the engine has shown that it works
@@ -132,6 +142,17 @@ class Call(Generic[P]):
         if parser.is_over or parser.broken:
             self.is_ended = True
         return events
+
+    def _read_segment(self, data: bytes, *, is_last: bool) -> bytes:
+        """Pass a part of the stream through `response`, and return the events for the parser."""
+        response = cast("SegmentedResponse", self.response)
+        passed = response.feed(data, is_end=is_last)
+        if self.is_interrupted:
+            response.interrupt()
+        self.is_ended |= response.is_paused or response.is_over
+        if response.whole is not None:  # the stream was only for counting
+            self.is_stream, self._parts, self.exchange.headers = False, [response.whole], _JSON
+        return passed
 
     def _read_start(self, data: bytes) -> bool:
         """Follow a redirect, or buffer a response that is not a stream. Return whether `data` starts a stream instead."""
@@ -198,7 +219,7 @@ class Call(Generic[P]):
             return status_in_event(error), (("content-type", "application/json"),), json.dumps({"error": error}).encode()
         if parser.broken:
             raise EngineFailed(client.name, f"the server reported an error in its stream: {parser.broken}")
-        if exchange.error and not parser.is_over:
+        if exchange.error and not (parser.is_over or (self.response is not None and self.response.is_over)):
             raise client.failure(exchange.error)
         if self.is_stream:
             return None

@@ -12,11 +12,9 @@ _ROUTES: Final = {route.path: route for route in (CHAT, COMPLETIONS, LLAMA_COMPL
 GENERATING_PATHS: Final = frozenset(_ROUTES)
 LIMIT_FIELDS: Final = ("n_predict", "max_completion_tokens", "max_tokens")  # llama.cpp takes the first that is set
 # With any of these, the server keeps a state that the text so far does not restore. It ignores the fields that it does not know.
-_STATEFUL_FIELDS: Final = (
-    "echo", "grammar", "mirostat", "n_indent", "reasoning_budget_tokens", "response_fields", "t_max_predict_ms",
-    "thinking_budget_tokens",
-)  # fmt: skip
-_LOGPROB_FIELDS: Final = ("logprobs", "n_probs")
+_STATEFUL_FIELDS: Final = ("echo", "grammar", "mirostat", "n_indent", "response_fields", "t_max_predict_ms")
+_BUDGET_FIELDS: Final = ("reasoning_budget_tokens", "thinking_budget_tokens")
+_WHOLE_ONLY_FIELDS: Final = ("logprobs", "n_probs", "response_fields", "verbose")  # a stream lacks a part of what these ask for
 
 
 class GenerationBody:
@@ -62,20 +60,35 @@ class GenerationBody:
         one = value_of(self.fields, "stop", str)
         return [one] if one else value_of(self.fields, "stop", list[str]) or []
 
+    @property
+    def can_stream(self) -> bool:
+        """Whether the request is for a stream, or its response can be made from one."""
+        if self.is_stream:
+            return True
+        return self.is_single and not any(map(self._is_on, _WHOLE_ONLY_FIELDS)) and self._has_plain_start()
+
     def can_continue(self, *, resumes_grammars: bool) -> bool:
-        """Return whether the server can go on from the text so far. `resumes_grammars`: it feeds that text to a schema's grammar."""
+        """Return whether the server can go on from the text so far.
+
+        `resumes_grammars`: it feeds that text to the grammar of a schema or a forced tool call, and counts it in a reasoning budget.
+        """
         if not self.is_single or any(map(self._is_on, _STATEFUL_FIELDS)):
             return False
         if value_of(self.fields, "reasoning_format", object) not in (None, "auto", "deepseek"):  # the others leave it in the content
             return False
-        if not self.is_stream and any(map(self._is_on, _LOGPROB_FIELDS)):
+        if not self.can_stream:
             return False
         response_format = value_of(self.fields, "response_format", dict) or {}
         has_schema = is_set(self.fields, "json_schema") or response_format.get("type", "text") != "text"
         if not self.is_chat:
             return not has_schema and self.path != INFILL.path and value_of(self.fields, "prompt", str) is not None
-        if (has_schema and not resumes_grammars) or value_of(self.fields, "tool_choice", object) not in (None, "auto", "none"):
+        forces_call = value_of(self.fields, "tool_choice", object) not in (None, "auto", "none")
+        if (has_schema or forces_call or any(map(self._is_on, _BUDGET_FIELDS))) and not resumes_grammars:
             return False
+        return self._has_plain_start()
+
+    def _has_plain_start(self) -> bool:
+        """Return whether the assistant's message that the request has begun, if any, is plain text."""
         begun = begun_message(self.fields) or {}
         return all(isinstance(begun.get(name) or "", str) for name in ("content", "reasoning_content"))
 

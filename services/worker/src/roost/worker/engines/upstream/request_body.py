@@ -82,10 +82,9 @@ class UpstreamBody:
             if self._form_model is None:
                 raise InvalidField("model", "is required")
         elif route.model_in is ModelIn.JSON:
-            self._fields = fields = split_object(request.body)
-            if route is TOKENIZE and COUNTED_REQUEST in fields:
-                self._fields = fields = split_object(bytes(fields[COUNTED_REQUEST]))
-                self.is_count = True
+            fields = split_object(request.body)
+            self.is_count = route is TOKENIZE and COUNTED_REQUEST in fields
+            self._fields = fields = split_object(bytes(fields[COUNTED_REQUEST])) if self.is_count else fields
             _check_reserved(fields)
             _check_stream(fields)
             if settings and (self.is_count or route not in (TOKENIZE, DETOKENIZE)):

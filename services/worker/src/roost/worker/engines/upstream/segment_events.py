@@ -2,21 +2,19 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from typing import Any, Final, NamedTuple
 
 from roost.cluster.values import table
-from roost.relay.json_fields import Fields
 from roost.relay.splice import SentChoices
 from roost.relay.sse import split_events
-from roost.worker.engines.upstream.continuation import begun_message
 from roost.worker.engines.upstream.sse import prefill_s, token_count
 
 _IDENTITY: Final = ("id", "created")
 _PROMPT_TIMINGS: Final = ("cache_n", "prompt_n", "prompt_ms", "prompt_per_token_ms", "prompt_per_second")
 _SUMMED_TIMINGS: Final = ("predicted_ms", "draft_n", "draft_n_accepted")
 _TEXT_FIELDS: Final = ("content", "reasoning_content", "text")
-_TAG_CHARACTERS: Final = 32  # at the end of a message, which may turn out to be the start of a tool call
+_TIMINGS: Final = b',"timings":{'
 
 _Object = dict[str, Any]
 
@@ -135,16 +133,31 @@ def is_text(event: bytes) -> bool:
     return False
 
 
-def has_reached(results: Sequence[_Object], max_tokens: int, kept_tokens: int) -> bool:
-    """Return whether a segment's last events or results say that a choice ran into `max_tokens`. Their counts include `kept_tokens`."""
+def counts_at_limit(results: Sequence[_Object]) -> tuple[int, int] | None:
+    """Return the prompt and output tokens of a call whose last events or results say that a choice ran into a limit. Else return None.
+
+    Of several choices, llama.cpp may count only the first. The counts are then -1, as they are if it gives none.
+    """
     choices = [choice for each in results for choice in _choices(each)]
     endings = [choice["finish_reason"] for choice in choices if choice.get("finish_reason")]
     endings += [each["stop_type"] for each in results if each.get("stop_type")]
     if not {"length", "limit"} & set(endings):
-        return False
-    counts = [token_count(table(each.get("timings")).get("predicted_n")) for each in results if each.get("timings")]
-    # Another limit, such as one on the time, may have ended it. Of several choices, llama.cpp may count only the first.
-    return len(endings) > 1 or not counts or max(counts) - kept_tokens >= max_tokens
+        return None
+    timings = [table(each["timings"]) for each in results if each.get("timings")]
+    if len(endings) > 1 or not timings:
+        return -1, -1
+    last = timings[-1]
+    return token_count(last.get("cache_n"), 0) + token_count(last.get("prompt_n"), 0), token_count(last.get("predicted_n"), 0)
+
+
+def without_timings(events: bytes) -> bytes:
+    """Remove the timings from all events but those that end a choice or count its usage. A text cannot match these, as it has no quote."""
+    kept = []
+    for event in events.split(b"\n\n"):
+        start = event.rfind(_TIMINGS)
+        is_final = start < 0 or b'"finish_reason":"' in event or b'"usage":' in event or b'"stop":true' in event
+        kept.append(event if is_final else event[:start] + event[event.index(b"}", start) + 1 :])
+    return b"\n\n".join(kept)
 
 
 def text_of_events(events: bytes) -> SentText | None:
@@ -157,47 +170,3 @@ def text_of_events(events: bytes) -> SentText | None:
         return SentText(content, sent.fields.get((0, "reasoning_content"), ""), sent.tokens)
     pieces = [data["content"] for _, data in split_events(events) if data is not None and isinstance(data.get("content"), str)]
     return SentText("".join(pieces), "", len(list(filter(None, pieces))))
-
-
-def _text_holder(response: _Object) -> tuple[_Object, str]:
-    """Return the object of a whole response that has its text, and the text's key."""
-    choice = next(iter(_choices(response)), None)
-    if choice is None:
-        return response, "content"
-    return (choice["message"], "content") if isinstance(choice.get("message"), dict) else (choice, "text")
-
-
-def text_of_whole(response: _Object, request: Fields) -> tuple[str, str]:
-    """Return the new content and reasoning of a response that was not streamed. llama.cpp repeats a message that the request began."""
-    holder, key = _text_holder(response)
-    content = str(holder.get(key) or "").rstrip("\ufffd")  # the limit may have split a character
-    reasoning = str(holder.get("reasoning_content") or "").rstrip("\ufffd")
-    begun = begun_message(request) or {}
-    return _after(content, begun.get("content") or ""), _after(reasoning, begun.get("reasoning_content") or "")
-
-
-def _after(text: str, start: str) -> str:
-    return text.removeprefix(start if text.startswith(start) else start.strip())
-
-
-def without_stop_prefix(text: str, stop_strings: Iterable[str]) -> str:
-    """Remove the end of a text that could begin a stop string, since the server looks for those only in new output."""
-    lengths = (length for stop in stop_strings for length in range(1, len(stop)) if text.endswith(stop[:length]))
-    return text[: len(text) - max(lengths, default=0)]
-
-
-def joined_whole(earlier: _Object, response: _Object, content: str, reasoning: str) -> _Object:
-    """Put the text that a continuation started from before its own. A chat's response usually has it already."""
-    holder, key = _text_holder(response)
-    is_chat = holder is not response and key == "content"
-    start = (reasoning.strip() or content.strip())[:-_TAG_CHARACTERS]
-    if is_chat and start in str(holder.get("reasoning_content" if reasoning.strip() else "content") or ""):
-        return response
-    holder[key] = content + str(holder.get(key) or "")
-    if reasoning:
-        holder["reasoning_content"] = reasoning + str(holder.get("reasoning_content") or "")
-    if isinstance(response.get("tokens"), list):
-        response["tokens"] = [*earlier.get("tokens", ()), *response["tokens"]]
-    if "prompt" in earlier:
-        response["prompt"] = earlier["prompt"]
-    return response

@@ -1,59 +1,73 @@
 """Join several calls to llama.cpp into one response. No IO.
 
-Each call, or *segment*, has a limit on its tokens, so that it keeps to its part of the KV cache. Most responses end in their first segment.
-One that reaches the limit is *paused*, and goes on as after a failover:
+Most responses are one call, or *segment*, whose tokens are counted as they stream. One that is *paused*, because the KV cache is full or
+must grow, goes on as after a failover:
 
-- A *continuation* has the text so far in its prompt. Half a tool call cannot be continued, so tool calls are held back until their
-  segment has ended well, and are otherwise generated again.
-- A *rerun* is for a request that cannot be continued. It starts again with the same seed, and must repeat what the client has received.
-  If it does not, the response ends where it was paused.
+- A *continuation* has the text so far in its prompt. Half a tool call cannot be continued, so a call is passed on only once it has been
+  promised its space. Until then it is held back, and a pause means that it is generated again.
+- A *rerun* is the last resort for what cannot be continued. It starts again with the same seed, and must repeat what the client has
+  received. If it does not, the response ends where it was paused.
 """
 
 from __future__ import annotations
 
 from collections.abc import Mapping
 from contextlib import suppress
-from typing import Any, Final
+from typing import Any, Final, Protocol
 
 import msgspec
 
 from roost.cluster.values import table
 from roost.cluster.worker_state import PromptCacheMiss
 from roost.relay.json_fields import Fields, raw
-from roost.relay.routes import StreamFormat
 from roost.relay.sent_log import SentLog
 from roost.relay.splice import ChoicesRerun, Diverged, EventsRerun, SentChoices, Splice
 from roost.relay.sse import split_events, write_event
+from roost.worker.conversations.returns import ConversationUse
 from roost.worker.engines.seeds import token_seed
 from roost.worker.engines.upstream.continuation import continue_chat, continue_prompt
 from roost.worker.engines.upstream.errors import is_client_error
 from roost.worker.engines.upstream.generation_body import LIMIT_FIELDS, GenerationBody
-from roost.worker.engines.upstream.segment_events import (
-    Totals,
-    has_reached,
-    is_opening,
-    is_text,
-    joined_whole,
-    text_of_events,
-    text_of_whole,
-    without_stop_prefix,
-)
-from roost.worker.engines.upstream.sse import StreamBroken, StreamParser, token_count
+from roost.worker.engines.upstream.segment_events import Totals, counts_at_limit, is_opening, is_text, text_of_events
+from roost.worker.engines.upstream.segment_stream import SegmentStream
+from roost.worker.engines.upstream.sse import StreamBroken
+from roost.worker.engines.upstream.whole_response import WholeResponse
+from roost.worker.kvcache.admission import Allowance, Recovery
 
 MAX_RETRIES: Final = 3  # after errors that are not the request's fault
 MAX_INFLATION: Final = 1.1
 TEMPLATE_TOKENS: Final = 16  # that a chat template may put around the output so far
 # llama.cpp fails every running request for these, whichever has caused them.
 _SHARED_ERRORS: Final = ("Context size has been exceeded", "failed to process speculative batch")
-# A quote inside a JSON string is escaped, so generated text cannot match these.
-_HELD_FROM: Final = (b'"tool_calls"', b'"finish_reason":"', b'"stop":true')
+_CONTEXT_SLACK: Final = 2  # llama.cpp ends a response this many tokens before its context's end, at most
+_UNLIMITED: Final = Allowance(0, 0)
+
+
+class CallSpace(Protocol):
+    """A call's part of the KV cache."""
+
+    @property
+    def allowance(self) -> Allowance:
+        """The terms of the call."""
+
+    def record_progress(self, prompt_tokens: int, output_tokens: int, tokens_per_s: float) -> None:
+        """Take the server's counts so far, and its speed if that is known, else 0.0."""
+
+    def start_tool_call(self, *, is_awaited: bool) -> bool:
+        """Return whether the tool call that has begun is sure to have its space. If not, ask again later.
+
+        `is_awaited`: a client waits for the call's events until then.
+        """
+
+    def can_go_on(self, prompt_tokens: int, output_tokens: int) -> bool:
+        """Return whether a further call would get more space than this one, which has reached its limit with these counts."""
 
 
 class SegmentedResponse:
     """The state of one response across its segments. Call `begin` for each, and pass the server's output through `feed` or `take_whole`.
 
     - `seed` is used if the request has none, so that a rerun repeats itself.
-    - `is_read_live`: the client gets a stream's events as they come. Otherwise they are all held back.
+    - `is_read_live`: the client gets a stream's events as they come. Otherwise it sees nothing before the end.
     """
 
     def __init__(self, request: GenerationBody, seed: int, *, can_continue: bool, is_read_live: bool) -> None:
@@ -63,40 +77,71 @@ class SegmentedResponse:
         self.prompt_tokens: int | None = None  # of the next segment, once they have been counted
         self.may_grow = True  # false once a larger cache has been refused for the next segment
         self.may_evict = False  # true once it need not ask for a larger cache before it evicts another conversation
+        self.starts_tool_call = False  # the next segment does, and asks for the space
+        self.use: ConversationUse | None = None  # known from its first attempt to get a slot
         self.cache_miss: PromptCacheMiss | None = None
+        self.exact_fields: Fields | None = None  # replace those of the next continuation
+        self.began_with_text = False  # its first token was text, with no tag before it
         self.is_paused = False
-        self.is_over = False  # it has ended although its segment has not
+        self.is_over = False  # it has ended, whether or not its segment has
         self.has_failed = False  # the pause is for an error
         self.broken: StreamBroken | None = None  # an error to pass on
-        self.timings: object = None  # of the present segment alone
+        self.whole: bytes | None = None  # the response, if it has been made from a stream
         self._seed = request.seed
         self._own_seed = seed if request.prompts == 1 else None  # with one seed, equal prompts would get equal choices
         self._can_continue = can_continue
-        self._holds_all = not is_read_live or request.prompts > 1
+        self._is_read_live = is_read_live
         self._content = self._reasoning = ""
         self._sent = SentLog()
+        self._joined: WholeResponse | None = None
         self._totals = Totals()
         self._ending = b""  # the events with which the last segment would have ended the response
-        self._whole: dict[str, Any] = {}  # or that response, if it is not streamed
         self._retries = 0
-        self._max_tokens = 0
-        self._is_first = self._is_last = True
+        self._is_first = True
         self._may_be_damaged = False
-        self._parser = StreamParser(StreamFormat.OPENAI)
+        self._space: CallSpace | None = None
+        self._allowance = _UNLIMITED
+        self._stream = SegmentStream(request, is_counted=False)
         self._rerun: Splice | None = None
-        self._held: list[bytes] = []
+        self._has_call_space = False
 
     # --- requests ---
 
     @property
     def has_sent(self) -> bool:
         """Whether a part of the stream has been passed on."""
-        return bool(self._sent)
+        return bool(self._sent) and self._joined is None
+
+    @property
+    def has_begun(self) -> bool:
+        """Whether an earlier segment has generated anything."""
+        return bool(self.generated_tokens or self._sent)
+
+    @property
+    def timings(self) -> object:
+        """llama.cpp's last timings of the present segment alone."""
+        return self._stream.timings
+
+    @property
+    def context_tokens(self) -> int:
+        """The prompt and output of the present segment."""
+        return self._stream.prompt_tokens + self._stream.output_tokens
+
+    @property
+    def recovery(self) -> Recovery:
+        if self._can_continue:
+            return Recovery.CONTINUE
+        return Recovery.NONE if self._is_read_live else Recovery.RERUN
 
     @property
     def continued_text(self) -> str:
         """The text that the next segment's prompt must end with, or "" if the segment starts from the beginning."""
         return self._content or self._reasoning
+
+    @property
+    def sent_text(self) -> tuple[str, str]:
+        """The content and the reasoning from which the next segment continues."""
+        return self._content, self._reasoning
 
     @property
     def tokens_left(self) -> int:
@@ -105,6 +150,8 @@ class SegmentedResponse:
 
     def prompt_fields(self) -> Fields:
         """Return the fields of the next segment's request, apart from its limit and seed."""
+        if self.exact_fields is not None:
+            return dict(self.exact_fields)
         fields = dict(self.request.fields)
         if self.continued_text and self.request.is_chat:
             continue_chat(fields, self._content, self._reasoning)
@@ -122,7 +169,7 @@ class SegmentedResponse:
         if not (self.continued_text and self._totals.prompt_tokens):
             return
         output_tokens = prompt_tokens - self._totals.prompt_tokens
-        if output_tokens > MAX_INFLATION * self.kept_tokens + TEMPLATE_TOKENS and not self._sent:
+        if output_tokens > MAX_INFLATION * self.kept_tokens + TEMPLATE_TOKENS and not self.has_sent:
             self.start_over()
         elif self.request.has_tools or self.request.stop_strings:
             self.kept_tokens = max(0, min(self.kept_tokens, output_tokens))
@@ -134,61 +181,79 @@ class SegmentedResponse:
     def start_over(self) -> None:
         """Make this and all later segments reruns, because the server cannot continue the output."""
         self._can_continue = False
+        self.exact_fields = None
         self._content = self._reasoning = ""
         self.kept_tokens = 0
         self.prompt_tokens = None
+        if self._joined is not None:
+            self._joined, self._sent = WholeResponse(self.request), SentLog()
 
-    def begin(self, max_tokens: int, *, is_last: bool, may_be_damaged: bool = False) -> Fields:
-        """Begin a segment of at most `max_tokens`, or 0 for the request's own limit. Return the fields of its request.
-
-        After the last segment, reaching the limit ends the response. `may_be_damaged`: its KV cache is from a file, so errors are retried.
-        """
-        self._max_tokens = max_tokens
-        self._is_last = is_last
+    def begin(self, space: CallSpace, *, may_be_damaged: bool = False) -> Fields:
+        """Begin a segment, and return the fields of its request. `may_be_damaged`: its KV cache is from a file, so errors are retried."""
+        request, allowance = self.request, space.allowance
+        self._space, self._allowance = space, allowance
         self._may_be_damaged = may_be_damaged
-        self._parser = StreamParser(StreamFormat.OPENAI)
-        self._held = []
+        if allowance.is_watched and not request.is_stream and self._joined is None:
+            self._joined = WholeResponse(request)
+        self._stream = SegmentStream(request, is_counted=allowance.is_watched or self._joined is not None)
+        self._has_call_space = not allowance.is_watched and allowance.is_last
         self._rerun = None
-        self.is_paused = self.has_failed = False
-        self.timings = None
+        self.is_paused = self.has_failed = self.starts_tool_call = False
         if self._sent and not self.continued_text:
             sent = b"".join(event for event, data in split_events(self._sent.read()) if data is None or not is_opening(data))
-            self._rerun = EventsRerun(sent) if self.request.is_native else ChoicesRerun(SentChoices(sent))
+            self._rerun = EventsRerun(sent) if request.is_native else ChoicesRerun(SentChoices(sent))
+        else:
+            self._ending = b""
 
-        fields = self.prompt_fields()
-        if self._seed is None and not is_last:
+        fields = self.prompt_fields() | self._stream.request_fields()
+        if self._joined is not None:
+            fields = self._joined.streamed(fields)
+        if self._seed is None and (allowance.is_watched or not allowance.is_last):
             self._seed = self._own_seed
-        if self._seed is not None and self._seed != self.request.seed:
+        if self._seed is not None and self._seed != request.seed:
             fields["seed"] = raw(self._seed)
         if self._seed is not None and self.kept_tokens:  # or it would draw the same random numbers again
             fields["seed"] = raw(token_seed(self._seed, self.kept_tokens))
-        limit = max_tokens or (self.tokens_left if self.kept_tokens else 0)
+        limit = allowance.max_tokens or (self.tokens_left if self.kept_tokens else 0)
         if limit:
             fields = {name: value for name, value in fields.items() if name not in LIMIT_FIELDS}
             fields["n_predict"] = raw(limit)
         return fields
 
+    def move_to(self, space: CallSpace) -> None:
+        """Count a segment that has stalled in the space of the retry that takes it over."""
+        self._space = space
+
     # --- streams ---
 
     def feed(self, data: bytes, *, is_end: bool) -> bytes:
         """Take the next bytes of a segment's stream, and return the events to pass on."""
-        parser = self._parser
-        events = parser.feed(data) if data else b""
-        if is_end and not parser.broken:
-            events += parser.feed(b"")
-        self.timings = parser.timings
+        stream = self._stream
+        events = stream.feed(data, is_end=is_end)
+        if self._space is not None and stream.prompt_tokens and self._allowance.is_watched:
+            self._space.record_progress(stream.prompt_tokens, stream.output_tokens, stream.tokens_per_s)
         try:
             passed = self._pass_or_hold(events if self._is_unchanged else self._rewritten(events))
-            if parser.broken:
-                self._stream_failed(parser.broken)
-            elif is_end or parser.is_over:
+            if stream.broken:
+                self._stream_failed(stream.broken)
+            elif is_end or stream.is_over:
                 passed += self._end_stream()
         except Diverged:
             self.is_over = True
             if not self._ending:
-                self.broken = StreamBroken("the response was interrupted, and a rerun produced different output")
+                self.broken = StreamBroken("the KV cache could not hold the response, and a rerun produced different output")
             return self._ending
         return passed
+
+    def interrupt(self) -> None:
+        """Pause a segment whose call has been closed, unless that had ended."""
+        if self.is_paused or self.is_over or self.broken or self._stream.is_over:
+            return
+        if not self._stream.output_tokens:
+            self.is_paused = True
+            self.record_prefix(self._stream.prefill_timings)
+            return
+        self._pause_stream()
 
     @property
     def _is_unchanged(self) -> bool:
@@ -205,19 +270,19 @@ class SegmentedResponse:
         return b"".join(kept)
 
     def _pass_or_hold(self, events: bytes) -> bytes:
-        if self._is_last:
+        """Pass on what a pause could not take back."""
+        stream = self._stream
+        if not self.request.is_single:  # only a rerun that nobody has seen the start of can help it
+            return self._send(events) if self._is_read_live else stream.hold_all(events)
+        if not self._allowance.is_watched and self._allowance.is_last and self._joined is None:
             return self._send(events)
-        if not (self._held or self._holds_all or any(mark in events for mark in _HELD_FROM)):
-            return self._send(events)
-        parts = [event + b"\n\n" for event in events.split(b"\n\n")[:-1]]
-        if self._held or self._holds_all:
-            self._held += parts
-            return b""
-        first = next(at for at, event in enumerate(parts) if any(mark in event for mark in _HELD_FROM))
-        if first and b'"tool_calls":' not in parts[first] and is_text(parts[first - 1]):
-            first -= 1  # with its finish reason, llama.cpp sends text that may be the start of a tag
-        self._held = parts[first:]
-        return self._send(b"".join(parts[:first]))
+        passed = stream.split(events, passes_calls=self._has_call_space and self._joined is None)
+        if stream.holds_tool_call and not self._has_call_space and self._space is not None:
+            is_promised = self._space.start_tool_call(is_awaited=self._is_read_live and self._can_continue)
+            self._has_call_space = is_promised or self.recovery is Recovery.NONE  # holding it would not make that continuable
+            if self._has_call_space and self._joined is None:
+                passed += stream.split(stream.take_held(), passes_calls=True)
+        return self._send(passed)
 
     def _send(self, events: bytes) -> bytes:
         if self._rerun is not None:
@@ -225,21 +290,47 @@ class SegmentedResponse:
         if self._is_first and not self._sent:
             self._totals.identify(events)
         self._sent.add(events)
-        return events
+        if self._joined is None:
+            return events
+        self._joined.add(events)
+        return b""
 
     def _end_stream(self) -> bytes:
-        held, self._held = b"".join(self._held), []
-        events = [data for _, data in split_events(held) if data is not None]
-        if self._is_last or not has_reached(events, self._max_tokens, 0 if self._is_first else self.kept_tokens):
-            passed = self._send(held)
-            if self._rerun is not None:
-                self._rerun.check_complete()
-            return passed
-        with suppress(Diverged):  # it has not come as far as the last segment
-            self._ending = held if self._rerun is None else self._rerun.filter(held)
-        self._pause(self.kept_tokens + self._max_tokens)
-        self._keep_sent_text(self.generated_tokens - sum(map(is_text, held.split(b"\n\n"))))
-        return b""
+        held = self._stream.held
+        results = [data for _, data in split_events(held) if data is not None]
+        if self._must_go_on(results):
+            with suppress(Diverged):  # it has not come as far as the last segment
+                self._ending = held if self._rerun is None else self._rerun.filter(held)
+            self._pause_stream()
+            return b""
+        withheld_tokens = self._stream.withheld_tokens
+        if self._joined is not None and self._can_continue and self._joined.lacks_end(results, withheld_tokens):
+            self._send(b"".join(event for event, _ in split_events(held) if is_text(event)))
+            self._pause_stream(withheld_tokens)
+            return b""
+        passed = self._send(self._stream.take_held())
+        if self._rerun is not None:
+            self._rerun.check_complete()
+        if self._joined is not None:
+            self.is_over = True
+            self.whole = self._joined.encode(self._content)
+            self.broken = None if self.whole else StreamBroken("the stream ended before the response was complete")
+        return passed
+
+    def _must_go_on(self, results: list[dict[str, Any]]) -> bool:
+        """Return whether a segment has ended at the limit of its space rather than the request's, and the next would get more."""
+        allowance, stream = self._allowance, self._stream
+        if allowance.is_last or self._space is None or (counts := counts_at_limit(results)) is None:
+            return False
+        prompt_tokens = stream.prompt_tokens or self.prompt_tokens or 0
+        output_tokens = stream.output_tokens
+        if min(counts) < 0:
+            output_tokens = max(output_tokens, allowance.max_tokens or allowance.context - prompt_tokens)
+        is_full = 0 < allowance.max_tokens <= output_tokens or prompt_tokens + output_tokens >= allowance.context - _CONTEXT_SLACK
+        if not is_full or 0 < self.tokens_left <= output_tokens:  # another limit, such as one on the time, has ended it
+            return False
+        stream.output_tokens = output_tokens
+        return self._space.can_go_on(prompt_tokens, output_tokens)
 
     def _stream_failed(self, error: StreamBroken) -> None:
         if not self._retries_after(str(error)):
@@ -248,14 +339,21 @@ class SegmentedResponse:
         self._keep_sent_text(None)
         self.generated_tokens = max(self.generated_tokens, self.kept_tokens)
 
+    def _pause_stream(self, withheld_tokens: int = 0) -> None:
+        tokens = self.kept_tokens + self._stream.output_tokens
+        self._pause()
+        held_tokens = withheld_tokens or sum(map(is_text, self._stream.take_held().split(b"\n\n")))
+        self._keep_sent_text(tokens - held_tokens)
+
     def _keep_sent_text(self, tokens: int | None) -> None:
         """Have the next segment continue from what the client has. That is `tokens`, or else one for each event."""
-        if not self._can_continue:
-            return
-        sent = text_of_events(self._sent.read())
+        sent = text_of_events(self._sent.read()) if self._can_continue else None
         if sent is None:
             self.start_over()
             return
+        if not self.continued_text:
+            self.began_with_text = self._stream.began_with_text
+        self.exact_fields = None
         self._content, self._reasoning, events = sent
         if not self.continued_text:
             self.kept_tokens = 0
@@ -274,25 +372,13 @@ class SegmentedResponse:
         except (ValueError, RecursionError):
             return body
         results = [each for each in (response if isinstance(response, list) else [response]) if isinstance(each, dict)]
-        is_single = self.request.is_single and isinstance(response, dict)
-        self.timings = dict(table(response.get("timings"))) if is_single else None
-        is_reached = not self._is_last and has_reached(results, self._max_tokens, 0)
-        if is_single and not self._is_unchanged:
-            response = self._totals.applied(response, self.kept_tokens)
-            if self.continued_text:
-                response = joined_whole(self._whole, response, self._content, self._reasoning)
-            body = msgspec.json.encode(response)
-        if is_reached:
-            self._pause(self.kept_tokens + self._max_tokens)
-            if self._can_continue:
-                self._keep_whole_text(response)
+        self._stream.count(dict(table(results[0].get("timings"))) if results else {})
+        if self._must_go_on(results):
+            self._pause()
+            self.start_over()
+        elif self.request.is_single and isinstance(response, dict) and not self._is_unchanged:
+            body = msgspec.json.encode(self._totals.applied(response, 0))
         return body
-
-    def _keep_whole_text(self, response: dict[str, Any]) -> None:
-        self._whole = response
-        content, self._reasoning = text_of_whole(response, self.request.fields)
-        self._content = without_stop_prefix(content, self.request.stop_strings)
-        self.kept_tokens = self.generated_tokens if self.continued_text else 0
 
     def _call_failed(self, status: int, message: str) -> None:
         if status >= 500 and self._retries_after(message):
@@ -300,7 +386,7 @@ class SegmentedResponse:
         if self.continued_text:
             self.start_over()
             self.is_paused = True
-        elif self._sent:
+        elif self.has_sent:
             self.broken = StreamBroken(f"status {status} while the response went on: {message[:500]}")
 
     # --- pauses ---
@@ -316,9 +402,9 @@ class SegmentedResponse:
         self.prompt_tokens = None
         return True
 
-    def _pause(self, generated_tokens: int) -> None:
+    def _pause(self) -> None:
         self._totals.add(table(self.timings), self.kept_tokens)
-        self.generated_tokens = max(generated_tokens, self.kept_tokens + token_count(table(self.timings).get("predicted_n"), 0))
+        self.generated_tokens = self.kept_tokens + self._stream.output_tokens
         self.is_paused = self.may_grow = True
         self._is_first = False
         self.prompt_tokens = None

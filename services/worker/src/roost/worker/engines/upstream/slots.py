@@ -2,12 +2,36 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from typing import Final, NamedTuple, Protocol
 
 from roost.cluster.conversations import HeldConversation
 from roost.worker.byte_chunks import ByteChunks
-from roost.worker.engines.upstream.segments import SegmentedResponse
+from roost.worker.engines.upstream.segments import CallSpace, SegmentedResponse
+from roost.worker.kvcache.admission import Shortage
+from roost.worker.kvcache.slots import Ending
+
+
+class CacheUser:
+    """What a request's queue and the worker's memory mean for its use of the KV cache. This one stands for a request outside a worker.
+
+    Of the running requests, the one with the lowest `rank` pauses first.
+    """
+
+    caller = ""
+    is_background = False
+    rank = (0, 0)
+
+    def must_pause(self) -> bool:
+        """Return whether a restart or another request waits for this one's part of the cache."""
+        return False
+
+    def can_grow(self, shortage: Shortage, output_tokens: int) -> bool:  # noqa: ARG002
+        """Return whether the request, which has generated `output_tokens`, would get a larger cache if it paused."""
+        return False
+
+    def record_wait(self, tokens: int, seconds: float) -> None:
+        """Record that output was held back for this long, because the cache had fewer than `tokens`."""
 
 
 class RequestOrigin(NamedTuple):
@@ -16,37 +40,13 @@ class RequestOrigin(NamedTuple):
     tenant: str = ""
     cache_peer: str = ""
     turn: HeldConversation | None = None  # how schedulers are told of the cache that it leaves
+    user: CacheUser = CacheUser()
 
 
 NO_ORIGIN: Final = RequestOrigin()
 
 
-class Allowance(NamedTuple):
-    """The `cells` of the KV cache that a call reserves, and its limit on output tokens (0: the request's own).
-
-    Unless `is_last`, a response that reaches this limit goes on in a further call.
-    """
-
-    cells: int
-    max_tokens: int = 0
-    is_last: bool = True
-
-
-class Shortage(NamedTuple):
-    """The KV cache has too little space for a request, which needs `own_tokens`.
-
-    With the running requests it would need `all_tokens`. That is 0 if the cache is too small even for this request alone.
-
-    With `max_restart_s`, conversations evict each other, and each eviction writes a whole one to disk. A larger cache is then worth a
-    restart of that many seconds. If `all_tokens` is 0, the request could run now, and `own_tokens` would hold all conversations.
-    """
-
-    own_tokens: int
-    all_tokens: int = 0
-    max_restart_s: float = 0.0
-
-
-class SlotLease(Protocol):
+class SlotLease(CallSpace, Protocol):
     """One request's use of a model server slot: one of the server's parallel sequences, with its own KV cache."""
 
     @property
@@ -54,8 +54,8 @@ class SlotLease(Protocol):
         """The request body fields that make the model server use this slot."""
 
     @property
-    def allowance(self) -> Allowance:
-        """The request's part of the KV cache."""
+    def wants_larger_cache(self) -> bool:
+        """Whether the request has paused for the space of a tool call."""
 
     @property
     def is_restored(self) -> bool:
@@ -64,8 +64,8 @@ class SlotLease(Protocol):
     def distrust(self) -> None:
         """Delete the file that the slot was restored from, because the request has failed."""
 
-    async def erase(self) -> None:
-        """Empty the slot after an error."""
+    def watch(self, interrupt: Callable[[], None]) -> None:
+        """Record that a watched call has been sent. `interrupt` is called to pause it, and must end it and call `release`."""
 
     async def restore(self, kv_cache: ByteChunks) -> bool:
         """Restore a KV cache that another server exported. Return whether that succeeded."""
@@ -73,11 +73,8 @@ class SlotLease(Protocol):
     async def export_kv_cache(self, tokens: int, max_bytes: int) -> ByteChunks:
         """Export this slot's KV cache of about `tokens` tokens, for another server. Return () if that fails or it exceeds `max_bytes`."""
 
-    def release(self, timings: object, *, is_cut: bool = False) -> None:
-        """Free the slot. `timings` are the response's, {} if it had none, or None if the server sent no output.
-
-        With `is_cut`, the request was sent and then cancelled.
-        """
+    def release(self, ending: Ending, timings: object = None) -> None:
+        """Free the slot. `timings` are the last that the server has sent for the call's only choice. Idempotent."""
 
 
 class SlotPool(Protocol):

@@ -1,0 +1,73 @@
+"""Make the prompt of a continued chat the text that the model has generated.
+
+llama.cpp renders a begun message by rules of its own. It always opens a block of reasoning, also in a response that had none, and for
+some templates it doubles the reasoning's last newline. No field of a request prevents the first. So a chat template that knows of
+reasoning gets a hook, through which the worker can end the prompt itself. Without the variable, the hook changes nothing.
+"""
+
+from __future__ import annotations
+
+import re
+from typing import Final
+
+from roost.relay.json_fields import Fields, join_object, raw, value_of
+from roost.relay.routes import APPLY_TEMPLATE
+from roost.worker.engines.slots.calls import SlotCalls
+from roost.worker.engines.upstream.continuation import begun_message, continue_chat
+from roost.worker.engines.upstream.segments import SegmentedResponse
+
+_VARIABLE: Final = "roost_continued"
+_REASONING: Final = re.compile("think|channel", re.IGNORECASE)
+# A continuation is rendered without `add_generation_prompt`. What that flag adds is shown only to llama.cpp's parser.
+_BEFORE: Final = (
+    "{% if roost_continued is defined %}"
+    "{% set roost_is_for_parser = add_generation_prompt is defined and add_generation_prompt %}{% set add_generation_prompt = true %}"
+    "{% endif %}"
+)
+_AFTER: Final = (
+    "{% if roost_continued is defined %}"
+    "{{ roost_continued.text }}{% if roost_is_for_parser %}{{ roost_continued.parsed }}{% endif %}"
+    "{% endif %}"
+)
+
+
+def with_hook(template: str) -> str:
+    """Return a chat template with the hook, or "" if it needs none or whitespace at its ends would change."""
+    body = template.removesuffix("\n")  # as Jinja does
+    if body.rstrip().endswith(("-%}", "-}}")):
+        body = body.rstrip()
+    if not _REASONING.search(body) or body != body.strip():
+        return ""
+    return _BEFORE + body + _AFTER
+
+
+async def exact_fields(calls: SlotCalls, response: SegmentedResponse) -> Fields | None:
+    """Return the fields with which a paused chat goes on from what it has generated, or None if llama.cpp's own way is the best."""
+    content, reasoning = response.sent_text
+    fields = response.request.fields
+    if not content or begun_message(fields) is not None:
+        return None
+    own_prompt = await _render(calls, _continued(fields, content, reasoning))
+    if reasoning:
+        is_doubled = reasoning.endswith("\n") and f"{reasoning}\n" in own_prompt[-2 * (len(reasoning) + len(content)) - 256 :]
+        return _continued(fields, content, reasoning[:-1]) if is_doubled else None
+    if not response.began_with_text:  # the model has generated tags before it
+        return None
+    exact_prompt = await _render(calls, fields) + content
+    if own_prompt == exact_prompt:
+        return None
+    hooked = _continued(fields, "", "")
+    history = await _render(calls, hooked)
+    arguments = value_of(fields, "chat_template_kwargs", dict) or {}
+    hooked["chat_template_kwargs"] = raw({**arguments, _VARIABLE: {"text": content, "parsed": own_prompt.removeprefix(history)}})
+    return hooked if own_prompt.startswith(history) and await _render(calls, hooked) == exact_prompt else None
+
+
+def _continued(fields: Fields, content: str, reasoning: str) -> Fields:
+    continued = dict(fields)
+    continue_chat(continued, content, reasoning)
+    return continued
+
+
+async def _render(calls: SlotCalls, fields: Fields) -> str:
+    return str((await calls.query(APPLY_TEMPLATE.path, join_object(fields))).get("prompt", ""))

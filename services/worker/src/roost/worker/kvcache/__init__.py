@@ -1,0 +1,1 @@
+"""The pure core of a llama.cpp server's KV cache. Start at `manager.py`; `engines/slots` is its driver."""

@@ -1,0 +1,189 @@
+"""Scripted models reason and call tools on the real llama.cpp, with default sampling and the limit that agents state."""
+
+import asyncio
+import json
+
+import pytest
+from engine_subjects import needs_xllamacpp
+from forced_pauses import pause_every
+from llama_meter import LlamaMeter, needs_meter
+from scripted_gguf import QWEN_TEMPLATE, WRITE_TOOL, call_pieces, unique_words, write_reciter
+from server_worker import eventually, worker_with
+from structlog.testing import capture_logs
+
+from roost.relay.deltas import JoinedResponse
+from roost.relay.messages import HttpChunk, HttpRequest
+from roost.relay.sse import split_events
+from roost.worker.engines.slots import claims
+from roost.worker.recipes import options
+from roost.worker.requests.generation import GenerationRequest
+
+pytestmark = [needs_xllamacpp, pytest.mark.slow]
+THOUGHT, TEXT, FILE = unique_words(40), unique_words(40, 40), unique_words(1500, 80)
+ANSWER = ["<think>", "\nFirst", *THOUGHT, "\n</think>\n\n", "Then", *TEXT, *call_pieces(FILE)]
+FORCED = [*ANSWER[:43], *call_pieces(FILE[:60])]
+AGENT = {"tools": [WRITE_TOOL], "max_tokens": 32_000}
+
+
+def serving(folder, pieces=ANSWER, template=QWEN_TEMPLATE, keys=""):
+    path = write_reciter(folder / "m.gguf", template, pieces)
+    return worker_with(folder, f'[models.m]\nsource = "path:{path}"\n{keys}\n', memory="2GB", threads=1)
+
+
+class Chat:
+    """One chat. `body` grows as its stream arrives."""
+
+    def __init__(self, running, text="hi", **fields):
+        self.body = b""
+        self._fields = {"messages": [{"role": "user", "content": text}], "stream": True, **fields}
+        self.task = asyncio.create_task(self._run(running))
+
+    async def _run(self, running):
+        http = HttpRequest("/v1/chat/completions", json.dumps(self._fields).encode(), is_stream=self._fields["stream"])
+        async for event in running.runtime.generate(GenerationRequest(model="m", http=http)):
+            self.body += event.body if isinstance(event, HttpChunk) else b""
+        return event
+
+    async def answer(self):
+        """Return the reasoning, the text, the calls' arguments, the finish reason and the counts."""
+        completed = await self.task
+        joined = JoinedResponse(is_chat=True)
+        for _, data in split_events(self.body):
+            joined.add(data or {})
+        [choice] = (joined.whole() if self._fields["stream"] else json.loads(self.body))["choices"]
+        message = choice["message"]
+        arguments = [json.loads(call["function"]["arguments"]) for call in message.get("tool_calls", ())]
+        counts = completed.prompt_tokens, completed.completion_tokens
+        return message.get("reasoning_content"), message["content"], arguments, choice["finish_reason"], counts
+
+
+@pytest.fixture
+def meter(tmp_path, monkeypatch):
+    made = LlamaMeter(tmp_path)
+    monkeypatch.setenv("LD_PRELOAD", made.environment["LD_PRELOAD"])
+    return made
+
+
+@pytest.fixture
+def small_start(monkeypatch):
+    """Start the tiny model with the cache of a real one in RAM."""
+    monkeypatch.setattr(options, "MAX_START_TOKENS", 4096)
+
+
+def pauses_in(logs):
+    return [line for line in logs if line["event"] in ("response_paused", "request_retried")]
+
+
+@needs_meter
+@pytest.mark.e2e
+@pytest.mark.parametrize("is_stream", [True, False])
+async def test_a_lone_tool_call_is_generated_once_on_a_cache_that_was_planned_for_it(tmp_path, meter, small_start, is_stream):
+    async with serving(tmp_path) as running:
+        with capture_logs() as logs:
+            *_, arguments, reason, counts = await Chat(running, stream=is_stream, **AGENT).answer()
+        assert (arguments, reason) == ([{"text": "".join(FILE)}], "tool_calls")
+        assert (meter.tokens, pauses_in(logs), running.runtime.core.loads) == (sum(counts) - 1, [], 1)
+
+
+@needs_meter
+async def test_a_tool_call_streams_and_a_prompt_that_waits_for_its_end_blocks_no_short_request(tmp_path, meter, small_start):
+    async with serving(tmp_path) as running:
+        meter.set_pace(0.02)
+        writing = Chat(running, **AGENT)
+        await eventually(lambda: FILE[0].encode() in writing.body)
+        meter.set_pace(0.5)  # the call would now outlast the test
+        long = Chat(running, "x" * 25_000, max_tokens=1)
+        await eventually(lambda: running.runtime.core.slots.waits.waiting)
+        await Chat(running, max_tokens=1).task
+        assert (FILE[-1].encode() in writing.body, long.task.done(), running.runtime.core.loads) == (False, False, 1)
+        meter.set_pace(0)
+        assert (await writing.answer())[2] == [{"text": "".join(FILE)}]
+        assert (await long.task).prompt_tokens > 25_000
+
+
+@needs_meter
+@pytest.mark.parametrize("is_stream", [True, False])
+async def test_text_pauses_at_once_for_a_prompt_that_needs_a_larger_cache(tmp_path, meter, small_start, is_stream):
+    async with serving(tmp_path, ["Start", *FILE]) as running:
+        meter.set_pace(0.02)
+        text = Chat(running, max_tokens=32_000, stream=is_stream)
+        await eventually(lambda: meter.tokens > 60)
+        meter.set_pace(0.5)
+        long = Chat(running, "x" * 6000, max_tokens=1)
+        await eventually(lambda: running.runtime.core.loads == 2)
+        meter.set_pace(0)
+        await long.task
+        assert (await text.answer())[1] == "Start" + "".join(FILE)
+
+
+@needs_meter
+async def test_a_call_that_the_cache_has_no_space_for_gets_a_larger_one_before_its_first_event(tmp_path, meter, small_start, monkeypatch):
+    monkeypatch.setattr("roost.worker.context.request_fit.unpausable_tokens", lambda *_, **__: 0)  # as if the estimate had been too low
+    pause_every(monkeypatch, 10**6)
+    async with serving(tmp_path) as running:
+        with capture_logs() as logs:
+            answer = await Chat(running, **AGENT).answer()
+        assert (answer[2], len(pauses_in(logs)), running.runtime.core.loads) == ([{"text": "".join(FILE)}], 1, 2)
+
+
+async def test_agents_whose_calls_do_not_fit_together_all_get_them_whole(tmp_path):
+    async with serving(tmp_path, keys="limits.context_tokens = 4096") as running:
+        await running.runtime.load("m")
+        running.runtime.core.times.set_load_s("m", 1e6)  # so that waiting never earns a larger cache
+        chats = [Chat(running, str(number) * 500, stream=number > 0, **AGENT) for number in range(4)]
+        for chat in chats:
+            assert (await chat.answer())[2:4] == ([{"text": "".join(FILE)}], "tool_calls")
+
+
+@pytest.mark.parametrize(
+    ("pieces", "fields"),
+    [
+        (ANSWER, AGENT),
+        (FORCED, {**AGENT, "tool_choice": "required"}),
+        (ANSWER, {**AGENT, "thinking_budget_tokens": 30}),
+        (ANSWER, {**AGENT, "thinking_budget_tokens": 100}),
+    ],
+    ids=["a call", "a forced call", "a budget that ends", "an ample budget"],
+)
+async def test_a_paused_answer_with_reasoning_is_the_one_that_was_not_paused(tmp_path, monkeypatch, pieces, fields):
+    path = write_reciter(tmp_path / "m.gguf", QWEN_TEMPLATE, pieces, also={"</think>": pieces[43]})
+    async with worker_with(tmp_path, f'[models.m]\nsource = "path:{path}"\n', memory="2GB", threads=1) as running:
+        whole = await Chat(running, **fields).answer()
+        pause_every(monkeypatch, 13)
+        for is_stream in (True, False):
+            with capture_logs() as logs:
+                assert (await Chat(running, stream=is_stream, **fields).answer())[:4] == whole[:4]
+            assert len(pauses_in(logs)) >= 3
+
+
+HISTORY = "{% for m in messages %}<|{{ m.role }}|>"
+REASONED = "{% if m.reasoning_content %}<think>{{ m.reasoning_content }}</think>{% endif %}{{ m.content }}<|end|>{% endfor %}"
+# llama.cpp chooses its parser for Qwen3.5 by these words.
+XML_CALLS = "{# <tool_call> <function= <parameter= #}{% for m in messages %}<|im_start|>{{ m.role }}\n" + REASONED
+
+
+@pytest.mark.parametrize(
+    ("template", "start"),
+    [
+        (HISTORY + REASONED + "{% if add_generation_prompt %}<|assistant|>{% endif %}", []),
+        (HISTORY + REASONED + "{% if add_generation_prompt %}<|assistant|></think>{% endif %}", []),
+        (HISTORY + REASONED + "{% if add_generation_prompt %}<|assistant|>{% endif %}", ["<think></think>"]),
+        (XML_CALLS + "{% if add_generation_prompt %}<|im_start|>assistant\n<think>\n{% endif %}", ["First", ".\n</think>\n\n"]),
+    ],
+    ids=["no reasoning", "reasoning is turned off", "empty reasoning", "a newline before the tag"],
+)
+async def test_a_continued_prompt_is_what_was_generated(tmp_path, monkeypatch, template, start):
+    prompts, count_prompt = [], claims.count_prompt
+
+    async def watched(*arguments):
+        counted = await count_prompt(*arguments)
+        prompts.append(counted.text)
+        return counted
+
+    monkeypatch.setattr(claims, "count_prompt", watched)
+    monkeypatch.setattr(claims, "BOUND_SHARE", 0)
+    pause_every(monkeypatch, 13)
+    pieces = [*start, "Then", *TEXT]
+    async with serving(tmp_path, pieces, template) as running:
+        assert (await Chat(running).answer())[1] == "Then" + "".join(TEXT)
+    assert prompts[1:] == [prompts[0] + "".join(pieces[:tokens]) for tokens in (13, 26, 39)]
