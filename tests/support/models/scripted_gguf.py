@@ -18,10 +18,10 @@ def write_scripted_gguf(path: Path, chat_template: str, answers: Mapping[str, Se
 
 
 def write_reciter(
-    path: Path, chat_template: str, pieces: Sequence[str], trained: int = 32_768, also: Mapping[str, str] | None = None
+    path: Path, chat_template: str, pieces: Sequence[str], trained: int = 32_768
 ) -> Path:
-    """Write a model that answers any prompt with `pieces`, whatever its sampling. `also` says what follows further tokens."""
-    return _write(path, chat_template, {**dict(pairwise([*pieces, END])), **(also or {})}, pieces[0], trained)
+    """Write a model that answers any prompt with `pieces`, whatever its sampling."""
+    return _write(path, chat_template, dict(pairwise([*pieces, END])), pieces[0], trained)
 
 
 def unique_words(count: int, first: int = 0) -> list[str]:

@@ -23,7 +23,7 @@ from typing import Final
 from roost.cluster.prefix import MIN_SAVED_TOKENS
 from roost.worker.conversations.matching import EMPTY, UNKNOWN, Conversation, SlotContent
 from roost.worker.kvcache import placement as rules
-from roost.worker.kvcache.admission import LONG_TOKENS, MIN_TOKENS, Allowance, Recovery, Shortage, plan_call
+from roost.worker.kvcache.admission import LONG_TOKENS, MIN_TOKENS, SHORT_TOKENS, Allowance, Recovery, Shortage, plan_call
 from roost.worker.kvcache.effects import (
     CacheEffect,
     CacheRequest,
@@ -313,7 +313,9 @@ class KvCacheManager:
         if not allocation.request.claim.sequences:  # the cells of embeddings are only an upper bound
             own_cells = min(own_cells, MIN_TOKENS)
             all_cells = active_cells + own_cells
-        return Shortage(own_cells, all_cells, delays_restart=self.delays_restart())
+        # Short responses may delay a restart here, since requests wait for the cache anyway.
+        long_running = [each for each in self._table.active() if not 0 < each.request.claim.max_tokens <= SHORT_TOKENS]
+        return Shortage(own_cells, all_cells, delays_restart=any(not each.is_continuable for each in long_running))
 
     def _place(self, allocation: Allocation, placement: Placement) -> None:
         table, request = self._table, allocation.request

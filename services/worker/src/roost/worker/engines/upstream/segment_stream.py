@@ -116,13 +116,17 @@ class SegmentStream:
 
     def _read_progress(self, events: bytes) -> bytes:
         kept = []
+        timings = self.timings
         for event, data in split_events(events):
             progress = table(table(data).get("prompt_progress"))
-            if progress:
+            if not progress:  # some builds give the counts of the slot's last request with it
+                timings = table(data).get("timings") or timings
+            else:
                 self.prompt_tokens = token_count(progress.get("total"), 0)
                 self.prefill_timings = {"cache_n": progress.get("cache"), "prompt_ms": progress.get("time_ms")}
             if not (progress and self._hides_progress):
                 kept.append(event)
+        self._parser.timings = timings
         return b"".join(kept)
 
     # --- holding back ---
