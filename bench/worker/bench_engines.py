@@ -40,12 +40,12 @@ TIMEOUT_S = 3600.0
 
 
 @contextmanager
-def roost_serve(folder: Path, entry: str) -> Iterator[str]:
+def roost_serve(folder: Path, entry: str, python: str = sys.executable) -> Iterator[str]:
     """Serve one entry as the model "m", and yield the base URL."""
     folder.mkdir()
     (folder / "models.toml").write_text(f"[models.m]\n{entry}\n")
     words = ["serve", "models.toml", "--port=0", "--console-port=0", "--coordinator-port=0", f"--state-dir={folder}"]
-    with Foreground([sys.executable, "-m", "roost.cli", *words], folder / "output", clean_environment()) as server:
+    with Foreground([python, "-m", "roost.cli", *words], folder / "output", clean_environment()) as server:
         yield server.printed(r"(http://\S+)/v1")[1]
 
 

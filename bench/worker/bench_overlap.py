@@ -1,11 +1,12 @@
 """Compare `roost serve FILE` with plain llama.cpp when requests overlap, with no flag on either.
 
-    python bench/worker/bench_overlap.py [--model FILE] [--rounds 12] [--idle-tokens 7850]
+    python bench/worker/bench_overlap.py [--model FILE] [--rounds 12] [--idle-tokens 7850] [--baseline PYTHON] [--only WORD]
 
 Both are loaded at once and take turns. Each figure is the median of the rounds, and each ratio the median of the rounds' ratios.
 
 - "second caller": the seconds to the first token of a short chat that arrives during a long answer.
-- "N callers": output tokens per second, with 48 tokens for each chat.
+- "N callers": output tokens per second, with 48 tokens for each chat. Each allows 32,000, as agents do, and hangs up.
+- "not streamed": the same for one chat of 520 tokens, which Roost reads as a stream so that it can pause it.
 - "beside idle": output tokens per second of a 200-token answer, including its wait, after a long conversation has had a turn.
 
 The exit status is 1 if a required figure is missed.
@@ -23,6 +24,7 @@ from collections.abc import Callable, Generator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing
 from functools import partial
+from itertools import islice
 from pathlib import Path
 
 import httpx
@@ -37,6 +39,8 @@ from installed_servers import plain_llama
 REQUIRED_EXTRA_S = 1.0
 REQUIRED_RATIO = 0.9
 REQUIRED_IDLE_RATIO = 0.85
+AGENTS_LIMIT = 32_000
+UNSTREAMED_TOKENS = 520
 SENTENCE = "The cat sat on the mat and looked at the door. "
 SENTENCE_TOKENS = 12
 # llama.cpp closes its connection after a stream, without saying so.
@@ -62,18 +66,29 @@ def second_caller_s(url: str, number: int) -> float:
         return time.perf_counter() - began_at
 
 
-def tokens_per_s(callers: int, tokens: int, url: str, number: int) -> float:
+def tokens_per_s(callers: int, tokens: int, url: str, number: int, limit: int = AGENTS_LIMIT) -> float:
+    def read(prompt: str) -> None:
+        with closing(stream(url, prompt, limit)) as pieces:
+            list(islice(pieces, tokens))
+
     prompts = [f"Story {number}.{caller}:" for caller in range(callers)]
     with ThreadPoolExecutor(callers) as pool:
         began_at = time.perf_counter()
-        list(pool.map(lambda prompt: list(stream(url, prompt, tokens)), prompts))
+        list(pool.map(read, prompts))
         return callers * tokens / (time.perf_counter() - began_at)
+
+
+def unstreamed_tokens_per_s(url: str, number: int) -> float:
+    body = {"model": "m", "messages": [{"role": "user", "content": f"Story {number}:"}], "max_tokens": UNSTREAMED_TOKENS}
+    began_at = time.perf_counter()
+    HTTP.post(f"{url}/v1/chat/completions", json=body | {"temperature": 0, "ignore_eos": True}).raise_for_status()
+    return UNSTREAMED_TOKENS / (time.perf_counter() - began_at)
 
 
 def beside_idle(idle_tokens: int, url: str, number: int) -> float:
     new_words = "a " * number  # few, because llama.cpp would prefill it all again if it outgrew the cache
     list(stream(url, SENTENCE * (idle_tokens // SENTENCE_TOKENS) + new_words, 1))
-    return tokens_per_s(1, 200, url, number)
+    return tokens_per_s(1, 200, url, number, limit=200)
 
 
 def compare(measure: Callable[[str, int], float], peer_url: str, roost_url: str, rounds: int) -> tuple[float, float, float]:
@@ -93,6 +108,8 @@ def main() -> None:
     parser.add_argument("--model", type=Path, help="a GGUF file (default: SmolLM2 135M)")
     parser.add_argument("--rounds", type=int, default=12)
     parser.add_argument("--idle-tokens", type=int, default=7850, help="with the answer, it must fit the 8,192 tokens of SmolLM2")
+    parser.add_argument("--baseline", help="the Python of an environment with another version of Roost, to take llama.cpp's place")
+    parser.add_argument("--only", default="", help="measure only the rates with this word in their name")
     args = parser.parse_args()
     catalogue = builtin_catalogue()
     store = ModelStore(catalogue, Path("~/.cache/roost/models").expanduser())
@@ -101,16 +118,22 @@ def main() -> None:
         "1 caller": (partial(tokens_per_s, 1, 48), REQUIRED_RATIO),
         "4 callers": (partial(tokens_per_s, 4, 48), REQUIRED_RATIO),
         "16 callers": (partial(tokens_per_s, 16, 48), REQUIRED_RATIO),
+        "not streamed": (unstreamed_tokens_per_s, REQUIRED_RATIO),
         "beside idle": (partial(beside_idle, args.idle_tokens), REQUIRED_IDLE_RATIO),
     }
     with tempfile.TemporaryDirectory() as folder, ExitStack() as running:
-        peer_url = running.enter_context(plain_llama(Path(folder), file)).url
+        if args.baseline:
+            peer_url = running.enter_context(roost_serve(Path(folder) / "baseline", f'source = "path:{file}"', args.baseline))
+        else:
+            peer_url = running.enter_context(plain_llama(Path(folder), file)).url
         roost_url = running.enter_context(roost_serve(Path(folder) / "roost", f'source = "path:{file}"'))
-        print(f"{'':16}{'llama.cpp':>10}{'roost':>10}{'ratio':>8}")
+        print(f"{'':16}{'baseline' if args.baseline else 'llama.cpp':>10}{'roost':>10}{'ratio':>8}")
         peer, roost, ratio = compare(second_caller_s, peer_url, roost_url, args.rounds)
         print(f"{'second caller':16}{peer:10.2f}{roost:10.2f}{ratio:8.2f}", flush=True)
         is_missed = roost > peer + REQUIRED_EXTRA_S
         for name, (measure, required) in rates.items():
+            if args.only not in name:
+                continue
             peer, roost, ratio = compare(measure, peer_url, roost_url, args.rounds)
             print(f"{name:16}{peer:10.1f}{roost:10.1f}{ratio:8.2f}", flush=True)
             is_missed |= ratio < required

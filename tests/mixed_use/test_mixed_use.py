@@ -8,12 +8,13 @@ import random
 
 import pytest
 from engine_subjects import needs_xllamacpp
+from llama_meter import needs_meter
 from mixed_use.deployments import HybridCluster, OneMachine
 from mixed_use.models import PlainServers, write_models
 from mixed_use.run import Run
 from stub_hub import stub_hub
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(1800), needs_xllamacpp]
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(1800), needs_xllamacpp, needs_meter]
 ROUNDS = 5
 SHORT_ROUNDS = 2
 
@@ -33,8 +34,8 @@ def test_every_request_ends_well_and_all_limits_hold(tmp_path, pytestconfig, see
         run = Run(seed, deployment, plain)
         try:
             run.set_up()
-            for _ in range(SHORT_ROUNDS if pytestconfig.getoption("short_sweeps") else ROUNDS):
-                run.play_round()
+            run.play_scenes()
+            run.play_rounds(SHORT_ROUNDS if pytestconfig.getoption("short_sweeps") else ROUNDS)
             run.finish()
         except BaseException:
             print(f"ROOST_TEST_SEEDS={seed}: {kind.__name__}, with {len(deployment.gpus)} GPUs. The logs are in {tmp_path}")

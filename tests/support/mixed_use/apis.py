@@ -1,6 +1,7 @@
 """Send one request in any of Roost's APIs, and note how it has ended."""
 
 import json
+import re
 import time
 from dataclasses import dataclass, field
 
@@ -14,6 +15,15 @@ from roost.v1 import inference_pb2, inference_pb2_grpc
 CHAT_APIS = ("chat", "anthropic", "responses", "ollama", "grpc")
 UNREACHABLE = "unreachable"
 CANCELLED = "cancelled"
+# The errors inside Anthropic's and Ollama's streams have no code, so their words must tell them apart.
+_CODES_BY_WORDS = {
+    "generation_interrupted": "interrupted|cannot be resumed|could not be resumed",
+    "server_stopping": "stopping|shutting down",
+    "insufficient_quota": "quota",
+    "invalid_api_key": "API key|revoked",
+    "timed_out": "timed out|deadline",
+    "model_not_found": "no model named|no worker",
+}
 
 
 @dataclass
@@ -30,20 +40,34 @@ class Request:
     prompt: str = ""
     is_stream: bool = False
     is_background: bool = False
+    is_sampled: bool = False  # it sends no temperature
+    extra: dict = field(default_factory=dict)  # further fields of a chat or completion
     timeout_s: float = 0.0
     cancels_after: int = 0  # words
     sent_at: float = 0.0
     ended_at: float = 0.0
     text: str = ""
+    arguments: str = ""  # of its tool call
     vector: list = field(default_factory=list)
     error: str = ""
     message: str = ""
 
     def __str__(self):
-        marks = [name for name in ("is_stream", "is_background", "timeout_s", "cancels_after", "tools") if getattr(self, name)]
+        marks = [
+            name for name in ("is_stream", "is_background", "timeout_s", "cancels_after", "tools", "is_sampled") if getattr(self, name)
+        ]
         size = len(self.prompt.split()) + sum(len((each["content"] or "").split()) for each in self.messages)
         result = f"{self.error}: {self.message[:300]}" if self.error else f"{len(self.text.split())} words"
         return f"{self.id} {self.api} {self.model} by {self.key} {marks}, {size}+{self.max_tokens} tokens -> {result}"
+
+    @property
+    def sampling(self):
+        return {} if self.is_sampled else {"temperature": 0}
+
+    @property
+    def can_be_continued(self):
+        """Whether another server can go on from its text. One that is not streamed is simply sent again."""
+        return not (self.is_stream and (self.tools or self.extra))
 
     @property
     def is_to_be_cancelled(self):
@@ -61,12 +85,12 @@ def _turns(request, call_of, result_of):
 
 
 def _chat(request):
-    body = {"messages": request.messages, "max_tokens": request.max_tokens, "temperature": 0}
+    body = {"messages": request.messages, "max_tokens": request.max_tokens, **request.sampling, **request.extra}
     return "/v1/chat/completions", body | ({"tools": request.tools} if request.tools else {})
 
 
 def _completion(request):
-    return "/v1/completions", {"prompt": request.prompt, "max_tokens": request.max_tokens, "temperature": 0}
+    return "/v1/completions", {"prompt": request.prompt, "max_tokens": request.max_tokens, **request.sampling}
 
 
 def _anthropic(request):
@@ -77,7 +101,7 @@ def _anthropic(request):
         return {"role": "user", "content": [{"type": "tool_result", "tool_use_id": message["tool_call_id"], "content": message["content"]}]}
 
     turns = list(_turns(request, call_of, result_of))
-    body = {"messages": [each for each in turns if each["role"] != "system"], "max_tokens": request.max_tokens, "temperature": 0}
+    body = {"messages": [each for each in turns if each["role"] != "system"], "max_tokens": request.max_tokens, **request.sampling}
     if turns[0]["role"] == "system":
         body["system"] = turns[0]["content"]
     if request.tools:
@@ -92,7 +116,7 @@ def _responses(request):
     def result_of(message):
         return {"type": "function_call_output", "call_id": message["tool_call_id"], "output": message["content"]}
 
-    body = {"input": list(_turns(request, call_of, result_of)), "max_output_tokens": request.max_tokens, "temperature": 0, "store": False}
+    body = {"input": list(_turns(request, call_of, result_of)), "max_output_tokens": request.max_tokens, **request.sampling, "store": False}
     return "/v1/responses", body | {"tools": [{"type": "function", **each["function"]} for each in request.tools]}
 
 
@@ -101,7 +125,7 @@ def _ollama(request):
         return {"role": "assistant", "content": "", "tool_calls": [{"function": {"name": call["function"]["name"], "arguments": {}}}]}
 
     turns = list(_turns(request, call_of, lambda message: {"role": "tool", "content": message["content"]}))
-    return "/api/chat", {"messages": turns, "tools": request.tools, "options": {"temperature": 0, "num_predict": request.max_tokens}}
+    return "/api/chat", {"messages": turns, "tools": request.tools, "options": {**request.sampling, "num_predict": request.max_tokens}}
 
 
 def _embedding(request):
@@ -122,15 +146,34 @@ def text_in(data):
         return data["delta"].get("text", "")
     if data.get("type") == "response.output_text.delta":
         return data["delta"]
-    blocks = [*data.get("content", ()), *(block for item in data.get("output", ()) for block in item["content"])]
-    return "".join(block["text"] for block in blocks)
+    blocks = [
+        *data.get("content", ()),
+        *(block for item in data.get("output", ()) if item["type"] == "message" for block in item["content"]),
+    ]
+    return "".join(block.get("text", "") for block in blocks)
 
 
-def _note_error(request, data, status):
+def arguments_in(data):
+    """Return the arguments of the tool calls in a whole response or a stream's event, in any of the APIs."""
+    if choices := data.get("choices"):
+        calls = (choices[0].get("delta") or choices[0].get("message") or {}).get("tool_calls") or ()
+        return "".join(call["function"].get("arguments") or "" for call in calls)
+    if "done" in data:
+        return "".join(json.dumps(call["function"]["arguments"]) for call in data["message"].get("tool_calls", ()))
+    if data.get("type") == "content_block_delta":
+        return data["delta"].get("partial_json", "")
+    if data.get("type") == "response.function_call_arguments.delta":
+        return data["delta"]
+    inputs = [json.dumps(block["input"]) for block in data.get("content", ()) if "input" in block]
+    return "".join([*inputs, *(item.get("arguments", "") for item in data.get("output", ()))])
+
+
+def _note_error(request, data, status=None):
     error = data.get("error") or data
-    code = error.get("code") if isinstance(error, dict) else None
-    request.error = code or str(status)
     request.message = json.dumps(error)
+    by_words = next((code for code, words in _CODES_BY_WORDS.items() if re.search(words, request.message)), "in_stream")
+    code = error.get("code") if isinstance(error, dict) else None
+    request.error = code or (by_words if status is None else str(status))
 
 
 class Sender:
@@ -176,7 +219,8 @@ class Sender:
             elif request.api == "embedding":
                 request.vector = json.loads(await response.aread())["data"][0]["embedding"]
             else:
-                request.text = text_in(json.loads(await response.aread()))
+                data = json.loads(await response.aread())
+                request.text, request.arguments = text_in(data), arguments_in(data)
 
     async def _read_stream(self, request, response):
         async for line in response.aiter_lines():
@@ -184,9 +228,10 @@ class Sender:
                 continue
             data = json.loads(line)
             if data.get("error") or data.get("type") == "error":
-                _note_error(request, data, "in_stream")
+                _note_error(request, data)
                 return
             request.text += text_in(data)
+            request.arguments += arguments_in(data)
             if request.is_to_be_cancelled:
                 request.error = CANCELLED
                 return

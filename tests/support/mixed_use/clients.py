@@ -4,11 +4,15 @@ import asyncio
 import json
 import time
 
+from scripted_gguf import WRITE_TOOL
+
 from mixed_use.apis import CHAT_APIS, Request, text_in
-from mixed_use.models import EMBEDDER, FILES, WORDS
+from mixed_use.models import EMBEDDER, FILES, WORDS, WRITER
 
 TOOLS = [{"type": "function", "function": {"name": "look", "description": "", "parameters": {"type": "object", "properties": {}}}}]
 MAX_PROMPT_WORDS = 9000  # more than twice a first KV cache
+WRITER_APIS = tuple(each for each in CHAT_APIS if each != "grpc")
+WORDS_GRAMMAR = 'root ::= (" " [b-d] [aeiou])+'
 
 
 def text(rng, words):
@@ -21,7 +25,7 @@ def any_model(rng):
 
 async def agent(run, rng):
     """Loop over tool calls, with a prompt that grows, and now and then a side request or a rewind."""
-    api = rng.choice([each for each in CHAT_APIS if each != "grpc"])
+    api = rng.choice(WRITER_APIS)
     model = rng.choice([name for name in sorted(FILES) if name != "hybrid"])
     messages = [{"role": "system", "content": run.shared_system}, {"role": "user", "content": text(rng, 20)}]
     while run.is_busy and sum(len((each["content"] or "").split()) for each in messages) < MAX_PROMPT_WORDS:
@@ -35,6 +39,29 @@ async def agent(run, rng):
         messages.append({"role": "assistant", "content": None, "tool_calls": [call]})
         messages.append({"role": "tool", "tool_call_id": call["id"], "content": text(rng, rng.choice([30, 300, 1500]))})
         await asyncio.sleep(rng.uniform(0.0, 0.3))
+
+
+async def write_file(run, api, prompt, **fields):
+    """Ask as coding agents do: with tools, a limit that they never reach, and the model's own sampling."""
+    messages = [{"role": "user", "content": prompt}]
+    return await run.ask(api, WRITER, "team", messages=messages, tools=[WRITE_TOOL], max_tokens=32_000, is_sampled=True, **fields)
+
+
+async def coding_agent(run, rng):
+    """Have files written by long tool calls, two of which do not fit the first KV cache together."""
+    while run.is_busy:
+        calls = [write_file(run, rng.choice(WRITER_APIS), text(rng, rng.choice([5, 400])), is_stream=rng.random() < 0.8) for _ in range(2)]
+        await asyncio.gather(*calls)
+        await asyncio.sleep(rng.uniform(0.0, 2.0))
+
+
+async def constrained(run, rng):
+    """Sample streams under a grammar, which no server can continue."""
+    while run.is_busy:
+        messages = [{"role": "user", "content": text(rng, rng.choice([10, 2500]))}]
+        extra = {"grammar": WORDS_GRAMMAR, "ignore_eos": True}
+        await run.ask("chat", "dense", "solo", messages=messages, max_tokens=900, is_stream=True, is_sampled=True, extra=extra)
+        await asyncio.sleep(rng.uniform(0.5, 2.0))
 
 
 async def chat(run, rng, **fields):
@@ -115,4 +142,4 @@ async def batch(run, rng):
         run.history.requests.append(request)
 
 
-CLIENTS = (agent, agent, chat, chat, chat, background_chat, long_answer, impatient, indexer, batch)
+CLIENTS = (agent, agent, coding_agent, constrained, chat, chat, chat, background_chat, long_answer, impatient, indexer, batch)

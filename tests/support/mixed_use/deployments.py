@@ -15,6 +15,7 @@ import httpx
 import psutil
 from foreground import eventually
 from hang_timeout import HANG_TIMEOUT_S
+from llama_meter import LlamaMeter
 from local_cluster import clean_environment
 from stand_in_gpus import MB, StandInGpus
 from unique_ports import free_port
@@ -26,7 +27,7 @@ from roost.cluster.worker_state import Liveness
 
 SHIFTED_CLOCK = Path(__file__).with_name("shifted_clock.py")
 MARK = "GPU_TEST_RUN"  # workers pass GPU_* on to model processes
-RAM_BYTES = 150 * MB  # of each worker; it holds about 3 of the 7 models
+RAM_BYTES = 150 * MB  # of each worker; it holds about 3 of the 8 models
 GPU_BYTES = 80 * MB
 GPU_SHARE = 0.9
 CONVERSATION_BYTES = 2 * MB  # about 4,000 tokens
@@ -72,6 +73,8 @@ class Deployment:
         (folder / "temporary").mkdir()
         (folder / "clock").write_bytes(struct.pack("d", 0.0))
         self.write_catalogue("")
+        self.meter = LlamaMeter(folder)
+        self.has_one_worker = len(self.workers) == 1
         self.environment = {name: value for name, value in hub.environment(folder).items() if name in clean_environment() or "HF_" in name}
         self.environment |= {MARK: str(folder), "TMPDIR": str(folder / "temporary"), "ROOST_COORDINATOR": self.address}
         mount = ["mount", "-t", "tmpfs", "-o", f"size={DISK_BYTES},mode=700", "tmpfs", self.disk]
@@ -100,6 +103,7 @@ class Deployment:
             "ROOST_WORKER_CONVERSATION_DISK": str(CONVERSATION_BYTES),
             "ROOST_WORKER_PROTECT_S": "1",
             "ROOST_WORKER_THREADS": "1",
+            **self.meter.environment,
         }
         if not self._has_gpus:
             return variables | {"ROOST_WORKER_MEMORY": str(RAM_BYTES)}

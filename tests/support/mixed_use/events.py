@@ -14,22 +14,29 @@ from mixed_use.deployments import DISK_BYTES
 from mixed_use.models import PULLED
 
 DAY_S = 86_400
-# Anthropic's and Ollama's errors have no code, so a status or "in_stream" stands beside each.
-NO_GATEWAY = (UNREACHABLE, "server_stopping", "503", "in_stream")
-INTERRUPTED = ("generation_interrupted", "in_stream")  # a rerun may differ at a near tie
-NOT_FOUND = ("model_not_found", "unknown_model", "404", "no_workers", "503", "in_stream")
-NO_KEY = ("invalid_api_key", "not_identified", "401", "in_stream")
+# Anthropic's and Ollama's errors have no code, so a status stands beside each.
+NO_GATEWAY = (UNREACHABLE, "server_stopping", "503")
+INTERRUPTED = ("generation_interrupted",)  # a rerun may differ at a near tie, and a sampled one is not tried
+NOT_FOUND = ("model_not_found", "unknown_model", "404", "no_workers", "503")
+NO_KEY = ("invalid_api_key", "not_identified", "401")
 
 
-def end_process(run, rng):
+def stop_process(run, rng):
+    _end_process(run, rng, signal.SIGTERM)
+
+
+def kill_process(run, rng):
+    _end_process(run, rng, signal.SIGKILL)
+
+
+def _end_process(run, rng, number):
     deployment = run.deployment
     name = rng.choice(sorted(deployment.processes))
-    number = rng.choice([signal.SIGTERM, signal.SIGKILL])
-    is_gateway = name == deployment.gateway
-    errors = INTERRUPTED if name in deployment.workers else ()
+    is_gateway, is_killed = name == deployment.gateway, number == signal.SIGKILL
+    errors = INTERRUPTED if is_killed and name in deployment.workers else ()
     if is_gateway:
         errors = NO_GATEWAY
-    with run.history.during(f"{number.name} for {name}", errors, loses_records=is_gateway and number == signal.SIGKILL):
+    with run.history.during(f"{number.name} for {name}", errors, breaks_streams=not is_gateway, loses_records=is_gateway and is_killed):
         deployment.processes[name].end(number)
         time.sleep(rng.uniform(0.0, 1.0))
         deployment.processes[name].start()
@@ -38,7 +45,7 @@ def end_process(run, rng):
 
 def kill_model(run, rng):
     if processes := run.deployment.model_processes():
-        with run.history.during("kill a model's process", INTERRUPTED), suppress(psutil.Error):
+        with run.history.during("kill a model's process", INTERRUPTED, breaks_streams=True), suppress(psutil.Error):
             rng.choice(processes).kill()
             time.sleep(1)
 
@@ -121,5 +128,5 @@ def midnight(run, _):
         time.sleep(1)
 
 
-EVENTS = (end_process, end_process, end_process, kill_model, edit_file, edit_entry, pull_or_remove, revoke_key)
+EVENTS = (stop_process, kill_process, kill_process, kill_model, edit_file, edit_entry, pull_or_remove, pull_or_remove, revoke_key)
 EVENTS += (take_gpu_memory, fill_disk, midnight)

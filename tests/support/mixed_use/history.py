@@ -10,12 +10,16 @@ from mixed_use.apis import UNREACHABLE
 
 @dataclass
 class Circumstance:
-    """For its duration it explains `errors`, for the requests with its `model` or `key` if it has one."""
+    """For its duration it explains `errors`, for the requests with its `model` or `key` if it has one.
+
+    With `breaks_streams`, it explains them only for the streams that another server cannot continue.
+    """
 
     name: str
     errors: frozenset = frozenset()
     model: str = ""
     key: str = ""
+    breaks_streams: bool = False
     loses_records: bool = False
     began_at: float = 0.0
     ended_at: float = math.inf
@@ -25,6 +29,8 @@ class Circumstance:
 
     def explains(self, request):
         is_meant = self.model in ("", request.model) and self.key in ("", request.key)
+        if self.breaks_streams and request.can_be_continued:
+            return False
         return is_meant and request.error in self.errors and self.overlaps(request.sent_at, request.ended_at)
 
 

@@ -1,5 +1,6 @@
 """What must hold whatever has happened. Each function yields a line for each violation."""
 
+import json
 import math
 from collections import Counter
 from contextlib import suppress
@@ -7,14 +8,15 @@ from pathlib import Path
 
 from mixed_use.apis import CANCELLED
 from mixed_use.deployments import CONVERSATION_BYTES, GPU_BYTES, GPU_SHARE
-from mixed_use.models import FILES
+from mixed_use.models import FILE_WORDS, FILES, WRITER, WRITER_TEXT, WRITER_TOKENS
 from roost.v1.records_pb2 import RecordFilter
 
 QUOTA_TOKENS = 1500
 SCOPE = ("dense", "hybrid")
 FORBIDDEN = ("not_allowed", "403")
-OVER_QUOTA = ("insufficient_quota", "quota_exceeded", "429", "in_stream")
-TIMED_OUT = ("timed_out", "deadline_impossible", "504", "in_stream")
+OVER_QUOTA = ("insufficient_quota", "quota_exceeded", "429")
+TIMED_OUT = ("timed_out", "deadline_impossible", "504")
+MAX_BACKGROUND_RUNS = 10  # of one request, which is run again if it gives way before it has any text
 CONVERSATIONS = ".slots-*"
 UNFINISHED_FILES = (CONVERSATIONS, "*.fetching", "*.partial", "*.tmp", "*.damaged")
 
@@ -28,12 +30,26 @@ def _is_expected(request):
     return request.error == CANCELLED or bool(request.timeout_s and request.error in TIMED_OUT)
 
 
+def output_tokens(request):
+    return WRITER_TOKENS if request.model == WRITER else request.max_tokens
+
+
+def whole_tokens(request):
+    """Return about the most that a request computes without any cache."""
+    texts = [request.prompt, *(each["content"] or "" for each in request.messages)]
+    prompt_tokens = sum(len(each) if request.model == WRITER else len(each.split()) + 20 for each in texts)
+    return prompt_tokens + output_tokens(request) + 100
+
+
 def check_ending(run, request):
     if request.error:
         if not (_is_expected(request) or any(each.explains(request) for each in run.history.circumstances)):
             yield "nothing explains this error"
         return
-    if len(request.text.split()) != request.max_tokens:
+    if request.model == WRITER:
+        if (request.text.strip(), json.loads(request.arguments or "{}")) != (WRITER_TEXT, {"text": "".join(FILE_WORDS)}):
+            yield "the answer is not the model's"
+    elif len(request.text.split()) != request.max_tokens:
         yield "the answer is not whole"
     if request.key == "scoped" and request.model not in SCOPE:
         yield "the key may not use this model"
@@ -46,6 +62,8 @@ def check_answer(run, request):
     if request.vector:
         if math.dist(request.vector, run.plain.embedding(request.prompt)) > 0.01:
             yield "the vector differs from llama.cpp's"
+    elif request.text and request.is_sampled:
+        run.prompt_tokens[request.id], _ = run.plain.judge(request.model, request, [])
     elif request.text:
         verdicts = []
         for file in FILES[request.model]:
@@ -92,12 +110,18 @@ def check_usage(run, records, totals):
     for request in run.history.requests:
         if counts[request.id] > 1:
             yield f"{request}: it has {counts[request.id]} records"
-        if request.error or request.id not in by_id or request.id not in run.prompt_tokens:
+        record = by_id.get(request.id)
+        if record is None or request.id not in run.prompt_tokens:
             continue
-        record = by_id[request.id]
+        if request.error:
+            if not request.is_background and record.output_tokens > output_tokens(request):
+                yield f"{request}: it has failed, and {record.output_tokens} output tokens were recorded"
+            continue
         recorded = record.prompt_tokens, record.output_tokens
-        done = run.prompt_tokens[request.id], request.max_tokens
-        was_rerun = request.is_background and recorded[0] >= done[0] and recorded[1] >= done[1]
+        done = run.prompt_tokens[request.id], output_tokens(request)
+        was_rerun = request.is_background and all(
+            own <= each <= MAX_BACKGROUND_RUNS * own for each, own in zip(recorded, done, strict=True)
+        )
         if record.key != request.key or (recorded != done and not was_rerun):
             yield f"{request}: {done} tokens were recorded as {recorded} for {record.key}, with estimate={record.is_estimate}"
     sums = Counter()

@@ -5,6 +5,7 @@ from contextlib import ExitStack
 
 import gguf
 from installed_servers import plain_llama
+from scripted_gguf import QWEN_TEMPLATE, call_pieces, unique_words, write_reciter
 from tiny_encoders import write_tiny_bert
 from tiny_gguf import write_tiny_gguf, write_tiny_hybrid_gguf
 
@@ -14,6 +15,22 @@ WORDS = [first + second for first in "bcdfghklmnprstvwz" for second in "aeiou"]
 VARIANT_SYSTEM = "ba be bi bo bu"
 PULLED = "org/pulled-GGUF:Q8_0"
 EMBEDDER = "embedder"
+# It reasons, says a sentence and calls a tool, whatever its sampling. The call takes more than half of its context.
+WRITER = "writer"
+WRITER_TEXT = "Now" + "".join(unique_words(10))
+FILE_WORDS = unique_words(2200, 50)
+_WRITER_PIECES = [
+    "<think>",
+    "\nFirst",
+    *unique_words(40, 10),
+    ".\n",
+    "</think>",
+    "\n\n",
+    "Now",
+    *unique_words(10),
+    *call_pieces(FILE_WORDS),
+]
+WRITER_TOKENS = len(_WRITER_PIECES) + 1
 # The files that may answer for each name.
 FILES = {
     "dense": ["dense"],
@@ -44,6 +61,7 @@ def write_models(folder):
     # Both experts are always used. A near tie in the choice among more would change the output, and no API shows such a tie.
     write_tiny_gguf(folder / "moe.gguf", seed=3, experts=2, chat_template=TEMPLATE, **common)
     write_tiny_hybrid_gguf(folder / "hybrid.gguf", seed=4, **common)
+    write_reciter(folder / f"{WRITER}.gguf", QWEN_TEMPLATE, _WRITER_PIECES, trained=4096)
     write_tiny_bert(folder / f"{EMBEDDER}.gguf", pooling=gguf.PoolingType.MEAN)
 
 
@@ -63,6 +81,9 @@ source = "path:{folder}/window.gguf"
 
 [models.hybrid]
 source = "path:{folder}/hybrid.gguf"
+
+[models.{WRITER}]
+source = "path:{folder}/{WRITER}.gguf"
 
 [models.{EMBEDDER}]
 source = "path:{folder}/{EMBEDDER}.gguf"

@@ -15,10 +15,12 @@ from mixed_use.clients import CLIENTS, text
 from mixed_use.events import EVENTS, NOT_FOUND
 from mixed_use.history import History
 from mixed_use.models import EMBEDDER, FILES, PULLED
+from mixed_use.scenes import SCENES
 
 QUIET_S = 3.0
 SAMPLE_S = 0.05
-LOADS_PER_REQUEST = 3  # its own, one for a larger cache, and one that puts back what it has displaced
+LOADS_PER_REQUEST = 1.5  # its own, and now and then one for a larger cache
+COMPUTED_SHARE = 2  # of what the requests would compute without any cache; a draft model and failovers add to that
 
 
 class Run:
@@ -73,15 +75,34 @@ class Run:
             raise AssertionError(f"{request} has not ended") from None
         return request
 
-    def play_round(self):
-        clients = self.rng.sample(CLIENTS, self.rng.randrange(2, 7))
-        events = self.rng.choices(EVENTS, k=self.rng.randrange(1, 4))
-        loads = self._loads()
-        asked = len(self.history.requests)
+    def play_rounds(self, count):
+        """Deal every client and event to the rounds. Those of a long run also get further ones."""
+        clients = self.rng.sample(CLIENTS, len(CLIENTS))
+        events = self.rng.sample(EVENTS, len(EVENTS))
+        for number in range(count):
+            more_clients = self.rng.sample(CLIENTS, self.rng.randrange(1, count) - 1)
+            self._play_round([*clients[number::count], *more_clients], events[number::count])
+
+    def _play_round(self, clients, events):
+        loads, tokens, asked = self.loads(), self.deployment.meter.tokens, len(self.history.requests)
         self._with_sender(self._play, clients, events)
-        asked = len(self.history.requests) - asked
-        loads = self._loads() - loads
-        assert loads <= LOADS_PER_REQUEST * asked + len(events) * len(FILES), f"{loads} loads for {asked} requests"
+        requests = self.history.requests[asked:]
+        loads = self.loads() - loads
+        tokens = self.deployment.meter.tokens - tokens
+        self._check()
+        assert loads <= LOADS_PER_REQUEST * len(requests) + len(events) * len(FILES), f"{loads} loads for {len(requests)} requests"
+        whole_tokens = sum(map(invariants.whole_tokens, requests))
+        assert tokens <= COMPUTED_SHARE * whole_tokens, f"{tokens} tokens were computed for requests of {whole_tokens}"
+
+    def play_scenes(self):
+        problems = []
+
+        async def play():
+            for scene in SCENES:
+                problems.extend([line async for line in scene(self, random.Random(self.rng.random()))])
+
+        self._with_sender(play)
+        _require(problems)
         self._check()
 
     def _with_sender(self, work, *arguments):
@@ -117,7 +138,7 @@ class Run:
                 _require(invariants.check_gpus(self.deployment))
             await asyncio.sleep(SAMPLE_S)
 
-    def _loads(self):
+    def loads(self):
         return self.deployment.logs().count("model_loaded")
 
     def _check(self):
@@ -149,9 +170,9 @@ class Run:
         await self.ask("embedding", EMBEDDER, "solo", prompt="ba be")
 
     def _stays_quiet(self):
-        loads = self._loads()
+        loads = self.loads()
         time.sleep(QUIET_S)
-        return self._loads() == loads
+        return self.loads() == loads
 
 
 def _require(problems):

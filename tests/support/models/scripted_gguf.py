@@ -17,9 +17,7 @@ def write_scripted_gguf(path: Path, chat_template: str, answers: Mapping[str, Se
     return _write(path, chat_template, following, END, trained=8192)
 
 
-def write_reciter(
-    path: Path, chat_template: str, pieces: Sequence[str], trained: int = 32_768
-) -> Path:
+def write_reciter(path: Path, chat_template: str, pieces: Sequence[str], trained: int = 32_768) -> Path:
     """Write a model that answers any prompt with `pieces`, whatever its sampling."""
     return _write(path, chat_template, dict(pairwise([*pieces, END])), pieces[0], trained)
 

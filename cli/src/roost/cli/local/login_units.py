@@ -8,7 +8,9 @@ from collections.abc import Mapping, Sequence
 from typing import Final
 
 from roost.cli.local.state_database import DATABASE_VARIABLE
+from roost.cluster.prefix import MAX_KEEP_S
 
+STOP_S: Final = round(MAX_KEEP_S) + 60
 LABEL: Final = "roost.serve"
 # These say where the models, the state, the GPUs and the model servers are. A login session has none of a shell's variables.
 _COPIED: Final = re.compile(
@@ -32,6 +34,8 @@ RestartSec=10
 RestartPreventExitStatus=2
 # Only the main process gets SIGTERM, and it stops the models.
 KillMode=mixed
+# Keeping large conversations takes minutes.
+TimeoutStopSec={stop_s}
 # If the kernel kills a model that runs out of memory, Roost goes on.
 OOMPolicy=continue
 
@@ -43,7 +47,8 @@ WantedBy=default.target
 def systemd_user_unit(command: Sequence[str], variables: Mapping[str, str], folder: str) -> str:
     """Render the unit for a command line in a working `folder`, with those of the environment `variables` that it needs."""
     environment = "".join(f"Environment={unit_word(f'{name}={value}')}\n" for name, value in _needed(variables).items())
-    return _UNIT.format(command=unit_command(command), environment=environment, folder=folder.replace("%", "%%").replace("\n", " "))
+    folder = folder.replace("%", "%%").replace("\n", " ")
+    return _UNIT.format(command=unit_command(command), environment=environment, folder=folder, stop_s=STOP_S)
 
 
 def launchd_agent(command: Sequence[str], variables: Mapping[str, str], folder: str, home: str) -> str:
@@ -56,6 +61,7 @@ def launchd_agent(command: Sequence[str], variables: Mapping[str, str], folder: 
         "WorkingDirectory": folder,
         "RunAtLoad": True,
         "KeepAlive": {"SuccessfulExit": False},
+        "ExitTimeOut": STOP_S,
         "ProcessType": "Interactive",  # launchd would otherwise throttle its CPU and disk
         "StandardOutPath": log_file,
         "StandardErrorPath": log_file,
