@@ -49,7 +49,7 @@ def check_ending(run, request):
     if request.model == WRITER:
         if (request.text.strip(), json.loads(request.arguments or "{}")) != (WRITER_TEXT, {"text": "".join(FILE_WORDS)}):
             yield "the answer is not the model's"
-    elif len(request.text.split()) != request.max_tokens:
+    elif len(request.text.split()) != request.max_tokens and not request.extra:  # under a grammar, only its record has its length
         yield "the answer is not whole"
     if request.key == "scoped" and request.model not in SCOPE:
         yield "the key may not use this model"

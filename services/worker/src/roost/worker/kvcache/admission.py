@@ -16,6 +16,8 @@ MIN_TOKENS: Final = 256  # a call with less space is not worth starting
 SHORT_TOKENS: Final = 512  # a limit up to this is reserved at once, which is cheaper than counting
 USUAL_TOKENS: Final = 1024  # a paused response waits for this much space, so that it does not pause again at once
 LONG_TOKENS: Final = 8192  # 0.1% of 41,597 traced steps that end in a tool call have more
+# Agents state a limit that they never reach. Promising it all would let only one of their streams run at a time.
+MAX_PROMISED_TOKENS: Final = 2 * LONG_TOKENS
 
 
 class Recovery(enum.Enum):
@@ -35,6 +37,7 @@ class CacheClaim(NamedTuple):
     - `prompts`, `sequences`: how many prompts and how many choices in all it runs at a time. Embeddings have no sequences.
     - `may_grow`: a larger cache has not been refused.
     - `can_stream`: the server can be asked for a stream, so that the tokens can be counted.
+    - `reaches_limit`: it will generate all of `max_tokens`.
     - `starts_tool_call`: it has paused for the space of the tool call that comes next.
     """
 
@@ -48,6 +51,7 @@ class CacheClaim(NamedTuple):
     is_counted: bool = True
     recovery: Recovery = Recovery.CONTINUE
     can_stream: bool = True
+    reaches_limit: bool = False
     starts_tool_call: bool = False
 
     def cells_for(self, output_tokens: int) -> int:
@@ -112,6 +116,7 @@ def plan_call(claim: CacheClaim, layout: SlotLayout) -> Allowance | Shortage:
     wanted_tokens = promised_tokens if claim.recovery is Recovery.NONE or claim.starts_tool_call else 0
     if claim.recovery is Recovery.NONE and claim.max_tokens:
         needed_tokens = max(needed_tokens, min(claim.max_tokens, LONG_TOKENS))
+        wanted_tokens = int(most_tokens)
     needed_tokens = int(min(needed_tokens, most_tokens))
     could_grow = space < most_tokens and claim.prompt_tokens < layout.context_limit
     if could_grow and claim.may_grow and space < max(needed_tokens, wanted_tokens):
@@ -145,7 +150,7 @@ def _space(claim: CacheClaim, layout: SlotLayout) -> int:
 
 def _promised_tokens(claim: CacheClaim) -> int:
     if claim.recovery is Recovery.NONE and claim.max_tokens:
-        return claim.max_tokens
+        return claim.max_tokens if claim.reaches_limit else max(MAX_PROMISED_TOKENS, 2 * claim.lost_tokens)
     if claim.recovery is Recovery.NONE or not claim.can_stream:
         return max(LONG_TOKENS, 2 * claim.lost_tokens)
     if claim.starts_tool_call:

@@ -74,6 +74,7 @@ def _claim(layout: SlotLayout, response: SegmentedResponse, prompt_tokens: int) 
         may_grow=response.may_grow,
         recovery=response.recovery,
         can_stream=request.can_stream,
+        reaches_limit=request.ignores_eos,
         starts_tool_call=response.starts_tool_call,
     )
 
