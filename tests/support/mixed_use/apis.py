@@ -21,7 +21,7 @@ _CODES_BY_WORDS = {
     "server_stopping": "stopping|shutting down",
     "insufficient_quota": "quota",
     "invalid_api_key": "API key|revoked",
-    "timed_out": "timed out|deadline",
+    "timed_out": "timed out|out of time|deadline",
     "model_not_found": "no model named|no worker",
 }
 

@@ -29,7 +29,9 @@ def unique_words(count: int, first: int = 0) -> list[str]:
 
 
 def _write(path: Path, chat_template: str, following: Mapping[str, str], otherwise: str, trained: int) -> Path:
-    tokens = ["<unk>", "<s>", END, *(f"<0x{byte:02X}>" for byte in range(256)), "▁", *following]
+    tokens = ["<unk>", "<s>", END, *(f"<0x{byte:02X}>" for byte in range(256)), "▁"]
+    pieces = [piece for piece in following if piece not in tokens]
+    tokens += pieces
     kinds = [gguf.TokenType.UNKNOWN, *[gguf.TokenType.CONTROL] * 2, *[gguf.TokenType.BYTE] * 256, gguf.TokenType.NORMAL]
     numbers = {token: number for number, token in enumerate(tokens)}
     # Each token has a random code, and its embedding is the code of the next. That token's logit is then far above all others.
@@ -46,7 +48,7 @@ def _write(path: Path, chat_template: str, following: Mapping[str, str], otherwi
     writer.add_tokenizer_model("llama")
     writer.add_token_list(tokens)
     writer.add_token_scores([0.0] * len(tokens))
-    writer.add_token_types(kinds + [gguf.TokenType.USER_DEFINED] * len(following))
+    writer.add_token_types(kinds + [gguf.TokenType.USER_DEFINED] * len(pieces))
     writer.add_bos_token_id(1)
     writer.add_eos_token_id(2)
     writer.add_add_space_prefix(False)

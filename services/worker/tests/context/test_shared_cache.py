@@ -192,12 +192,21 @@ async def test_a_response_that_is_made_from_a_stream_is_the_servers_own(tmp_path
         text = text_of([(await ask(COMPLETIONS, {}))[0]])
         endings = [{}, {"stop": [text[90:99]]}, {"stop": [text[-6:] + "!"]}]  # the last is withheld at the limit
         requests = [(path, {"cache_prompt": False, **ending}) for path in (CHAT, COMPLETIONS) for ending in endings]
-        requests += [(NATIVE, {"cache_prompt": False, "return_tokens": True}), REQUESTS[-1]]
+        requests += [(NATIVE, {"cache_prompt": False}), REQUESTS[-1]]
         await ask(*REQUESTS[-1])
         own = [await ask(*request) for request in requests]
         monkeypatch.setattr(admission, "SHORT_TOKENS", 0)
         await ask(*REQUESTS[-1])
         assert [await ask(*request) for request in requests] == own
+
+
+@pytest.mark.parametrize("is_stream", [False, True])
+async def test_a_pause_at_the_last_token_adds_none(tmp_path, monkeypatch, is_stream):
+    monkeypatch.setattr(admission, "SHORT_TOKENS", 0)
+    pause_every(monkeypatch, 60)
+    async with serving(tmp_path) as running:
+        results, completed = await post(running, COMPLETIONS, prompt="ba", max_tokens=60, temperature=0, stream=is_stream)
+    assert (len(text_of(results).split()), completed.completion_tokens) == (60, 60)
 
 
 async def test_a_response_that_cannot_be_streamed_is_rerun_with_a_higher_limit(tmp_path, monkeypatch):

@@ -14,6 +14,7 @@ from structlog.testing import capture_logs
 from roost.relay.deltas import JoinedResponse
 from roost.relay.messages import HttpChunk, HttpRequest
 from roost.relay.sse import split_events
+from roost.worker.core.cache.residency import Cause
 from roost.worker.engines.slots import claims
 from roost.worker.recipes import options
 from roost.worker.requests.generation import GenerationRequest
@@ -33,14 +34,15 @@ def serving(folder, pieces=ANSWER, template=QWEN_TEMPLATE, keys=""):
 class Chat:
     """One chat. `body` grows as its stream arrives."""
 
-    def __init__(self, running, text="hi", **fields):
+    def __init__(self, running, text="hi", level=0, **fields):
         self.body = b""
+        self._level = level
         self._fields = {"messages": [{"role": "user", "content": text}], "stream": True, **fields}
         self.task = asyncio.create_task(self._run(running))
 
     async def _run(self, running):
         http = HttpRequest("/v1/chat/completions", json.dumps(self._fields).encode(), is_stream=self._fields["stream"])
-        async for event in running.runtime.generate(GenerationRequest(model="m", http=http)):
+        async for event in running.runtime.generate(GenerationRequest(model="m", http=http, priority=self._level)):
             self.body += event.body if isinstance(event, HttpChunk) else b""
         return event
 
@@ -124,6 +126,54 @@ async def test_a_call_that_the_cache_has_no_space_for_gets_a_larger_one_before_i
         with capture_logs() as logs:
             answer = await Chat(running, **AGENT).answer()
         assert (answer[2], len(pauses_in(logs)), running.runtime.core.loads) == ([{"text": "".join(FILE)}], 1, 2)
+
+
+@needs_meter
+async def test_a_call_that_begins_beside_a_short_request_gets_a_larger_cache_once_that_has_ended(tmp_path, meter, small_start):
+    async with serving(tmp_path) as running:
+        await running.runtime.load("m")
+        meter.set_pace(0.02)
+        title = Chat(running, max_tokens=200)
+        await eventually(lambda: title.body)
+        writing = Chat(running, **AGENT)
+        await eventually(lambda: FILE[0].encode() in writing.body)
+        assert FILE[-1].encode() not in writing.body
+        meter.set_pace(0)
+        assert (await writing.answer())[2] == [{"text": "".join(FILE)}]
+
+
+@needs_meter
+@pytest.mark.parametrize("is_outdated", [False, True])
+async def test_text_gives_way_to_an_urgent_prompt_unless_its_server_must_finish_it(tmp_path, meter, is_outdated):
+    async with serving(tmp_path, ["Start", *FILE], keys="limits.context_tokens = 4096") as running:
+        await running.runtime.load("m")
+        core = running.runtime.core
+        core.times.set_load_s("m", 1e6)  # so that waiting never earns a larger cache
+        meter.set_pace(0.05)
+        text, short = Chat(running, "x" * 2000, max_tokens=32_000), Chat(running, max_tokens=500)
+        await eventually(lambda: text.body and short.body)
+        wait = core.slots.waits.wait
+
+        def wait_while_the_settings_change(job, **how):
+            core._dispatcher.mark_outdated(job.lease.residency, Cause("restarted", "its settings have changed"))
+            wait(job, **how)
+            meter.set_pace(0)
+
+        if is_outdated:
+            core.slots.waits.wait = wait_while_the_settings_change
+        await Chat(running, "y" * 2000, level=5, max_tokens=1).task
+        assert short.task.done() == text.task.done() == is_outdated
+        meter.set_pace(0)
+        assert (await text.answer())[1] == "Start" + "".join(FILE)
+        await short.task
+
+
+async def test_an_unstreamed_completion_has_the_ids_of_split_characters(tmp_path):
+    async with serving(tmp_path, ["a1", "<0xC3>", "<0xA9>", "b1"]) as running:
+        http = HttpRequest("/completion", json.dumps({"prompt": "x", "n_predict": 600, "return_tokens": True}).encode())
+        events = [event async for event in running.runtime.generate(GenerationRequest(model="m", http=http))]
+    response = json.loads(b"".join(event.body for event in events if isinstance(event, HttpChunk)))
+    assert (response["content"], len(response["tokens"])) == ("a1\u00e9b1", response["tokens_predicted"])
 
 
 async def test_agents_whose_calls_do_not_fit_together_all_get_them_whole(tmp_path):

@@ -98,6 +98,13 @@ async def test_background_work_goes_first_and_displaces_no_foreground_conversati
     assert list(saving) == [other, chat]
 
 
+async def test_a_save_that_is_under_way_gives_way_only_to_a_more_recent_conversation(saving):
+    begin(saving, "a", 6 * GB, began_at=2.0)
+    assert begin(saving, "b", 6 * GB, began_at=1.0) is None
+    newest = begin(saving, "c", 6 * GB, began_at=3.0)
+    assert (list(saving), saving.reserved_bytes) == ([newest], 6 * GB)
+
+
 async def test_of_two_conversations_that_take_turns_and_do_not_both_fit_one_stays(saving):
     first = finish(saving, begin(saving, "a", 6 * GB))
     second = finish(saving, begin(saving, "b", 6 * GB))

@@ -16,6 +16,7 @@ import threading
 from contextlib import asynccontextmanager, nullcontext
 from dataclasses import replace
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import pytest
 from engine_subjects import needs_xllamacpp
@@ -382,6 +383,15 @@ async def test_background_work_leaves_a_conversation_in_its_slot(tmp_path):
         assert await talk.turn(running) > 0.9
 
 
+async def test_a_lack_of_file_descriptors_during_a_restore_costs_a_prefill(tmp_path, monkeypatch):
+    async with serving(tmp_path) as running:
+        talk = Talk()
+        await talk.turn(running)
+        await running.runtime.unload("m")
+        monkeypatch.setattr(slot_calls.SlotCalls, "restore_open_file", Mock(side_effect=OSError(24, "Too many open files")))
+        assert await talk.turn(running) == 0
+
+
 def flip_bytes(file, size_bytes):
     os.pwrite(file, b"\x55" * 4096, size_bytes // 2)
 
@@ -537,7 +547,7 @@ def test_a_crashed_workers_folder_is_removed_but_not_a_running_ones(tmp_path, mo
 
 
 @pytest.mark.parametrize("has_left", [False, True], ids=["from a slot of a running worker", "handed over at a shutdown"])
-async def test_a_conversation_moves_to_another_worker(tmp_path, has_left):
+async def test_a_conversation_moves_to_another_worker(tmp_path, stores, has_left):
     cluster, talk = LocalCluster(tmp_path), Talk()
     try:
         await asyncio.to_thread(cluster.start_coordinator)
@@ -551,7 +561,8 @@ async def test_a_conversation_moves_to_another_worker(tmp_path, has_left):
                     stranger.messages[0]["content"] = stranger.messages[0]["content"][:400]
                     assert await stranger.turn(second, "w1") == 0
                     assert await Talk(tenant="other").turn(second, "w1") == 0
-                    assert await talk.turn(second, "w1") > 0.9
+                    assert await talk.turn(second, "w1", is_background=True) > 0.9
+                    assert [saved.use.is_background for saved in stores[0] if saved.conversation.owner.tenant == ""][-1]
             if has_left:
                 assert await talk.turn(second, "w1") > 0.9
             assert talk.messages == await undisturbed(second)

@@ -125,6 +125,13 @@ def test_a_larger_cache_is_asked_for_with_whether_the_running_requests_can_pause
     assert cache.manager.give_way(running) == []
 
 
+def test_a_response_that_can_be_rerun_pauses_before_a_stream_that_has_outgrown_its_promise():
+    cache = Cache(12_000)
+    unstreamed, stream = cache.start(100, recovery=Recovery.RERUN), cache.start(100, 0, recovery=Recovery.NONE)
+    cache.grow(unstreamed, 2000)
+    assert cache.grow(stream, 9700) == [Pause(unstreamed)]
+
+
 def test_only_a_response_that_cannot_be_counted_is_given_a_lower_limit():
     claim = CacheClaim(100, 32_000, may_grow=True, recovery=Recovery.RERUN, can_stream=False)
     allowance = plan_call(claim, layout_of(64_000))

@@ -175,6 +175,7 @@ class MemoryWorld:
             resizer.wait_for_cache(job, tokens + segment, reserved + tokens + segment, self.now)
             return
         request.cells = tokens + segment
+        resizer.admitted(job, self.now)
         self._at(segment / TOKENS_PER_S, lambda: self._end_segment(request, segment))
 
     def _end_segment(self, request, segment):

@@ -31,6 +31,7 @@ from roost.worker.control.server_sync import ServerSync
 from roost.worker.control.spare_keeper import SpareKeeper
 from roost.worker.conversations.archive import archive_root, has_conversations
 from roost.worker.conversations.matching import Conversation
+from roost.worker.conversations.returns import ConversationUse
 from roost.worker.conversations.saved import SavedConversation
 from roost.worker.conversations.store import ConversationStore
 from roost.worker.conversations.transfer import ConversationTransfer
@@ -266,8 +267,8 @@ class WorkerModels:
         core.conversations_changed()
         self._driver.dispatch()
 
-    async def _fetch_conversation(self, peer: str, wanted: Conversation, token_s: float, token_bytes: int) -> None:
-        await self.conversation_transfer.fetch(peer, wanted, token_s, token_bytes)
+    async def _fetch_conversation(self, peer: str, wanted: Conversation, token_s: float, token_bytes: int, use: ConversationUse) -> None:
+        await self.conversation_transfer.fetch(peer, wanted, token_s, token_bytes, use)
 
     def _unmeasured_load_s(self, spec: ModelSpec) -> float:
         engine = self.engines.get(spec.engine)

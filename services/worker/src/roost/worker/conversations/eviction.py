@@ -36,7 +36,7 @@ def choose_victims(
 
     Its own earlier turns go first, then background work, and then the least recently used. The `needed` files stay.
     """
-    victims = [file for file in files if newcomer.conversation.replaces(file.conversation)]
+    victims = [file for file in files if file.file >= 0 and newcomer.conversation.replaces(file.conversation)]
     others = [file for file in files if file not in victims and file not in needed and _may_displace(newcomer.use, file)]
     others.sort(key=lambda file: not file.use.is_background)
     freed_bytes = sum(file.size_bytes for file in victims)
@@ -49,6 +49,9 @@ def choose_victims(
 
 
 def _may_displace(use: ConversationUse, file: SavedConversation) -> bool:
+    # Of the conversations that lose their slots together, the most recent are written, whichever comes first.
+    if file.file < 0 and (use.began_at is None or file.use.began_at is None or file.use.began_at > use.began_at):
+        return False
     if use.is_background != file.use.is_background:
         return file.use.is_background
     if use.previous_at is None or use.is_paused:

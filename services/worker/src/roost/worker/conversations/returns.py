@@ -23,12 +23,14 @@ class ConversationUse(NamedTuple):
     - `kind`: the same for a caller's prompts of about this length.
     - `previous_at`: when its previous turn began, or None if this is its first.
     - `is_paused`: its response goes on from it.
+    - `began_at`: when the request began, or None for a conversation from elsewhere.
     """
 
     kind: Hashable = None
     is_background: bool = False
     previous_at: float | None = None
     is_paused: bool = False
+    began_at: float | None = None
 
 
 FIRST_USE: Final = ConversationUse()
@@ -38,11 +40,6 @@ class _Prompt(NamedTuple):
     owner: Hashable
     length: int
     checksum: int
-
-
-class _Turn(NamedTuple):
-    at: float
-    use: ConversationUse
 
 
 @dataclass(slots=True)
@@ -55,23 +52,23 @@ class ReturnTracker:
     """Remembers the last prompts by their checksums. Times are monotonic seconds."""
 
     def __init__(self) -> None:
-        self._turns: dict[_Prompt, _Turn] = {}  # oldest first
+        self._turns: dict[_Prompt, ConversationUse] = {}  # oldest first
         self._unreturned: dict[Hashable, _Unreturned] = {}  # by kind, least recently saved first
 
     def begin_turn(self, owner: Hashable, text: bytes, caller: str, now: float, *, is_background: bool) -> ConversationUse:
         """Record a request's prompt, and return whether and when its conversation was here before."""
         start = memoryview(text)[:-1]  # the last byte of a JSON list or string changes when it grows
         previous = self._take_previous(owner, start)
-        if previous is not None and previous.use.previous_at is None:
-            self._unreturned.pop(previous.use.kind, None)
+        if previous is not None and previous.previous_at is None:
+            self._unreturned.pop(previous.kind, None)
         kind = (owner, caller, is_background, len(text).bit_length() // SIZE_CLASS_BITS)
-        use = ConversationUse(kind, is_background, None if previous is None else previous.at)
-        self._turns[_Prompt(owner, len(start), zlib_ng.crc32(start))] = _Turn(now, use)
+        use = ConversationUse(kind, is_background, None if previous is None else previous.began_at, began_at=now)
+        self._turns[_Prompt(owner, len(start), zlib_ng.crc32(start))] = use
         if len(self._turns) > MAX_PROMPTS:
             del self._turns[next(iter(self._turns))]
         return use
 
-    def _take_previous(self, owner: Hashable, text: memoryview) -> _Turn | None:
+    def _take_previous(self, owner: Hashable, text: memoryview) -> ConversationUse | None:
         """Remove and return the longest earlier prompt that `text` starts with."""
         lengths = sorted({prompt.length for prompt in self._turns if prompt.length <= len(text) and prompt.owner == owner})
         longest = None

@@ -77,7 +77,7 @@ class ConversationStore:
     - `on_saving` receives a model's KV bytes per token while its conversations are saved, and 0 once they no longer are.
       It also receives the distance between the model's context checkpoints, or 0.
     - `fetch` copies a conversation from another worker into this store, if it has one that shares over `Conversation.tokens` tokens.
-      It is given the prefill time per token, or 0.0, and the bytes per token.
+      It is given the prefill time per token, or 0.0, the bytes per token, and the use to save it under.
     - `on_event` is told what happens to a conversation, for metrics.
     - `open_prompts` returns the prompts of the worker's queued and running requests, whose files are never evicted.
     """
@@ -87,7 +87,7 @@ class ConversationStore:
         folder: Path,
         budget_bytes: int,
         on_saving: Callable[[str, int, int], None],
-        fetch: Callable[[str, Conversation, float, int], Awaitable[None]],
+        fetch: Callable[[str, Conversation, float, int, ConversationUse], Awaitable[None]],
         on_event: Callable[[str], None],
         open_prompts: Callable[[], Iterable[OpenPrompt]],
     ) -> None:
@@ -156,9 +156,8 @@ class ConversationStore:
         excess_files = len(self._saved) + 1 - MAX_SAVED
         if excess_bytes <= 0 and excess_files <= 0:
             return []
-        files = [saved for saved in self._saved if saved.file >= 0]
-        prompts = list(self._open_prompts())
-        needed = needed_by(prompts, files)
+        files = list(self._saved)
+        needed = needed_by(self._open_prompts(), files)
         needed += [file for server in self.servers for file in server.files_to_restore() if isinstance(file, SavedConversation)]
         return choose_victims(files, needed, Newcomer(conversation, use), excess_bytes, excess_files)
 

@@ -28,6 +28,7 @@ from roost.v1 import state_pb2, worker_pb2, worker_pb2_grpc
 from roost.worker.byte_chunks import CHUNK_BYTES
 from roost.worker.conversations.files import close_later, wait_closed
 from roost.worker.conversations.matching import MAX_TEXT_BYTES, Conversation, Owner
+from roost.worker.conversations.returns import FIRST_USE, ConversationUse
 from roost.worker.conversations.saved import SavedConversation
 from roost.worker.conversations.store import UNLOAD_SAVE_S, ConversationStore, copy_limit_s, save_limit_s
 from roost.worker.core.reporting.copy_rate import CopyRate
@@ -105,13 +106,15 @@ class ConversationTransfer:
             head = await anext(parts, Part())
         await self._store_parts(head, parts)
 
-    async def _store_parts(self, head: Part, parts: AsyncIterator[Part], deadline: float = math.inf) -> None:
+    async def _store_parts(
+        self, head: Part, parts: AsyncIterator[Part], deadline: float = math.inf, use: ConversationUse = FIRST_USE
+    ) -> None:
         """Store the conversation that `head` announces. Raises TimeoutError as soon as the rate shows that it would miss `deadline`."""
         check_model_name(head.conversation.model, "conversation.model")
         conversation, store = _from_wire(head.conversation).described(), self._store
         if not head.size_bytes or not 0 <= head.token_s < 1e6:
             raise InvalidField("part", "must start with the conversation and its size")
-        saved = store.begin(conversation, head.token_s, head.size_bytes) if store.saves(conversation.owner) else None
+        saved = store.begin(conversation, head.token_s, head.size_bytes, use) if store.saves(conversation.owner) else None
         if saved is None:
             raise NoCapacity(f"{self._name} has no space for this conversation (--conversation-disk)", 60.0)
         file = -1
@@ -154,7 +157,7 @@ class ConversationTransfer:
         if written != head.size_bytes or checksum != head.checksum:
             raise InvalidField("part", "the KV cache is truncated or corrupt")
 
-    async def fetch(self, peer: str, wanted: Conversation, token_s: float, token_bytes: int = 0) -> None:
+    async def fetch(self, peer: str, wanted: Conversation, token_s: float, token_bytes: int = 0, use: ConversationUse = FIRST_USE) -> None:
         """Copy the conversation that a request continues from another worker, unless that takes longer than the prefill would.
 
         `token_s` is the prefill time here, or 0.0 to go by the other worker's. A failure is only logged: the request does its prefill.
@@ -173,7 +176,7 @@ class ConversationTransfer:
                     head = await anext(parts, Part())
                 limit_s = copy_limit_s(head.conversation.tokens - wanted.tokens, token_s or head.token_s)
                 async with scaled_timeout(max(0.0, began_at + limit_s - time.monotonic())):
-                    await self._store_parts(head, parts, began_at + limit_s * cpu_slowdown())
+                    await self._store_parts(head, parts, began_at + limit_s * cpu_slowdown(), use)
         except (grpc.aio.AioRpcError, RoostError, TimeoutError) as error:
             log.info("conversation_not_copied", worker=peer, model=wanted.owner.model, why=_describe(error))
 
@@ -192,7 +195,8 @@ class ConversationTransfer:
             for server in list(self._store.servers):
                 await server.save_idle()
             for saved in self._store:
-                await self._hand_over_one(saved, peers, sent_bytes)
+                if not saved.use.is_background:  # an heir could not tell it from the conversations that it must keep
+                    await self._hand_over_one(saved, peers, sent_bytes)
         except Exception:  # the worker must still stop in order
             log.exception("conversations_not_handed_over")
         if sent_bytes:

@@ -44,7 +44,7 @@ class Translation(ABC):
         """Build the next call. `parser` is that of a response that was paused."""
 
     @abstractmethod
-    def park_key(self, body: bytes) -> Hashable:
+    def park_key(self, identity: Hashable) -> Hashable:
         """Return the key under which a retry finds the call if it is left now, or None if a retry could not use it."""
 
     @abstractmethod
@@ -80,8 +80,9 @@ async def run_request(client: UpstreamClient, traits: ServerTraits, request: Tra
                     if shortage is not None:
                         yield running.lacking(shortage, prepared.parser)
                         return
+                identity = running.identity_of(prepared.http.body)
                 body = running.body_for(prepared.http.body)
-                call = client.reattach(request.park_key(body))
+                call = client.reattach(request.park_key(identity))
                 if call is None:
                     prepared.http.body = body
                     call = client.call(prepared.route, prepared.http, request.request_id, prepared.parser)
@@ -91,7 +92,7 @@ async def run_request(client: UpstreamClient, traits: ServerTraits, request: Tra
                     while not (call.is_ended or request.is_stopped or running.is_exporting):
                         data = await call.read()
                         if call.is_stalled:
-                            call.park_key = request.park_key(body)
+                            call.park_key = request.park_key(identity)
                             yield Stalled(f"{client.server} accepts requests but does not respond to them")
                         for event in request.take(data):
                             yield event

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import secrets
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Hashable, Mapping
 from dataclasses import dataclass, replace
 from typing import Any, Self
 
@@ -131,6 +131,10 @@ class ServerRequest:
     def adapter_fields(self) -> Mapping[str, object]:
         """The request body fields that select the LoRA adapter."""
         return self._client.server.fields or {}
+
+    def identity_of(self, body: bytes) -> Hashable:
+        """Return what a retry of this call has in common with it. The body that is sent may have a random seed."""
+        return body if self._slot is None else (body, self._slot.request_fields.get("id_slot"))
 
     def body_for(self, body: bytes) -> bytes:
         """Return the body to send for the one that the slot was taken for. It names the slot, and begins the response's next segment."""

@@ -91,6 +91,7 @@ class RequestAttempts:
         *,
         clock: Callable[[], float],
     ) -> None:
+        self._driver = driver
         self._core = driver.core
         self._resizer = driver.core.resizer
         self._host = host
@@ -159,7 +160,7 @@ class RequestAttempts:
         """Let the engine's KV cache ask about the request's job."""
         if run.spec.engine not in (LLAMA_SERVER, COMMAND):
             return
-        user = JobCacheUser(run.job, run.fit, self._resizer, self._clock)
+        user = JobCacheUser(run.job, run.fit, self._driver, self._clock)
         if isinstance(run.engine_input, UpstreamBody):
             run.engine_input.origin = run.engine_input.origin._replace(user=user)
         else:

@@ -6,7 +6,7 @@ from collections.abc import Callable
 
 from roost.worker.context.request_fit import RequestFit
 from roost.worker.core.jobs import Job
-from roost.worker.core.memory.resizer import ModelResizer
+from roost.worker.driver import EffectDriver
 from roost.worker.engines.upstream.slots import CacheUser
 from roost.worker.kvcache.admission import Shortage
 
@@ -14,13 +14,14 @@ from roost.worker.kvcache.admission import Shortage
 class JobCacheUser(CacheUser):
     """The `CacheUser` of one job."""
 
-    def __init__(self, job: Job, fit: RequestFit, resizer: ModelResizer, clock: Callable[[], float]) -> None:
+    def __init__(self, job: Job, fit: RequestFit, driver: EffectDriver, clock: Callable[[], float]) -> None:
         self.caller = job.caller
         self.is_background = job.is_background
         self.rank = job.rank
         self._job = job
         self._fit = fit
-        self._resizer = resizer
+        self._driver = driver
+        self._resizer = driver.core.resizer
         self._clock = clock
 
     def must_pause(self) -> bool:
@@ -29,6 +30,10 @@ class JobCacheUser(CacheUser):
     def can_grow(self, shortage: Shortage, output_tokens: int) -> bool:
         now = self._clock()
         return any(self._resizer.can_grow(self._job, need, now) for need in self._fit.needs_for(shortage, output_tokens))
+
+    def record_admitted(self) -> None:
+        if self._resizer.admitted(self._job, self._clock()):
+            self._driver.dispatch()
 
     def record_wait(self, tokens: int, seconds: float) -> None:
         self._resizer.record_wait(self._job, tokens, seconds, self._clock())

@@ -362,14 +362,13 @@ class KvCacheManager:
                 return
 
     def _pause_excess(self) -> None:
-        """Pause plain text, then held tool calls, and only then a response that has outgrown its promise."""
         table = self._table
         while not self._fits(table.active_cells()):
             sent = [each for each in table.active() if each.stage is Stage.SENT and each.allowance.is_watched]
             pausable = [each for each in sent if each.is_continuable or each.cells > each.promised_cells]
             if not pausable:
                 return
-            victim = min(pausable, key=lambda each: (not each.is_continuable, each.holds_tool_call, each.request.rank))
+            victim = min(pausable, key=_cost_of_pause)
             victim.stage = Stage.PAUSING
             table.effects.append(Pause(victim.request))
 
@@ -448,3 +447,12 @@ class KvCacheManager:
             self._table.set_content(slot, SlotContent(conversation, is_saved=True, cells=conversation.tokens, use=step.request.use))
         else:
             self._table.evict(slot)
+
+
+def _cost_of_pause(allocation: Allocation) -> tuple[int, tuple[int, int]]:
+    """Order plain text before held tool calls, and those before what has outgrown its promise. A stream of that kind may break."""
+    if allocation.is_continuable:
+        loss = 1 if allocation.holds_tool_call else 0
+    else:
+        loss = 2 if allocation.request.claim.recovery is Recovery.RERUN else 3
+    return loss, allocation.request.rank

@@ -151,7 +151,17 @@ class ModelResizer:
 
     def must_pause(self, job: Job) -> bool:
         """Return whether a running job should pause if it can: for a larger cache, or for a senior job that lacks its space."""
-        return job.lease.residency.is_growing or (bool(self._waits.waiting) and self._waits.must_give_way(job))
+        residency = job.lease.residency
+        if residency.is_outdated:  # unless it is for a larger cache, the server that has begun a response finishes it
+            return residency.is_growing
+        return bool(self._waits.waiting) and self._waits.must_give_way(job)
+
+    def admitted(self, job: Job, now: float) -> bool:
+        """Record that a job has got its part of the cache. Return whether it had waited, so that others may now start."""
+        if not self._waits.end_wait(job):
+            return False
+        self._dispatcher.advance(now)
+        return True
 
     def give_way(self, job: Job, tokens: int, now: float) -> bool:
         """Queue a job that has paused if others wait for the cache, and return whether. It has `tokens` so far."""

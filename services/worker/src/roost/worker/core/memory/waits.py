@@ -14,9 +14,9 @@ class CacheWaits:
     """
 
     def __init__(self) -> None:
-        self.waiting: dict[Job, bool] = {}  # from its first wait until it pauses or ends; whether it needs a restart rather than space
+        self.waiting: dict[Job, bool] = {}  # from its first wait until it has its space; whether it needs a restart rather than space
         self.parked: dict[Job, None] = {}
-        self._asleep: dict[Job, bool] = {}  # whether it waits for all running jobs
+        self._asleep: dict[Job, None] = {}
         self._running: set[Job] = set()
 
     def may_start(self, job: Job) -> bool:
@@ -38,7 +38,7 @@ class CacheWaits:
 
     def is_awaited(self, model: str) -> bool:
         """Return whether a job waits for the model's cache."""
-        return any(job.model == model and job.granted_at is None for job in self.waiting)
+        return any(job.model == model for job in self.waiting)
 
     def started(self, job: Job) -> None:
         """Record that a job has been granted."""
@@ -48,9 +48,13 @@ class CacheWaits:
         """Record that a job, which is no longer running, has found too little free cache, or a request that delays its restart."""
         self.waiting[job] = needs_restart
         if any(other.model == job.model for other in self._running):
-            self._asleep[job] = not self.has_senior_running(job)
+            self._asleep[job] = None
         else:  # nobody is left to free any
             self._wake(job.model)
+
+    def end_wait(self, job: Job) -> bool:
+        """Record that a running job has got its space, and return whether it had waited for that."""
+        return self.waiting.pop(job, None) is not None
 
     def stopped(self, job: Job) -> None:
         """Record that a job is no longer running."""
@@ -66,16 +70,13 @@ class CacheWaits:
             self.parked.pop(job, None)
 
     def _wake(self, model: str) -> None:
-        is_busy = any(job.model == model for job in self._running)
-        for job, needs_all in list(self._asleep.items()):
-            if job.model == model and not (needs_all and is_busy and not self.waiting[job]):
-                del self._asleep[job]
+        self._asleep = {job: None for job in self._asleep if job.model != model}
 
     def has_senior_running(self, job: Job) -> bool:
         return any(other.model == job.model and other.rank > job.rank for other in self._running)
 
     def _holds_back(self, waiting: Job, job: Job) -> bool:
-        if waiting.model != job.model or waiting.granted_at is not None or waiting.lease.residency is not job.lease.residency:
+        if waiting.model != job.model or waiting.lease.residency is not job.lease.residency:
             return False
         if waiting.rank <= job.rank:
             return False

@@ -114,8 +114,8 @@ class _Forwarded(Translation):
         takes_one = (request.route is CHAT or request.route in PLAIN_PROMPT_ROUTES) and request.is_one_generation
         return request.prompt_text() if takes_one else None
 
-    def park_key(self, body: bytes) -> Hashable:
-        return None if self._has_started else (self.request_id, body)
+    def park_key(self, identity: Hashable) -> Hashable:
+        return None if self._has_started else (self.request_id, identity)
 
     def begin(self, call: Call[ResponseRelay], running: ServerRequest) -> None:
         self._call = call

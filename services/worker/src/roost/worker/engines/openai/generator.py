@@ -191,7 +191,7 @@ class _Generated(Translation):
         http = _http_request(request.route, self._trial, running)
         return PreparedCall(request.route, http, self._run, text, self._sampling.origin)
 
-    def park_key(self, body: bytes) -> Hashable:  # noqa: ARG002
+    def park_key(self, identity: Hashable) -> Hashable:  # noqa: ARG002
         return self.request_id, self._prompt, self._sampling, self._run.next_index
 
     def begin(self, call: Call[_Generation], running: ServerRequest) -> None:
@@ -245,7 +245,7 @@ class _Embedded(Translation):
         http = _http_request(EMBEDDINGS, self._trial, running)
         return PreparedCall(EMBEDDINGS, http, StreamParser(EMBEDDINGS.stream), None, _EMBEDDING_ORIGIN)
 
-    def park_key(self, body: bytes) -> Hashable:  # noqa: ARG002
+    def park_key(self, identity: Hashable) -> Hashable:  # noqa: ARG002
         return self.request_id, self._embedding
 
     def begin(self, call: Call[StreamParser], running: ServerRequest) -> None:  # noqa: ARG002

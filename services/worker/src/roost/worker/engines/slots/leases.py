@@ -52,6 +52,7 @@ class Slot:
         self._watched: tuple[SegmentedResponse, Prefill] | None = None
         self._cached_tokens = -1  # that the request found in the slot
         self._interrupt: Callable[[], None] | None = None
+        self._may_ask_to_grow = run.request.claim.may_grow
         self._has_events = True  # since the last poll
         self._hold: tuple[float, int] | None = None  # since when a tool call is held, and the cache that would have its space
 
@@ -166,10 +167,10 @@ class Slot:
         if not is_awaited:
             return False
         cells = manager.cells_to_promise(request)
-        is_new = self._hold is None
         self._hold = (time.monotonic() if self._hold is None else self._hold[0]), cells
         # Beside a request that cannot pause, a restart would have to wait. The call is then better held, and generated meanwhile.
-        if is_new and request.claim.may_grow and not manager.delays_restart(without=request):
+        if self._may_ask_to_grow and not manager.delays_restart(without=request):
+            self._may_ask_to_grow = False
             tokens = cells * self._slots.layout.parts
             self.wants_larger_cache = self._user.can_grow(Shortage(0, wanted_tokens=tokens), 0)
         if self.wants_larger_cache:

@@ -58,7 +58,7 @@ class AdapterSlots:
             return await self._admit(CacheRequest(prompt, claim_for_inputs(request), is_pinned=False), origin)
         if request.use is None:
             request.use = self._begin_turn(prompt, origin)
-            await self._fetch(prompt, origin.cache_peer)
+            await self._fetch(prompt, origin.cache_peer, request.use)
         if len(prompt.text) < LONG_PREFILL_BYTES or not self.saves or request.has_begun:
             return await self._take(prompt, origin, request, is_pinned=text is not None)
         sibling = await slots.siblings.enter(prompt, lambda: slots.cached_bytes(prompt), lambda: slots.token_s or UNMEASURED_TOKEN_S)
@@ -80,13 +80,13 @@ class AdapterSlots:
         returns = self._slots.store.returns
         return returns.begin_turn(prompt.owner, prompt.text, user.caller, time.monotonic(), is_background=user.is_background)
 
-    async def _fetch(self, prompt: Conversation, peer: str) -> None:
+    async def _fetch(self, prompt: Conversation, peer: str, use: ConversationUse) -> None:
         """Copy a prompt's conversation from the worker that has more of it."""
         slots, owner, text = self._slots, prompt.owner, prompt.text
         if text and peer and self.saves:
             live = [each.shared_tokens(owner, text) for each in slots.idle_conversations()]
             wanted = Conversation(owner, text, tokens=max(slots.store.best(owner, text)[1], *live, 0))
-            await slots.store.fetch(peer, wanted, slots.token_s, self._token_bytes)
+            await slots.store.fetch(peer, wanted, slots.token_s, self._token_bytes, ConversationUse(is_background=use.is_background))
 
     async def _take(self, prompt: Conversation, origin: RequestOrigin, response: SegmentedResponse, *, is_pinned: bool) -> Slot | Shortage:
         slots = self._slots
@@ -113,7 +113,10 @@ class AdapterSlots:
 
     async def _admit(self, request: CacheRequest, origin: RequestOrigin) -> Slot | Shortage:
         verdict = await self._slots.admit(request, self._adapter_fields)
-        return Slot(self._slots, verdict, origin.user, self._adapter_fields) if isinstance(verdict, Run) else verdict.shortage
+        if not isinstance(verdict, Run):
+            return verdict.shortage
+        origin.user.record_admitted()
+        return Slot(self._slots, verdict, origin.user, self._adapter_fields)
 
     async def _prepare(self, slot: Slot, prompt: Conversation, response: SegmentedResponse, earlier: list[Conversation]) -> None:
         slots = self._slots

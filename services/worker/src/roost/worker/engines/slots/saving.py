@@ -83,12 +83,13 @@ class SlotSaver:
         store = self._store
         async with self._one_save:
             await wait_closed()
+            if saved.written.is_set():  # it has been dropped for a more recent one
+                return None
             began_at = time.monotonic()
             file = await self._calls.save(number, saved.path)
         now = time.monotonic()
         store.on_event("save_failed" if file is None else "saved")
         if file is None:
-            store.drop(saved)
             return None
         if file.tokens > saved.conversation.tokens:  # a cancelled request has gone on meanwhile
             saved.conversation = replace(saved.conversation, tokens=file.tokens)

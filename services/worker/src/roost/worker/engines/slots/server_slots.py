@@ -146,7 +146,11 @@ class ServerSlots:
 
     async def _save(self, step: Save) -> None:
         saved = cast("SavedConversation", step.file)
-        seconds = await self.saver.save(step.slot, saved)
+        seconds = None
+        with suppress(OSError):  # such as a lack of file descriptors
+            seconds = await self.saver.save(step.slot, saved)
+        if seconds is None:
+            self.store.drop(saved)
         self._unwritten.discard(saved)
         self._end(self.manager.end_step(step, is_ok=seconds is not None, seconds=seconds or 0.0))
 
@@ -157,7 +161,9 @@ class ServerSlots:
     async def _restore(self, step: Restore) -> None:
         admitted = self._admitted.get(step.request)
         saved = cast("SavedConversation", step.file)
-        is_restored = admitted is not None and await self.saver.restore(step, saved, admitted.adapter_fields)
+        is_restored = False
+        with suppress(OSError):
+            is_restored = admitted is not None and await self.saver.restore(step, saved, admitted.adapter_fields)
         self._end(self.manager.end_step(step, is_ok=is_restored))
 
     def _end(self, effects: Iterable[CacheEffect]) -> None:

@@ -14,7 +14,8 @@ LIMIT_FIELDS: Final = ("n_predict", "max_completion_tokens", "max_tokens")  # ll
 # With any of these, the server keeps a state that the text so far does not restore. It ignores the fields that it does not know.
 _STATEFUL_FIELDS: Final = ("echo", "grammar", "mirostat", "n_indent", "response_fields", "t_max_predict_ms")
 _BUDGET_FIELDS: Final = ("reasoning_budget_tokens", "thinking_budget_tokens")
-_WHOLE_ONLY_FIELDS: Final = ("logprobs", "n_probs", "response_fields", "verbose")  # a stream lacks a part of what these ask for
+# A stream lacks a part of what these ask for.
+_WHOLE_ONLY_FIELDS: Final = ("logprobs", "n_probs", "response_fields", "return_tokens", "verbose")
 
 
 class GenerationBody:

@@ -151,6 +151,11 @@ class SegmentStream:
         self._held.append(events)
         return b""
 
+    def hold_first(self, events: bytes) -> bytes:
+        """Hold back events that `split` has just returned, and return none."""
+        self._held.insert(0, events)
+        return b""
+
     def take_held(self) -> bytes:
         held = self.held
         self._held = []

@@ -282,6 +282,8 @@ class SegmentedResponse:
             self._has_call_space = is_promised or self.recovery is Recovery.NONE  # holding it would not make that continuable
             if self._has_call_space and self._joined is None:
                 passed += stream.split(stream.take_held(), passes_calls=True)
+        if passed and 0 < self.tokens_left <= stream.output_tokens:  # after a pause, a call must have a token left to generate
+            return stream.hold_first(passed)
         return self._send(passed)
 
     def _send(self, events: bytes) -> bytes:

@@ -30,6 +30,9 @@ class CacheUser:
         """Return whether the request, which has generated `output_tokens`, would get a larger cache if it paused."""
         return False
 
+    def record_admitted(self) -> None:
+        """Record that the request has got its part of the cache."""
+
     def record_wait(self, tokens: int, seconds: float) -> None:
         """Record that output was held back for this long, because the cache had fewer than `tokens`."""
 

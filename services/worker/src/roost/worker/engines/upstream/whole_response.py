@@ -75,8 +75,6 @@ class WholeResponse:
     def _native_response(self, continued_text: str) -> _Object:
         events = self._native_events
         response = {**events[-1], "content": "".join(event.get("content") or "" for event in events)}
-        if value_of(self._request.fields, "return_tokens", bool):
-            response["tokens"] = [token for event in events for token in event.get("tokens") or ()]
         if isinstance(response.get("prompt"), str):
             response["prompt"] = response["prompt"].removesuffix(continued_text)
         if isinstance(response.get("generation_settings"), dict):
