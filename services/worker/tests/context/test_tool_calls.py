@@ -176,6 +176,15 @@ async def test_an_unstreamed_completion_has_the_ids_of_split_characters(tmp_path
     assert (response["content"], len(response["tokens"])) == ("a1\u00e9b1", response["tokens_predicted"])
 
 
+async def test_agents_that_start_together_get_a_cache_in_which_none_of_their_calls_is_held(tmp_path, monkeypatch):
+    monkeypatch.setattr("roost.worker.kvcache.manager.QUICK_RESTART_S", 1e6)
+    async with serving(tmp_path) as running:
+        with capture_logs() as logs:
+            answers = await asyncio.gather(*(Chat(running, str(number), **AGENT).answer() for number in range(4)))
+    assert [answer[2] for answer in answers] == [[{"text": "".join(FILE)}]] * 4
+    assert not [line for line in logs if line["event"] == "tool_call_held"]
+
+
 async def test_agents_whose_calls_do_not_fit_together_all_get_them_whole(tmp_path):
     async with serving(tmp_path, keys="limits.context_tokens = 4096") as running:
         await running.runtime.load("m")

@@ -116,6 +116,15 @@ def test_a_stream_that_cannot_be_continued_gets_its_whole_limit_or_waits_and_tex
     cache.start(100)
 
 
+def test_short_text_and_embeddings_run_beside_a_stream_that_is_promised_the_whole_cache():
+    cache = Cache(4096)
+    promised, short = cache.start(100, recovery=Recovery.NONE), cache.start(100, 20)
+    embedding = cache.request(500, sequences=0)
+    assert kinds(cache.manager.arrive(embedding)) == [Run]
+    cache.manager.release(embedding, Outcome(Ending.COMPLETE))
+    assert Pause(short) in cache.grow(promised, 3900)
+
+
 def test_a_larger_cache_is_asked_for_with_whether_the_running_requests_can_pause():
     cache = Cache(12_000, 64_000)
     running = cache.start(100)

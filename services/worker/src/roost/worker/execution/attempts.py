@@ -78,6 +78,15 @@ def lacks_adapter_cause(name: str) -> Cause:
     return Cause("restarted", f"it was started without the adapter {name}")
 
 
+def _cause(job: Job, paused: Paused) -> str:
+    response = paused.response
+    if response is not None and response.has_failed:
+        return "its call has failed"
+    if response is not None and response.starts_tool_call:
+        return "its tool call needs a larger KV cache"
+    return "another request needs a larger KV cache" if job.lease.residency.is_growing else "the KV cache is full"
+
+
 class RequestAttempts:
     """Runs each granted request until its response is complete."""
 
@@ -181,7 +190,8 @@ class RequestAttempts:
         run.resume = replace(run.resume or Resume(0), paused=paused)
         run.progress.request_export = None
         if shortage is None:
-            log.info("response_paused", model=job.model, request_id=run.request.request_id, tokens=paused.tokens)
+            why = _cause(job, paused)
+            log.info("response_paused", model=job.model, request_id=run.request.request_id, context_tokens=paused.tokens, why=why)
             run.is_queued = self._resizer.give_way(job, paused.tokens, now)
         elif shortage.all_tokens:
             self._resizer.wait_for_cache(
@@ -190,7 +200,8 @@ class RequestAttempts:
             run.is_queued = True
         elif shortage.max_restart_s and response is not None:
             response.may_evict = True
-            run.is_queued = self._resizer.grow_for_conversations(job, shortage.own_tokens, shortage.max_restart_s, now)
+            pauses_others = shortage.wanted_tokens > 0
+            run.is_queued = self._resizer.grow_if_quick(job, shortage.own_tokens, shortage.max_restart_s, now, pauses_others=pauses_others)
         elif response is not None:
             grow = self._resizer.wait_to_grow if shortage.delays_restart else self._resizer.grow
             run.is_queued = any(grow(job, need, now) for need in run.fit.needs_for(shortage, response.generated_tokens))

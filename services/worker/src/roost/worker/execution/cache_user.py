@@ -4,11 +4,14 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
+from roost.service.telemetry.logs import get_logger
 from roost.worker.context.request_fit import RequestFit
 from roost.worker.core.jobs import Job
 from roost.worker.driver import EffectDriver
 from roost.worker.engines.upstream.slots import CacheUser
 from roost.worker.kvcache.admission import Shortage
+
+log = get_logger()
 
 
 class JobCacheUser(CacheUser):
@@ -36,4 +39,5 @@ class JobCacheUser(CacheUser):
             self._driver.dispatch()
 
     def record_wait(self, tokens: int, seconds: float) -> None:
+        log.info("tool_call_held", model=self._job.model, seconds=round(seconds, 1), needed_cache_tokens=tokens)
         self._resizer.record_wait(self._job, tokens, seconds, self._clock())

@@ -38,6 +38,7 @@ class CacheClaim(NamedTuple):
     - `may_grow`: a larger cache has not been refused.
     - `can_stream`: the server can be asked for a stream, so that the tokens can be counted.
     - `reaches_limit`: it will generate all of `max_tokens`.
+    - `offers_tools`: it is a stream that may come to a tool call.
     - `starts_tool_call`: it has paused for the space of the tool call that comes next.
     """
 
@@ -52,6 +53,7 @@ class CacheClaim(NamedTuple):
     recovery: Recovery = Recovery.CONTINUE
     can_stream: bool = True
     reaches_limit: bool = False
+    offers_tools: bool = False
     starts_tool_call: bool = False
 
     def cells_for(self, output_tokens: int) -> int:
@@ -94,6 +96,7 @@ class Shortage(NamedTuple):
 
     With `max_restart_s`, conversations evict each other, and each eviction writes a whole one to disk. A larger cache is then worth a
     restart of that many seconds. If `all_tokens` is 0, the request could run now, and `own_tokens` would hold all conversations.
+    With `wanted_tokens` too, the cache is for the tool calls of several requests, and the others may pause for it.
 
     `delays_restart`: a running request cannot pause, so a restart would have to wait for its end.
     """
@@ -105,8 +108,11 @@ class Shortage(NamedTuple):
     delays_restart: bool = False
 
 
-def plan_call(claim: CacheClaim, layout: SlotLayout) -> Allowance | Shortage:
-    """Return the terms of a request's next call, or the larger cache that it should get first. Other requests play no part."""
+def plan_call(claim: CacheClaim, layout: SlotLayout, *, may_reserve: bool = True) -> Allowance | Shortage:
+    """Return the terms of a request's next call, or the larger cache that it should get first. Other requests play no part.
+
+    Unless `may_reserve`, even a short response is watched if it can be.
+    """
     if not claim.sequences:
         return _reserved(min(claim.prompt_tokens, layout.capacity))
     space = _space(claim, layout)
@@ -125,7 +131,7 @@ def plan_call(claim: CacheClaim, layout: SlotLayout) -> Allowance | Shortage:
         return _reserved(0 if claim.prompt_tokens >= layout.context else layout.capacity)
 
     tokens = int(min(space, most_tokens))
-    is_watched = claim.can_stream and not 0 < claim.max_tokens <= min(SHORT_TOKENS, space)
+    is_watched = claim.can_stream and not (may_reserve and 0 < claim.max_tokens <= min(SHORT_TOKENS, space))
     if not claim.can_stream:
         tokens = min(tokens, promised_tokens)
     is_last = tokens == most_tokens or (tokens == space and not claim.may_grow)

@@ -17,7 +17,7 @@ class CacheRequest:
     - `is_pinned`: it names its slot. The server chooses the slots of an unpinned request, such as one for several choices or embeddings.
     - `rank`: the lowest pauses first.
     - `expected_tokens`: its likely output, if that is known.
-    - `may_evict`: it need not ask for a larger cache before it evicts another conversation.
+    - `may_evict`: it need not ask for a larger cache before it evicts another conversation, or for others' tool calls.
     """
 
     prompt: Conversation

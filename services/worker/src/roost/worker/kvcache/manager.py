@@ -23,7 +23,17 @@ from typing import Final
 from roost.cluster.prefix import MIN_SAVED_TOKENS
 from roost.worker.conversations.matching import EMPTY, UNKNOWN, Conversation, SlotContent
 from roost.worker.kvcache import placement as rules
-from roost.worker.kvcache.admission import LONG_TOKENS, MIN_TOKENS, SHORT_TOKENS, Allowance, Recovery, Shortage, plan_call
+from roost.worker.kvcache.admission import (
+    LONG_TOKENS,
+    MIN_TOKENS,
+    SHORT_TOKENS,
+    USUAL_TOKENS,
+    Allowance,
+    CacheClaim,
+    Recovery,
+    Shortage,
+    plan_call,
+)
 from roost.worker.kvcache.effects import (
     CacheEffect,
     CacheRequest,
@@ -48,6 +58,7 @@ MIN_MARGIN_TOKENS: Final = 128
 MAX_MARGIN_SHARE: Final = 0.5  # of the cache, for the margins of all slots
 STEP_TOKENS: Final = 32  # by which a margin is renewed
 OUTPUT_WEIGHT: Final = 0.3  # of a response, in the usual number of output tokens
+QUICK_RESTART_S: Final = 5.0  # about as long as the median tool call, which would otherwise be held back
 MAX_CROWDED_OUT: Final = 64
 
 Effects = list[CacheEffect]
@@ -76,6 +87,8 @@ class KvCacheManager:
         allowance = plan_call(request.claim, self._layout)
         if isinstance(allowance, Shortage):
             return [Grow(request, allowance._replace(delays_restart=self.delays_restart()))]
+        if not request.may_evict and (planned_cells := self._cells_for_tool_calls(request.claim)):
+            return [Grow(request, Shortage(planned_cells, max_restart_s=QUICK_RESTART_S, wanted_tokens=planned_cells))]
         allocation = self._allocation_for(request, allowance)
         placement = rules.choose(table, request.prompt) if request.is_pinned and table.free() else None
         if (shortage := self._shortage_beside_others(allocation)) is not None:
@@ -277,10 +290,6 @@ class KvCacheManager:
             return self._layout.context
         return self._layout.capacity - self._table.kept_cells() + (0 if without is None else without.cells)
 
-    def used_cells(self, request: CacheRequest) -> int:
-        allocation = self._table.allocations.get(request)
-        return 0 if allocation is None else allocation.used_cells
-
     def tool_call_tokens(self, request: CacheRequest) -> int:
         """Return the space that a tool call needs from now on: enough for nearly any, or the rest of the response's limit."""
         allocation = self._table.allocations[request]
@@ -296,8 +305,20 @@ class KvCacheManager:
 
     # --- admission ---
 
+    def _cells_for_tool_calls(self, claim: CacheClaim) -> int:
+        """Return the cache in which all requests that offer tools could call one at once, if it is time to ask for it. Otherwise 0."""
+        if not (claim.offers_tools and claim.may_grow) or self.delays_restart():
+            return 0
+        claims = [claim, *(each.request.claim for each in self._table.active() if each.request.claim.offers_tools)]
+        limit = self._layout.context_limit
+        cells = sum(min(limit, each.cells_for(min(each.max_tokens or LONG_TOKENS, LONG_TOKENS))) for each in claims)
+        return 0 if len(claims) == 1 or self._fits(cells) else cells
+
     def _allocation_for(self, request: CacheRequest, allowance: Allowance) -> Allocation:
         claim = request.claim
+        if not self._fits(self._table.firm_cells() + allowance.promised_cells):  # as text that can pause, it may use what is promised
+            watched = plan_call(claim, self._layout, may_reserve=False)
+            allowance = allowance if isinstance(watched, Shortage) else watched
         cells = allowance.limit_cells
         if allowance.is_watched:
             cells = min(cells, claim.cells_for(claim.least_tokens + self._margin_tokens))
@@ -310,8 +331,11 @@ class KvCacheManager:
         if self._fits(all_cells):
             return None
         own_cells = allocation.cells
-        if not allocation.request.claim.sequences:  # the cells of embeddings are only an upper bound
-            own_cells = min(own_cells, MIN_TOKENS)
+        if not allocation.request.claim.sequences:
+            # Embeddings end long before a promise is used up, so some distance from the running requests is enough.
+            if self._fits(active_cells + own_cells + USUAL_TOKENS * len(self._table.allocations)):
+                return None
+            own_cells = min(own_cells, MIN_TOKENS)  # their cells are only an upper bound
             all_cells = active_cells + own_cells
         # Short responses may delay a restart here, since requests wait for the cache anyway.
         long_running = [each for each in self._table.active() if not 0 < each.request.claim.max_tokens <= SHORT_TOKENS]

@@ -107,15 +107,15 @@ class ModelResizer:
         self._dispatcher.requeue(job, now, lacks_cache=job.lease.residency.stage is Stage.READY, needs_restart=True)
         return True
 
-    def grow_for_conversations(self, job: Job, tokens: int, max_restart_s: float, now: float) -> bool:
-        """Get a cache that holds the `tokens` of conversations which evict each other, if a restart takes at most `max_restart_s`.
+    def grow_if_quick(self, job: Job, tokens: int, max_restart_s: float, now: float, *, pauses_others: bool = False) -> bool:
+        """Get a cache of `tokens` for a job that could also run without it, if a restart takes at most `max_restart_s`.
 
-        Return whether the job is back in the queue. No other request has to wait for this, and it takes only free memory.
+        Return whether the job is back in the queue. It takes only free memory. Unless `pauses_others`, no other request may be running.
         """
         if job.is_background:
             return False
         self._sizer.demand[job.model].record(tokens, now)
-        if job.lease.residency.running > 1 or self._restart_s(job.model) > max_restart_s:
+        if (job.lease.residency.running > 1 and not pauses_others) or self._restart_s(job.model) > max_restart_s:
             return False
         need = CacheNeed(likely=tokens)
         return self._fits_free_memory(job.model, need, now) and self.grow(job, need, now)
@@ -323,7 +323,7 @@ class ModelResizer:
         if _is_faster(better, running):
             cause = Cause("restarted", "to use GPU memory that has become free")
         elif is_crowded and better.tokens >= recent > running.tokens:
-            cause = Cause("restarted", f"its requests waited for each other's context, beyond {running.tokens} tokens")
+            cause = Cause("restarted", f"its requests waited for each other, because its KV cache had only {running.tokens} tokens")
         else:
             return False
         self._last_move[name] = (running, better)

@@ -75,6 +75,7 @@ def _claim(layout: SlotLayout, response: SegmentedResponse, prompt_tokens: int) 
         recovery=response.recovery,
         can_stream=request.can_stream,
         reaches_limit=request.ignores_eos,
+        offers_tools=request.has_tools and request.is_stream,
         starts_tool_call=response.starts_tool_call,
     )
 

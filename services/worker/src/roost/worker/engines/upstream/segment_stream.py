@@ -120,7 +120,7 @@ class SegmentStream:
         for event, data in split_events(events):
             progress = table(table(data).get("prompt_progress"))
             if not progress:  # some builds give the counts of the slot's last request with it
-                timings = table(data).get("timings") or timings
+                timings = table(table(data).get("timings")) or timings
             else:
                 self.prompt_tokens = token_count(progress.get("total"), 0)
                 self.prefill_timings = {"cache_n": progress.get("cache"), "prompt_ms": progress.get("time_ms")}
