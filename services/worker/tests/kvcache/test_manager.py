@@ -5,10 +5,10 @@ from cache_world import CacheWorld, Files
 
 from roost.worker.conversations.matching import Conversation, Owner
 from roost.worker.kvcache.admission import LONG_TOKENS, CacheClaim, Recovery, Shortage, plan_call
-from roost.worker.kvcache.effects import CacheRequest, Erase, Grow, Pause, Run, Save, Wait
+from roost.worker.kvcache.effects import CacheRequest, Erase, Grow, PauseCall, RunCall, Save, Wait
 from roost.worker.kvcache.layout import SlotLayout
 from roost.worker.kvcache.manager import KvCacheManager
-from roost.worker.kvcache.slots import Ending, Outcome, SlotStatus
+from roost.worker.kvcache.slots import CallOutcome, Ending, SlotStatus
 
 OWNER = Owner("m", "f", "a")
 
@@ -30,7 +30,7 @@ class Cache:
 
     def start(self, *arguments, **claim):
         request = self.request(*arguments, **claim)
-        assert kinds(self.manager.arrive(request)) == [Run]
+        assert kinds(self.manager.arrive(request)) == [RunCall]
         assert self.manager.send(request) + self.grow(request, 1) == []
         return request
 
@@ -38,7 +38,7 @@ class Cache:
         return self.manager.progress(request, request.claim.prompt_tokens, output_tokens)
 
     def leave_idle(self, tokens):
-        self.manager.release(self.start(tokens), Outcome(Ending.COMPLETE, tokens, 1))
+        self.manager.release(self.start(tokens), CallOutcome(Ending.COMPLETE, tokens, 1))
 
 
 def kinds(effects):
@@ -63,7 +63,7 @@ def test_no_interleaving_exceeds_the_cache_leaks_a_cell_or_mixes_tenants_and_eve
         assert len(world.manager.free_contents()) == world.layout.count
         assert world.manager.unused_cells() + idle_cells == world.layout.capacity
         seen |= world.seen
-    assert seen >= {"Run", "Wait", "Pause", "Save", "Erase", "Restore", "streamed call", "held call"}
+    assert seen >= {"RunCall", "Wait", "PauseCall", "Save", "Erase", "Restore", "streamed call", "held call"}
 
 
 def test_a_lone_answer_runs_to_the_end_of_the_cache_in_one_call():
@@ -80,7 +80,7 @@ def test_under_pressure_idle_conversations_go_first_and_then_the_youngest_text_p
     assert cache.grow(old, 1000) == []
     [save] = cache.grow(old, 2500)
     assert (type(save), kinds(cache.manager.end_step(save, is_ok=False))) == (Save, [Erase])
-    assert cache.grow(old, 4000) == [Pause(young)]
+    assert cache.grow(old, 4000) == [PauseCall(young)]
 
 
 def test_a_tool_call_is_promised_its_space_without_pausing_anyone_until_it_uses_it():
@@ -88,14 +88,14 @@ def test_a_tool_call_is_promised_its_space_without_pausing_anyone_until_it_uses_
     text, calling = cache.start(5000), cache.start(2000)
     assert cache.manager.promise_tool_call(calling)
     assert cache.grow(calling, 213) == []
-    assert cache.grow(calling, 5000) == [Pause(text)]
+    assert cache.grow(calling, 5000) == [PauseCall(text)]
 
 
 def test_a_tool_call_is_held_until_another_has_freed_its_promise():
     cache = Cache(16_000)
     first, second = cache.start(1000), cache.start(1000)
     assert [cache.manager.promise_tool_call(each) for each in (first, second)] == [True, False]
-    cache.manager.release(first, Outcome(Ending.COMPLETE, 1000, 200))
+    cache.manager.release(first, CallOutcome(Ending.COMPLETE, 1000, 200))
     assert cache.manager.promise_tool_call(second)
 
 
@@ -120,9 +120,9 @@ def test_short_text_and_embeddings_run_beside_a_stream_that_is_promised_the_whol
     cache = Cache(4096)
     promised, short = cache.start(100, recovery=Recovery.NONE), cache.start(100, 20)
     embedding = cache.request(500, sequences=0)
-    assert kinds(cache.manager.arrive(embedding)) == [Run]
-    cache.manager.release(embedding, Outcome(Ending.COMPLETE))
-    assert Pause(short) in cache.grow(promised, 3900)
+    assert kinds(cache.manager.arrive(embedding)) == [RunCall]
+    cache.manager.release(embedding, CallOutcome(Ending.COMPLETE))
+    assert PauseCall(short) in cache.grow(promised, 3900)
 
 
 def test_a_larger_cache_is_asked_for_with_whether_the_running_requests_can_pause():
@@ -138,7 +138,7 @@ def test_a_response_that_can_be_rerun_pauses_before_a_stream_that_has_outgrown_i
     cache = Cache(12_000)
     unstreamed, stream = cache.start(100, recovery=Recovery.RERUN), cache.start(100, 0, recovery=Recovery.NONE)
     cache.grow(unstreamed, 2000)
-    assert cache.grow(stream, 9700) == [Pause(unstreamed)]
+    assert cache.grow(stream, 9700) == [PauseCall(unstreamed)]
 
 
 def test_only_a_response_that_cannot_be_counted_is_given_a_lower_limit():
@@ -152,7 +152,7 @@ def test_only_a_response_that_cannot_be_counted_is_given_a_lower_limit():
 
 def test_a_cancelled_request_keeps_its_cells_until_the_server_is_idle():
     cache = Cache(4096)
-    cache.manager.release(cache.start(900), Outcome(Ending.CUT))
+    cache.manager.release(cache.start(900), CallOutcome(Ending.CUT))
     for is_busy, has_freed in ((True, False), (False, True)):
         statuses = {number: SlotStatus(is_busy, 10) for number in range(4)}
         cache.manager.listed(statuses, cache.manager.listing_epoch())
@@ -163,7 +163,7 @@ def test_a_list_of_the_slots_from_before_a_requests_end_keeps_no_slot_busy():
     cache = Cache(2048)
     choices = cache.start(100, 400, sequences=3, recovery=Recovery.NONE)
     epoch = cache.manager.listing_epoch()
-    cache.manager.release(choices, Outcome(Ending.COMPLETE))
+    cache.manager.release(choices, CallOutcome(Ending.COMPLETE))
     cache.manager.listed(dict.fromkeys(range(4), SlotStatus(True, 500)), epoch)
     assert Erase in kinds(cache.manager.arrive(cache.request(1500)))
 
@@ -174,5 +174,5 @@ def test_a_request_whose_slots_the_server_chooses_waits_for_the_saves_and_no_oth
     embedding = cache.request(10, sequences=0)
     [save] = cache.manager.arrive(embedding)
     cache.start(10, owner=OWNER._replace(tenant="b"))
-    assert kinds(cache.manager.end_step(save, is_ok=True)) == [Run]
+    assert kinds(cache.manager.end_step(save, is_ok=True)) == [RunCall]
     assert not cache.manager.may_reuse(embedding)

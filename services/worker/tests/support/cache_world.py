@@ -9,10 +9,10 @@ from dataclasses import dataclass, field
 from roost.worker.conversations.matching import Conversation, Owner
 from roost.worker.conversations.returns import ConversationUse
 from roost.worker.kvcache.admission import CacheClaim, Recovery
-from roost.worker.kvcache.effects import CacheRequest, Erase, Grow, Pause, Restore, Run, Save, Wait
+from roost.worker.kvcache.effects import CacheRequest, Erase, Grow, PauseCall, Restore, RunCall, Save, Wait
 from roost.worker.kvcache.layout import SlotLayout
 from roost.worker.kvcache.manager import MIN_MARGIN_TOKENS, KvCacheManager
-from roost.worker.kvcache.slots import Ending, Outcome, SlotStatus
+from roost.worker.kvcache.slots import CallOutcome, Ending, SlotStatus
 
 STRIDE = MIN_MARGIN_TOKENS // 2  # the most that a call generates between two of its events
 
@@ -64,7 +64,7 @@ class Job:
     kept: int = 0
     generated: int = 0
     request: CacheRequest | None = None
-    run: Run | None = None
+    run: RunCall | None = None
     slots: list = field(default_factory=list)  # once its call has been sent
     output: int = 0  # of this call
     is_streaming_call: bool = False
@@ -160,9 +160,9 @@ class CacheWorld:
         self.jobs.remove(job)
 
     def end(self, job, ending):
-        outcome = Outcome(ending)
+        outcome = CallOutcome(ending)
         if job.output and job.slots and job.sequences == 1:
-            outcome = Outcome(ending, job.request.claim.prompt_tokens, job.output)
+            outcome = CallOutcome(ending, job.request.claim.prompt_tokens, job.output)
         for slot in job.slots:
             slot.job = None
         for slot in job.slots[1:]:
@@ -214,12 +214,12 @@ class CacheWorld:
                 self.steps.append(effect)
                 continue
             job = next((job for job in self.jobs if job.request is effect.request), None)
-            if isinstance(effect, Run):
+            if isinstance(effect, RunCall):
                 job.run = effect
             elif isinstance(effect, Wait):
                 assert any(other.request is not None for other in self.jobs if other is not job), "a lone request waits"
                 job.request, job.is_waiting = None, True
-            elif isinstance(effect, Pause) and job is not None:
+            elif isinstance(effect, PauseCall) and job is not None:
                 self._pause(job)
             else:
                 assert not isinstance(effect, Grow), "the cache has its greatest size"

@@ -55,7 +55,7 @@ class SavedFiles(Protocol):
         """Return how long a restart may take that ends the evictions of conversations with this many tokens."""
 
 
-class Run(NamedTuple):
+class RunCall(NamedTuple):
     """The request may make its call, in `slot` if it is pinned. That holds the file `restored`, of which it shares `shared_tokens`."""
 
     request: CacheRequest
@@ -79,7 +79,7 @@ class Grow(NamedTuple):
     shortage: Shortage
 
 
-class Pause(NamedTuple):
+class PauseCall(NamedTuple):
     """End the request's call now, and release it."""
 
     request: CacheRequest
@@ -111,4 +111,4 @@ class Restore(NamedTuple):
 Step = Save | Erase | Restore
 """Work on a slot. Report its end with `KvCacheManager.end_step`."""
 
-CacheEffect = Run | Wait | Grow | Pause | Step
+CacheEffect = RunCall | Wait | Grow | PauseCall | Step

@@ -38,9 +38,9 @@ from roost.worker.kvcache.effects import (
     CacheEffect,
     CacheRequest,
     Grow,
-    Pause,
+    PauseCall,
     Restore,
-    Run,
+    RunCall,
     Save,
     SavedFile,
     SavedFiles,
@@ -48,8 +48,19 @@ from roost.worker.kvcache.effects import (
     Wait,
 )
 from roost.worker.kvcache.layout import SlotLayout
-from roost.worker.kvcache.placement import Placement
-from roost.worker.kvcache.slots import Allocation, Ending, Outcome, Slot, SlotStatus, Stage, content_after, doubted, is_foreign, recounted
+from roost.worker.kvcache.placement import SlotPlacement
+from roost.worker.kvcache.slots import (
+    AllocationStage,
+    CacheAllocation,
+    CacheSlot,
+    CallOutcome,
+    Ending,
+    SlotStatus,
+    content_after,
+    doubted,
+    is_foreign,
+    recounted,
+)
 from roost.worker.kvcache.table import SlotTable
 
 # A margin covers the tokens that the server generates until the worker has seen them, and a pause has reached it.
@@ -82,7 +93,7 @@ class KvCacheManager:
     # --- events of a request ---
 
     def arrive(self, request: CacheRequest) -> Effects:
-        """Admit a request, which later gets Run, or turn it away with Wait or Grow."""
+        """Admit a request, which later gets RunCall, or turn it away with Wait or Grow."""
         table = self._table
         allowance = plan_call(request.claim, self._layout)
         if isinstance(allowance, Shortage):
@@ -113,9 +124,9 @@ class KvCacheManager:
     def send(self, request: CacheRequest) -> Effects:
         """Record that a request has made its call. It can be paused from now on."""
         allocation = self._table.allocations.get(request)
-        if allocation is None or allocation.stage is not Stage.READY:
+        if allocation is None or allocation.stage is not AllocationStage.READY:
             return []
-        allocation.stage = Stage.SENT
+        allocation.stage = AllocationStage.SENT
         return self._settle()
 
     def progress(self, request: CacheRequest, prompt_tokens: int, output_tokens: int, tokens_per_s: float = 0.0) -> Effects:
@@ -142,7 +153,7 @@ class KvCacheManager:
     def promise_tool_call(self, request: CacheRequest) -> bool:
         """Promise a tool call that has just begun its space, and return whether that was possible. If not, the call must be held back."""
         allocation = self._table.allocations.get(request)
-        if allocation is None or allocation.stage is not Stage.SENT:
+        if allocation is None or allocation.stage is not AllocationStage.SENT:
             return False
         cells = allocation.used_cells + self.tool_call_tokens(request)
         if allocation.allowance.is_last:
@@ -158,10 +169,10 @@ class KvCacheManager:
     def give_way(self, request: CacheRequest) -> Effects:
         """Pause a request for a restart or for a request that waits, if it can be continued."""
         allocation = self._table.allocations.get(request)
-        if allocation is None or allocation.stage is not Stage.SENT or not allocation.is_continuable:
+        if allocation is None or allocation.stage is not AllocationStage.SENT or not allocation.is_continuable:
             return []
-        allocation.stage = Stage.PAUSING
-        return [Pause(request)]
+        allocation.stage = AllocationStage.PAUSING
+        return [PauseCall(request)]
 
     def overwrite(self, request: CacheRequest, conversation: Conversation | None) -> None:
         """Record that a request has itself put a conversation into its slot, or None if it has failed to."""
@@ -181,7 +192,7 @@ class KvCacheManager:
             table.add_step(allocation.slot, Save(allocation.slot.number, file))
         return self._settle()
 
-    def release(self, request: CacheRequest, outcome: Outcome) -> Effects:
+    def release(self, request: CacheRequest, outcome: CallOutcome) -> Effects:
         """Free a request's slot. What it holds stays for the conversation's next turn."""
         table = self._table
         allocation = table.allocations.pop(request, None)
@@ -314,7 +325,7 @@ class KvCacheManager:
         cells = sum(min(limit, each.cells_for(min(each.max_tokens or LONG_TOKENS, LONG_TOKENS))) for each in claims)
         return 0 if len(claims) == 1 or self._fits(cells) else cells
 
-    def _allocation_for(self, request: CacheRequest, allowance: Allowance) -> Allocation:
+    def _allocation_for(self, request: CacheRequest, allowance: Allowance) -> CacheAllocation:
         claim = request.claim
         if not self._fits(self._table.firm_cells() + allowance.promised_cells):  # as text that can pause, it may use what is promised
             watched = plan_call(claim, self._layout, may_reserve=False)
@@ -323,9 +334,9 @@ class KvCacheManager:
         if allowance.is_watched:
             cells = min(cells, claim.cells_for(claim.least_tokens + self._margin_tokens))
         is_continuable = allowance.is_watched and claim.recovery is Recovery.CONTINUE and not allowance.promised_cells
-        return Allocation(request, allowance, None, cells, claim.cells_for(0), allowance.promised_cells, is_continuable)
+        return CacheAllocation(request, allowance, None, cells, claim.cells_for(0), allowance.promised_cells, is_continuable)
 
-    def _shortage_beside_others(self, allocation: Allocation) -> Shortage | None:
+    def _shortage_beside_others(self, allocation: CacheAllocation) -> Shortage | None:
         active_cells = self._table.active_cells()
         all_cells = max(active_cells + allocation.cells, self._table.firm_cells() + allocation.firm_cells)
         if self._fits(all_cells):
@@ -341,7 +352,7 @@ class KvCacheManager:
         long_running = [each for each in self._table.active() if not 0 < each.request.claim.max_tokens <= SHORT_TOKENS]
         return Shortage(own_cells, all_cells, delays_restart=any(not each.is_continuable for each in long_running))
 
-    def _place(self, allocation: Allocation, placement: Placement) -> None:
+    def _place(self, allocation: CacheAllocation, placement: SlotPlacement) -> None:
         table, request = self._table, allocation.request
         if rules.should_leave_first_slot(table, request.prompt, placement):
             table.evict(placement.slot)
@@ -368,7 +379,7 @@ class KvCacheManager:
             self._evict_idle()
             self._pause_excess()
         for allocation in list(table.allocations.values()):
-            if allocation.stage is Stage.WAITING and self._is_prepared(allocation):
+            if allocation.stage is AllocationStage.WAITING and self._is_prepared(allocation):
                 self._start(allocation)
         effects, table.effects = table.effects, []
         return effects
@@ -388,45 +399,45 @@ class KvCacheManager:
     def _pause_excess(self) -> None:
         table = self._table
         while not self._fits(table.active_cells()):
-            sent = [each for each in table.active() if each.stage is Stage.SENT and each.allowance.is_watched]
+            sent = [each for each in table.active() if each.stage is AllocationStage.SENT and each.allowance.is_watched]
             pausable = [each for each in sent if each.is_continuable or each.cells > each.promised_cells]
             if not pausable:
                 return
             victim = min(pausable, key=_cost_of_pause)
-            victim.stage = Stage.PAUSING
-            table.effects.append(Pause(victim.request))
+            victim.stage = AllocationStage.PAUSING
+            table.effects.append(PauseCall(victim.request))
 
-    def _is_prepared(self, allocation: Allocation) -> bool:
+    def _is_prepared(self, allocation: CacheAllocation) -> bool:
         table = self._table
         if self.is_saving() if allocation.slot is None else allocation.slot.steps:
             return False
         if self._fits(table.taken_cells()):
             return True
         is_freeing = any(slot.is_erasing and not slot.is_busy for slot in table.slots.values())
-        return not is_freeing and all(each.stage is not Stage.PAUSING for each in table.allocations.values())
+        return not is_freeing and all(each.stage is not AllocationStage.PAUSING for each in table.allocations.values())
 
-    def _start(self, allocation: Allocation) -> None:
+    def _start(self, allocation: CacheAllocation) -> None:
         table, request, slot = self._table, allocation.request, allocation.slot
         if slot is not None and allocation.to_restore is not None:
             is_clean = slot.content is EMPTY
             slot.content = UNKNOWN._replace(cells=slot.cells)
             table.add_step(slot, Restore(slot.number, allocation.to_restore, request, allocation.shared_tokens, is_clean))
             return
-        allocation.stage = Stage.READY
+        allocation.stage = AllocationStage.READY
         if slot is None:
             self._unpinned_count += 1
             table.outdate(None)
             for each in table.slots.values():
                 each.content = doubted(each.content, request.prompt.owner)
         number = None if slot is None else slot.number
-        table.effects.append(Run(request, allocation.allowance, number, allocation.restored, allocation.shared_tokens))
+        table.effects.append(RunCall(request, allocation.allowance, number, allocation.restored, allocation.shared_tokens))
 
     # --- details ---
 
     def _fits(self, cells: int) -> bool:
         return self._layout.is_divided or cells <= self._layout.capacity
 
-    def _use(self, allocation: Allocation, used_cells: int) -> bool:
+    def _use(self, allocation: CacheAllocation, used_cells: int) -> bool:
         """Record that a watched call has at least this many cells, and return whether its margin has been renewed."""
         allocation.used_cells = max(allocation.used_cells, used_cells)
         sequences, limit_cells = allocation.request.claim.sequences, allocation.allowance.limit_cells
@@ -440,10 +451,10 @@ class KvCacheManager:
             if slot.content.conversation is not None and wanted(slot.content.conversation):
                 self._table.save(slot)
 
-    def _release_unpinned(self, allocation: Allocation) -> None:
+    def _release_unpinned(self, allocation: CacheAllocation) -> None:
         """Record that a request may have left its longest sequence in any slot."""
         table, claim = self._table, allocation.request.claim
-        if allocation.stage is Stage.WAITING:
+        if allocation.stage is AllocationStage.WAITING:
             return
         cells = claim.prompt_tokens + claim.output_in(allocation.cells) if claim.sequences else allocation.cells
         cells = max(0, min(cells, self._layout.context))
@@ -453,14 +464,14 @@ class KvCacheManager:
                 content = doubted(slot.content, allocation.request.prompt.owner)
                 slot.content = content._replace(cells=max(content.cells, cells))
 
-    def _end_save(self, slot: Slot, file: SavedFile, seconds: float, *, is_ok: bool) -> None:
+    def _end_save(self, slot: CacheSlot, file: SavedFile, seconds: float, *, is_ok: bool) -> None:
         if file in self._crowded_out:
             self._crowded_save_s += seconds
         held = slot.content.conversation
         if is_ok and held is not None and replace(held, tokens=file.conversation.tokens) == file.conversation:
             slot.content = slot.content._replace(is_saved=True)
 
-    def _end_restore(self, slot: Slot, step: Restore, *, is_ok: bool) -> None:
+    def _end_restore(self, slot: CacheSlot, step: Restore, *, is_ok: bool) -> None:
         if slot.user is not None and slot.user.request is step.request:
             slot.user.to_restore = None
             slot.user.restored = step.file if is_ok else None
@@ -473,7 +484,7 @@ class KvCacheManager:
             self._table.evict(slot)
 
 
-def _cost_of_pause(allocation: Allocation) -> tuple[int, tuple[int, int]]:
+def _cost_of_pause(allocation: CacheAllocation) -> tuple[int, tuple[int, int]]:
     """Order plain text before held tool calls, and those before what has outgrown its promise. A stream of that kind may break."""
     if allocation.is_continuable:
         loss = 1 if allocation.holds_tool_call else 0

@@ -7,7 +7,7 @@ from typing import Final, NamedTuple
 from roost.cluster.prefix import MIN_SAVED_TOKENS, TOKEN_BYTES
 from roost.worker.conversations.matching import Conversation, choose_slot, is_long_prefill
 from roost.worker.kvcache.effects import CacheRequest, SavedFile
-from roost.worker.kvcache.slots import Allocation, Slot, is_foreign
+from roost.worker.kvcache.slots import CacheAllocation, CacheSlot, is_foreign
 from roost.worker.kvcache.table import SlotTable
 
 # Attention also passes over the cells of idle slots. That and a save both take time in proportion to those cells, so erasing them pays
@@ -17,10 +17,10 @@ GPU_ERASE_TOKENS: Final = 2048
 MIN_SLOWING_TOKENS: Final = 2048  # fewer idle cells make no difference
 
 
-class Placement(NamedTuple):
+class SlotPlacement(NamedTuple):
     """A slot, the file to restore into it if any, and the tokens that the request then reuses."""
 
-    slot: Slot
+    slot: CacheSlot
     file: SavedFile | None
     shared_tokens: int
 
@@ -30,7 +30,7 @@ class Placement(NamedTuple):
         return self.file is None and self.shared_tokens >= MIN_SAVED_TOKENS
 
 
-def choose(table: SlotTable, prompt: Conversation) -> Placement:
+def choose(table: SlotTable, prompt: Conversation) -> SlotPlacement:
     """Choose among the free slots, of which there must be one."""
     file, saved_tokens = table.files.best(prompt.owner, prompt.text)
     prefix = None
@@ -40,14 +40,14 @@ def choose(table: SlotTable, prompt: Conversation) -> Placement:
     prefilling = min((slot.number for slot in table.slots.values() if _has_long_prefill(slot.user)), default=None)
     can_save = table.files.saves(prompt.owner)
     choice = choose_slot(contents, prompt.owner, prompt.text, saved_tokens, can_save=can_save, prefilling=prefilling, prefix=prefix)
-    return Placement(table.slots[choice.number], file if choice.restores else None, choice.shared_tokens)
+    return SlotPlacement(table.slots[choice.number], file if choice.restores else None, choice.shared_tokens)
 
 
-def _has_long_prefill(user: Allocation | None) -> bool:
+def _has_long_prefill(user: CacheAllocation | None) -> bool:
     return user is not None and is_long_prefill(user.request.prompt.text, user.shared_tokens)
 
 
-def crowded_tokens(table: SlotTable, placement: Placement, cells: int) -> int:
+def crowded_tokens(table: SlotTable, placement: SlotPlacement, cells: int) -> int:
     """Return the cache that would hold all conversations, if one that returns from its file would evict others. Otherwise 0."""
     if placement.file is None or placement.file.conversation.is_prefix or table.layout.is_divided:
         return 0
@@ -56,7 +56,7 @@ def crowded_tokens(table: SlotTable, placement: Placement, cells: int) -> int:
     return tokens if tokens > table.layout.capacity and idle_cells >= MIN_SLOWING_TOKENS else 0
 
 
-def should_leave_first_slot(table: SlotTable, prompt: Conversation, placement: Placement) -> bool:
+def should_leave_first_slot(table: SlotTable, prompt: Conversation, placement: SlotPlacement) -> bool:
     """Return whether a conversation that began short should move to a higher slot before a long prefill."""
     if table.unpinned() or table.layout.draft_tokens or table.layout.is_divided:
         return False
@@ -66,7 +66,7 @@ def should_leave_first_slot(table: SlotTable, prompt: Conversation, placement: P
     return has_other and table.files.would_save(placement.slot.content, placement.shared_tokens)
 
 
-def should_erase_idle(table: SlotTable, request: CacheRequest, placement: Placement, usual_output_tokens: float) -> bool:
+def should_erase_idle(table: SlotTable, request: CacheRequest, placement: SlotPlacement, usual_output_tokens: float) -> bool:
     """Return whether the idle conversations would slow a request down by more than it takes to save and restore them."""
     if table.layout.is_divided or table.allocations or placement.reuses_slot:  # its own cells may lie above them
         return False
@@ -90,7 +90,7 @@ def can_restore(table: SlotTable, file: SavedFile, shared_tokens: int) -> bool:
     return file.conversation.tokens <= space and shared_tokens >= layout.draft_tokens + MIN_SAVED_TOKENS
 
 
-def clear_slot(table: SlotTable, allocation: Allocation, placement: Placement) -> None:
+def clear_slot(table: SlotTable, allocation: CacheAllocation, placement: SlotPlacement) -> None:
     """Save what a request is about to overwrite. Erase the slot too if that frees much, or if it is another owner's."""
     slot, prompt = placement.slot, allocation.request.prompt
     table.save(slot, placement.shared_tokens if placement.file is None else 0)

@@ -29,7 +29,7 @@ class Ending(enum.Enum):
     DAMAGED = enum.auto()  # its slot may hold anything
 
 
-class Outcome(NamedTuple):
+class CallOutcome(NamedTuple):
     """How a call has ended, and the server's last counts; -1 if it has sent none."""
 
     ending: Ending
@@ -38,7 +38,7 @@ class Outcome(NamedTuple):
 
 
 @dataclass(eq=False, slots=True)
-class Slot:
+class CacheSlot:
     """One of the server's parallel sequences. The first of `steps` is under way, and the others follow.
 
     While a request runs in it, `content` is what the request found there.
@@ -46,7 +46,7 @@ class Slot:
 
     number: int
     content: SlotContent = EMPTY
-    user: Allocation | None = None
+    user: CacheAllocation | None = None
     steps: deque[Step] = field(default_factory=deque)
     erased_cells: int = 0  # that are in use until an Erase has ended
     is_busy: bool = False  # the server was last seen running an unpinned request in it
@@ -67,7 +67,7 @@ class Slot:
         return max(self.content.cells, 0 if self.user is None else self.user.cells)
 
 
-class Stage(enum.Enum):
+class AllocationStage(enum.Enum):
     """How far an admitted request has come."""
 
     WAITING = enum.auto()  # for saves, erases or its restore
@@ -77,7 +77,7 @@ class Stage(enum.Enum):
 
 
 @dataclass(eq=False, slots=True)
-class Allocation:
+class CacheAllocation:
     """A request's part of the cache. It has `used_cells`, and `cells` with its margin. An unpinned request has no `slot`.
 
     - `is_continuable`: a pause costs it only time.
@@ -87,12 +87,12 @@ class Allocation:
 
     request: CacheRequest
     allowance: Allowance
-    slot: Slot | None
+    slot: CacheSlot | None
     cells: int
     used_cells: int
     promised_cells: int
     is_continuable: bool
-    stage: Stage = Stage.WAITING
+    stage: AllocationStage = AllocationStage.WAITING
     to_restore: SavedFile | None = None
     restored: SavedFile | None = None
     shared_tokens: int = 0
@@ -108,12 +108,12 @@ class Allocation:
     @property
     def may_take_slots(self) -> bool:
         """Whether the server may still start a part of the request in a slot of its choice."""
-        if self.slot is not None or self.stage is Stage.WAITING:
+        if self.slot is not None or self.stage is AllocationStage.WAITING:
             return False
         return not self.has_begun or self.request.claim.prompts > 1
 
 
-def content_after(request: CacheRequest, found: SlotContent, cells: int, outcome: Outcome) -> SlotContent:
+def content_after(request: CacheRequest, found: SlotContent, cells: int, outcome: CallOutcome) -> SlotContent:
     """Return what a slot holds after a request that `found` this in it, and has taken at most `cells`."""
     prompt = request.prompt
     is_counted = min(outcome.prompt_tokens, outcome.output_tokens) >= 0

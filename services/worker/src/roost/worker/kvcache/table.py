@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from roost.worker.conversations.matching import EMPTY, SlotContent
 from roost.worker.kvcache.effects import CacheEffect, CacheRequest, Erase, Save, SavedFile, SavedFiles, Step
 from roost.worker.kvcache.layout import SlotLayout
-from roost.worker.kvcache.slots import Allocation, Slot, Stage, doubted
+from roost.worker.kvcache.slots import AllocationStage, CacheAllocation, CacheSlot, doubted
 
 
 class SlotTable:
@@ -16,30 +16,30 @@ class SlotTable:
     def __init__(self, layout: SlotLayout, files: SavedFiles) -> None:
         self.layout = layout
         self.files = files
-        self.slots = {number: Slot(number) for number in range(layout.count)}
-        self.allocations: dict[CacheRequest, Allocation] = {}
+        self.slots = {number: CacheSlot(number) for number in range(layout.count)}
+        self.allocations: dict[CacheRequest, CacheAllocation] = {}
         self.effects: list[CacheEffect] = []
         self.epoch = 0
 
-    def free(self) -> list[Slot]:
+    def free(self) -> list[CacheSlot]:
         """Return the slots that no pinned request has."""
         return [slot for slot in self.slots.values() if slot.user is None]
 
-    def idle(self) -> list[Slot]:
+    def idle(self) -> list[CacheSlot]:
         """Return the free slots that no unpinned request was using when the server last listed them."""
         return [slot for slot in self.slots.values() if slot.user is None and not slot.is_busy]
 
-    def active(self) -> Iterator[Allocation]:
+    def active(self) -> Iterator[CacheAllocation]:
         """Yield the allocations that have not been told to pause."""
-        return (each for each in self.allocations.values() if each.stage is not Stage.PAUSING)
+        return (each for each in self.allocations.values() if each.stage is not AllocationStage.PAUSING)
 
-    def unpinned(self) -> list[Allocation]:
+    def unpinned(self) -> list[CacheAllocation]:
         return [each for each in self.allocations.values() if each.slot is None]
 
     def active_cells(self) -> int:
         return sum(each.cells for each in self.active())
 
-    def firm_cells(self, without: Allocation | None = None) -> int:
+    def firm_cells(self, without: CacheAllocation | None = None) -> int:
         return sum(each.firm_cells for each in self.active() if each is not without)
 
     def idle_cells(self, without: int | None = None) -> int:
@@ -53,25 +53,25 @@ class SlotTable:
         """Return the cells that stay taken once the erases under way have ended."""
         return sum(slot.kept_cells for slot in self.slots.values()) + sum(each.cells for each in self.unpinned())
 
-    def outdate(self, slot: Slot | None) -> None:
+    def outdate(self, slot: CacheSlot | None) -> None:
         """Record that the server's earlier lists say nothing of a slot, or of any free slot."""
         self.epoch += 1
         for each in self.free() if slot is None else [slot]:
             each.epoch = self.epoch
 
-    def set_content(self, slot: Slot, content: SlotContent) -> None:
+    def set_content(self, slot: CacheSlot, content: SlotContent) -> None:
         """Record what a slot holds, unless the server gives it to an unpinned request."""
         for allocation in self.allocations.values():
             if allocation.may_take_slots:
                 content = doubted(content, allocation.request.prompt.owner)
         slot.content = content
 
-    def add_step(self, slot: Slot, step: Step) -> None:
+    def add_step(self, slot: CacheSlot, step: Step) -> None:
         slot.steps.append(step)
         if len(slot.steps) == 1:
             self.effects.append(step)
 
-    def save(self, slot: Slot, shared_tokens: int = 0) -> SavedFile | None:
+    def save(self, slot: CacheSlot, shared_tokens: int = 0) -> SavedFile | None:
         """Save a slot if losing all but `shared_tokens` of it would cost much, and return the file."""
         if slot.steps:  # it is being saved, or its content is about to change
             return None
@@ -80,7 +80,7 @@ class SlotTable:
             self.add_step(slot, Save(slot.number, file))
         return file
 
-    def evict(self, slot: Slot) -> SavedFile | None:
+    def evict(self, slot: CacheSlot) -> SavedFile | None:
         """Save a slot if that pays, and erase it. Return the file."""
         file = self.save(slot)
         slot.erased_cells = max(slot.erased_cells, slot.content.cells)

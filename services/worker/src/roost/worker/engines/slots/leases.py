@@ -20,8 +20,8 @@ from roost.worker.engines.upstream.segments import SegmentedResponse
 from roost.worker.engines.upstream.slots import CacheUser
 from roost.worker.engines.upstream.sse import prompt_token_s, token_count
 from roost.worker.kvcache.admission import Recovery, Shortage, plan_call
-from roost.worker.kvcache.effects import Run
-from roost.worker.kvcache.slots import Ending, Outcome
+from roost.worker.kvcache.effects import RunCall
+from roost.worker.kvcache.slots import CallOutcome, Ending
 
 REUSED_SHARE: Final = 0.25  # of the expected tokens; a restore that gives fewer has not paid
 
@@ -31,7 +31,7 @@ log = get_logger()
 class Slot:
     """The part of the cache that `run` has given a request, until it is released. `on_release` is then called once."""
 
-    def __init__(self, slots: ServerSlots, run: Run, user: CacheUser, adapter_fields: Mapping[str, object] | None) -> None:
+    def __init__(self, slots: ServerSlots, run: RunCall, user: CacheUser, adapter_fields: Mapping[str, object] | None) -> None:
         self.allowance = run.allowance
         self.number = run.slot
         self.shared_tokens = run.shared_tokens
@@ -220,13 +220,13 @@ class Slot:
         self._end_hold()
         if ending is Ending.UNSENT and self._is_cut:
             ending = Ending.CUT
-        outcome = Outcome(ending)
+        outcome = CallOutcome(ending)
         cached, computed, predicted = (token_count(table(timings).get(name)) for name in ("cache_n", "prompt_n", "predicted_n"))
         if self.number is not None and min(cached, computed) >= 0 < predicted:
             self._slots.saver.token_s = prompt_token_s(timings) or self._slots.token_s
             self._record_reuse(cached)
             self._record_miss(cached + computed)
-            outcome = Outcome(ending, cached + computed, predicted)
+            outcome = CallOutcome(ending, cached + computed, predicted)
         self._slots.release(self._request, outcome)
         if self.on_release is not None:
             self.on_release()

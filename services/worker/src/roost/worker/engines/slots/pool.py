@@ -18,7 +18,7 @@ from roost.worker.engines.slots.server_slots import ServerSlots
 from roost.worker.engines.upstream.segments import SegmentedResponse
 from roost.worker.engines.upstream.slots import RequestOrigin
 from roost.worker.kvcache.admission import Shortage
-from roost.worker.kvcache.effects import CacheRequest, Run
+from roost.worker.kvcache.effects import CacheRequest, RunCall
 from roost.worker.kvcache.slots import Ending
 
 LIKELY_LIMIT_TOKENS: Final = 512  # a response is expected to reach a limit up to this
@@ -113,7 +113,7 @@ class AdapterSlots:
 
     async def _admit(self, request: CacheRequest, origin: RequestOrigin) -> Slot | Shortage:
         verdict = await self._slots.admit(request, self._adapter_fields)
-        if not isinstance(verdict, Run):
+        if not isinstance(verdict, RunCall):
             return verdict.shortage
         origin.user.record_admitted()
         return Slot(self._slots, verdict, origin.user, self._adapter_fields)

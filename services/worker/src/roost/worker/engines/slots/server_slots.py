@@ -16,10 +16,10 @@ from roost.worker.conversations.store import ConversationStore, save_limit_s
 from roost.worker.engines.slots.calls import SlotCalls
 from roost.worker.engines.slots.saving import SlotSaver
 from roost.worker.engines.slots.siblings import Siblings
-from roost.worker.kvcache.effects import CacheEffect, CacheRequest, Erase, Grow, Pause, Restore, Run, Save, Wait
+from roost.worker.kvcache.effects import CacheEffect, CacheRequest, Erase, Grow, PauseCall, Restore, RunCall, Save, Wait
 from roost.worker.kvcache.layout import SlotLayout
 from roost.worker.kvcache.manager import MARGIN_S, KvCacheManager
-from roost.worker.kvcache.slots import Ending, Outcome
+from roost.worker.kvcache.slots import CallOutcome, Ending
 
 COUNT_S: Final = 2.0  # that an unload waits for the lengths of cancelled prefills
 POLL_S: Final = MARGIN_S / 4
@@ -34,7 +34,7 @@ class AdmittedCall:
     """
 
     adapter_fields: Mapping[str, object] | None
-    verdict: asyncio.Future[Run | Wait | Grow]
+    verdict: asyncio.Future[RunCall | Wait | Grow]
     on_pause: Callable[[], None] | None = None
     on_poll: Callable[[], bool] | None = None
 
@@ -63,17 +63,17 @@ class ServerSlots:
 
     # --- requests ---
 
-    async def admit(self, request: CacheRequest, adapter_fields: Mapping[str, object] | None) -> Run | Wait | Grow:
-        """Wait until a request may run or is turned away. After Run, follow with `release`."""
+    async def admit(self, request: CacheRequest, adapter_fields: Mapping[str, object] | None) -> RunCall | Wait | Grow:
+        """Wait until a request may run or is turned away. After RunCall, follow with `release`."""
         await self._refresh()
         admitted = self._admitted[request] = AdmittedCall(adapter_fields, asyncio.get_running_loop().create_future())
         try:
             self.perform(self.manager.arrive(request))
             verdict = await admitted.verdict
         except BaseException:
-            self.release(request, Outcome(Ending.UNSENT))
+            self.release(request, CallOutcome(Ending.UNSENT))
             raise
-        if not isinstance(verdict, Run):
+        if not isinstance(verdict, RunCall):
             del self._admitted[request]
         return verdict
 
@@ -86,7 +86,7 @@ class ServerSlots:
             self._start(self._poll(), "count the tokens of silent calls")
         self.perform(self.manager.send(request))
 
-    def release(self, request: CacheRequest, outcome: Outcome) -> None:
+    def release(self, request: CacheRequest, outcome: CallOutcome) -> None:
         """Free a request's part of the cache. Idempotent."""
         self._admitted.pop(request, None)
         self.perform(self.manager.release(request, outcome))
@@ -131,7 +131,7 @@ class ServerSlots:
                 self._start(self._restore(effect), "restore a conversation")
             elif (admitted := self._admitted.get(effect.request)) is None:
                 continue
-            elif not isinstance(effect, Pause):
+            elif not isinstance(effect, PauseCall):
                 if not admitted.verdict.done():
                     admitted.verdict.set_result(effect)
             elif admitted.on_pause is not None:

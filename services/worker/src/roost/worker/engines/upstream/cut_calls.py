@@ -17,11 +17,11 @@ class _Call(msgspec.Struct, gc=False):
     function: _Function | None = None
 
 
-class _Message(msgspec.Struct, gc=False):
+class _AssistantMessage(msgspec.Struct, gc=False):
     tool_calls: list[_Call] | None = None
 
 
-_MESSAGES: Final = msgspec.json.Decoder(list[_Message])
+_MESSAGES: Final = msgspec.json.Decoder(list[_AssistantMessage])
 _ANY_JSON: Final = msgspec.json.Decoder(Raw)
 
 
