@@ -15,7 +15,7 @@ from roost.relay.deltas import JoinedResponse
 from roost.relay.messages import HttpChunk, HttpRequest
 from roost.relay.sse import split_events
 from roost.worker.core.cache.residency import Cause
-from roost.worker.engines.slots import claims
+from roost.worker.engines.slots import claims, pool
 from roost.worker.recipes import options
 from roost.worker.requests.generation import GenerationRequest
 
@@ -183,6 +183,24 @@ async def test_agents_that_start_together_get_a_cache_in_which_none_of_their_cal
             answers = await asyncio.gather(*(Chat(running, str(number), **AGENT).answer() for number in range(4)))
     assert [answer[2] for answer in answers] == [[{"text": "".join(FILE)}]] * 4
     assert not [line for line in logs if line["event"] == "tool_call_held"]
+
+
+async def test_a_stream_that_cannot_pause_does_not_start_on_a_server_that_is_about_to_restart(tmp_path, small_start, monkeypatch):
+    claim_for_response, others = pool.claim_for_response, []
+
+    async def claim_during_a_restart(slots, response, prompt):
+        if not others:
+            others.append(Chat(running, "x" * 25_000, max_tokens=1))
+            await eventually(lambda: running.runtime.core.cache.get("m").is_growing)
+        return await claim_for_response(slots, response, prompt)
+
+    monkeypatch.setattr(pool, "claim_for_response", claim_during_a_restart)
+    async with serving(tmp_path) as running:
+        chat = Chat(running, grammar='root ::= "Then"', max_tokens=1000)
+        await eventually(lambda: chat.body)
+        assert running.runtime.core.loads == 2
+        assert (await chat.answer())[1] == "Then"
+        assert (await others[0].task).prompt_tokens > 25_000
 
 
 async def test_agents_whose_calls_do_not_fit_together_all_get_them_whole(tmp_path):

@@ -105,6 +105,12 @@ async def test_a_save_that_is_under_way_gives_way_only_to_a_more_recent_conversa
     assert (list(saving), saving.reserved_bytes) == ([newest], 6 * GB)
 
 
+async def test_a_background_save_that_is_under_way_gives_way_to_any_foreground_conversation(saving):
+    begin(saving, "a", 6 * GB, began_at=2.0, is_background=True)
+    chat = begin(saving, "b", 6 * GB, began_at=1.0)
+    assert list(saving) == [chat]
+
+
 async def test_of_two_conversations_that_take_turns_and_do_not_both_fit_one_stays(saving):
     first = finish(saving, begin(saving, "a", 6 * GB))
     second = finish(saving, begin(saving, "b", 6 * GB))

@@ -125,6 +125,20 @@ def test_short_text_and_embeddings_run_beside_a_stream_that_is_promised_the_whol
     assert PauseCall(short) in cache.grow(promised, 3900)
 
 
+@pytest.mark.parametrize(("is_background", "is_saved", "verdict"), [(False, True, Grow), (True, True, RunCall), (False, False, RunCall)])
+def test_a_second_agent_asks_for_a_restart_unless_the_first_is_background_work_or_would_lose_its_prefill(
+    monkeypatch, is_background, is_saved, verdict
+):
+    if not is_saved:
+        monkeypatch.setattr(Files, "would_save", lambda *_: False)
+    cache = Cache(32_768, 131_072)
+    first = cache.start(20_000, offers_tools=True)
+    first.use = first.use._replace(is_background=is_background)
+    second = cache.request(500, offers_tools=True)
+    second.may_evict = False
+    assert kinds(cache.manager.arrive(second)) == [verdict]
+
+
 def test_a_larger_cache_is_asked_for_with_whether_the_running_requests_can_pause():
     cache = Cache(12_000, 64_000)
     running = cache.start(100)

@@ -46,6 +46,9 @@ class Files:
         self.files.append(File(content.conversation))
         return self.files[-1]
 
+    def prefill_s(self, tokens):
+        return tokens / 1000
+
     def restart_limit_s(self, _tokens):
         return 1.0
 

@@ -49,11 +49,11 @@ def choose_victims(
 
 
 def _may_displace(use: ConversationUse, file: SavedConversation) -> bool:
+    if use.is_background != file.use.is_background:
+        return file.use.is_background
     # Of the conversations that lose their slots together, the most recent are written, whichever comes first.
     if file.file < 0 and (use.began_at is None or file.use.began_at is None or file.use.began_at > use.began_at):
         return False
-    if use.is_background != file.use.is_background:
-        return file.use.is_background
     if use.previous_at is None or use.is_paused:
         return True
     # A file that was used between the newcomer's last two turns is likely to be needed before its next one. Under plain LRU,

@@ -43,6 +43,7 @@ from roost.worker.execution.preparation import ModelPreparation
 from roost.worker.execution.stream_recorder import StreamRecorder
 from roost.worker.execution.waiters import Waiters
 from roost.worker.hosting.model_host import ModelHost
+from roost.worker.kvcache.admission import AFTER_RESTART
 from roost.worker.metrics import WorkerMetrics
 from roost.worker.requests.generation import AcceptedEvent, GenerationEvent, GenerationRequest
 from roost.worker.requests.progress import RequestProgress
@@ -193,6 +194,9 @@ class RequestAttempts:
             why = _cause(job, paused)
             log.info("response_paused", model=job.model, request_id=run.request.request_id, context_tokens=paused.tokens, why=why)
             run.is_queued = self._resizer.give_way(job, paused.tokens, now)
+        elif shortage is AFTER_RESTART:
+            self._resizer.wait_for_restart(job, now)
+            run.is_queued = True
         elif shortage.all_tokens:
             self._resizer.wait_for_cache(
                 job, shortage.own_tokens, shortage.all_tokens, now, shortage.max_restart_s, delays_restart=shortage.delays_restart

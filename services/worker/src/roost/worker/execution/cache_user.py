@@ -30,6 +30,9 @@ class JobCacheUser(CacheUser):
     def must_pause(self) -> bool:
         return self._resizer.must_pause(self._job)
 
+    def is_cache_growing(self) -> bool:
+        return self._job.lease.residency.is_growing
+
     def can_grow(self, shortage: Shortage, output_tokens: int) -> bool:
         now = self._clock()
         return any(self._resizer.can_grow(self._job, need, now) for need in self._fit.needs_for(shortage, output_tokens))

@@ -108,6 +108,10 @@ class Shortage(NamedTuple):
     delays_restart: bool = False
 
 
+AFTER_RESTART: Final = Shortage(0)
+"""A request needs nothing but to wait for a restart that has been decided."""
+
+
 def plan_call(claim: CacheClaim, layout: SlotLayout, *, may_reserve: bool = True) -> Allowance | Shortage:
     """Return the terms of a request's next call, or the larger cache that it should get first. Other requests play no part.
 

@@ -51,6 +51,9 @@ class SavedFiles(Protocol):
     def begin_save(self, content: SlotContent, lost_tokens: int) -> SavedFile | None:
         """Reserve a file if `would_save`."""
 
+    def prefill_s(self, tokens: int) -> float:
+        """Return how long it takes to compute tokens that were not saved."""
+
     def restart_limit_s(self, tokens: int) -> float:
         """Return how long a restart may take that ends the evictions of conversations with this many tokens."""
 

@@ -98,8 +98,8 @@ class KvCacheManager:
         allowance = plan_call(request.claim, self._layout)
         if isinstance(allowance, Shortage):
             return [Grow(request, allowance._replace(delays_restart=self.delays_restart()))]
-        if not request.may_evict and (planned_cells := self._cells_for_tool_calls(request.claim)):
-            return [Grow(request, Shortage(planned_cells, max_restart_s=QUICK_RESTART_S, wanted_tokens=planned_cells))]
+        if not request.may_evict and (shortage := self._shortage_for_tool_calls(request.claim)) is not None:
+            return [Grow(request, shortage)]
         allocation = self._allocation_for(request, allowance)
         placement = rules.choose(table, request.prompt) if request.is_pinned and table.free() else None
         if (shortage := self._shortage_beside_others(allocation)) is not None:
@@ -316,14 +316,25 @@ class KvCacheManager:
 
     # --- admission ---
 
-    def _cells_for_tool_calls(self, claim: CacheClaim) -> int:
-        """Return the cache in which all requests that offer tools could call one at once, if it is time to ask for it. Otherwise 0."""
+    def _shortage_for_tool_calls(self, claim: CacheClaim) -> Shortage | None:
+        """Return the cache in which all foreground requests that offer tools could call one at once, if it is time to ask for it."""
         if not (claim.offers_tools and claim.may_grow) or self.delays_restart():
-            return 0
-        claims = [claim, *(each.request.claim for each in self._table.active() if each.request.claim.offers_tools)]
+            return None
+        running = [each for each in self._table.active() if not each.request.use.is_background]
+        claims = [claim, *(each.request.claim for each in running if each.request.claim.offers_tools)]
         limit = self._layout.context_limit
         cells = sum(min(limit, each.cells_for(min(each.max_tokens or LONG_TOKENS, LONG_TOKENS))) for each in claims)
-        return 0 if len(claims) == 1 or self._fits(cells) else cells
+        if len(claims) == 1 or self._fits(cells):
+            return None
+        max_restart_s = QUICK_RESTART_S - sum(self._lost_prefill_s(each) for each in running)
+        return Shortage(cells, max_restart_s=max_restart_s, wanted_tokens=cells) if max_restart_s > 0 else None
+
+    def _lost_prefill_s(self, allocation: CacheAllocation) -> float:
+        """Return how long it would take to compute again what a running request loses in a restart."""
+        request, files = allocation.request, self._table.files
+        tokens = allocation.used_cells
+        content = SlotContent(replace(request.prompt, tokens=tokens), use=request.use._replace(is_paused=True))
+        return 0.0 if tokens < MIN_SAVED_TOKENS or files.would_save(content, tokens) else files.prefill_s(tokens)
 
     def _allocation_for(self, request: CacheRequest, allowance: Allowance) -> CacheAllocation:
         claim = request.claim

@@ -107,6 +107,10 @@ class ModelResizer:
         self._dispatcher.requeue(job, now, lacks_cache=job.lease.residency.stage is Stage.READY, needs_restart=True)
         return True
 
+    def wait_for_restart(self, job: Job, now: float) -> None:
+        """Put a job back in the queue that was granted just before its model was told to restart."""
+        self._dispatcher.requeue(job, now)
+
     def grow_if_quick(self, job: Job, tokens: int, max_restart_s: float, now: float, *, pauses_others: bool = False) -> bool:
         """Get a cache of `tokens` for a job that could also run without it, if a restart takes at most `max_restart_s`.
 

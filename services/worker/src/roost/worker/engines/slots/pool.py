@@ -17,7 +17,7 @@ from roost.worker.engines.slots.prefix_sharing import share_prefix
 from roost.worker.engines.slots.server_slots import ServerSlots
 from roost.worker.engines.upstream.segments import SegmentedResponse
 from roost.worker.engines.upstream.slots import RequestOrigin
-from roost.worker.kvcache.admission import Shortage
+from roost.worker.kvcache.admission import AFTER_RESTART, Recovery, Shortage
 from roost.worker.kvcache.effects import CacheRequest, RunCall
 from roost.worker.kvcache.slots import Ending
 
@@ -91,6 +91,9 @@ class AdapterSlots:
     async def _take(self, prompt: Conversation, origin: RequestOrigin, response: SegmentedResponse, *, is_pinned: bool) -> Slot | Shortage:
         slots = self._slots
         claim = await claim_for_response(slots, response, prompt)
+        is_continuable = claim.recovery is Recovery.CONTINUE and claim.can_stream and not claim.starts_tool_call
+        if not is_continuable and origin.user.is_cache_growing():  # every other request would wait for its end
+            return AFTER_RESTART
         if must_take_turns(slots, claim, response):  # llama.cpp runs a batch that names a slot one prompt at a time
             claim, is_pinned = claim._replace(prompts=1, sequences=1), True
         if claim.is_counted:

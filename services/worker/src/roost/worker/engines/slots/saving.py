@@ -15,7 +15,7 @@ from roost.worker.conversations.matching import Conversation, Owner, SlotContent
 from roost.worker.conversations.misses import NOT_RESTORED
 from roost.worker.conversations.returns import ConversationUse
 from roost.worker.conversations.saved import SavedConversation
-from roost.worker.conversations.store import ConversationStore, copy_limit_s
+from roost.worker.conversations.store import UNMEASURED_TOKEN_S, ConversationStore, copy_limit_s
 from roost.worker.engines.slots.calls import SlotCalls
 from roost.worker.kvcache.effects import Restore
 from roost.worker.kvcache.layout import SlotLayout
@@ -69,6 +69,9 @@ class SlotSaver:
         if not self._store.returns.is_expected_back(_use_of(content), time.monotonic()):
             return False
         return not self.token_s or lost_tokens * self.token_s >= SAVE_MULTIPLE * self._save_s(conversation.tokens)
+
+    def prefill_s(self, tokens: int) -> float:
+        return tokens * (self.token_s or UNMEASURED_TOKEN_S)
 
     def restart_limit_s(self, tokens: int) -> float:
         """Return how long a restart may take that ends the evictions of conversations with this many tokens."""

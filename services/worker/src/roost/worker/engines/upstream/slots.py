@@ -26,6 +26,10 @@ class CacheUser:
         """Return whether a restart or another request waits for this one's part of the cache."""
         return False
 
+    def is_cache_growing(self) -> bool:
+        """Return whether the server restarts with a larger cache as soon as its requests have paused."""
+        return False
+
     def can_grow(self, shortage: Shortage, output_tokens: int) -> bool:  # noqa: ARG002
         """Return whether the request, which has generated `output_tokens`, would get a larger cache if it paused."""
         return False
