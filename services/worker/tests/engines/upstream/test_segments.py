@@ -113,6 +113,21 @@ def test_only_errors_of_the_cache_are_retried_and_only_a_few_times(message, may_
     assert count == attempts
 
 
+@pytest.mark.parametrize("has_failed", [False, True])
+def test_the_usage_counts_tokens_without_an_event_and_none_that_a_continued_prompt_adds(has_failed):
+    response = response_to(tools=TOOLS)
+    response.begin(space_of(0))
+    for delta, tokens in [({"reasoning_content": "I read."}, 2), ({"content": "Now"}, 5), (CALL, 9), (ARGUMENTS, 10)]:
+        response.feed(event(delta, timings={"cache_n": 0, "prompt_n": 10, "predicted_n": tokens}), is_end=False)
+    if has_failed:
+        response.feed(write_event({"error": {"message": "Context size has been exceeded."}}), is_end=False)
+    else:
+        response.interrupt()
+    response.record_count(10 + 6)
+    _, second = run_segment(response, 40, [CALL, ARGUMENTS], "tool_calls", prompt=16)
+    assert (second[-1]["timings"]["prompt_n"], second[-1]["timings"]["predicted_n"]) == (10, 5 + 2)
+
+
 def test_a_held_tool_call_is_passed_on_as_soon_as_it_has_its_space():
     response, space = response_to(tools=TOOLS), space_of(0)
     response.begin(space)

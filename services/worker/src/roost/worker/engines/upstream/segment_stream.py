@@ -49,7 +49,8 @@ class SegmentStream:
         self.tokens_per_s = 0.0
         self.holds_tool_call = False
         self.began_with_text = False
-        self._awaits_text = is_counted and request.is_chat
+        self.tokens_before_call = 0  # the output up to the last event before a tool call
+        self._awaits_text = self._awaits_call = is_counted and request.is_chat
         self._hides_timings = is_counted and not value_of(request.fields, "timings_per_token", bool)
         self._hides_progress = is_counted and not value_of(request.fields, "return_progress", bool)
         is_end_at_risk = is_counted and not request.is_stream and request.stop_strings
@@ -90,6 +91,8 @@ class SegmentStream:
             events = self._read_progress(events)
         if self._awaits_text:
             self._find_first_text(events)
+        if self._awaits_call and _CALL in events:
+            self._find_first_call(events)
         if parser.timings is not self.timings and isinstance(parser.timings, dict):
             self.count(parser.timings)
         return without_timings(events) if self._hides_timings else events
@@ -113,6 +116,14 @@ class SegmentStream:
                 self.began_with_text = 0 < token_count(table(data.get("timings")).get("predicted_n")) <= most_tokens
                 self._awaits_text = False
                 return
+
+    def _find_first_call(self, events: bytes) -> None:
+        self._awaits_call = False
+        self.tokens_before_call = self.output_tokens
+        for event, data in split_events(events):
+            if _CALL in event:
+                return
+            self.tokens_before_call = token_count(table(table(data).get("timings")).get("predicted_n"), self.tokens_before_call)
 
     def _read_progress(self, events: bytes) -> bytes:
         kept = []

@@ -337,14 +337,20 @@ class SegmentedResponse:
     def _stream_failed(self, error: StreamBroken) -> None:
         if not self._retries_after(str(error)):
             self.broken = error
-            return
-        self._keep_sent_text(None)
-        self.generated_tokens = max(self.generated_tokens, self.kept_tokens)
+        elif self._stream.output_tokens:
+            self._pause_stream()
+        else:
+            self._keep_sent_text(None)
+            self.generated_tokens = max(self.generated_tokens, self.kept_tokens)
 
     def _pause_stream(self, withheld_tokens: int = 0) -> None:
-        tokens = self.kept_tokens + self._stream.output_tokens
+        stream = self._stream
+        tokens = self.kept_tokens + stream.output_tokens
         self._pause()
-        held_tokens = withheld_tokens or sum(map(is_text, self._stream.take_held().split(b"\n\n")))
+        if stream.holds_tool_call and (stream.tokens_before_call or self.kept_tokens):
+            withheld_tokens = stream.output_tokens - stream.tokens_before_call
+        held = stream.take_held()
+        held_tokens = withheld_tokens or sum(map(is_text, held.split(b"\n\n")))
         self._keep_sent_text(tokens - held_tokens)
 
     def _keep_sent_text(self, tokens: int | None) -> None:
