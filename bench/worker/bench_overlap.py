@@ -6,6 +6,7 @@ Both are loaded at once and take turns. Each figure is the median of the rounds,
 
 - "second caller": the seconds to the first token of a short chat that arrives during a long answer.
 - "N callers": output tokens per second, with 48 tokens for each chat. Each allows 32,000, as agents do, and hangs up.
+- "1 caller, tight": the same with a limit of 48 tokens.
 - "not streamed": the same for one chat of 520 tokens, which Roost reads as a stream so that it can pause it.
 - "beside idle": output tokens per second of a 200-token answer, including its wait, after a long conversation has had a turn.
 
@@ -116,6 +117,7 @@ def main() -> None:
     file = args.model.absolute() if args.model else store.prepare(catalogue.get("smollm2-135m-instruct"), print)
     rates: dict[str, tuple[Callable[[str, int], float], float]] = {
         "1 caller": (partial(tokens_per_s, 1, 48), REQUIRED_RATIO),
+        "1 caller, tight": (partial(tokens_per_s, 1, 48, limit=48), REQUIRED_RATIO),
         "4 callers": (partial(tokens_per_s, 4, 48), REQUIRED_RATIO),
         "16 callers": (partial(tokens_per_s, 16, 48), REQUIRED_RATIO),
         "not streamed": (unstreamed_tokens_per_s, REQUIRED_RATIO),
