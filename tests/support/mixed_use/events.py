@@ -19,6 +19,8 @@ NO_GATEWAY = (UNREACHABLE, "server_stopping", "503")
 INTERRUPTED = ("generation_interrupted",)  # a rerun may differ at a near tie, and a sampled one is not tried
 NOT_FOUND = ("model_not_found", "unknown_model", "404", "no_workers", "503")
 NO_KEY = ("invalid_api_key", "not_identified", "401")
+KILLED_LOAD = "(could not be loaded|load failed).* killed by SIGKILL"
+FAILED_LOAD_S = 10.0
 
 
 def stop_process(run, rng):
@@ -45,6 +47,9 @@ def _end_process(run, rng, number):
 
 def kill_model(run, rng):
     if processes := run.deployment.model_processes():
+        # A process that dies while it loads fails the requests that wait for it, and those in the backoff that follows.
+        failed_load = run.history.begin("a load may fail", cause=KILLED_LOAD)
+        failed_load.ended_at = failed_load.began_at + FAILED_LOAD_S
         with run.history.during("kill a model's process", INTERRUPTED, breaks_streams=True), suppress(psutil.Error):
             rng.choice(processes).kill()
             time.sleep(1)

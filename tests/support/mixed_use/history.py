@@ -1,6 +1,7 @@
 """What has happened in a run, and which errors that explains."""
 
 import math
+import re
 import time
 from contextlib import contextmanager
 from dataclasses import dataclass
@@ -12,7 +13,8 @@ from mixed_use.apis import UNREACHABLE
 class Circumstance:
     """For its duration it explains `errors`, for the requests with its `model` or `key` if it has one.
 
-    With `breaks_streams`, it explains them only for the streams that another server cannot continue.
+    With `breaks_streams`, it explains them only for the streams that another server cannot continue. It also explains any error whose
+    message matches its `cause`.
     """
 
     name: str
@@ -20,6 +22,7 @@ class Circumstance:
     model: str = ""
     key: str = ""
     breaks_streams: bool = False
+    cause: str = ""
     loses_records: bool = False
     began_at: float = 0.0
     ended_at: float = math.inf
@@ -29,9 +32,11 @@ class Circumstance:
 
     def explains(self, request):
         is_meant = self.model in ("", request.model) and self.key in ("", request.key)
-        if self.breaks_streams and request.can_be_continued:
+        if not is_meant or not self.overlaps(request.sent_at, request.ended_at):
             return False
-        return is_meant and request.error in self.errors and self.overlaps(request.sent_at, request.ended_at)
+        if self.cause and re.search(self.cause, request.message):
+            return True
+        return request.error in self.errors and not (self.breaks_streams and request.can_be_continued)
 
 
 class History:
