@@ -22,7 +22,7 @@ import pytest
 from foreground import Foreground, eventually
 from hang_timeout import HANG_TIMEOUT_S
 from local_cluster import clean_environment
-from stored_releases import FIXTURES, private_copy, with_new_keys
+from stored_releases import FIXTURES, old_release, private_copy, with_new_keys
 from unique_ports import free_gateway_port, free_port
 
 pytestmark = [pytest.mark.slow, pytest.mark.skipif(sys.platform != "linux", reason="needs the address 127.0.0.2")]
@@ -32,15 +32,6 @@ MADE = dt.datetime(2026, 12, 29, 16, 49, tzinfo=dt.UTC)  # the fixture's certifi
 BACK_UP, UPGRADE_FIRST, UPGRADE_WORKER, CHECK, RESTORE, REPLACE_FIRST = re.findall(
     r"^```sh\n(.*?)^```", (ROOT / "docs/upgrading.md").read_text("utf-8"), re.DOTALL | re.MULTILINE
 )
-
-
-def old_release(folder):
-    """Unpack the old release, and return its PYTHONPATH, or "" if git does not have it."""
-    folder.mkdir()
-    unpack = f"set -o pipefail; git -C {shlex.quote(str(ROOT))} archive {RELEASE} cli/src libs services sim/src | tar -x"
-    if subprocess.run(["bash", "-c", unpack], cwd=folder, capture_output=True, check=False).returncode:
-        return ""
-    return os.pathsep.join(map(str, (*folder.glob("*/src"), *folder.glob("*/*/src"))))
 
 
 class Machine:
@@ -90,7 +81,7 @@ class Machine:
 
 
 def test_a_cluster_is_backed_up_upgraded_and_restored(tmp_path):
-    old, port = old_release(tmp_path / "old"), free_gateway_port()
+    old, port = old_release(RELEASE, tmp_path / "old"), free_gateway_port()
     with ExitStack() as cleanup:
         first, second = Machine(tmp_path / "first", old, cleanup), Machine(tmp_path / "second", old, cleanup)
         folder = private_copy(FIXTURES / RELEASE / "cluster", first.home / ".local/state/roost/cluster")

@@ -66,7 +66,7 @@ COMPARED = ("messages", "tools", "tool_choice", "response_format", "max_tokens",
 
 def respond(call):
     """Answer a chat with two tokens, or with a call if it offers tools. Like vLLM, count in every event if that is asked for."""
-    if call.path == "/tokenize" and "messages" in call.request_seen.json and call.server.owner == "vllm":
+    if call.path == "/tokenize" and "messages" in call.request_seen.json and call.server.owner in ("vllm", "sglang"):
         return call.reply({"count": 9, "max_model_len": 8, "tokens": [1] * 9})
     if call.path != "/v1/chat/completions":
         return call.reply({"error": {"message": "no such route"}}, 404)
@@ -309,6 +309,33 @@ def test_vllm_counts_with_its_tokenizer_unless_that_would_ignore_a_field(client,
     assert (received.path, [each["role"] for each in received.json["messages"]]) == ("/tokenize", ["system", "user"])
     assert client.count_tokens("vllm", HELLO, extra={"reasoning_effort": "low"}) == 9
     assert servers["vllm"].received[-1].path == "/v1/chat/completions"
+
+
+def test_sglang_counts_with_its_tokenizer_unless_it_is_too_old_for_a_chat(client, servers, monkeypatch):
+    assert client.count_tokens("sglang", HELLO, extra={"reasoning_effort": "low"}) == 9
+    assert servers["sglang"].received[-1].path == "/tokenize"
+
+    def older(call):
+        return call.reply({"object": "error", "message": "prompt: Field required"}, 400) if call.path == "/tokenize" else respond(call)
+
+    monkeypatch.setattr(servers["sglang"], "script", older)
+    assert client.count_tokens("sglang", HELLO) == 9
+
+
+@pytest.mark.parametrize(
+    ("owner", "options", "expected"),
+    [("vllm", {"priority": 3}, -3), ("vllm", {"priority": 3, "extra": {"priority": -7}}, -7), ("other", {"priority": 3}, None)],
+)
+def test_a_priority_reaches_only_a_server_that_is_known_to_read_it(client, servers, owner, options, expected):
+    client.chat(owner, HELLO, **options)
+    assert servers[owner].received[-1].json.get("priority") == expected
+
+
+def test_a_request_that_the_server_rejects_is_recorded_as_the_callers_fault(roost):
+    for name in NATIVE.keys() - {"RoostClient"}:
+        request_id = uuid.uuid4().hex
+        EVERY[name](roost, "vllm", [{"role": "user", "content": "schema"}], request_id, **GREEDY)
+        assert roost.record(request_id).outcome == "invalid_field", name
 
 
 def test_a_count_generates_one_token_under_the_callers_name_for_the_limit(client, servers):

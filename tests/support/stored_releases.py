@@ -4,7 +4,9 @@ import asyncio
 import datetime as dt
 import json
 import os
+import shlex
 import shutil
+import subprocess
 from pathlib import Path
 
 from cryptography import x509
@@ -14,7 +16,17 @@ from hang_timeout import HANG_TIMEOUT_S
 
 from roost.client import RoostClient
 
+ROOT = Path(__file__).parents[2]
 FIXTURES = Path(__file__).parents[1] / "compat/fixtures"
+
+
+def old_release(commit, folder):
+    """Unpack a release's source, and return its PYTHONPATH, or "" if git does not have it."""
+    folder.mkdir()
+    unpack = f"set -o pipefail; git -C {shlex.quote(str(ROOT))} archive {commit} cli/src libs services sim/src | tar -x"
+    if subprocess.run(["bash", "-c", unpack], cwd=folder, capture_output=True, check=False).returncode:
+        return ""
+    return os.pathsep.join(map(str, (*folder.glob("*/src"), *folder.glob("*/*/src"))))
 
 
 def private_copy(source, target):

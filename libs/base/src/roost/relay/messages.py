@@ -11,6 +11,8 @@ Headers = tuple[tuple[str, str], ...]
 MAX_BODY_BYTES: Final = 64 * 1024 * 1024  # of a request
 MAX_RESPONSE_BYTES: Final = 512 * 1024 * 1024  # of a response that is not streamed; 2,048 embeddings of 4,096 digits take 190 MB
 
+REQUIRES_DEFAULTS: Final = (":requires", "generate_defaults")  # a pseudo-header; see ForwardRequest in worker.proto
+
 _HOP_BY_HOP: Final = frozenset(
     {"connection", "content-length", "keep-alive", "proxy-connection", "te", "trailer", "transfer-encoding", "upgrade"}
 )
@@ -34,6 +36,7 @@ class HttpRequest:
     can_continue: bool = False  # after a failover, another server could resume the response
     is_deterministic: bool = False  # a rerun should give the same response
     has_generate_defaults: bool = False  # see ForwardRequest in worker.proto
+    server_priority: int = 0  # for a server that is known to read one, unless the body has its own
 
 
 @dataclass(slots=True)

@@ -556,6 +556,7 @@ class ForwardRequest(_message.Message):
     CONTINUABLE_FIELD_NUMBER: _builtins.int
     DETERMINISTIC_FIELD_NUMBER: _builtins.int
     GENERATE_DEFAULTS_FIELD_NUMBER: _builtins.int
+    FORWARDS_PRIORITY_FIELD_NUMBER: _builtins.int
     method: _builtins.str
     """POST or GET."""
     path: _builtins.str
@@ -569,7 +570,11 @@ class ForwardRequest(_message.Message):
     deterministic: _builtins.bool
     """Sampling is greedy or seeded, so a rerun should repeat the response."""
     generate_defaults: _builtins.bool
-    """For a completion: a limit or a sampling filter that neither the body nor the model's settings have is Generate's, not the server's."""
+    """For a completion: a limit or a sampling filter that neither the body nor the model's settings have is Generate's, not the server's.
+    Release 0.4.0 would ignore this field. So the first header is then ":requires: generate_defaults", which that release rejects.
+    """
+    forwards_priority: _builtins.bool
+    """The envelope's priority also orders the queue of a server that is known to read one, unless the body has its own."""
     @_builtins.property
     def envelope(self) -> Global___GenerateRequest:
         """The model, priority, decision, generation id and attempt, as for Generate. Its prompt and sampling fields stay unset.
@@ -592,10 +597,11 @@ class ForwardRequest(_message.Message):
         continuable: _builtins.bool = ...,
         deterministic: _builtins.bool = ...,
         generate_defaults: _builtins.bool = ...,
+        forwards_priority: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["envelope", b"envelope"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["body", b"body", "continuable", b"continuable", "deterministic", b"deterministic", "envelope", b"envelope", "generate_defaults", b"generate_defaults", "headers", b"headers", "method", b"method", "path", b"path", "stream", b"stream"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["body", b"body", "continuable", b"continuable", "deterministic", b"deterministic", "envelope", b"envelope", "forwards_priority", b"forwards_priority", "generate_defaults", b"generate_defaults", "headers", b"headers", "method", b"method", "path", b"path", "stream", b"stream"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import dataclass
 
-from roost.relay.messages import HttpChunk, HttpRequest
+from roost.relay.messages import REQUIRES_DEFAULTS, HttpChunk, HttpRequest
 from roost.v1 import worker_pb2
 
 
@@ -31,16 +31,18 @@ class Forward:
             envelope.generated.text, envelope.generated.tokens = text, tokens
         else:
             envelope.ClearField("generated")
+        headers = (REQUIRES_DEFAULTS, *http.headers) if http.has_generate_defaults else http.headers
         return worker_pb2.ForwardRequest(
             envelope=envelope,
             method=http.method,
             path=http.path,
-            headers=[part for header in http.headers for part in header],
+            headers=[part for header in headers for part in header],
             body=http.body,
             stream=http.is_stream,
             continuable=http.can_continue,
             deterministic=http.is_deterministic,
             generate_defaults=http.has_generate_defaults,
+            forwards_priority=http.server_priority > 0,
         )
 
 

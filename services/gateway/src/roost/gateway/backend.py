@@ -163,6 +163,7 @@ class Backend:
             failover.can_continue,
             summary.is_deterministic,
             call.has_generate_defaults,
+            call.server_priority,
         )
         options = GenerateOptions(
             priority=scheduled_priority(summary.priority), max_tokens=summary.max_tokens, background=summary.is_background

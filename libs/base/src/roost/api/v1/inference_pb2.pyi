@@ -712,7 +712,7 @@ class RequestOptions(_message.Message):
     session: _builtins.str
     """A name of up to 256 characters for the conversation, which keeps its turns on one worker. Roost also finds conversations without it."""
     priority: _builtins.int
-    """0-9; higher is served first. To order vLLM's own queue too, put "priority" in `extra_json` instead."""
+    """0-9; higher is served first, also in vLLM's own queue."""
     background: _builtins.bool
     """True for background work, which gives way to other requests."""
     request_id: _builtins.str

@@ -35,7 +35,8 @@ class HttpCall:
     received_at: float = field(default_factory=time.monotonic)
     query: bytes = b""
     on_event: Callable[[Event], None] | None = None
-    has_generate_defaults: bool = False  # see ForwardRequest in worker.proto
+    has_generate_defaults: bool = False  # see HttpRequest
+    server_priority: int = 0  # see HttpRequest
     has_fallback: bool = False  # see GatewayRequest
 
     def header(self, name: bytes) -> str:

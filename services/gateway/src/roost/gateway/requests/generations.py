@@ -95,7 +95,7 @@ class Generations:
                         if served.inference_span is not None:
                             served.inference_span.observe(event)
                         yield event
-                result = "invalid_field" if served.is_rejected else "ok"  # even if the client leaves while its slot is freed
+                result = served.rejection or "ok"  # even if the client leaves while its slot is freed
         except RoostError as error:
             result = _result_of(error)
             served.keep_error(str(error))

@@ -114,14 +114,14 @@ class RequestReporter:
             served.runs_of_call.append(run)
 
     def record_end(self, served: ServedRequest, result: str, *, falls_back: bool) -> None:
-        self._write_record(served, "model_server_error" if served.is_rejected else result)
+        self._write_record(served, served.rejection or result)
         served.end(result)
         if falls_back:  # the next attempt is counted instead
             self._metrics.withdraw_start()
             if served in self.latest:
                 self.latest.remove(served)
             return
-        self.traffic.record_result("model_server_error" if served.is_rejected else result, self._clock())
+        self.traffic.record_result(served.rejection or result, self._clock())
         request, seconds = served.request, self._clock() - served.began_at
         self._metrics.record_end(request.protocol, served.tenant, result, tokens=served.tokens, resumes=served.resumes)
         if not served.is_background:

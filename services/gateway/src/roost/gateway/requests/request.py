@@ -109,7 +109,7 @@ class ServedRequest:
         self.tokens = 0
         self.resumes = 0  # after a failure or a migration
         self.was_preempted = False  # that ended its last attempt
-        self.is_rejected = False  # by the model server
+        self.rejection = ""  # the outcome, if the model server has answered with an error
         self.lacks_route = False  # that is why it was rejected
         self.attempts = 0
         self.model = request.model  # for a group, the model that it chose
@@ -172,9 +172,9 @@ class ServedRequest:
         """Update the request's statistics, such as its worker and its retry and failover counts, from one event of its response stream."""
         self.meter.add(event, now)
         if isinstance(event, HttpChunk):
-            self.is_rejected = event.status >= 400
+            self.rejection = _rejection_of(event.status)
             self.lacks_route = event.status in MISSING_ROUTE_STATUSES
-            self.keep_error(api_error_of_response(event.status, event.body).message if self.is_rejected else "")
+            self.keep_error(api_error_of_response(event.status, event.body).message if self.rejection else "")
             if event.is_stream and self.tokens > 0 and not self.was_preempted:
                 self.resumes += 1
             self.tokens = event.tokens + (self.tokens if event.is_continuation else 0)
@@ -191,3 +191,10 @@ class ServedRequest:
             self.resumes += not self.was_preempted
             if self._span is not None:
                 self._span.add_event("resumed", {"from": event.from_worker, "to": event.to_worker, "index": event.index})
+
+
+def _rejection_of(status: int) -> str:
+    """Return the outcome of a request that the model server has answered with this HTTP status, or "" for a success."""
+    if status < 400:
+        return ""
+    return "invalid_field" if status in (400, 413, 422) else "model_server_error"

@@ -58,6 +58,8 @@ class ApiCalls:
         request_id = request.options.request_id or request_id_of({"headers": headers})
         writer = GrpcResponseWriter(request.model, request_id, _alternatives_of(request))
         http = HttpCall("POST", route, headers, b"", request_id, protocol, on_event=writer.observe)
+        if not request.options.background:
+            http.server_priority = request.options.priority
         runs: list[EndedRun] = []
         outside = runs_of_call.set(runs)
         try:

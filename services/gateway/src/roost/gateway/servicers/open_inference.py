@@ -31,6 +31,7 @@ from roost.gateway.servicers.triton_tensors import (
     text_response,
 )
 from roost.gateway.translation.grpc_request import body_of, completion_fields
+from roost.relay.messages import REQUIRES_DEFAULTS
 from roost.relay.routes import COMPLETIONS
 from roost.service.auth.delegation import authenticated_operator
 from roost.service.telemetry.tracing import enter_trace
@@ -186,7 +187,12 @@ class OpenInferenceServicer(GRPCInferenceServiceServicer):
                         yield output
             except (ApiError, InvalidField) as error:
                 cause = rpc_error_of(error, request.model_name) if isinstance(error, ApiError) else error
-                if has_output or type(cause) is not InvalidField or not parsed.may_ignore_settings:
+                if has_output or type(cause) is not InvalidField:
+                    raise
+                if not parsed.may_ignore_settings:
+                    if REQUIRES_DEFAULTS[0] in cause.problem:
+                        setting = f"{SAMPLING}.{min(parsed.server_settings)}"
+                        raise InvalidField(setting, "needs a worker of a release after 0.4.0; upgrade it, or remove the setting") from None
                     raise
                 async with aclosing(self._generated(request, parsed, time_left_s)) as outputs:
                     async for output in outputs:

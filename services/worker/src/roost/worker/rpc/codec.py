@@ -10,7 +10,7 @@ from roost.cluster.errors import InvalidField
 from roost.cluster.limits import GENERATION_ID_BYTES
 from roost.cluster.prefix import NO_HASHES, PromptHashes
 from roost.cluster.worker_state import CacheResult
-from roost.relay.messages import HttpChunk, HttpRequest
+from roost.relay.messages import REQUIRES_DEFAULTS, HttpChunk, HttpRequest
 from roost.v1 import state_pb2, worker_pb2
 from roost.worker.core.request_status import GenerationPhase, RequestStatus
 from roost.worker.engines.interface import FinishReason, ResumePolicy
@@ -62,9 +62,12 @@ def forward_request_from_wire(wire: worker_pb2.ForwardRequest, share: TenantShar
     if len(flat) % 2:
         raise InvalidField("headers", "must alternate names and values")
     headers = tuple(zip(flat[::2], flat[1::2], strict=True))
-    http = HttpRequest(
-        wire.path, wire.body, headers, wire.method, wire.stream, wire.continuable, wire.deterministic, wire.generate_defaults
-    )
+    http = HttpRequest(wire.path, wire.body, headers, wire.method, wire.stream, wire.continuable, wire.deterministic)
+    if wire.generate_defaults:
+        http.headers = tuple(each for each in headers if each != REQUIRES_DEFAULTS)
+        http.has_generate_defaults = True
+    if wire.forwards_priority:
+        http.server_priority = wire.envelope.priority if share is None else share.priority
     return generation_request_from_wire(wire.envelope, http, share)
 
 

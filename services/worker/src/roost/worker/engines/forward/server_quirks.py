@@ -53,7 +53,7 @@ def quirk_fields(request: UpstreamBody, kind: ServerKind) -> Mapping[str, object
 
 def _can_count(request: UpstreamBody, kind: ServerKind) -> bool:
     if kind is not ServerKind.VLLM:
-        return kind is ServerKind.LLAMA_CPP
+        return kind in (ServerKind.LLAMA_CPP, ServerKind.SGLANG)  # SGLang's applies every field of a chat, or rejects the chat
     is_uncounted = any(request.field(name, object) for name in _UNCOUNTED_FIELDS)
     return not is_uncounted and request.field("tool_choice", object) in (None, "auto")
 

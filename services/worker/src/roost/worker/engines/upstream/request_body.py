@@ -131,8 +131,9 @@ class UpstreamBody:
 
     @property
     def priority(self) -> int:
-        """The request's `priority` field, or 0."""
-        return value_of(self._fields, "priority", int) or 0
+        """The request's `priority` field, or else the priority that its caller wants the server to know, or 0."""
+        own = value_of(self._fields, "priority", int)
+        return self.http.server_priority if own is None else own
 
     @property
     def ignores_eos(self) -> bool:
