@@ -40,6 +40,7 @@ from installed_servers import plain_llama
 REQUIRED_EXTRA_S = 1.0
 REQUIRED_RATIO = 0.9
 REQUIRED_IDLE_RATIO = 0.85
+SETTLE_S = 1.5  # after a hang-up, llama.cpp keeps the cores busy for up to 1 s, which would slow the other server's turn
 AGENTS_LIMIT = 32_000
 UNSTREAMED_TOKENS = 520
 SENTENCE = "The cat sat on the mat and looked at the door. "
@@ -97,7 +98,10 @@ def compare(measure: Callable[[str, int], float], peer_url: str, roost_url: str,
     pairs = []
     for number in range(rounds + 1):
         order = (peer_url, roost_url) if number % 2 else (roost_url, peer_url)  # so that a drift in the machine's speed favours neither
-        figures = {url: measure(url, number) for url in order}
+        figures = {}
+        for url in order:
+            time.sleep(SETTLE_S)
+            figures[url] = measure(url, number)
         pairs.append((figures[peer_url], figures[roost_url]))
     del pairs[0]
     peer, roost = (statistics.median(column) for column in zip(*pairs, strict=True))
