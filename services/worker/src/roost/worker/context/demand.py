@@ -40,9 +40,13 @@ class ContextDemand(NamedTuple):
         return CacheNeed(required, min(likely, context_limit), self.ample_after(self.prompt_tokens))
 
     def need_with(self, output_tokens: int, context_limit: int) -> CacheNeed:
-        """Return the cache that holds the prompt and this much output, which could not pause for a restart later."""
+        """Return the cache that holds the prompt and this much output, which could not pause for a restart later.
+
+        A second such request cannot get a restart either while this one runs, so its space is planned for too.
+        """
         likely = min(round((1 + SIDE_SHARE) * self.prompt_tokens) + output_tokens, context_limit)
-        return CacheNeed(0, likely, round(DENSE_FACTOR * self.prompt_tokens) + output_tokens + USUAL_ANSWER_TOKENS)
+        ample = round(DENSE_FACTOR * self.prompt_tokens) + output_tokens + USUAL_ANSWER_TOKENS
+        return CacheNeed(0, likely, ample, spare=ample + likely)
 
     def exact_need(self, prompt_tokens: int, context_limit: int) -> CacheNeed:
         """Return the cache that the request needs, given the length of its prompt."""

@@ -132,7 +132,8 @@ def _generous(claim: Claim, memory: MemoryView, low: RunOption, largest_in: Call
 
     On a GPU it is half of what could be had, so that those models get a cache too. There they are ignored unless they all fit.
     """
-    start_tokens = claim.options.start_tokens
+    spare_tokens = min(claim.need.spare, claim.options.context_tokens)  # llama.cpp alone would take no more
+    start_tokens = max(claim.options.start_tokens, spare_tokens)
     if start_tokens <= low.tokens:
         return low
     left, companions = _beside_unloaded(memory, low)

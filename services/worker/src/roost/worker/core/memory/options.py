@@ -85,11 +85,13 @@ class CacheNeed(NamedTuple):
     - `required`: a request cannot start or go on without it. It may evict models and push weights to RAM.
     - `likely`: it may take other models' spare cache.
     - `ample`: it takes only free memory.
+    - `spare`: for requests that may come later. It takes only memory that the unloaded models do not need.
     """
 
     required: int = 0
     likely: int = 0
     ample: int = 0
+    spare: int = 0
 
     def merged(self, other: CacheNeed) -> CacheNeed:
         """Return the need that covers both."""
