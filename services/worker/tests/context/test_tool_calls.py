@@ -2,22 +2,28 @@
 
 import asyncio
 import json
+import shutil
+from dataclasses import replace
 
 import pytest
 from engine_subjects import needs_xllamacpp
 from forced_pauses import pause_every
+from installed_servers import SEARCH_PATH
 from llama_meter import LlamaMeter, needs_meter
 from scripted_gguf import QWEN_TEMPLATE, WRITE_TOOL, call_pieces, unique_words, write_reciter
 from server_worker import eventually, worker_with
 from structlog.testing import capture_logs
 
+from roost.cluster.chat import Chat as PlainChat
+from roost.cluster.chat import ChatMessage
 from roost.relay.deltas import JoinedResponse
 from roost.relay.messages import HttpChunk, HttpRequest
 from roost.relay.sse import split_events
 from roost.worker.core.cache.residency import Cause
 from roost.worker.engines.slots import claims, pool
 from roost.worker.recipes import options
-from roost.worker.requests.generation import GenerationRequest
+from roost.worker.requests.generation import GenerationRequest, NumberedToken
+from roost.worker.requests.resume_point import Generated
 
 pytestmark = [needs_xllamacpp, pytest.mark.slow]
 THOUGHT, TEXT, FILE = unique_words(40), unique_words(40, 40), unique_words(1500, 80)
@@ -185,6 +191,19 @@ async def test_agents_that_start_together_get_a_cache_in_which_none_of_their_cal
     assert not [line for line in logs if line["event"] == "tool_call_held"]
 
 
+@needs_meter
+async def test_an_agent_that_starts_during_anothers_call_streams_its_own(tmp_path, meter, small_start):
+    async with serving(tmp_path) as running:
+        meter.set_pace(0.02)
+        first = Chat(running, "x" * 1000, **AGENT)
+        await eventually(lambda: FILE[0].encode() in first.body)
+        second = Chat(running, "y" * 1000, **AGENT)
+        await eventually(lambda: FILE[0].encode() in second.body)
+        assert (FILE[-1].encode() in first.body, running.runtime.core.loads) == (False, 1)
+        meter.set_pace(0)
+        assert [(await each.answer())[2] for each in (first, second)] == [[{"text": "".join(FILE)}]] * 2
+
+
 async def test_a_stream_that_cannot_pause_does_not_start_on_a_server_that_is_about_to_restart(tmp_path, small_start, monkeypatch):
     claim_for_response, others = pool.claim_for_response, []
 
@@ -238,28 +257,69 @@ REASONED = "{% if m.reasoning_content %}<think>{{ m.reasoning_content }}</think>
 XML_CALLS = "{# <tool_call> <function= <parameter= #}{% for m in messages %}<|im_start|>{{ m.role }}\n" + REASONED
 
 
-@pytest.mark.parametrize(
-    ("template", "start"),
-    [
-        (HISTORY + REASONED + "{% if add_generation_prompt %}<|assistant|>{% endif %}", []),
-        (HISTORY + REASONED + "{% if add_generation_prompt %}<|assistant|></think>{% endif %}", []),
-        (HISTORY + REASONED + "{% if add_generation_prompt %}<|assistant|>{% endif %}", ["<think></think>"]),
-        (XML_CALLS + "{% if add_generation_prompt %}<|im_start|>assistant\n<think>\n{% endif %}", ["First", ".\n</think>\n\n"]),
-    ],
-    ids=["no reasoning", "reasoning is turned off", "empty reasoning", "a newline before the tag"],
-)
-async def test_a_continued_prompt_is_what_was_generated(tmp_path, monkeypatch, template, start):
-    prompts, count_prompt = [], claims.count_prompt
+PLAIN = HISTORY + REASONED + "{% if add_generation_prompt %}<|assistant|>{% endif %}"
+TURNED_OFF = HISTORY + REASONED + "{% if add_generation_prompt %}<|assistant|></think>{% endif %}"
+OPENED = XML_CALLS + "{% if add_generation_prompt %}<|im_start|>assistant\n<think>\n{% endif %}"
+PROGRAM = shutil.which("llama-server", path=SEARCH_PATH)
+PRESET = f'preset = "llama.cpp"\noptions.program = "{PROGRAM}"'
+needs_preset = pytest.mark.skipif(not PROGRAM, reason="needs llama-server")
+
+
+@pytest.fixture
+def prompts(monkeypatch):
+    """The prompt of each call to the server, after its template."""
+    found, count_prompt = [], claims.count_prompt
 
     async def watched(*arguments):
         counted = await count_prompt(*arguments)
-        prompts.append(counted.text)
+        found.append(counted.text)
         return counted
 
     monkeypatch.setattr(claims, "count_prompt", watched)
     monkeypatch.setattr(claims, "BOUND_SHARE", 0)
+    return found
+
+
+@pytest.mark.parametrize("keys", ["", pytest.param(PRESET, marks=needs_preset)], ids=["built-in", "preset"])
+@pytest.mark.parametrize(
+    ("template", "start"),
+    [(PLAIN, []), (TURNED_OFF, []), (PLAIN, ["<think></think>"]), (OPENED, ["First", ".\n</think>\n\n"])],
+    ids=["no reasoning", "reasoning is turned off", "empty reasoning", "a newline before the tag"],
+)
+async def test_a_continued_prompt_is_what_was_generated(tmp_path, monkeypatch, prompts, template, start, keys):
     pause_every(monkeypatch, 13)
     pieces = [*start, "Then", *TEXT]
-    async with serving(tmp_path, pieces, template) as running:
-        assert (await Chat(running).answer())[1] == "Then" + "".join(TEXT)
+    async with serving(tmp_path, pieces, template, keys) as running:
+        assert (await Chat(running).answer())[1].lstrip() == "Then" + "".join(TEXT)
     assert prompts[1:] == [prompts[0] + "".join(pieces[:tokens]) for tokens in (13, 26, 39)]
+
+
+@needs_preset
+async def test_a_presets_own_chat_template_is_kept(tmp_path, prompts):
+    async with serving(tmp_path, TEXT, PLAIN, PRESET + '\nargs = ["--no-jinja", "--chat-template", "zephyr"]') as running:
+        await Chat(running).answer()
+    assert "<|end|>" not in prompts[0]
+
+
+@pytest.mark.parametrize("is_forwarded", [True, False], ids=["HTTP", "Generate"])
+@pytest.mark.parametrize(
+    ("template", "start"),
+    [(PLAIN, []), (TURNED_OFF, []), (OPENED, ["\n</think>\n\n"])],
+    ids=["no reasoning", "reasoning is turned off", "the model has closed the block"],
+)
+async def test_the_prompt_after_a_failover_is_what_was_generated(tmp_path, monkeypatch, prompts, template, start, is_forwarded):
+    pause_every(monkeypatch, 13)
+    words = ["Then", *TEXT]
+    request = GenerationRequest(model="m", chat=PlainChat((ChatMessage("user", "hi"),)), max_tokens=32_000)
+    if is_forwarded:
+        body = json.dumps({"messages": [{"role": "user", "content": "hi"}], "stream": True}).encode()
+        request = GenerationRequest(model="m", http=HttpRequest("/v1/chat/completions", body, is_stream=True, can_continue=True))
+    async with serving(tmp_path, [*start, *words], template) as running:
+        await Chat(running, max_tokens=1).task
+        resumed = replace(request, generated=Generated(tokens=20, text="".join(words[:20])))
+        events = [event async for event in running.runtime.generate(resumed)]
+    streamed = b"".join(event.body for event in events if isinstance(event, HttpChunk))
+    texts = [choice["delta"].get("content") or "" for _, data in split_events(streamed) for choice in (data or {}).get("choices", ())]
+    texts += [event.text for event in events if isinstance(event, NumberedToken)]
+    assert "".join(texts) == "".join(words[20:])
+    assert prompts[1:] == [prompts[0] + "".join([*start, *words[:tokens]]) for tokens in (20, 33)]

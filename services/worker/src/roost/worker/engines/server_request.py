@@ -14,6 +14,7 @@ from roost.relay.stream_rules import Continues
 from roost.service.telemetry.logs import get_logger
 from roost.worker.engines.interface import Exported, Finished, KvCache, Paused, Resume
 from roost.worker.engines.upstream.client import Call, UpstreamClient
+from roost.worker.engines.upstream.continuation import begun_message
 from roost.worker.engines.upstream.generation_body import GENERATING_PATHS, GenerationBody
 from roost.worker.engines.upstream.segments import SegmentedResponse
 from roost.worker.engines.upstream.server import ServerKind
@@ -118,6 +119,8 @@ class ServerRequest:
             body = GenerationBody(http.path, http.body)
             can_continue = body.can_continue(resumes_grammars=Continues.CHATS in self._traits.continues)
             self._response = SegmentedResponse(body, secrets.randbits(31), can_continue=can_continue, is_read_live=http.is_stream)
+            if resume is not None and body.is_chat:
+                self._response.is_failover = (begun_message(body.fields) or {}).get("content") == resume.text
         taken = await slots.take(text, origin, self._response or len(http.body))
         if isinstance(taken, Shortage):
             return taken

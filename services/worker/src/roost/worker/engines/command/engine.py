@@ -22,7 +22,7 @@ from roost.cluster.errors import ModelLoadFailed
 from roost.cluster.fingerprints import WEIGHTS
 from roost.cluster.redaction import without_secrets
 from roost.relay.stream_rules import CONTINUES_BY_OWNER, Continues
-from roost.service.gguf.header import BadGguf, Header, read_shape, shards_of
+from roost.service.gguf.header import BadGguf, Header, read_header, read_shape, shards_of
 from roost.worker.conversations.files import SlotFolder
 from roost.worker.conversations.matching import Owner
 from roost.worker.engines.command.adapter_calls import AdapterCalls
@@ -39,7 +39,7 @@ from roost.worker.engines.command.command_line import (
 )
 from roost.worker.engines.command.crash_backoff import CrashBackoff
 from roost.worker.engines.command.freeze_check import FreezeCheck
-from roost.worker.engines.command.launch import environment_of, max_adapters, placeholder_values
+from roost.worker.engines.command.launch import environment_of, max_adapters, placeholder_values, with_chat_template
 from roost.worker.engines.command.model import MEASURE_S, CommandModel, StartedServer
 from roost.worker.engines.command.ports import reserve_port
 from roost.worker.engines.command.presets import PRESETS, READ_BYTES_PER_S
@@ -66,6 +66,7 @@ from roost.worker.engines.openai.model import OpenAIModel
 from roost.worker.engines.openai.wire import ListedModel
 from roost.worker.engines.process.model_process import expected_load_s
 from roost.worker.engines.slots.calls import SlotCalls, lend_through_proc
+from roost.worker.engines.slots.exact_prompt import hooked_file_template
 from roost.worker.engines.slots.pool import AdapterSlots
 from roost.worker.engines.slots.server_slots import ServerSlots
 from roost.worker.engines.text import MAX_CHARACTERS_PER_TOKEN
@@ -179,6 +180,8 @@ class CommandEngine:
             watch = ServerWatch(server, client, TtftLimit(), MIN_STALL_S)
             try:
                 header, slots_fingerprint = (None, "") if folder is None else await self._slot_facts(spec, file)
+                if header is not None:
+                    line = with_chat_template(line, hooked_file_template(header), self._context)
                 ready, listed = await self._start(ServerStartRequest(spec, line, client, httpx.URL(server.root_url), port_lock), server)
             except BaseException:
                 await client.aclose()
@@ -240,7 +243,7 @@ class CommandEngine:
         if file is None or not has_managed_slots(spec) or not (store.budget_bytes or spec.cache_tokens):
             return None, ""
         try:
-            header = await asyncio.to_thread(read_shape, file)
+            header = await asyncio.to_thread(read_header, file)
         except (OSError, BadGguf):  # the server will say what is wrong
             return None, ""
         if not store.budget_bytes:

@@ -7,7 +7,7 @@ import sysconfig
 import tempfile
 from collections.abc import Mapping, Sequence
 from contextlib import ExitStack
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from os import defpath, pathsep
 from pathlib import Path
 from typing import Final
@@ -26,6 +26,11 @@ DEFAULT_STOP_TIMEOUT_S: Final = 10.0
 DEFAULT_MAX_ADAPTERS: Final = 32
 DEFAULT_MAX_LORA_RANK: Final = 64
 BATCH_ADAPTERS: Final = 8  # LoRA adapters in one batch; the server reserves GPU memory for each
+MAX_VARIABLE_BYTES: Final = 100_000  # Linux takes 128 KiB
+_TEMPLATE_VARIABLE: Final = "LLAMA_ARG_CHAT_TEMPLATE"
+_TEMPLATE_SETTINGS: Final = frozenset(
+    {"--chat-template", "--chat-template-file", "--no-jinja", _TEMPLATE_VARIABLE, f"{_TEMPLATE_VARIABLE}_FILE"}
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -101,6 +106,14 @@ def environment_of(line: CommandLine, context: EngineContext) -> Mapping[str, st
     inherited = {name: value for name, value in context.environment.items() if not name.startswith("ROOST_")}
     path = _with_folders_of(line.command[0], pathsep.join((inherited.get("PATH", defpath), sysconfig.get_path("scripts"))))
     return {**inherited, "PATH": path, "PYTHONUNBUFFERED": "1", **line.env}
+
+
+def with_chat_template(line: CommandLine, template: str, context: EngineContext) -> CommandLine:
+    """Give llama-server a chat template to use instead of its file's, unless `template` is empty or the user has chosen one."""
+    names = {*(word.replace("_", "-") for word in line.command), *environment_of(line, context)}
+    if names & _TEMPLATE_SETTINGS or "\0" in template or not 0 < len(template.encode(errors="replace")) <= MAX_VARIABLE_BYTES:
+        return line
+    return replace(line, env={**line.env, _TEMPLATE_VARIABLE: template})
 
 
 def max_adapters(spec: ModelSpec) -> int:

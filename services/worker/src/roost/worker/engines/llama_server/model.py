@@ -51,7 +51,7 @@ from roost.worker.engines.process.model_process import ModelProcess
 from roost.worker.engines.process.stall_detection import CHECK_S
 from roost.worker.engines.sizes import SizeReport, parse_sizes
 from roost.worker.engines.slots.calls import SlotCalls
-from roost.worker.engines.slots.exact_prompt import with_hook
+from roost.worker.engines.slots.exact_prompt import hooked_file_template, with_hook
 from roost.worker.engines.slots.pool import AdapterSlots
 from roost.worker.engines.slots.server_slots import ServerSlots
 from roost.worker.engines.upstream.client import ServerOwner
@@ -313,12 +313,10 @@ def _slot_layout(spec: ModelSpec, header: Header, draft_token_bytes: int) -> Slo
 
 
 def _chat_template(spec: ModelSpec, header: Header) -> str:
-    """Return the template to use instead of the file's, or "". llama.cpp would then ignore a second one that the file has for tools."""
+    """Return the template to use instead of the file's, or ""."""
     if template := str(spec.options.get("chat_template", "")):
         return with_hook(template) or template
-    if f"{CHAT_TEMPLATE}.tool_use" in header.metadata:
-        return ""
-    return with_hook(str(header.metadata.get(CHAT_TEMPLATE, "")))
+    return hooked_file_template(header)
 
 
 def load_command(spec: ModelSpec, path: Path, header: Header, threads: int) -> Message:

@@ -27,9 +27,10 @@ def claim_for_inputs(tokens: int) -> CacheClaim:
 async def claim_for_response(slots: ServerSlots, response: SegmentedResponse, prompt: Conversation) -> CacheClaim:
     """Return the claim of a response's next call. Raises InvalidField."""
     layout = slots.layout
-    if layout.is_divided and layout.context >= layout.context_limit and not (layout.server_context or response.has_begun):
+    is_new = not (response.has_begun or response.is_failover)
+    if layout.is_divided and layout.context >= layout.context_limit and not layout.server_context and is_new:
         return claim_for_inputs(0)  # nothing can make it pause
-    if response.prompt_tokens is None and not response.has_begun and (bound := _bound(slots, response, prompt)) is not None:
+    if response.prompt_tokens is None and is_new and (bound := _bound(slots, response, prompt)) is not None:
         return bound
     if response.prompt_tokens is None:
         await _count(slots, response)
@@ -106,7 +107,7 @@ def _bound(slots: ServerSlots, response: SegmentedResponse, prompt: Conversation
 async def _count(slots: ServerSlots, response: SegmentedResponse) -> None:
     """Count the next call's prompt. If the server would not continue the output so far, have the response start over."""
     request = response.request
-    if request.is_chat and response.continued_text:
+    if response.is_failover or (request.is_chat and response.continued_text):
         response.exact_fields = await exact_fields(slots.calls, response)
     counted = await count_prompt(slots.calls, request.path, response.prompt_fields())
     tail = response.continued_text.rstrip()[-_TAIL_CHARACTERS:]

@@ -12,8 +12,9 @@ from typing import Final
 
 from roost.relay.json_fields import Fields, join_object, raw, value_of
 from roost.relay.routes import APPLY_TEMPLATE
+from roost.service.gguf.header import CHAT_TEMPLATE, Header
 from roost.worker.engines.slots.calls import SlotCalls
-from roost.worker.engines.upstream.continuation import begun_message, continue_chat
+from roost.worker.engines.upstream.continuation import begun_message, continue_chat, without_continuation
 from roost.worker.engines.upstream.segments import SegmentedResponse
 
 _VARIABLE: Final = "roost_continued"
@@ -41,26 +42,46 @@ def with_hook(template: str) -> str:
     return _BEFORE + body + _AFTER
 
 
+def hooked_file_template(header: Header) -> str:
+    """Return the template to use instead of a file's own, or "". llama.cpp would then ignore a second one that the file has for tools."""
+    if f"{CHAT_TEMPLATE}.tool_use" in header.metadata:
+        return ""
+    return with_hook(str(header.metadata.get(CHAT_TEMPLATE, "")))
+
+
 async def exact_fields(calls: SlotCalls, response: SegmentedResponse) -> Fields | None:
-    """Return the fields with which a paused chat goes on from what it has generated, or None if llama.cpp's own way is the best."""
+    """Return the fields with which a chat goes on from what it has generated, or None if llama.cpp's own way is the best."""
     content, reasoning = response.sent_text
     fields = response.request.fields
+    if response.is_failover:
+        fields, earlier = without_continuation(fields)
+        content = earlier + content
     if not content or begun_message(fields) is not None:
         return None
     own_prompt = await _render(calls, _continued(fields, content, reasoning))
     if reasoning:
         is_doubled = reasoning.endswith("\n") and f"{reasoning}\n" in own_prompt[-2 * (len(reasoning) + len(content)) - 256 :]
         return _continued(fields, content, reasoning[:-1]) if is_doubled else None
-    if not response.began_with_text:  # the model has generated tags before it
+    if not (response.began_with_text or response.is_failover):  # the model has generated tags before it
         return None
-    exact_prompt = await _render(calls, fields) + content
-    if own_prompt == exact_prompt:
+    first_prompt = await _render(calls, fields)
+    exact_prompt = first_prompt + content
+    if own_prompt == exact_prompt or (response.is_failover and await _opens_reasoning(calls, fields, first_prompt)):
         return None
     hooked = _continued(fields, "", "")
     history = await _render(calls, hooked)
     arguments = value_of(fields, "chat_template_kwargs", dict) or {}
     hooked["chat_template_kwargs"] = raw({**arguments, _VARIABLE: {"text": content, "parsed": own_prompt.removeprefix(history)}})
     return hooked if own_prompt.startswith(history) and await _render(calls, hooked) == exact_prompt else None
+
+
+async def _opens_reasoning(calls: SlotCalls, fields: Fields, first_prompt: str) -> bool:
+    """Return whether a chat's prompt ends inside a block of reasoning, which a model must have closed before any text.
+
+    After a failover, that is the only sign of tags that another worker's model has generated. An empty block of its own is dropped.
+    """
+    reasoning_prompt = await _render(calls, _continued(fields, "", _VARIABLE))
+    return reasoning_prompt.rpartition(_VARIABLE)[0].rstrip() == first_prompt.rstrip()
 
 
 def _continued(fields: Fields, content: str, reasoning: str) -> Fields:

@@ -26,6 +26,14 @@ def continue_chat(fields: Fields, content: str, reasoning: str = "") -> None:
     fields["add_generation_prompt"] = raw(False)
 
 
+def without_continuation(fields: Fields) -> tuple[Fields, str]:
+    """Undo `continue_chat` for a chat that had not begun the assistant's message. Return the chat, and the text that it had."""
+    earlier = begun_message(fields) or {}
+    first = {name: value for name, value in fields.items() if name not in ("continue_final_message", "add_generation_prompt")}
+    first["messages"] = raw((value_of(fields, "messages", list[Raw]) or [])[:-1])
+    return first, str(earlier.get("content", ""))
+
+
 def begun_message(fields: Fields) -> dict[str, Any] | None:
     """Return a chat's last message if it is the assistant's."""
     messages = value_of(fields, "messages", list[Raw])

@@ -82,6 +82,7 @@ class SegmentedResponse:
         self.cache_miss: PromptCacheMiss | None = None
         self.exact_fields: Fields | None = None  # replace those of the next continuation
         self.began_with_text = False  # its first token was text, with no tag before it
+        self.is_failover = False  # the request is a chat whose last message is what another worker has generated
         self.is_paused = False
         self.is_over = False  # it has ended, whether or not its segment has
         self.has_failed = False  # the pause is for an error
