@@ -25,7 +25,7 @@ from roost.relay.sse import DONE, split_events
 from roost.worker.core.cache.residency import Residency
 from roost.worker.engines.slots import calls, saving
 from roost.worker.kvcache import admission
-from roost.worker.kvcache.manager import KvCacheManager
+from roost.worker.kvcache.table import SlotTable
 from roost.worker.recipes import options
 from roost.worker.requests.generation import CompletedEvent, GenerationRequest, NumberedToken
 from roost.worker.requests.resume_point import Generated
@@ -359,8 +359,8 @@ async def test_no_request_fails_or_is_cut_however_the_cache_is_filled(tmp_path, 
 
 async def test_requests_survive_a_cache_that_fills_although_they_were_admitted(tmp_path, monkeypatch):
     """Stands for a worker that sees the tokens too late."""
-    fits, retried = KvCacheManager._fits, []
-    monkeypatch.setattr(KvCacheManager, "_fits", lambda self, cells: not events_named(retried[0], "request_retried") or fits(self, cells))
+    fits, retried = SlotTable.fits, []
+    monkeypatch.setattr(SlotTable, "fits", lambda self, cells: not events_named(retried[0], "request_retried") or fits(self, cells))
     async with serving(tmp_path, trained=2048) as running:
         await running.runtime.load("m")
         fields = [{**prompt_fields(CHAT, words(300, seed)), "max_tokens": 1200, "temperature": 0, "stream": seed > 0} for seed in range(3)]

@@ -20,17 +20,10 @@ from collections.abc import Callable, Mapping
 from dataclasses import replace
 from typing import Final
 
-from roost.cluster.prefix import MIN_SAVED_TOKENS
 from roost.worker.conversations.matching import EMPTY, UNKNOWN, Conversation, SlotContent
 from roost.worker.kvcache import placement as rules
 from roost.worker.kvcache.admission import (
     LONG_TOKENS,
-    MIN_TOKENS,
-    SHORT_TOKENS,
-    USUAL_TOKENS,
-    Allowance,
-    CacheClaim,
-    Recovery,
     Shortage,
     plan_call,
 )
@@ -48,7 +41,8 @@ from roost.worker.kvcache.effects import (
     Wait,
 )
 from roost.worker.kvcache.layout import SlotLayout
-from roost.worker.kvcache.placement import SlotPlacement
+from roost.worker.kvcache.pressure import evict_idle, is_prepared, pause_excess
+from roost.worker.kvcache.sharing import allocation_for, shortage_beside_others, shortage_for_tool_calls
 from roost.worker.kvcache.slots import (
     AllocationStage,
     CacheAllocation,
@@ -69,7 +63,6 @@ MIN_MARGIN_TOKENS: Final = 128
 MAX_MARGIN_SHARE: Final = 0.5  # of the cache, for the margins of all slots
 STEP_TOKENS: Final = 32  # by which a margin is renewed
 OUTPUT_WEIGHT: Final = 0.3  # of a response, in the usual number of output tokens
-QUICK_RESTART_S: Final = 5.0  # about as long as the median tool call, which would otherwise be held back
 MAX_CROWDED_OUT: Final = 64
 
 Effects = list[CacheEffect]
@@ -98,11 +91,11 @@ class KvCacheManager:
         allowance = plan_call(request.claim, self._layout)
         if isinstance(allowance, Shortage):
             return [Grow(request, allowance._replace(delays_restart=self.delays_restart()))]
-        if not request.may_evict and (shortage := self._shortage_for_tool_calls(request.claim)) is not None:
+        if not request.may_evict and (shortage := shortage_for_tool_calls(table, request.claim)) is not None:
             return [Grow(request, shortage)]
-        allocation = self._allocation_for(request, allowance)
+        allocation = allocation_for(table, request, allowance, self._margin_tokens)
         placement = rules.choose(table, request.prompt) if request.is_pinned and table.free() else None
-        if (shortage := self._shortage_beside_others(allocation)) is not None:
+        if (shortage := shortage_beside_others(table, allocation)) is not None:
             if placement is not None and placement.file is not None:
                 shortage = shortage._replace(max_restart_s=table.files.restart_limit_s(placement.shared_tokens))
             return [Wait(request, shortage)]
@@ -115,7 +108,7 @@ class KvCacheManager:
         if crowded_tokens and placement.file in self._crowded_out and not request.may_evict:
             max_restart_s = max(table.files.restart_limit_s(placement.shared_tokens), self._crowded_save_s)
             return [Grow(request, Shortage(crowded_tokens, max_restart_s=max_restart_s))]
-        self._place(allocation, placement)
+        rules.place(table, allocation, placement, self._usual_output_tokens)
         effects = self._settle()
         if crowded_tokens:
             self._crowded_out.extend(effect.file for effect in effects if isinstance(effect, Save))
@@ -159,7 +152,7 @@ class KvCacheManager:
         if allocation.allowance.is_last:
             cells = min(cells, allocation.allowance.limit_cells)
         fits_alone = cells <= allocation.allowance.limit_cells
-        if not fits_alone or not self._fits(self._table.firm_cells(without=allocation) + max(cells, allocation.cells)):
+        if not fits_alone or not self._table.fits(self._table.firm_cells(without=allocation) + max(cells, allocation.cells)):
             allocation.holds_tool_call = True
             return False
         allocation.promised_cells = max(allocation.promised_cells, cells)
@@ -286,14 +279,14 @@ class KvCacheManager:
 
     def is_saving(self, number: int | None = None) -> bool:
         """Return whether a slot, or any slot, has a save that has not ended."""
-        return any(isinstance(step, Save) and number in (None, step.slot) for slot in self._table.slots.values() for step in slot.steps)
+        return self._table.is_saving(number)
 
     def files_to_restore(self) -> list[SavedFile]:
         return [each.to_restore for each in self._table.allocations.values() if each.to_restore is not None]
 
     def delays_restart(self, without: CacheRequest | None = None) -> bool:
         """Return whether a restart would have to wait for the end of a request."""
-        return any(not each.is_continuable for each in self._table.active() if each.request is not without)
+        return self._table.delays_restart(without)
 
     def unused_cells(self, without: SlotContent | None = None) -> int:
         """Return the cells that a request can have without evicting anything but `without`."""
@@ -314,118 +307,18 @@ class KvCacheManager:
         allocation = self._table.allocations[request]
         return self._table.firm_cells(without=allocation) + allocation.used_cells + self.tool_call_tokens(request)
 
-    # --- admission ---
-
-    def _shortage_for_tool_calls(self, claim: CacheClaim) -> Shortage | None:
-        """Return the cache in which all foreground requests that offer tools could call one at once, if it is time to ask for it."""
-        if not (claim.offers_tools and claim.may_grow) or self.delays_restart():
-            return None
-        running = [each for each in self._table.active() if not each.request.use.is_background]
-        claims = [claim, *(each.request.claim for each in running if each.request.claim.offers_tools)]
-        limit = self._layout.context_limit
-        cells = sum(min(limit, each.cells_for(min(each.max_tokens or LONG_TOKENS, LONG_TOKENS))) for each in claims)
-        if len(claims) == 1 or self._fits(cells):
-            return None
-        max_restart_s = QUICK_RESTART_S - sum(self._lost_prefill_s(each) for each in running)
-        return Shortage(cells, max_restart_s=max_restart_s, wanted_tokens=cells) if max_restart_s > 0 else None
-
-    def _lost_prefill_s(self, allocation: CacheAllocation) -> float:
-        """Return how long it would take to compute again what a running request loses in a restart."""
-        request, files = allocation.request, self._table.files
-        tokens = allocation.used_cells
-        content = SlotContent(replace(request.prompt, tokens=tokens), use=request.use._replace(is_paused=True))
-        return 0.0 if tokens < MIN_SAVED_TOKENS or files.would_save(content, tokens) else files.prefill_s(tokens)
-
-    def _allocation_for(self, request: CacheRequest, allowance: Allowance) -> CacheAllocation:
-        claim = request.claim
-        if not self._fits(self._table.firm_cells() + allowance.promised_cells):  # as text that can pause, it may use what is promised
-            watched = plan_call(claim, self._layout, may_reserve=False)
-            allowance = allowance if isinstance(watched, Shortage) else watched
-        cells = allowance.limit_cells
-        if allowance.is_watched:
-            cells = min(cells, claim.cells_for(claim.least_tokens + self._margin_tokens))
-        is_continuable = allowance.is_watched and claim.recovery is Recovery.CONTINUE and not allowance.promised_cells
-        return CacheAllocation(request, allowance, None, cells, claim.cells_for(0), allowance.promised_cells, is_continuable)
-
-    def _shortage_beside_others(self, allocation: CacheAllocation) -> Shortage | None:
-        active_cells = self._table.active_cells()
-        all_cells = max(active_cells + allocation.cells, self._table.firm_cells() + allocation.firm_cells)
-        if self._fits(all_cells):
-            return None
-        own_cells = allocation.cells
-        if not allocation.request.claim.sequences:
-            # Embeddings end long before a promise is used up, so some distance from the running requests is enough.
-            if self._fits(active_cells + own_cells + USUAL_TOKENS * len(self._table.allocations)):
-                return None
-            own_cells = min(own_cells, MIN_TOKENS)  # their cells are only an upper bound
-            all_cells = active_cells + own_cells
-        # Short responses may delay a restart here, since requests wait for the cache anyway.
-        long_running = [each for each in self._table.active() if not 0 < each.request.claim.max_tokens <= SHORT_TOKENS]
-        return Shortage(own_cells, all_cells, delays_restart=any(not each.is_continuable for each in long_running))
-
-    def _place(self, allocation: CacheAllocation, placement: SlotPlacement) -> None:
-        table, request = self._table, allocation.request
-        if rules.should_leave_first_slot(table, request.prompt, placement):
-            table.evict(placement.slot)
-            placement = rules.choose(table, request.prompt)
-        erases_idle = rules.should_erase_idle(table, request, placement, self._usual_output_tokens)
-        is_rejected = request.claim.prompt_tokens >= self._layout.context
-        if placement.file is not None and not is_rejected and rules.can_restore(table, placement.file, placement.shared_tokens):
-            allocation.to_restore = placement.file
-            allocation.cells = max(allocation.cells, placement.file.conversation.tokens)
-        allocation.slot = placement.slot
-        allocation.shared_tokens = placement.shared_tokens
-        placement.slot.user = allocation
-        table.allocations[request] = allocation
-        if erases_idle:
-            for slot in [each for each in table.slots.values() if each.content.cells]:
-                table.evict(slot)
-        rules.clear_slot(table, allocation, placement)
-
     # --- after each event ---
 
     def _settle(self) -> Effects:
         table = self._table
         if not self._layout.is_divided:
-            self._evict_idle()
-            self._pause_excess()
+            evict_idle(table)
+            pause_excess(table)
         for allocation in list(table.allocations.values()):
-            if allocation.stage is AllocationStage.WAITING and self._is_prepared(allocation):
+            if allocation.stage is AllocationStage.WAITING and is_prepared(table, allocation):
                 self._start(allocation)
         effects, table.effects = table.effects, []
         return effects
-
-    def _evict_idle(self) -> None:
-        """Evict idle slots until the rest fits. Background work goes first, and then those with little to lose."""
-        table = self._table
-        if self._fits(table.kept_cells()):
-            return
-        slots = [slot for slot in table.idle() if slot.content.cells]
-        slots.sort(key=lambda slot: (not slot.content.use.is_background, slot.content.unsaved_tokens >= MIN_SAVED_TOKENS))
-        for slot in slots:
-            table.evict(slot)
-            if self._fits(table.kept_cells()):
-                return
-
-    def _pause_excess(self) -> None:
-        table = self._table
-        while not self._fits(table.active_cells()):
-            sent = [each for each in table.active() if each.stage is AllocationStage.SENT and each.allowance.is_watched]
-            pausable = [each for each in sent if each.is_continuable or each.cells > each.promised_cells]
-            if not pausable:
-                return
-            victim = min(pausable, key=_cost_of_pause)
-            victim.stage = AllocationStage.PAUSING
-            table.effects.append(PauseCall(victim.request))
-
-    def _is_prepared(self, allocation: CacheAllocation) -> bool:
-        table = self._table
-        if self.is_saving() if allocation.slot is None else allocation.slot.steps:
-            return False
-        if self._fits(table.taken_cells()):
-            return True
-        is_freeing = any(slot.is_erasing and not slot.is_busy for slot in table.slots.values())
-        return not is_freeing and all(each.stage is not AllocationStage.PAUSING for each in table.allocations.values())
 
     def _start(self, allocation: CacheAllocation) -> None:
         table, request, slot = self._table, allocation.request, allocation.slot
@@ -444,9 +337,6 @@ class KvCacheManager:
         table.effects.append(RunCall(request, allocation.allowance, number, allocation.restored, allocation.shared_tokens))
 
     # --- details ---
-
-    def _fits(self, cells: int) -> bool:
-        return self._layout.is_divided or cells <= self._layout.capacity
 
     def _use(self, allocation: CacheAllocation, used_cells: int) -> bool:
         """Record that a watched call has at least this many cells, and return whether its margin has been renewed."""
@@ -493,12 +383,3 @@ class KvCacheManager:
             self._table.set_content(slot, SlotContent(conversation, is_saved=True, cells=conversation.tokens, use=step.request.use))
         else:
             self._table.evict(slot)
-
-
-def _cost_of_pause(allocation: CacheAllocation) -> tuple[int, tuple[int, int]]:
-    """Order plain text before held tool calls, and those before what has outgrown its promise. A stream of that kind may break."""
-    if allocation.is_continuable:
-        loss = 1 if allocation.holds_tool_call else 0
-    else:
-        loss = 2 if allocation.request.claim.recovery is Recovery.RERUN else 3
-    return loss, allocation.request.rank

@@ -43,6 +43,27 @@ def choose(table: SlotTable, prompt: Conversation) -> SlotPlacement:
     return SlotPlacement(table.slots[choice.number], file if choice.restores else None, choice.shared_tokens)
 
 
+def place(table: SlotTable, allocation: CacheAllocation, placement: SlotPlacement, usual_output_tokens: float) -> None:
+    """Give a request its slot, and begin the saves and erases that it needs or gains from."""
+    request = allocation.request
+    if should_leave_first_slot(table, request.prompt, placement):
+        table.evict(placement.slot)
+        placement = choose(table, request.prompt)
+    erases_idle = should_erase_idle(table, request, placement, usual_output_tokens)
+    is_rejected = request.claim.prompt_tokens >= table.layout.context
+    if placement.file is not None and not is_rejected and can_restore(table, placement.file, placement.shared_tokens):
+        allocation.to_restore = placement.file
+        allocation.cells = max(allocation.cells, placement.file.conversation.tokens)
+    allocation.slot = placement.slot
+    allocation.shared_tokens = placement.shared_tokens
+    placement.slot.user = allocation
+    table.allocations[request] = allocation
+    if erases_idle:
+        for slot in [each for each in table.slots.values() if each.content.cells]:
+            table.evict(slot)
+    clear_slot(table, allocation, placement)
+
+
 def _has_long_prefill(user: CacheAllocation | None) -> bool:
     return user is not None and is_long_prefill(user.request.prompt.text, user.shared_tokens)
 

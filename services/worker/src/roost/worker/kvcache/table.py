@@ -53,6 +53,18 @@ class SlotTable:
         """Return the cells that stay taken once the erases under way have ended."""
         return sum(slot.kept_cells for slot in self.slots.values()) + sum(each.cells for each in self.unpinned())
 
+    def fits(self, cells: int) -> bool:
+        """Return whether the cache holds this many cells. Slots with caches of their own cannot fill it."""
+        return self.layout.is_divided or cells <= self.layout.capacity
+
+    def is_saving(self, number: int | None = None) -> bool:
+        """Return whether a slot, or any slot, has a save that has not ended."""
+        return any(isinstance(step, Save) and number in (None, step.slot) for slot in self.slots.values() for step in slot.steps)
+
+    def delays_restart(self, without: CacheRequest | None = None) -> bool:
+        """Return whether a restart would have to wait for the end of a request."""
+        return any(not each.is_continuable for each in self.active() if each.request is not without)
+
     def outdate(self, slot: CacheSlot | None) -> None:
         """Record that the server's earlier lists say nothing of a slot, or of any free slot."""
         self.epoch += 1
