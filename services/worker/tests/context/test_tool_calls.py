@@ -16,11 +16,13 @@ from structlog.testing import capture_logs
 
 from roost.cluster.chat import Chat as PlainChat
 from roost.cluster.chat import ChatMessage
+from roost.cluster.errors import HandedOver
 from roost.relay.deltas import JoinedResponse
 from roost.relay.messages import HttpChunk, HttpRequest
 from roost.relay.sse import split_events
 from roost.worker.core.cache.residency import Cause
 from roost.worker.engines.slots import claims, pool
+from roost.worker.engines.upstream.client import UpstreamClient
 from roost.worker.recipes import options
 from roost.worker.requests.generation import GenerationRequest, NumberedToken
 from roost.worker.requests.resume_point import Generated
@@ -323,3 +325,28 @@ async def test_the_prompt_after_a_failover_is_what_was_generated(tmp_path, monke
     texts += [event.text for event in events if isinstance(event, NumberedToken)]
     assert "".join(texts) == "".join(words[20:])
     assert prompts[1:] == [prompts[0] + "".join([*start, *words[:tokens]]) for tokens in (20, 33)]
+
+
+@needs_preset
+async def test_a_retry_takes_over_a_stalled_call_that_has_a_random_seed(tmp_path, monkeypatch):
+    calls, call = [], UpstreamClient.call
+
+    def stall():
+        calls[0].is_stalled = True
+        calls[0].exchange.wake()
+
+    def stalled_call(*arguments):
+        if not calls:
+            asyncio.get_running_loop().call_soon(stall)
+        calls.append(call(*arguments))
+        return calls[-1]
+
+    body = json.dumps({"messages": [{"role": "user", "content": "hi"}], "stream": True, **AGENT}).encode()
+    http = HttpRequest("/v1/chat/completions", body, is_stream=True)
+    request = GenerationRequest(model="m", request_id="mine", generation_id=bytes(16), attempt=1, http=http)
+    async with serving(tmp_path, TEXT, PLAIN, PRESET) as running:
+        monkeypatch.setattr(UpstreamClient, "call", stalled_call)
+        with pytest.raises(HandedOver):
+            _ = [event async for event in running.runtime.generate(request)]
+        events = [event async for event in running.runtime.generate(replace(request, attempt=2))]
+    assert (len(calls), events[-1].completion_tokens) == (1, len(TEXT) + 1)
