@@ -5,7 +5,9 @@ import json
 import grpc
 import pytest
 from engine_subjects import needs_xllamacpp
-from example_cluster import example_cluster
+from example_cluster import WORKER, example_cluster
+from llama_meter import LlamaMeter, needs_meter
+from scripted_gguf import QWEN_TEMPLATE, unique_words, write_reciter
 from stored_releases import old_release
 from tiny_gguf import write_tiny_gguf
 
@@ -16,22 +18,30 @@ pytestmark = [pytest.mark.slow, needs_xllamacpp, pytest.mark.xdist_group("older 
 
 
 @pytest.fixture(scope="module")
-def roost(tmp_path_factory):
+def release(tmp_path_factory):
+    return old_release("35c4bdde", tmp_path_factory.mktemp("release") / "source") or pytest.skip("git does not have the release")
+
+
+@pytest.fixture(scope="module")
+def roost(tmp_path_factory, release):
     folder = tmp_path_factory.mktemp("older")
-    source = old_release("35c4bdde", folder / "release")
-    if not source:
-        pytest.skip("git does not have the release")
     model = write_tiny_gguf(folder / "tiny.gguf", trained=1024)
-    with example_cluster(folder, f'[models.tiny]\nsource = "path:{model}"') as cluster, pytest.MonkeyPatch.context() as patch:
+    with example_cluster(folder, f'[models.tiny]\nsource = "path:{model}"') as cluster:
         cluster.stop_worker()
-        patch.setenv("PYTHONPATH", source)
-        cluster.start_worker()
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setenv("PYTHONPATH", release)
+            cluster.start_worker()
         yield cluster
 
 
-def triton(roost, sampling=None, **parameters):
+def triton_request(**parameters):
     request = open_inference_pb2.ModelInferRequest(model_name="tiny", parameters=parameters)
     request.inputs.add(name="text_input", datatype="BYTES", shape=[1]).contents.bytes_contents.append(b"hello")
+    return request
+
+
+def triton(roost, sampling=None, **parameters):
+    request = triton_request(**parameters)
     if sampling:
         request.inputs.add(name="sampling_parameters", datatype="BYTES", shape=[1]).contents.bytes_contents.append(
             json.dumps(sampling).encode()
@@ -57,3 +67,29 @@ def test_a_server_setting_in_tritons_tensor_is_rejected_as_before(roost):
         triton(roost, {"min_p": 0.1})
     assert raised.value.code() is grpc.StatusCode.INVALID_ARGUMENT
     assert "min_p" in raised.value.details()
+
+
+@needs_meter
+@pytest.mark.parametrize("setting", [{"min_p": "0.1"}, {"min_tokens": "1"}], ids=["continued", "rerun"])
+def test_a_stream_with_a_server_setting_fails_over_to_it(tmp_path, monkeypatch, release, setting):
+    meter = LlamaMeter(tmp_path)
+    monkeypatch.setenv("LD_PRELOAD", meter.environment["LD_PRELOAD"])
+    words = unique_words(200)
+    model = write_reciter(tmp_path / "tiny.gguf", QWEN_TEMPLATE, words)
+    request = triton_request(**{name: {"string_param": value} for name, value in {**setting, "max_tokens": "150"}.items()})
+    request.inputs.add(name="stream", datatype="BOOL", shape=[1]).contents.bool_contents.append(True)
+    with (
+        example_cluster(tmp_path, f'[models.tiny]\nsource = "path:{model}"') as roost,
+        grpc.insecure_channel(roost.grpc_address) as channel,
+    ):
+        meter.set_pace(0.2)
+        stream = open_inference_pb2_grpc.GRPCInferenceServiceStub(channel).ModelStreamInfer(iter([request]))
+        responses = [next(stream)]
+        monkeypatch.setenv("PYTHONPATH", release)
+        roost.cluster.start_worker("older")
+        roost.cluster.await_live(2)
+        roost.cluster.kill(WORKER)
+        meter.set_pace(0)
+        responses += stream
+    assert [each.error_message for each in responses if each.error_message] == []
+    assert b"".join(each.infer_response.outputs[0].contents.bytes_contents[0] for each in responses).decode() == "".join(words[:150])

@@ -34,9 +34,9 @@ FORCED = [*ANSWER[:45], *call_pieces(FILE[:60])]
 AGENT = {"tools": [WRITE_TOOL], "max_tokens": 32_000}
 
 
-def serving(folder, pieces=ANSWER, template=QWEN_TEMPLATE, keys=""):
+def serving(folder, pieces=ANSWER, template=QWEN_TEMPLATE, keys="", memory="2GB"):
     path = write_reciter(folder / "m.gguf", template, pieces)
-    return worker_with(folder, f'[models.m]\nsource = "path:{path}"\n{keys}\n', memory="2GB", threads=1)
+    return worker_with(folder, f'[models.m]\nsource = "path:{path}"\n{keys}\n', memory=memory, threads=1)
 
 
 class Chat:
@@ -206,6 +206,16 @@ async def test_an_agent_that_starts_during_anothers_call_streams_its_own(tmp_pat
         assert [(await each.answer())[2] for each in (first, second)] == [[{"text": "".join(FILE)}]] * 2
 
 
+async def test_the_space_for_a_second_agent_leaves_another_model_that_for_its_first(tmp_path, small_start):
+    other = f'[models.other]\nsource = "path:{tmp_path}/m.gguf"'
+    async with serving(tmp_path, keys=other) as running:
+        await running.runtime.load("m")
+        agents_bytes = running.runtime.core.sizer.options_of("m").sizes.covering(12_288).holding.size_bytes
+    async with serving(tmp_path, keys=other, memory=2 * agents_bytes + 1000) as running:
+        await Chat(running, "x" * 1000, **AGENT).answer()
+        assert running.runtime.core.cache.get("m").holding.size_bytes <= agents_bytes
+
+
 async def test_a_stream_that_cannot_pause_does_not_start_on_a_server_that_is_about_to_restart(tmp_path, small_start, monkeypatch):
     claim_for_response, others = pool.claim_for_response, []
 
@@ -261,6 +271,8 @@ XML_CALLS = "{# <tool_call> <function= <parameter= #}{% for m in messages %}<|im
 
 PLAIN = HISTORY + REASONED + "{% if add_generation_prompt %}<|assistant|>{% endif %}"
 TURNED_OFF = HISTORY + REASONED + "{% if add_generation_prompt %}<|assistant|></think>{% endif %}"
+ALWAYS_OFF = TURNED_OFF.replace("</think>{% endif %}{{", "</think>{% elif m.role == 'assistant' %}</think>{% endif %}{{")
+SWITCHED_ON = PLAIN + "{% if add_generation_prompt and enable_thinking is false %}<think></think>{% endif %}"
 OPENED = XML_CALLS + "{% if add_generation_prompt %}<|im_start|>assistant\n<think>\n{% endif %}"
 PROGRAM = shutil.which("llama-server", path=SEARCH_PATH)
 PRESET = f'preset = "llama.cpp"\noptions.program = "{PROGRAM}"'
@@ -306,8 +318,8 @@ async def test_a_presets_own_chat_template_is_kept(tmp_path, prompts):
 @pytest.mark.parametrize("is_forwarded", [True, False], ids=["HTTP", "Generate"])
 @pytest.mark.parametrize(
     ("template", "start"),
-    [(PLAIN, []), (TURNED_OFF, []), (OPENED, ["\n</think>\n\n"])],
-    ids=["no reasoning", "reasoning is turned off", "the model has closed the block"],
+    [(PLAIN, []), (ALWAYS_OFF, []), (OPENED, ["\n</think>\n\n"]), (SWITCHED_ON, ["<think></think>"])],
+    ids=["no reasoning", "reasoning is turned off", "the model has closed the block", "the model has written an empty block"],
 )
 async def test_the_prompt_after_a_failover_is_what_was_generated(tmp_path, monkeypatch, prompts, template, start, is_forwarded):
     pause_every(monkeypatch, 13)

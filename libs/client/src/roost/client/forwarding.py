@@ -23,6 +23,7 @@ class Forward:
     prompt_start: bytes = b""
     sent_text: Callable[[], tuple[str, int]] = lambda: ("", 0)
     session: str = ""
+    has_begun: Callable[[], bool] = lambda: False  # a stream then rather goes on with other defaults than fails
 
     def to_wire(self, envelope: worker_pb2.GenerateRequest) -> worker_pb2.ForwardRequest:
         """Build the Forward RPC request for one attempt, including any text already streamed that the worker should continue."""
@@ -31,7 +32,7 @@ class Forward:
             envelope.generated.text, envelope.generated.tokens = text, tokens
         else:
             envelope.ClearField("generated")
-        headers = (REQUIRES_DEFAULTS, *http.headers) if http.has_generate_defaults else http.headers
+        headers = (REQUIRES_DEFAULTS, *http.headers) if http.has_generate_defaults and not self.has_begun() else http.headers
         return worker_pb2.ForwardRequest(
             envelope=envelope,
             method=http.method,

@@ -170,7 +170,7 @@ class Backend:
         )
         if summary.has_deadline:
             options["timeout_s"] = time_left_s(call, is_stream=summary.is_stream and not summary.is_joined)
-        forward = Forward(http, summary.prompt_start, failover.sent_text, summary.session or _session_of(call))
+        forward = Forward(http, summary.prompt_start, failover.sent_text, summary.session or _session_of(call), failover.has_sent)
         return GatewayRequest(
             call.protocol,
             summary.model,

@@ -40,6 +40,7 @@ class MemoryView(NamedTuple):
     - `surpluses`: the models that could shrink, least recently used first.
     - `unloaded`: the least memory of the catalogue's other models that are not loaded.
     - `beside_rival`: for an encoder, what is free beside the larger model that needs the GPUs next. None if there is no such model.
+    - `has_others`: other models are loaded, or wait to be.
     """
 
     free: FreeMemory
@@ -47,6 +48,7 @@ class MemoryView(NamedTuple):
     surpluses: Sequence[SurplusCache] = ()
     unloaded: Sequence[Holding] = ()
     beside_rival: FreeMemory | None = None
+    has_others: bool = False
 
 
 class MemoryChoice(NamedTuple):
@@ -87,7 +89,10 @@ def choose(claim: Claim, memory: MemoryView) -> MemoryChoice:
             left, companions = _beside_unloaded(memory, likely)
             free = left if companions == len(memory.unloaded) else free
         ample = largest_in(free, likely, ample_tokens)
-        return MemoryChoice(_generous(claim, memory, ample, largest_in) if claim.is_generous else ample)
+        if not claim.is_generous:
+            return MemoryChoice(ample)
+        spare_tokens = _spare_tokens(claim, memory, ample, largest_in)
+        return MemoryChoice(largest_in(memory.free, _generous(claim, memory, ample, largest_in), spare_tokens))
 
     for wanted in (likely, required):
         shrunk = _fewest_to_shrink(wanted.holding, memory)
@@ -132,8 +137,7 @@ def _generous(claim: Claim, memory: MemoryView, low: RunOption, largest_in: Call
 
     On a GPU it is half of what could be had, so that those models get a cache too. There they are ignored unless they all fit.
     """
-    spare_tokens = min(claim.need.spare, claim.options.context_tokens)  # llama.cpp alone would take no more
-    start_tokens = max(claim.options.start_tokens, spare_tokens)
+    start_tokens = claim.options.start_tokens
     if start_tokens <= low.tokens:
         return low
     left, companions = _beside_unloaded(memory, low)
@@ -143,6 +147,22 @@ def _generous(claim: Claim, memory: MemoryView, low: RunOption, largest_in: Call
         left = memory.free
     most = largest_in(left, low, 2 * start_tokens)
     return largest_in(left, low, min(start_tokens, (low.tokens + most.tokens) // 2))
+
+
+def _spare_tokens(claim: Claim, memory: MemoryView, low: RunOption, largest_in: Callable[[FreeMemory, RunOption, int], RunOption]) -> int:
+    """Return as much of the spare cache as leaves any one other model the memory for a cache like that of `low`."""
+    wanted_tokens = min(claim.need.spare, claim.options.context_tokens)  # llama.cpp alone would take no more
+    if wanted_tokens <= low.tokens:
+        return 0
+    beside = memory.free.copy()
+    beside.claim(low.holding)
+    rival = max(filter(beside.has_space_for, memory.unloaded), key=lambda each: each.size_bytes, default=None)
+    if rival is None and not memory.has_others:
+        return wanted_tokens
+    free = memory.free.copy()
+    if rival is not None:
+        free.claim(rival)
+    return min(wanted_tokens, largest_in(free, low, wanted_tokens + low.tokens).tokens - low.tokens)
 
 
 def _beside_unloaded(memory: MemoryView, option: RunOption) -> tuple[FreeMemory, int]:

@@ -119,7 +119,8 @@ class ModelSizer:
             if smaller is not None:
                 surpluses.append(SurplusCache(each.name, each.holding, smaller))
         unloaded = self._unloaded(name) if options.start_tokens else []
-        return MemoryView(free, budget.free_beside(kept), surpluses, unloaded, self._beside_rival(options, free))
+        has_others = bool(others or self._table.waiting.keys() - {name})
+        return MemoryView(free, budget.free_beside(kept), surpluses, unloaded, self._beside_rival(options, free), has_others)
 
     def _least_of_waiting(self, waiting: Residency) -> Holding:
         """Return the memory that a waiting load needs. Its own `holding` may be that of the larger server which it replaces."""

@@ -10,6 +10,8 @@ from __future__ import annotations
 import re
 from typing import Final
 
+from msgspec import Raw
+
 from roost.relay.json_fields import Fields, join_object, raw, value_of
 from roost.relay.routes import APPLY_TEMPLATE
 from roost.service.gguf.header import CHAT_TEMPLATE, Header
@@ -66,22 +68,29 @@ async def exact_fields(calls: SlotCalls, response: SegmentedResponse) -> Fields 
         return None
     first_prompt = await _render(calls, fields)
     exact_prompt = first_prompt + content
-    if own_prompt == exact_prompt or (response.is_failover and await _opens_reasoning(calls, fields, first_prompt)):
+    if own_prompt == exact_prompt or (response.is_failover and not await _begins_with_text(calls, fields, first_prompt)):
         return None
     hooked = _continued(fields, "", "")
     history = await _render(calls, hooked)
-    arguments = value_of(fields, "chat_template_kwargs", dict) or {}
-    hooked["chat_template_kwargs"] = raw({**arguments, _VARIABLE: {"text": content, "parsed": own_prompt.removeprefix(history)}})
+    hooked = _with_argument(hooked, _VARIABLE, {"text": content, "parsed": own_prompt.removeprefix(history)})
     return hooked if own_prompt.startswith(history) and await _render(calls, hooked) == exact_prompt else None
 
 
-async def _opens_reasoning(calls: SlotCalls, fields: Fields, first_prompt: str) -> bool:
-    """Return whether a chat's prompt ends inside a block of reasoning, which a model must have closed before any text.
+async def _begins_with_text(calls: SlotCalls, fields: Fields, first_prompt: str) -> bool:
+    """Return whether a model's text follows a chat's prompt without a tag. After a failover, only the template can tell.
 
-    After a failover, that is the only sign of tags that another worker's model has generated. An empty block of its own is dropped.
+    It must write a finished answer that way. And reasoning must not be turned on, since the model would have begun with an empty block.
     """
-    reasoning_prompt = await _render(calls, _continued(fields, "", _VARIABLE))
-    return reasoning_prompt.rpartition(_VARIABLE)[0].rstrip() == first_prompt.rstrip()
+    turn = [{"role": "assistant", "content": _VARIABLE}, {"role": "user", "content": "Thanks"}]
+    later = {**fields, "messages": raw([*(value_of(fields, "messages", list[Raw]) or ()), *turn])}
+    if not (await _render(calls, later)).startswith(first_prompt + _VARIABLE):
+        return False
+    return await _render(calls, _with_argument(fields, "enable_thinking", value=False)) == first_prompt
+
+
+def _with_argument(fields: Fields, name: str, value: object) -> Fields:
+    arguments = value_of(fields, "chat_template_kwargs", dict) or {}
+    return {**fields, "chat_template_kwargs": raw({**arguments, name: value})}
 
 
 def _continued(fields: Fields, content: str, reasoning: str) -> Fields:
