@@ -70,7 +70,7 @@ def test_a_server_setting_in_tritons_tensor_is_rejected_as_before(roost):
 
 
 @needs_meter
-@pytest.mark.parametrize("setting", [{"min_p": "0.1"}, {"min_tokens": "1"}], ids=["continued", "rerun"])
+@pytest.mark.parametrize("setting", [{"min_p": "0.1"}, {"logit_bias": '{"5": -1}'}], ids=["continued", "rerun"])
 def test_a_stream_with_a_server_setting_fails_over_to_it(tmp_path, monkeypatch, release, setting):
     meter = LlamaMeter(tmp_path)
     monkeypatch.setenv("LD_PRELOAD", meter.environment["LD_PRELOAD"])

@@ -439,6 +439,38 @@ def test_tritons_port_has_the_same_text_and_counts(roost, client, is_streamed, s
     assert (responses[-1]["finish_reason"], responses[-1]["num_input_tokens"]) == (b"length", expected.usage.prompt_tokens)
 
 
+def triton_text(roost, model, **settings):
+    request = open_inference_pb2.ModelInferRequest(model_name=model)
+    for name, text in (("text_input", "hello"), ("sampling_parameters", json.dumps(settings))):
+        request.inputs.add(name=name, datatype="BYTES", shape=[1]).contents.bytes_contents.append(text.encode())
+    with grpc.insecure_channel(roost.grpc_address) as channel:
+        return open_inference_pb2_grpc.GRPCInferenceServiceStub(channel).ModelInfer(request).outputs[0].contents.bytes_contents[0]
+
+
+@pytest.mark.parametrize("setting", [{"min_tokens": 3}, {"stop_token_ids": [5]}, {"repetition_penalty": 3}, {"logprobs": 2}], ids=str)
+def test_tritons_port_rejects_a_setting_that_llama_cpp_would_ignore_by_its_name(roost, setting):
+    with pytest.raises(grpc.RpcError) as raised:
+        triton_text(roost, "built-in", max_tokens=7, **setting)
+    assert raised.value.details().startswith(f"sampling_parameters.{min(setting)}:")
+
+
+def test_tritons_min_tokens_at_the_limit_keep_llama_cpp_from_stopping(roost):
+    assert len(triton_text(roost, "weather", max_tokens=200, min_tokens=200)) > len(triton_text(roost, "weather", max_tokens=200))
+
+
+@pytest.mark.parametrize("model", ["built-in", "exact"])
+def test_a_penalty_changes_the_text(client, model):
+    texts = {client.complete(model, "hello", max_tokens=40, temperature=0, frequency_penalty=penalty).text for penalty in (-2, 2)}
+    assert len(texts) == 2
+
+
+@pytest.mark.parametrize("model", REAL)
+def test_a_prompt_beyond_the_trained_context_is_not_told_to_increase_it(client, model):
+    with pytest.raises(InvalidField) as raised:
+        client.chat(model, "a b " * 900, max_tokens=2)
+    assert "increasing" not in str(raised.value)
+
+
 def test_every_listing_leaves_out_the_same_models(roost, client):
     with grpc.insecure_channel(roost.grpc_address) as channel:
         older = inference_pb2_grpc.InferenceStub(channel).ListModels(inference_pb2.InferenceListModelsRequest()).models

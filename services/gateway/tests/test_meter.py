@@ -92,3 +92,19 @@ def test_the_decode_of_an_unstreamed_response_is_neither_prefill_nor_queueing():
     done = Completed(FinishReason.STOP, Usage(5, 100), Timings(prefill_s=2.0, decode_s=7.0), None)
     got = used(forward("/v1/completions", prompt=TEXT), [(0, SCHEDULED), (10, done)], 10)
     assert (got.queued_s, got.prefill_s, got.decode_s) == (1.0, 2.0, 7.0)
+
+
+COLD_START = Scheduled(decision_from_wire(scheduler_pb2.ScheduleResponse(action=scheduler_pb2.ACTION_COLD_START)), 1, "")
+
+
+@pytest.mark.parametrize(
+    ("events", "now", "expected"),
+    [
+        ([(0, COLD_START)], 0.8, (0, 0.8, 0, 0)),
+        ([(0, COLD_START), (1, RUNNING)], 5, (0, 1, 4, 0)),
+        ([(0, SCHEDULED), (1, RUNNING), (2, Progress(Phase.DECODE))], 15, (0, 0, 2, 13)),
+    ],
+    ids=["a quick load", "a quick load and a long prefill", "a held tool call"],
+)
+def test_a_cancelled_request_has_its_time_in_the_phases_that_it_was_in(events, now, expected):
+    assert used(forward("/v1/completions", prompt=TEXT), events, now)[4:] == pytest.approx(expected)

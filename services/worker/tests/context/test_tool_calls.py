@@ -21,10 +21,12 @@ from roost.relay.deltas import JoinedResponse
 from roost.relay.messages import HttpChunk, HttpRequest
 from roost.relay.sse import split_events
 from roost.worker.core.cache.residency import Cause
+from roost.worker.core.request_status import GenerationPhase
 from roost.worker.engines.slots import claims, pool
 from roost.worker.engines.upstream.client import UpstreamClient
 from roost.worker.recipes import options
 from roost.worker.requests.generation import GenerationRequest, NumberedToken
+from roost.worker.requests.progress import RequestProgress
 from roost.worker.requests.resume_point import Generated
 
 pytestmark = [needs_xllamacpp, pytest.mark.slow]
@@ -214,6 +216,20 @@ async def test_the_space_for_a_second_agent_leaves_another_model_that_for_its_fi
     async with serving(tmp_path, keys=other, memory=2 * agents_bytes + 1000) as running:
         await Chat(running, "x" * 1000, **AGENT).answer()
         assert running.runtime.core.cache.get("m").holding.size_bytes <= agents_bytes
+
+
+@needs_meter
+async def test_the_time_of_a_held_call_counts_as_decoding(tmp_path, meter, monkeypatch):
+    monkeypatch.setattr("roost.worker.engines.slots.leases.Slot.start_tool_call", lambda *_, **__: False)
+    async with serving(tmp_path, call_pieces(FILE[:50])) as running:
+        await running.runtime.load("m")
+        meter.set_pace(0.01)
+        progress = RequestProgress()
+        body = json.dumps({"messages": [{"role": "user", "content": "hi"}], "stream": True, **AGENT}).encode()
+        request = GenerationRequest(model="m", http=HttpRequest("/v1/chat/completions", body, is_stream=True))
+        monkeypatch.setattr(progress, "token", lambda *_: 0)  # as if nothing had been sent before the caller left
+        _ = [event async for event in running.runtime.generate(request, progress)]
+    assert progress.running_status(0.0).phase is GenerationPhase.DECODE
 
 
 async def test_a_stream_that_cannot_pause_does_not_start_on_a_server_that_is_about_to_restart(tmp_path, small_start, monkeypatch):

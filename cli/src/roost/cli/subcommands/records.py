@@ -216,6 +216,8 @@ def cancel(
 def _outcomes() -> list[str]:
     """Return the outcomes that Roost itself records. A model server's error can add others."""
     reasons = {kind.reason.lower() for kind in vars(errors).values() if isinstance(kind, type) and issubclass(kind, errors.RoostError)}
+    reasons |= {"model_server_error", "timed_out"}
+    reasons -= {*NOT_FAILED, errors.ContextExceeded.reason.lower()}  # that is recorded as invalid_field
     return [*NOT_FAILED, "failed", *sorted(reasons)]
 
 

@@ -32,8 +32,8 @@ class NotIdentified(RoostError):
 
     def __init__(self) -> None:
         super().__init__(
-            "not authenticated: the API key or token is missing, unknown or revoked; send a valid one as a bearer token (with `roost`, "
-            "use --token-file), or present a client certificate"
+            "not authenticated: the API key or token is missing, unknown or revoked; send a valid one as a bearer token (in Python, "
+            "api_key or ROOST_API_KEY; with `roost`, --token-file), or present a client certificate"
         )
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Sequence
 from typing import Final, NamedTuple
 
@@ -36,9 +37,11 @@ class Meter:
     __slots__ = (
         "_began_at",
         "_body",
+        "_decode_at",
         "_is_confirmed",
         "_is_loading",
         "_is_running",
+        "_is_starting",
         "_load_s",
         "_lost_s",
         "_prefill_at",
@@ -50,6 +53,8 @@ class Meter:
     def __init__(self, now: float) -> None:
         self._began_at = self._since = now  # `_since`: the last time at which it was known to wait
         self._prefill_at = now  # the last time at which it was known to read its prompt
+        self._decode_at = math.inf  # the first time at which it was known to generate
+        self._is_starting = False  # it was sent to a cold start, of which its worker has said nothing yet
         self._load_s = 0.0  # in the scheduler's queue
         self._lost_s = 0.0  # for which the longest failed attempt ran
         self._stopped_s = 0.0  # for which attempts ran that gave way, and whose output was lost
@@ -66,19 +71,29 @@ class Meter:
             self._body = b"" if event.is_stream else event.body
         elif type(event) is Scheduled:
             self._since, self._is_running, self._is_confirmed = now, event.decision.action is Action.SERVE, False
+            self._is_starting = not self._is_running
             if event.decision.waited_for_load and event.attempt == 1:
                 self._load_s = now - self._began_at
         elif type(event) is Accepted:
             self._since, self._is_loading = now, event.cache in (CacheResult.COLD_START, CacheResult.JOIN)
             self._is_running = self._is_confirmed = not (self._is_loading or event.queue_position or event.is_waiting)
+            self._is_starting = False
         elif type(event) is Progress:
-            self._is_running = self._is_confirmed = event.phase in (Phase.PREFILL, Phase.DECODE)
-            if event.phase is Phase.PREFILL:
-                self._prefill_at = now
-            if not self._is_running:
-                self._since, self._is_loading = now, self._is_loading or event.phase is Phase.LOADING
+            self._enter(event.phase, now)
         elif type(event) is Pause:
             self._lost_s, self._is_running = max(self._lost_s, self._failed_after_s(now)), False
+
+    def _enter(self, phase: Phase, now: float) -> None:
+        self._is_running = self._is_confirmed = phase in (Phase.PREFILL, Phase.DECODE)
+        if self._is_starting and self._is_running:  # the load has ended before this first report
+            self._since, self._is_loading = now, True
+        self._is_starting = False
+        if phase is Phase.PREFILL:
+            self._prefill_at = now
+        elif phase is Phase.DECODE:
+            self._decode_at = min(self._decode_at, now)
+        if not self._is_running:
+            self._since, self._is_loading = now, self._is_loading or phase is Phase.LOADING
 
     def preempted(self, now: float, *, is_kept: bool, is_stream: bool) -> None:
         """Note that the current attempt has given way. Unless its output `is_kept`, that is counted in addition.
@@ -126,10 +141,12 @@ class Meter:
                 counts = counts[0] or estimates.prompt_tokens(prompt), counts[1], counts[2] or estimates.tokens_in_response(prompt, body)
                 is_estimate = counts[0] > 0
         else:
+            head_s = min(head_s, self._decode_at - self._began_at)
+            decode_s = total_s - head_s
             was_cut = self._is_running and not has_failed
             ran_s = max(self._lost_s, now - self._since if was_cut else self._failed_after_s(now))
             prefill_s = max(0.0, self._began_at + head_s - self._since) if self._is_running else min(self._lost_s, head_s)
-            load_s = head_s if self._is_loading else self._load_s
+            load_s = head_s if self._is_loading or (self._is_starting and not has_failed) else self._load_s
             counts = 0, 0, 0
             if tokens or ran_s or was_cut:
                 output_tokens = tokens or estimates.unseen_tokens(prompt, ran_s, tokens_per_s, max_tokens, is_held=is_held)

@@ -152,7 +152,7 @@ class ServedRequest:
     def keep_error(self, message: str) -> None:
         """Keep an error's message for the records. A JSON object in it is left out, because servers quote a request's messages so."""
         kept = _QUOTED_OBJECT.sub("…", message)
-        self.error = truncate_utf8(kept, MAX_TEXT_BYTES)
+        self.error = truncate_utf8(" ".join(kept.splitlines()), MAX_TEXT_BYTES)
 
     def end(self, result: str) -> None:
         """Record the request's result and end its tracing span. Free the prompt, since this object is kept for the web console."""

@@ -193,6 +193,8 @@ class OpenInferenceServicer(GRPCInferenceServiceServicer):
                     if REQUIRES_DEFAULTS[0] in cause.problem:
                         setting = f"{SAMPLING}.{min(parsed.server_settings)}"
                         raise InvalidField(setting, "needs a worker of a release after 0.4.0; upgrade it, or remove the setting") from None
+                    if cause.field in parsed.server_settings:
+                        raise InvalidField(f"{SAMPLING}.{cause.field}", cause.problem) from None
                     raise
                 async with aclosing(self._generated(request, parsed, time_left_s)) as outputs:
                     async for output in outputs:

@@ -32,6 +32,7 @@ INPUT_TOKENS: Final = "num_input_tokens"
 OUTPUT_TOKENS: Final = "num_output_tokens"
 _OPTIONAL_OUTPUTS: Final = {FINISH_REASON: "BYTES", INPUT_TOKENS: "UINT32", OUTPUT_TOKENS: "UINT32"}
 _MISSING_OUTPUTS: Final = ("logprobs", "cumulative_logprob")  # they are keyed by token id, which most servers do not send
+_NO_LOGPROBS: Final = "is not supported; use roost.api.v1.Inference or HTTP for log probabilities"
 _INPUTS: Final = {TEXT_INPUT: "BYTES", STREAM: "BOOL", SAMPLING: "BYTES", WITHOUT_INPUT: "BOOL"}
 _SWITCHES: Final = {f"return_{name}": "BOOL" for name in (*_OPTIONAL_OUTPUTS, *_MISSING_OUTPUTS)}
 # Settings that only a model's HTTP server applies, and their values without effect.
@@ -86,7 +87,7 @@ def read_request(request: wire.ModelInferRequest) -> TextRequest:
         raise InvalidField(WITHOUT_INPUT, "must be true for a stream")
     for name in _MISSING_OUTPUTS:
         if _is_wanted(values, name):
-            raise InvalidField(f"return_{name}", "is not supported; use roost.api.v1.Inference or HTTP for log probabilities")
+            raise InvalidField(f"return_{name}", _NO_LOGPROBS)
     settings = json_object(_text(values, SAMPLING), SAMPLING) if SAMPLING in values else _parameters(request)
     return TextRequest(
         prompt=prompt,
@@ -172,6 +173,8 @@ def read_sampling(values: Mapping[str, object]) -> GenerateOptions:
     """Parse sampling options with vLLM's names. Numbers may be strings. Raises InvalidField."""
     given = {name: value for name, value in values.items() if value is not None}
     for name in given.keys() - _NAMES - _SERVER_SETTINGS.keys():
+        if name in ("logprobs", "prompt_logprobs"):
+            raise InvalidField(f"{SAMPLING}.{name}", _NO_LOGPROBS)
         hint = ", ".join(nearest_names(name, [*_NAMES, *_SERVER_SETTINGS])) or ", ".join(sorted(_NAMES))
         raise InvalidField(f"{SAMPLING}.{name}", f"is not supported; try {hint}")
     stop = given.get("stop", [])
@@ -185,6 +188,8 @@ def read_sampling(values: Mapping[str, object]) -> GenerateOptions:
         frequency_penalty=_number(given, "frequency_penalty"),
         repeat_penalty=_number(given, "repetition_penalty"),
     )
+    if not 0 <= options["repeat_penalty"] <= 2:  # a worker's own error would have its name for the setting
+        raise InvalidField(f"{SAMPLING}.repetition_penalty", f"must be above 0 and up to 2 (got {options['repeat_penalty']:g})")
     if "seed" in given:
         options["seed"] = int(_number(given, "seed")) % 2**32
     return options

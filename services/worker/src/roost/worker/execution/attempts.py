@@ -170,7 +170,7 @@ class RequestAttempts:
         """Let the engine's KV cache ask about the request's job."""
         if run.spec.engine not in (LLAMA_SERVER, COMMAND):
             return
-        user = JobCacheUser(run.job, run.fit, self._driver, self._clock)
+        user = JobCacheUser(run.job, run.fit, run.progress, self._driver, self._clock)
         if isinstance(run.engine_input, UpstreamBody):
             run.engine_input.origin = run.engine_input.origin._replace(user=user)
         else:

@@ -10,6 +10,7 @@ from roost.worker.core.jobs import Job
 from roost.worker.driver import EffectDriver
 from roost.worker.engines.upstream.slots import CacheUser
 from roost.worker.kvcache.admission import Shortage
+from roost.worker.requests.progress import RequestProgress
 
 log = get_logger()
 
@@ -17,12 +18,13 @@ log = get_logger()
 class JobCacheUser(CacheUser):
     """The `CacheUser` of one job."""
 
-    def __init__(self, job: Job, fit: RequestFit, driver: EffectDriver, clock: Callable[[], float]) -> None:
+    def __init__(self, job: Job, fit: RequestFit, progress: RequestProgress, driver: EffectDriver, clock: Callable[[], float]) -> None:
         self.caller = job.caller
         self.is_background = job.is_background
         self.rank = job.rank
         self._job = job
         self._fit = fit
+        self._progress = progress
         self._driver = driver
         self._resizer = driver.core.resizer
         self._clock = clock
@@ -40,6 +42,9 @@ class JobCacheUser(CacheUser):
     def record_admitted(self) -> None:
         if self._resizer.admitted(self._job, self._clock()):
             self._driver.dispatch()
+
+    def record_decoding(self) -> None:
+        self._progress.decoding(self._clock())
 
     def record_wait(self, tokens: int, seconds: float) -> None:
         log.info("tool_call_held", model=self._job.model, seconds=round(seconds, 1), needed_cache_tokens=tokens)

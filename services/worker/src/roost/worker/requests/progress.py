@@ -37,6 +37,7 @@ class RequestProgress:
         self._accepted_at = 0.0
         self._ready_at = 0.0
         self._granted_at: float | None = None
+        self._decoding_at: float | None = None  # the first token, even if it was held back
         self._first_at: float | None = None
         self._last_at: float | None = None
 
@@ -66,6 +67,11 @@ class RequestProgress:
         self.can_continue = event.can_continue
         self.approximate_because = self.approximate_because or event.approximate_because
 
+    def decoding(self, now: float) -> None:
+        """Record that the engine has generated a token that is not sent yet, such as one of a held tool call."""
+        if self._decoding_at is None and self._first_at is None:
+            self._decoding_at = now
+
     def token(self, now: float, count: int = 1) -> int:
         """Record `count` new tokens. Return the first one's index in the whole output, counting tokens from before a failover."""
         if self._first_at is None:
@@ -78,7 +84,7 @@ class RequestProgress:
         """Return whether the request is decoding or how far its prefill is, or None if it is still queued."""
         if self._granted_at is None:
             return None
-        if self._first_at is not None:
+        if self._first_at is not None or self._decoding_at is not None:
             return RequestStatus(GenerationPhase.DECODE)
         return prefill_status(self._prefilled, self._prefill_total, now - self._granted_at)
 
@@ -114,7 +120,9 @@ class RequestProgress:
         granted_at = now if self._granted_at is None else self._granted_at
         first_at = now if self._first_at is None else self._first_at
         last_at = now if self._last_at is None else self._last_at
-        if self.reported_prefill_s and first_at == last_at:  # it came in one piece, so only its server knows when decoding began
+        if self._decoding_at is not None and self._decoding_at >= granted_at:
+            first_at = self._decoding_at
+        elif self.reported_prefill_s and first_at == last_at:  # it came in one piece, so only its server knows when decoding began
             first_at = min(last_at, granted_at + self.reported_prefill_s)
         return PhaseTimes(
             queued_s=granted_at - self._ready_at,

@@ -27,6 +27,7 @@ _DROPPED_FIELDS: Final = ("compaction", "container", "mcp_servers", "output_conf
 _DROPPED_CONTENT: Final = re.compile(rb'"type"\s*:\s*"document"|"is_error"\s*:\s*true')
 # What may change the prompt of a chat or completion on vLLM, although its tokenizer route ignores it.
 _UNCOUNTED_FIELDS: Final = ("documents", "reasoning_effort", "response_format", "suffix", "truncate_prompt_tokens")
+_VLLM_SETTINGS: Final = ("bad_words", "include_stop_str_in_output", "skip_special_tokens", "stop_token_ids", "use_beam_search")
 
 
 def quirk_fields(request: UpstreamBody, kind: ServerKind) -> Mapping[str, object]:
@@ -47,8 +48,22 @@ def quirk_fields(request: UpstreamBody, kind: ServerKind) -> Mapping[str, object
     if route is APPLY_TEMPLATE:
         return _history_fields(request)
     if route is COMPLETIONS:
-        return completion_fields(lambda name: request.field(name, object))
+        fields = completion_fields(lambda name: request.field(name, object))
+        return {**fields, **_for_vllm_settings(request)} if request.http.has_generate_defaults else fields
     return {}
+
+
+def _for_vllm_settings(request: UpstreamBody) -> Mapping[str, object]:
+    """Return llama.cpp's fields for the settings from Triton's port that it would ignore. Raises InvalidField if it has none."""
+    for name in _VLLM_SETTINGS:
+        if request.field(name, object) is not None:
+            raise InvalidField(name, "is not supported by llama.cpp; remove it, or use another model")
+    min_tokens = request.field("min_tokens", float) or 0
+    if min_tokens <= 0 or request.ignores_eos:
+        return {}
+    if not 0 < request.max_tokens <= min_tokens:
+        raise InvalidField("min_tokens", "must be 0 or max_tokens on llama.cpp")
+    return {"ignore_eos": True}
 
 
 def _can_count(request: UpstreamBody, kind: ServerKind) -> bool:

@@ -155,6 +155,7 @@ class Sampler:
         self._seed = seed
         self._is_greedy = sampling.temperature < GREEDY_BELOW
         self._has_penalties = sampling.has_penalties
+        self._history: list[int] = []
         self._base = llama_cpp.LlamaSampler(llama_cpp.LlamaSamplerChainParams())
         if sampling.has_penalties:
             vocabulary = (weights.vocabulary_tokens,) if _PENALTIES_NEED_VOCABULARY else ()
@@ -172,11 +173,13 @@ class Sampler:
     def accept(self, token: int) -> None:
         """Add a generated token to the penalty history."""
         if self._has_penalties:
-            self._base.accept(token)
+            self._history.append(token)
 
     def choose(self, context: Decoder, index: int) -> int:
         """Sample token number `index` of the generation. The caller must pass it to `accept`, so that repetition penalties count it."""
         chain = self._base.clone()  # 2 us; sampling from the base chain would accept the token twice
+        for token in self._history:  # in some versions of llama.cpp, a clone loses the counts of the tokens
+            chain.accept(token)
         if not self._is_greedy:
             chain.add_dist(token_seed(self._seed, index))
         return int(chain.sample(context, -1))

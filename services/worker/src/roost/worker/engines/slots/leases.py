@@ -54,6 +54,7 @@ class Slot:
         self._interrupt: Callable[[], None] | None = None
         self._may_ask_to_grow = run.request.claim.may_grow
         self._has_events = True  # since the last poll
+        self._has_output = False
         self._hold: tuple[float, int] | None = None  # since when a tool call is held, and the cache that would have its space
 
     @property
@@ -137,6 +138,9 @@ class Slot:
 
     def record_progress(self, prompt_tokens: int, output_tokens: int, tokens_per_s: float) -> None:
         self._has_events = True
+        if output_tokens and not self._has_output:
+            self._has_output = True
+            self._user.record_decoding()
         request = self._request
         if request.claim.prompts > 1:  # the count is that of any one prompt
             prompt_tokens = request.claim.prompt_tokens

@@ -147,6 +147,8 @@ def relayed_error(spec: ModelSpec, status: int, headers: Headers, body: bytes) -
             is_batch = _TOO_LARGE in message and "batch_tokens" in spec.options
             message = _BATCH_ADVICE.sub(r" in the context size (\1 tokens); split it", _with_advice(spec, message))
             details["message"] = f"{message} (the limit comes from {'options.batch_tokens' if is_batch else context_setting(spec)})"
+        elif (advised := _with_advice(spec, message)) != message:
+            details["message"] = advised
         body = json.dumps(parsed).encode()
     return 400 if status == 500 else status, body
 

@@ -37,6 +37,9 @@ class CacheUser:
     def record_admitted(self) -> None:
         """Record that the request has got its part of the cache."""
 
+    def record_decoding(self) -> None:
+        """Record that the server has generated a token, which the client may not see yet."""
+
     def record_wait(self, tokens: int, seconds: float) -> None:
         """Record that output was held back for this long, because the cache had fewer than `tokens`."""
 
