@@ -93,6 +93,7 @@ lint: $(STAMP) ## check style, types, import contracts, protos and generated fil
 	$(BIN)/hadolint Dockerfile deploy/docker/vllm.Dockerfile
 	@$(BIN)/python scripts/generate_docs.py --check
 	@$(BIN)/python scripts/generate_dashboards.py --check
+	$(BIN)/python scripts/check_dashboards.py $(VENV)/node
 
 .PHONY: fmt
 fmt: $(STAMP) ## format code and protos, and apply automatic lint fixes

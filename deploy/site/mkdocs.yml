@@ -33,6 +33,7 @@ nav:
       - A hub model on a desktop GPU: docs/guides/desktop-gpu.md
       - Evaluations and batches: docs/guides/background.md
       - Slow requests: docs/guides/slow-requests.md
+      - Alerts: docs/dashboards.md
       - HTTP API: docs/http-api.md
       - Clients: docs/clients.md
       - Docker Compose: docs/compose.md

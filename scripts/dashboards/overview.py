@@ -1,202 +1,191 @@
-"""The overview dashboard: cluster health, cache effectiveness and slow workers."""
+"""The overview dashboard: five questions, in the order in which an operator asks them."""
 
 from __future__ import annotations
 
 from typing import Final
 
-from dashboards.expressions import WINDOW, maximum, mean, nonzero_rate, quantile, rate, selector, share, total
+from dashboards.expressions import FAILED, MODEL_FILTERS, TARGET, WINDOW, maximum, mean, named, rate, selector, share, total
 from dashboards.panels import Annotation, Dashboard, Panel, PanelKind, Query, Row, Variable
 
 PROCESSES: Final = (
     Variable("cluster", "cluster", "roost_build_info", "Clusters to show, if Prometheus adds a cluster label."),
     Variable("job", "job", "roost_build_info", "Prometheus jobs to show."),
-    Variable("instance", "instance", "roost_build_info", "Processes to show."),
 )
 MODEL: Final = Variable("model", "model", "roost_cache_lookups_total", "Models to show in per-model panels.")
+NO_REQUESTS: Final = "no requests at a gateway"
+NO_PROMPTS: Final = "no server counts cached tokens"
 _DEAD: Final = selector("roost_workers", 'liveness="dead"')
-_DECIDES: Final = f"{rate('roost_decisions_total', 'instance')} > 0"
-_DECIDED: Final = f"sum by (instance) (increase({selector('roost_decisions_total')}[5m] offset {WINDOW}))"
 ANNOTATIONS: Final = (
     Annotation("A worker died", f"max(delta({_DEAD}[{WINDOW}])) > 0", "red", "a worker is dead"),
-    Annotation("A worker drains", f"max by (instance) ({selector('roost_draining')}) == 1", "orange", "{{instance}} is draining"),
-    Annotation("Requests migrate", f"{rate('roost_migrations_total', 'reason')} > 0", "purple", "to other workers: {{reason}}"),
-    Annotation("Scheduler changed", f"{_DECIDES} unless {_DECIDED} > 0", "blue", "{{instance}} started scheduling after 5 idle minutes"),
-)
-HIT_RATE: Final = share(rate("roost_cache_lookups_total", where='result="hit"'), rate("roost_cache_lookups_total"))
-CLIENT_TTFT: Final = share(
-    f"{rate('roost_time_to_first_token_seconds_sum')} + ({rate('roost_decider_wait_seconds_sum')} or vector(0))",
-    rate("roost_time_to_first_token_seconds_count"),
+    Annotation("A worker drains", f"{named(maximum('roost_draining', *TARGET))} == 1", "orange", "{{worker}} is draining"),
 )
 
-NOW: Final = Row(
-    "Now",
+
+def model_hit_rate(*by: str, filters: str) -> str:
+    """Return the query for the share of requests whose model was loaded."""
+    lookups = "roost_cache_lookups_total"
+    return share(rate(lookups, *by, where='result="hit"', filters=filters), rate(lookups, *by, filters=filters))
+
+
+def prompt_hit_rate(*by: str, filters: str) -> str:
+    """Return the query for the share of prompt tokens that were cached."""
+    tokens = "roost_prefill_tokens_total"
+    return share(rate(tokens, *by, where='result="reused"', filters=filters), rate(tokens, *by, filters=filters))
+
+
+SERVED: Final = Row(
+    "Are clients being served?",
     (
         Panel(
-            "Live workers",
-            "Workers that can take new requests, according to a scheduler. At 0, every request is rejected.",
-            "short",
-            (Query(maximum("roost_workers", where='liveness="live"'), "live"),),
-            PanelKind.NUMBER,
-            steps=((None, "red"), (1, "green")),
-            no_data_text="no scheduler is scraped",
-            width=4,
-            height=4,
-        ),
-        Panel(
             "Failed requests",
-            "Share of generations ended by an engine failure. Clients fail over, but investigate anything above 1%.",
+            "Share of clients' requests that failed, each counted once after its retries. A caller's own mistake does not count.",
             "percentunit",
-            (Query(share(rate("roost_requests_total", where='result="failed"'), rate("roost_requests_total")), "failed"),),
+            (Query(share(rate("roost_gateway_requests_total", where=FAILED), rate("roost_gateway_requests_total")), "failed"),),
             PanelKind.NUMBER,
             steps=((None, "green"), (0.01, "orange"), (0.05, "red")),
+            details="queues",
             decimals=1,
-            no_data_text="no requests",
+            no_data_text=NO_REQUESTS,
             width=4,
-            height=4,
-        ),
-        Panel(
-            "Cache hit rate",
-            "Share of requests whose model was ready on the chosen worker. Joins (already loading) and misses are not hits. "
-            "Near 1 is good.",
-            "percentunit",
-            (Query(HIT_RATE, "hit rate"),),
-            PanelKind.NUMBER,
-            steps=((None, "red"), (0.5, "orange"), (0.8, "green")),
-            decimals=1,
-            maximum=1,
-            no_data_text="no requests",
-            width=4,
-            height=4,
+            height=6,
         ),
         Panel(
             "Mean TTFT",
-            "Mean time to first token as clients see it: the wait in the scheduler plus the time on the worker.",
+            "Mean time to first token, from a request's arrival at a gateway. An unstreamed one counts until its prefill ended.",
             "s",
-            (Query(CLIENT_TTFT, "mean"),),
+            (Query(mean("roost_gateway_first_token_seconds"), "mean"),),
             PanelKind.NUMBER,
-            steps=((None, "green"), (1, "orange"), (5, "red")),
-            no_data_text="no requests",
+            steps=((None, "green"), (5, "orange"), (30, "red")),
+            details="queues",
+            no_data_text=NO_REQUESTS,
             width=4,
-            height=4,
+            height=6,
         ),
         Panel(
             "Queued requests",
-            "Requests admitted by workers but not yet running. If this stays above 0, there are too few slots.",
+            "Requests that wait now: in a scheduler, at a worker, in a model server, or for a retry. Background work is left out.",
             "short",
-            (Query(total("roost_queue_depth"), "queued"),),
+            (Query(f"{total('roost_queued_requests')} or vector(0)", "queued"),),
             PanelKind.NUMBER,
             steps=((None, "green"), (10, "orange"), (100, "red")),
+            details="queues",
             width=4,
-            height=4,
-        ),
-        Panel(
-            "Requests",
-            "Finished generations per second.",
-            "reqps",
-            (Query(rate("roost_requests_total"), "requests"),),
-            PanelKind.NUMBER,
-            width=4,
-            height=4,
-        ),
-    ),
-)
-REQUESTS: Final = Row(
-    "Is it healthy?",
-    (
-        Panel(
-            "Requests by result",
-            "Finished generations per second. failed: engine failure. refused: worker full or draining. cancelled: the client "
-            "disconnected, or the request moved to another worker.",
-            "reqps",
-            (Query(nonzero_rate("roost_requests_total", "result"), "{{result}}"),),
-            is_stacked=True,
-        ),
-        Panel(
-            "Workers by liveness",
-            "Known workers by liveness, according to the schedulers. All should be live; suspect workers get no new requests.",
-            "short",
-            (Query(maximum("roost_workers", "liveness"), "{{liveness}}"),),
+            height=6,
         ),
         Panel(
             "Firing alerts",
-            "Roost alerts that are firing now. docs/operations.md has a runbook for each.",
+            "docs/dashboards.md says what to look at and what to do.",
             "short",
-            (Query('max by (alertname, instance, severity) (ALERTS{alertname=~"Roost.*", alertstate="firing"})', "{{alertname}}"),),
-            PanelKind.TABLE,
-            no_data_text="no alerts",
-        ),
-    ),
-)
-CACHE: Final = Row(
-    "Is the cache working?",
-    (
-        Panel(
-            "Cache lookups by result",
-            "Model state when a request reached its worker: hit (ready), join (already loading) or miss (cold start).",
-            "ops",
-            (Query(nonzero_rate("roost_cache_lookups_total", "result"), "{{result}}"),),
-            is_stacked=True,
-        ),
-        Panel(
-            "Model memory usage",
-            "Share of each worker's budget. Full is normal; full with a low hit rate means more models are hot than memory holds.",
-            "percentunit",
-            (Query(share(total("roost_cache_bytes", "instance"), total("roost_cache_capacity_bytes", "instance")), "{{instance}}"),),
-            maximum=1,
-        ),
-        Panel(
-            "Loads and evictions",
-            "Model loads and evictions per second. A rate close to the request rate means that the cache is thrashing.",
-            "ops",
             (
-                Query(rate("roost_model_loads_total", "result"), "loads {{result}}"),
-                Query(rate("roost_evictions_total"), "evictions"),
+                Query(
+                    'max by (alertname, severity, worker, model, tenant) (ALERTS{alertname=~"Roost.*", alertstate="firing"})',
+                    "{{alertname}}",
+                ),
             ),
+            PanelKind.TABLE,
+            details="control",
+            no_data_text="no alerts",
+            width=12,
+            height=6,
         ),
     ),
 )
-SLOW: Final = Row(
-    "Which worker is slow?",
+WAITS: Final = Row(
+    "Where does their wait go?",
     (
         Panel(
-            "Time to first token by worker, p95",
-            "Time from admission on the worker to the first token, including queueing and model loads. Look for outliers.",
+            "Wait by phase",
+            "Mean time of served requests in queues, in their model's load, and in their prefill. A request counts when it ends.",
             "s",
-            (Query(quantile(0.95, "roost_time_to_first_token_seconds", "instance"), "{{instance}}"),),
-        ),
-        Panel(
-            "Busy slots by worker",
-            "Share of each worker's slots in use. All near 1: add workers. Only one near 1: a hot model has a single replica.",
-            "percentunit",
-            (Query(share(total("roost_busy_slots", "instance"), total("roost_slots", "instance")), "{{instance}}"),),
-            maximum=1,
-        ),
-        Panel(
-            "GPU utilisation by worker",
-            "Mean utilisation of each worker's GPUs. Workers without a GPU are left out.",
-            "percentunit",
-            (Query(maximum("roost_gpu_utilization_ratio", "instance", where='source="nvml"'), "{{instance}}"),),
-            maximum=1,
-            no_data_text="no GPU",
-        ),
-        Panel(
-            "Tokens by worker",
-            "Generated tokens per second.",
-            "suffix: tok/s",
-            (Query(nonzero_rate("roost_tokens_generated_total", "instance"), "{{instance}}"),),
+            (Query(mean("roost_gateway_wait_seconds", "phase", filters=MODEL_FILTERS), "{{phase}}"),),
             is_stacked=True,
+            details="queues",
+            no_data_text=NO_REQUESTS,
+            width=12,
         ),
         Panel(
-            "Time per token by worker",
-            "Mean inter-token latency. It grows with the number of concurrent requests.",
-            "s",
-            (Query(mean("roost_time_per_output_token_seconds", "instance"), "{{instance}}"),),
-        ),
-        Panel(
-            "Queue depth by worker",
-            "Requests admitted but not yet running. Similar lines mean that load is balanced.",
+            "Queued requests by place",
+            "scheduler: no worker can start it yet. load, slot, kv_cache: its worker lacks that. engine: it waits inside vLLM or SGLang. "
+            "retry: an attempt has failed.",
             "short",
-            (Query(total("roost_queue_depth", "instance"), "{{instance}}"),),
+            (Query(total("roost_queued_requests", "place", filters=MODEL_FILTERS), "{{place}}"),),
+            is_stacked=True,
+            details="queues",
+            no_data_text="nothing waits",
+            width=12,
+        ),
+    ),
+)
+PLACEMENT: Final = Row(
+    "Which worker holds which model?",
+    (
+        Panel(
+            "Models on workers",
+            "A row for each replica. Long bars are healthy. Short ones that alternate mean that models evict each other.",
+            "short",
+            (Query(named(maximum("roost_model_state", *TARGET, "model", filters=MODEL_FILTERS), "model"), "{{worker}}: {{model}}"),),
+            PanelKind.TIMELINE,
+            states=((1, "asleep", "blue"), (2, "loading", "orange"), (3, "ready", "green")),
+            details="cache",
+            no_data_text="no model is loaded",
+            width=24,
+            height=10,
+        ),
+    ),
+)
+CACHES: Final = Row(
+    "How often is the model loaded, and how much of the prompt cached?",
+    (
+        Panel(
+            "Model cache hit rate",
+            "Share of requests whose model was already loaded. The others waited for a load.",
+            "percentunit",
+            (Query(model_hit_rate(filters=MODEL_FILTERS), "hit rate"),),
+            details="cache",
+            maximum=1,
+            no_data_text="no requests",
+        ),
+        Panel(
+            "Time spent loading",
+            "Share of each worker's time in which it loads a model. If this stays high, its models do not fit in its memory.",
+            "percentunit",
+            (Query(named(rate("roost_loading_seconds_total", *TARGET)), "{{worker}}"),),
+            details="cache",
+            maximum=1,
+        ),
+        Panel(
+            "Prompt cache hit rate",
+            "Share of prompt tokens that were not computed again. Chats and agents should be near 1.",
+            "percentunit",
+            (Query(prompt_hit_rate(filters=MODEL_FILTERS), "hit rate"),),
+            details="cache",
+            maximum=1,
+            no_data_text=NO_PROMPTS,
+        ),
+    ),
+)
+CAPACITY: Final = Row(
+    "Do I need another machine?",
+    (
+        Panel(
+            "Workers live and wanted",
+            "Add a machine if more are wanted than live. A coordinator estimates that from the recent peak of work and of models in use.",
+            "short",
+            (Query(maximum("roost_workers", where='liveness="live"'), "live"), Query(maximum("roost_workers_wanted"), "wanted")),
+            dashed="wanted",
+            details="control",
+            decimals=0,
+            no_data_text="no scheduler is scraped",
+            width=12,
+        ),
+        Panel(
+            "Utilisation by worker",
+            "Mean utilisation of its GPUs, or without any, the share of its slots in use. If all are near 1, add a machine.",
+            "percentunit",
+            (Query(named(maximum("roost_gpu_utilization_ratio", *TARGET)), "{{worker}}"),),
+            details="control",
+            maximum=1,
+            width=12,
         ),
     ),
 )
@@ -204,8 +193,8 @@ SLOW: Final = Row(
 DASHBOARD: Final = Dashboard(
     "overview",
     "Roost overview",
-    "One Roost cluster at a glance: health, cache effectiveness and slow workers.",
-    (NOW, REQUESTS, CACHE, SLOW),
-    PROCESSES,
+    "What clients feel, where their wait goes, and whether the cluster is large enough.",
+    (SERVED, WAITS, PLACEMENT, CACHES, CAPACITY),
+    (*PROCESSES, MODEL),
     ANNOTATIONS,
 )

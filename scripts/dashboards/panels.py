@@ -18,7 +18,7 @@ class PanelKind(enum.Enum):
 
     GRAPH = "timeseries"
     NUMBER = "stat"
-    HEATMAP = "heatmap"
+    TIMELINE = "state-timeline"
     TABLE = "table"
 
 
@@ -35,7 +35,8 @@ class Panel:
     """One dashboard panel. `description` explains what it shows and which values are healthy. `unit` is a Grafana unit ID.
 
     Set `is_stacked` only if the series add up to a whole. `dashed` is a regular expression for the legends to draw dashed, such as limits
-    and high quantiles. `steps` are colour thresholds as (lower bound, colour).
+    and high quantiles. `steps` are colour thresholds as (lower bound, colour). `states` gives a timeline's values their names and colours.
+    `details` names the dashboard that the panel links to.
     """
 
     title: str
@@ -46,6 +47,8 @@ class Panel:
     is_stacked: bool = False
     dashed: str = ""
     steps: tuple[tuple[float | None, str], ...] = ()
+    states: tuple[tuple[int, str, str], ...] = ()
+    details: str = ""
     decimals: int | None = None
     maximum: float | None = None
     no_data_text: str = "nothing yet"
@@ -134,7 +137,6 @@ _LINKS: Final[Json] = {
     "url": "",
 }
 _CHOICE_OF_DATASOURCE: Final[Json] = {
-    "current": {},
     "description": "The Prometheus that scrapes this cluster.",
     "hide": 0,
     "includeAll": False,
@@ -216,11 +218,17 @@ def _panel(panel: Panel, number: int, place: Json) -> Json:
         "fieldConfig": {"defaults": _defaults(panel), "overrides": [_dashed(panel.dashed)] if panel.dashed else []},
         "gridPos": place,
         "id": number,
+        "links": [_link(panel.details)] if panel.details else [],
         "options": shape,
         "targets": [_target(query, letter, panel.kind) for query, letter in zip(panel.queries, "ABCDEFGH", strict=False)],
         "title": panel.title,
         "type": panel.kind.value,
     }
+
+
+def _link(dashboard: str) -> Json:
+    url = f"/d/roost-{dashboard}?${{__url_time_range}}&${{__all_variables}}"
+    return {**_LINKS, "includeVars": False, "keepTime": False, "tags": [], "title": "Details", "type": "link", "url": url}
 
 
 def _target(query: Query, letter: str, kind: PanelKind) -> Json:
@@ -235,13 +243,16 @@ def _target(query: Query, letter: str, kind: PanelKind) -> Json:
     }
     if kind is PanelKind.TABLE:
         return {**target, "format": "table", "instant": True}
-    return {**target, "format": "heatmap"} if kind is PanelKind.HEATMAP else target
+    return target
 
 
 def _defaults(panel: Panel) -> Json:
     defaults: Json = {"color": {"mode": "thresholds" if panel.has_thresholds else "palette-classic"}, "noValue": panel.no_data_text}
     if panel.kind is PanelKind.GRAPH:
         defaults |= {"color": {"mode": "palette-classic"}, "custom": _graph_style(panel), "min": 0}
+    if panel.kind is PanelKind.TIMELINE:
+        states = {str(value): {"color": colour, "index": at, "text": text} for at, (value, text, colour) in enumerate(panel.states)}
+        defaults |= {"custom": {"fillOpacity": 80, "lineWidth": 0}, "mappings": [{"options": states, "type": "value"}]}
     if panel.has_thresholds:
         defaults["thresholds"] = {"mode": "absolute", "steps": [{"color": colour, "value": value} for value, colour in panel.steps]}
     optional = {"decimals": panel.decimals, "max": panel.maximum}
@@ -279,15 +290,14 @@ _OPTIONS_BY_KIND: Final[Mapping[PanelKind, Json]] = {
         "textMode": "auto",
         "wideLayout": True,
     },
-    PanelKind.HEATMAP: {
-        "calculate": False,
-        "cellGap": 1,
-        "color": {"exponent": 0.5, "fill": "dark-orange", "mode": "scheme", "reverse": False, "scheme": "Oranges", "steps": 64},
-        "filterValues": {"le": 1e-9},
-        "legend": {"show": True},
-        "rowsFrame": {"layout": "auto"},
-        "tooltip": {"mode": "single", "showColorScale": False, "yHistogram": False},
-        "yAxis": {"axisPlacement": "left", "reverse": False, "unit": "s"},
+    PanelKind.TIMELINE: {
+        "alignValue": "left",
+        "legend": {"calcs": [], "displayMode": "list", "placement": "bottom", "showLegend": True},
+        "mergeValues": True,
+        "perPage": 20,
+        "rowHeight": 0.8,
+        "showValue": "never",
+        "tooltip": {"mode": "single", "sort": "none"},
     },
     PanelKind.TABLE: {"cellHeight": "sm", "showHeader": True},
 }

@@ -24,20 +24,11 @@ MODEL = "smollm2-135m"  # on the deterministic engine
 MODELS = (MODEL, f"{MODEL}-q4_k_m", f"{MODEL}-q4_0", f"{MODEL}-q6_k")
 OWN_MODEL = "own"  # in the stack's folder of models
 DASHBOARDS = ("overview", "cache", "queues", "control")
-GPU_PANELS = (
-    *("GPU utilisation by worker", "Memory by GPU", "Utilisation by GPU", "Models by GPU", "Other programs' memory by GPU"),
-    *("Host memory of GPU workers", "GPU memory of the cluster"),
-)
-# Panels for events that the tests do not cause.
+# Panels for events that the tests in Compose do not cause. test_incidents.py causes most.
 MAY_BE_EMPTY = {
-    *("Firing alerts", "Drops by reason", "Fetch progress", "Fetch speed", "Wake time by model", "Background wait", "Preemptions"),
-    *GPU_PANELS,
-}
-MAY_BE_EMPTY_WITHOUT_COORDINATOR = {
-    *MAY_BE_EMPTY,
-    *("Commands to workers", "Regret of sidecar decisions", "Decisions compared with a sidecar"),
-    *("Migrations by result", "Migration pause", "Resumes by exactness"),
-    *("Gateway TTFT", "Gateway requests", "Gateway stream failovers", "Tokens by tenant", "Tokens by model"),
+    *("Firing alerts", "Gossip drops by reason", "Downloads", "Model memory by GPU", "Utilisation by GPU", "Agents' holds"),
+    *("Failed requests by model", "Failed requests by reason", "Quota used by tenant", "Prompt cache misses by reason"),
+    *("Queued requests by place", "Queued requests by model", "Queued requests by tenant", "Interrupted responses"),
 }
 
 

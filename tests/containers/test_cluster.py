@@ -223,19 +223,14 @@ def test_with_a_migration_a_crash_and_load_every_panel_and_rule_has_data_and_not
         containers = {worker: stack.container(worker) for worker in WORKERS}
         return fail_over(stack, lambda worker: succeed("docker", "kill", containers[worker]), lambda worker: stack.compose("start", worker))
 
-    def shows_migration_pause() -> bool | None:
-        all_have_data()
-        return "Migration pause" not in missing.values() or None
-
     def saves_a_conversation() -> bool | None:
         generate(stack, FIRST_MODEL, "The capital of France is Paris. " * 50, 1)
         assert stack.roost("unload", FIRST_MODEL).returncode == 0
         all_have_data()
-        return {"Prompt reuse by model", "Conversation saves and restores"}.isdisjoint(missing.values()) or None
+        return {"Prompt cache hit rate by model", "Saved conversations"}.isdisjoint(missing.values()) or None
 
     eventually(saves_a_conversation, what="a saved conversation")
     eventually(migrates, what="a migrated stream")
-    eventually(shows_migration_pause, what="the migration pause")  # killing the worker would reset this metric
     eventually(survives_a_crash, what="a stream that survives a crash")
     with load_on(stack, rate=1):
         rejected = stack.roost("schedule", "--reserve", "oown")  # gives the rejections panel data

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import re
 from functools import partial
 
 import pytest
@@ -10,7 +11,7 @@ import pytest
 from roost.client.gossip import GossipClient, Membership
 from tests.containers.stack import SIDECARS, STACK_DEADLINE_S, WORKERS, Stack, eventually, run
 from tests.containers.stack_client import (
-    MAY_BE_EMPTY_WITHOUT_COORDINATOR,
+    MAY_BE_EMPTY,
     MODEL,
     MODELS,
     OWN_MODEL,
@@ -83,8 +84,9 @@ def test_operator_commands_reach_any_worker_through_any_sidecar(gossip_stack: St
 @pytest.mark.sweep(0)
 def test_under_load_every_panel_has_data_and_nothing_fails(gossip_stack: Stack) -> None:
     queries = queries_of("control", "queues").items()
-    missing = {query: title for query, title in queries if "roost_report" not in query and title not in MAY_BE_EMPTY_WITHOUT_COORDINATOR}
-    assert len(missing) > 15
+    of_others = re.compile("roost_report|roost_database|roost_gateway|roost_refusals")  # this load goes through no gateway
+    missing = {query: title for query, title in queries if not of_others.search(query) and title not in MAY_BE_EMPTY}
+    assert len(missing) > 10
 
     def all_have_data() -> bool | None:
         for query in [query for query in missing if has_numbers(gossip_stack.query(query))]:

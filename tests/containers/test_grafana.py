@@ -12,6 +12,7 @@ from typing import TypedDict, cast
 
 import pytest
 
+from roost.gateway.metrics import CALLERS_FAULTS
 from tests.containers.stack import WORKSPACE
 
 GRAFANA = WORKSPACE / "deploy/grafana"
@@ -95,7 +96,7 @@ def test_every_query_uses_the_selected_datasource(path: Path) -> None:
 
 
 # Only series that add up to a total may be stacked: event rates, and these gauges.
-SUMMABLE = re.compile(r"sum by \([\w, ]+\) \((rate\(roost_\w+(_total|_count)\{|roost_(resident_models|queue_depth)\{)")
+SUMMABLE = re.compile(r"\(*sum by \([\w, ]+\) \((rate\(roost_\w+_total\{|rate\(roost_gateway_wait_seconds_sum\{|roost_queued_requests\{)")
 
 
 def is_stacked(panel: Panel) -> bool:
@@ -119,7 +120,7 @@ def test_no_panel_shows_nan_on_an_idle_cluster(path: Path) -> None:
         for query in panel["targets"]:
             expression = query["expr"]
             assert ("histogram_quantile" in expression) <= (">= 0" in expression), panel["title"]
-            assert (" / " in expression) <= expression.endswith("> 0)"), panel["title"]
+            assert (" / " in expression) <= (" > 0)" in expression), panel["title"]
 
 
 @pytest.mark.parametrize("path", DASHBOARDS, ids=lambda path: path.stem)
@@ -150,9 +151,30 @@ def test_a_dashboard_can_be_linked_to(path: Path) -> None:
 def test_queries_use_only_variables_that_exist(path: Path) -> None:
     declared = {variable["name"] for variable in read(path)["templating"]["list"]}
     queries = [target["expr"] for panel in panels(read(path)) for target in panel["targets"]]
-    used = {name for query in queries for name in re.findall(r"\$(\w+)", query)}
+    used = {name for query in queries for name in re.findall(r"\$([a-z_]+)", query)}
     assert used <= declared | {"__rate_interval", "__range", "__interval"}
     assert declared - {"datasource"} <= used, "a variable that nothing uses"
+
+
+def test_each_panel_of_the_overview_links_to_a_dashboard() -> None:
+    uids = {read(path)["uid"] for path in DASHBOARDS}
+    for panel in json.loads((GRAFANA / "dashboards/overview.json").read_text())["panels"]:
+        if panel["type"] != "row":
+            [link] = panel["links"]
+            assert re.match(r"/d/([\w-]+)", link["url"])[1] in uids
+
+
+def test_the_guide_names_only_panels_that_exist() -> None:
+    titles = {each["title"] for path in DASHBOARDS for each in (read(path), *panels(read(path)))}
+    named = set(re.findall(r"\*\*([A-Z].*?)\*\*", (WORKSPACE / "docs/dashboards.md").read_text()))
+    assert len(named) > 10
+    assert named <= titles
+
+
+def test_panels_rules_and_gateway_agree_on_what_is_the_callers_fault() -> None:
+    texts = [path.read_text().replace('\\"', '"') for path in (*DASHBOARDS, *WORKSPACE.glob("deploy/prometheus/rules/*.yml"))]
+    lists = {frozenset(found.split("|")) for text in texts for found in re.findall(r'result!~"(ok[^"]*)"', text)}
+    assert lists == {frozenset({"ok", "cancelled", *CALLERS_FAULTS})}
 
 
 def test_the_files_match_their_generators_output() -> None:

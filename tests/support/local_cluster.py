@@ -53,6 +53,7 @@ class LocalCluster:
     python: str = ""  # the interpreter of another installation of Roost
     port: int = field(default_factory=free_port)
     coordinator: Process | None = None
+    gateway: Process | None = None
     workers: dict[str, Process] = field(default_factory=dict)
     worker_ports: dict[str, int] = field(default_factory=dict)
     metrics_ports: dict[str, int] = field(default_factory=dict)
@@ -89,6 +90,13 @@ class LocalCluster:
         self.sidecars[node_id] = self._spawn(name, "roost.gossip", port, options, extra)
         await_port(grpc_port, self.sidecars[node_id])
         return f"127.0.0.1:{grpc_port}"
+
+    def start_gateway(self, http_port: int, schedulers: str = "") -> Process:
+        """Start a gateway in front of the coordinator, or of other `schedulers`."""
+        options = {"--http-port": str(http_port), "--cluster": schedulers or self.address, "--state-dir": str(self.folder / "gateway")}
+        self.gateway = self._spawn("gateway", "roost.gateway", port := free_port(), options, ())
+        await_port(port, self.gateway)
+        return self.gateway
 
     def log(self, name: str) -> str:
         return (self.folder / f"{name}.log").read_text(errors="replace")
@@ -148,7 +156,7 @@ class LocalCluster:
         process.wait(timeout=HANG_TIMEOUT_S)
 
     def stop(self) -> None:
-        processes = [*self.workers.values(), *self.sidecars.values(), *([self.coordinator] if self.coordinator else [])]
+        processes = [*self.workers.values(), *self.sidecars.values(), *filter(None, (self.gateway, self.coordinator))]
         for process in processes:
             if process.poll() is None:
                 process.terminate()
@@ -162,7 +170,7 @@ class LocalCluster:
     def _spawn(self, name: str, module: str, port: int, options: Mapping[str, str], extra: Sequence[str]) -> Process:
         metrics_port = self.metrics_ports.setdefault(name, free_port())
         options = {"--host": "127.0.0.1", "--port": str(port), "--metrics-port": str(metrics_port), **options}
-        if self.models_file is not None:
+        if self.models_file is not None and name != "gateway":
             options["--models"] = str(self.models_file)
         flags = [word for option in options.items() for word in option]
         with (self.folder / f"{name}.log").open("ab") as log:

@@ -11,6 +11,22 @@ groups:
           summary: Coordinator {{ $labels.instance }} is down.
           description: Scrapes have failed for 15 s. It cannot schedule new requests; running requests continue.
           runbook_url: docs/operations.md#when-a-process-fails
+      - alert: RoostGatewayDown
+        expr: up == 0 and ignoring (service, version) present_over_time(roost_build_info{service="gateway"}[1d])
+        for: 15s
+        labels: {severity: critical}
+        annotations:
+          summary: Gateway {{ $labels.instance }} is down.
+          description: Scrapes have failed for 15 s. Its clients get no answer, and no panel counts their errors.
+          runbook_url: docs/dashboards.md#a-gateway-is-down
+      - alert: RoostDatabaseFailing
+        expr: roost_database_failing == 1
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: Coordinator {{ $labels.instance }} cannot use its database.
+          description: Requests are served, but keys, tenants and models cannot be changed, and usage records wait on disk.
+          runbook_url: docs/dashboards.md#the-database-fails
       - alert: RoostNoLiveWorkers
         expr: sum by (instance) (roost_workers{liveness="live"}) == 0
         for: 15s
@@ -27,48 +43,63 @@ groups:
           description: They sent no report within the dead-after time. `roost state` lists them. Dead workers are removed after 1 hour.
           runbook_url: docs/operations.md#when-a-process-fails
       - alert: RoostWorkerUnreachable
-        expr: up == 0 and ignoring (service, version) present_over_time(roost_build_info{service="worker"}[1d])
+        expr: |
+          (up == 0 and ignoring (service, version) present_over_time(roost_build_info{service="worker"}[1d]))
+            * on (instance) group_left (worker) instance:roost_worker:info
         for: 30s
         labels: {severity: warning}
         annotations:
-          summary: Worker {{ $labels.instance }} cannot be scraped.
+          summary: Worker {{ $labels.worker }} cannot be scraped.
           description: Scrapes have failed for 30 s. The process or its network is down.
           runbook_url: docs/operations.md#when-a-process-fails
       - alert: RoostWorkerDisconnected
-        expr: roost_decider_connected == 0
+        expr: (roost_decider_connected == 0) * on (instance) group_left (worker) instance:roost_worker:info
         for: 15s
         labels: {severity: warning}
         annotations:
-          summary: Worker {{ $labels.instance }} is disconnected from its {{ $labels.decider }}.
+          summary: Worker {{ $labels.worker }} is disconnected from its {{ $labels.decider }}.
           description: Its report stream has been down for 15 s, so it gets no new requests. It normally reconnects within 2 s.
           runbook_url: docs/operations.md#when-a-process-fails
 
   - name: roost-requests
     rules:
-      - alert: RoostRefusalsHigh
-        expr: cluster:roost_refusals:ratio_rate1m > 0.05
-        for: 2m
-        labels: {severity: warning}
-        annotations:
-          summary: "{{ $value | humanizePercentage }} of Schedule calls are rejected."
-          description: See roost_refusals_total by reason. NO_WORKERS and NO_CAPACITY are cluster problems; UNKNOWN_MODEL is a client error.
-          runbook_url: docs/operations.md#when-requests-are-rejected-or-fail
       - alert: RoostRequestsFailing
-        expr: cluster:roost_requests_failed:ratio_rate1m > 0.01
+        expr: cluster:roost_errors:ratio_rate1m > 0.01
         for: 2m
         labels: {severity: critical}
         annotations:
-          summary: "{{ $value | humanizePercentage }} of generations fail."
-          description: The engine failed or lost its model while generating. The workers' logs name the model and the cause.
-          runbook_url: docs/operations.md#when-requests-are-rejected-or-fail
-      - alert: RoostQueueGrowing
-        expr: instance:roost_queue_depth:sum > 10 and deriv(instance:roost_queue_depth:sum[2m]) > 0
-        for: 2m
+          summary: "{{ $value | humanizePercentage }} of clients' requests fail."
+          description: The panels "Failed requests by model" and "by reason" say which and why. Callers' own mistakes do not count.
+          runbook_url: docs/dashboards.md#requests-fail
+      - alert: RoostClientsWaiting
+        # The minimum keeps one user's cold start from counting.
+        expr: |
+          tenant:roost_long_waits:increase5m >= 5
+            and tenant:roost_long_waits:increase5m > 0.25 * sum by (tenant) (increase(roost_gateway_tenant_wait_seconds_count[5m]))
+        for: 6m
         labels: {severity: warning}
         annotations:
-          summary: The queue of {{ $labels.instance }} is {{ $value }} long and growing.
-          description: Requests arrive faster than its slots serve them. Add workers, or slots if the hardware allows.
-          runbook_url: docs/operations.md#when-a-request-is-slow
+          summary: Over a quarter of the requests of the tenant {{ $labels.tenant }} wait more than 10 s to start.
+          description: They wait in a queue or for a load. "Queued requests by tenant" shows who fills the queue.
+          runbook_url: docs/dashboards.md#requests-wait
+      - alert: RoostFirstTokenSlow
+        expr: |
+          cluster:roost_late_first_tokens:increase5m >= 5
+            and cluster:roost_late_first_tokens:increase5m > 0.25 * sum(increase(roost_gateway_first_token_seconds_count[5m]))
+        for: 6m
+        labels: {severity: warning}
+        annotations:
+          summary: Over a quarter of the requests get their first token after more than 30 s.
+          description: The panel "Wait by phase" says whether they wait in a queue, for a load or for their prefill.
+          runbook_url: docs/dashboards.md#requests-wait
+      - alert: RoostQueueGrowing
+        expr: model:roost_queued_requests:sum > 10 unless model:roost_queued_requests:sum < 0.8 * (model:roost_queued_requests:sum offset 1m)
+        for: 3m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $value }} requests wait for {{ $labels.model }}, and the queue does not shrink."
+          description: The panel "Queued requests by place" says what they lack.
+          runbook_url: docs/dashboards.md#requests-wait
 
   # Error budget burn rates; `cluster:roost_objective:ratio` in recording.rules.yml sets the SLO. At a burn rate of 14.4 the monthly budget
   # lasts 2 days, and at 6 it lasts 5 days. The short window resolves an alert soon after the errors stop.
@@ -81,8 +112,8 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "{{ $value | humanizePercentage }} of requests failed in the last 5 minutes, and the 1-hour error rate is too high."
-          description: Requests fail on a worker or find no worker. At this rate the monthly error budget lasts 2 days.
-          runbook_url: docs/operations.md#when-requests-are-rejected-or-fail
+          description: At this rate the monthly error budget lasts 2 days.
+          runbook_url: docs/dashboards.md#requests-fail
       - alert: RoostErrorBudgetLeaking
         expr: |
           cluster:roost_errors:ratio_rate30m > 6 * (1 - scalar(cluster:roost_objective:ratio))
@@ -90,8 +121,8 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $value | humanizePercentage }} of requests failed in the last 30 minutes, and the 6-hour error rate is too high."
-          description: Requests fail on a worker or find no worker. At this rate the monthly error budget lasts 5 days.
-          runbook_url: docs/operations.md#when-requests-are-rejected-or-fail
+          description: At this rate the monthly error budget lasts 5 days.
+          runbook_url: docs/dashboards.md#requests-fail
 
   - name: roost-models
     rules:
@@ -101,20 +132,49 @@ groups:
           sum by (instance, model) (
             increase(roost_model_loads_total{result="failed"}[5m]) > 0
               or (roost_model_loads_total{result="failed"} unless roost_model_loads_total offset 5m) > 0
-          )
+          ) * on (instance) group_left (worker) instance:roost_worker:info
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} failed to load {{ $labels.model }}."
-          description: The file is missing, corrupt or larger than declared, or the engine rejected it. The worker's log has the engine's error.
-          runbook_url: docs/operations.md#when-requests-are-rejected-or-fail
+          summary: "{{ $labels.worker }} failed to load {{ $labels.model }}."
+          description: The file is missing, corrupt or larger than declared, or the engine rejected it. `roost logs` has the engine's error.
+          runbook_url: docs/dashboards.md#requests-fail
       - alert: RoostCacheThrashing
-        expr: cluster:roost_evictions_per_lookup:ratio_rate5m > 0.5
+        # One long load is no thrashing, and neither are loads into free memory.
+        expr: |
+          (
+            instance:roost_loading:ratio_rate1m > 0.5 or avg_over_time(instance:roost_loading:ratio_rate1m[10m]) > 0.3
+          ) * on (instance) group_left (worker) instance:roost_worker:info
+            and on (instance) sum by (instance) (increase(roost_model_loads_total{result="ok"}[10m])) >= 4
+            and on (instance) sum by (instance) (increase(roost_evictions_total[10m])) >= 3
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $value | humanizePercentage }} of lookups evict a model."
-          description: More models are hot than memory holds, so most requests wait for a load. Give workers more memory or serve fewer models.
-          runbook_url: docs/operations.md#when-a-request-is-slow
+          summary: "{{ $labels.worker }} spends {{ $value | humanizePercentage }} of its time loading models."
+          description: More models are in use than its memory holds, so they evict each other.
+          runbook_url: docs/dashboards.md#workers-keep-loading-models
+      - alert: RoostPromptReuseCollapsed
+        expr: |
+          model:roost_prompt_reuse:ratio < 0.5 * quantile_over_time(0.75, model:roost_prompt_reuse:ratio[2h])
+            and quantile_over_time(0.75, model:roost_prompt_reuse:ratio[2h]) > 0.6
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: The prompt cache hit rate of {{ $labels.model }} has fallen to {{ $value | humanizePercentage }}.
+          description: Its prompts are computed again, which slows every turn. "Prompt cache misses by reason" says why.
+          runbook_url: docs/dashboards.md#prompts-are-computed-again
+      - alert: RoostWorkerSlow
+        # Only workers with the same hardware are compared. One that generates more than the others is slow because it is busy.
+        expr: |
+          instance_model:roost_time_per_output_token_seconds:mean
+            / on (model, hardware) group_left min by (model, hardware) (instance_model:roost_time_per_output_token_seconds:mean > 0) > 1.3
+            and instance_model:roost_tokens_generated:rate5m
+              <= on (model, hardware) group_left 1.1 * avg by (model, hardware) (instance_model:roost_tokens_generated:rate5m)
+        for: 20m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.worker }} takes {{ $value | printf \"%.1f\" }} times as long for a token of {{ $labels.model }} as its fastest peer."
+          description: It has the same hardware and no more work, so it is throttled, shares its machine, or has a part of the model in RAM.
+          runbook_url: docs/dashboards.md#one-worker-is-slow
 
   - name: roost-control-plane
     rules:

@@ -29,7 +29,6 @@ tests:
       - {eval_time: 9m, alertname: RoostWorkerDead}
       - {eval_time: 9m, alertname: RoostWorkerUnreachable}
       - {eval_time: 9m, alertname: RoostWorkerDisconnected}
-      - {eval_time: 9m, alertname: RoostRefusalsHigh}
       - {eval_time: 9m, alertname: RoostRequestsFailing}
       - {eval_time: 9m, alertname: RoostErrorBudgetBurning}
       - {eval_time: 9m, alertname: RoostErrorBudgetLeaking}
@@ -106,13 +105,13 @@ tests:
     input_series:
       - {series: 'up{job="roost-worker",instance="worker-1"}', values: 1 0x20}
       - {series: 'roost_build_info{job="roost-worker",instance="worker-1",service="worker",version="1"}', values: 1 stale}
-      - {series: 'up{job="roost-worker",instance="worker-2"}', values: 1x20}
-      - {series: 'roost_decider_connected{job="roost-worker",instance="worker-2",decider="coordinator"}', values: 0x20}
+      - {series: 'roost_worker_info{instance="10.0.0.2",worker="worker-2",hardware="L4"}', values: 1x400}
+      - {series: 'roost_decider_connected{job="roost-worker",instance="10.0.0.2",decider="coordinator"}', values: 0x20}
     alert_rule_test:
       - eval_time: 60s
         alertname: RoostWorkerUnreachable
         exp_alerts:
-          - exp_labels: {severity: warning, job: roost-worker, instance: worker-1}
+          - exp_labels: {severity: warning, job: roost-worker, instance: worker-1, worker: worker-1}
             exp_annotations:
               summary: Worker worker-1 cannot be scraped.
               description: Scrapes have failed for 30 s. The process or its network is down.
@@ -120,84 +119,221 @@ tests:
       - eval_time: 60s
         alertname: RoostWorkerDisconnected
         exp_alerts:
-          - exp_labels: {severity: warning, job: roost-worker, instance: worker-2, decider: coordinator}
+          - exp_labels: {severity: warning, job: roost-worker, instance: 10.0.0.2, worker: worker-2, decider: coordinator}
             exp_annotations:
               summary: Worker worker-2 is disconnected from its coordinator.
               description: Its report stream has been down for 15 s, so it gets no new requests. It normally reconnects within 2 s.
               runbook_url: docs/operations.md#when-a-process-fails
 
-  - name: rejections and failures over their bounds
+  - name: a gateway that is down, and a database that fails
     interval: 5s
     input_series:
-      - {series: 'roost_decisions_total{instance="coordinator",policy="weighted-score",action="SERVE"}', values: 0+15x60}
-      - {series: 'roost_refusals_total{instance="coordinator",reason="NO_CAPACITY"}', values: 0+5x60}
-      - {series: 'roost_requests_total{instance="worker-1",model="a",result="ok"}', values: 0+19x60}
-      - {series: 'roost_requests_total{instance="worker-1",model="a",result="failed"}', values: 0+1x60}
+      - {series: 'up{job="roost-gateway",instance="gateway"}', values: 1x11 0x20}
+      - {series: 'roost_build_info{job="roost-gateway",instance="gateway",service="gateway",version="1"}', values: 1x11 stale}
+      - {series: 'roost_database_failing{instance="coordinator"}', values: 1x30}
     alert_rule_test:
-      - {eval_time: 1m, alertname: RoostRefusalsHigh}
-      - eval_time: 4m
-        alertname: RoostRefusalsHigh
+      - {eval_time: 50s, alertname: RoostGatewayDown}
+      - eval_time: 90s
+        alertname: RoostGatewayDown
         exp_alerts:
-          - exp_labels: {severity: warning}
+          - exp_labels: {severity: critical, job: roost-gateway, instance: gateway}
             exp_annotations:
-              summary: 25% of Schedule calls are rejected.
-              description: See roost_refusals_total by reason. NO_WORKERS and NO_CAPACITY are cluster problems; UNKNOWN_MODEL is a client error.
-              runbook_url: docs/operations.md#when-requests-are-rejected-or-fail
+              summary: Gateway gateway is down.
+              description: Scrapes have failed for 15 s. Its clients get no answer, and no panel counts their errors.
+              runbook_url: docs/dashboards.md#a-gateway-is-down
+      - eval_time: 90s
+        alertname: RoostDatabaseFailing
+        exp_alerts:
+          - exp_labels: {severity: warning, instance: coordinator}
+            exp_annotations:
+              summary: Coordinator coordinator cannot use its database.
+              description: Requests are served, but keys, tenants and models cannot be changed, and usage records wait on disk.
+              runbook_url: docs/dashboards.md#the-database-fails
+
+  - name: clients' errors count, but neither their own mistakes nor the attempts behind them
+    interval: 5s
+    input_series:
+      - {series: 'roost_gateway_requests_total{instance="gateway",protocol="openai",result="ok"}', values: 0+12x60}
+      - {series: 'roost_gateway_requests_total{instance="gateway",protocol="openai",result="model_load_failed"}', values: 0+1x60}
+      - {series: 'roost_gateway_requests_total{instance="gateway",protocol="openai",result="unknown_model"}', values: 0+7x60}
+      - {series: 'roost_requests_total{instance="worker-1",model="a",result="failed"}', values: 0+7x60}
+    promql_expr_test:
+      - expr: cluster:roost_errors:ratio_rate1m
+        eval_time: 4m
+        exp_samples: [{labels: "cluster:roost_errors:ratio_rate1m", value: 0.05}]
+      - expr: cluster:roost_client_errors:rate5m
+        eval_time: 5m
+        exp_samples: [{labels: "cluster:roost_client_errors:rate5m", value: 0.2}]
+      - expr: cluster:roost_client_requests:rate5m
+        eval_time: 5m
+        exp_samples: [{labels: "cluster:roost_client_requests:rate5m", value: 4}]
+    alert_rule_test:
+      - {eval_time: 1m, alertname: RoostRequestsFailing}
       - eval_time: 4m
         alertname: RoostRequestsFailing
         exp_alerts:
           - exp_labels: {severity: critical}
             exp_annotations:
-              summary: 5% of generations fail.
-              description: The engine failed or lost its model while generating. The workers' logs name the model and the cause.
-              runbook_url: docs/operations.md#when-requests-are-rejected-or-fail
+              summary: 5% of clients' requests fail.
+              description: The panels "Failed requests by model" and "by reason" say which and why. Callers' own mistakes do not count.
+              runbook_url: docs/dashboards.md#requests-fail
 
-  # The alert reads a recorded series, and Prometheus evaluates groups in no fixed order: two evaluations see one sample here.
-  - name: a growing queue fires; a long but shrinking one does not
-    interval: 10s
-    input_series:
-      - {series: 'roost_queue_depth{instance="worker-1",priority="0"}', values: 0+1x60}
-      - {series: 'roost_queue_depth{instance="worker-2",priority="0"}', values: 100-1x60}
-    alert_rule_test:
-      - {eval_time: 1m, alertname: RoostQueueGrowing}
-      - eval_time: 305s
-        alertname: RoostQueueGrowing
-        exp_alerts:
-          - exp_labels: {severity: warning, instance: worker-1}
-            exp_annotations:
-              summary: The queue of worker-1 is 30 long and growing.
-              description: Requests arrive faster than its slots serve them. Add workers, or slots if the hardware allows.
-              runbook_url: docs/operations.md#when-a-request-is-slow
-
-  - name: failed loads, and more hot models than memory
+  - name: a tenant whose requests wait long fires, and one with a single cold start does not
     interval: 5s
     input_series:
-      - {series: 'roost_model_loads_total{instance="worker-1",model="a",result="failed"}', values: 0x11 1x12}
-      - {series: 'roost_model_loads_total{instance="worker-2",model="new",result="failed"}', values: _x11 1x100}
-      - {series: 'roost_cache_lookups_total{instance="worker-1",model="a",result="miss"}', values: 0+10x180}
-      - {series: 'roost_evictions_total{instance="worker-1",model="b"}', values: 0+8x180}
+      - {series: 'roost_gateway_tenant_wait_seconds_count{instance="gateway",tenant="flood"}', values: 0+2x200}
+      - {series: 'roost_gateway_tenant_wait_seconds_bucket{instance="gateway",tenant="flood",le="10.0"}', values: 0+1x200}
+      - {series: 'roost_gateway_tenant_wait_seconds_count{instance="gateway",tenant="lone"}', values: 0x100 1x100}
+      - {series: 'roost_gateway_tenant_wait_seconds_bucket{instance="gateway",tenant="lone",le="10.0"}', values: 0x200}
+      - {series: 'roost_gateway_first_token_seconds_count{instance="gateway",protocol="openai"}', values: 0+2x200}
+      - {series: 'roost_gateway_first_token_seconds_bucket{instance="gateway",protocol="openai",le="30.0"}', values: 0+1x200}
+    promql_expr_test:
+      - expr: tenant:roost_long_waits:increase5m
+        eval_time: 7m
+        exp_samples: [{labels: 'tenant:roost_long_waits:increase5m{tenant="flood"}', value: 60}, {labels: 'tenant:roost_long_waits:increase5m{tenant="lone"}', value: 0}]
+      - expr: cluster:roost_late_first_tokens:increase5m
+        eval_time: 7m
+        exp_samples: [{labels: "cluster:roost_late_first_tokens:increase5m", value: 60}]
+    alert_rule_test:
+      - {eval_time: 5m, alertname: RoostClientsWaiting}
+      - eval_time: 12m
+        alertname: RoostClientsWaiting
+        exp_alerts:
+          - exp_labels: {severity: warning, tenant: flood}
+            exp_annotations:
+              summary: Over a quarter of the requests of the tenant flood wait more than 10 s to start.
+              description: They wait in a queue or for a load. "Queued requests by tenant" shows who fills the queue.
+              runbook_url: docs/dashboards.md#requests-wait
+      - eval_time: 12m
+        alertname: RoostFirstTokenSlow
+        exp_alerts:
+          - exp_labels: {severity: warning}
+            exp_annotations:
+              summary: Over a quarter of the requests get their first token after more than 30 s.
+              description: The panel "Wait by phase" says whether they wait in a queue, for a load or for their prefill.
+              runbook_url: docs/dashboards.md#requests-wait
+
+  - name: a queue that stays long fires; one that shrinks does not
+    interval: 5s
+    input_series:
+      - {series: 'roost_queued_requests{instance="coordinator",model="a",tenant="others",place="scheduler"}', values: 25x80}
+      - {series: 'roost_queued_requests{instance="worker-1",model="a",tenant="others",place="slot"}', values: 3x80}
+      - {series: 'roost_queued_requests{instance="coordinator",model="b",tenant="others",place="scheduler"}', values: 100-2x45 10x35}
+    promql_expr_test:
+      - expr: model:roost_queued_requests:sum
+        eval_time: 6m
+        exp_samples: [{labels: 'model:roost_queued_requests:sum{model="a"}', value: 28}, {labels: 'model:roost_queued_requests:sum{model="b"}', value: 10}]
+    alert_rule_test:
+      - {eval_time: 1m, alertname: RoostQueueGrowing}
+      - eval_time: 200s
+        alertname: RoostQueueGrowing
+        exp_alerts:
+          - exp_labels: {severity: warning, model: a}
+            exp_annotations:
+              summary: 28 requests wait for a, and the queue does not shrink.
+              description: The panel "Queued requests by place" says what they lack.
+              runbook_url: docs/dashboards.md#requests-wait
+
+  - name: failed loads name the worker, also at a series' first sample
+    interval: 5s
+    input_series:
+      - {series: 'roost_worker_info{instance="10.0.0.1",worker="worker-1",hardware="L4"}', values: 1x400}
+      - {series: 'roost_model_loads_total{instance="10.0.0.1",model="new",result="failed"}', values: _x11 1x100}
+    promql_expr_test:
+      - expr: instance:roost_worker:info
+        eval_time: 1m
+        exp_samples: [{labels: 'instance:roost_worker:info{instance="10.0.0.1",worker="worker-1",hardware="L4"}', value: 1}]
     alert_rule_test:
       - {eval_time: 30s, alertname: RoostModelLoadsFailing}
       - eval_time: 90s
         alertname: RoostModelLoadsFailing
         exp_alerts:
-          - exp_labels: {severity: warning, instance: worker-1, model: a}
+          - exp_labels: {severity: warning, instance: 10.0.0.1, worker: worker-1, model: new}
             exp_annotations:
-              summary: worker-1 failed to load a.
-              description: &failed-load The file is missing, corrupt or larger than declared, or the engine rejected it. The worker's log has the engine's error.
-              runbook_url: docs/operations.md#when-requests-are-rejected-or-fail
-          - exp_labels: {severity: warning, instance: worker-2, model: new}
-            exp_annotations: {summary: worker-2 failed to load new., description: *failed-load, runbook_url: 'docs/operations.md#when-requests-are-rejected-or-fail'}
+              summary: worker-1 failed to load new.
+              description: The file is missing, corrupt or larger than declared, or the engine rejected it. `roost logs` has the engine's error.
+              runbook_url: docs/dashboards.md#requests-fail
       - {eval_time: 8m, alertname: RoostModelLoadsFailing}
+
+  - name: a worker that keeps loading fires; one with a single long load does not
+    interval: 5s
+    input_series:
+      - {series: 'roost_worker_info{instance="10.0.0.1",worker="worker-1",hardware="L4"}', values: 1x400}
+      - {series: 'roost_worker_info{instance="10.0.0.2",worker="worker-2",hardware="L4"}', values: 1x400}
+      - {series: 'roost_loading_seconds_total{instance="10.0.0.1"}', values: 0+4x180}
+      - {series: 'roost_model_loads_total{instance="10.0.0.1",model="a",result="ok"}', values: 0+1x180}
+      - {series: 'roost_evictions_total{instance="10.0.0.1",model="b"}', values: 0+1x180}
+      - {series: 'roost_loading_seconds_total{instance="10.0.0.2"}', values: 0+5x180}
+      - {series: 'roost_model_loads_total{instance="10.0.0.2",model="a",result="ok"}', values: 0x180}
+      - {series: 'roost_evictions_total{instance="10.0.0.2",model="b"}', values: 0 3x180}
+    promql_expr_test:
+      - expr: instance:roost_loading:ratio_rate1m
+        eval_time: 8m
+        exp_samples: [{labels: 'instance:roost_loading:ratio_rate1m{instance="10.0.0.1"}', value: 0.8}, {labels: 'instance:roost_loading:ratio_rate1m{instance="10.0.0.2"}', value: 1}]
+    alert_rule_test:
       - {eval_time: 4m, alertname: RoostCacheThrashing}
-      - eval_time: 14m
+      - eval_time: 8m
         alertname: RoostCacheThrashing
         exp_alerts:
-          - exp_labels: {severity: warning}
+          - exp_labels: {severity: warning, instance: 10.0.0.1, worker: worker-1}
             exp_annotations:
-              summary: 80% of lookups evict a model.
-              description: More models are hot than memory holds, so most requests wait for a load. Give workers more memory or serve fewer models.
-              runbook_url: docs/operations.md#when-a-request-is-slow
+              summary: worker-1 spends 80% of its time loading models.
+              description: More models are in use than its memory holds, so they evict each other.
+              runbook_url: docs/dashboards.md#workers-keep-loading-models
+
+  - name: prompt reuse that collapses fires; a model that never had any does not
+    interval: 5s
+    input_series:
+      - {series: 'roost_prefill_tokens_total{instance="worker-1",model="a",result="reused"}', values: 0+900x120 108000x200}
+      - {series: 'roost_prefill_tokens_total{instance="worker-1",model="a",result="recomputed"}', values: 0+100x120 13000+1000x200}
+      - {series: 'roost_prompt_tokens_count{instance="worker-1",model="a"}', values: 0+1x320}
+      - {series: 'roost_prefill_tokens_total{instance="worker-1",model="b",result="reused"}', values: 0x320}
+      - {series: 'roost_prefill_tokens_total{instance="worker-1",model="b",result="recomputed"}', values: 0+1000x320}
+      - {series: 'roost_prompt_tokens_count{instance="worker-1",model="b"}', values: 0+1x320}
+    promql_expr_test:
+      - expr: model:roost_prompt_reuse:ratio
+        eval_time: 5m
+        exp_samples: [{labels: 'model:roost_prompt_reuse:ratio{model="a"}', value: 0.9}, {labels: 'model:roost_prompt_reuse:ratio{model="b"}', value: 0}]
+    alert_rule_test:
+      - {eval_time: 15m, alertname: RoostPromptReuseCollapsed}
+      - eval_time: 22m
+        alertname: RoostPromptReuseCollapsed
+        exp_alerts:
+          - exp_labels: {severity: warning, model: a}
+            exp_annotations:
+              summary: The prompt cache hit rate of a has fallen to 0%.
+              description: Its prompts are computed again, which slows every turn. "Prompt cache misses by reason" says why.
+              runbook_url: docs/dashboards.md#prompts-are-computed-again
+
+  - name: a throttled worker fires; one that is busier, or has other hardware, does not
+    interval: 5s
+    input_series:
+      - {series: 'roost_worker_info{instance="10.0.0.1",worker="worker-1",hardware="L4"}', values: 1x400}
+      - {series: 'roost_worker_info{instance="10.0.0.2",worker="worker-2",hardware="L4"}', values: 1x400}
+      - {series: 'roost_worker_info{instance="10.0.0.3",worker="worker-3",hardware="L4"}', values: 1x400}
+      - {series: 'roost_worker_info{instance="10.0.0.4",worker="worker-4",hardware="CPU"}', values: 1x400}
+      - {series: 'roost_time_per_output_token_seconds_sum{instance="10.0.0.1",model="a"}', values: 0+0.25x300}
+      - {series: 'roost_time_per_output_token_seconds_count{instance="10.0.0.1",model="a"}', values: 0+1x300}
+      - {series: 'roost_tokens_generated_total{instance="10.0.0.1",model="a"}', values: 0+100x300}
+      - {series: 'roost_time_per_output_token_seconds_sum{instance="10.0.0.2",model="a"}', values: 0+0.375x300}
+      - {series: 'roost_time_per_output_token_seconds_count{instance="10.0.0.2",model="a"}', values: 0+1x300}
+      - {series: 'roost_tokens_generated_total{instance="10.0.0.2",model="a"}', values: 0+80x300}
+      - {series: 'roost_time_per_output_token_seconds_sum{instance="10.0.0.3",model="a"}', values: 0+0.5x300}
+      - {series: 'roost_time_per_output_token_seconds_count{instance="10.0.0.3",model="a"}', values: 0+1x300}
+      - {series: 'roost_tokens_generated_total{instance="10.0.0.3",model="a"}', values: 0+300x300}
+      - {series: 'roost_time_per_output_token_seconds_sum{instance="10.0.0.4",model="a"}', values: 0+2x300}
+      - {series: 'roost_time_per_output_token_seconds_count{instance="10.0.0.4",model="a"}', values: 0+1x300}
+      - {series: 'roost_tokens_generated_total{instance="10.0.0.4",model="a"}', values: 0+10x300}
+    alert_rule_test:
+      - {eval_time: 10m, alertname: RoostWorkerSlow}
+      - eval_time: 22m
+        alertname: RoostWorkerSlow
+        exp_alerts:
+          - exp_labels: {severity: warning, instance: 10.0.0.2, worker: worker-2, hardware: L4, model: a}
+            exp_annotations:
+              summary: worker-2 takes 1.5 times as long for a token of a as its fastest peer.
+              description: It has the same hardware and no more work, so it is throttled, shares its machine, or has a part of the model in RAM.
+              runbook_url: docs/dashboards.md#one-worker-is-slow
 
   - name: a control plane that is late
     interval: 5s

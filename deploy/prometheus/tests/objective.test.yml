@@ -4,7 +4,7 @@ evaluation_interval: 1m
 fuzzy_compare: true
 
 tests:
-  - name: of a hundred requests one fails and three find no worker, for hours; an unknown model is the caller's mistake
+  - name: without a gateway, of a hundred requests one fails and three find no worker, for hours; an unknown model is the caller's mistake
     interval: 1m
     input_series:
       - {series: 'roost_requests_total{instance="worker-1",model="a",result="ok"}', values: 0+96x360}
@@ -41,8 +41,8 @@ tests:
           - exp_labels: {severity: critical}
             exp_annotations:
               summary: 20% of requests failed in the last 5 minutes, and the 1-hour error rate is too high.
-              description: Requests fail on a worker or find no worker. At this rate the monthly error budget lasts 2 days.
-              runbook_url: docs/operations.md#when-requests-are-rejected-or-fail
+              description: At this rate the monthly error budget lasts 2 days.
+              runbook_url: docs/dashboards.md#requests-fail
       - {eval_time: 130m, alertname: RoostErrorBudgetBurning}
 
   - name: a slower leak fires within hours
@@ -58,5 +58,5 @@ tests:
           - exp_labels: {severity: warning}
             exp_annotations:
               summary: 10% of requests failed in the last 30 minutes, and the 6-hour error rate is too high.
-              description: Requests fail on a worker or find no worker. At this rate the monthly error budget lasts 5 days.
-              runbook_url: docs/operations.md#when-requests-are-rejected-or-fail
+              description: At this rate the monthly error budget lasts 5 days.
+              runbook_url: docs/dashboards.md#requests-fail

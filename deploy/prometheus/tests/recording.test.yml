@@ -114,3 +114,18 @@ tests:
       - expr: instance:roost_event_loop_lag_seconds:p99_rate1m
         eval_time: 2m
         exp_samples: [{labels: 'instance:roost_event_loop_lag_seconds:p99_rate1m{instance="coordinator"}', value: 0.0099}]
+
+  - name: a worker's speed has its name
+    interval: 5s
+    input_series:
+      - {series: 'roost_worker_info{instance="10.0.0.1",worker="worker-1",hardware="L4"}', values: 1x400}
+      - {series: 'roost_time_per_output_token_seconds_sum{instance="10.0.0.1",model="a"}', values: 0+0.25x300}
+      - {series: 'roost_time_per_output_token_seconds_count{instance="10.0.0.1",model="a"}', values: 0+1x300}
+      - {series: 'roost_tokens_generated_total{instance="10.0.0.1",model="a"}', values: 0+100x300}
+    promql_expr_test:
+      - expr: instance_model:roost_time_per_output_token_seconds:mean
+        eval_time: 6m
+        exp_samples: [{labels: 'instance_model:roost_time_per_output_token_seconds:mean{instance="10.0.0.1",model="a",worker="worker-1",hardware="L4"}', value: 0.25}]
+      - expr: instance_model:roost_tokens_generated:rate5m
+        eval_time: 6m
+        exp_samples: [{labels: 'instance_model:roost_tokens_generated:rate5m{instance="10.0.0.1",model="a",worker="worker-1",hardware="L4"}', value: 20}]

@@ -369,7 +369,7 @@ def _table(run: Run, summary: Summary) -> Table:
     table.add_row("served", f"{summary.success_rate:.2%}")
     if run.totals["open"]:
         table.add_row("unfinished, and not counted", f"{run.totals['open']:,.0f}")
-    table.add_row("cache hit rate", f"{summary.hit_rate:.2%}")
+    table.add_row("model cache hit rate", f"{summary.hit_rate:.2%}")
     table.add_row("loads, evictions", f"{run.totals['loads']:,.0f}, {run.totals['evictions']:,.0f}")
     if run.totals.get("prompt_tokens"):
         cached_share = run.totals["cached_tokens"] / run.totals["prompt_tokens"]

@@ -2,7 +2,7 @@
 
 import pytest
 
-from roost.worker.engines.openai.cache_capacity import cache_tokens_in
+from roost.worker.engines.openai.server_metrics import cache_tokens_in
 
 VLLM = 'vllm:cache_config_info{{block_size="16",engine="{}",num_gpu_blocks="{}"{}}} 1.0\n'
 SGLANG = 'sglang:max_total_num_tokens{{model_name="m",tp_rank="{}"}} {}\n'

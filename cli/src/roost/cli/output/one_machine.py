@@ -41,7 +41,7 @@ def why_not_serving(state: ClusterState) -> str:
 
 def machine_view(state: ClusterState) -> Group:
     """Render the totals, the loaded models and their memory and, where applicable, tables of GPU memory and of stored models."""
-    totals = f"{state.total_requests} requests · hit rate {state.cache_hit_rate:.1%} · {state.cold_starts} cold starts"
+    totals = f"{state.total_requests} requests · model cache hit rate {state.cache_hit_rate:.1%} · {state.cold_starts} cold starts"
     parts: list[RenderableType] = [Text(f"{totals} · queue {state.total_queue_depth}{gpu_total_text(state)}")]
     if problem := why_not_serving(state):
         parts.append(Text(problem, style="red"))

@@ -126,7 +126,7 @@ def totals_line(state: ClusterState) -> str:
     """Summarize the cluster in one line."""
     return (
         f"{state.active_workers} active of {len(state.workers)} workers · {state.total_requests} requests · "
-        f"hit rate {state.cache_hit_rate:.1%} · {state.cold_starts} cold starts · {state.joins} joins · "
+        f"model cache hit rate {state.cache_hit_rate:.1%} · {state.cold_starts} cold starts · {state.joins} joins · "
         f"queue {state.total_queue_depth}{gpu_total_text(state)} · policy {state.policy or '-'}"
     )
 

@@ -60,7 +60,7 @@ def state(
     timeout: Timeout = 10.0,
     as_json: AsJson = False,
 ) -> None:
-    """Show the workers, their loaded models, their queues, and the cache hit rate."""
+    """Show the workers, their loaded models, their queues, and the model cache hit rate."""
 
     async def main() -> None:
         async with connection.client(timeout_s=timeout) as client:

@@ -125,7 +125,7 @@ def _show(counts: TrafficCounts, *, as_json: bool) -> None:
     for reason, count in counts.failed.most_common():
         print(f"  failed {count} × {reason}")
     found = ", ".join(f"{counts.cache[result]} {result.value}" for result in CacheResult)
-    print(f"hit rate {counts.hit_rate:.1%} ({found})")
+    print(f"model cache hit rate {counts.hit_rate:.1%} ({found})")
     print(f"time to first token p50 {counts.ttft_quantile(0.5):.3f} s, p95 {counts.ttft_quantile(0.95):.3f} s")
 
 

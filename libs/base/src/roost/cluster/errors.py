@@ -393,6 +393,15 @@ class ModelLoadFailed(RoostError):
         self.why = without_secrets(why)
 
 
+class LoadWillBeRetried(ModelLoadFailed, NoWorkers):
+    """The model has failed to load on every worker that could take the request. One tries again in `retry_after_s` seconds."""
+
+    def __init__(self, name: str, why: str, retry_after_s: float) -> None:
+        NoWorkers.__init__(self, f"{name} could not be loaded: {why}", retry_after_s, will_try=True)
+        self.name = name
+        self.why = without_secrets(why)
+
+
 class EngineFailed(RoostError):
     """The engine failed while serving the request. Another worker may succeed.
 

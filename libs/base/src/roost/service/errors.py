@@ -185,6 +185,12 @@ STATUS: Final[Mapping[type[RoostError], StatusMapping]] = {
         "The command comes from a coordinator that is no longer the leader.",
         {"term": int, "last_term": int},
     ),
+    errors.LoadWillBeRetried: StatusMapping(
+        _CODE.UNAVAILABLE,
+        _RETRY,
+        "The model has just failed to load wherever it fits. RetryInfo gives the time until a worker tries again.",
+        {"name": str, "why": str, "retry_after_s": float, "will_try": _is_true},
+    ),
     errors.ModelLoadFailed: StatusMapping(
         _CODE.FAILED_PRECONDITION,
         _OPERATOR,
@@ -351,6 +357,8 @@ def _to_typed_error(remote: RemoteError, message: str, metadata: Mapping[str, st
     kind = _KIND_BY_REASON.get(remote.remote_reason)
     if kind is None:
         return remote
+    if kind is errors.ModelLoadFailed and "will_try" in metadata:
+        kind = errors.LoadWillBeRetried
     try:
         attributes = {name: parse(metadata[name]) for name, parse in STATUS[kind].attributes.items() if name in metadata}
     except ValueError:  # unparsable number, probably from another version

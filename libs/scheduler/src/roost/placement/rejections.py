@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from typing import Final
 
-from roost.cluster.errors import ModelLoadFailed, ModelTooLarge, NoCapacity, NoWorkers
+from roost.cluster.errors import LoadWillBeRetried, ModelLoadFailed, ModelTooLarge, NoCapacity, NoWorkers
 from roost.cluster.tracking.worker_memory import too_large_for
 from roost.cluster.view import ClusterView, WorkerEntry
 from roost.cluster.worker_state import Liveness
@@ -34,7 +34,7 @@ def rejection_for(
 ) -> NoWorkers | ModelTooLarge | ModelLoadFailed:
     """Build the error that explains why no worker can take the request.
 
-    It is ModelTooLarge if the model fits on no known worker, and ModelLoadFailed if it keeps failing to load wherever it fits. Otherwise it
+    It is ModelTooLarge if the model fits on no known worker, and ModelLoadFailed if it has failed to load wherever it fits. Otherwise it
     is NoWorkers, which counts the workers that are dead, draining and so on. `skipped` lists the workers in failure backoff; the client is
     told to retry when the first backoff ends.
     """
@@ -72,12 +72,23 @@ def rejection_for(
         return _not_offered(request.model, why, known)
     if not skipped:
         return NoWorkers(why)
+    is_final = not pinned and not _could_be_loaded(view, request)
+    return _in_backoff(request.model, skipped, why, now, names_worker=known > 1, is_final=is_final)
+
+
+def _in_backoff(
+    model: str, skipped: Sequence[SkippedWorker], why: str, now: float, *, names_worker: bool, is_final: bool
+) -> NoWorkers | ModelLoadFailed:
+    """Build the error for a request whose workers have just failed its model. `is_final`: no other worker could load that."""
     soonest = min(skipped, key=lambda each: each.until)
     wait_s = earliest_retry_s((soonest,), now)
     when = f"will be retried in {wait_s:.1f} s" if wait_s else "is being retried now"
-    if wait_s and all(each.cannot_load for each in skipped) and not pinned and not _could_be_loaded(view, request):
-        where = f"on {soonest.node_id}, " if known > 1 else ""
-        return ModelLoadFailed(request.model, f"{where}{soonest.why}; the load {when}")
+    if all(each.has_failed_load for each in skipped):
+        where = f"on {soonest.node_id}, " if names_worker else ""
+        failure = f"{where}{soonest.why}; the load {when}"
+        if wait_s and all(each.cannot_load for each in skipped) and is_final:
+            return ModelLoadFailed(model, failure)
+        return LoadWillBeRetried(model, failure, max(MIN_RETRY_S, wait_s))
     return NoWorkers(f"{why}; {soonest.node_id} {when}: {soonest.why}", max(MIN_RETRY_S, wait_s), will_try=True)
 
 

@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Final
 
 from prometheus_client import CollectorRegistry, Counter, Gauge, Histogram
 
-from roost.cluster.errors import RoostError
+from roost.cluster.errors import NoWorkers, RoostError
 from roost.cluster.names import PRIORITIES
 from roost.cluster.tracking.worker_entry import WorkerEntry
 from roost.placement.decision import Action, Decision
@@ -20,6 +20,7 @@ from roost.scheduler.observers import Observer
 from roost.service.auth.tenants import OTHERS
 from roost.service.telemetry.collectors import FastCounter, FastHistogram
 from roost.service.telemetry.labels import BoundedLabels
+from roost.service.telemetry.queued import QueuedGauge, QueuedRequest, WaitPlace
 
 # A decision costs from under a microsecond (an index) to milliseconds (a scan of 10,000 workers).
 DECISION_BUCKETS_S: Final = (1e-6, 2e-6, 5e-6, 1e-5, 2e-5, 5e-5, 1e-4, 2e-4, 5e-4, 1e-3, 2e-3, 5e-3, 1e-2)
@@ -31,6 +32,10 @@ BACKGROUND_BUCKETS_S: Final = (0.1, 1.0, 10.0, 60.0, 300.0, 1800.0, 3600.0, 21_6
 _SERVE: Final = Action.SERVE  # avoids a Python-level enum lookup and hash per decision
 
 
+def _tenant_of(request: PlacementRequest) -> str:
+    return "" if request.tenant is None else request.tenant.name
+
+
 class DecisionMetrics(Observer):
     """Records scheduling decisions as Prometheus metrics, each labelled with the routing policy's name, `policy`."""
 
@@ -38,7 +43,12 @@ class DecisionMetrics(Observer):
         decisions = FastCounter("roost_decisions", "Requests assigned to a worker, by policy and action.", ["policy", "action"], registry)
         self._decisions = {action: decisions.series(policy, action.value) for action in Action}
         self._served = self._decisions[_SERVE]
-        self._rejections = Counter("roost_refusals", "Requests rejected by the scheduler, by reason.", ["reason"], registry=registry)
+        self._rejections = Counter(
+            "roost_refusals",
+            "Attempts rejected by the scheduler, by reason. NO_OTHER_WORKER: the request has tried every worker that could take it.",
+            ["reason"],
+            registry=registry,
+        )
         self.rejected = 0  # all reasons together, for the web console
         self._decision_seconds = FastHistogram(
             "roost_decision_seconds",
@@ -55,6 +65,7 @@ class DecisionMetrics(Observer):
             registry=registry,
         )
         self._waits = [waits.labels(priority) for priority in range(PRIORITIES)]
+        self._queued = QueuedGauge(registry)
         self._background: set[Ticket] = set()
         queued = Gauge("roost_decider_background_queued", "Background requests in the scheduler's queue.", registry=registry)
         queued.set_function(lambda: len(self._background))
@@ -96,6 +107,10 @@ class DecisionMetrics(Observer):
             counter.inc(prewarmed.get(result, 0) - self._prewarmed.get(result, 0))
         self._prewarmed = dict(prewarmed)
 
+    def update_queued(self, tickets: Iterable[Ticket], tenant_of: Callable[[PlacementRequest], str] = _tenant_of) -> None:
+        """Set the gauge of the foreground requests in the scheduler's queue."""
+        self._queued.set(QueuedRequest(each.request.model, tenant_of(each.request), WaitPlace.SCHEDULER) for each in tickets)
+
     def update_recording(self, is_on: bool, more_bytes: int) -> None:  # noqa: FBT001  # the recorder passes both positionally
         """Update the metrics of the decision log file: whether it is being written, and the bytes added. Thread-safe."""
         self._recording.set(is_on)
@@ -109,7 +124,7 @@ class DecisionMetrics(Observer):
             (self._served if outcome.action is _SERVE else self._decisions[outcome.action]).count()
             self._decision_seconds.observe(elapsed_s)
         elif isinstance(outcome, RoostError):
-            self._count_rejection(outcome)
+            self._count_rejection(request, outcome)
         elif isinstance(outcome, Ticket) and request.is_background:
             self._background.add(outcome)
 
@@ -135,14 +150,15 @@ class DecisionMetrics(Observer):
         if tenant is not None:
             self._count_tenant(tenant, result, 0.0 if is_background else now - ticket.since)
         if isinstance(result, RoostError):
-            self._count_rejection(result)
+            self._count_rejection(ticket.request, result)
             return
         (self._background_waits if is_background else self._waits[ticket.request.priority]).observe(now - ticket.since)
         self._decisions[result.action].count()
 
-    def _count_rejection(self, error: RoostError) -> None:
+    def _count_rejection(self, request: PlacementRequest, error: RoostError) -> None:
         self.rejected += 1
-        self._rejections.labels(error.reason).inc()
+        is_retry = error.reason == NoWorkers.reason and bool(request.excluded - request.lacking_adapter)
+        self._rejections.labels("NO_OTHER_WORKER" if is_retry else error.reason).inc()
 
     def _count_tenant(self, tenant: Tenant, result: Decision | RoostError, waited_s: float = 0.0) -> None:
         label = self._tenants.label_for(tenant.name or OTHERS)

@@ -228,6 +228,7 @@ def _build(  # noqa: PLR0913 - the parts of a coordinator
     tenants = Tenants(settings.tenants)
     state_dir = None if database is None else settings.state_dir or (database.path and database.path.parent)
     cluster_config = ClusterConfig(database, state_dir, catalogue, tenants, view, leadership, is_one_machine=is_one_machine)
+    metrics.database_failing.set_function(lambda: bool(cluster_config.problem))
     uploads = Uploads(state_dir and state_dir / "uploads", settings.keep_uploads_days)
     admin = ConfigServicer(cluster_config, uploads, state_dir, leadership.check, stop)
     records = RecordsServicer(cluster_config, view, leadership, settings.keep_records_days)
@@ -236,7 +237,7 @@ def _build(  # noqa: PLR0913 - the parts of a coordinator
         stop=stop,
         sidecars=sidecars,
         check=None if settings.is_alone else leadership.check,
-        admit=None if settings.tenants is None and database is None else tenants.admit,
+        admit=tenants.admit,
     )
     first_sidecars = partial(_first_sidecars, sidecars)
     scheduler = SchedulerServicer(api, plane=scheduler_pb2.PLANE_CENTRAL, spans=spans, sidecars=first_sidecars)

@@ -54,6 +54,9 @@ class CoordinatorMetrics(DecisionMetrics):
         self._compared = {result: compared.labels(result) for result in ("priced", "unusable", "unanswered")}
         self._gpus = ClusterGpuMetrics(registry)
         self.commands = CommandMetrics(registry)
+        self.database_failing = Gauge(
+            "roost_database_failing", "1 while the coordinator cannot read or write its database, else 0.", registry=registry
+        )
 
     def record_report(self, *, is_accepted: bool) -> None:
         (self._accepted_reports if is_accepted else self._stale_reports).count()
@@ -94,4 +97,5 @@ class CoordinatorMetrics(DecisionMetrics):
         self._gpus.measure(live)
         self._view_version.set(decider.view.version)
         self._workers_wanted.set(self._wanted.update(decider.placer.plan_context, now))
+        self.update_queued(decider.dispatcher.tickets())
         self.update_prewarms(decider.placer.forecaster.prewarmed)

@@ -39,6 +39,7 @@ from roost.gateway.peers.responses import SharedResponses
 from roost.gateway.peers.tenant_limits import SharedLimits
 from roost.gateway.playground import GatewayPlayground
 from roost.gateway.records.recorder import RequestRecorder
+from roost.gateway.requests.gauges import update_gauges
 from roost.gateway.requests.generations import Generations
 from roost.gateway.requests.open_requests import OpenRequests, TrackingInterceptor
 from roost.gateway.requests.reporting import RequestReporter
@@ -125,7 +126,8 @@ async def gateway(  # noqa: PLR0915 - it only connects the parts
             lambda: cluster_access.follower.last,
         )
         await stack.enter_async_context(recorder.running())
-        reporter = RequestReporter(GatewayMetrics(registry), recorder, spans, settings.log_requests, time.monotonic)
+        metrics = GatewayMetrics(registry)
+        reporter = RequestReporter(metrics, recorder, spans, settings.log_requests, time.monotonic)
         model_limits = ModelLimits(cluster_access.keys, models)
         links = HubLinks([str(target) for target in parse_schedulers(settings.cluster)], settings.cluster_tls)
         tenant_limits = SharedLimits(cluster_access.tenants, links)
@@ -173,6 +175,7 @@ async def gateway(  # noqa: PLR0915 - it only connects the parts
         exposition = stack.enter_context(serve_metrics(registry, endpoint, console=pages, others=other_metrics))
         async with asyncio.TaskGroup() as tasks:
             measuring = tasks.create_task(service_metrics.measure_event_loop_lag())
+            counting = tasks.create_task(update_gauges(metrics, generations, cluster_access.keys, time.monotonic))
             watching = tasks.create_task(gate.watch_tokens())
             following = tasks.create_task(cluster_access.run(exposition.port, running))
             try:
@@ -185,6 +188,7 @@ async def gateway(  # noqa: PLR0915 - it only connects the parts
                 await drain(http, rpc, requests, generations.admission, grace_s=grace_s, shares_ports=settings.share_ports)
                 await responses.hand_over()
                 measuring.cancel()
+                counting.cancel()
                 watching.cancel()
                 following.cancel()
 

@@ -2,15 +2,36 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable, Mapping
 from typing import Final, TypeAlias
 
 from prometheus_client import CollectorRegistry, Counter, Gauge, Histogram
 
 from roost.service.auth.tenants import OTHERS
-from roost.service.telemetry.labels import BoundedLabels, cache_children
+from roost.service.telemetry.collectors import FastCounter, FastHistogram, SnapshotGauge
+from roost.service.telemetry.labels import OTHER, BoundedLabels, cache_children
+from roost.service.telemetry.queued import QueuedGauge
 
 _TTFT_BUCKETS_S: Final = (0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 30.0, 60.0, 120.0, 300.0, 600.0)
 _LATENCY_BUCKETS_S: Final = (0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 30.0, 60.0, 300.0, 1800.0)
+_WAIT_BUCKETS_S: Final = (0.1, 1.0, 10.0, 60.0, 300.0)
+_PROTOCOLS: Final = ("anthropic", "grpc", "ollama", "open-inference", "openai")
+_PHASES: Final = ("queue", "load", "prefill")
+# recording.rules.yml and scripts/dashboards/expressions.py list these too.
+CALLERS_FAULTS: Final = (
+    "invalid_field",
+    "not_allowed",
+    "not_identified",
+    "not_served_here",
+    "quota_exceeded",
+    "tenant_limit",
+    "unknown_model",
+)
+_USUAL_FAILURES: Final = (
+    "cluster_unreachable", "deadline_impossible", "engine_failed", "generation_interrupted", "model_load_failed", "model_server_error",
+    "model_too_large", "no_capacity", "no_worker_took_it", "no_workers", "timed_out",
+)  # fmt: skip
+_OUTCOMES: Final[Mapping[str, str]] = {"ok": "ok", "cancelled": "cancelled", **dict.fromkeys(CALLERS_FAULTS, "rejected")}
 
 Exemplar: TypeAlias = dict[str, str] | None
 """The `trace_id` of a sampled request, which links a latency sample to its trace."""
@@ -21,19 +42,21 @@ class GatewayMetrics:
 
     def __init__(self, registry: CollectorRegistry) -> None:
         self._running = Gauge("roost_gateway_running", "Generation requests in progress.", registry=registry)
-        self._requests = Counter(
-            "roost_gateway_requests",
-            "Finished generation requests, by result: ok, cancelled (the client disconnected), or the error reason.",
-            ["protocol", "result"],
-            registry=registry,
-        )
+        text = "Finished requests, each once, by result: ok, cancelled (the client disconnected), or the error reason."
+        self._requests = FastCounter("roost_gateway_requests", text, ["protocol", "result"], registry)
         self._tenants = BoundedLabels()
-        self._tenant_requests = Counter(
-            "roost_gateway_tenant_requests",
-            "Finished generation requests, by tenant and result. Requests without a tenant count as others.",
-            ["tenant", "result"],
-            registry=registry,
-        )
+        text = "Finished requests, by tenant and result. Requests without a tenant count as others."
+        self._tenant_requests = FastCounter("roost_gateway_tenant_requests", text, ["tenant", "result"], registry)
+        self._models = BoundedLabels()
+        text = "Finished requests, by model and outcome: ok, cancelled, rejected (the caller's fault) or failed."
+        self._model_requests = FastCounter("roost_gateway_model_requests", text, ["model", "outcome"], registry)
+        text = "Time that served requests spent before their first token, by phase: queue, load, or prefill if that was observed."
+        self._waits = FastHistogram("roost_gateway_wait_seconds", text, registry, bounds=(), labels=["model", "phase"])
+        text = "Time that served requests spent in queues and loads, by tenant."
+        self._tenant_waits = FastHistogram("roost_gateway_tenant_wait_seconds", text, registry, bounds=_WAIT_BUCKETS_S, labels=["tenant"])
+        text = "The highest share of a daily or monthly quota that one of a tenant's keys has used."
+        self._quotas = SnapshotGauge("roost_gateway_quota_used_ratio", text, ["tenant"], registry)
+        self.queued = QueuedGauge(registry)
         self._names = BoundedLabels()
         self._group_requests = Counter(
             "roost_gateway_group_requests",
@@ -50,7 +73,7 @@ class GatewayMetrics:
         )
         self._first_token = Histogram(
             "roost_gateway_first_token_seconds",
-            "Time to first token (TTFT), including cold starts.",
+            "Time to first token (TTFT), including cold starts. An unstreamed response counts until its prefill ended, if that is known.",
             ["protocol"],
             registry=registry,
             buckets=_TTFT_BUCKETS_S,
@@ -59,7 +82,27 @@ class GatewayMetrics:
         self._resumes = Counter(
             "roost_gateway_resumes", "Times that a generation resumed transparently on another worker.", registry=registry
         )
-        cache_children(self._first_token, self._seconds, self._requests, self._tenant_requests, self._tokens)
+        cache_children(self._first_token, self._seconds, self._tokens)
+        for protocol in _PROTOCOLS:
+            self._first_token.labels(protocol)
+            for result in (*_OUTCOMES, *_USUAL_FAILURES):
+                self._requests.series(protocol, result)
+
+    def init_series(self, models: Iterable[str], tenants: Iterable[str]) -> None:
+        """Create the series of these models and tenants at 0, because `rate()` does not see what a series has at its first scrape."""
+        for model in {self._models.label_for(name) for name in models}:
+            for outcome in {*_OUTCOMES.values(), "failed"}:
+                self._model_requests.series(model, outcome)
+            for phase in _PHASES:
+                self._waits.series(model, phase)
+        for tenant in {self._tenants.label_for(name) for name in (OTHERS, *tenants)}:
+            self._tenant_requests.series(tenant, "ok")
+            self._tenant_waits.series(tenant)
+
+    def set_quotas(self, shares: Iterable[tuple[str, float]]) -> None:
+        """Export the used shares of the keys' quotas, each with its key's tenant."""
+        ascending = sorted(shares, key=lambda each: each[1])
+        self._quotas.set({(self._tenants.label_for(tenant or OTHERS),): share for tenant, share in ascending})
 
     def record_start(self) -> None:
         self._running.inc()
@@ -77,10 +120,24 @@ class GatewayMetrics:
     def record_group_choice(self, group: str, model: str, result: str) -> None:
         self._group_requests.labels(self._names.label_for(group), self._names.label_for(model), result).inc()
 
-    def record_end(self, protocol: str, tenant: str, result: str, *, tokens: int, resumes: int) -> None:
+    def record_end(self, protocol: str, *, tokens: int, resumes: int) -> None:
+        """Count the end of a generation. A request may have several."""
         self._running.dec()
-        self._requests.labels(protocol, result).inc()
-        self._tenant_requests.labels(self._tenants.label_for(tenant or OTHERS), result).inc()
         self._tokens.labels(protocol).inc(tokens)
         if resumes:
             self._resumes.inc(resumes)
+
+    def record_result(self, protocol: str, model: str, tenant: str, result: str) -> None:
+        """Count a client's request. `model` is empty if it is unknown."""
+        self._requests.series(protocol, result).count()
+        self._tenant_requests.series(self._tenants.label_for(tenant or OTHERS), result).count()
+        self._model_requests.series(self._models.label_for(model) if model else OTHER, _OUTCOMES.get(result, "failed")).count()
+
+    def record_waits(self, model: str, tenant: str, queued_s: float, load_s: float, prefill_s: float | None) -> None:
+        """Record where a served request's wait went. `prefill_s` is None if nobody has seen its end."""
+        label = self._models.label_for(model)
+        self._waits.series(label, "queue").observe(queued_s)
+        self._waits.series(label, "load").observe(load_s)
+        if prefill_s is not None:
+            self._waits.series(label, "prefill").observe(prefill_s)
+        self._tenant_waits.series(self._tenants.label_for(tenant or OTHERS)).observe(queued_s + load_s)

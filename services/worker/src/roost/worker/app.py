@@ -44,7 +44,7 @@ from roost.worker.conversations.store import ConversationStore
 from roost.worker.core.reporting.report_schedule import MIN_GAP_S, ReconnectBackoff, ReportSchedule
 from roost.worker.engines import boundary
 from roost.worker.engines.gguf.installed import runnable_builtin_catalogue
-from roost.worker.engines.interface import Engine
+from roost.worker.engines.interface import Engine, ServerLoad
 from roost.worker.execution.kv_transfer import KvTransfer
 from roost.worker.execution.restart import MIGRATION_TIMEOUT_S
 from roost.worker.execution.runtime import Runtime
@@ -179,7 +179,7 @@ async def _worker(
                 *([] if monitor is None else [tasks.create_task(monitor.run(), name="gpu")]),
                 tasks.create_task(keep_pinned(runtime), name="pins"),
                 tasks.create_task(deliveries.run(), name="deliveries"),
-                tasks.create_task(_update_gauges(reporter, runtime, metrics), name="gauges"),
+                tasks.create_task(_update_gauges(reporter, runtime, store, metrics), name="gauges"),
                 tasks.create_task(_update_health(server, runtime, links), name="health"),
                 tasks.create_task(_unload_idle(runtime, store), name="idle models"),
                 tasks.create_task(service_metrics.measure_event_loop_lag(), name="event-loop lag"),
@@ -297,7 +297,7 @@ async def _unload_idle(runtime: Runtime, store: ConversationStore) -> None:
         store.expire()
 
 
-async def _update_gauges(reporter: Reporter, runtime: Runtime, metrics: WorkerMetrics) -> None:
+async def _update_gauges(reporter: Reporter, runtime: Runtime, store: ConversationStore, metrics: WorkerMetrics) -> None:
     """Update the gauges from the worker's state after each change, and less often while the changes never stop."""
     gap_s = MIN_GAP_S
     changed, catalogue = asyncio.Event(), None
@@ -307,7 +307,10 @@ async def _update_gauges(reporter: Reporter, runtime: Runtime, metrics: WorkerMe
         if catalogue is not runtime.core.catalogue:
             catalogue = runtime.core.catalogue
             metrics.init_series([spec.name for spec in catalogue])
-        metrics.update_gauges(reporter.state())
+        state = reporter.state()
+        metrics.update_gauges(state)
+        loads = {each.model: ServerLoad(fill) for each in store.servers if (fill := each.cache_fill()) is not None}
+        metrics.activity.update(runtime.core, state, loads | runtime.host.server_loads.by_model, time.monotonic())
         await asyncio.sleep(gap_s)
         gap_s = min(MAX_GAUGE_GAP_S, 1.2 * gap_s) if changed.is_set() else MIN_GAP_S
         await wait_at_most(1.0, changed.wait())  # GPU utilisation changes without an event

@@ -45,13 +45,15 @@ export function drawTotals({ totals, gateway_console: gatewayConsole }) {
   const [from, to] = [recent[0].totals, totals];
   const recentRequests = requests(to) - requests(from);
   const rate = recent.length > 1 ? Math.max(0, recentRequests) / (recent.at(-1).at - recent[0].at) : -1;
+  const scope = totals.traffic ? "this gateway" : "this scheduler";
+  $("requests-scope").textContent = `of ${scope}`;
   const tiles = [
     ["Requests per second", rate < 0 ? "–" : rate.toFixed(rate < 10 ? 1 : 0), sparkline(all)],
     ["Model cache hit rate", share(to.hits - from.hits, recentRequests), recentRequests > 0 ? `of the last ${recentRequests}` : "no recent requests"],
     ...(totals.traffic ? gatewayTiles(totals.traffic) : schedulerTiles(totals.scheduling, gatewayConsole)),
     ["Slots in use", `${totals.busy} of ${totals.slots}`, share(totals.busy, totals.slots)],
     ["Queued at workers", totals.queued, ""],
-    ["Waiting for a worker", totals.waiting, ""],
+    ["Waiting for a worker", totals.waiting, scope],
     ["Live workers", totals.lives.live ?? 0, make("span", { class: !isHealthy(totals.lives) && "bad" }, statusCounts(totals.lives) || "none has joined yet")],
   ];
   // Unchanged tiles stay in place, so that the link to the gateway keeps its focus.

@@ -120,6 +120,7 @@ class KeyRing:
         self._by_hash: dict[str, ApiKey] | None = None  # None until a first snapshot
         self._by_name: dict[str, ApiKey] = {}
         self.with_quota: frozenset[str] = frozenset()  # names
+        self.tenants: frozenset[str] = frozenset()
         self._by_header: dict[str | bytes, ApiKey] = {}  # saves hashing
         self._parsed: dict[tuple[str, str, str], tuple[str, ApiKey]] = {}  # saves parsing the keys that a change leaves alone
 
@@ -133,6 +134,7 @@ class KeyRing:
                 get_logger().warning("key_ignored", key=entry[0], why=str(error))
         self._parsed, self._by_name = parsed, {key.caller.name: key for _, key in parsed.values()}
         self.with_quota = frozenset(name for name, key in self._by_name.items() if any(key.quotas))
+        self.tenants = frozenset(key.caller.tenant for key in self._by_name.values() if key.caller.tenant)
         self._by_hash, self._by_header = dict(parsed.values()), {}
 
     def caller(self, authorization: str | bytes) -> Caller | None:

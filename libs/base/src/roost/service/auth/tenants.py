@@ -122,7 +122,8 @@ class Tenants:
 
     def __init__(self, path: Path | None, *, clock: Callable[[], float] = time.monotonic) -> None:
         """Read the tenants file. Raises CannotStart."""
-        self.is_enabled = path is not None  # without any tenant, no priority is capped
+        self.is_enabled = path is not None  # without any settings, there are no limits and no priority is capped
+        self._has_seen_tenant = False
         self._has_tables = False
         self._file = None if path is None else ReloadedFile(path, "tenants", self._read, clock)
         self._distributed: dict[str, TenantLimits] = {}
@@ -157,7 +158,7 @@ class Tenants:
         Raises TenantLimit, or NotAllowed if the caller may not act for the tenant that the request names.
         """
         if not self.is_enabled:
-            return request if request.tenant is None else replace(request, tenant=None, requested_priority=0)
+            return self._with_equal_share(request)
         claimed = "" if request.tenant is None else request.tenant.name
         name = tenant_of_caller(claimed)
         limits, priority = self.limits(name), request.priority
@@ -169,6 +170,18 @@ class Tenants:
         if priority <= limits.priority:
             return replace(request, tenant=tenant)
         return replace(request, tenant=tenant, priority=limits.priority, requested_priority=request.requested_priority or priority)
+
+    def _with_equal_share(self, request: PlacementRequest) -> PlacementRequest:
+        """Give every tenant the default weight and no limits, once a caller has had one. A claim that is not allowed is ignored."""
+        try:
+            name = tenant_of_caller("" if request.tenant is None else request.tenant.name)
+        except NotAllowed:
+            name = tenant_of_caller()
+        self._has_seen_tenant |= bool(name)
+        tenant = Tenant(name) if self._has_seen_tenant else None
+        if tenant is None and request.tenant is None:
+            return request
+        return replace(request, tenant=tenant, requested_priority=0)
 
     def check_rate(self, name: str, *, is_background: bool = False) -> None:
         """Count one request against the tenant's rate limit. Raises TenantLimit. Background work gets only what other requests leave."""

@@ -6,11 +6,11 @@ scrape sees an event in one series but not yet in another.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from itertools import accumulate
 
 from prometheus_client import CollectorRegistry
-from prometheus_client.core import CounterMetricFamily, HistogramMetricFamily, Metric
+from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, HistogramMetricFamily, Metric
 from prometheus_client.registry import Collector
 from prometheus_client.utils import floatToGoString
 
@@ -29,7 +29,7 @@ class FastCounter(Collector):
 
     def series(self, *labels: str) -> CounterSeries:
         """Return the series for these label values, creating it on first use."""
-        return self._series.setdefault(labels, CounterSeries())
+        return self._series.get(labels) or self._series.setdefault(labels, CounterSeries())
 
     def collect(self) -> Iterable[Metric]:
         family = CounterMetricFamily(self._name, self._documentation, labels=self._labels)
@@ -56,7 +56,7 @@ class FastHistogram(Collector):
 
     def series(self, *labels: str) -> HistogramSeries:
         """Return the series for these label values, creating it on first use."""
-        return self._series.setdefault(labels, HistogramSeries(self._bounds))
+        return self._series.get(labels) or self._series.setdefault(labels, HistogramSeries(self._bounds))
 
     def collect(self) -> Iterable[Metric]:
         family = HistogramMetricFamily(self._name, self._documentation, labels=self._labels)
@@ -68,3 +68,24 @@ class FastHistogram(Collector):
 
     def describe(self) -> Iterable[Metric]:
         return [HistogramMetricFamily(self._name, self._documentation, labels=self._labels)]
+
+
+class SnapshotGauge(Collector):
+    """A gauge whose series are replaced all at once. So a scrape never sees half of an update, and a series that has ended is gone."""
+
+    def __init__(self, name: str, documentation: str, labels: Sequence[str], registry: CollectorRegistry) -> None:
+        self._name = name
+        self._documentation = documentation
+        self._labels = tuple(labels)
+        self._values: Mapping[tuple[str, ...], float] = {}
+        registry.register(self)
+
+    def set(self, values: Mapping[tuple[str, ...], float]) -> None:
+        """Export `values`, by their label values. The caller must not change them afterwards."""
+        self._values = values
+
+    def collect(self) -> Iterable[Metric]:
+        family = GaugeMetricFamily(self._name, self._documentation, labels=self._labels)
+        for labels, value in self._values.items():
+            family.add_metric(labels, value)
+        yield family

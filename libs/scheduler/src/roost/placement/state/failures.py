@@ -43,6 +43,7 @@ class SkippedWorker(NamedTuple):
     why: str
     until: float
     cannot_load: bool = False
+    has_failed_load: bool = False
 
 
 Backoffs = tuple[tuple[str, str, ModelBackoff], ...]
@@ -140,7 +141,8 @@ class FailureTracker:
 
 def _as_skipped(backoffs: dict[str, ModelBackoff]) -> tuple[SkippedWorker, ...]:
     skipped = [
-        SkippedWorker(name, _describe_failure(failing), until, failing.failed_loads > 1) for name, (failing, until) in backoffs.items()
+        SkippedWorker(name, _describe_failure(failing), until, failing.failed_loads > 1, failing.failed_loads > 0)
+        for name, (failing, until) in backoffs.items()
     ]
     return tuple(sorted(skipped))
 

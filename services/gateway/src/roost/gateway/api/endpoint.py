@@ -70,8 +70,8 @@ class HttpEndpoint:
         finally:
             callbacks.discard(cancel)
             runs_of_call.reset(outside)
-            if runs and self._generations.reporter.recorder is not None:
-                self._generations.reporter.recorder.record(runs, scope["path"], writer.request_id)
+            if runs:
+                self._generations.reporter.record_call(runs, scope["path"], writer.request_id)
 
     async def _read_body(self, scope: Scope, receive: Receive, reservations: ExitStack) -> bytes:
         """Read and decompress the body, charging it to the gateway's memory limit. Raises BodyTooLarge, InvalidField, NoCapacity."""

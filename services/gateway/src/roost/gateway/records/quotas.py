@@ -29,10 +29,18 @@ class TokenTotals:
                 for period in periods_of_start(record.at, record.queued_s, record.load_s):
                     self.unsent[record.key, period] += sign * (record.prompt_tokens + record.output_tokens)
 
+    def used_share(self, key: ApiKey, now: float) -> float:
+        """Return the highest share that the key has used of one of its quotas."""
+        quotas = zip(periods_of(now), key.quotas, strict=True)
+        return max((self._used(key.caller.name, period) / quota for period, quota in quotas if quota), default=0.0)
+
+    def _used(self, name: str, period: str) -> int:
+        return self.stored.get((name, period), 0) + max(0, self.unsent[name, period])
+
     def check(self, key: ApiKey, now: float) -> None:
         """Raise QuotaExceeded if the key has used a quota."""
         name, today = key.caller.name, dt.datetime.fromtimestamp(now // DAY_S * DAY_S, dt.UTC)
         for unit, period, quota in reversed(list(zip(("day", "month"), periods_of(now), key.quotas, strict=True))):
-            if quota and self.stored.get((name, period), 0) + max(0, self.unsent[name, period]) >= quota:
+            if quota and self._used(name, period) >= quota:
                 resets = today + dt.timedelta(1) if unit == "day" else (today.replace(day=1) + dt.timedelta(32)).replace(day=1)
                 raise QuotaExceeded(name, f"{quota} tokens per {unit}", f"{resets:%Y-%m-%dT%H:%M:%SZ}", resets.timestamp() - now)

@@ -52,6 +52,17 @@ class EndedRun(NamedTuple):
     prompt_index: int | None = None  # as in GatewayRequest
     is_background: bool = False
     error: str = ""
+    is_model_known: bool = True
+    is_prefill_seen: bool = True  # or `used.prefill_s` includes the decoding
+
+
+def joined_run(runs: Sequence[EndedRun]) -> EndedRun:
+    """Return the generations of one request as one. The first error cancels the other choices, and is the request's outcome."""
+    if len(runs) == 1:
+        return runs[0]
+    run = max(runs, key=lambda each: (each.outcome != "ok", each.outcome != "cancelled"))
+    used = combined([each.used for each in runs], [each.prompt_index for each in runs])
+    return run._replace(at=min(each.at for each in runs), used=used)
 
 
 runs_of_call: ContextVar[list[EndedRun] | None] = ContextVar("runs_of_call", default=None)
@@ -136,12 +147,14 @@ class RequestRecorder(RecordSender):
                 else:
                     return
 
-    def record(self, runs: Sequence[EndedRun], route: str = "", request_id: str = "") -> None:
-        """Write the record of a request that consisted of these generations."""
-        run, used = runs[-1], runs[-1].used
-        if len(runs) > 1:  # the first error cancels the other choices
-            run = max(runs, key=lambda each: (each.outcome != "ok", each.outcome != "cancelled"))._replace(at=min(each.at for each in runs))
-            used = combined([each.used for each in runs], [each.prompt_index for each in runs])
+    def quota_shares(self) -> list[tuple[str, float]]:
+        """Return the tenant of each key with a quota, and the share of that which the key has used."""
+        keys = filter(None, map(self._keys.get, self._keys.with_quota))
+        return [(key.caller.tenant, self._totals.used_share(key, time.time())) for key in keys]
+
+    def record(self, run: EndedRun, route: str = "", request_id: str = "") -> None:
+        """Write the record of a request."""
+        used = run.used
         tenant = "" if run.caller is None else run.caller.tenant
         record = self.batch().requests.add(
             at=run.at,

@@ -66,6 +66,7 @@ class ClusterCalls:
         """
         now, cause = self._clock(), pause.cause
         served.enter_phase(WAITING)
+        served.retries_at = now + pause.wait_s
         if isinstance(cause, Preempted):
             served.was_preempted = True
             prompt = served.request.prompt

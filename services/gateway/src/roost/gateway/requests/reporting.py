@@ -5,7 +5,7 @@ from __future__ import annotations
 import random
 import time
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Final
 
 from roost.client import (
@@ -13,15 +13,17 @@ from roost.client import (
 )
 from roost.client.forwarding import Forward
 from roost.cluster.embedding import Embedding
-from roost.cluster.errors import RoostError
+from roost.cluster.errors import NoCapacity, RoostError
 from roost.console.snapshots import LAST_DECISIONS
 from roost.console.traffic import TrafficWindow
 from roost.gateway.metrics import GatewayMetrics
 from roost.gateway.records.estimates import OutputRates
 from roost.gateway.records.meter import after
-from roost.gateway.records.recorder import EndedRun, RequestRecorder
+from roost.gateway.records.recorder import EndedRun, RequestRecorder, joined_run
 from roost.gateway.requests.request import ServedRequest
+from roost.service.auth.tenants import tenant_of_caller
 from roost.service.records.queries import NOT_FAILED
+from roost.service.telemetry.labels import OTHER
 from roost.service.telemetry.logs import get_logger
 from roost.service.telemetry.tracing import Spans, trace_id
 
@@ -37,6 +39,7 @@ class RequestReporter:
         self.recorder = recorder
         self.latest: deque[ServedRequest] = deque(maxlen=LAST_DECISIONS)  # by start time, newest last
         self.traffic = TrafficWindow()
+        self.knows_model: Callable[[str], bool] = lambda _: False  # a name that a caller has made up gets no label
         self._metrics = metrics
         self._spans = spans
         self._log_share = log_share
@@ -50,35 +53,47 @@ class RequestReporter:
         self._metrics.record_start()
 
     def record_not_admitted(self, served: ServedRequest, error: RoostError) -> None:
-        self.count_rejection(type(error))
+        self.traffic.record_result(error.reason.lower(), self._clock())
         served.keep_error(str(error))
-        self._write_record(served, error.reason.lower())
+        self._end_run(served, error.reason.lower())
 
     def log_rejection(self, protocol: str, request_id: str, error: RoostError) -> None:
         """Log a request that was rejected before it could run, and count it in the web console's error rate."""
-        self.count_rejection(type(error))
+        self.count_rejection(type(error), protocol)
         if self._should_log():
             self._log.info("request", request_id=request_id, protocol=protocol, result=error.reason.lower(), why=str(error)[:200])
 
-    def count_rejection(self, kind: type[RoostError]) -> None:
+    def count_rejection(self, kind: type[RoostError], protocol: str = OTHER) -> None:
+        """Count a request that was rejected before its model was known."""
         self.traffic.record_result(kind.reason.lower(), self._clock())
+        self._metrics.record_result(protocol, "", tenant_of_caller(), kind.reason.lower())
 
     def record_first_token(self, served: ServedRequest) -> None:
-        now, prompt = self._clock(), served.request.prompt
-        served.first_token_s = now - served.began_at
-        if served.is_background:  # its wait says nothing about the cluster's health
+        served.first_token_s = self._clock() - served.began_at
+        if not _is_whole(served):
+            self._record_ttft(served, served.first_token_s)
+
+    def _record_ttft(self, served: ServedRequest, seconds: float) -> None:
+        if served.is_background or isinstance(served.request.prompt, Embedding):  # their waits say nothing of what a reader feels
             return
-        self._metrics.record_ttft(served.request.protocol, served.first_token_s, served.exemplar)
-        # An embedding has no tokens, and a model server's response that is not streamed hides when its first token came.
-        if prompt.http.is_stream if isinstance(prompt, Forward) else not isinstance(prompt, Embedding):
-            self.traffic.record_ttft(served.first_token_s, now)
+        self._metrics.record_ttft(served.request.protocol, seconds, served.exemplar)
+        self.traffic.record_ttft(seconds, self._clock())
+
+    def record_call(self, runs: Sequence[EndedRun], route: str = "", request_id: str = "") -> None:
+        """Count and record a client's request, which consisted of these generations."""
+        run = joined_run(runs)
+        tenant, used = "" if run.caller is None else run.caller.tenant, run.used
+        if not (run.is_background and run.outcome == NoCapacity.reason.lower()):  # that is how such work is slowed down
+            self._metrics.record_result(run.route, run.model if run.is_model_known else "", tenant, run.outcome)
+        if run.outcome == "ok" and not run.is_background:
+            self._metrics.record_waits(run.model, tenant, used.queued_s, used.load_s, used.prefill_s if run.is_prefill_seen else None)
+        if self.recorder is not None:
+            self.recorder.record(run, route, request_id)
 
     def _should_log(self) -> bool:
         return random.random() < self._log_share  # noqa: S311 - log sampling
 
-    def _write_record(self, served: ServedRequest, outcome: str) -> None:
-        if self.recorder is None:
-            return
+    def _end_run(self, served: ServedRequest, outcome: str) -> None:
         request, meter, now = served.request, served.meter, self._clock()
         if meter.completed is not None:
             self._rates.record(served.model, meter.completed)
@@ -95,6 +110,9 @@ class RequestReporter:
         at, models = time.time() - (now - served.began_at), (request.model, served.model)
         for replaced in served.replaces:
             at, used = min(at, replaced.at), after(replaced.used, used, is_ok=outcome == "ok")
+        is_prefill_seen = not _is_whole(served) or used.decode_s > 0 or used.output_tokens <= 1
+        if outcome == "ok" and served.tokens and _is_whole(served) and is_prefill_seen:
+            self._record_ttft(served, used.queued_s + used.load_s + used.prefill_s)
         run = EndedRun(
             at,
             served.caller,
@@ -107,14 +125,16 @@ class RequestReporter:
             request.prompt_index,
             served.is_background,
             served.error,
+            bool(served.worker_id) or self.knows_model(served.model),
+            is_prefill_seen,
         )
         if served.runs_of_call is None:
-            self.recorder.record((run,))
+            self.record_call((run,))
         else:
             served.runs_of_call.append(run)
 
     def record_end(self, served: ServedRequest, result: str, *, falls_back: bool) -> None:
-        self._write_record(served, served.rejection or result)
+        self._end_run(served, served.rejection or result)
         served.end(result)
         if falls_back:  # the next attempt is counted instead
             self._metrics.withdraw_start()
@@ -123,7 +143,7 @@ class RequestReporter:
             return
         self.traffic.record_result(served.rejection or result, self._clock())
         request, seconds = served.request, self._clock() - served.began_at
-        self._metrics.record_end(request.protocol, served.tenant, result, tokens=served.tokens, resumes=served.resumes)
+        self._metrics.record_end(request.protocol, tokens=served.tokens, resumes=served.resumes)
         if not served.is_background:
             self._metrics.record_latency(request.protocol, seconds, served.exemplar)
         if served.model != request.model:
@@ -148,3 +168,9 @@ class RequestReporter:
             seconds=round(seconds, 4),
             result=result,
         )
+
+
+def _is_whole(served: ServedRequest) -> bool:
+    """Return whether a model server answers in one piece, which hides when its first token came."""
+    prompt = served.request.prompt
+    return isinstance(prompt, Forward) and not prompt.http.is_stream

@@ -96,6 +96,7 @@ class ServedRequest:
         self.tenant = tenant
         self.began_at = self.retrying_since = now
         self.queued_at = now  # the last time that a scheduler or worker reported it as waiting
+        self.retries_at = 0.0  # the end of its last pause between two attempts
         self.caller = caller.get()
         self.is_background = request.options.get("background", False)
         self.meter = Meter(now)

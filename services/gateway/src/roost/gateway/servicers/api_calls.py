@@ -73,8 +73,8 @@ class ApiCalls:
             raise
         finally:
             runs_of_call.reset(outside)
-            if runs and (recorder := self._generations.reporter.recorder) is not None:
-                recorder.record(runs, route, request_id)
+            if runs:
+                self._generations.reporter.record_call(runs, route, request_id)
 
     async def send(self, call: OpenCall, route: Route, body: bytes) -> FullResponse:
         """Return the response to a request that is not streamed."""

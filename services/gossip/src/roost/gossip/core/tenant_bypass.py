@@ -6,6 +6,7 @@ and wait on a worker. Short queues stay in the sidecar, because that batches mod
 
 from __future__ import annotations
 
+from collections import OrderedDict
 from collections.abc import Callable
 from dataclasses import replace
 from typing import Final
@@ -15,6 +16,7 @@ from roost.placement.request import PlacementRequest
 
 BACKLOG_PER_SLOT: Final = 4  # queued requests per slot that count as a backlog
 MAX_BACKLOG: Final = 64  # this many always count; it is below the worker queue length at which a sidecar holds requests back
+MAX_REMEMBERED: Final = 8192  # requests whose tenants are kept for the metrics
 
 
 class TenantBypass:
@@ -28,6 +30,7 @@ class TenantBypass:
         self._refresh = refresh
         self._decider = decider
         self._has_tenants = False
+        self._tenants: OrderedDict[str, str] = OrderedDict()  # by request id
 
     def admit(self, request: PlacementRequest, caller_tenant: str = "") -> PlacementRequest:
         """Under a backlog, mark a request to skip the sidecar's queue, because only workers' queues are fair between tenants.
@@ -35,6 +38,10 @@ class TenantBypass:
         Requests are marked only once a tenant has been seen, in a request or in a caller's token (`caller_tenant`). The returned request
         has no tenant, as the sidecar's scheduler ignores tenants.
         """
+        if name := caller_tenant if request.tenant is None else request.tenant.name:
+            self._tenants[request.request_id] = name
+            if len(self._tenants) > MAX_REMEMBERED:
+                self._tenants.popitem(last=False)
         if request.tenant is not None:
             self._has_tenants = True
             request = replace(request, tenant=None, requested_priority=0)
@@ -43,6 +50,10 @@ class TenantBypass:
         if self._has_tenants and request.may_queue and not request.is_background and self._meets_backlog(request):
             return replace(request, may_queue=False)
         return request
+
+    def tenant_of(self, request: PlacementRequest) -> str:
+        """Return the tenant that `admit` has taken from a recent request, or ""."""
+        return self._tenants.get(request.request_id, "")
 
     def _meets_backlog(self, request: PlacementRequest) -> bool:
         """Return whether the request faces a long queue, either in this sidecar or on every worker that has its model.

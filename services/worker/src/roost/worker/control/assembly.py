@@ -134,7 +134,7 @@ class WorkerModels:
             settings.conversation_disk,
             self._record_saving,
             self._fetch_conversation,
-            metrics.conversation_event,
+            metrics.kv_cache.conversation_event,
             self._open_prompts,
         )
         core = WorkerCore(
@@ -154,7 +154,7 @@ class WorkerModels:
                 self._report_saved(saved)
         elif has_conversations(root := archive_root(models_dir)):
             log.warning("conversations_left_on_disk", folder=str(root), why="they were kept with --keep-conversations; remove the folder")
-        metrics.watch_conversations(lambda: self.conversations.size_bytes)
+        metrics.kv_cache.watch_conversations(lambda: self.conversations.size_bytes)
         self.engines = engines or build_engines(self._engine_context(settings, store, logs))
         openai = self.engines.get(OPENAI)
         servers = openai.servers if isinstance(openai, OpenAIEngine) else ManagedServers(os.environ, settings.name)

@@ -49,6 +49,9 @@ class LiveSlots(Protocol):
 
     model: str
 
+    def cache_fill(self) -> float | None:
+        """Return the share of the KV cache that running requests take, or None if their tokens are not counted."""
+
     def files_to_restore(self) -> Sequence[object]:
         """Return the saved conversations that admitted requests are about to start from."""
 

@@ -181,6 +181,10 @@ class WorkerCore:
         if turn is not None:
             self.conversations_changed()
 
+    def jobs(self) -> list[Job]:
+        """Return the queued and running requests."""
+        return [each for each in self._dispatcher.holders.values() if isinstance(each, Job)]
+
     def open_prompts(self) -> list[OpenPrompt]:
         """Return the prompts of the queued and running requests."""
         return [each.prompt for each in self._dispatcher.holders.values() if isinstance(each, Job) and each.prompt is not None]

@@ -24,6 +24,7 @@ from roost.worker.engines.interface import (
     OwnsCache,
     Resume,
     Sampling,
+    ServerLoad,
     UnloadFailed,
 )
 from roost.worker.engines.upstream.request_body import UpstreamBody
@@ -75,6 +76,15 @@ def start(model: LoadedModel | WrappedModel, prompt: Input | UpstreamBody, sampl
     if not isinstance(model, Embedder):
         raise InvalidField("input", NO_EMBEDDINGS)
     return model.embed(replace(prompt, tenant=tenant) if (tenant := sampling.origin.tenant) else prompt, sampling.request_id)
+
+
+async def server_load(model: OwnsCache, name: str) -> ServerLoad | None:
+    """Call `OwnsCache.server_load`. After an error, the load stays unknown."""
+    try:
+        return await model.server_load()
+    except Exception:
+        log.exception("server_load_not_read", model=name)
+        return None
 
 
 async def cache_tokens(model: OwnsCache, name: str) -> int:

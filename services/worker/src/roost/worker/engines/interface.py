@@ -333,12 +333,23 @@ class Adoptable(Protocol):
         """Whether the server already had the model in memory. If so, the time that loading took is not a valid load time sample."""
 
 
+@dataclass(frozen=True, slots=True)
+class ServerLoad:
+    """The share of a server's KV cache that its running requests take, and the requests that wait in its own queue."""
+
+    cache_fill: float = 0.0
+    waiting: int = 0
+
+
 @runtime_checkable
 class OwnsCache(Protocol):
     """A loaded model whose server may manage a prefix cache by itself."""
 
     async def cache_tokens(self) -> int:
         """Ask the server how many tokens its cache holds. Return 0 if it does not say."""
+
+    async def server_load(self) -> ServerLoad | None:
+        """Ask the server how busy it is. Return None if it does not say."""
 
 
 @runtime_checkable

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from roost.cluster.chat import Prompt
 from roost.cluster.embedding import Embedding
-from roost.worker.engines.interface import Events, Resume, Sampling
+from roost.worker.engines.interface import Events, Resume, Sampling, ServerLoad
 from roost.worker.engines.openai.model import OpenAIModel
 from roost.worker.engines.upstream.request_body import UpstreamBody
 
@@ -39,3 +39,6 @@ class WrappedModel:
 
     async def cache_tokens(self) -> int:
         return await self._upstream.cache_tokens()
+
+    async def server_load(self) -> ServerLoad | None:
+        return await self._upstream.server_load()

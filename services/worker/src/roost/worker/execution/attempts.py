@@ -107,6 +107,7 @@ class RequestAttempts:
         self._host = host
         self._preparation = preparation
         self._waiters = waiters
+        self._metrics = metrics
         self._recorder = StreamRecorder(driver, metrics, clock=clock)
         self._clock = clock
 
@@ -170,7 +171,7 @@ class RequestAttempts:
         """Let the engine's KV cache ask about the request's job."""
         if run.spec.engine not in (LLAMA_SERVER, COMMAND):
             return
-        user = JobCacheUser(run.job, run.fit, run.progress, self._driver, self._clock)
+        user = JobCacheUser(run.job, run.fit, run.progress, self._driver, self._metrics, clock=self._clock)
         if isinstance(run.engine_input, UpstreamBody):
             run.engine_input.origin = run.engine_input.origin._replace(user=user)
         else:
@@ -192,6 +193,7 @@ class RequestAttempts:
         run.progress.request_export = None
         if shortage is None:
             why = _cause(job, paused)
+            self._metrics.kv_cache.paused(job.model)
             log.info("response_paused", model=job.model, request_id=run.request.request_id, context_tokens=paused.tokens, why=why)
             run.is_queued = self._resizer.give_way(job, paused.tokens, now)
         elif shortage is AFTER_RESTART:

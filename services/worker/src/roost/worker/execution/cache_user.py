@@ -10,6 +10,7 @@ from roost.worker.core.jobs import Job
 from roost.worker.driver import EffectDriver
 from roost.worker.engines.upstream.slots import CacheUser
 from roost.worker.kvcache.admission import Shortage
+from roost.worker.metrics import WorkerMetrics
 from roost.worker.requests.progress import RequestProgress
 
 log = get_logger()
@@ -18,7 +19,16 @@ log = get_logger()
 class JobCacheUser(CacheUser):
     """The `CacheUser` of one job."""
 
-    def __init__(self, job: Job, fit: RequestFit, progress: RequestProgress, driver: EffectDriver, clock: Callable[[], float]) -> None:
+    def __init__(
+        self,
+        job: Job,
+        fit: RequestFit,
+        progress: RequestProgress,
+        driver: EffectDriver,
+        metrics: WorkerMetrics,
+        *,
+        clock: Callable[[], float],
+    ) -> None:
         self.caller = job.caller
         self.is_background = job.is_background
         self.rank = job.rank
@@ -27,6 +37,7 @@ class JobCacheUser(CacheUser):
         self._progress = progress
         self._driver = driver
         self._resizer = driver.core.resizer
+        self._metrics = metrics
         self._clock = clock
 
     def must_pause(self) -> bool:
@@ -48,4 +59,5 @@ class JobCacheUser(CacheUser):
 
     def record_wait(self, tokens: int, seconds: float) -> None:
         log.info("tool_call_held", model=self._job.model, seconds=round(seconds, 1), needed_cache_tokens=tokens)
+        self._metrics.kv_cache.held(self._job.model, seconds)
         self._resizer.record_wait(self._job, tokens, seconds, self._clock())

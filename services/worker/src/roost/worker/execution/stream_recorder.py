@@ -129,7 +129,7 @@ class StreamRecorder:
             self._metrics.record_migration_pause(
                 job.model, before.handed_over_s + progress.first_token_s, used_kv_cache=progress.used_kv_cache
             )
-        if index == 0:
+        if index == 0 and not job.is_unstreamed:
             self._metrics.first_token(job.model, job.cache_result, progress.first_token_s)
         self._metrics.generated(job.model, count)
         return index
@@ -145,6 +145,10 @@ class StreamRecorder:
         if progress.prompt_cache is not None:
             self._core.report_prompt_cache(job, request.decision_id, progress.prompt_cache)
             job.cached_tokens = progress.prompt_cache.cached_tokens
+            if progress.prompt_cache.miss is not None:
+                self._metrics.kv_cache.prompt_missed(job.model, progress.prompt_cache.miss.reason)
+        if job.is_unstreamed and progress.tokens and (times.decode_s or progress.tokens_here == 1):
+            self._metrics.first_token(job.model, job.cache_result, times.load_s + times.queued_s + times.prefill_s)
         job.prompt_tokens = progress.prompt_tokens
         job.tokens = progress.prompt_tokens + progress.completion_tokens
         job.calls_tool = progress.tool_calls is not None and progress.tool_calls.is_found

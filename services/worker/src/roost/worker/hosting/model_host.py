@@ -29,6 +29,7 @@ from roost.worker.hosting.gpu_loads import GpuLoads, WrongMemoryEstimate
 from roost.worker.hosting.gpu_turns import GpuTurns
 from roost.worker.hosting.model_history import ModelHistory
 from roost.worker.hosting.model_sleep import ModelSleep, SleepSignals
+from roost.worker.hosting.server_loads import ServerLoads
 from roost.worker.metrics import WorkerMetrics
 from roost.worker.recipes.entry_changes import EntryChanges
 from roost.worker.recipes.file_facts import overwritten
@@ -108,6 +109,7 @@ class ModelHost:
         self._core = driver.core
         self._engines = engines
         self._metrics = reports.metrics
+        self.server_loads = ServerLoads(driver.core)
         self._clock = clock
         self._load_timeout_s = load_timeout_s
         self._hosted: dict[int, _HostedModel] = {}
@@ -367,19 +369,14 @@ class ModelHost:
                 return
 
     async def _watch(self, model: LoadedModel, name: str) -> str:
-        """Wait until a ready model is lost, and return why. Meanwhile, learn the size of its cache."""
+        """Wait until a ready model is lost, and return why. Meanwhile, follow its server's load."""
         if not isinstance(model, OwnsCache):
             return await boundary.wait_lost(model, name)
         async with task_scope() as tasks:
-            reading = tasks.create_task(self._read_capacity(model, name), name=f"cache of {name}")
+            reading = tasks.create_task(self.server_loads.follow(model, name), name=f"load of {name}")
             why = await boundary.wait_lost(model, name)
             reading.cancel()
         return why
-
-    async def _read_capacity(self, model: OwnsCache, name: str) -> None:
-        if tokens := await boundary.cache_tokens(model, name):
-            log.info("cache_size_read", model=name, server_cache_tokens=tokens)
-            self._core.conversations.set_capacity(name, tokens)
 
     async def _sleep_then_wake(self, residency: Residency, hosted: _HostedModel, model: LoadedModel) -> bool:
         if self.gpus is None or self._tasks is None:

@@ -288,6 +288,10 @@ class KvCacheManager:
         """Return whether a restart would have to wait for the end of a request."""
         return self._table.delays_restart(without)
 
+    def fill(self) -> float:
+        """Return the share of the cache that admitted requests take, with their margins."""
+        return min(1.0, self._table.active_cells() / self._layout.capacity)
+
     def unused_cells(self, without: SlotContent | None = None) -> int:
         """Return the cells that a request can have without evicting anything but `without`."""
         if self._layout.is_divided:

@@ -11,10 +11,10 @@ from roost.cluster.catalogue import ModelSpec
 from roost.cluster.chat import Prompt
 from roost.cluster.embedding import Embedding
 from roost.worker.engines.forward.forwarder import Forwarder
-from roost.worker.engines.interface import Events, Resume, Sampling
-from roost.worker.engines.openai.cache_capacity import read_cache_tokens
+from roost.worker.engines.interface import Events, Resume, Sampling, ServerLoad
 from roost.worker.engines.openai.dialects import Completions, Dialect, WithAdapter
 from roost.worker.engines.openai.generator import Generator
+from roost.worker.engines.openai.server_metrics import cache_tokens_in, read_metrics, server_load_in
 from roost.worker.engines.server_request import ServerTraits
 from roost.worker.engines.upstream.client import ServerOwner, UpstreamClient
 from roost.worker.engines.upstream.httpx_sender import HttpxSender
@@ -107,8 +107,13 @@ class OpenAIModel:
         return self._generator.embed(embedding, request_id)
 
     async def cache_tokens(self) -> int:
-        server = self._upstream.server
-        return await read_cache_tokens(server, self._client) if self.is_open and self._kind.owns_cache else 0
+        return cache_tokens_in(await self._metrics())
+
+    async def server_load(self) -> ServerLoad | None:
+        return server_load_in(await self._metrics())
+
+    async def _metrics(self) -> str:
+        return await read_metrics(self._upstream.server, self._client) if self.is_open and self._kind.owns_cache else ""
 
     async def wait_lost(self) -> str:
         return await self.watch.wait_lost()

@@ -178,6 +178,9 @@ class ServerSlots:
 
     # --- conversations ---
 
+    def cache_fill(self) -> float | None:
+        return None if self.layout.is_divided else self.manager.fill()
+
     def files_to_restore(self) -> Sequence[object]:
         return self.manager.files_to_restore()
 

@@ -1,13 +1,15 @@
-"""Read the size of a server's KV cache from its Prometheus metrics. SGLang has those only with --enable-metrics."""
+"""Read a server's queue and KV cache from its Prometheus metrics. SGLang has those only with --enable-metrics."""
 
 from __future__ import annotations
 
+import math
 from typing import Final
 
 import httpx
 from prometheus_client.parser import text_string_to_metric_families
 from prometheus_client.samples import Sample
 
+from roost.worker.engines.interface import ServerLoad
 from roost.worker.engines.upstream.connections import open_response, read_text
 from roost.worker.engines.upstream.server import Server
 from roost.worker.timeouts import scaled_timeout
@@ -15,16 +17,41 @@ from roost.worker.timeouts import scaled_timeout
 MAX_METRICS_BYTES: Final = 4 * 1024 * 1024
 _VLLM: Final = "vllm:cache_config_info"
 _SGLANG: Final = "sglang:max_total_num_tokens"
+_WAITING: Final = ("vllm:num_requests_waiting", "sglang:num_queue_reqs")
+_FILL: Final = ("vllm:kv_cache_usage_perc", "vllm:gpu_cache_usage_perc", "sglang:token_usage")
 
 
-async def read_cache_tokens(server: Server, client: httpx.AsyncClient) -> int:
-    """Return how many tokens the server's cache holds, or 0 if it does not say."""
+async def read_metrics(server: Server, client: httpx.AsyncClient) -> str:
+    """Return the server's page of metrics, or "" if it has none."""
     try:
         request = client.build_request("GET", f"{server.root_url}/metrics")
         async with scaled_timeout(server.check_timeout_s), open_response(client, request) as response:
-            return cache_tokens_in(await read_text(response, MAX_METRICS_BYTES))
+            return await read_text(response, MAX_METRICS_BYTES)
     except (TimeoutError, httpx.HTTPError, httpx.InvalidURL):
-        return 0
+        return ""
+
+
+def server_load_in(metrics: str) -> ServerLoad | None:
+    """Return the load that a page of metrics states, or None. Each data-parallel engine has a queue and a cache of its own."""
+    waiting, fills = _by_engine(metrics, _WAITING), _by_engine(metrics, _FILL)
+    if not (waiting or fills):
+        return None
+    return ServerLoad(min(1.0, max(fills, default=0.0)), int(sum(waiting)))
+
+
+def _by_engine(metrics: str, names: tuple[str, ...]) -> list[float]:
+    """Return each engine's value of the gauge that has one of these names."""
+    lines = [line for line in metrics.splitlines() if line.startswith(names)]
+    try:
+        samples = [sample for family in text_string_to_metric_families("\n".join(lines)) for sample in family.samples]
+    except (ValueError, LookupError):
+        return []
+    valid = [sample for sample in samples if sample.name in names and 0 <= sample.value < math.inf]
+    return list({_engine_of(sample): sample.value for sample in sorted(valid, key=lambda sample: sample.value)}.values())
+
+
+def _engine_of(sample: Sample) -> str:
+    return sample.labels.get("engine") or sample.labels.get("dp_rank", "")
 
 
 def cache_tokens_in(metrics: str) -> int:
@@ -34,7 +61,7 @@ def cache_tokens_in(metrics: str) -> int:
     try:
         for family in text_string_to_metric_families("\n".join(lines)):
             for sample in family.samples:
-                engine = sample.labels.get("engine") or sample.labels.get("dp_rank", "")
+                engine = _engine_of(sample)
                 by_engine[engine] = max(by_engine.get(engine, 0), _tokens_of(sample))
     except (ValueError, LookupError, OverflowError):
         return 0

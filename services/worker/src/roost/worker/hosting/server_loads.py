@@ -1,0 +1,38 @@
+"""Learn the size of a model server's KV cache, and follow its load, where the server manages that cache by itself."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Final
+
+from roost.service.telemetry.logs import get_logger
+from roost.worker.core.worker_core import WorkerCore
+from roost.worker.engines import boundary
+from roost.worker.engines.interface import OwnsCache, ServerLoad
+
+POLL_S: Final = 2.0
+
+log = get_logger()
+
+
+class ServerLoads:
+    """`by_model` has the last load of each server that states one. An idle server is not asked."""
+
+    def __init__(self, core: WorkerCore) -> None:
+        self.by_model: dict[str, ServerLoad] = {}
+        self._core = core
+
+    async def follow(self, model: OwnsCache, name: str) -> None:
+        """Follow a ready model's server until cancelled."""
+        tokens = await boundary.cache_tokens(model, name)
+        if not tokens:  # it has no metrics
+            return
+        log.info("cache_size_read", model=name, server_cache_tokens=tokens)
+        self._core.conversations.set_capacity(name, tokens)
+        try:
+            while True:
+                load = await boundary.server_load(model, name) if self._core.slots.running(name) else None
+                self.by_model[name] = load or ServerLoad()
+                await asyncio.sleep(POLL_S)
+        finally:
+            self.by_model.pop(name, None)

@@ -1,0 +1,96 @@
+"""A real Prometheus, in a container, that scrapes a cluster of local processes and has the shipped rules."""
+
+import json
+import re
+import urllib.parse
+import urllib.request
+from contextlib import contextmanager
+from dataclasses import dataclass
+
+from hang_timeout import HANG_TIMEOUT_S
+from local_cluster import LocalCluster
+from unique_ports import free_port
+
+from tests.containers.stack import WORKSPACE, Sample, eventually, run
+
+JOBS = {"coordinator": "roost-coordinator", "worker": "roost-worker", "sidecar": "roost-gossip", "gateway": "roost-gateway"}
+
+
+@dataclass(frozen=True)
+class Observed:
+    """A cluster and the Prometheus that scrapes it."""
+
+    cluster: LocalCluster
+    port: int
+
+    def query(self, expression):
+        url = f"http://127.0.0.1:{self.port}/api/v1/query?{urllib.parse.urlencode({'query': expression})}"
+        with urllib.request.build_opener(urllib.request.ProxyHandler({})).open(url, timeout=HANG_TIMEOUT_S) as response:
+            result = json.loads(response.read())["data"]["result"]
+        return [Sample(element["metric"], float(element["value"][1])) for element in result]
+
+    def value(self, expression):
+        return sum(sample.value for sample in self.query(expression))
+
+    def panel(self, dashboard, title, window_s=20):
+        """Return what a shipped panel shows now, by legend. `window_s` is Grafana's rate interval."""
+        document = json.loads((WORKSPACE / f"deploy/grafana/dashboards/{dashboard}.json").read_text())
+        [panel] = [each for each in document["panels"] if each["title"] == title and each["type"] != "row"]
+        shown = {}
+        for target in panel["targets"]:
+            expression = re.sub(r"\$[a-z]+", ".*", target["expr"].replace("$__rate_interval", f"{round(window_s)}s"))
+            legend = target["legendFormat"].replace("{{", "{").replace("}}", "}")
+            shown |= {legend.format(**sample.labels): sample.value for sample in self.query(expression)}
+        return shown
+
+    def alerts(self, name=".+"):
+        """Return the labels of the alerts whose conditions hold, whether or not they have held long enough to fire."""
+        return [sample.labels for sample in self.query(f'ALERTS{{alertname=~"{name}"}}')]
+
+
+@contextmanager
+def prometheus_for(cluster):
+    """Scrape every process that has a metrics port, once a second. The targets are named by their addresses, not as Roost names them."""
+    targets = {
+        job: [f"127.0.0.1:{port}" for name, port in cluster.metrics_ports.items() if name.startswith(kind)] for kind, job in JOBS.items()
+    }
+    jobs = [{"job_name": job, "static_configs": [{"targets": addresses}]} for job, addresses in targets.items()]
+    rules = ["/etc/prometheus/rules/*.rules.yml"]
+    configuration = {"global": {"scrape_interval": "1s", "evaluation_interval": "1s"}, "rule_files": rules, "scrape_configs": jobs}
+    (cluster.folder / "prometheus.yml").write_text(json.dumps(configuration))
+    observed = Observed(cluster, free_port())
+    name = f"roost-dashboards-{observed.port}"
+    mounts = ["--volume", f"{cluster.folder}/prometheus.yml:/etc/prometheus/prometheus.yml:ro"]
+    mounts += ["--volume", f"{WORKSPACE}/deploy/prometheus/rules:/etc/prometheus/rules:ro"]
+    flags = [
+        "--config.file=/etc/prometheus/prometheus.yml",
+        f"--web.listen-address=127.0.0.1:{observed.port}",
+        "--storage.tsdb.path=/tmp/data",
+    ]
+    where = ["--network", "host", "--user", "0"]
+
+    def is_all_up():
+        try:
+            return observed.value("sum(up)") == len(cluster.metrics_ports) or None
+        except OSError:  # it does not listen yet
+            return None
+
+    try:
+        done = run(
+            "docker",
+            "run",
+            "--detach",
+            "--rm",
+            "--name",
+            name,
+            *where,
+            *mounts,
+            "prom/prometheus:v3.5.3",
+            *flags,
+            deadline_s=HANG_TIMEOUT_S,
+        )
+        assert done.returncode == 0, done.stderr
+        eventually(is_all_up, what="a scrape of every process")
+        yield observed
+    finally:
+        run("docker", "rm", "--force", name, deadline_s=HANG_TIMEOUT_S)
