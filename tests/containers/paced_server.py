@@ -33,7 +33,7 @@ class Handler(BaseHTTPRequestHandler):
     def do_GET(self):
         self.begin()
         if self.path != "/metrics":
-            self.wfile.write(json.dumps({"data": [{"id": "paced", "owned_by": "vllm"}]}).encode())
+            self.wfile.write(json.dumps({"data": [{"id": "chat", "owned_by": "vllm"}]}).encode())
             return
         self.wfile.write(b'vllm:cache_config_info{block_size="16",engine="0",num_gpu_blocks="27000"} 1.0\n')
         self.wfile.write(b'vllm:num_requests_waiting{engine="0"} %f\nvllm:kv_cache_usage_perc{engine="0"} 0.25\n' % number_in("waiting", 0))

@@ -43,7 +43,7 @@ class Answer(NamedTuple):
 def catalogues(folder):
     def paced(name, start_s, worker):
         command = f'["{sys.executable}", "-I", "-S", "{paced_server.__file__}", "{{port}}", "{start_s}", "{folder / worker}"]'
-        return f'[models.{name}]\ncommand = {command}\nsize = "50MB"\nlimits.parallel = 2\n'
+        return f'[models.{name}]\ncommand = {command}\nsize = "50MB"\nlimits.parallel = 2\noptions.check_timeout_s = 300\n'
 
     broken = f'[models.broken]\ncommand = ["{sys.executable}", "-c", "raise SystemExit(1)", "{{port}}"]\nsize = "10MB"\n'
     simulated = 'engine = "simulated"\nsource = "published"\nsize = "100MB"\noptions = { tier = "nvme-pcie4", time_scale = 40 }\n'
@@ -83,6 +83,8 @@ class Stage:
         self.gateway = cluster.start_gateway(port)
         self.http = stack.enter_context(httpx.Client(base_url=f"http://127.0.0.1:{port}", timeout=HANG_TIMEOUT_S + 60, trust_env=False))
         self.pool = stack.enter_context(ThreadPoolExecutor(FLOOD + 10))
+        for name in ("worker-1", "worker-2"):
+            stack.callback((folder / name / "hold").unlink, missing_ok=True)  # or the pool would wait for its requests
         self.observed = stack.enter_context(prometheus_for(cluster))
         self.until(lambda: self.http.get("/v1/models", headers={"authorization": f"Bearer {self.keys['team']}"}).is_success, "the models")
         self.until(lambda: self.observed.query('roost_gateway_model_requests_total{model="broken"}'), "the models' series")

@@ -64,6 +64,7 @@ roost_decider_wait_seconds_bucket{le="600.0",priority="3"} 1.0
 roost_decider_wait_seconds_bucket{le="+Inf",priority="3"} 1.0
 roost_decider_wait_seconds_count{priority="3"} 1.0
 roost_decider_wait_seconds_sum{priority="3"} 0.25
+# TYPE roost_queued_requests gauge
 # TYPE roost_decider_background_queued gauge
 roost_decider_background_queued 0.0
 # TYPE roost_decider_background_wait_seconds histogram
@@ -132,6 +133,8 @@ roost_cluster_gpus 0.0
 # TYPE roost_commands_total counter
 roost_commands_total{command="load_model",result="ok"} 1.0
 roost_commands_total{command="drain",result="worker_unreachable"} 1.0
+# TYPE roost_database_failing gauge
+roost_database_failing 0.0
 """
 
 

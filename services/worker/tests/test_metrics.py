@@ -33,6 +33,7 @@ roost_draining 0.0
 roost_evictions_total{model="a"} 1.0
 roost_generations_finished_total{model="a",reason="length"} 1.0
 roost_gpu_utilization_ratio{source="busy_slots"} 0.5
+roost_loading_seconds_total 0.0
 roost_migration_pause_seconds_count{by="state",model="a"} 1.0
 roost_migration_pause_seconds_sum{by="state",model="a"} 0.125
 roost_migrations_total{reason="drain",result="handed_over"} 0.0

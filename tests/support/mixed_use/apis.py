@@ -22,7 +22,7 @@ _CODES_BY_WORDS = {
     "insufficient_quota": "quota",
     "invalid_api_key": "API key|revoked",
     "timed_out": "timed out|out of time|deadline",
-    "model_not_found": "no model named|no worker",
+    "model_not_found": "no model named|no worker|roost models show",
 }
 
 

@@ -17,7 +17,7 @@ DAY_S = 86_400
 # Anthropic's and Ollama's errors have no code, so a status stands beside each.
 NO_GATEWAY = (UNREACHABLE, "server_stopping", "503")
 INTERRUPTED = ("generation_interrupted",)  # a rerun may differ at a near tie, and a sampled one is not tried
-NOT_FOUND = ("model_not_found", "unknown_model", "404", "no_workers", "503")
+NOT_FOUND = ("model_not_found", "unknown_model", "404", "no_workers", "model_load_failed", "503")
 NO_KEY = ("invalid_api_key", "not_identified", "401")
 KILLED_LOAD = "(could not be loaded|load failed).* killed by SIGKILL"
 FAILED_LOAD_S = 10.0

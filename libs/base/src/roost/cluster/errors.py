@@ -394,10 +394,10 @@ class ModelLoadFailed(RoostError):
 
 
 class LoadWillBeRetried(ModelLoadFailed, NoWorkers):
-    """The model has failed to load on every worker that could take the request. One tries again in `retry_after_s` seconds."""
+    """No worker can load the model at present, so the request may be sent again after `retry_after_s` seconds."""
 
-    def __init__(self, name: str, why: str, retry_after_s: float) -> None:
-        NoWorkers.__init__(self, f"{name} could not be loaded: {why}", retry_after_s, will_try=True)
+    def __init__(self, name: str, why: str, retry_after_s: float = 1.0, *, will_try: bool = True) -> None:
+        NoWorkers.__init__(self, f"{name} could not be loaded: {why}", retry_after_s, will_try=will_try)
         self.name = name
         self.why = without_secrets(why)
 

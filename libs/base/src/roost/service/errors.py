@@ -188,7 +188,7 @@ STATUS: Final[Mapping[type[RoostError], StatusMapping]] = {
     errors.LoadWillBeRetried: StatusMapping(
         _CODE.UNAVAILABLE,
         _RETRY,
-        "The model has just failed to load wherever it fits. RetryInfo gives the time until a worker tries again.",
+        "The model has just failed to load wherever it fits, or no worker offers it. RetryInfo gives the retry delay.",
         {"name": str, "why": str, "retry_after_s": float, "will_try": _is_true},
     ),
     errors.ModelLoadFailed: StatusMapping(

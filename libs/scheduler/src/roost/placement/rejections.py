@@ -94,8 +94,10 @@ def _in_backoff(
 
 def _not_offered(model: str, why: str, workers: int) -> NoWorkers:
     if workers == 1:
-        return NoWorkers(f"{model} cannot run with its settings; `roost models show {model}` gives the reason")
-    return NoWorkers(f"{why}; check its `workers` setting, and see `roost models show {model}` for each worker's reason")
+        why = f"it cannot run with its settings; `roost models show {model}` gives the reason"
+    else:
+        why += f"; check its `workers` setting, and see `roost models show {model}` for each worker's reason"
+    return LoadWillBeRetried(model, why, will_try=False)
 
 
 def check_may_be_loaded(view: ClusterView, fleet: Fleet, model: str, now: float) -> None:

@@ -45,7 +45,7 @@ class DecisionMetrics(Observer):
         self._served = self._decisions[_SERVE]
         self._rejections = Counter(
             "roost_refusals",
-            "Attempts rejected by the scheduler, by reason. NO_OTHER_WORKER: the request has tried every worker that could take it.",
+            "Attempts rejected by the scheduler, by reason. ALL_WORKERS_TRIED: the request has tried every worker that could take it.",
             ["reason"],
             registry=registry,
         )
@@ -158,7 +158,7 @@ class DecisionMetrics(Observer):
     def _count_rejection(self, request: PlacementRequest, error: RoostError) -> None:
         self.rejected += 1
         is_retry = error.reason == NoWorkers.reason and bool(request.excluded - request.lacking_adapter)
-        self._rejections.labels("NO_OTHER_WORKER" if is_retry else error.reason).inc()
+        self._rejections.labels("ALL_WORKERS_TRIED" if is_retry else error.reason).inc()
 
     def _count_tenant(self, tenant: Tenant, result: Decision | RoostError, waited_s: float = 0.0) -> None:
         label = self._tenants.label_for(tenant.name or OTHERS)

@@ -11,7 +11,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from placement_cases import Case, worker
 
-from roost.cluster.errors import ModelLoadFailed, NoWorkers
+from roost.cluster.errors import LoadWillBeRetried, ModelLoadFailed, NoWorkers
 from roost.cluster.view import ClusterView
 from roost.cluster.worker_state import ModelFailure, WorkerState
 from roost.placement import inputs
@@ -126,7 +126,7 @@ def test_after_the_backoff_a_worker_is_tried_with_one_request_at_a_time(policy: 
     assert tried.count("bad") <= 1
     case = Case(policy, [worker("bad", failing=failing(1))])
     assert case.decide(now=1.01).worker_id == "bad"
-    with pytest.raises(NoWorkers, match=r"llama-7b.* bad .*no such file"):
+    with pytest.raises(LoadWillBeRetried, match=r"llama-7b.*no such file"):
         case.decide(now=1.02)
 
 
@@ -184,7 +184,7 @@ def test_a_request_that_may_queue_waits_for_the_backoff_that_ends_first() -> Non
 
 def test_a_request_that_may_not_queue_gets_the_cause_and_a_retry_time() -> None:
     decider = alone(1)
-    with pytest.raises(NoWorkers, match=r"llama-7b.* only .*no such file") as rejected:
+    with pytest.raises(LoadWillBeRetried, match=r"llama-7b.*no such file") as rejected:
         decider.schedule(PlacementRequest("r", MODEL), 0.0)
     assert 1.0 - JITTER <= rejected.value.retry_after_s <= 1.0
     (record,) = decider.records.of("r")  # type: ignore[union-attr]
