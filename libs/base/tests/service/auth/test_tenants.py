@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from contextlib import contextmanager
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -161,3 +162,13 @@ def test_priority_orders_a_tenants_own_requests_and_passes_other_tenants_only_if
         line.remove(ticket)
         served.append((ticket.number, ticket.request.priority))
     assert served == [(3, 9), (2, 0), (1, 0), (0, 0)]
+
+
+def test_tenants_without_any_settings_get_equal_shares_and_keep_their_priority():
+    known, request = Tenants(None), PlacementRequest("r", "m", 7)
+    assert known.admit(request).tenant is None
+    with called_by(Role.CLIENT, "shop"):
+        admitted = known.admit(request)
+        assert known.admit(replace(request, tenant=Tenant("another", 50.0))).tenant == Tenant("shop")
+    assert (admitted.tenant, admitted.priority) == (Tenant("shop"), 7)
+    assert known.admit(request).tenant == Tenant("")
