@@ -12,7 +12,9 @@ _ON_GPU: Final = 'pool!="host"'
 
 
 def _last_hour(counter: str) -> str:
-    return f"sum by (model) (increase({selector(counter, filters=MODEL_FILTERS)}[1h]))"
+    """Return a counter's rise. increase() ignores a first sample, so a series younger than the window counts in full."""
+    series = selector(counter, filters=MODEL_FILTERS)
+    return f"sum by (model) (({series} unless {series} offset 1h) or increase({series}[1h]))"
 
 
 def _by_gpu(metric: str) -> str:
@@ -32,7 +34,7 @@ MODELS: Final = Row(
         ),
         Panel(
             "Loads by model",
-            "Finished loads per second. `roost logs MODEL` says why one has failed.",
+            "Finished loads per second. `roost models show MODEL` says why one has failed.",
             "ops",
             (Query(nonzero_rate("roost_model_loads_total", "model", "result", filters=MODEL_FILTERS), "{{model}} {{result}}"),),
             is_stacked=True,

@@ -95,7 +95,7 @@ WAITS: Final = Row(
     (
         Panel(
             "Wait by phase",
-            "Mean time of served requests in queues, in their model's load, and in their prefill. A request counts when it ends.",
+            "Mean time of requests in queues, in their model's load, and in their prefill. A request counts when it ends.",
             "s",
             (Query(mean("roost_gateway_wait_seconds", "phase", filters=MODEL_FILTERS), "{{phase}}"),),
             is_stacked=True,

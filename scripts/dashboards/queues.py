@@ -55,7 +55,7 @@ LATENCY: Final = Row(
         ),
         Panel(
             "Wait by model",
-            "Mean time of served requests in queues, in their model's load, and in their prefill.",
+            "Mean time of requests in queues, in their model's load, and in their prefill.",
             "s",
             (Query(mean("roost_gateway_wait_seconds", "model", "phase", filters=MODEL_FILTERS), "{{model}} {{phase}}"),),
             no_data_text=NO_REQUESTS,
@@ -83,7 +83,7 @@ TENANTS: Final = Row(
         ),
         Panel(
             "Wait by tenant",
-            "Mean time of served requests in queues and loads. During a flood, only the flooding tenant should wait long.",
+            "Mean time of requests in queues and loads. During a flood, only the flooding tenant should wait long.",
             "s",
             (Query(mean("roost_gateway_tenant_wait_seconds", "tenant"), "{{tenant}}"),),
             no_data_text=NO_REQUESTS,

@@ -86,7 +86,6 @@ class Stage:
         for name in ("worker-1", "worker-2"):
             stack.callback((folder / name / "hold").unlink, missing_ok=True)  # or the pool would wait for its requests
         self.observed = stack.enter_context(prometheus_for(cluster))
-        self.until(lambda: self.http.get("/v1/models", headers={"authorization": f"Bearer {self.keys['team']}"}).is_success, "the models")
         self.until(lambda: self.observed.query('roost_gateway_model_requests_total{model="broken"}'), "the models' series")
         self.until(lambda: self.observed.query('roost_gateway_tenant_wait_seconds_count{tenant="flood"}'), "the tenants' series")
 
@@ -171,6 +170,7 @@ def healthy_traffic(stage):
             "both workers' speeds",
         )
         stage.until(lambda: stage.observed.value("count_over_time((model:roost_prompt_reuse:ratio > 0.8)[5m:1s])") > 20, "the usual reuse")
+    assert stage.observed.panel("cache", "Load time by model").keys() == {"agent", "chat", "large"}
     assert stage.ask("typo").code == "model_not_found"
     stage.settle()
     assert {each.labels["alertname"] for each in stage.observed.query("last_over_time(ALERTS[1h])")} <= OF_THE_MACHINE
@@ -229,7 +229,8 @@ def a_model_cannot_load(stage):
     assert observed.panel("queues", "Failed requests by reason", window_s()).keys() == {"model_load_failed"}
     assert observed.value('roost_gateway_model_requests_total{outcome="failed"}') == len(failed)
     assert observed.query('roost_refusals_total{reason="NO_WORKERS"}') == []
-    assert {each["model"] for each in stage.alert("RoostModelLoadsFailing")} == {"broken"}
+    for name in ("RoostModelLoadsFailing", "RoostModelFailing"):
+        assert {each["model"] for each in stage.alert(name)} == {"broken"}
     assert observed.query('last_over_time(ALERTS{alertname="RoostRequestsFailing"}[10m])')
 
 

@@ -76,6 +76,11 @@ def test_every_alert_links_to_an_existing_section() -> None:
         assert section in {re.sub(r"[^a-z0-9 -]", "", heading.lower()).replace(" ", "-") for heading in headings}
 
 
+def test_the_guide_names_every_alert() -> None:
+    declared = set(re.findall(r"- alert: (\w+)", text_of("rules/*.rules.yml")))
+    assert set(re.findall(r"`(Roost\w+)`", (WORKSPACE / "docs/dashboards.md").read_text())) == declared
+
+
 def test_every_recording_rule_is_tested_with_a_value() -> None:
     declared = set(re.findall(r"- record: (\S+)", (PROMETHEUS / "rules/recording.rules.yml").read_text()))
     cases = text_of("tests/*.test.yml")

@@ -1,5 +1,7 @@
 """The metrics count each request once, where it is, and record no time that nobody has observed. The model server is a stand-in."""
 
+import json
+import socket
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
@@ -25,6 +27,7 @@ class Measured:
         server.script = self._respond
         (folder / "models.toml").write_text(
             f'[models.m]\nengine = "openai"\nsource = "http://127.0.0.1:{server.server_port}/v1#upstream"\nlimits.parallel = 2\n'
+            'aliases = ["nick"]\n'
             '[models.simulated]\nengine = "simulated"\nsource = "published"\nsize = "10MB"\noptions = { time_scale = 0.01 }\n'
         )
         self.cluster = cluster = LocalCluster(folder, worker_args=("--models", str(folder / "models.toml")))
@@ -93,3 +96,36 @@ def test_a_whole_response_without_timings_gives_no_ttft_and_no_speed(measured):
     assert measured.total("roost_gateway_wait_seconds_count", model="m", phase="prefill") == 0
     for name in ("time_to_first_token", "prefill", "time_per_output_token"):
         assert measured.total(f"roost_{name}_seconds_count", model="m") == 0
+
+
+def test_an_alias_counts_under_its_model_and_choices_have_one_ttft(measured):
+    served, ttfts = (
+        measured.total("roost_gateway_model_requests_total", model="m"),
+        measured.total("roost_gateway_first_token_seconds_count"),
+    )
+    assert measured.chat("simulated", n=3, stream=True).is_success
+    assert measured.chat("nick").is_success
+    eventually(lambda: measured.total("roost_gateway_model_requests_total", model="m") == served + 1)
+    assert measured.total("roost_gateway_first_token_seconds_count") == ttfts + 1
+
+
+def test_a_callers_mistakes_count_once_and_not_as_failures(measured):
+    rejected, failed = (measured.total("roost_gateway_model_requests_total", outcome=each) for each in ("rejected", "failed"))
+    responses = [measured.http.post("/v1/rerank", json={"model": model, "query": "a", "documents": ["b"]}) for model in ("m", "simulated")]
+    responses += [measured.http.post(path, content=b"{") for path in ("/api/chat", "/v1/messages", "/v1/chat/completions")]
+    assert all(each.is_client_error for each in responses)
+    eventually(lambda: measured.total("roost_gateway_model_requests_total", outcome="rejected") == rejected + len(responses))
+    assert measured.total("roost_gateway_model_requests_total", outcome="failed") == failed
+
+
+def test_the_wait_of_a_client_that_gives_up_is_recorded(measured):
+    waits = measured.total("roost_gateway_tenant_wait_seconds_count")
+    body = json.dumps({"model": "m", "messages": HELLO}).encode()
+    measured.may_answer.clear()
+    try:
+        with socket.create_connection(("127.0.0.1", measured.http.base_url.port)) as connection:
+            connection.sendall(b"POST /v1/chat/completions HTTP/1.1\r\nhost: 127.0.0.1\r\ncontent-length: %d\r\n\r\n%s" % (len(body), body))
+            eventually(lambda: measured.total("roost_gateway_running") == 1)
+        eventually(lambda: measured.total("roost_gateway_tenant_wait_seconds_count") == waits + 1)
+    finally:
+        measured.may_answer.set()

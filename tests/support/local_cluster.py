@@ -156,7 +156,8 @@ class LocalCluster:
         process.wait(timeout=HANG_TIMEOUT_S)
 
     def stop(self) -> None:
-        processes = [*self.workers.values(), *self.sidecars.values(), *filter(None, (self.gateway, self.coordinator))]
+        singles = [each for each in (self.gateway, self.coordinator) if each is not None]
+        processes = [*self.workers.values(), *self.sidecars.values(), *singles]
         for process in processes:
             if process.poll() is None:
                 process.terminate()

@@ -71,6 +71,28 @@ groups:
           summary: "{{ $value | humanizePercentage }} of clients' requests fail."
           description: The panels "Failed requests by model" and "by reason" say which and why. Callers' own mistakes do not count.
           runbook_url: docs/dashboards.md#requests-fail
+      - alert: RoostModelFailing
+        # Other models' traffic can keep the cluster's error rate low.
+        expr: |
+          (sum by (model) (increase(roost_gateway_model_requests_total{outcome="failed"}[5m])) >= 5)
+            / sum by (model) (increase(roost_gateway_model_requests_total[5m])) > 0.25
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $value | humanizePercentage }} of the requests for {{ $labels.model }} fail."
+          description: The panel "Failed requests by reason" says why.
+          runbook_url: docs/dashboards.md#requests-fail
+      - alert: RoostAttemptsFailing
+        # This also covers clients that bypass the gateways, and errors that a retry hides.
+        expr: |
+          cluster:roost_failed_attempts:rate1m / (cluster:roost_failed_attempts:rate1m + (sum(rate(roost_requests_total{result!="failed"}[1m])) or vector(0))) > 0.05
+            and cluster:roost_failed_attempts:rate1m > 5 / 60
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $value | humanizePercentage }} of the attempts to run a request fail at a worker or a scheduler."
+          description: If "Failed requests" is 0, retries hide them, or their clients bypass the gateways.
+          runbook_url: docs/dashboards.md#requests-fail
       - alert: RoostClientsWaiting
         # The minimum keeps one user's cold start from counting.
         expr: |
@@ -93,7 +115,10 @@ groups:
           description: The panel "Wait by phase" says whether they wait in a queue, for a load or for their prefill.
           runbook_url: docs/dashboards.md#requests-wait
       - alert: RoostQueueGrowing
-        expr: model:roost_queued_requests:sum > 10 unless model:roost_queued_requests:sum < 0.8 * (model:roost_queued_requests:sum offset 1m)
+        # Single samples of a busy queue vary too much to compare.
+        expr: |
+          round(avg_over_time(model:roost_queued_requests:sum[30s])) > 10
+            unless avg_over_time(model:roost_queued_requests:sum[1m]) < 0.8 * avg_over_time(model:roost_queued_requests:sum[1m] offset 1m)
         for: 3m
         labels: {severity: warning}
         annotations:
@@ -136,7 +161,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.worker }} failed to load {{ $labels.model }}."
-          description: The file is missing, corrupt or larger than declared, or the engine rejected it. `roost logs` has the engine's error.
+          description: The file is missing, corrupt or larger than declared, or the engine rejected it. `roost models show` has the cause.
           runbook_url: docs/dashboards.md#requests-fail
       - alert: RoostCacheThrashing
         # One long load is no thrashing, and neither are loads into free memory.
@@ -154,8 +179,8 @@ groups:
           runbook_url: docs/dashboards.md#workers-keep-loading-models
       - alert: RoostPromptReuseCollapsed
         expr: |
-          model:roost_prompt_reuse:ratio < 0.5 * quantile_over_time(0.75, model:roost_prompt_reuse:ratio[2h])
-            and quantile_over_time(0.75, model:roost_prompt_reuse:ratio[2h]) > 0.6
+          model:roost_prompt_reuse:ratio < 0.5 * quantile_over_time(0.75, model:roost_prompt_reuse:ratio[1d])
+            and quantile_over_time(0.75, model:roost_prompt_reuse:ratio[1d]) > 0.6
         for: 10m
         labels: {severity: warning}
         annotations:
@@ -165,7 +190,7 @@ groups:
       - alert: RoostWorkerSlow
         # Only workers with the same hardware are compared. One that generates more than the others is slow because it is busy.
         expr: |
-          instance_model:roost_time_per_output_token_seconds:mean
+          instance_model:roost_time_per_output_token_seconds:mean{hardware!=""}
             / on (model, hardware) group_left min by (model, hardware) (instance_model:roost_time_per_output_token_seconds:mean > 0) > 1.3
             and instance_model:roost_tokens_generated:rate5m
               <= on (model, hardware) group_left 1.1 * avg by (model, hardware) (instance_model:roost_tokens_generated:rate5m)

@@ -50,11 +50,11 @@ groups:
             or sum by (instance, model) (increase(roost_time_per_output_token_seconds_sum[15m]))
               / (sum by (instance, model) (increase(roost_time_per_output_token_seconds_count[15m])) >= 3)
           ) * on (instance) group_left (worker, hardware) instance:roost_worker:info
+      # For each of those models, the tokens per second that its worker generates for all models.
       - record: instance_model:roost_tokens_generated:rate5m
         expr: |
-          sum by (instance, model) (rate(roost_tokens_generated_total[5m]))
-            * on (instance) group_left (worker, hardware) instance:roost_worker:info
-            and instance_model:roost_time_per_output_token_seconds:mean
+          0 * instance_model:roost_time_per_output_token_seconds:mean
+            + on (instance) group_left sum by (instance) (rate(roost_tokens_generated_total[5m]))
 
   - name: roost-requests
     rules:
@@ -62,6 +62,10 @@ groups:
         expr: |
           (sum(rate(roost_requests_total{result="failed"}[1m])) or vector(0))
             / (sum(rate(roost_requests_total[1m])) > 0)
+      - record: cluster:roost_failed_attempts:rate1m
+        expr: |
+          (sum(rate(roost_requests_total{result="failed"}[1m])) or vector(0))
+            + (sum(rate(roost_refusals_total{reason=~"NO_WORKERS|NO_CAPACITY|MODEL_LOAD_FAILED"}[1m])) or vector(0))
       # Share of scheduling requests that were rejected.
       - record: cluster:roost_refusals:ratio_rate1m
         expr: |

@@ -178,6 +178,27 @@ tests:
               description: The panels "Failed requests by model" and "by reason" say which and why. Callers' own mistakes do not count.
               runbook_url: docs/dashboards.md#requests-fail
 
+  - name: clients that bypass an idle gateway fail
+    interval: 5s
+    input_series:
+      - {series: 'roost_gateway_requests_total{instance="gateway",protocol="openai",result="ok"}', values: 0x100}
+      - {series: 'roost_requests_total{instance="worker-1",model="a",result="ok"}', values: 0+5x100}
+      - {series: 'roost_requests_total{instance="worker-1",model="a",result="failed"}', values: 0+2x100}
+      - {series: 'roost_refusals_total{instance="coordinator",reason="NO_CAPACITY"}', values: 0+3x100}
+    promql_expr_test:
+      - expr: cluster:roost_failed_attempts:rate1m
+        eval_time: 7m
+        exp_samples: [{labels: "cluster:roost_failed_attempts:rate1m", value: 1}]
+    alert_rule_test:
+      - eval_time: 7m
+        alertname: RoostAttemptsFailing
+        exp_alerts:
+          - exp_labels: {severity: warning}
+            exp_annotations:
+              summary: 50% of the attempts to run a request fail at a worker or a scheduler.
+              description: If "Failed requests" is 0, retries hide them, or their clients bypass the gateways.
+              runbook_url: docs/dashboards.md#requests-fail
+
   - name: a tenant whose requests wait long fires, and one with a single cold start does not
     interval: 5s
     input_series:
@@ -234,6 +255,37 @@ tests:
               description: The panel "Queued requests by place" says what they lack.
               runbook_url: docs/dashboards.md#requests-wait
 
+  - name: dips of single samples do not hide a long queue
+    interval: 5s
+    input_series:
+      - series: 'roost_queued_requests{instance="coordinator",model="a",tenant="others",place="scheduler"}'
+        values: 36x14 9 36x14 9 36x14 9 36x20
+    alert_rule_test:
+      - eval_time: 320s
+        alertname: RoostQueueGrowing
+        exp_alerts:
+          - exp_labels: {severity: warning, model: a}
+            exp_annotations:
+              summary: 36 requests wait for a, and the queue does not shrink.
+              description: The panel "Queued requests by place" says what they lack.
+              runbook_url: docs/dashboards.md#requests-wait
+
+  - name: a rarely used model that always fails fires beside a busy one that rarely does
+    interval: 5s
+    input_series:
+      - {series: 'roost_gateway_model_requests_total{instance="gateway",model="busy",outcome="ok"}', values: 0+500x100}
+      - {series: 'roost_gateway_model_requests_total{instance="gateway",model="busy",outcome="failed"}', values: 0+1x100}
+      - {series: 'roost_gateway_model_requests_total{instance="gateway",model="rare",outcome="failed"}', values: 0+1x100}
+    alert_rule_test:
+      - eval_time: 4m
+        alertname: RoostModelFailing
+        exp_alerts:
+          - exp_labels: {severity: warning, model: rare}
+            exp_annotations:
+              summary: 100% of the requests for rare fail.
+              description: The panel "Failed requests by reason" says why.
+              runbook_url: docs/dashboards.md#requests-fail
+
   - name: failed loads name the worker, also at a series' first sample
     interval: 5s
     input_series:
@@ -251,7 +303,7 @@ tests:
           - exp_labels: {severity: warning, instance: 10.0.0.1, worker: worker-1, model: new}
             exp_annotations:
               summary: worker-1 failed to load new.
-              description: The file is missing, corrupt or larger than declared, or the engine rejected it. `roost logs` has the engine's error.
+              description: The file is missing, corrupt or larger than declared, or the engine rejected it. `roost models show` has the cause.
               runbook_url: docs/dashboards.md#requests-fail
       - {eval_time: 8m, alertname: RoostModelLoadsFailing}
 
@@ -320,7 +372,8 @@ tests:
       - {series: 'roost_tokens_generated_total{instance="10.0.0.2",model="a"}', values: 0+80x300}
       - {series: 'roost_time_per_output_token_seconds_sum{instance="10.0.0.3",model="a"}', values: 0+0.5x300}
       - {series: 'roost_time_per_output_token_seconds_count{instance="10.0.0.3",model="a"}', values: 0+1x300}
-      - {series: 'roost_tokens_generated_total{instance="10.0.0.3",model="a"}', values: 0+300x300}
+      - {series: 'roost_tokens_generated_total{instance="10.0.0.3",model="a"}', values: 0+50x300}
+      - {series: 'roost_tokens_generated_total{instance="10.0.0.3",model="b"}', values: 0+250x300}
       - {series: 'roost_time_per_output_token_seconds_sum{instance="10.0.0.4",model="a"}', values: 0+2x300}
       - {series: 'roost_time_per_output_token_seconds_count{instance="10.0.0.4",model="a"}', values: 0+1x300}
       - {series: 'roost_tokens_generated_total{instance="10.0.0.4",model="a"}', values: 0+10x300}

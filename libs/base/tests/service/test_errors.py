@@ -167,7 +167,8 @@ def test_an_internal_error_exposes_only_its_id() -> None:
 @pytest.mark.parametrize("error", ONE_OF_EACH, ids=lambda error: error.reason)
 def test_a_stream_rejects_with_the_same_code_reason_and_retry_time(error: RoostError) -> None:
     rejection = to_refusal(error)
-    assert (rejection.code, rejection.message, rejection.reason) == (status_of(error).value[0], str(error), error.reason)
+    reason = errors.NoWorkers.reason if isinstance(error, errors.NoWorkers) else error.reason  # which older clients retry
+    assert (rejection.code, rejection.message, rejection.reason) == (status_of(error).value[0], str(error), reason)
     assert rejection.retry_after_s == retry_after_s(error)
     received = from_refusal(rejection)
     assert retry_after_s(received) == retry_after_s(error)

@@ -96,6 +96,13 @@ async def test_a_catalogue_of_broken_entries_leaves_the_worker_alive(tmp_path: P
         assert (await running.runtime.load("fine")).cache_result is CacheResult.COLD_START
 
 
+async def test_a_missing_file_counts_as_a_failed_load(tmp_path: Path) -> None:
+    (tmp_path / "models.toml").write_text(f'[models.gone]\nengine = "llamacpp"\nsource = "{tmp_path}/gone.gguf"\nsize = "1MB"\n')
+    async with asyncio.timeout(HANG_TIMEOUT_S), worker(settings_for(models=tmp_path / "models.toml")) as running:
+        await assert_load_fails(running.runtime, "gone")
+        assert running.registry.get_sample_value("roost_model_loads_total", {"model": "gone", "result": "failed"}) == 1
+
+
 async def assert_load_fails(runtime: Runtime, name: str) -> None:
     with pytest.raises(ModelLoadFailed, match=name):
         await runtime.load(name)

@@ -217,7 +217,7 @@ def check_metrics(running: Sequence[Mapping[str, str]], firing: Sequence[str], l
         listing = ", ".join(f"{count} of {version}" for version, count in versions.most_common())
         yield warning(f"processes run different versions: {listing}", "finish the upgrade: `roost restart --rolling`")
     for name in sorted(set(firing)):
-        yield warning(f"the alert {name} is firing", "read the section of docs/operations.md that its runbook_url names")
+        yield warning(f"the alert {name} is firing", "docs/dashboards.md says what to look at and what to do")
 
 
 def check_agreement(views: Mapping[str, ClusterState]) -> Iterator[Finding]:

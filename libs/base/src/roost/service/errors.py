@@ -289,11 +289,14 @@ def internal_status(error_id: str) -> status_pb2.Status:
 
 
 def to_refusal(error: RoostError) -> scheduler_pb2.Refusal:
-    """Encode an error as a message on a scheduling stream, so that one request is rejected without ending the stream."""
+    """Encode an error as a message on a scheduling stream, so that one request is rejected without ending the stream.
+
+    A client of release 0.4.0 retries only NO_WORKERS. So that stands for LoadWillBeRetried here, which its metadata gives away.
+    """
     return scheduler_pb2.Refusal(
         code=status_of(error).value[0],
         message=truncate_utf8(str(error), MAX_TEXT_BYTES),
-        reason=error.reason,
+        reason=errors.NoWorkers.reason if isinstance(error, errors.LoadWillBeRetried) else error.reason,
         retry_after_s=retry_after_s(error),
         metadata=_metadata(error),
     )
@@ -357,7 +360,7 @@ def _to_typed_error(remote: RemoteError, message: str, metadata: Mapping[str, st
     kind = _KIND_BY_REASON.get(remote.remote_reason)
     if kind is None:
         return remote
-    if kind is errors.ModelLoadFailed and "will_try" in metadata:
+    if kind in (errors.ModelLoadFailed, errors.NoWorkers) and {"will_try", "why"} <= metadata.keys():
         kind = errors.LoadWillBeRetried
     try:
         attributes = {name: parse(metadata[name]) for name, parse in STATUS[kind].attributes.items() if name in metadata}

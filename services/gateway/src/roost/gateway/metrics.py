@@ -28,9 +28,19 @@ CALLERS_FAULTS: Final = (
     "unknown_model",
 )
 _USUAL_FAILURES: Final = (
-    "cluster_unreachable", "deadline_impossible", "engine_failed", "generation_interrupted", "model_load_failed", "model_server_error",
-    "model_too_large", "no_capacity", "no_worker_took_it", "no_workers", "timed_out",
-)  # fmt: skip
+    "cluster_unreachable",
+    "deadline_impossible",
+    "engine_failed",
+    "generation_interrupted",
+    "internal",
+    "model_load_failed",
+    "model_server_error",
+    "model_too_large",
+    "no_capacity",
+    "no_worker_took_it",
+    "no_workers",
+    "timed_out",
+)
 _OUTCOMES: Final[Mapping[str, str]] = {"ok": "ok", "cancelled": "cancelled", **dict.fromkeys(CALLERS_FAULTS, "rejected")}
 
 Exemplar: TypeAlias = dict[str, str] | None
@@ -50,9 +60,11 @@ class GatewayMetrics:
         self._models = BoundedLabels()
         text = "Finished requests, by model and outcome: ok, cancelled, rejected (the caller's fault) or failed."
         self._model_requests = FastCounter("roost_gateway_model_requests", text, ["model", "outcome"], registry)
-        text = "Time that served requests spent before their first token, by phase: queue, load, or prefill if that was observed."
+        text = (
+            "Time that served or abandoned requests spent before their first token, by phase: queue, load, or prefill if that was observed."
+        )
         self._waits = FastHistogram("roost_gateway_wait_seconds", text, registry, bounds=(), labels=["model", "phase"])
-        text = "Time that served requests spent in queues and loads, by tenant."
+        text = "Time that served or abandoned requests spent in queues and loads, by tenant."
         self._tenant_waits = FastHistogram("roost_gateway_tenant_wait_seconds", text, registry, bounds=_WAIT_BUCKETS_S, labels=["tenant"])
         text = "The highest share of a daily or monthly quota that one of a tenant's keys has used."
         self._quotas = SnapshotGauge("roost_gateway_quota_used_ratio", text, ["tenant"], registry)
@@ -134,7 +146,7 @@ class GatewayMetrics:
         self._model_requests.series(self._models.label_for(model) if model else OTHER, _OUTCOMES.get(result, "failed")).count()
 
     def record_waits(self, model: str, tenant: str, queued_s: float, load_s: float, prefill_s: float | None) -> None:
-        """Record where a served request's wait went. `prefill_s` is None if nobody has seen its end."""
+        """Record where a request's wait went. `prefill_s` is None if nobody has seen its end."""
         label = self._models.label_for(model)
         self._waits.series(label, "queue").observe(queued_s)
         self._waits.series(label, "load").observe(load_s)

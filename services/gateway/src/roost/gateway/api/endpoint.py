@@ -17,15 +17,18 @@ from roost.gateway.http.decompression import BodyTooLarge, decompressed
 from roost.gateway.http.errors import ApiError, ErrorStyle, api_error_of
 from roost.gateway.http.request_ids import header, request_id_of
 from roost.gateway.http.server import DISCONNECT_CALLBACKS
-from roost.gateway.records.recorder import EndedRun, runs_of_call
+from roost.gateway.records.recorder import CallRuns, runs_of_call
 from roost.gateway.requests.generations import Generations
+from roost.gateway.requests.reporting import early_result_of
 from roost.gateway.translation.idle_events import IdleEvents, idle_events_for
 from roost.gateway.translation.ollama_management import BLOBS_PATH
+from roost.relay.routes import find_route
 from roost.service.process.request_memory import clear_tracebacks
 from roost.service.telemetry.logs import get_logger
 
 ACCOUNTING_BYTES: Final = 65_536  # a body's memory is counted in steps of this size
 _NO_BUFFERING: Final = [(b"cache-control", b"no-cache"), (b"x-accel-buffering", b"no")]
+_OLLAMA_INFERENCE: Final = ("/api/chat", "/api/embed", "/api/embeddings", "/api/generate")
 
 
 class _Disconnected(Exception):
@@ -44,7 +47,7 @@ class HttpEndpoint:
         writer = _ReplyWriter(send, request_id_of(scope))
         task, callbacks = asyncio.current_task(), scope[DISCONNECT_CALLBACKS]
         assert task is not None  # noqa: S101  # called by the server's task
-        cancel, runs = task.cancel, list[EndedRun]()
+        cancel, runs, result = task.cancel, CallRuns(), ""
         outside = runs_of_call.set(runs)
         try:
             with ExitStack() as reservations:
@@ -62,9 +65,11 @@ class HttpEndpoint:
         except (RoostError, ApiError) as error:
             callbacks.discard(cancel)
             clear_tracebacks(error)
+            result = early_result_of(error)
             await writer.fail(error if isinstance(error, ApiError) else api_error_of(error), style)
         except Exception:  # noqa: BLE001  # a bug must cost only this request
             callbacks.discard(cancel)
+            result = RoostError.reason.lower()
             get_logger().exception("request_broke", request_id=writer.request_id)
             await writer.fail(ApiError(500, "server_error", "internal", f"internal error, logged as request {writer.request_id}"), style)
         finally:
@@ -72,6 +77,8 @@ class HttpEndpoint:
             runs_of_call.reset(outside)
             if runs:
                 self._generations.reporter.record_call(runs, scope["path"], writer.request_id)
+            elif result and _is_inference(scope["method"], scope["path"]):
+                self._generations.reporter.record_unrun(style.protocol, result)
 
     async def _read_body(self, scope: Scope, receive: Receive, reservations: ExitStack) -> bytes:
         """Read and decompress the body, charging it to the gateway's memory limit. Raises BodyTooLarge, InvalidField, NoCapacity."""
@@ -141,3 +148,7 @@ class _ReplyWriter:
     async def _start(self, status: int, headers: RawHeaders) -> None:
         headers.append((b"x-request-id", self.request_id.encode("latin-1", "replace")))
         await self._send({"type": "http.response.start", "status": status, "headers": headers})
+
+
+def _is_inference(method: str, path: str) -> bool:
+    return method == "POST" and (path in _OLLAMA_INFERENCE or find_route(method, path) is not None)

@@ -139,6 +139,12 @@ class ModelDirectory:
         """Return whether the list has exactly this name or alias."""
         return name in self._models or name in self._aliases
 
+    def listed_name(self, name: str) -> str:
+        """Return the name of the model or group that a name or alias stands for, or "" if the list has none."""
+        if name in self._models:
+            return name
+        return model if (model := self.resolve_alias(name)) in self._models else ""
+
     async def spelled(self, name: str) -> str:
         """Return the listed name that differs from an unknown one only in case, if that is unique. Else return the name."""
         is_recent = self._clock() < self._listed_at + UNKNOWN_NAME_S and self._refreshing is None

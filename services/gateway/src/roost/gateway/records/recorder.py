@@ -52,7 +52,7 @@ class EndedRun(NamedTuple):
     prompt_index: int | None = None  # as in GatewayRequest
     is_background: bool = False
     error: str = ""
-    is_model_known: bool = True
+    known_model: str = ""  # without any alias; empty for a name that the caller may have made up
     is_prefill_seen: bool = True  # or `used.prefill_s` includes the decoding
 
 
@@ -65,7 +65,13 @@ def joined_run(runs: Sequence[EndedRun]) -> EndedRun:
     return run._replace(at=min(each.at for each in runs), used=used)
 
 
-runs_of_call: ContextVar[list[EndedRun] | None] = ContextVar("runs_of_call", default=None)
+class CallRuns(list[EndedRun]):
+    """The generations of one request that have ended. `has_ttft`: one of its generations has had a token."""
+
+    has_ttft = False
+
+
+runs_of_call: ContextVar[CallRuns | None] = ContextVar("runs_of_call", default=None)
 """Set during an HTTP request, whose generations make one record: it may have several choices, or be translated and sent again."""
 
 

@@ -55,7 +55,7 @@ class Generations:
         self.admission = Admission(limits, tenant_limits, clock, lambda: reporter.count_rejection(NoCapacity))
         self.model_limits = model_limits
         self.reporter = reporter
-        reporter.knows_model = model_limits.directory.has_name
+        reporter.listed_name = model_limits.directory.listed_name
         self._calls = ClusterCalls(client, model_limits.directory, tenant_limits.tenants, limits, clock)
         self._clock = clock
 

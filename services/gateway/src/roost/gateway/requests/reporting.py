@@ -13,13 +13,14 @@ from roost.client import (
 )
 from roost.client.forwarding import Forward
 from roost.cluster.embedding import Embedding
-from roost.cluster.errors import NoCapacity, RoostError
+from roost.cluster.errors import InvalidField, NoCapacity, RoostError
 from roost.console.snapshots import LAST_DECISIONS
 from roost.console.traffic import TrafficWindow
+from roost.gateway.http.errors import ApiError
 from roost.gateway.metrics import GatewayMetrics
 from roost.gateway.records.estimates import OutputRates
 from roost.gateway.records.meter import after
-from roost.gateway.records.recorder import EndedRun, RequestRecorder, joined_run
+from roost.gateway.records.recorder import EndedRun, RequestRecorder, joined_run, runs_of_call
 from roost.gateway.requests.request import ServedRequest
 from roost.service.auth.tenants import tenant_of_caller
 from roost.service.records.queries import NOT_FAILED
@@ -39,7 +40,7 @@ class RequestReporter:
         self.recorder = recorder
         self.latest: deque[ServedRequest] = deque(maxlen=LAST_DECISIONS)  # by start time, newest last
         self.traffic = TrafficWindow()
-        self.knows_model: Callable[[str], bool] = lambda _: False  # a name that a caller has made up gets no label
+        self.listed_name: Callable[[str], str] = lambda _: ""  # see ModelDirectory
         self._metrics = metrics
         self._spans = spans
         self._log_share = log_share
@@ -59,14 +60,19 @@ class RequestReporter:
 
     def log_rejection(self, protocol: str, request_id: str, error: RoostError) -> None:
         """Log a request that was rejected before it could run, and count it in the web console's error rate."""
-        self.count_rejection(type(error), protocol)
+        self.count_rejection(type(error))
         if self._should_log():
             self._log.info("request", request_id=request_id, protocol=protocol, result=error.reason.lower(), why=str(error)[:200])
 
-    def count_rejection(self, kind: type[RoostError], protocol: str = OTHER) -> None:
-        """Count a request that was rejected before its model was known."""
+    def count_rejection(self, kind: type[RoostError]) -> None:
+        """Count a request that was rejected before it could run."""
         self.traffic.record_result(kind.reason.lower(), self._clock())
-        self._metrics.record_result(protocol, "", tenant_of_caller(), kind.reason.lower())
+        if runs_of_call.get() is None:  # or its API counts it when it ends
+            self.record_unrun(OTHER, kind.reason.lower())
+
+    def record_unrun(self, protocol: str, result: str) -> None:
+        """Count a client's request that has failed before its first generation."""
+        self._metrics.record_result(protocol, "", tenant_of_caller(), result)
 
     def record_first_token(self, served: ServedRequest) -> None:
         served.first_token_s = self._clock() - served.began_at
@@ -76,6 +82,10 @@ class RequestReporter:
     def _record_ttft(self, served: ServedRequest, seconds: float) -> None:
         if served.is_background or isinstance(served.request.prompt, Embedding):  # their waits say nothing of what a reader feels
             return
+        if (call := served.runs_of_call) is not None:
+            if call.has_ttft:  # from another choice, or before a rerun
+                return
+            call.has_ttft = True
         self._metrics.record_ttft(served.request.protocol, seconds, served.exemplar)
         self.traffic.record_ttft(seconds, self._clock())
 
@@ -84,9 +94,9 @@ class RequestReporter:
         run = joined_run(runs)
         tenant, used = "" if run.caller is None else run.caller.tenant, run.used
         if not (run.is_background and run.outcome == NoCapacity.reason.lower()):  # that is how such work is slowed down
-            self._metrics.record_result(run.route, run.model if run.is_model_known else "", tenant, run.outcome)
-        if run.outcome == "ok" and not run.is_background:
-            self._metrics.record_waits(run.model, tenant, used.queued_s, used.load_s, used.prefill_s if run.is_prefill_seen else None)
+            self._metrics.record_result(run.route, run.known_model, tenant, run.outcome)
+        if run.outcome in _CUT_SHORT and run.known_model and not run.is_background:  # also a client that has given up waiting
+            self._metrics.record_waits(run.known_model, tenant, used.queued_s, used.load_s, used.prefill_s if run.is_prefill_seen else None)
         if self.recorder is not None:
             self.recorder.record(run, route, request_id)
 
@@ -110,7 +120,8 @@ class RequestReporter:
         at, models = time.time() - (now - served.began_at), (request.model, served.model)
         for replaced in served.replaces:
             at, used = min(at, replaced.at), after(replaced.used, used, is_ok=outcome == "ok")
-        is_prefill_seen = not _is_whole(served) or used.decode_s > 0 or used.output_tokens <= 1
+        has_ended_prefill = used.decode_s > 0 or (outcome == "ok" and used.output_tokens <= 1)
+        is_prefill_seen = has_ended_prefill or (served.first_token_s >= 0 and not _is_whole(served))
         if outcome == "ok" and served.tokens and _is_whole(served) and is_prefill_seen:
             self._record_ttft(served, used.queued_s + used.load_s + used.prefill_s)
         run = EndedRun(
@@ -125,7 +136,7 @@ class RequestReporter:
             request.prompt_index,
             served.is_background,
             served.error,
-            bool(served.worker_id) or self.knows_model(served.model),
+            self.listed_name(served.model) or (served.model if served.worker_id else ""),
             is_prefill_seen,
         )
         if served.runs_of_call is None:
@@ -174,3 +185,10 @@ def _is_whole(served: ServedRequest) -> bool:
     """Return whether a model server answers in one piece, which hides when its first token came."""
     prompt = served.request.prompt
     return isinstance(prompt, Forward) and not prompt.http.is_stream
+
+
+def early_result_of(error: RoostError | ApiError) -> str:
+    """Return the result in the metrics of a request that has failed before its first generation."""
+    if isinstance(error, ApiError):
+        return "invalid_field" if error.status < 500 else RoostError.reason.lower()
+    return (InvalidField if isinstance(error, InvalidField) else error).reason.lower()

@@ -18,11 +18,11 @@ from roost.client import (
 from roost.client.forwarding import Forward
 from roost.client.requests import GenerateOptions
 from roost.cluster.embedding import Input
-from roost.cluster.errors import RoostError
+from roost.cluster.errors import InvalidField, RoostError
 from roost.cluster.values import value
 from roost.flow.config import BACKGROUND_WAIT_S, MAX_ADMISSION_S
 from roost.flow.flow import MIN_TIMEOUT_S
-from roost.gateway.http.errors import api_error_of_response
+from roost.gateway.http.errors import ApiError, api_error_of_response, rpc_error_of
 from roost.gateway.metrics import Exemplar
 from roost.gateway.records.meter import Meter
 from roost.gateway.records.recorder import EndedRun, runs_of_call
@@ -155,6 +155,13 @@ class ServedRequest:
         kept = _QUOTED_OBJECT.sub("…", message)
         self.error = truncate_utf8(" ".join(kept.splitlines()), MAX_TEXT_BYTES)
 
+    def _keep_rejection(self, error: ApiError | None) -> None:
+        """Keep the error of a model server's response, or forget that of an earlier attempt."""
+        self.keep_error("" if error is None else error.message)
+        self.rejection = ""
+        if error is not None:
+            self.rejection = "invalid_field" if isinstance(rpc_error_of(error, self.model), InvalidField) else "model_server_error"
+
     def end(self, result: str) -> None:
         """Record the request's result and end its tracing span. Free the prompt, since this object is kept for the web console."""
         self.result = result
@@ -173,9 +180,8 @@ class ServedRequest:
         """Update the request's statistics, such as its worker and its retry and failover counts, from one event of its response stream."""
         self.meter.add(event, now)
         if isinstance(event, HttpChunk):
-            self.rejection = _rejection_of(event.status)
             self.lacks_route = event.status in MISSING_ROUTE_STATUSES
-            self.keep_error(api_error_of_response(event.status, event.body).message if self.rejection else "")
+            self._keep_rejection(api_error_of_response(event.status, event.body) if event.status >= 400 else None)
             if event.is_stream and self.tokens > 0 and not self.was_preempted:
                 self.resumes += 1
             self.tokens = event.tokens + (self.tokens if event.is_continuation else 0)
@@ -192,10 +198,3 @@ class ServedRequest:
             self.resumes += not self.was_preempted
             if self._span is not None:
                 self._span.add_event("resumed", {"from": event.from_worker, "to": event.to_worker, "index": event.index})
-
-
-def _rejection_of(status: int) -> str:
-    """Return the outcome of a request that the model server has answered with this HTTP status, or "" for a success."""
-    if status < 400:
-        return ""
-    return "invalid_field" if status in (400, 413, 422) else "model_server_error"

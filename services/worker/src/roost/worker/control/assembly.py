@@ -179,6 +179,7 @@ class WorkerModels:
 
         checks = PreflightChecks(self.engines, clock=clock)
         checks.add_observer(history.check_failed)
+        checks.add_observer(lambda error: metrics.load_ended(error.name, is_ok=False, seconds=0.0))
         preparation = ModelPreparation(driver, host, recipes, checks, AdapterManager(driver, host, recipes, store))
         has_own_folder = settings.state_dir is not None or settings.port != 0  # workers on "any free port" share their default folder
         pins = SavedPins(pins_file(cluster.folder, settings.node_id) if has_own_folder else None)
