@@ -265,6 +265,14 @@ async def test_different_model_names_never_share_a_label() -> None:
                 assert len(set(labels) - {""}) == len(names)
 
 
+async def test_the_placement_comes_before_the_playground_and_figures_name_their_source() -> None:
+    async with running_cluster() as cluster, open_page(console_of(cluster)) as page, cluster.worker("worker-1", ready=["sim-a"]):
+        await page.locator("#map tbody tr").first.wait_for()
+        assert await page.locator("#map, #playground").evaluate_all("all => all.map(each => each.id)") == ["map", "playground"]
+        assert "scheduler" in await page.locator("#requests-scope").inner_text()
+        assert "scheduler" in await page.locator("#totals div", has_text="Waiting for a worker").inner_text()
+
+
 async def test_a_coordinator_shows_its_rejections_and_no_time_to_first_token() -> None:
     async with running_cluster() as cluster, open_page(console_of(cluster)) as page, cluster.worker("worker-1", ready=["sim-a"]):
         for _ in range(3):
