@@ -38,7 +38,8 @@ class TenantBypass:
         Requests are marked only once a tenant has been seen, in a request or in a caller's token (`caller_tenant`). The returned request
         has no tenant, as the sidecar's scheduler ignores tenants.
         """
-        if name := caller_tenant if request.tenant is None else request.tenant.name:
+        name = caller_tenant if request.tenant is None else request.tenant.name
+        if name:
             self._tenants[request.request_id] = name
             if len(self._tenants) > MAX_REMEMBERED:
                 self._tenants.popitem(last=False)
