@@ -2,6 +2,7 @@
 
 import json
 import re
+import time
 import urllib.parse
 import urllib.request
 from contextlib import contextmanager
@@ -23,8 +24,9 @@ class Observed:
     cluster: LocalCluster
     port: int
 
-    def query(self, expression):
-        url = f"http://127.0.0.1:{self.port}/api/v1/query?{urllib.parse.urlencode({'query': expression})}"
+    def query(self, expression, at=None):
+        fields = {"query": expression, "time": at or time.time()}
+        url = f"http://127.0.0.1:{self.port}/api/v1/query?{urllib.parse.urlencode(fields)}"
         with urllib.request.build_opener(urllib.request.ProxyHandler({})).open(url, timeout=HANG_TIMEOUT_S) as response:
             result = json.loads(response.read())["data"]["result"]
         return [Sample(element["metric"], float(element["value"][1])) for element in result]
@@ -33,14 +35,27 @@ class Observed:
         return sum(sample.value for sample in self.query(expression))
 
     def panel(self, dashboard, title, window_s=20):
-        """Return what a shipped panel shows now, by legend. `window_s` is Grafana's rate interval."""
+        """Return what a shipped panel shows, by legend. Grafana's rate interval starts `window_s` ago.
+
+        On a busy machine a scrape can time out, which hides its process's series until the next one. Such a moment is passed over.
+        """
+        starts_at = time.time() - window_s
+
+        def read():
+            at = time.time()
+            shown = self._panel_at(dashboard, title, at - starts_at, at)
+            return shown if all(each.value for each in self.query("min_over_time(up[2s]) or up", at)) else None
+
+        return eventually(read, what="a scrape of every process")
+
+    def _panel_at(self, dashboard, title, window_s, at):
         document = json.loads((WORKSPACE / f"deploy/grafana/dashboards/{dashboard}.json").read_text())
         [panel] = [each for each in document["panels"] if each["title"] == title and each["type"] != "row"]
         shown = {}
         for target in panel["targets"]:
             expression = re.sub(r"\$[a-z]+", ".*", target["expr"].replace("$__rate_interval", f"{round(window_s)}s"))
             legend = target["legendFormat"].replace("{{", "{").replace("}}", "}")
-            shown |= {legend.format(**sample.labels): sample.value for sample in self.query(expression)}
+            shown |= {legend.format(**sample.labels): sample.value for sample in self.query(expression, at)}
         return shown
 
     def alerts(self, name=".+"):

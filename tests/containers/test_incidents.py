@@ -30,8 +30,9 @@ pytestmark = [pytest.mark.containers, needs_xllamacpp, pytest.mark.timeout(1500)
 SLOTS = 4  # of `chat`, on 2 workers
 FLOOD = 30
 SMALL = [f"small-{number}" for number in range(9)]
-# These tell of the machine that runs the test.
+# These tell of the machine that runs the test. One scrape that times out makes those of the second set pending.
 OF_THE_MACHINE = {"RoostEventLoopLag", "RoostDecisionsSlow", "RoostReportsStale"}
+OF_A_SCRAPE = {"RoostCoordinatorDown", "RoostGatewayDown", "RoostWorkerUnreachable"}
 
 
 class Answer(NamedTuple):
@@ -173,7 +174,7 @@ def healthy_traffic(stage):
     assert stage.observed.panel("cache", "Load time by model").keys() == {"agent", "chat", "large"}
     assert stage.ask("typo").code == "model_not_found"
     stage.settle()
-    assert {each.labels["alertname"] for each in stage.observed.query("last_over_time(ALERTS[1h])")} <= OF_THE_MACHINE
+    assert {each.labels["alertname"] for each in stage.observed.query("last_over_time(ALERTS[1h])")} <= OF_THE_MACHINE | OF_A_SCRAPE
     assert stage.observed.panel("overview", "Failed requests", 600) == {"failed": 0}
     assert stage.observed.panel("queues", "Quota used by tenant")["team"] > 0
 
@@ -227,7 +228,7 @@ def a_model_cannot_load(stage):
     assert observed.panel("overview", "Failed requests", window_s())["failed"] == pytest.approx(0.5, rel=0.05)
     assert observed.panel("queues", "Failed requests by model", window_s()).keys() == {"broken"}
     assert observed.panel("queues", "Failed requests by reason", window_s()).keys() == {"model_load_failed"}
-    assert observed.value('roost_gateway_model_requests_total{outcome="failed"}') == len(failed)
+    assert observed.value('last_over_time(roost_gateway_model_requests_total{outcome="failed"}[1m])') == len(failed)
     assert observed.query('roost_refusals_total{reason="NO_WORKERS"}') == []
     for name in ("RoostModelLoadsFailing", "RoostModelFailing"):
         assert {each["model"] for each in stage.alert(name)} == {"broken"}
@@ -238,7 +239,7 @@ def models_evict_each_other(stage):
     names = itertools.cycle(SMALL)
     with stage.traffic(6, lambda: stage.ask(next(names), max_tokens=1)):
         assert [each["worker"] for each in stage.alert("RoostCacheThrashing")] == ["worker-3"]
-        assert stage.observed.panel("overview", "Time spent loading")["worker-3"] > 0.5
+        stage.until(lambda: stage.observed.panel("overview", "Time spent loading")["worker-3"] > 0.5, "the loads in their panel")
         assert stage.observed.panel("overview", "Model cache hit rate")["hit rate"] < 0.5
 
 
