@@ -36,8 +36,8 @@ FORCED = [*ANSWER[:45], *call_pieces(FILE[:60])]
 AGENT = {"tools": [WRITE_TOOL], "max_tokens": 32_000}
 
 
-def serving(folder, pieces=ANSWER, template=QWEN_TEMPLATE, keys="", memory="2GB"):
-    path = write_reciter(folder / "m.gguf", template, pieces)
+def serving(folder, pieces=ANSWER, template=QWEN_TEMPLATE, keys="", memory="2GB", **shape):
+    path = write_reciter(folder / "m.gguf", template, pieces, **shape)
     return worker_with(folder, f'[models.m]\nsource = "path:{path}"\n{keys}\n', memory=memory, threads=1)
 
 
@@ -99,7 +99,7 @@ async def test_a_lone_tool_call_is_generated_once_on_a_cache_that_was_planned_fo
 
 @needs_meter
 async def test_a_tool_call_streams_and_a_prompt_that_waits_for_its_end_blocks_no_short_request(tmp_path, meter, small_start):
-    async with serving(tmp_path) as running:
+    async with serving(tmp_path, keys="limits.parallel = 2") as running:
         meter.set_pace(0.02)
         writing = Chat(running, **AGENT)
         await eventually(lambda: FILE[0].encode() in writing.body)
@@ -196,16 +196,16 @@ async def test_agents_that_start_together_get_a_cache_in_which_none_of_their_cal
 
 
 @needs_meter
-async def test_an_agent_that_starts_during_anothers_call_streams_its_own(tmp_path, meter, small_start):
-    async with serving(tmp_path) as running:
+async def test_agents_that_start_during_others_calls_stream_their_own(tmp_path, meter, small_start):
+    async with serving(tmp_path, [*TEXT[:3], *call_pieces(FILE)], trained=8192) as running:
         meter.set_pace(0.02)
-        first = Chat(running, "x" * 1000, **AGENT)
-        await eventually(lambda: FILE[0].encode() in first.body)
-        second = Chat(running, "y" * 1000, **AGENT)
-        await eventually(lambda: FILE[0].encode() in second.body)
-        assert (FILE[-1].encode() in first.body, running.runtime.core.loads) == (False, 1)
+        agents = []
+        for letter in "wxyz":
+            agents.append(Chat(running, letter * 1000, **AGENT))
+            await eventually(lambda: FILE[0].encode() in agents[-1].body)
+        assert (FILE[-1].encode() in agents[0].body, running.runtime.core.loads) == (False, 1)
         meter.set_pace(0)
-        assert [(await each.answer())[2] for each in (first, second)] == [[{"text": "".join(FILE)}]] * 2
+        assert [(await each.answer())[2] for each in agents] == [[{"text": "".join(FILE)}]] * 4
 
 
 async def test_the_space_for_a_second_agent_leaves_another_model_that_for_its_first(tmp_path, small_start):

@@ -21,6 +21,7 @@ SIDE_SHARE: Final = 0.125  # of a long prompt, left free beside it for short req
 INFILL_TOKENS: Final = 2048  # to which llama.cpp cuts the text around the cursor
 SHORT_ANSWER_TOKENS: Final = 512
 USUAL_ANSWER_TOKENS: Final = 3072  # for a request with a higher limit, or none
+MAX_SPARE_TOKENS: Final = 32_768  # an agent that starts later has a short history, however long that of a running one is
 
 
 class ContextDemand(NamedTuple):
@@ -42,11 +43,11 @@ class ContextDemand(NamedTuple):
     def need_with(self, output_tokens: int, context_limit: int) -> CacheNeed:
         """Return the cache that holds the prompt and this much output, which could not pause for a restart later.
 
-        A second such request cannot get a restart either while this one runs, so its space is planned for too.
+        No other such request can get a restart while this one runs, so their space is planned for too.
         """
         likely = min(round((1 + SIDE_SHARE) * self.prompt_tokens) + output_tokens, context_limit)
         ample = round(DENSE_FACTOR * self.prompt_tokens) + output_tokens + USUAL_ANSWER_TOKENS
-        return CacheNeed(0, likely, ample, spare=ample + likely)
+        return CacheNeed(0, likely, ample, spare=min(likely, MAX_SPARE_TOKENS))
 
     def exact_need(self, prompt_tokens: int, context_limit: int) -> CacheNeed:
         """Return the cache that the request needs, given the length of its prompt."""

@@ -10,6 +10,7 @@ from roost.worker.core.memory.options import CacheNeed, CacheSizes, ModelOptions
 
 GPU_TOKENS: Final = 4096  # a cache up to this size may push weights off the GPUs, as in llama.cpp's fitting
 OFFLOAD_GROWTH: Final = 1.5  # a cache that pushes weights to RAM gets this multiple of its need, or each turn would restart the model
+SPARE_SLOTS: Final = 8  # the most requests that a cache is sized for before they have come
 
 
 class Claim(NamedTuple):
@@ -150,8 +151,8 @@ def _generous(claim: Claim, memory: MemoryView, low: RunOption, largest_in: Call
 
 
 def _spare_tokens(claim: Claim, memory: MemoryView, low: RunOption, largest_in: Callable[[FreeMemory, RunOption, int], RunOption]) -> int:
-    """Return as much of the spare cache as leaves any one other model the memory for a cache like that of `low`."""
-    wanted_tokens = min(claim.need.spare, claim.options.context_tokens)  # llama.cpp alone would take no more
+    """Return the cache with a spare part for each further slot, or as much as leaves any one other model a cache like that of `low`."""
+    wanted_tokens = low.tokens + (min(low.slots, SPARE_SLOTS) - 1) * claim.need.spare
     if wanted_tokens <= low.tokens:
         return 0
     beside = memory.free.copy()

@@ -85,7 +85,7 @@ class CacheNeed(NamedTuple):
     - `required`: a request cannot start or go on without it. It may evict models and push weights to RAM.
     - `likely`: it may take other models' spare cache.
     - `ample`: it takes only free memory.
-    - `spare`: for requests that may come later. It takes only free memory, and leaves another model enough for such a request.
+    - `spare`: for each request that may come later and take a further slot. It takes only free memory, and leaves another model its share.
     """
 
     required: int = 0
