@@ -300,7 +300,7 @@ def test_a_killed_worker_is_dead_to_the_cluster_while_the_others_serve(stack: St
     responses = [generate(stack, model, max_tokens=4) for model in MODELS]
     assert victim not in {response.worker_id for response in responses}
     eventually(lambda: liveness(stack)[victim] == "dead" or None, what=f"{victim} is dead")
-    firing = 'ALERTS{alertname="RoostWorkerDead", alertstate="firing"}'
+    firing = f'ALERTS{{alertname="RoostWorkerDead", alertstate="firing", worker="{victim}"}}'
     eventually(lambda: stack.query(firing) or None, what="the alert fires")
 
 

@@ -36,11 +36,12 @@ groups:
           description: Every Schedule call is rejected with UNAVAILABLE. Check that workers are running and can reach its gRPC port.
           runbook_url: docs/operations.md#when-a-process-fails
       - alert: RoostWorkerDead
-        expr: sum by (instance) (roost_workers{liveness="dead"}) > 0
+        # A coordinator of release 0.4.0 has only their number.
+        expr: sum by (instance, worker) (roost_worker_dead) or on (instance) sum by (instance) (roost_workers{liveness="dead"}) > 0
         labels: {severity: warning}
         annotations:
-          summary: "{{ $value }} worker(s) are dead according to {{ $labels.instance }}."
-          description: They sent no report within the dead-after time. `roost state` lists them. Dead workers are removed after 1 hour.
+          summary: "{{ with $labels.worker }}Worker {{ . }} is{{ else }}{{ $value }} worker(s) are{{ end }} dead according to {{ $labels.instance }}."
+          description: No report came within the dead-after time. `roost state` lists the workers. Dead workers are removed after 1 hour.
           runbook_url: docs/operations.md#when-a-process-fails
       - alert: RoostWorkerUnreachable
         expr: |

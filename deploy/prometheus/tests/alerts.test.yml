@@ -88,7 +88,7 @@ tests:
           - exp_labels: {severity: warning, instance: coordinator}
             exp_annotations:
               summary: 1 worker(s) are dead according to coordinator.
-              description: They sent no report within the dead-after time. `roost state` lists them. Dead workers are removed after 1 hour.
+              description: No report came within the dead-after time. `roost state` lists the workers. Dead workers are removed after 1 hour.
               runbook_url: docs/operations.md#when-a-process-fails
       - {eval_time: 110s, alertname: RoostNoLiveWorkers}
       - eval_time: 150s
@@ -98,6 +98,21 @@ tests:
             exp_annotations:
               summary: coordinator has no live workers.
               description: Every Schedule call is rejected with UNAVAILABLE. Check that workers are running and can reach its gRPC port.
+              runbook_url: docs/operations.md#when-a-process-fails
+
+  - name: a dead worker is named
+    interval: 5s
+    input_series:
+      - {series: 'roost_workers{instance="coordinator",liveness="dead"}', values: 1x12}
+      - {series: 'roost_worker_dead{instance="coordinator",worker="gpu-2"}', values: 1x12}
+    alert_rule_test:
+      - eval_time: 30s
+        alertname: RoostWorkerDead
+        exp_alerts:
+          - exp_labels: {severity: warning, instance: coordinator, worker: gpu-2}
+            exp_annotations:
+              summary: Worker gpu-2 is dead according to coordinator.
+              description: No report came within the dead-after time. `roost state` lists the workers. Dead workers are removed after 1 hour.
               runbook_url: docs/operations.md#when-a-process-fails
 
   - name: a worker that is gone, and one that lost its coordinator

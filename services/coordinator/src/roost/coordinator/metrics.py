@@ -13,7 +13,7 @@ from roost.cluster.worker_state import Liveness
 from roost.placement.autoscaling import WorkersWanted
 from roost.placement.decider import Decider
 from roost.scheduler.metrics import ClusterGpuMetrics, CommandMetrics, DecisionMetrics
-from roost.service.telemetry.collectors import FastCounter
+from roost.service.telemetry.collectors import FastCounter, SnapshotGauge
 
 REGRET_BUCKETS_S: Final = (0.001, 0.01, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 30.0, 60.0, 300.0)  # the range of request wait times
 
@@ -25,6 +25,7 @@ class CoordinatorMetrics(DecisionMetrics):
         super().__init__(registry, policy)
         workers = Gauge("roost_workers", "Known workers by liveness.", ["liveness"], registry=registry)
         self._workers = {liveness: workers.labels(liveness.value) for liveness in Liveness}
+        self._dead = SnapshotGauge("roost_worker_dead", "1 for each dead worker, until it returns or is removed.", ["worker"], registry)
         self._report_age = Gauge("roost_report_age_seconds", "Age of the oldest last report among live workers.", registry=registry)
         reports = FastCounter("roost_reports", "Reports received, by result.", ["result"], registry)
         self._accepted_reports = reports.series("accepted")
@@ -91,6 +92,7 @@ class CoordinatorMetrics(DecisionMetrics):
         """Update the gauges from the scheduler's state, in O(workers)."""
         for liveness, count in decider.view.counts().items():
             self._workers[liveness].set(count)
+        self._dead.set({(name,): 1 for name, entry in decider.view.entries.items() if entry.liveness is Liveness.DEAD})
         live = [entry for entry in decider.view.entries.values() if entry.liveness is Liveness.LIVE]
         self._report_age.set(max((entry.age_s(now) for entry in live), default=0.0))
         self._reservations.set(decider.placer.reservations)
