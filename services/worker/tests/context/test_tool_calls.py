@@ -22,6 +22,7 @@ from roost.relay.messages import HttpChunk, HttpRequest
 from roost.relay.sse import split_events
 from roost.worker.core.cache.residency import Cause
 from roost.worker.core.request_status import GenerationPhase
+from roost.worker.engines.gguf.settings import checkpoint_spacing_of
 from roost.worker.engines.slots import claims, pool
 from roost.worker.engines.upstream.client import UpstreamClient
 from roost.worker.recipes import options
@@ -206,6 +207,17 @@ async def test_agents_that_start_during_others_calls_stream_their_own(tmp_path, 
         assert (FILE[-1].encode() in agents[0].body, running.runtime.core.loads) == (False, 1)
         meter.set_pace(0)
         assert [(await each.answer())[2] for each in agents] == [[{"text": "".join(FILE)}]] * 4
+
+
+async def test_the_space_for_later_agents_does_not_thin_out_the_first_ones_checkpoints(tmp_path, small_start):
+    spacings = []
+    for slots in (2, 4):
+        async with serving(tmp_path, FORCED, keys=f"limits.parallel = {slots}", trained=131_072) as running:
+            await Chat(running, "x" * 1000, **AGENT).answer()
+            spec = running.runtime.preparation.recipes.running["m"].spec
+            spacings.append((spec.cache_tokens, checkpoint_spacing_of(spec)))
+    assert spacings[1][0] > 1.5 * spacings[0][0]
+    assert spacings[1][1] == pytest.approx(spacings[0][1], rel=0.05)
 
 
 async def test_the_space_for_a_second_agent_leaves_another_model_that_for_its_first(tmp_path, small_start):

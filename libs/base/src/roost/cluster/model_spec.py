@@ -179,9 +179,10 @@ class ModelSpec:
     - `is_found`: the model has no entry: it was found in a folder, another program's store or an adopted server.
     - `origins`: where each setting that lies over a found model comes from, by the name that it applies to and its path.
     - `chosen_aliases`: the aliases that such settings have added, to the model or its variants.
-    - `can_think`: set by a worker: the model's chat template has a thinking mode.
+    - `can_think`, `template_lacks_tools`: set by a worker: the model's chat template has a thinking mode, or has no tools.
     - `confined_to`: set by a worker for a distributed entry that it does not trust: the only folders whose files the entry may name.
     - `cache_tokens`: set by a worker: the size of the KV cache that the slots share; 0 if each has a whole context.
+    - `spare_tokens`: set by a worker: the part of the KV cache that one conversation is unlikely to fill.
     - `size_limits`: set by a worker for a load whose sizes the engine is to report: the most bytes on each GPU, and then in RAM.
     """
 
@@ -227,6 +228,8 @@ class ModelSpec:
     is_found: bool = field(default=False, compare=False)
     chosen_aliases: tuple[str, ...] = field(default=(), compare=False)
     origins: Mapping[tuple[str, ...], str] = field(default_factory=dict, compare=False)
+    template_lacks_tools: bool = field(default=False, compare=False)
+    spare_tokens: int = field(default=0, compare=False)
 
     def __post_init__(self) -> None:
         check_model_name(self.name, "name")
@@ -382,7 +385,7 @@ class ModelSpec:
             cold_start_worth_s=self.cold_start_worth_s,
             footprint=self.footprint,
             base=self.base,
-            lacks_tools=engine_kind(self.engine).lacks_tools(self),
+            lacks_tools=self.template_lacks_tools or engine_kind(self.engine).lacks_tools(self),
             lacks_pictures=engine_kind(self.engine).lacks_pictures(self),
             is_builtin=self.is_builtin,
             can_think=self.can_think,

@@ -61,6 +61,7 @@ class GgufFile:
     layers: Callable[[], Sequence[Mapping[str, int]]]
     draft: GgufFile | None = None
     can_think: bool = False
+    template_lacks_tools: bool = False
     reported: ReportedSizes = field(default_factory=ReportedSizes)
 
 
@@ -90,6 +91,7 @@ class Facts:
 
     - `versions`: of all its files. `file` is None unless it runs on llama.cpp and its GGUF file can be read.
     - `cache_tokens`: the size of the KV cache that the core has chosen for its server, or None for its least one.
+    - `spare_tokens`: the part of that cache which one conversation is unlikely to fill.
     - `adapters`, `embeds`: the LoRA adapters and the mode that its requests need.
     - `is_on_cpu`: it is an embedder or reranker that leaves the GPUs to a larger model.
     - `weights_bytes`: the size that its source states, or 0.
@@ -104,3 +106,4 @@ class Facts:
     embeds: bool | None = None
     is_on_cpu: bool = False
     weights_bytes: int = 0
+    spare_tokens: int = 0

@@ -204,10 +204,10 @@ class ModelRecipes:
         """Record where an embedder or reranker that is not in memory would run, so that schedulers expect the right evictions."""
         self._set_option(name, None, is_on_cpu=is_on_cpu)
 
-    def _set_option(self, name: str, cache_tokens: int | None, *, is_on_cpu: bool) -> None:
+    def _set_option(self, name: str, cache_tokens: int | None, *, is_on_cpu: bool, spare_tokens: int = 0) -> None:
         recipe = self._wanted[name]
-        if (recipe.facts.cache_tokens, recipe.facts.is_on_cpu) != (cache_tokens, is_on_cpu):
-            self._set(recipe.entry, with_option(recipe.facts, cache_tokens, is_on_cpu=is_on_cpu))
+        if (recipe.facts.cache_tokens, recipe.facts.is_on_cpu, recipe.facts.spare_tokens) != (cache_tokens, is_on_cpu, spare_tokens):
+            self._set(recipe.entry, with_option(recipe.facts, cache_tokens, is_on_cpu=is_on_cpu, spare_tokens=spare_tokens))
 
     def set_weights(self, name: str, size_bytes: int) -> None:
         """Record the size that a model's source states. It decides the number of GPUs of a server whose files are not on disk."""
@@ -279,7 +279,8 @@ class ModelRecipes:
         if option is not None and (options := self.options_of(name)) is not None:
             sizes = options.on_cpu if option.is_on_cpu and options.on_cpu is not None else options.sizes
             tokens = min(option.tokens, sizes.most)
-            self._set_option(name, tokens if tokens > sizes.least else None, is_on_cpu=sizes is options.on_cpu)
+            spare_tokens = option.spare_tokens if tokens == option.tokens else 0
+            self._set_option(name, tokens if tokens > sizes.least else None, is_on_cpu=sizes is options.on_cpu, spare_tokens=spare_tokens)
         chosen = self._wanted[name].facts.adapters
         if (kept := tuple(each for each in chosen if each.name in self and self[each.name].entry.base == name)) != chosen:
             self.set_adapters(name, kept)  # the file of a removed adapter may be gone

@@ -38,10 +38,10 @@ def options_for(least: ModelRecipe, file: GgufFile, machine: Machine) -> ModelOp
     return ModelOptions(sizes, context_tokens, start_tokens, on_cpu)
 
 
-def with_option(facts: Facts, cache_tokens: int | None, *, is_on_cpu: bool) -> Facts:
+def with_option(facts: Facts, cache_tokens: int | None, *, is_on_cpu: bool, spare_tokens: int = 0) -> Facts:
     """Return the facts of a model that runs with another cache (None: its least) or device. GPU measurements apply to one size only."""
     gpu = replace(facts.gpu, started=None) if cache_tokens == facts.cache_tokens else GpuHistory(facts.gpu.factor)
-    return replace(facts, cache_tokens=cache_tokens, is_on_cpu=is_on_cpu, gpu=gpu)
+    return replace(facts, cache_tokens=cache_tokens, is_on_cpu=is_on_cpu, gpu=gpu, spare_tokens=spare_tokens)
 
 
 def _sizes(least: ModelRecipe, file: GgufFile, machine: Machine) -> CacheSizes:

@@ -66,6 +66,8 @@ def recipe_for(entry: ModelSpec, facts: Facts, machine: Machine) -> ModelRecipe:
 def settings_for(entry: ModelSpec, facts: Facts, machine: Machine) -> ModelSpec:
     """Return the settings of a model's recipe that do not depend on its server's RAM."""
     spec = replace(entry, gpus=0) if facts.is_on_cpu else entry
+    if facts.spare_tokens:
+        spec = replace(spec, spare_tokens=facts.spare_tokens)
     return with_cache(spec, facts.file, facts.cache_tokens, _budget_for(spec, machine))
 
 

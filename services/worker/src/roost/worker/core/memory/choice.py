@@ -92,8 +92,10 @@ def choose(claim: Claim, memory: MemoryView) -> MemoryChoice:
         ample = largest_in(free, likely, ample_tokens)
         if not claim.is_generous:
             return MemoryChoice(ample)
-        spare_tokens = _spare_tokens(claim, memory, ample, largest_in)
-        return MemoryChoice(largest_in(memory.free, _generous(claim, memory, ample, largest_in), spare_tokens))
+        generous = _generous(claim, memory, ample, largest_in)
+        option = largest_in(memory.free, generous, _tokens_with_spare(claim, memory, ample, largest_in))
+        for_two = max(generous.tokens, ample.tokens + need.spare)
+        return MemoryChoice(option._replace(spare_tokens=max(0, option.tokens - for_two)))
 
     for wanted in (likely, required):
         shrunk = _fewest_to_shrink(wanted.holding, memory)
@@ -150,7 +152,9 @@ def _generous(claim: Claim, memory: MemoryView, low: RunOption, largest_in: Call
     return largest_in(left, low, min(start_tokens, (low.tokens + most.tokens) // 2))
 
 
-def _spare_tokens(claim: Claim, memory: MemoryView, low: RunOption, largest_in: Callable[[FreeMemory, RunOption, int], RunOption]) -> int:
+def _tokens_with_spare(
+    claim: Claim, memory: MemoryView, low: RunOption, largest_in: Callable[[FreeMemory, RunOption, int], RunOption]
+) -> int:
     """Return the cache with a spare part for each further slot, or as much as leaves any one other model a cache like that of `low`."""
     wanted_tokens = low.tokens + (min(low.slots, SPARE_SLOTS) - 1) * claim.need.spare
     if wanted_tokens <= low.tokens:

@@ -16,6 +16,7 @@ class RunOption(NamedTuple):
     """One way to run a model: the size of its KV cache, and the memory that it then takes on each device.
 
     `offloaded_bytes` are the weights that stay in RAM although the model could use GPUs. `is_on_cpu` marks an encoder that leaves them.
+    `spare_tokens` of the cache are there only for a third and later request, so one conversation is unlikely to fill them.
     """
 
     tokens: int
@@ -23,6 +24,7 @@ class RunOption(NamedTuple):
     slots: int = 1
     offloaded_bytes: int = 0
     is_on_cpu: bool = False
+    spare_tokens: int = 0
 
     @property
     def gpus(self) -> int:

@@ -10,8 +10,7 @@ from typing import Final
 from roost.cluster.model_spec import COMMAND, GpuSetup, ModelSpec
 from roost.cluster.models.sources import hub_file, is_hub_repository
 from roost.worker.engines.command.presets import NO_PRESET, PRESETS, Preset
-from roost.worker.engines.gguf.cache_layout import checkpoint_spacing
-from roost.worker.engines.gguf.settings import checkpoints_of, host_override
+from roost.worker.engines.gguf.settings import checkpoint_spacing_of, checkpoints_of, host_override
 
 DEFAULT_HOST: Final = "127.0.0.1"
 PLACEHOLDERS: Final = (
@@ -162,8 +161,7 @@ def uses_store(spec: ModelSpec) -> bool:
 def _checkpoint_environment(spec: ModelSpec) -> Mapping[str, str]:
     if not preset_of(spec).slot_args:  # it is not llama.cpp
         return {}
-    count = checkpoints_of(spec)
-    spacing = checkpoint_spacing(spec.context_tokens, count)
+    count, spacing = checkpoints_of(spec), checkpoint_spacing_of(spec)
     return {"LLAMA_ARG_CTX_CHECKPOINTS": str(count), "LLAMA_ARG_CHECKPOINT_MIN_SPACING_NT": str(spacing)}
 
 

@@ -120,7 +120,13 @@ def checkpoint_tokens_of(spec: ModelSpec, header: Header) -> int:
     """Return the distance between the model's context checkpoints, or 0 if it needs none."""
     if not checkpoint_bytes(header, spec.context_tokens, cache_types_of(spec), keeps_windows_only=keeps_windows_only(spec)):
         return 0
-    return max(1, checkpoint_spacing(spec.context_tokens, checkpoints_of(spec, header)))
+    return max(1, checkpoint_spacing_of(spec, header))
+
+
+def checkpoint_spacing_of(spec: ModelSpec, header: Header | None = None) -> int:
+    """Return the least tokens between a slot's older checkpoints. Space that was planned for other requests does not widen it."""
+    own_tokens = min(spec.context_tokens, spec.total_context_tokens - spec.spare_tokens)
+    return checkpoint_spacing(own_tokens, checkpoints_of(spec, header))
 
 
 def mtp_tokens_of(spec: ModelSpec) -> int:

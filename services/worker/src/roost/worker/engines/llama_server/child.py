@@ -12,7 +12,6 @@ import sys
 from typing import Final, NoReturn
 
 from roost.cluster.fingerprints import CPU_TYPE
-from roost.worker.engines.gguf.cache_layout import checkpoint_spacing
 from roost.worker.engines.gguf.cpu_features import cpu_fingerprint
 from roost.worker.engines.gguf.cuda_runtime import load_cuda_runtime
 from roost.worker.engines.process.child_pipe import Pipe
@@ -69,7 +68,7 @@ def parameters_of(command: Message) -> xllamacpp.CommonParams:
     parameters.cache_type_v = cache_type(get_str(command, "cache_type_v"))
     parameters.cache_ram_mib = 0  # it would use memory outside the budget
     parameters.n_ctx_checkpoints = get_int(command, "checkpoints")  # only sliding-window and recurrent models make any
-    parameters.checkpoint_min_step = checkpoint_spacing(get_int(command, "context_tokens"), parameters.n_ctx_checkpoints)
+    parameters.checkpoint_min_step = get_int(command, "checkpoint_spacing")
     pooling = get_str(command, "pooling")
     if command["embeds"]:  # the server then computes embeddings only for the batches that need them
         parameters.embedding, parameters.n_batch = True, parameters.n_ubatch
