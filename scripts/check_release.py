@@ -1,13 +1,14 @@
-"""Check that this commit can be released: the changelog has its version, the working tree is clean, and the tag is unused."""
+"""Check that this commit can be released: the changelog and the experiments have its version, the tree is clean, and the tag is unused."""
 
 from __future__ import annotations
 
+import json
 import re
 import subprocess
 import sys
 import tomllib
-from collections.abc import Iterator
-from dataclasses import dataclass
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass, field
 from pathlib import Path
 
 ROOT = Path(__file__).parents[1]
@@ -18,12 +19,16 @@ _DATED = re.compile(r"(?P<version>\S+) \(\d{4}-\d{2}-\d{2}\)")
 
 @dataclass(frozen=True, slots=True)
 class Candidate:
-    """The state of a checkout to release. `changes` lists uncommitted files, and `tags` the existing git tags."""
+    """The state of a checkout to release. `changes` lists uncommitted files, and `tags` the existing git tags.
+
+    `experiments` has the version that made each report, by the report's folder. Before 0.5.0, a report stated none.
+    """
 
     version: str
     changelog: str
     changes: tuple[str, ...]
     tags: frozenset[str]
+    experiments: Mapping[str, str] = field(default_factory=dict)
 
     @property
     def tag(self) -> str:
@@ -37,6 +42,9 @@ def problems(candidate: Candidate) -> Iterator[str]:
     if candidate.tag in candidate.tags:
         yield f"the tag {candidate.tag} already exists: raise the version in pyproject.toml"
     yield from _changelog_problems(candidate)
+    for folder, version in candidate.experiments.items():
+        if version != candidate.version:
+            yield f"{folder} is from {version or 'an earlier version'}: run the command that its report.md names, and update docs/modes.md"
     if candidate.changes:
         yield f"the working tree has changes, such as {candidate.changes[0]!r}: commit or stash {len(candidate.changes)} file(s)"
 
@@ -57,7 +65,10 @@ def read_candidate(root: Path) -> Candidate:
     """Read the version, changelog and git state of the checkout at `root`."""
     project = tomllib.loads((root / "pyproject.toml").read_text("utf-8"))["project"]
     changelog = (root / "CHANGELOG.md").read_text("utf-8")
-    return Candidate(project["version"], changelog, _git(root, "status", "--porcelain"), frozenset(_git(root, "tag", "--list")))
+    results = sorted(root.glob("experiments/**/results.json"))
+    experiments = {str(path.parent.relative_to(root)): json.loads(path.read_bytes()).get("version", "") for path in results}
+    changes, tags = _git(root, "status", "--porcelain"), frozenset(_git(root, "tag", "--list"))
+    return Candidate(project["version"], changelog, changes, tags, experiments)
 
 
 def main() -> int:

@@ -29,7 +29,7 @@ def release() -> ModuleType:
 
 
 def test_a_dated_changelog_a_clean_tree_and_an_unused_tag_pass(release: ModuleType) -> None:
-    candidate = release.Candidate("1.2.0", CUT, (), frozenset({"v1.1.0"}))
+    candidate = release.Candidate("1.2.0", CUT, (), frozenset({"v1.1.0"}), {"experiments/1": "1.2.0"})
     assert list(release.problems(candidate)) == []
     assert candidate.tag == "v1.2.0"
 
@@ -38,6 +38,8 @@ def test_a_dated_changelog_a_clean_tree_and_an_unused_tag_pass(release: ModuleTy
     "change",
     [
         {"version": "1.2"},
+        {"experiments": {"experiments/1": "1.1.0"}},
+        {"experiments": {"experiments/1": ""}},
         {"tags": frozenset({"v1.2.0"})},
         {"changes": (" M README.md", "?? x")},
         {"changelog": CUT.replace("## 1.2.0 (2026-11-30)\n\n", "")},

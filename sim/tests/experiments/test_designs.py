@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from roost.lab.experiments import evenness, faults, performance, reality
+from roost.lab.experiments import agents, evenness, faults, performance, reality
 from roost.lab.experiments.reporting.report import write
 from roost.lab.experiments.reporting.result import ExperimentResult, distribution
 from roost.lab.experiments.reporting.statistics import Verdict
@@ -167,3 +167,27 @@ def test_a_dead_coordinator_costs_time_and_no_requests_and_sidecars_behind_it_sa
     )
     assert central["success_rate_while_down"] == hybrid["success_rate_while_down"] == 1.0, "clients retry"
     assert hybrid["ttft_p99_while_down_s"] < central["ttft_p99_while_down_s"]
+
+
+def test_a_difference_within_its_bound_is_not_left_undecided() -> None:
+    def lossless(spec: RunSpec) -> RunRecord:
+        return synthetic_run(replace(spec, plane=CENTRAL, faults=()))
+
+    verdicts = [finding.verdict for finding in faults.conclude(lossless, SETUP, (1, 2, 3), PLANES).findings]
+    assert verdicts == [Verdict.EQUAL, Verdict.SUPPORTED, Verdict.EQUAL, Verdict.EQUAL, Verdict.EQUAL]
+
+
+@pytest.mark.slow
+def test_traced_agents_run_in_both_modes_and_join_the_reports(tmp_path: Path) -> None:
+    steps = [{"t": at, "type": "s", "model": "m", "in": 640 * (at + 20), "out": 50, "hash_runs": [[0, 10 * (at + 20)]]} for at in range(9)]
+    conversation = {"id": "a", "block_size": 64, "requests": [{**step, "think_time": 20} for step in steps]}
+    (tmp_path / "agents.jsonl").write_text(json.dumps(conversation) + "\n")
+    specs = agents.specs(tmp_path / "agents.jsonl", (1, 2), SETUP.policy)
+    small = agents.AgentCluster(2, has_models=True)
+    runs = {plane: agents.measure(replace(specs[0], cluster=small, plane=plane, duration_s=400.0)) for plane in agents.PLANES}
+    assert all(run["failed"] == 0 and run["cached_share"] > 0.5 and run["step_s"] > 0 for run in runs.values()), runs
+
+    measured = {spec: runs[CENTRAL] | ({"step_s": 1000.0} if spec.plane == GOSSIP else {}) for spec in specs}
+    speed, _, balance = outcomes()
+    assert agents.with_speed(speed, measured).findings[-1].verdict is Verdict.SUPPORTED
+    assert agents.with_balance(balance, measured).findings[-1].verdict is Verdict.EQUAL

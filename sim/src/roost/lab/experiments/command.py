@@ -21,15 +21,16 @@ from rich.text import Text
 
 from roost.cli.output.tables import console_for
 from roost.cluster.errors import RoostError
-from roost.lab.experiments import evenness, faults, foresight, migration, performance, reality
+from roost.lab.experiments import agents, evenness, faults, foresight, migration, performance, reality
 from roost.lab.experiments.reporting.report import write
-from roost.lab.experiments.reporting.result import ExperimentResult, Progress, SpecRunner
+from roost.lab.experiments.reporting.result import ExperimentResult, Progress
 from roost.lab.experiments.rules import workloads
 from roost.lab.experiments.run_spec import CENTRAL, GOSSIP, HYBRID, RunSpec, Setup
 from roost.lab.experiments.runners import simulated
 from roost.lab.experiments.runners.live import run_measured
-from roost.lab.experiments.runners.simulated import simulate_all
+from roost.lab.experiments.runners.simulated import parallel_map, simulate_all
 from roost.placement.registry import policy_factory
+from roost.sim.load.clients import Delays
 from roost.sim.records import RunRecord
 from roost.sim.traces import UnreadableTrace
 
@@ -84,7 +85,10 @@ def experiment(
     traces: Annotated[
         list[Path] | None,
         typer.Option(
-            "--trace", metavar="FILE", help="Extra trace for experiment 6; repeatable. Formats: docs/simulator.md", show_default=False
+            "--trace",
+            metavar="FILE",
+            help="Extra trace for experiment 6, repeatable; or one of agents' conversations for 1 and 3. Formats: docs/simulator.md",
+            show_default=False,
         ),
     ] = None,
     as_json: Annotated[bool, typer.Option("--json", help="Print the conclusions as one JSON object on stdout.")] = False,
@@ -117,6 +121,7 @@ def experiment(
                 found = iter([migration.conclude(chosen, jobs, progress)])
             else:
                 found = _run_experiments(which, setup, chosen, is_live=live, is_quick=quick, jobs=jobs, progress=progress)
+                found = _with_agents(found, [spec for path in traces or () for spec in agents.specs(path, chosen, policy)], jobs, progress)
             for result in found:
                 is_real = live or result.number == reality.NUMBER
                 usual_runner = PROCESSES if is_real else SIMULATOR
@@ -156,14 +161,19 @@ def _load_traces(traces: Sequence[Path], which: ExperimentChoice, *, is_live: bo
         _usage_error("--live: experiment 6 does not run a cluster")
     if which is ExperimentChoice.MIGRATION and is_live:
         _usage_error("--live: experiment 5 needs workers with different load speeds, which only the simulator has")
-    if traces and which is not ExperimentChoice.FORESIGHT:
-        _usage_error("--trace: only experiment 6 accepts traces")
+    has_agents = which in (ExperimentChoice.PERFORMANCE, ExperimentChoice.EVENNESS, ExperimentChoice.ALL) and not is_live
+    if traces and not (which is ExperimentChoice.FORESIGHT or (has_agents and len(traces) == 1)):
+        _usage_error("--trace: experiment 6 accepts traces, and the simulated experiments 1 and 3 accept one")
     try:
-        return [workloads.load_trace(path, seed=1) for path in traces]
+        if not has_agents:
+            return [workloads.load_trace(path, seed=1) for path in traces]
+        if traces and not agents.read_agents(traces[0]).conversations:
+            _usage_error(f"--trace: {traces[0]} has no conversations; experiments 1 and 3 need a trace such as Claude Code's")
     except UnreadableTrace as error:
         _usage_error(f"--trace: {error}")
     except OSError as error:
         _usage_error(f"--trace: {error.filename} cannot be read: {error.strerror}")
+    return []
 
 
 def _usage_error(why: str) -> NoReturn:
@@ -185,11 +195,12 @@ def _run_experiments(
         3: evenness.specs(setup, seeds),
     }
     all_specs = [spec for number in numbers for spec in wanted[number]]
-    runner = (
-        _live_runner(progress)
-        if is_live
-        else simulate_all(all_specs, jobs, _progress_counter(len(dict.fromkeys(all_specs)), progress)).__getitem__
-    )
+    live_runner = _live_runner(progress)
+    records = {} if is_live else simulate_all(all_specs, jobs, _progress_counter(len(dict.fromkeys(all_specs)), progress))
+
+    def runner(spec: RunSpec) -> RunRecord:
+        return live_runner(spec)[0] if is_live else records[spec]
+
     for number in numbers:
         if number == performance.NUMBER:
             yield performance.conclude(runner, setup, seeds, has_sweeps=has_sweeps)
@@ -198,17 +209,34 @@ def _run_experiments(
         else:
             yield evenness.conclude(runner, setup, seeds)
     if which is ExperimentChoice.REALITY or (which is ExperimentChoice.ALL and is_live):
-        yield reality.run(lambda spec: asyncio.run(run_measured(spec)), simulated.simulate_spec, setup, seeds, progress)
+        yield reality.run(live_runner, simulated.simulate_spec, setup, seeds, progress)
 
 
-def _live_runner(progress: Progress) -> SpecRunner:
+def _with_agents(
+    results: Iterator[ExperimentResult], specs: Sequence[agents.AgentSpec], jobs: int, progress: Progress
+) -> Iterator[ExperimentResult]:
+    """Add the traced agents to experiments 1 and 3, which share their runs."""
+
+    def on_done(count: int, spec: agents.AgentSpec) -> None:
+        progress(f"agents: {count} of {len(specs)} runs; latest: {spec.plane}, {spec.cluster}, seed {spec.seed}")
+
+    if not specs:
+        yield from results
+        return
+    measured = parallel_map(agents.measure, sorted(specs, key=lambda spec: -spec.cluster.workers), jobs, on_done)
+    extend = {performance.NUMBER: agents.with_speed, evenness.NUMBER: agents.with_balance}
+    for result in results:
+        yield extend[result.number](result, measured) if result.number in extend else result
+
+
+def _live_runner(progress: Progress) -> reality.Live:
     """Return a function that executes an experiment run on real processes. It caches results, because experiments may share a run."""
 
     @cache
-    def runner(spec: RunSpec) -> RunRecord:
+    def runner(spec: RunSpec) -> tuple[RunRecord, Delays]:
         fault = f", {spec.faults[0].victim} dies" if spec.faults else ""
         progress(f"{spec.plane}, seed {spec.seed}{fault}: {spec.setup.duration_s:g} s on real processes")
-        return asyncio.run(run_measured(spec))[0]
+        return asyncio.run(run_measured(spec))
 
     return runner
 

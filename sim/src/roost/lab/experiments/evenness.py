@@ -15,6 +15,7 @@ NUMBER, TITLE = 3, "Evenness"
 QUESTION = "How evenly do the two scheduling modes balance load across workers?"
 PLANES = (CENTRAL, GOSSIP)
 WARM_UP_S = 10.0
+NEGLIGIBLE_UTILIZATION = 0.05
 FIELDS = (("queue_depth", "queue depth"), ("gpu_utilization", "GPU utilisation"))
 MEASURES = (
     ("deviation_queue_depth", "SD over workers of queue depth", ".3f"),

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import math
 from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass
+from statistics import fmean
 
 from roost.lab.experiments.reporting.result import Chart, Curve, ExperimentResult, Figure, HypothesisResult, SpecRunner, Table
 from roost.lab.experiments.reporting.statistics import at_most, column, interval, judge, paired
@@ -17,6 +19,8 @@ QUESTION = "When the coordinator or one gossip node dies, what do clients see, a
 KILL_AT_S, RESTART_AFTER_S = 20.0, 10.0
 COORDINATOR = "coordinator"
 BIN_S = 1.0
+NEGLIGIBLE_SUCCESS_RATE = 0.005
+NEGLIGIBLE_TTFT_S = 0.1
 
 
 @dataclass(frozen=True, slots=True)
@@ -84,6 +88,8 @@ def measures_of(record: RunRecord) -> dict[str, float]:
         "success_rate": success_rate(record.requests),
         "success_rate_while_down": success_rate(during),
         "failed": float(sum(not request.is_served for request in record.requests)),
+        "requests": float(len(record.requests)),
+        "ttft_mean_while_down_s": fmean(served) if served else math.nan,
         "recovery_s": max((request.arrival_s - KILL_AT_S for request in affected if request.arrival_s >= KILL_AT_S), default=0.0),
         "ttft_p50_while_down_s": quantile(served, 0.5),
         "ttft_p99_while_down_s": quantile(served, 0.99),
@@ -98,9 +104,9 @@ def _findings(measured: dict[str, list[dict[str, float]]]) -> tuple[HypothesisRe
     findings = [
         HypothesisResult(
             "During the outage, more requests succeed with gossip (one node is down) than in central mode (the coordinator is down).",
-            judge(difference, expected_sign=1),
+            judge(difference, expected_sign=1, negligible=NEGLIGIBLE_SUCCESS_RATE),
             f"Success rate during those {RESTART_AFTER_S:g} s: {interval(central):.3f} with a coordinator, "
-            f"{interval(gossip):.3f} with gossip; difference {difference:.3f}.",
+            f"{interval(gossip):.3f} with gossip; difference {difference:.3f}. {_failures(measured, 'coordinator', 'node')}",
         ),
         HypothesisResult(
             "With gossip, latency returns to normal within 6 s of a node's death, the time that failure detection takes.",
@@ -114,12 +120,29 @@ def _findings(measured: dict[str, list[dict[str, float]]]) -> tuple[HypothesisRe
         findings.append(
             HypothesisResult(
                 "Fallback sidecars save the requests that a coordinator outage would fail.",
-                judge(gain, expected_sign=1),
+                judge(gain, expected_sign=1, negligible=NEGLIGIBLE_SUCCESS_RATE),
                 f"Success rate during the outage: {interval(hybrid):.3f} with fallback sidecars, {interval(central):.3f} without; "
-                f"difference {gain:.3f}.",
+                f"difference {gain:.3f}. {_failures(measured, 'coordinator', 'hybrid')}",
             )
         )
-    return tuple(findings)
+        findings.append(_wait_finding(measured, "hybrid", "fallback sidecars"))
+    return (*findings, _wait_finding(measured, "node", "gossip (one node is down)"))
+
+
+def _failures(measured: dict[str, list[dict[str, float]]], *names: str) -> str:
+    runs = [run for name in names for run in measured[name]]
+    failed, requests = (sum(run[key] for run in runs) for key in ("failed", "requests"))
+    return f"In these {len(runs)} runs, {failed:,.0f} of {requests:,.0f} requests failed."
+
+
+def _wait_finding(measured: dict[str, list[dict[str, float]]], name: str, what: str) -> HypothesisResult:
+    central, other = (column(measured, each, "ttft_mean_while_down_s") for each in ("coordinator", name))
+    difference = paired(other, central)
+    return HypothesisResult(
+        f"During the outage, requests wait less with {what} than with a dead coordinator alone.",
+        judge(difference, expected_sign=-1, negligible=NEGLIGIBLE_TTFT_S),
+        f"Mean TTFT in seconds: {interval(other):.2f} against {interval(central):.2f}; difference {difference:.2f}.",
+    )
 
 
 def _table(scenarios: Sequence[Scenario], measured: dict[str, list[dict[str, float]]], runs: dict[str, list[RunRecord]]) -> Table:

@@ -15,6 +15,7 @@ import matplotlib as mpl
 
 from roost.lab.experiments.reporting.result import ExperimentResult, Table
 from roost.lab.experiments.run_spec import Setup
+from roost.service.version import installed_version
 
 mpl.use("agg")  # headless backend; must be set before importing pyplot
 
@@ -46,7 +47,14 @@ def write(result: ExperimentResult, setup: Setup, seeds: Sequence[int], command:
         with (folder / f"table-{number}.csv").open("w", encoding="utf-8") as file:
             csv.writer(file, lineterminator="\n").writerows(map(_csv_cell, row) for row in (table.columns, *table.rows))
     setting = result.setting or asdict(setup)
-    found = {"command": command, "carried_by": runner_name, "seeds": list(seeds), "setup": setting, "measured": result.measured}
+    found = {
+        "version": installed_version(),
+        "command": command,
+        "carried_by": runner_name,
+        "seeds": list(seeds),
+        "setup": setting,
+        "measured": result.measured,
+    }
     (folder / "results.json").write_text(json.dumps(_to_json(found), indent=1, allow_nan=False) + "\n", encoding="utf-8")
     report = folder / "report.md"
     report.write_text(_markdown(result, setup, seeds, command, runner_name), encoding="utf-8")
@@ -55,7 +63,8 @@ def write(result: ExperimentResult, setup: Setup, seeds: Sequence[int], command:
 
 def _markdown(result: ExperimentResult, setup: Setup, seeds: Sequence[int], command: str, runner_name: str) -> str:
     lines = [f"# Experiment {result.number}: {result.title}", "", f"**{result.question}**", ""]
-    lines += [f"Generated with `{command}`, run by {runner_name}, seeds {_span(seeds)}. {result.setting or describe(setup)}", ""]
+    origin = f"Generated with `{command}` of Roost {installed_version()}, run by {runner_name}, seeds {_span(seeds)}."
+    lines += [f"{origin} {result.setting or describe(setup)}", ""]
     lines += ["## Results", ""]
     for finding in result.findings:
         lines += [f"- *{finding.hypothesis}* **{finding.verdict.value.capitalize()}.** {finding.evidence}"]

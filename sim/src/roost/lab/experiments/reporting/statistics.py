@@ -56,6 +56,7 @@ class Verdict(enum.Enum):
     SUPPORTED = "supported"
     CONTRADICTED = "contradicted"
     OPEN = "not decided"
+    EQUAL = "no difference that matters"
 
     @classmethod
     def of(cls, *, holds: bool) -> Verdict:
@@ -63,10 +64,15 @@ class Verdict(enum.Enum):
         return cls.SUPPORTED if holds else cls.CONTRADICTED
 
 
-def judge(difference: Interval, *, expected_sign: int) -> Verdict:
-    """Test whether a measured difference has the expected sign (1 or -1). Return OPEN (undecided) if its confidence interval includes 0."""
-    if difference.count < 2 or difference.low <= 0.0 <= difference.high:
+def judge(difference: Interval, *, expected_sign: int, negligible: float = 0.0) -> Verdict:
+    """Test whether a measured difference has the expected sign (1 or -1).
+
+    If its confidence interval includes 0, return EQUAL if all of that is within `negligible` of 0, and otherwise OPEN (undecided).
+    """
+    if difference.count < 2:
         return Verdict.OPEN
+    if difference.low <= 0.0 <= difference.high:
+        return Verdict.EQUAL if max(-difference.low, difference.high) < negligible else Verdict.OPEN
     sign = 1 if difference.mean > 0 else -1
     return Verdict.SUPPORTED if sign == expected_sign else Verdict.CONTRADICTED
 
