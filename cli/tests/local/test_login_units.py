@@ -46,3 +46,10 @@ def test_the_launchd_agent_starts_at_login():
     agent = plistlib.loads(launchd_agent(["/bin/roost", "serve", "<a & b>"], VARIABLES, "/work", "/Users/u").encode())
     assert (agent["ProgramArguments"][-1], agent["RunAtLoad"]) == ("<a & b>", True)
     assert agent["EnvironmentVariables"] == {"OLLAMA_MODELS": "/disk 2/models"}
+
+
+def test_a_login_keeps_the_variables_of_gpus_and_proxies_unless_they_hold_a_secret():
+    kept = dict.fromkeys(("GGML_VK_VISIBLE_DEVICES", "HSA_OVERRIDE_GFX_VERSION", "VK_DRIVER_FILES", "LD_LIBRARY_PATH", "https_proxy"), "1")
+    secrets = {"NVIDIA_API_KEY": "secret", "HTTP_PROXY": "http://u:secret@proxy"}
+    agent = plistlib.loads(launchd_agent(["/bin/roost"], kept | secrets, "/Users/u/Documents/a", "/Users/u").encode())
+    assert (agent["EnvironmentVariables"], agent["WorkingDirectory"]) == (kept, "/Users/u")

@@ -9,14 +9,16 @@ from typing import Final
 
 from roost.cli.local.state_database import DATABASE_VARIABLE
 from roost.cluster.prefix import MAX_KEEP_S
+from roost.service.process.gpu_variables import GPU_PREFIXES
 
 STOP_S: Final = round(MAX_KEEP_S) + 60
 LABEL: Final = "roost.serve"
 # These say where the models, the state, the GPUs and the model servers are. A login session has none of a shell's variables.
 _COPIED: Final = re.compile(
     r"ROOST_(COORDINATOR_|GATEWAY_|WORKER_|MODEL).*|PATH|OLLAMA_MODELS|LLAMA_CACHE|XDG_(CACHE|STATE)_HOME|[A-Z]+_VISIBLE_DEVICES"
-    r"|HF_(HOME|ENDPOINT|HUB_CACHE|HUB_OFFLINE)|HUGGINGFACE_HUB_CACHE"
+    r"|HF_(HOME|ENDPOINT|HUB_CACHE|HUB_OFFLINE)|HUGGINGFACE_HUB_CACHE|(DY)?LD_LIBRARY_PATH|(?i:(HTTPS?|ALL|NO)_PROXY)"
 )
+_SECRET_NAME: Final = re.compile(r"KEY|TOKEN|SECRET|PASSWORD")  # such as NVIDIA_API_KEY
 _UNIT: Final = """\
 # Save this as ~/.config/systemd/user/roost.service, and run: systemctl --user enable --now roost
 [Unit]
@@ -54,6 +56,9 @@ def systemd_user_unit(command: Sequence[str], variables: Mapping[str, str], fold
 def launchd_agent(command: Sequence[str], variables: Mapping[str, str], folder: str, home: str) -> str:
     """Render the agent's property list, like `systemd_user_unit`."""
     log_file = f"{home}/Library/Logs/roost.log"
+    guarded = ("/Volumes/", *(f"{home}/{name}/" for name in ("Desktop", "Documents", "Downloads", "Library/Mobile Documents")))
+    if f"{folder}/".startswith(guarded):  # macOS may deny these to an agent, which would then not start
+        folder = home
     agent = {
         "Label": LABEL,
         "ProgramArguments": list(command),
@@ -70,8 +75,18 @@ def launchd_agent(command: Sequence[str], variables: Mapping[str, str], folder: 
 
 
 def _needed(variables: Mapping[str, str]) -> dict[str, str]:
-    """Leave out the database's URL, which may have a password. The state folder remembers it."""
-    return {name: variables[name] for name in sorted(variables) if _COPIED.fullmatch(name) and name != DATABASE_VARIABLE}
+    return {name: value for name, value in sorted(variables.items()) if _is_copied(name) and not _may_be_secret(name, value)}
+
+
+def _is_copied(name: str) -> bool:
+    return _COPIED.fullmatch(name) is not None or name.startswith(GPU_PREFIXES)
+
+
+def _may_be_secret(name: str, value: str) -> bool:
+    """Anyone may read a unit. The state folder remembers the database's URL, and other secrets belong in the environment file."""
+    if name.startswith(GPU_PREFIXES):
+        return _SECRET_NAME.search(name) is not None
+    return name == DATABASE_VARIABLE or (name.upper().endswith("_PROXY") and "@" in value)
 
 
 def unit_command(words: Sequence[str]) -> str:

@@ -24,6 +24,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
+from roost.service.process.gpu_variables import GPU_PREFIXES
 from roost.service.process.startup import python_module
 
 MAX_OPEN_FILES: Final = 4096  # enough for model shards, devices and llama-server connections
@@ -32,25 +33,8 @@ MAX_OPEN_FILES: Final = 4096  # enough for model shards, devices and llama-serve
 _NAMES: Final = frozenset({"PATH", "HOME", "USER", "LANG", "LANGUAGE", "TZ", "TMPDIR", "TERM", "VIRTUAL_ENV", "DISPLAY", "GLIBC_TUNABLES"})
 _PREFIXES: Final = (
     *("PYTHON", "COVERAGE_", "LC_", "LD_", "DYLD_", "MALLOC_", "XDG_", "CONDA_", "NIX_"),
-    *("GGML_", "LLAMA_", "OMP_", "GOMP_", "KMP_", "MKL_", "OPENBLAS_", "BLIS_"),
-    *(
-        "CUDA_",
-        "NVIDIA_",
-        "HIP_",
-        "ROCR_",
-        "ROCM_",
-        "HSA_",
-        "AMD_",
-        "GPU_",
-        "VK_",
-        "MESA_",
-        "ONEAPI_",
-        "SYCL_",
-        "ZE_",
-        "UR_",
-        "MTL_",
-        "METAL_",
-    ),
+    *("LLAMA_", "OMP_", "GOMP_", "KMP_", "MKL_", "OPENBLAS_", "BLIS_"),
+    *GPU_PREFIXES,
 )
 
 _PR_SET_PDEATHSIG: Final = 1  # linux/prctl.h
