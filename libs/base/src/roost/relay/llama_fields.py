@@ -18,20 +18,23 @@ _Unsupported = Mapping[str, tuple[tuple[object, ...], str]]  # by field: the val
 _NOT_IN_CHATS: Final[_Unsupported] = {
     "audio": ((), "leave it out, and send the text to /v1/audio/speech"),
     "function_call": (("none", "auto"), "use tool_choice"),
-    "functions": (([],), "use tools"),
     "modalities": (([], ["text"]), 'send ["text"]'),
     "moderation": ((), "leave it out, and check the text with a moderation model"),
     "web_search_options": ((), "offer a search function in tools"),
 }
-_NOT_IN_COMPLETIONS: Final[_Unsupported] = {"suffix": (("",), "use /infill, or write the model's fill-in-the-middle prompt")}
+_MODES: Final = {"auto": "auto", "none": "none", "any": "required", "required": "required"}
 
 
 def chat_fields(given: Given) -> Mapping[str, object]:
     """Return the fields to replace in a chat completion request. Raises InvalidField."""
     _check_supported(given, _NOT_IN_CHATS)
+    if given("function_call") != "none":
+        _check_supported(given, {"functions": (([],), "use tools")})
     choice = given("tool_choice")
     if not isinstance(choice, dict):
         return {}
+    if str(choice.get("type")) in _MODES and "function" not in choice:  # as Anthropic's API writes it
+        return {"tool_choice": _MODES[choice["type"]]}
     # llama.cpp takes any object for "auto". So it is offered only the chosen tools.
     if choice.get("type") == "allowed_tools":
         allowed = table(choice.get("allowed_tools"))
@@ -49,7 +52,6 @@ def chat_fields(given: Given) -> Mapping[str, object]:
 
 def completion_fields(given: Given) -> Mapping[str, object]:
     """Return the fields to replace in a completion request. Raises InvalidField."""
-    _check_supported(given, _NOT_IN_COMPLETIONS)
     if given("best_of") not in (None, 1, given("n")):
         raise InvalidField("best_of", "is not supported by llama.cpp; set n and logprobs, and choose among the completions")
     wanted = table(given("response_format"))

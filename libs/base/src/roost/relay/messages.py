@@ -17,6 +17,7 @@ _HOP_BY_HOP: Final = frozenset(
     {"connection", "content-length", "keep-alive", "proxy-connection", "te", "trailer", "transfer-encoding", "upgrade"}
 )
 # Credentials, and whatever could make a server take the request for another one.
+WARNING_HEADER: Final = "x-roost-warning"  # says what a successful response has left out
 PRIVATE_REQUEST_HEADERS: Final = _HOP_BY_HOP | {
     "accept-encoding", "api-key", "authorization", "content-encoding", "cookie", "expect", "host", "proxy-authorization", "x-api-key",
     "x-http-method-override", "x-original-url", "x-request-id", "x-rewrite-url",

@@ -126,7 +126,7 @@ def test_the_servers_default_token_truncation_is_disabled() -> None:
 
 async def test_a_model_without_a_chat_template_rejects_chat_requests(engine: LlamaServerEngine, tmp_path: Path) -> None:
     model = await engine.load(llama_server_spec(write_tiny_gguf(tmp_path / "base.gguf", chat_template="")))
-    with pytest.raises(InvalidField, match=r"options\.chat_template in models\.toml") as rejection:
+    with pytest.raises(InvalidField, match=r"options\.chat_template") as rejection:
         await events_of(model, Chat((ChatMessage("user", "the cat"),)), Sampling(max_tokens=3))
     assert rejection.value.field == "messages"
 

@@ -28,6 +28,8 @@ SETTLED_S: Final = 2.0  # file timestamps are coarse, so a file changed more rec
 TOKENS: Final = "tokenizer.ggml.tokens"
 CHAT_TEMPLATE: Final = "tokenizer.chat_template"
 MAX_TEMPLATE_OFFSET: Final = 24 * 2**20  # the largest vocabularies with their merges take 16 MB
+TOOL_USE_TEMPLATE: Final = f"{CHAT_TEMPLATE}.tool_use"  # llama.cpp takes it for a chat with tools
+TOOLS: Final = re.compile(rb"\btools\b|tool_call")
 THINKING: Final = re.compile(rb"<think>|enable_thinking|reasoning_effort|\[THINK\]|<\|START_THINKING\|>|<seed:think>")
 
 _STRING, _ARRAY = 8, 9
@@ -147,14 +149,14 @@ def chat_template_of(path: Path) -> str:
     return found if isinstance(found, str) else ""
 
 
-def has_thinking_mode(path: Path) -> bool:
-    """Return whether the chat template has a thinking mode. A search for it is much faster than parsing the vocabulary."""
+def find_template(path: Path, key: str = CHAT_TEMPLATE) -> bytes:
+    """Return a chat template, or b"" if the file has none. A search for it is much faster than parsing the vocabulary."""
     with path.open("rb") as file, mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ) as content:
-        key = len(CHAT_TEMPLATE).to_bytes(8, "little") + CHAT_TEMPLATE.encode()
-        if (at := content.find(key, 0, MAX_TEMPLATE_OFFSET)) < 0:
-            return False
-        start = at + len(key) + 12  # after the type and the length
-        return THINKING.search(content[start : start + min(int.from_bytes(content[start - 8 : start], "little"), 2**20)]) is not None
+        stored_key = len(key).to_bytes(8, "little") + key.encode()
+        if (at := content.find(stored_key, 0, MAX_TEMPLATE_OFFSET)) < 0:
+            return b""
+        start = at + len(stored_key) + 12  # after the type and the length
+        return content[start : start + min(int.from_bytes(content[start - 8 : start], "little"), 2**20)]
 
 
 def shards_of(path: Path) -> tuple[Path, ...]:

@@ -19,7 +19,15 @@ _LOCAL_ORIGIN: Final = re.compile(
 )
 _DEFAULT_PORTS: Final = {"http": ":80", "https": ":443"}
 _MAX_QUOTED: Final = 200  # characters of a rejected origin
-_EXPOSED_HEADERS: Final = ("retry-after", "retry-after-ms", "x-request-id", "x-roost-action", "x-roost-worker", "x-should-retry")
+_EXPOSED_HEADERS: Final = (
+    "retry-after",
+    "retry-after-ms",
+    "x-request-id",
+    "x-roost-action",
+    "x-roost-warning",
+    "x-roost-worker",
+    "x-should-retry",
+)
 
 
 class AllowedOrigins:

@@ -16,7 +16,7 @@ from roost.flow.flow import MIN_TIMEOUT_S
 from roost.gateway.backend import Backend
 from roost.gateway.codec import PROTOCOL
 from roost.gateway.errors import REQUEST_MEMORY_FACTOR, translate_errors
-from roost.gateway.http.call import FullResponse, HttpCall, RawHeaders
+from roost.gateway.http.call import FullResponse, HttpCall, RawHeaders, StreamStart
 from roost.gateway.http.deadlines import TIMEOUT_HEADER
 from roost.gateway.http.errors import ApiError, rpc_error_of
 from roost.gateway.http.request_ids import request_id_of
@@ -26,6 +26,7 @@ from roost.gateway.requests.reporting import early_result_of
 from roost.gateway.translation.from_chat import error_of, read_full_response
 from roost.gateway.translation.grpc_request import Request
 from roost.gateway.translation.grpc_response import GrpcResponseWriter
+from roost.relay.messages import WARNING_HEADER
 from roost.relay.routes import CHAT, Route
 from roost.service.telemetry.tracing import enter_trace
 
@@ -41,6 +42,12 @@ class OpenCall(NamedTuple):
 
     http: HttpCall
     writer: GrpcResponseWriter
+    context: Context
+
+    def pass_on_warning(self, headers: RawHeaders) -> None:
+        """Put a response's warning into the call's trailing metadata."""
+        if warnings := tuple((WARNING_HEADER, value.decode("latin-1")) for name, value in headers if name == WARNING_HEADER.encode()):
+            self.context.set_trailing_metadata(warnings)
 
 
 class ApiCalls:
@@ -65,7 +72,7 @@ class ApiCalls:
         outside = runs_of_call.set(runs)
         try:
             with self._generations.admission.request_memory.holding(REQUEST_MEMORY_FACTOR * request.ByteSize()), translate_errors():
-                yield OpenCall(http, writer)
+                yield OpenCall(http, writer, context)
         except ApiError as error:
             result = early_result_of(error)
             raise rpc_error_of(error, request.model) from None
@@ -83,7 +90,9 @@ class ApiCalls:
 
     async def send(self, call: OpenCall, route: Route, body: bytes) -> FullResponse:
         """Return the response to a request that is not streamed."""
-        return await read_full_response(self.backend.send(call.http, route, self._checked(body)))
+        whole = await read_full_response(self.backend.send(call.http, route, self._checked(body)))
+        call.pass_on_warning(whole.headers)
+        return whole
 
     async def stream(self, call: OpenCall, route: Route, body: bytes) -> AsyncGenerator[wire.StreamEvent, None]:
         """Yield the events of a streamed chat or completion."""
@@ -92,6 +101,8 @@ class ApiCalls:
                 if type(item) is bytes:
                     for event in call.writer.feed(item):
                         yield event
+                elif isinstance(item, StreamStart):
+                    call.pass_on_warning(item.headers)
                 elif isinstance(item, FullResponse):
                     if item.status >= 400:
                         raise error_of(item)

@@ -27,8 +27,7 @@ from roost.worker.kvcache.admission import Shortage
 
 PREFILL_PROGRESS_S: Final = 0.5  # interval between PrefillProgress events
 NO_CHAT_TEMPLATE: Final = (
-    "need a chat template, and this model has none: use a chat model, set options.chat_template in models.toml, "
-    "or send a prompt (/v1/completions)"
+    "need a chat template, and this model has none: use a chat model, set its options.chat_template, or send a prompt (/v1/completions)"
 )
 
 NO_EMBEDDINGS: Final = (

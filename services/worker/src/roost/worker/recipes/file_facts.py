@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Final
 
 from roost.cluster.model_spec import COMMAND, ModelSpec
-from roost.service.gguf.header import THINKING, BadGguf, has_thinking_mode, read_header, read_shape, shards_of
+from roost.service.gguf.header import THINKING, TOOL_USE_TEMPLATE, TOOLS, BadGguf, find_template, read_header, read_shape, shards_of
 from roost.worker.engines.command.command_line import preset_of
 from roost.worker.engines.gguf.cache_layout import MAX_LAYERS
 from roost.worker.engines.gguf.engine import draft_of, projector_of
@@ -72,8 +72,10 @@ def find_gguf(entry: ModelSpec, store: ModelStore) -> GgufFile | None:
 
 def read_gguf(path: Path, entry: ModelSpec, *, is_unquantized: bool = False) -> GgufFile:
     """Read a model's GGUF file. A projector or draft model that is missing counts as none. Raises BadGguf, OSError."""
-    file, template = _read_weights(path), str(entry.options.get("chat_template", "")).encode()
-    file = replace(file, is_unquantized=is_unquantized, can_think=bool(THINKING.search(template)) if template else has_thinking_mode(path))
+    file = _read_weights(path)
+    template = str(entry.options.get("chat_template", "")).encode() or find_template(path)
+    lacks_tools = _lacks_tools(template, path, entry)
+    file = replace(file, is_unquantized=is_unquantized, can_think=bool(THINKING.search(template)), template_lacks_tools=lacks_tools)
     with suppress(BadGguf, OSError):
         if (projector := projector_of(entry, path)) is not None:
             compute_bytes = projector_compute_bytes(read_shape(projector))
@@ -82,6 +84,16 @@ def read_gguf(path: Path, entry: ModelSpec, *, is_unquantized: bool = False) -> 
         if (draft := draft_of(entry, path)) is not None:
             file = replace(file, draft=_read_weights(draft))
     return file
+
+
+def _lacks_tools(template: bytes, path: Path, entry: ModelSpec) -> bool:
+    """Return whether the model's server is known to use this chat template, and that has no tools."""
+    if not template or TOOLS.search(template):
+        return False
+    is_replaced = any("chat-template" in word.lower().replace("_", "-") for word in (*entry.command, *entry.args, *entry.options))
+    if entry.engine == COMMAND and (is_replaced or entry.command):
+        return False
+    return bool(entry.options.get("chat_template")) or not find_template(path, TOOL_USE_TEMPLATE)
 
 
 def _read_weights(path: Path) -> GgufFile:

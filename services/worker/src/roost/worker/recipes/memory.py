@@ -37,7 +37,7 @@ def with_cache(entry: ModelSpec, file: GgufFile | None, cache_tokens: int | None
     """Return an entry with a cache of `cache_tokens`, or its least one for None, and as many of its slots as `budget_bytes` hold."""
     if file is None:
         return entry
-    spec = replace(entry, can_think=True) if file.can_think else entry
+    spec = replace(entry, can_think=file.can_think, template_lacks_tools=file.template_lacks_tools)
     if spec.has_file:
         spec = _with_first_context(with_tasks(spec, file.header, is_reranker=file.is_reranker), file)
     elif not (spec.grows_context or spec.slot_limit):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import math
 from collections import defaultdict
 from collections.abc import Hashable, Mapping, Sequence
@@ -12,11 +13,13 @@ from roost.cluster.errors import EngineFailed, InvalidField, NotServedHere
 from roost.cluster.model_spec import LLAMA_SERVER, ModelSpec
 from roost.cluster.prefix import TOKEN_BYTES
 from roost.cluster.values import table
-from roost.relay.json_fields import join_object, raw, split_object, value_of
-from roost.relay.messages import PRIVATE_RESPONSE_HEADERS, Headers, HttpChunk, HttpRequest, header_of
-from roost.relay.routes import APPLY_TEMPLATE, CHAT, DETOKENIZE, MESSAGES, ModelIn, StreamFormat, Task
+from roost.relay.json_fields import Fields, join_object, raw, split_object, value_of
+from roost.relay.messages import PRIVATE_RESPONSE_HEADERS, WARNING_HEADER, Headers, HttpChunk, HttpRequest, header_of
+from roost.relay.routes import APPLY_TEMPLATE, CHAT, COMPLETIONS, DETOKENIZE, MESSAGES, TOKENIZE, ModelIn, Route, StreamFormat, Task
 from roost.relay.stream_rules import server_continues
+from roost.service.telemetry.logs import get_logger
 from roost.worker.engines.forward.llama_completions import LlamaCompletionRelay, echoed_prompts
+from roost.worker.engines.forward.llama_suffix import MARKS_QUERY, marks_among, suffix_fields
 from roost.worker.engines.forward.response_relay import ResponseRelay, packed_embeddings
 from roost.worker.engines.forward.schema_grammar import grammar_fields
 from roost.worker.engines.forward.server_quirks import counting_all_choices, quirk_fields, relay_for
@@ -30,6 +33,8 @@ from roost.worker.engines.upstream.option_support import OptionTrial, RejectedOp
 from roost.worker.engines.upstream.request_body import PLAIN_PROMPT_ROUTES, UpstreamBody
 from roost.worker.engines.upstream.server import ServerKind
 from roost.worker.engines.upstream.sse import StreamBroken, StreamParser, prefill_s, prompt_reuse, prompt_token_s, token_count
+from roost.worker.engines.upstream.tool_support import TOOLS_IGNORED, ignores_tools
+from roost.worker.engines.upstream.webp import WEBP_START, png_fields
 
 CHUNK_BYTES: Final = 1024 * 1024  # of a message to the gateway
 _JSON: Final = (("content-type", "application/json; charset=utf-8"),)
@@ -85,6 +90,7 @@ class _Forwarded(Translation):
         self._has_started = False
         self._has_sent = False
         self._counted_events = 0
+        self._warnings: Headers = ()
 
     async def prepare(self, running: ServerRequest, parser: StreamParser | None) -> PreparedCall:
         request, server, traits = self._request, self._server, self._traits
@@ -92,6 +98,9 @@ class _Forwarded(Translation):
         if not traits.can_chat and route not in PLAIN_PROMPT_ROUTES and (route.task is Task.GENERATE or route is APPLY_TEMPLATE):
             raise InvalidField("messages", NO_CHAT_TEMPLATE)
         quirks = quirk_fields(request, traits.kind)
+        if traits.kind is ServerKind.LLAMA_CPP:
+            self._check_tools()
+            quirks = {**quirks, **await self._prompt_fields(quirks)}
         if self._spec.engine == LLAMA_SERVER:
             quirks = {**quirks, **await grammar_fields(request, quirks)}
         self._has_sent = running.has_sent
@@ -104,6 +113,24 @@ class _Forwarded(Translation):
         body = request.encode(server.model, fields, sent)
         outgoing = HttpRequest(http.path, body, request.headers, http.method, http.is_stream)
         return PreparedCall(route, outgoing, relay, self._slot_text(), request.origin)
+
+    def _check_tools(self) -> None:
+        request = self._request
+        if request.route is MESSAGES and self._spec.template_lacks_tools and request.offers_tools:
+            raise NotServedHere(f"{self._spec.name} has no tools", f"forward to {CHAT.path}")
+        if request.route is CHAT and ignores_tools(self._spec, lambda name: request.field(name, object)) and not self._warnings:
+            self._warnings = ((WARNING_HEADER, TOOLS_IGNORED),)
+            get_logger().warning("tools_ignored", model=self._spec.name, request_id=self.request_id, why=TOOLS_IGNORED)
+
+    async def _prompt_fields(self, replaced: Mapping[str, object]) -> Mapping[str, object]:
+        """Return the fields that restate what llama.cpp cannot read in a prompt: a suffix, and WebP pictures. Raises InvalidField."""
+        request = self._request
+        if request.route is COMPLETIONS and (suffix := request.field("suffix", object)) not in (None, ""):
+            tokens = value_of(await self._query(TOKENIZE, MARKS_QUERY), "tokens", list) or []
+            return suffix_fields(request.field("prompt", object), suffix, marks_among(tokens))
+        if request.route in (CHAT, APPLY_TEMPLATE) and WEBP_START in request.http.body:
+            return await asyncio.to_thread(png_fields, replaced.get("messages") or request.field("messages", object))
+        return {}
 
     def _slot_text(self) -> bytes | None:
         request, slots = self._request, self._traits.slots
@@ -136,7 +163,8 @@ class _Forwarded(Translation):
             chunk = HttpChunk(data, tokens, True, is_plain_text=relay.is_plain_text)
         else:
             self._has_sent = True
-            chunk = HttpChunk(data, tokens, True, 200, _public_headers(call.exchange.headers), self.resume is not None, relay.is_plain_text)
+            headers = _public_headers(call.exchange.headers) + self._warnings
+            chunk = HttpChunk(data, tokens, True, 200, headers, self.resume is not None, relay.is_plain_text)
         return (chunk,) if self._has_started else (self._start_stream(), chunk)
 
     def _start_stream(self) -> PrefillDone:
@@ -164,28 +192,33 @@ class _Forwarded(Translation):
         request, kind = self._request, self._traits.kind
         relay = relay_for(request, self._spec, kind)
         if isinstance(relay, LlamaCompletionRelay):
-            relay.echoed = [await self._text_of(prompt, self.request_id) for prompt in echoed_prompts(request)]
+            relay.echoed = [await self._text_of(prompt) for prompt in echoed_prompts(request)]
         relay = counting_all_choices(request, relay, kind)
         relay.hides_usage = bool(self._trial.options)
         return relay
 
-    async def _text_of(self, prompt: list[object], request_id: str) -> str:
+    async def _text_of(self, prompt: list[object]) -> str:
         """Return the text of a prompt that consists of texts and token ids. Raises InvalidField or EngineFailed."""
         texts: list[str] = []
         for is_text, parts in groupby(prompt, lambda part: isinstance(part, str)):
             if is_text:
                 texts += map(str, parts)
                 continue
-            body = join_object({"model": raw(self._server.model), "tokens": raw(list(parts))})
-            call = self._client.call(DETOKENIZE, HttpRequest(DETOKENIZE.path, body), request_id, StreamParser(DETOKENIZE.stream))
-            with call:
-                while not call.is_ended:
-                    await call.read()
-            status, _, response = call.result() or (0, (), b"")
-            if status != 200 or (text := value_of(split_object(response), "content", str)) is None:
+            text = value_of(await self._query(DETOKENIZE, {"tokens": list(parts)}), "content", str)
+            if text is None:
                 raise InvalidField("prompt", "must be text, or token ids of this model")
             texts.append(text)
         return "".join(texts)
+
+    async def _query(self, route: Route, fields: Mapping[str, object]) -> Fields:
+        """Ask the server's tokenizer. Return no fields if it rejects the request. Raises EngineFailed."""
+        body = join_object({name: raw(value) for name, value in {"model": self._server.model, **fields}.items()})
+        call = self._client.call(route, HttpRequest(route.path, body), self.request_id, StreamParser(route.stream))
+        with call:
+            while not call.is_ended:
+                await call.read()
+        status, _, response = call.result() or (0, (), b"")
+        return split_object(response) if status == 200 else {}
 
     async def _final_chunks(self, request: UpstreamBody, call: Call[ResponseRelay]) -> list[HttpChunk]:
         """Finish a response. Return its body in chunks unless it was streamed. Raises if it is truncated or the server failed."""
@@ -194,7 +227,7 @@ class _Forwarded(Translation):
             if not relay.is_whole:
                 raise EngineFailed(self._spec.name, "the server ended the stream before the response was complete")
             owner.record_success()
-            return [] if (joined := relay.joined_body()) is None else _in_chunks(relay, 200, _JSON, joined)
+            return [] if (joined := relay.joined_body()) is None else _in_chunks(relay, 200, _JSON + self._warnings, joined)
         status, headers, body = whole
         if not 200 <= status < 300:
             status, body = relayed_error(self._spec, status, headers, body)
@@ -207,7 +240,7 @@ class _Forwarded(Translation):
                     raise EngineFailed(self._spec.name, f"the server reported an error with status {status}: {error}") from error
                 body = packed_embeddings(body) if request.wants_base64 else body
             owner.record_success()
-        return _in_chunks(relay, status, _public_headers(headers), body)
+        return _in_chunks(relay, status, _public_headers(headers) + self._warnings, body)
 
 
 def _in_chunks(relay: ResponseRelay, status: int, headers: Headers, body: bytes) -> list[HttpChunk]:

@@ -21,6 +21,7 @@ from roost.worker.engines.forward.response_relay import ResponseRelay
 from roost.worker.engines.upstream.cut_calls import without_cut_arguments
 from roost.worker.engines.upstream.request_body import UpstreamBody
 from roost.worker.engines.upstream.server import ServerKind
+from roost.worker.engines.upstream.webp import WEBP_START
 
 # What llama.cpp's Messages route drops: top-level fields, and parts of messages. Within a string, the quotes would be escaped.
 _DROPPED_FIELDS: Final = ("compaction", "container", "mcp_servers", "output_config", "output_format", "resumption", "thread")
@@ -88,6 +89,7 @@ def _loses_part_of_messages(request: UpstreamBody) -> bool:
         or choice.get("disable_parallel_tool_use")
         or thinking.get("type") == "disabled"
         or _DROPPED_CONTENT.search(request.http.body)
+        or WEBP_START in request.http.body
     )
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 from collections import defaultdict
 from collections.abc import Hashable, Mapping, Sequence
@@ -16,6 +17,7 @@ from roost.relay.media import with_short_media
 from roost.relay.messages import Headers, HttpRequest
 from roost.relay.prompt_reuse import PromptReuse
 from roost.relay.routes import EMBEDDINGS, Route
+from roost.service.telemetry.logs import get_logger
 from roost.worker.engines.interface import (
     NO_EMBEDDINGS,
     PREFILL_PROGRESS_S,
@@ -40,8 +42,11 @@ from roost.worker.engines.upstream.cache_salt import salt_fields
 from roost.worker.engines.upstream.client import Call, UpstreamClient
 from roost.worker.engines.upstream.errors import NO_SUCH_ROUTE, error_for_response
 from roost.worker.engines.upstream.option_support import OptionTrial, RejectedOptions
+from roost.worker.engines.upstream.server import ServerKind
 from roost.worker.engines.upstream.slots import RequestOrigin
 from roost.worker.engines.upstream.sse import StreamParser
+from roost.worker.engines.upstream.tool_support import TOOLS_IGNORED, ignores_tools
+from roost.worker.engines.upstream.webp import WEBP_START, png_fields
 
 _END: Final = Chunk(is_done=True)
 _EMBEDDING_ORIGIN: Final = RequestOrigin("(embeddings)")  # no tenant can have this name
@@ -53,6 +58,11 @@ def _http_request(route: Route, trial: OptionTrial, running: ServerRequest) -> H
         raise InvalidField("lora_path", "is set by Roost; leave it out")
     body = json.dumps({**trial.options, **running.adapter_fields}, ensure_ascii=False).encode(errors="replace")
     return HttpRequest(route.path, body, is_stream=route is not EMBEDDINGS)
+
+
+def _with_png(body: bytes) -> bytes:
+    fields = json.loads(body)
+    return json.dumps({**fields, **png_fields(fields.get("messages"))}, ensure_ascii=False).encode()
 
 
 def _slot_text(request: UpstreamRequest) -> bytes:
@@ -130,6 +140,8 @@ class Generator:
             raise InvalidField("prompt", "is empty; there is nothing to continue")
         resume, paused = split_resume(resume)
         request = self.build_request(prompt, sampling, resume)
+        if ignores_tools(self.spec, request.body.get) and paused is None:
+            get_logger().warning("tools_ignored", model=self.spec.name, request_id=sampling.request_id, why=TOOLS_IGNORED)
         if resume is not None and resume.first_index >= sampling.max_tokens:
             return _end_at_limit(request)
         return run_request(self.client, self.traits, _Generated(self, prompt, sampling, resume, request), paused)
@@ -189,6 +201,8 @@ class _Generated(Translation):
         if model.traits.slots is not None:
             text = _slot_text(request if self.resume is None else model.build_request(self._prompt, self._sampling, None))
         http = _http_request(request.route, self._trial, running)
+        if model.traits.kind is ServerKind.LLAMA_CPP and WEBP_START in http.body:
+            http = replace(http, body=await asyncio.to_thread(_with_png, http.body))
         return PreparedCall(request.route, http, self._run, text, self._sampling.origin)
 
     def park_key(self, identity: Hashable) -> Hashable:  # noqa: ARG002
