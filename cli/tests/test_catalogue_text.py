@@ -88,7 +88,9 @@ async def test_models_are_added_and_removed_through_a_symlink(tmp_path: Path, ro
         0,
         '# mine\n\n[models.mine]\nsource = "path:x.gguf"\naliases = ["chat"]\n',
     )
-    removed = await roost("models", "remove", "chat", *file)
+    assert (await roost("models", "remove", "chat", *file)).code == 0
+    assert (tmp_path / "real.toml").read_text().endswith('source = "path:x.gguf"\naliases = []\n')
+    removed = await roost("models", "remove", "mine", *file)
     assert (removed.code, (tmp_path / "real.toml").read_text().strip()) == (0, "# mine")
     assert (tmp_path / "link.toml").is_symlink()
     assert names_in(tmp_path) == ["link.toml", "real.toml"]  # nothing half written stays

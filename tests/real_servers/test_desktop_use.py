@@ -110,11 +110,16 @@ def test_a_user_of_ollama_lists_changes_pulls_and_removes_models(tmp_path):
             assert "context_tokens =" not in served.roost("models", "show", "tiny:1m")
             served.roost("models", "add", "any", "--cluster", "--member", "tiny:1m")
             command("rm", "any", host=served, code=1)
+            served.roost("models", "remove", "any")
 
             command("pull", "pirate", host=served)
             command("pull", "hf.co/org/other-GGUF:Q8_0", host=served)
             eventually(lambda: not loaded(served))
             assert downloads(tmp_path) == ["other-Q8_0.gguf"]
+            assert "hf.co/org/other-GGUF:Q8_0" in command("list", host=served)
+            served.roost("models", "set", "org/other-GGUF:Q8_0", "aliases=hf.co/org/other-GGUF:Q8_0,gpt-4o")
+            command("rm", "gpt-4o", host=served)
+            assert (downloads(tmp_path), "gpt-4o" in served.models()) == (["other-Q8_0.gguf"], False)
             command("rm", "hf.co/org/other-GGUF:q8_0", host=served)
             assert downloads(tmp_path) == []
             assert "other" not in command("list", host=served)
@@ -123,7 +128,16 @@ def test_a_user_of_ollama_lists_changes_pulls_and_removes_models(tmp_path):
             creating = ("create", "new", "--file", tmp_path / "Modelfile")
             for words in (("rm", "tiny:1m"), ("pull", "qwen3:8b"), ("cp", "tiny:1m", "copy"), ("push", "tiny:1m"), creating):
                 assert "Roost" in command(*words, host=served, code=1).strip().splitlines()[-1]
-        assert state_of_store() == before
+            assert state_of_store() == before
+
+            assert "tiny:1m" in served.run("models", "set", "pirate", "limits.context_tokens=256").stderr
+            command("rm", "tiny:1m")
+            eventually(lambda: "tiny:1m" not in served.models())
+            assert "context_tokens = 256" in served.roost("models", "show", "pirate")
+            served.roost("models", "set", "pirate", "limits.context_tokens=384")
+            assert "context_tokens = 384" in served.roost("models", "show", "pirate")
+            served.roost("models", "set", "pirate", "limits.context_tokens=")
+            assert "context_tokens =" not in served.roost("models", "show", "pirate")
 
 
 def test_a_hub_model_is_kept_until_one_command_removes_it_and_an_interrupted_pull_resumes(tmp_path):
@@ -155,6 +169,7 @@ def test_a_hub_model_is_kept_until_one_command_removes_it_and_an_interrupted_pul
                 pulling.send_signal(signal.SIGTERM)
             hub.stalls_at = 0
             eventually(lambda: served.models() == {"mine"})
+            assert "prune" in served.roost("models", "remove", "hf:org/second-GGUF:Q8_0", code=4)
             hub.asked.clear()
             served.roost("pull", "hf:org/second-GGUF:Q8_0")
             assert downloads(tmp_path) == ["second-Q8_0.gguf"]
@@ -182,6 +197,8 @@ def test_an_entry_without_a_source_changes_a_folders_model_and_keep_alive_sets_i
         assert "options.draft" in served.roost("models", "set", "tern", "options.draft=/etc/other.gguf", code=2)
         assert "tern" in served.roost("models", "set", "gull", "aliases=tern", code=2)
         assert served.roost("generate", "GULL", "ba be", "--max-tokens=1")
+        served.roost("models", "remove", "bird")
+        eventually(lambda: served.models() == {"Gull", "long", "tern", "kept"})
 
         served.server.printed("truncated")
         assert "did you mean tern" in served.roost("doctor", "--models", str(tmp_path / "models.toml"))
@@ -192,7 +209,10 @@ def test_an_entry_without_a_source_changes_a_folders_model_and_keep_alive_sets_i
         for keep_alive, minutes in (("1h30m", 90), (1200, 20)):
             generate("tern", keep_alive).raise_for_status()
             eventually(lambda minutes=minutes: minutes - 10 < minutes_left(served, "tern") <= minutes)
-        assert "keep_alive" in generate("tern", "soon").json()["error"]
+        generate("tern", -1).raise_for_status()
+        generate("tern", "soon").raise_for_status()
+        served.complete("tern").raise_for_status()
+        assert minutes_left(served, "tern") > 10**6
         generate("tern", "100ms").raise_for_status()
         eventually(lambda: "tern" not in loaded(served))
 
@@ -205,10 +225,24 @@ def test_a_file_loses_a_model_with_its_download_but_not_through_a_variants_name(
         done = subprocess.run([*ROOST, *words], cwd=tmp_path, env=environment, capture_output=True, text=True, check=False)
         return done.returncode
 
-    (tmp_path / "models.toml").write_text('[models.big]\nsource = "hf:org/big-GGUF:Q8_0"\nvariants.pirate.system = "bo"\n')
+    (tmp_path / "models.toml").write_text(
+        '[models.big]\nsource = "hf:org/big-GGUF:Q8_0"\nvariants.pirate.system = "bo"\naliases = ["large"]\n'
+    )
     with stub_hub() as hub:
         hub.publish("org/big-GGUF", "big-Q8_0.gguf", chat_model(tmp_path / "big.gguf").read_bytes())
         environment = hub.environment(tmp_path) | {"ROOST_MODELS_DIR": str(tmp_path / "store"), "XDG_STATE_HOME": str(tmp_path)}
         assert roost("pull", "big", "--models=models.toml") == 0
     assert (roost("models", "remove", "pirate"), downloads(tmp_path)) == (2, ["big-Q8_0.gguf"])
+    assert (roost("models", "remove", "large"), downloads(tmp_path)) == (0, ["big-Q8_0.gguf"])
+    assert "large" not in (tmp_path / "models.toml").read_text()
     assert (roost("models", "remove", "BIG"), downloads(tmp_path)) == (0, [])
+
+
+@pytest.mark.parametrize(("host", "has_stores"), [("127.0.0.1", True), ("0.0.0.0", False)])
+def test_a_hub_name_brings_other_programs_models_along_only_on_loopback(tmp_path, host, has_stores):
+    private = chat_model(tmp_path / "cache/private.gguf")
+    with stub_hub() as hub:
+        hub.publish("org/first-GGUF", "first-Q8_0.gguf", private.read_bytes())
+        variables = hub.environment(tmp_path) | {"LLAMA_CACHE": str(private.parent), "HOME": str(tmp_path)}
+        with serving(tmp_path, "hf:org/first-GGUF:Q8_0", f"--host={host}", **variables) as served:
+            assert served.models() == {"org/first-GGUF:Q8_0", *["private"] * has_stores}

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterable, Mapping, Sequence
-from typing import Final
+from typing import Any, Final
 
 import tomlkit
 from tomlkit.exceptions import ParseError, TOMLKitError
@@ -59,6 +59,21 @@ def without_model(text: str, origin: str, name: str) -> str:
         remaining = _restore_following_comments(text, tomlkit.dumps(document)) or NO_MODELS
     except TOMLKitError as error:
         raise InvalidField("name", f"{name!r} cannot be removed from {origin}; edit the file by hand: {error}") from error
+    catalogue_of(remaining, origin)
+    return remaining
+
+
+def without_aliases(text: str, origin: str, model: str, aliases: Sequence[str]) -> str:
+    """Return the text of models.toml without some of a model's aliases. Raises InvalidField."""
+    try:
+        document = tomlkit.parse(text)
+        entry: Any = document["models"]
+        listed = entry[model]["aliases"]
+        for alias in aliases:
+            listed.remove(alias)
+    except (TOMLKitError, KeyError, ValueError, AttributeError) as error:
+        raise InvalidField("name", f"{aliases[0]!r} is an alias of {model} that cannot be removed here; edit {origin} by hand") from error
+    remaining = tomlkit.dumps(document)
     catalogue_of(remaining, origin)
     return remaining
 

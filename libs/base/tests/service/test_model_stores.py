@@ -184,7 +184,6 @@ def test_ollamas_new_layout_wins_and_a_list_gives_the_file_for_llama_cpp(tmp_pat
         {"architecture": "lfm2", "tensors": ["output_norm.weight"]},
         {"architecture": "bert", "keys": {"tokenizer.ggml.precompiled_charsmap": ["A"]}},
         {"tokens": 128_256},
-        {"template": ""},
     ],
     ids=str,
 )
@@ -193,6 +192,12 @@ def test_a_file_that_only_ollama_can_run_is_left_out_with_the_way_forward(tmp_pa
     found = find_models(tmp_path / "s")
     assert not found.specs
     assert ["--adopt" in why and "roost pull" in why for why in found.skipped.values()] == [True]
+
+
+def test_a_model_whose_only_template_is_ollamas_is_served_for_plain_prompts(tmp_path):
+    in_ollama(tmp_path / "s", f"{LIBRARY}/m/latest", model=write_header(tmp_path / "m", template=""), template=b"[INST] {{ .Prompt }}")
+    found = find_models(tmp_path / "s")
+    assert ([spec.name for spec in found.specs], [setting for _, setting, _ in found.unapplied]) == (["m:latest"], ["TEMPLATE"])
 
 
 def test_stock_files_in_ollamas_store_are_served_unless_their_projector_is_not(tmp_path):

@@ -57,11 +57,21 @@ async def add_to_cluster(connection: Connection, kind: str, name: str, settings:
     show_written(result, _report("Added", result.entry, fits, is_one_machine=is_one_machine), as_json=as_json)
 
 
-async def remove_from_cluster(connection: Connection, name: str) -> None:
-    """Remove a model or group from all workers, and delete the files that they have downloaded for it."""
+async def remove_from_cluster(connection: Connection, name: str, *, keeps_files: bool) -> None:
+    """Remove a model or group from all workers, with the files that they have downloaded for it. Of an alias, remove only that."""
     async with connection.client() as client:
-        removed = await remove_model(client, name)
-    print(printable(f"Removed {removed.name}{f', and freed {format_size(removed.freed_bytes)}' if removed.freed_bytes else ''}."))
+        try:
+            removed = await remove_model(client, name, keeps_files=keeps_files)
+        except UnknownEntry:
+            if hub_source(name):
+                print_stderr("An interrupted pull or a removed model may have left files. `roost models prune --unlisted` deletes them.")
+            raise
+    if removed.alias_of:
+        print(printable(f"Removed the alias {removed.name}. {removed.alias_of} stays."))
+    else:
+        print(printable(f"Removed {removed.name}{f', and freed {format_size(removed.freed_bytes)}' if removed.freed_bytes else ''}."))
+    if removed.has_kept_files:
+        print("Its downloaded files stay. On a worker's machine, `roost models prune --unlisted` frees those that no model lists.")
     show_warnings(removed.warnings)
 
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import errno
 import os
+import shlex
 import sys
 import tempfile
 from collections.abc import Iterator
@@ -15,7 +16,16 @@ from typing import Annotated
 
 import typer
 
-from roost.cli.catalogue_text import apply_settings, build_entry, catalogue_of, entries_text, listed_name, with_models, without_model
+from roost.cli.catalogue_text import (
+    apply_settings,
+    build_entry,
+    catalogue_of,
+    entries_text,
+    listed_name,
+    with_models,
+    without_aliases,
+    without_model,
+)
 from roost.cli.connection import Connection, calls_cluster
 from roost.cli.exits import ExitCode
 from roost.cli.extras import missing_extra
@@ -33,7 +43,9 @@ from roost.cluster.config_entries import GROUP, MODEL
 from roost.cluster.encodings import decoded
 from roost.cluster.errors import InvalidField
 from roost.cluster.model_spec import DEFAULT_CONTEXT_TOKENS, ModelSpec
+from roost.cluster.models.aliases import aliases_meant
 from roost.cluster.models.listing import listed
+from roost.cluster.models.sources import is_fetched
 from roost.cluster.names import printable
 from roost.service.catalogue_file import MAX_CATALOGUE_BYTES
 from roost.service.files import SHARED, make_folder
@@ -49,10 +61,8 @@ Source = Annotated[
         show_default=False,
     ),
 ]
-File = Annotated[
-    Path,
-    typer.Option("--models", metavar="FILE", help="Catalogue file to edit. Running services reload it within 2 s."),
-]
+FILE_HELP = "Catalogue file to edit. Running services reload it within 2 s."
+File = Annotated[Path, typer.Option("--models", metavar="FILE", help=FILE_HELP)]
 InCluster = Annotated[
     bool, typer.Option("--cluster", metavar="", help="Change the running cluster's database, for all workers, instead of a file.")
 ]
@@ -249,28 +259,47 @@ def _import_report(imported: ImportedConfig, config: Path, file: Path, *, dry_ru
 
 
 @calls_cluster
-def remove(name: Name, *, file: File = DEFAULT_FILE, cluster: InCluster = False, connection: Connection) -> None:
-    """Remove a model by any of its names, and delete the files that Roost has downloaded for it. Your own files stay.
+def remove(
+    name: Name,
+    *,
+    file: Annotated[Path | None, typer.Option("--models", metavar="FILE", help=FILE_HELP, show_default=str(DEFAULT_FILE))] = None,
+    cluster: InCluster = False,
+    connection: Connection,
+) -> None:
+    """Remove a model, and delete the files that Roost has downloaded for it alone. With --cluster or --models, the files stay.
 
-    A model that the catalogue file lists is removed from that file. Any other is removed from the running Roost.
+    A model that ./models.toml lists is removed from that file, and any other from the running Roost. An alias takes only that name along.
     """
 
     async def main() -> None:
-        if _is_for_cluster(cluster, file) or (file == DEFAULT_FILE and not _lists(file, name)):
-            await remove_from_cluster(connection, name)
-            return
-        before = _read(file)
-        after = without_model(before, str(file), name)
-        _write(file, after)
-        catalogue = catalogue_of(before, str(file))
-        if removed := listed_name(catalogue, name):
-            print(f"{file} no longer lists {removed}.")
-            if not missing_extra("roost.worker"):  # else nothing was downloaded here
-                await delete_files_of(removed, catalogue, catalogue_of(after, str(file)))
+        if _is_for_cluster(cluster, file or DEFAULT_FILE) or (file is None and not _lists(DEFAULT_FILE, name)):
+            await remove_from_cluster(connection, name, keeps_files=cluster)
         else:
-            print(f"{file} no longer has settings for {name}. The model stays, since it is in a folder.")
+            await _remove_from_file(file or DEFAULT_FILE, name, keeps_files=file is not None)
 
     run(main)
+
+
+async def _remove_from_file(file: Path, name: str, *, keeps_files: bool) -> None:
+    before = _read(file)
+    catalogue = catalogue_of(before, str(file))
+    model = listed_name(catalogue, name)
+    if model and (aliases := aliases_meant(name, model, catalogue.get(model).aliases)):
+        _write(file, without_aliases(before, str(file), model, aliases))
+        print(f"{file} no longer has the alias {aliases[0]}. {model} stays.")
+        return
+    after = without_model(before, str(file), name)
+    _write(file, after)
+    if not model:
+        print(f"{file} no longer has settings for {name}. The model stays, since it is in a folder.")
+        return
+    print(f"{file} no longer lists {model}.")
+    if keeps_files:
+        if is_fetched(catalogue.get(model).source):
+            command = f"roost models prune --unlisted --models {shlex.quote(str(file))}"
+            print(f"Its downloaded files stay. `{command}` frees all that neither this file nor the cluster lists.")
+    elif not missing_extra("roost.worker"):  # else nothing was downloaded here
+        await delete_files_of(model, catalogue, catalogue_of(after, str(file)))
 
 
 def _lists(file: Path, name: str) -> bool:

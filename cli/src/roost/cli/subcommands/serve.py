@@ -26,6 +26,7 @@ from roost.cluster.model_spec import MAX_IDLE_S
 from roost.cluster.models.sources import hub_source
 from roost.cluster.quantities import means_no_limit, parse_duration
 from roost.service.model_folder import is_model_path
+from roost.service.process.addresses import is_loopback_host
 from roost.service.process.startup import python_module
 
 DEFAULT_IDLE = "30m"
@@ -54,7 +55,7 @@ def serve(
             metavar="[MODELS...]",
             help="GGUF files, folders of them and hub names such as hf:ORG/REPO:Q4_K_M, or one models.toml. Files and folders "
             "are reloaded when they change, and a hub model is kept until `roost models remove`. Without a path: also the models of "
-            "Ollama, LM Studio, llama.cpp and the Hugging Face cache, and the built-in ones.",
+            "Ollama, LM Studio, llama.cpp and the Hugging Face cache, and the built-in ones; beside a hub name, only on loopback.",
             show_default=False,
         ),
     ] = None,
@@ -108,7 +109,13 @@ def serve(
         _check_path(path, is_alone=len(models or ()) == 1)
     idle_unload_s = _idle_seconds(idle_unload)
     if print_unit:
-        values = {"--memory": memory, "--threads": threads, "--state-dir": state_dir, "--host": host, "--port": port}
+        values = {
+            "--memory": memory,
+            "--threads": threads,
+            "--state-dir": state_dir and state_dir.absolute(),
+            "--host": host,
+            "--port": port,
+        }
         values |= {"--console-port": console_port, "--coordinator-port": coordinator_port}
         values |= {"--idle-unload": None if idle_unload == DEFAULT_IDLE else idle_unload}
         switches = {"--require-keys": require_keys, "--allow-pull": allow_pull, "--verbose": verbose}
@@ -125,6 +132,8 @@ def serve(
 
     paths = [checked_models(path, "MODELS") for path in paths]
     discovers = not (paths or adopt or any(map(os.environ.get, _SOURCE_VARIABLES)))
+    if sources and not is_loopback_host(host or os.environ.get("ROOST_GATEWAY_HOST") or "127.0.0.1"):
+        discovers = False  # other machines get only the models that were named
     served = None
     if discovers or sources or len(paths) > 1:
         served = ServedModels(discover(os.environ) if discovers else paths, list(dict.fromkeys(sources)))

@@ -1346,12 +1346,24 @@ class DescribeModelResponse(_message.Message):
     SETTINGS_FIELD_NUMBER: _builtins.int
     UNLOADS_IN_S_FIELD_NUMBER: _builtins.int
     IS_RERANKER_FIELD_NUMBER: _builtins.int
+    ARCHITECTURE_FIELD_NUMBER: _builtins.int
+    QUANTIZATION_FIELD_NUMBER: _builtins.int
+    MEMORY_BYTES_FIELD_NUMBER: _builtins.int
+    GPU_BYTES_FIELD_NUMBER: _builtins.int
     file: _builtins.str
     """Where the worker has, or will have, the model's file. Empty: it has none."""
     unloads_in_s: _builtins.float
     """Seconds until the model is unloaded, unless a request comes. Unset: it is not loaded, or it stays."""
     is_reranker: _builtins.bool
     """Whether it is a reranker."""
+    architecture: _builtins.str
+    """The architecture that its GGUF file states, such as "llama". Empty: unknown."""
+    quantization: _builtins.str
+    """The quantization of that file, such as "Q4_K_M". Empty: unknown."""
+    memory_bytes: _builtins.int
+    """The bytes that it takes on this worker, GPUs included. 0: it is not loaded."""
+    gpu_bytes: _builtins.int
+    """How many of them are on GPUs."""
     @_builtins.property
     def settings(self) -> _containers.RepeatedCompositeFieldContainer[Global___ModelSetting]:
         """The settings that differ from their defaults, without those that could hold a secret."""
@@ -1363,10 +1375,14 @@ class DescribeModelResponse(_message.Message):
         settings: _abc.Iterable[Global___ModelSetting] | None = ...,
         unloads_in_s: _builtins.float | None = ...,
         is_reranker: _builtins.bool = ...,
+        architecture: _builtins.str = ...,
+        quantization: _builtins.str = ...,
+        memory_bytes: _builtins.int = ...,
+        gpu_bytes: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_unloads_in_s", b"_unloads_in_s", "unloads_in_s", b"unloads_in_s"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_unloads_in_s", b"_unloads_in_s", "file", b"file", "is_reranker", b"is_reranker", "settings", b"settings", "unloads_in_s", b"unloads_in_s"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_unloads_in_s", b"_unloads_in_s", "architecture", b"architecture", "file", b"file", "gpu_bytes", b"gpu_bytes", "is_reranker", b"is_reranker", "memory_bytes", b"memory_bytes", "quantization", b"quantization", "settings", b"settings", "unloads_in_s", b"unloads_in_s"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__unloads_in_s: _TypeAlias = _typing.Literal["unloads_in_s"]  # noqa: Y015
     _WhichOneofArgType__unloads_in_s: _TypeAlias = _typing.Literal["_unloads_in_s", b"_unloads_in_s"]  # noqa: Y015

@@ -1,4 +1,4 @@
-"""Find a model or group by any of its names, and remove it with the files that Roost has downloaded for it."""
+"""Find a model or group by any of its names, and remove it, or only one of its aliases."""
 
 from __future__ import annotations
 
@@ -8,18 +8,20 @@ from typing import NamedTuple
 from roost.client.client import RoostClient
 from roost.cluster.config_entries import API, GROUP, MODEL, ConfigEntry
 from roost.cluster.errors import InvalidField, NotAllowed, UnknownEntry
-from roost.cluster.models.aliases import spelled
+from roost.cluster.models.aliases import aliases_meant, spelled
 from roost.cluster.models.distribution import overrides_model
 from roost.cluster.models.listing import owners_of
-from roost.cluster.models.sources import hub_source
+from roost.cluster.models.sources import hub_source, is_fetched
 
 
 class Removed(NamedTuple):
-    """The name of what was removed, the disk space that this has freed, and warnings for the operator."""
+    """The name of what was removed, the disk space that this has freed, and warnings. For an alias, `alias_of` names its model."""
 
     name: str
     freed_bytes: int
     warnings: tuple[str, ...]
+    alias_of: str = ""
+    has_kept_files: bool = False
 
 
 async def find_entry(client: RoostClient, name: str) -> ConfigEntry:
@@ -38,18 +40,31 @@ async def _entry_named(client: RoostClient, name: str) -> ConfigEntry:
         return await client.admin.get(MODEL, name)
 
 
-async def remove_model(client: RoostClient, name: str, *, on_behalf_of: str = "", only_pulled: bool = False) -> Removed:
-    """Remove a model or group that was added or pulled. With `only_pulled`, it must be a model from the hub.
+async def remove_model(
+    client: RoostClient, name: str, *, on_behalf_of: str = "", only_pulled: bool = False, keeps_files: bool = False
+) -> Removed:
+    """Remove a model or group that was added or pulled, with the files that Roost has downloaded for it. Of an alias, remove only that.
 
-    Raises UnknownEntry, NotAllowed, or InvalidField for a model that is not Roost's to remove.
+    With `only_pulled`, the model must be from the hub. Raises UnknownEntry, NotAllowed, or InvalidField for a model that is not Roost's
+    to remove.
     """
     entry = await find_entry(client, name)
-    await _check_removable(client, entry)
+    aliases = entry.settings.get("aliases", [])
+    removed_aliases = aliases_meant(name, entry.name, aliases)
+    if not removed_aliases:
+        await _check_removable(client, entry)
     if only_pulled and not str(entry.settings.get("source")).startswith("hf:"):
         raise NotAllowed("a caller without a key", f"remove {entry.name}, which is not from the hub: use `roost models remove`")
     admin = client.admin.on_behalf_of(on_behalf_of)
-    if entry.kind == GROUP:
-        return Removed(entry.name, 0, await admin.delete(GROUP, entry.name, revision=entry.revision))
+    if removed_aliases:
+        settings = {key: value for key, value in entry.settings.items() if key != "aliases"}
+        if remaining := [alias for alias in aliases if alias not in removed_aliases]:
+            settings["aliases"] = remaining
+        result = await admin.put(MODEL, entry.name, settings, revision=entry.revision)
+        return Removed(removed_aliases[0], 0, tuple(result.warnings), alias_of=entry.name)
+    if entry.kind == GROUP or keeps_files:
+        has_files = is_fetched(str(entry.settings.get("source", "")))
+        return Removed(entry.name, 0, await admin.delete(entry.kind, entry.name, revision=entry.revision), has_kept_files=has_files)
     return Removed(entry.name, *await admin.delete_with_files(entry.name, revision=entry.revision))
 
 

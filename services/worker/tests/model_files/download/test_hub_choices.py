@@ -64,11 +64,16 @@ def test_a_short_rate_limit_is_waited_out(hub, tmp_path):
 
 @pytest.mark.parametrize(
     ("tag", "before", "after"),
-    [(":Q8_0", "MTP/m-Q8_0-MTP.gguf", "m-Q8_0.gguf"), ("", "imatrix_x.gguf", "m-Q4_K_M.gguf"), ("", "m-Q8_0.gguf", "m-Q8_0.gguf")],
+    [
+        (":Q8_0", "MTP/m-Q8_0-MTP.gguf", "m-Q8_0.gguf"),
+        (":Q8_0", "m-MAX-Q8_0.gguf", "m-MAX-Q8_0.gguf"),
+        ("", "imatrix_x.gguf", "m-Q4_K_M.gguf"),
+        ("", "m-Q8_0.gguf", "m-Q8_0.gguf"),
+    ],
 )
 def test_a_choice_of_version_1_is_renewed_once_and_keeps_a_right_file(hub, tmp_path, tag, before, after):
     source, environment = f"hf:o/r-GGUF{tag}", hub.environment(tmp_path)
-    for name, size in {"m-Q8_0": 800, "m-Q4_K_M": 500, "MTP/m-Q8_0-MTP": 40, "imatrix_x": 5, "mmproj-F16": 80}.items():
+    for name, size in {"m-Q8_0": 800, "m-MAX-Q8_0": 900, "m-Q4_K_M": 500, "MTP/m-Q8_0-MTP": 40, "imatrix_x": 5, "mmproj-F16": 80}.items():
         hub.publish("o/r-GGUF", f"{name}.gguf", bytes(size))
     resolved(tmp_path, environment, source)
     [saved] = (tmp_path / "store/hub-names").iterdir()

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Container, Iterable, Mapping
+from collections.abc import Container, Iterable, Mapping, Sequence
 from typing import Final, Literal, NamedTuple, Protocol
 from unicodedata import normalize
+
+from roost.cluster.models.sources import hub_source
 
 _FORMS: Final[tuple[Literal["NFC", "NFD"], ...]] = ("NFC", "NFD")
 
@@ -59,3 +61,18 @@ def spelled(name: str, owners: Mapping[str, str]) -> str:
     folded = name.casefold()
     matches = [each for each in owners if each.casefold() == folded]
     return matches[0] if len({owners[each] for each in matches}) == 1 else name
+
+
+def aliases_meant(given: str, model: str, aliases: Sequence[str]) -> list[str]:
+    """Return the aliases that are spellings of a name that a user gave. Return [] if that is a spelling of the model's own name."""
+    if given == model:
+        return []
+    if _plain(given) != _plain(model):
+        return [alias for alias in aliases if _plain(alias) == _plain(given)]
+    differs_only_in_case = given in aliases and given.casefold() == model.casefold()
+    return [given] if differs_only_in_case else []
+
+
+def _plain(name: str) -> str:
+    """Return a name without what its spellings differ in: the case, the hub's prefix and Ollama's default tag."""
+    return (hub_source(name) or name).removeprefix("hf:").removesuffix(":latest").casefold()

@@ -22,7 +22,7 @@ from roost.cluster.model_spec import ModelSpec, engine_kind
 from roost.cluster.models.aliases import ModelNames, canonical_name, names_by_alias
 from roost.cluster.models.builtin_models import EXTENDED, MARKER
 from roost.cluster.models.groups import ModelGroup, check_nesting
-from roost.cluster.models.overrides import SET, check_override_is_data, with_override, without_names
+from roost.cluster.models.overrides import SET, check_override_is_data, split, with_override, without_names
 from roost.cluster.models.sources import hub_file, is_hub_repository
 from roost.cluster.models.toml_entries import base_model_of, is_override, read_adapter, read_group, read_model, with_preset
 from roost.cluster.values import Table
@@ -106,6 +106,12 @@ def overrides_model(entry: ConfigEntry) -> bool:
     return entry.kind == config_entries.MODEL and _is_override(entry.name, entry.settings_json)
 
 
+def names_sharing(entry: ConfigEntry) -> list[str]:
+    """Return the other names of the model that an entry's settings lie over, as they were when it was written."""
+    names = entry.details.get(config_entries.SHARED_WITH) if config_entries.SHARED_WITH in entry.details_json else None
+    return list(map(str, names)) if isinstance(names, list) else []
+
+
 @lru_cache(maxsize=2 * MAX_MODELS)
 def _is_override(name: str, settings_json: str) -> bool:
     return is_override(name, json.loads(settings_json))
@@ -170,9 +176,18 @@ class _Merge:
         """Lay entries without a source over the found and built-in models. A variant's come last, since its model's may define it."""
         for entry in sorted(entries, key=lambda each: each.name not in self.specs):
             try:
-                self._override(entry.name, entry.settings)
+                if heir := self._heir_of(entry):
+                    self._override(heir, split(entry.settings)[1])
+                else:
+                    self._override(entry.name, entry.settings)
             except InvalidField as error:
                 self.refusals[entry.name] = error
+
+    def _heir_of(self, entry: ConfigEntry) -> str:
+        """Return a remaining name of the file that an entry's settings were for, if the entry's own name has gone. Else return ""."""
+        if not self._is_free(entry.name):
+            return ""
+        return next((name for name in names_sharing(entry) if name in self.specs and self.specs[name].is_found), "")
 
     def _override(self, name: str, settings: Table) -> None:
         found = self.specs.get(canonical_name(name, self.specs, self._aliases))

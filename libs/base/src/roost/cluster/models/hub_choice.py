@@ -77,6 +77,11 @@ def _likeliest(matches: Sequence[Quantization]) -> Quantization:
     return min(matches, key=rank)
 
 
+def is_companion_of(file: Quantization, model: Quantization) -> bool:
+    """Return whether a file that passes for a model is rather a draft head of `model`, by its name and its size."""
+    return may_be_companion(file.path) and not may_be_companion(model.path) and file.size_bytes < SMALL_SHARE * model.size_bytes
+
+
 def find_tag(tag: str, offered: Sequence[Quantization]) -> Quantization | None:
     """Return the model with this tag or file name, or else the likeliest whose path has the tag."""
     wanted, pattern = tag.lower(), re.compile(rf"(?<![a-z0-9]){re.escape(tag)}[.-]", re.IGNORECASE)

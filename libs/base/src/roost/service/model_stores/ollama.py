@@ -20,7 +20,7 @@ from roost.cluster.models.gguf_names import FolderModels, file_spec
 from roost.cluster.models.ollama_options import option_fields
 from roost.cluster.models.request_settings import MAX_CHARACTERS, ModelVariant, RequestSettings
 from roost.service.model_stores.creation_time import created_ns
-from roost.service.model_stores.ollama_files import blob_facts
+from roost.service.model_stores.ollama_files import why_unusable
 
 BLOBS: Final = "blobs"
 MANIFESTS: Final = ("manifests", "manifests-v2")  # the later one wins
@@ -102,13 +102,10 @@ def _read(name: str, path: Path, blobs: Path) -> _Named:
     if "model" not in layers or "adapter" in layers:
         raise _UnusableManifest(f"it has {'a LoRA adapter' if 'adapter' in layers else 'no GGUF file'}")
     projector = layers.get("projector")
-    facts = blob_facts(layers["model"], projector)
-    if facts.problem:
-        raise _UnusableManifest(facts.problem)
+    if problem := why_unusable(layers["model"], projector):
+        raise _UnusableManifest(problem)
     if "template" in layers and not _is_chat_template(_text(layers["template"])):
         del layers["template"]
-    if "template" in layers and facts.lacks_template:
-        raise _UnusableManifest("its only chat template is in Ollama's own format")
 
     size_bytes = layers["model"].stat().st_size + (projector.stat().st_size if projector else 0)
     request, unapplied = _request_settings(layers)

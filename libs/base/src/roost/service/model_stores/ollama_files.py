@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 from roost.service.gguf.architectures import is_known
-from roost.service.gguf.header import CHAT_TEMPLATE, Array, BadGguf, Header, read_header, read_shape
+from roost.service.gguf.header import Array, BadGguf, Header, read_header, read_shape
 from roost.service.gguf.kinds import CACHED_FILES, ENGINE_PACKAGE, PROJECTOR_ARCHITECTURE
 
 _OWN_ARCHITECTURES: Final = ("deepseekocr", "glm4moelite", "glmocr", "gptoss", "mllama", "nemotron_h_omni", "olmo3", "qwen25vl")
@@ -40,22 +40,15 @@ _MARKS: Final[Mapping[str, _Marks]] = {
 }
 
 
-class BlobFacts(NamedTuple):
-    """Why llama.cpp cannot run a model's file, or "", and whether it is a generator without a chat template."""
-
-    problem: str = ""
-    lacks_template: bool = False
-
-
-def blob_facts(model: Path, projector: Path | None) -> BlobFacts:
-    """Return what the headers say. A damaged file passes, since its load names the damage. Raises OSError."""
+def why_unusable(model: Path, projector: Path | None) -> str:
+    """Return why llama.cpp cannot run a model's files, or "". A damaged file passes, since its load names the damage. Raises OSError."""
     try:
         if projector is not None and not _is_stock_projector(read_shape(projector)):
-            return BlobFacts("its projector is in Ollama's own format")
+            return "its projector is in Ollama's own format"
         found = model.stat()
-        return _cached_facts(model, (found.st_ino, found.st_size))
+        return _cached_problem(model, (found.st_ino, found.st_size))
     except BadGguf:
-        return BlobFacts()
+        return ""
 
 
 def _is_stock_projector(header: Header) -> bool:
@@ -63,20 +56,20 @@ def _is_stock_projector(header: Header) -> bool:
 
 
 @lru_cache(maxsize=CACHED_FILES)
-def _cached_facts(path: Path, _identity: tuple[int, ...]) -> BlobFacts:
+def _cached_problem(path: Path, _identity: tuple[int, ...]) -> str:
     header = read_header(path)
     architecture, metadata = header.architecture, header.metadata
     if any(name.startswith(_ENCODER_TENSORS) for name in header.tensor_bytes):
-        return BlobFacts("its file also holds a vision or audio encoder, which only Ollama can load")
+        return "its file also holds a vision or audio encoder, which only Ollama can load"
     if architecture in _OWN_ARCHITECTURES or _has_marks(header) or _has_own_layout(header):
-        return BlobFacts("its file is in Ollama's own format")
+        return "its file is in Ollama's own format"
     if architecture and not is_known(ENGINE_PACKAGE, architecture):
-        return BlobFacts(f"this llama.cpp does not have its architecture {architecture[:64]!r}")
+        return f"this llama.cpp does not have its architecture {architecture[:64]!r}"
     if metadata.get("split.count") not in (None, 0, 1):
-        return BlobFacts("it is split into several files")
+        return "it is split into several files"
     if architecture == "llama" and header.vocabulary == _LLAMA_3_VOCABULARY and metadata.get("tokenizer.ggml.pre") in (None, "", "default"):
-        return BlobFacts("its file does not name its pre-tokenizer, so llama.cpp would split text wrongly")
-    return BlobFacts(lacks_template=CHAT_TEMPLATE not in metadata and not header.get_int("pooling_type"))
+        return "its file does not name its pre-tokenizer, so llama.cpp would split text wrongly"
+    return ""
 
 
 def _has_marks(header: Header) -> bool:

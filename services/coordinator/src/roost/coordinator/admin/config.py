@@ -16,7 +16,7 @@ from roost.cluster.config_entries import API, BUILT_IN, FILE, FOUND, GROUP, KEY,
 from roost.cluster.config_entries import WORKER as FROM_WORKER
 from roost.cluster.errors import DatabaseUnavailable, NotServedHere, UnknownWorker
 from roost.cluster.lineage import Lineage
-from roost.cluster.models.distribution import overrides_model
+from roost.cluster.models.distribution import names_sharing, overrides_model
 from roost.cluster.models.overrides import split
 from roost.cluster.values import attributes
 from roost.cluster.view import ClusterView
@@ -282,19 +282,27 @@ class ClusterConfig:
             lies_over = entry.origin == API and (kind, entry.name) not in self.stored.unreadable and overrides_model(entry)
             below = by_name.get(entry.name, entry)
             by_name[entry.name] = replace(entry, details_json=json.dumps(below.details | {"overrides": True})) if lies_over else entry
-        return [self._with_shared_settings(by_name[name]) for name in sorted(by_name)]
+        holders = self.settings_holders() if kind == MODEL else {}
+        return [self._with_shared_settings(by_name[name], holders.get(name, "")) for name in sorted(by_name)]
 
-    def _with_shared_settings(self, entry: ConfigEntry) -> ConfigEntry:
-        """Add to a found variant the settings that lie over its model, since they apply to it too."""
-        base = self.stored.entries.get((MODEL, self.found_base_of(entry.name))) if entry.kind == MODEL else None
+    def _with_shared_settings(self, entry: ConfigEntry, holder: str) -> ConfigEntry:
+        """Add to a found model's name the settings that are kept under another, since they apply to it too."""
+        base = self.stored.entries.get((MODEL, holder))
         if base is None or (MODEL, base.name) in self.stored.unreadable or not overrides_model(base):
             return entry
         return replace(entry, settings_json=json.dumps(split(base.settings)[1] | entry.settings))
 
-    def found_base_of(self, name: str) -> str:
-        """Return the model of a variant that has no entry, and "" for any other name."""
-        model = self._view.model(name)
-        return model.base if model is not None and model.is_variant and (model.is_found or model.is_builtin) else ""
+    def settings_holders(self) -> dict[str, str]:
+        """Map each name of a found model to the entry with its shared settings, if that has another name.
+
+        That is the model's first name. If the name has gone from its store since the settings were made, it is still that one.
+        """
+        models = {name: model for name, model in self._configured().items() if model.is_found or model.is_builtin}
+        former = [entry for entry in self.stored.of_kind(MODEL) if entry.name not in models or models[entry.name].is_variant]
+        outlived = {name: entry.name for entry in former for name in names_sharing(entry)}
+        first_names = {name: model.base if model.is_variant else name for name, model in models.items()}
+        holders = {name: outlived.get(first, first) for name, first in first_names.items()}
+        return {name: holder for name, holder in holders.items() if holder != name}
 
     def _by_precedence(self, kind: str) -> Iterator[ConfigEntry]:
         if kind in (MODEL, GROUP):

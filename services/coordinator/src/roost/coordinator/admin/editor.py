@@ -7,9 +7,9 @@ import json
 import random
 import time
 from dataclasses import replace
-from typing import Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
-from roost.cluster.config_entries import FOUND, GROUP, KEY, MODEL, ConfigEntry, parse_settings
+from roost.cluster.config_entries import FOUND, GROUP, KEY, MODEL, SHARED_WITH, ConfigEntry, parse_settings
 from roost.cluster.errors import InvalidField
 from roost.cluster.models.distribution import overrides_model
 from roost.cluster.models.overrides import pruned, split
@@ -32,6 +32,7 @@ INSPECTORS: Final = 2  # workers that are asked in turn
 _NUMBERS: Final = ("size_bytes", "context_tokens", "converted_bytes")  # among a model's details
 _TEXTS: Final = ("file_id", "architecture", "dtype", "unconvertible")
 MAX_TEXT: Final = 300
+MAX_SHARING: Final = 100  # names that an entry remembers
 
 
 class Written(NamedTuple):
@@ -69,20 +70,37 @@ class ConfigEditor:
         return None if (MODEL, name) in stored.unreadable else stored.entries.get((MODEL, name))
 
     async def _put_override(self, entry: ConfigEntry, *, force: bool) -> Written:
-        """Store settings over a found model. Those that a variant shares are kept under its model's name, so that each has one value."""
-        config, settings = self._config, pruned(entry.settings)
+        """Store settings over a found model. Those that its names share are kept under one of them, so that each has one value."""
+        config = self._config
         await asyncio.to_thread(config.rules().check_put, config.stored, entry)
-        written = None
-        if base_name := config.found_base_of(entry.name):
-            base = self._readable_model(base_name) or ConfigEntry(MODEL, base_name)
-            (settings, shared), (of_base, shared_before) = split(settings), split(base.settings)
+        holders = config.settings_holders()
+        holder_name = holders.get(entry.name, entry.name)
+        holder = self._readable_model(holder_name) or ConfigEntry(MODEL, holder_name)
+        own, shared = split(pruned(entry.settings))
+        holders_own, shared_before = split(holder.settings)
+        sharing = sorted(name for name, each in holders.items() if each == holder_name)
+        if holder_name == entry.name:
+            written = await self._store_override(entry, own | shared, sharing, force=force)
+        else:
+            of_holder = None
             if shared != shared_before:
-                base = replace(base, settings_json=json.dumps(of_base | shared), updated_by=entry.updated_by)
-                written = await self._put_override(base, force=force)
-        if settings:
-            return await self._put(replace(entry, settings_json=json.dumps(settings, ensure_ascii=False)), force=force)
-        warnings = await self.delete((MODEL, entry.name), entry.revision) if entry.revision else []
-        return written or Written(ConfigEntry(MODEL, entry.name, origin=FOUND), "", warnings)
+                holder = replace(holder, updated_by=entry.updated_by)
+                of_holder = await self._store_override(holder, holders_own | shared, sharing, force=force)
+            of_name = await self._store_override(entry, own, [], force=force)
+            written = of_name if own or of_holder is None else of_holder
+        others = sorted(config.rules().known.intersection([holder_name, *sharing]) - {entry.name})
+        if others and {**shared, "variants": None} != {**shared_before, "variants": None}:
+            written.warnings.append(f"These names share the loaded model, so they change too: {', '.join(truncate_names(others))}.")
+        return written
+
+    async def _store_override(self, entry: ConfigEntry, settings: dict[str, Any], sharing: list[str], *, force: bool) -> Written:
+        """Write an entry with these settings, or delete it if there are none. `sharing` has the other names that they apply to."""
+        if not settings:
+            warnings = await self.delete((MODEL, entry.name), entry.revision) if entry.revision else []
+            return Written(ConfigEntry(MODEL, entry.name, origin=FOUND), "", warnings)
+        details = {SHARED_WITH: sharing[:MAX_SHARING]} if sharing else {}
+        entry = replace(entry, settings_json=json.dumps(settings, ensure_ascii=False), details_json=json.dumps(details))
+        return await self._put(entry, force=force)
 
     async def _put(self, entry: ConfigEntry, *, force: bool, is_pending: bool | None = None) -> Written:
         config, which, secret = self._config, (entry.kind, entry.name), ""
@@ -95,6 +113,7 @@ class ConfigEditor:
         if (
             current is not None
             and current.details
+            and not overrides_model(entry)
             and (entry.kind == KEY or current.settings.get("source") == entry.settings.get("source"))
         ):
             entry = replace(entry, details_json=current.details_json)

@@ -11,7 +11,7 @@ from typing import Final
 from roost.cluster.catalogue import ModelSpec, check_listed
 from roost.cluster.config_entries import GROUP, KEY, MODEL, TENANT, ConfigEntry, parse_settings
 from roost.cluster.errors import EditConflict, InvalidField, UnknownEntry
-from roost.cluster.models.distribution import NothingToOverride, Overlay, check_is_data, overrides_model
+from roost.cluster.models.distribution import NothingToOverride, Overlay, check_is_data, names_sharing, overrides_model
 from roost.cluster.models.toml_entries import normalized_group, normalized_model
 from roost.cluster.names import check_model_name, check_worker_name, nearest_names
 from roost.coordinator.admin.stored import EntryId, Stored
@@ -152,7 +152,7 @@ class WriteRules:
     def _check_override(self, entry: ConfigEntry, after: Overlay) -> None:
         """Raise InvalidField for settings that cannot lie over a model. The workers judge those for a model that only they have found."""
         refusal = after.refusals.get(entry.name)
-        if isinstance(refusal, NothingToOverride) and entry.name in self.known:
+        if isinstance(refusal, NothingToOverride) and not self.known.isdisjoint([entry.name, *names_sharing(entry)]):
             if keys := entry.settings.keys() & {"min_copies", "max_copies", "keep_warm"}:
                 raise InvalidField(min(keys), "needs the coordinator to know the model: give it the model's folder with --models")
         elif refusal is not None:

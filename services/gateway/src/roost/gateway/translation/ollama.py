@@ -28,10 +28,9 @@ from roost.gateway.translation.ollama_request import (
 )
 from roost.gateway.translation.ollama_response import OllamaWriter, embed_response, single_embedding_response
 from roost.gateway.translation.to_chat import decode_body
-from roost.relay.json_fields import value_of
 from roost.relay.routes import CHAT, EMBEDDINGS
 
-API_VERSION: Final = "0.12.11"  # clients enable features by Ollama's version, so this is not Roost's
+API_VERSION: Final = "0.13.4"  # clients enable features by Ollama's version, as Codex does the Responses API
 
 
 def ollama_handlers(backend: Backend) -> dict[tuple[str, str], Handler]:
@@ -92,8 +91,6 @@ class _OllamaRoutes:
         if misplaced:
             raise InvalidField("prompt" if is_batch else "input", "is on the wrong route; /api/embed takes input, /api/embeddings prompt")
         name, (model, _) = request.model or request.name, await resolve(self._backend.models, request)
-        if value_of(others, "dimensions", int) == 0:  # Ollama then gives the whole vector
-            del others["dimensions"]
         inputs = [given] if given and isinstance(given, str) else given or []
 
         async def embed_texts(texts: list[str]) -> FullResponse:
@@ -106,7 +103,11 @@ class _OllamaRoutes:
             return
         async with self._keep_alive(request, model):
             wholes = await embed_truncated(embed_texts, inputs) if request.truncate is not False else [await embed_texts(inputs)]
-        response = embed_response(wholes, name, len(inputs), time.time() - started_at) if is_batch else single_embedding_response(wholes[0])
+        dimensions = request.dimensions or 0
+        if is_batch:
+            response = embed_response(wholes, name, len(inputs), time.time() - started_at, dimensions)
+        else:
+            response = single_embedding_response(wholes[0], dimensions)
         yield FullResponse(200, [JSON, *routing_headers(wholes[-1].headers)], [response])
 
     async def version(self, _: HttpCall) -> Reply:
@@ -122,7 +123,7 @@ class _OllamaRoutes:
         return True
 
     def _keep_alive(self, request: OllamaBody, model: str) -> AbstractAsyncContextManager[None]:
-        """Return the context to run a request in, which then applies its `keep_alive`. Raises InvalidField."""
+        """Return the context to run a request in, which then applies its `keep_alive`."""
         return nullcontext() if (keep_s := request.keep_alive_s) is None else self._backend.expirer.after(model, keep_s)
 
     async def _load(self, call: HttpCall, model: str) -> None:

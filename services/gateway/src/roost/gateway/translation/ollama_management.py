@@ -60,7 +60,7 @@ class ModelManager:
         return pull_model(self._client, source, on_behalf_of=self._trusted(call, "add a model: use `roost pull`"))
 
     async def remove(self, call: HttpCall, name: str) -> None:
-        """Remove a model and its downloaded files for the request's caller. Raises NotAllowed, and as `remove_model` does."""
+        """Remove a model and its downloaded files, or an alias, for the request's caller. Raises NotAllowed, and as `remove_model` does."""
         operator = self._trusted(call, "remove a model: use `roost models remove`")
         await remove_model(self._client, name, on_behalf_of=operator, only_pulled=not operator)
 
@@ -115,11 +115,13 @@ class _Routes:
         yield json_line(ollama_models.show(snapshot, await self._manager.describe(snapshot.model.name)))
 
     async def delete(self, call: HttpCall) -> Reply:
-        model = (await self._snapshot(decode_body(call.body, OllamaBody)[0])).model
-        if model.is_found:
+        request = decode_body(call.body, OllamaBody)[0]
+        model = (await self._snapshot(request)).model
+        name, _ = await resolve(self._backend.models, request)
+        if model.is_found and name not in model.chosen_aliases:
             why = f"Roost did not download {model.name}, so it stays: remove it with its own program, as with `ollama rm` on Ollama itself"
             raise ApiError(400, "invalid_request_error", "invalid_field", why, "model")
-        await self._manager.remove(call, model.name)
+        await self._manager.remove(call, name)
         await self._backend.models.update(0.0)
         yield FullResponse(200, [], [b""])
 

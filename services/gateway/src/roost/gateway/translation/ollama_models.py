@@ -1,6 +1,6 @@
 """Describe the cluster's models as Ollama's /api/tags, /api/ps and /api/show do. No IO.
 
-The gateway knows no file dates or quantizations. Clients require those fields, so they have fixed values.
+Clients require some fields that the gateway does not know, such as dates. Those have fixed values.
 """
 
 from __future__ import annotations
@@ -26,8 +26,11 @@ _FAMILY: Final = "roost"
 
 
 def tags(models: Iterable[ModelSnapshot]) -> Iterator[Json]:
-    """Yield the entries of Ollama's /api/tags (list models): one for each model and for each alias that an operator has chosen."""
-    return ({**_entry(snapshot, name), "modified_at": _UNKNOWN_TIME} for snapshot in models for name in shown_names(snapshot.model))
+    """Yield the entries of Ollama's /api/tags (list models): one for each model, each chosen alias, and each of Ollama's hub names."""
+    for snapshot in models:
+        hub_names = [alias for alias in snapshot.model.aliases if alias.startswith("hf.co/")]
+        for name in dict.fromkeys([*shown_names(snapshot.model), *hub_names]):
+            yield {**_entry(snapshot, name), "modified_at": _UNKNOWN_TIME}
 
 
 def loaded(models: Iterable[ModelSnapshot]) -> list[ModelSnapshot]:
@@ -42,7 +45,8 @@ def running(models: Sequence[ModelSnapshot], descriptions: Sequence[DescribeMode
     for snapshot, description in zip(models, chain(descriptions, repeat(DescribeModelResponse())), strict=False):
         has_end = description.HasField("unloads_in_s") and description.unloads_in_s < MAX_IDLE_S
         expires_at = datetime.fromtimestamp(now + description.unloads_in_s, UTC).isoformat() if has_end else _NO_EXPIRY
-        memory = {"size": snapshot.model.size_bytes, "size_vram": 0, "context_length": snapshot.model.context_tokens}
+        size_bytes = description.memory_bytes or snapshot.model.size_bytes
+        memory = {"size": size_bytes, "size_vram": description.gpu_bytes, "context_length": snapshot.model.context_tokens}
         entries.append({**_entry(snapshot, snapshot.model.name), **memory, "expires_at": expires_at})
     return {"models": entries}
 
@@ -51,14 +55,20 @@ def show(snapshot: ModelSnapshot, description: DescribeModelResponse) -> Json:
     """Build the /api/show response for one model. Clients find the context length under `<general.architecture>.context_length`."""
     model = snapshot.model
     settings = {each.key: json.loads(each.value_json) for each in description.settings}
-    context = {f"{_FAMILY}.context_length": model.context_tokens} if model.context_tokens else {}
+    architecture = description.architecture or _FAMILY
+    context = {f"{each}.context_length": model.context_tokens for each in (architecture, _FAMILY) if model.context_tokens}
     return {
         "modelfile": "",
         "parameters": "\n".join(_parameter_lines(settings)),
         "template": "",
         **({"system": settings["request.system"]} if "request.system" in settings else {}),
-        "details": _details(snapshot),
-        "model_info": {"general.architecture": _FAMILY, "general.basename": model.name, **context},
+        "details": {
+            **_details(snapshot),
+            "family": architecture,
+            "families": [architecture],
+            "quantization_level": description.quantization,
+        },
+        "model_info": {"general.architecture": architecture, "general.basename": model.name, **context},
         "capabilities": [] if description.is_reranker else _capabilities(model),
         "modified_at": _UNKNOWN_TIME,
     }

@@ -46,7 +46,7 @@ class OllamaBody(Struct, kw_only=True):
 
     @property
     def keep_alive_s(self) -> float | None:
-        """How long the caller wants the model after this request, or None if it does not say. Raises InvalidField."""
+        """How long the caller wants the model after this request, or None if it does not say."""
         return keep_alive_s(self.keep_alive)
 
 
@@ -106,6 +106,7 @@ class OllamaEmbedBody(OllamaBody, kw_only=True):
 
     input: str | list[str] | None = None
     prompt: str | None = None
+    dimensions: int | None = None
 
 
 def only_loads(request: OllamaChatBody | OllamaGenerateBody) -> bool:
@@ -119,7 +120,7 @@ def generation_body(request: OllamaChatBody | OllamaGenerateBody, others: Fields
         raise InvalidField("n", "is not part of Ollama's API; send 1 request per response")
     if value_of(others, "_debug_render_only", bool):
         raise InvalidField("_debug_render_only", "is not supported; use /apply-template to see a chat's prompt")
-    route, fields = (CHAT, _chat_fields(request)) if isinstance(request, OllamaChatBody) else _generate_fields(request, engine)
+    route, fields = (CHAT, _chat_fields(request)) if isinstance(request, OllamaChatBody) else _generate_fields(request)
     fields |= _option_fields(request.options, engine) | stream_fields(is_stream=request.stream is not False)
     fields |= _format_fields(request.format, route, engine)
     if request.think is not None and route is CHAT:
@@ -137,13 +138,11 @@ def _chat_fields(request: OllamaChatBody) -> Json:
     return {"messages": messages, **prefill_fields(messages), **({"tools": tools} if tools else {})}
 
 
-def _generate_fields(request: OllamaGenerateBody, engine: str) -> tuple[Route, Json]:
+def _generate_fields(request: OllamaGenerateBody) -> tuple[Route, Json]:
     if request.template:
         raise InvalidField("template", "is not supported; apply the template yourself and set raw")
     if request.context:
         raise InvalidField("context", "is not supported; use /api/chat for a conversation")
-    if request.suffix and engine == LLAMA_SERVER:  # which ignores it
-        raise InvalidField("suffix", "is not supported by llama-server; write the model's fill-in-the-middle prompt and set raw")
     if not (request.raw or request.suffix):
         system = [_OllamaMessage("system", request.system)] if request.system else []
         return CHAT, {"messages": _messages([*system, _OllamaMessage("user", request.prompt, images=request.images)])}

@@ -15,6 +15,7 @@ from roost.gateway.http.call import FullResponse
 from roost.gateway.translation.from_chat import BadServerOutput, ChatOutput, TextPiece
 from roost.gateway.translation.to_chat import Json
 from roost.relay.sse import split_events
+from roost.relay.vectors import shortened
 
 _NO_TEXT: Final = TextPiece("", "", [])
 KEEPALIVE_S: Final = 3.0  # between the empty lines that are sent while tool calls are buffered
@@ -119,25 +120,28 @@ class _EmbeddingList(Struct):
     usage: _EmbeddingUsage | None = None
 
 
-def embed_response(responses: Sequence[FullResponse], model: str, inputs: int, elapsed_s: float) -> bytes:
+def embed_response(responses: Sequence[FullResponse], model: str, inputs: int, elapsed_s: float, dimensions: int = 0) -> bytes:
     """Build the /api/embed response, with each vector normalized to unit length. Raises BadServerOutput."""
-    vectors, tokens = _vectors(responses, inputs, normalize=True)
+    vectors, tokens = _vectors(responses, inputs, dimensions, normalize=True)
     durations = {"total_duration": _nanoseconds(elapsed_s), "load_duration": 0}
     return msgspec.json.encode({"model": model, "embeddings": vectors, **durations, "prompt_eval_count": tokens})
 
 
-def single_embedding_response(response: FullResponse) -> bytes:
+def single_embedding_response(response: FullResponse, dimensions: int = 0) -> bytes:
     """Return the response of /api/embeddings, with the vector as the server sent it. Raises BadServerOutput."""
-    return msgspec.json.encode({"embedding": _vectors([response], 1, normalize=False)[0][0]})
+    return msgspec.json.encode({"embedding": _vectors([response], 1, dimensions, normalize=False)[0][0]})
 
 
-def _vectors(responses: Sequence[FullResponse], inputs: int, *, normalize: bool) -> tuple[list[Raw], int]:
+def _vectors(responses: Sequence[FullResponse], inputs: int, dimensions: int, *, normalize: bool) -> tuple[list[Raw], int]:
     """Extract the embeddings from OpenAI responses, one vector at a time: parsed floats take far more memory than their JSON."""
     vectors = []
     try:
         lists = [msgspec.json.decode(response.body, type=_EmbeddingList) for response in responses]
         for row in (row for parsed in lists for row in sorted(parsed.data, key=lambda row: row.index)):
             numbers = msgspec.json.decode(row.embedding, type=list[float])
+            if 0 < dimensions < len(numbers):  # for any other value, Ollama gives the whole vector
+                vectors.append(Raw(msgspec.json.encode(shortened(numbers, dimensions))))
+                continue
             length = math.hypot(*numbers)
             is_kept = not normalize or not length or abs(length - 1) < _UNIT_TOLERANCE
             vectors.append(row.embedding if is_kept else Raw(msgspec.json.encode([number / length for number in numbers])))

@@ -233,7 +233,7 @@ class ClusterModels:
     async def answer(self, query: admin_pb2.WorkerQuery) -> admin_pb2.WorkerAnswer:  # noqa: PLR0911 - one for each query
         """Answer one of the coordinator's questions, or delete a removed model's files."""
         if query.HasField("description_of"):
-            description = describe(query.description_of, self._file, self._runtime, self._settings.models_dir.expanduser())
+            description = await describe(query.description_of, self._file, self._runtime, self._settings.models_dir.expanduser())
             return admin_pb2.WorkerAnswer(description=description)
         if query.HasField("delete_files_of"):
             return await self._delete_files(entry_from_wire(query.delete_files_of))

@@ -2,20 +2,24 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 import math
 from pathlib import Path
-from typing import Any
+from typing import Any, Final
 
 from roost.cluster import config_entries
 from roost.cluster.model_spec import LLAMA_SERVER, ModelSpec
 from roost.cluster.models.overrides import FOUND, IN_FILE, SET, settings_of
 from roost.service.catalogue_file import CatalogueFile
+from roost.service.gguf.file_types import stated_quantization
 from roost.v1 import admin_pb2
 from roost.worker.engines.gguf.pooling import RANK
 from roost.worker.execution.runtime import Runtime
 from roost.worker.model_files.store.paths import ModelPaths
 from roost.worker.recipes.model_recipes import ModelRecipes
+
+MAX_ARCHITECTURE: Final = 64  # characters
 
 
 def file_findings(recipes: ModelRecipes, spec: ModelSpec) -> dict[str, Any]:
@@ -30,7 +34,7 @@ def file_findings(recipes: ModelRecipes, spec: ModelSpec) -> dict[str, Any]:
     return {"file_bytes": file.weights_bytes + file.projector_bytes, "cannot_generate": cannot_generate}
 
 
-def describe(name: str, file: CatalogueFile, runtime: Runtime, models_dir: Path) -> admin_pb2.DescribeModelResponse | None:
+async def describe(name: str, file: CatalogueFile, runtime: Runtime, models_dir: Path) -> admin_pb2.DescribeModelResponse | None:
     """Describe a model under one of its names. Return None if this worker does not have it."""
     recipes, model = runtime.preparation.recipes, file.catalogue.resolve_alias(name)
     if model not in file.catalogue or model not in recipes:
@@ -43,6 +47,13 @@ def describe(name: str, file: CatalogueFile, runtime: Runtime, models_dir: Path)
         description.settings.add(key=key, value_json=json.dumps(value), origin=origin)
     if (left_s := runtime.unloads_in_s(entry.base or model)) < math.inf:
         description.unloads_in_s = left_s
+    if (loaded := runtime.core.cache.get(entry.base or model)) is not None:
+        size_bytes, footprint = loaded.holding.size_bytes, loaded.holding.footprint
+        description.memory_bytes = size_bytes
+        description.gpu_bytes = 0 if footprint is None else sum(footprint.gpu_sizes)
+    if description.file and recipe.facts.file is not None:
+        description.architecture = recipe.facts.file.header.architecture[:MAX_ARCHITECTURE]
+        description.quantization = await asyncio.to_thread(stated_quantization, Path(description.file))
     return description
 
 

@@ -2,7 +2,7 @@
 
 1. A request gives its caller a claim on the model. A load command gives one to the unnamed caller.
 2. `expire` withdraws one caller's claim, and marks the model as expired. The next request or load command removes the mark.
-   The caller may ask to keep the model for a time. That lasts until its own next request.
+   The caller may ask to keep the model for a time. Only its next `expire` shortens that time.
 3. An expired model may be unloaded once all such times have passed, and all remaining claims are old.
 
 Claims are kept by model name, so they outlast a restart of the model's server.
@@ -28,8 +28,6 @@ class ModelExpiry:
     def claim(self, model: str, caller: str, now: float) -> None:
         """Record the arrival of a request or load command."""
         self.expired.pop(model, None)
-        if model in self._kept:
-            self._kept[model].pop(caller, None)
         claims = self._claims.setdefault(model, {})
         claims.pop(caller, None)
         claims[caller] = now

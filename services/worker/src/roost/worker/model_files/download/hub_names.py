@@ -19,7 +19,7 @@ from typing import Final
 
 from roost.cluster.errors import InvalidField
 from roost.cluster.model_spec import COMMAND, LLAMA_SERVER, ModelSpec
-from roost.cluster.models.hub_choice import Quantization, choose, has_tag, quantizations, source_of
+from roost.cluster.models.hub_choice import Quantization, choose, is_companion_of, quantizations, source_of
 from roost.cluster.models.sources import hub_file, needs_file_choice
 from roost.service.files import SHARED, make_folder, write_file
 from roost.worker.checksums import short_digest
@@ -40,19 +40,21 @@ RENEW_TIMEOUT_S: Final = 3.0  # a start without a network waits this long
 def choose_on_hub(source: str, environment: Mapping[str, str], earlier: Quantization | None = None) -> Quantization | None:
     """Return the file for a hub name, or None if it means original weights. Blocks. Raises Uninspected.
 
-    A name without a tag keeps the file of an `earlier` choice, if that is a model.
+    A name keeps the file of an `earlier` choice, if that is a model.
     """
     file = hub_file(source)
     sizes = list_repository(file, environment, TIMEOUT_S if earlier is None else RENEW_TIMEOUT_S)
     if not file.tag and "config.json" in sizes and any(path.endswith(".safetensors") for path in sizes):
         return None
     offered = quantizations(sizes)
-    if earlier is not None and not has_tag(file):
-        offered = [each for each in offered if each.path == earlier.path] or offered
+    kept = next((each for each in offered if earlier is not None and each.path == earlier.path), None)
     try:
-        return choose(file, offered)
+        chosen = choose(file, offered)
     except InvalidField as error:
-        raise Uninspected(error.problem, is_invalid=True) from error
+        if kept is None:
+            raise Uninspected(error.problem, is_invalid=True) from error
+        return kept
+    return chosen if kept is None or is_companion_of(kept, chosen) else kept
 
 
 def choose_in_cache(source: str, environment: Mapping[str, str]) -> Quantization | None:

@@ -1,0 +1,52 @@
+"""The requests and commands of a program that was written for release 0.4.0 have the outcomes that they had there."""
+
+import json
+import os
+
+import pytest
+from engine_subjects import needs_xllamacpp
+from outcome_table import VERSION, outcomes
+from stored_releases import FIXTURES, old_release
+
+pytestmark = [pytest.mark.slow, needs_xllamacpp]
+RELEASE = os.environ.get("ROOST_TEST_RECORD", "35c4bdde")
+TABLE = FIXTURES / RELEASE / "outcomes.json"
+# Where 0.4.0 had broken a program for 0.3.0, or gave a wrong result: a part of the step's text, and what must hold instead.
+CORRECTED = {
+    '"tool_choice": {"type": "auto"}': {"status 200"},
+    '"tool_choice": "required"': {"status 400", '.error.param = "tool_choice"'},
+    '"function_call": "none"': {"status 200"},
+    '"suffix": "\\n"': {"status 200"},
+    '"keep_alive": "5min"': {"status 200"},
+    '"keep_alive": "forever"': {"status 200"},
+    '/api/embed {"dimensions": 1536}': {"status 200", ".embeddings[] has 64"},
+    "remove e --models models.toml": {"exit 0", "downloads a b e"},
+    "prune --unlisted": {"exit 0", "downloads a b"},
+    "remove short": {"exit 0", "downloads a b"},
+    "remove org/b-GGUF:Q8_0 --cluster": {"exit 0", "downloads a b"},
+}
+
+
+def record(folder):
+    runs = []
+    source = old_release(RELEASE, folder / "source")
+    for name in ("first", "second"):  # a fact counts only if it does not depend on timing
+        (folder / name).mkdir()
+        runs.append(outcomes(folder / name, PYTHONPATH=source))
+    table = {step: sorted(facts & runs[1][step]) for step, facts in runs[0].items()}
+    lines = ",\n".join(f"{json.dumps(step)}: {json.dumps(facts)}" for step, facts in table.items())
+    TABLE.write_text(f'{{"version": {VERSION}, "outcomes": {{\n{lines}\n}}}}\n')
+
+
+def test_each_request_and_command_has_its_recorded_outcome(tmp_path):
+    if "ROOST_TEST_RECORD" in os.environ:
+        record(tmp_path)
+    recorded, found = json.loads(TABLE.read_text())["outcomes"], outcomes(tmp_path)
+    lost = {}
+    for step, facts in recorded.items():
+        wanted = next((instead for part, instead in CORRECTED.items() if part in step), set(facts))
+        if missing := wanted - found[step]:
+            lost[step] = sorted(missing)
+    assert not lost, json.dumps(lost, indent=1)
+    assert all(any(part in step for step in recorded) for part in CORRECTED)
+    assert '.models[].name = "hf.co/org/a-GGUF:Q8_0"' in found["GET /api/tags"]
