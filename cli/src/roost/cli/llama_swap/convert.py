@@ -272,7 +272,9 @@ class _ModelConversion:
             self._notes.append(f"{shared}, so Roost picks a free one")
             self.fixed_port = None
         else:
-            self._notes.append(f"{shared}, so they take turns; to run them together, put {{port}} in the command and remove options.port")
+            self._notes.append(
+                f"{shared}, so only one runs at a time; to run them together, put {{port}} in the command and remove options.port"
+            )
 
 
 def _without_empty(table: Mapping[str, object]) -> dict[str, object]:

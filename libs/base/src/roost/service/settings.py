@@ -77,7 +77,7 @@ class ServiceSettings(BaseSettings):
     )
     front: Front = Field(
         DEFAULT_FRONT,
-        description="gRPC server implementation: native (built in, several times the throughput) or grpc (grpcio)",
+        description="gRPC server implementation: native (Roost's own, several times the throughput) or grpc (grpcio)",
     )
     log_file: Path | None = Field(None, description="file to append the log to, instead of stderr; reopened after log rotation")
     log_format: Literal["console", "json"] = Field("console", description="human-readable lines, or one JSON object per line")

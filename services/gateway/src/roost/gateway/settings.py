@@ -40,7 +40,7 @@ class GatewaySettings(ServiceSettings):
     port: int = Field(default=9080, ge=0, le=65535, description="gRPC port; 0 for any free port")
     front: Front = Field(
         DEFAULT_FRONT,
-        description="gRPC implementation for serving and for calling the cluster: native (built in, uses less CPU) or grpc (grpcio)",
+        description="gRPC implementation for serving and for calling the cluster: native (Roost's own, uses less CPU) or grpc (grpcio)",
     )
     metrics_port: int = Field(
         default=9180,

@@ -99,7 +99,7 @@ class WorkerSettings(ServiceSettings):
         ge=0,
         le=MAX_SLOTS,
         description="maximum concurrent requests; 0 for as many as the loaded models batch (limits.parallel), "
-        f"with {CPU_SLOTS} shared by the built-in models on the CPU",
+        f"with {CPU_SLOTS} shared by the GGUF and simulated models on the CPU",
     )
     queue_capacity: int = Field(256, ge=1, le=100_000, description="maximum queued requests; further requests are rejected")
     tenants: Path | None = Field(

@@ -54,7 +54,7 @@ def with_rules(text: str, chosen_by: str, held_by: str, turn_loads: float) -> st
     An example is "(queued by rule A, placed by rule B)". An empty rule name is left out.
     """
     if held_by == TURN_RULE:
-        text += f"; it waited for an agent's task on another model, whose turn lasts at most {turn_loads:g} load times"
+        text += f"; it waited for an agent's task on another model, whose hold lasts at most {turn_loads:g} load times"
     rules = [f"{action} by rule {rule}" for action, rule in (("queued", held_by), ("placed", chosen_by)) if rule]
     return f"{text} ({', '.join(rules)})"
 

@@ -14,7 +14,7 @@ from roost.cluster.model_spec import COMMAND, ModelSpec, engine_kind
 from roost.worker.core.cache.residency import Residency, Stage
 
 MAX_SLOTS: Final = 4096
-CPU_SLOTS: Final = 4  # shared by the built-in models on the CPU, unless one of them batches more
+CPU_SLOTS: Final = 4  # shared by the GGUF and simulated models on the CPU, unless one of them batches more
 
 
 class Concurrency(NamedTuple):
