@@ -3,8 +3,8 @@
     datagram = version 1 | cluster 4 | sender (length 1, bytes) | epoch 8 | frames
     stream   = version 1 | cluster 4 | sender (length 1, bytes) | epoch 8 | body
 
-Numbers are sizes in bytes. With a keyring, the whole packet is encrypted. Decoders raise only Rejected, and their allocations are bounded
-by the input size.
+Numbers are sizes in bytes. The version is 1, and `cluster` is the CRC-32 of its name. On TCP, a stream follows a 4-byte length.
+With a keyring, the whole packet is encrypted. Decoders raise only Rejected, and their allocations are bounded by the input size.
 """
 
 from __future__ import annotations

@@ -1,6 +1,23 @@
 """Encode and decode frames (the messages in a gossip datagram), and compute their sizes without encoding them.
 
-    frame = kind (1 byte) | length (2 bytes) | body
+    frame   = kind (1 byte) | length (2 bytes) | body
+    address = 4 | IPv4 4 | port 2,   or   6 | IPv6 16 | port 2
+
+In the bodies, the number after a field is its size in bytes:
+
+    1, 2  ping, indirect ping  sequence 4, target (indirect: also its address)
+    3, 4  ack, nack            sequence 4
+    5     alive                name, address, epoch 8, incarnation 4
+    6, 7  suspect, dead        name, epoch 8, incarnation 4, accuser
+    8     left                 name, epoch 8, incarnation 4
+    9     loads                count 2; columns: owner 4, version 4, queue 2, busy 2, utilisation percent and drain flag 1
+    10    digest               count 2; columns: owner 4, load version 2, records version 2 (low bits)
+    11    want                 counts 2 + 2; owners 4; (owner 4, version held 4)
+    12    records              owner, after, version, floor 4 each; complete 1; count 2;
+                               (key length 2, key, version 4, value length 2 or 0xffff if deleted, value)
+
+An `owner` is the CRC-32 of a member's name and epoch. A digest may list owners in any order, but ascending is fastest. A load's `version`
+is a timestamp, in 20 ms ticks of the sender's clock. The values of `records` are the *Record messages of gossip.proto.
 
 Frames of an unknown kind are skipped, so that versions can be mixed. Integers are big-endian, and records are stored in columns. Decoding a
 malformed frame raises Rejected and nothing else.

@@ -8,6 +8,8 @@ its packets are too old to be accepted. Packets encrypted before this process st
 previous process may already have accepted them.
 
     version 1 | key id 4 | boot 12 | counter 6 | wall seconds 4 | ciphertext | tag 16
+
+The version is 0x81, or 0x82 if the packet is addressed to one member.
 """
 
 from __future__ import annotations

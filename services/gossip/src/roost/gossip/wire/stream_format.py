@@ -1,6 +1,8 @@
 """Encode and decode the bodies of the gossip messages that are sent over TCP.
 
 body = message kind (1 byte) | request number (4 bytes) | fields, where a list is an item count (4 bytes) followed by the items
+
+The kinds are 1 (ping), 2 (ack), 3 and 4 (full state request and response), and 5 (requested records).
 """
 
 from __future__ import annotations
