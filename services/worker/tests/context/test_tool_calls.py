@@ -209,6 +209,34 @@ async def test_agents_that_start_during_others_calls_stream_their_own(tmp_path, 
         assert [(await each.answer())[2] for each in agents] == [[{"text": "".join(FILE)}]] * 4
 
 
+@needs_meter
+async def test_a_cache_in_which_a_call_was_held_grows_for_the_next_time(tmp_path, meter, small_start, monkeypatch):
+    async def streams_beside(last_word):
+        meter.set_pace(0.02)
+        first = Chat(running, "x" * 1000, **AGENT)
+        await eventually(lambda: FILE[0].encode() in first.body)
+        second = Chat(running, "y" * 1000, **AGENT)
+        await eventually(lambda: FILE[0].encode() in second.body or last_word.encode() in first.body)
+        has_streamed = FILE[0].encode() in second.body
+        meter.set_pace(0)
+        await asyncio.gather(first.task, second.task)
+        return has_streamed
+
+    monkeypatch.setattr("roost.worker.core.memory.choice.SPARE_RAM_FACTOR", 1.0)
+    monkeypatch.setattr("roost.worker.core.memory.resizer.MIN_WAITED_S", 0.1)
+    async with serving(tmp_path, [*TEXT[:3], *call_pieces(FILE)], trained=8192) as running:
+        assert not await streams_beside(FILE[200])
+        await eventually(lambda: running.runtime.core.loads > 1)
+        assert await streams_beside(FILE[-1])
+
+
+async def test_a_lone_agent_takes_little_more_ram_than_one_whole_context(tmp_path):
+    async with serving(tmp_path, FORCED, trained=32_768) as running:
+        await Chat(running, "x" * 20_000, **AGENT).answer()
+        one_context = running.runtime.core.sizer.options_of("m").sizes.covering(32_768)
+        assert running.runtime.core.cache.get("m").holding.size_bytes <= 1.2 * one_context.holding.size_bytes
+
+
 async def test_the_space_for_later_agents_does_not_thin_out_the_first_ones_checkpoints(tmp_path, small_start):
     spacings = []
     for slots in (2, 4):

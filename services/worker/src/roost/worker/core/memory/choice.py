@@ -11,6 +11,7 @@ from roost.worker.core.memory.options import CacheNeed, CacheSizes, ModelOptions
 GPU_TOKENS: Final = 4096  # a cache up to this size may push weights off the GPUs, as in llama.cpp's fitting
 OFFLOAD_GROWTH: Final = 1.5  # a cache that pushes weights to RAM gets this multiple of its need, or each turn would restart the model
 SPARE_SLOTS: Final = 8  # the most requests that a cache is sized for before they have come
+SPARE_RAM_FACTOR: Final = 1.2  # times the memory that the model takes with one whole context
 
 
 class Claim(NamedTuple):
@@ -93,7 +94,8 @@ def choose(claim: Claim, memory: MemoryView) -> MemoryChoice:
         if not claim.is_generous:
             return MemoryChoice(ample)
         generous = _generous(claim, memory, ample, largest_in)
-        option = largest_in(memory.free, generous, _tokens_with_spare(claim, memory, ample, largest_in))
+        spare_tokens = min(_tokens_with_spare(claim, memory, ample, largest_in), _most_unasked_tokens(claim, sizes, generous))
+        option = largest_in(memory.free, generous, spare_tokens)
         for_two = max(generous.tokens, ample.tokens + need.spare)
         return MemoryChoice(option._replace(spare_tokens=max(0, option.tokens - for_two)))
 
@@ -168,6 +170,14 @@ def _tokens_with_spare(
     if rival is not None:
         free.claim(rival)
     return min(wanted_tokens, largest_in(free, low, wanted_tokens + low.tokens).tokens - low.tokens)
+
+
+def _most_unasked_tokens(claim: Claim, sizes: CacheSizes, low: RunOption) -> int:
+    """Return the largest cache for requests that have not come. In RAM all of it is resident, so it stays near llama.cpp's own size."""
+    if low.gpus:
+        return sizes.most
+    allowed_bytes = SPARE_RAM_FACTOR * sizes.covering(claim.options.context_tokens).holding.size_bytes
+    return sizes.largest(low, sizes.most, lambda option: option.holding.size_bytes <= allowed_bytes).tokens
 
 
 def _beside_unloaded(memory: MemoryView, option: RunOption) -> tuple[FreeMemory, int]:
