@@ -7,7 +7,7 @@ import json
 import grpc
 import pytest
 from engine_subjects import needs_xllamacpp
-from every_api import by_grpc, by_older_grpc
+from every_api import by_grpc, by_older_grpc, typed_message
 from example_cluster import example_cluster, needs, ok
 from installed_servers import SEARCH_PATH
 from PIL import Image
@@ -17,6 +17,7 @@ from tiny_gguf import write_tiny_gguf
 
 from roost.api.v1 import inference_pb2 as api
 from roost.api.v1 import inference_pb2_grpc
+from roost.client import Client
 
 pytestmark = [pytest.mark.slow, needs_xllamacpp]
 CHAT, WARNING = "/v1/chat/completions", "x-roost-warning"
@@ -72,9 +73,9 @@ def test_a_model_that_cannot_fill_in_takes_only_a_blank_suffix(roost):
     assert responses[1].json()["error"]["param"] == "suffix"
 
 
-def picture(colour, kind):
+def picture(colour, kind, side=32):
     file = io.BytesIO()
-    Image.new("RGB", (32, 32), colour).save(file, kind, lossless=True)
+    Image.new("RGB", (side, side), colour).save(file, kind, lossless=True)
     return base64.b64encode(file.getvalue()).decode()
 
 
@@ -98,6 +99,12 @@ def test_a_webp_picture_is_seen_like_its_png_in_every_api(roost):
     assert by_grpc(roost, "vision", chat_about(red), "typed", is_stream=True, **greedy).text == seen
     assert by_older_grpc(roost, "vision", chat_about(red), "older", **greedy).text == seen
 
+    counted = ok(post(roost, "/v1/messages/count_tokens", "vision", messages=[{"role": "user", "content": content}]))
+    with Client(roost.grpc_address) as client:
+        assert client.count_tokens("vision", list(map(typed_message, chat_about(red)))) == counted["input_tokens"]
+
+    huge = post(roost, CHAT, "vision", messages=chat_about(picture("red", "WEBP", 4100)), **greedy)
+    assert (huge.status_code, "pixels" in huge.text) == (400, True)
     damaged = post(roost, CHAT, "vision", messages=chat_about(red[:32]), **greedy)
     assert (damaged.status_code, "WebP" in damaged.text) == (400, True)
 

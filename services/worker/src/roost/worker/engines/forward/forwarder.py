@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import math
 from collections import defaultdict
 from collections.abc import Hashable, Mapping, Sequence
@@ -34,7 +33,7 @@ from roost.worker.engines.upstream.request_body import PLAIN_PROMPT_ROUTES, Upst
 from roost.worker.engines.upstream.server import ServerKind
 from roost.worker.engines.upstream.sse import StreamBroken, StreamParser, prefill_s, prompt_reuse, prompt_token_s, token_count
 from roost.worker.engines.upstream.tool_support import TOOLS_IGNORED, ignores_tools
-from roost.worker.engines.upstream.webp import WEBP_START, png_fields
+from roost.worker.engines.upstream.webp import may_need_png, png_fields
 
 CHUNK_BYTES: Final = 1024 * 1024  # of a message to the gateway
 _JSON: Final = (("content-type", "application/json; charset=utf-8"),)
@@ -128,8 +127,8 @@ class _Forwarded(Translation):
         if request.route is COMPLETIONS and (suffix := request.field("suffix", object)) not in (None, ""):
             tokens = value_of(await self._query(TOKENIZE, MARKS_QUERY), "tokens", list) or []
             return suffix_fields(request.field("prompt", object), suffix, marks_among(tokens))
-        if request.route in (CHAT, APPLY_TEMPLATE) and WEBP_START in request.http.body:
-            return await asyncio.to_thread(png_fields, replaced.get("messages") or request.field("messages", object))
+        if may_need_png(self._spec, request.http.body):
+            return await png_fields(replaced.get("messages") or request.field("messages", object))
         return {}
 
     def _slot_text(self) -> bytes | None:

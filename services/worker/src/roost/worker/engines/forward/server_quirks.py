@@ -12,7 +12,7 @@ from roost.cluster.errors import InvalidField, NotServedHere
 from roost.cluster.model_spec import LLAMA_SERVER, ModelSpec
 from roost.relay.llama_fields import chat_fields, completion_fields
 from roost.relay.priority import lowest_first_fields
-from roost.relay.routes import APPLY_TEMPLATE, CHAT, COMPLETIONS, EMBEDDINGS, INFILL, LLAMA_COMPLETION, MESSAGES, RESPONSES
+from roost.relay.routes import APPLY_TEMPLATE, CHAT, COMPLETIONS, COUNT_TOKENS, EMBEDDINGS, INFILL, LLAMA_COMPLETION, MESSAGES, RESPONSES
 from roost.worker.engines.forward.llama_choices import LlamaChoicesRelay
 from roost.worker.engines.forward.llama_completions import LlamaCompletionRelay, LlamaNativeRelay
 from roost.worker.engines.forward.llama_embeddings import LlamaEmbeddingRelay
@@ -44,6 +44,8 @@ def quirk_fields(request: UpstreamBody, kind: ServerKind) -> Mapping[str, object
     route = request.route
     if route is RESPONSES or (route is MESSAGES and _loses_part_of_messages(request)):
         raise NotServedHere(f"llama.cpp supports only a part of {route.path}", f"forward to {CHAT.path}")
+    if route in (MESSAGES, COUNT_TOKENS) and WEBP_START in request.http.body:
+        raise NotServedHere("only a chat's WebP pictures are converted", f"forward to {CHAT.path}")
     if route is CHAT:
         return {**chat_fields(lambda name: request.field(name, object)), **_history_fields(request)}
     if route is APPLY_TEMPLATE:
@@ -89,7 +91,6 @@ def _loses_part_of_messages(request: UpstreamBody) -> bool:
         or choice.get("disable_parallel_tool_use")
         or thinking.get("type") == "disabled"
         or _DROPPED_CONTENT.search(request.http.body)
-        or WEBP_START in request.http.body
     )
 
 

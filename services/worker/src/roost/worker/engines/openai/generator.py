@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import json
 from collections import defaultdict
 from collections.abc import Hashable, Mapping, Sequence
@@ -46,7 +45,7 @@ from roost.worker.engines.upstream.server import ServerKind
 from roost.worker.engines.upstream.slots import RequestOrigin
 from roost.worker.engines.upstream.sse import StreamParser
 from roost.worker.engines.upstream.tool_support import TOOLS_IGNORED, ignores_tools
-from roost.worker.engines.upstream.webp import WEBP_START, png_fields
+from roost.worker.engines.upstream.webp import may_need_png, png_fields
 
 _END: Final = Chunk(is_done=True)
 _EMBEDDING_ORIGIN: Final = RequestOrigin("(embeddings)")  # no tenant can have this name
@@ -60,9 +59,9 @@ def _http_request(route: Route, trial: OptionTrial, running: ServerRequest) -> H
     return HttpRequest(route.path, body, is_stream=route is not EMBEDDINGS)
 
 
-def _with_png(body: bytes) -> bytes:
+async def _with_png(body: bytes) -> bytes:
     fields = json.loads(body)
-    return json.dumps({**fields, **png_fields(fields.get("messages"))}, ensure_ascii=False).encode()
+    return json.dumps({**fields, **await png_fields(fields.get("messages"))}, ensure_ascii=False).encode()
 
 
 def _slot_text(request: UpstreamRequest) -> bytes:
@@ -201,8 +200,8 @@ class _Generated(Translation):
         if model.traits.slots is not None:
             text = _slot_text(request if self.resume is None else model.build_request(self._prompt, self._sampling, None))
         http = _http_request(request.route, self._trial, running)
-        if model.traits.kind is ServerKind.LLAMA_CPP and WEBP_START in http.body:
-            http = replace(http, body=await asyncio.to_thread(_with_png, http.body))
+        if model.traits.kind is ServerKind.LLAMA_CPP and may_need_png(model.spec, http.body):
+            http = replace(http, body=await _with_png(http.body))
         return PreparedCall(request.route, http, self._run, text, self._sampling.origin)
 
     def park_key(self, identity: Hashable) -> Hashable:  # noqa: ARG002

@@ -1,32 +1,44 @@
-"""Convert a chat's WebP pictures to PNG. llama.cpp reads WebP only through ffmpeg, which few machines have. Blocks."""
+"""Convert a chat's WebP pictures to PNG. llama.cpp reads WebP only through ffmpeg, which few machines have."""
 
 from __future__ import annotations
 
+import asyncio
 import base64
 import io
 from collections.abc import Mapping
+from concurrent.futures import ThreadPoolExecutor
 from typing import Final
 
 from roost.cluster.errors import InvalidField
+from roost.cluster.model_spec import ModelSpec, engine_kind
 from roost.cluster.values import table
 
 WEBP_START: Final = b"UklGR"  # "RIFF" in base64
-MAX_PIXELS: Final = 8192 * 8192  # of one picture
+MAX_PIXELS: Final = 4096 * 4096  # of one picture; decoding takes about 16 bytes for each
+MAX_REQUEST_PIXELS: Final = 200 * 1920 * 1080
 MAX_PNG_BYTES: Final = 200_000_000  # of a request's converted pictures
+_CONVERTER: Final = ThreadPoolExecutor(1, "webp")  # its memory is outside the models' budget, so it takes one picture at a time
 
 
-def png_fields(messages: object) -> Mapping[str, object]:
+def may_need_png(spec: ModelSpec, body: bytes) -> bool:
+    """Return whether a request may have a WebP picture, for a model that may read pictures."""
+    return WEBP_START in body and not engine_kind(spec.engine).lacks_pictures(spec)
+
+
+async def png_fields(messages: object) -> Mapping[str, object]:
     """Return the request's field `messages` with PNG for each WebP picture, or {} if it has none. Raises InvalidField."""
-    total_bytes = 0
+    total_bytes = total_pixels = 0
     for at, message in enumerate(_items(messages)):
         for part in _items(table(message).get("content")):
             picture = table(part).get("image_url")
             if not isinstance(picture, dict) or (webp := _webp_in(picture.get("url"))) is None:
                 continue
-            png = _as_png(webp, f"messages[{at}].content")
+            png, pixels = await asyncio.wrap_future(_CONVERTER.submit(_as_png, webp, f"messages[{at}].content"))
             total_bytes += len(png)
-            if total_bytes > MAX_PNG_BYTES:
-                raise InvalidField("messages", f"have WebP pictures that take over {MAX_PNG_BYTES} bytes as PNG; send fewer, or JPEG")
+            total_pixels += pixels
+            if total_bytes > MAX_PNG_BYTES or total_pixels > MAX_REQUEST_PIXELS:
+                limits = f"{MAX_REQUEST_PIXELS} pixels, or {MAX_PNG_BYTES} bytes as PNG"
+                raise InvalidField("messages", f"have WebP pictures of over {limits}; send fewer, or JPEG")
             picture["url"] = f"data:image/png;base64,{base64.b64encode(png).decode()}"
     return {"messages": messages} if total_bytes else {}
 
@@ -46,15 +58,17 @@ def _webp_in(url: object) -> bytes | None:
         return None
 
 
-def _as_png(webp: bytes, field: str) -> bytes:
+def _as_png(webp: bytes, field: str) -> tuple[bytes, int]:
+    """Return the picture as PNG, and its number of pixels. Blocks."""
     from PIL import Image  # noqa: PLC0415 - few requests need it
 
     png = io.BytesIO()
     try:
         with Image.open(io.BytesIO(webp), formats=["WEBP"]) as picture:
-            if picture.width * picture.height > MAX_PIXELS:
+            pixels = picture.width * picture.height
+            if pixels > MAX_PIXELS:
                 raise InvalidField(field, f"has a WebP picture of more than {MAX_PIXELS} pixels; scale it down")
             picture.save(png, "PNG", compress_level=1)
     except (OSError, EOFError, Image.DecompressionBombError) as error:
         raise InvalidField(field, "has a WebP picture that is damaged or too large; send it again, or as PNG or JPEG") from error
-    return png.getvalue()
+    return png.getvalue(), pixels
