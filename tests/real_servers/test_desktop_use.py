@@ -172,6 +172,10 @@ def test_a_hub_model_is_kept_until_one_command_removes_it_and_an_interrupted_pul
             assert "prune" in served.roost("models", "remove", "hf:org/second-GGUF:Q8_0", code=4)
             hub.asked.clear()
             served.roost("pull", "hf:org/second-GGUF:Q8_0")
+            served.roost("pull", "hf:org/second-GGUF")
+            served.roost("models", "remove", "org/second-GGUF:Q8_0")
+            eventually(lambda: served.models() == {"mine", "org/second-GGUF"})
+            assert served.complete("hf.co/org/second-GGUF").is_success
             assert downloads(tmp_path) == ["second-Q8_0.gguf"]
             assert any(int(found[1]) > len(content) // 4 for each in hub.asked if (found := re.search(r"bytes=(\d+)-$", each)))
 
@@ -226,7 +230,7 @@ def test_a_file_loses_a_model_with_its_download_but_not_through_a_variants_name(
         return done.returncode
 
     (tmp_path / "models.toml").write_text(
-        '[models.big]\nsource = "hf:org/big-GGUF:Q8_0"\nvariants.pirate.system = "bo"\naliases = ["large"]\n'
+        '[models.big]\nsource = "hf:org/big-GGUF:Q8_0"\nvariants.pirate.system = "bo"\naliases = ["large", "big:latest"]\n'
     )
     with stub_hub() as hub:
         hub.publish("org/big-GGUF", "big-Q8_0.gguf", chat_model(tmp_path / "big.gguf").read_bytes())
@@ -234,7 +238,9 @@ def test_a_file_loses_a_model_with_its_download_but_not_through_a_variants_name(
         assert roost("pull", "big", "--models=models.toml") == 0
     assert (roost("models", "remove", "pirate"), downloads(tmp_path)) == (2, ["big-Q8_0.gguf"])
     assert (roost("models", "remove", "large"), downloads(tmp_path)) == (0, ["big-Q8_0.gguf"])
-    assert "large" not in (tmp_path / "models.toml").read_text()
+    assert (roost("models", "remove", "big:latest"), downloads(tmp_path)) == (0, ["big-Q8_0.gguf"])
+    assert "aliases = []" in (tmp_path / "models.toml").read_text()
+    assert (roost("models", "prune", "--unlisted"), downloads(tmp_path)) == (0, ["big-Q8_0.gguf"])
     assert (roost("models", "remove", "BIG"), downloads(tmp_path)) == (0, [])
 
 
@@ -246,3 +252,19 @@ def test_a_hub_name_brings_other_programs_models_along_only_on_loopback(tmp_path
         variables = hub.environment(tmp_path) | {"LLAMA_CACHE": str(private.parent), "HOME": str(tmp_path)}
         with serving(tmp_path, "hf:org/first-GGUF:Q8_0", f"--host={host}", **variables) as served:
             assert served.models() == {"org/first-GGUF:Q8_0", *["private"] * has_stores}
+
+
+def test_the_advice_after_a_removal_frees_only_that_models_file(tmp_path):
+    def roost(*words):
+        return subprocess.run([*ROOST, *words], cwd=tmp_path, env=environment, capture_output=True, text=True, check=True).stdout
+
+    (tmp_path / "own.toml").write_text("".join(f'[models.{name}]\nsource = "hf:org/{name}-GGUF:Q8_0"\n' for name in "ab"))
+    with stub_hub() as hub:
+        for name in "ab":
+            hub.publish(f"org/{name}-GGUF", f"{name}-Q8_0.gguf", chat_model(tmp_path / f"{name}.gguf", seed=ord(name)).read_bytes())
+        environment = hub.environment(tmp_path) | {"ROOST_MODELS_DIR": str(tmp_path / "store"), "XDG_STATE_HOME": str(tmp_path)}
+        roost("pull", "a", "b", "--models=own.toml")
+    assert "prune FILE" in roost("models", "remove", "a", "--models=own.toml")
+    assert "a-Q8_0.gguf" in roost("models", "files")
+    roost("models", "prune", "a-Q8_0.gguf")
+    assert downloads(tmp_path) == ["b-Q8_0.gguf"]

@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import time
 from collections.abc import Iterator
+from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
@@ -29,6 +30,8 @@ if TYPE_CHECKING:
 
 DEFAULT_FOLDER = Path("~/.cache/roost/models")
 MODELS_VARIABLE = "ROOST_WORKER_MODELS"
+USUAL_CATALOGUE = Path("models.toml")
+HOW_TO_FREE = "`roost models files` lists them, and `roost models prune FILE` deletes one."
 UNLOAD_WAIT_S = 10.0  # for a running worker to read the file again and unload the model
 
 Folder = Annotated[Path, typer.Option("--models-dir", metavar="DIR", envvar="ROOST_MODELS_DIR", help="The workers' folder of model files.")]
@@ -69,7 +72,9 @@ def files(*, folder: Folder = DEFAULT_FOLDER, catalogue: CataloguePath = None, s
 
 
 def prune(
-    models: Annotated[list[str] | None, typer.Argument(metavar="[MODEL...]", help="Remove only these models' files.")] = None,
+    models: Annotated[
+        list[str] | None, typer.Argument(metavar="[MODEL...]", help="Remove only these models' files, or files by name.")
+    ] = None,
     *,
     keep: Annotated[str, typer.Option("--keep", metavar="SIZE", help="Stop once the files take at most this, such as 50GB.")] = "0",
     unlisted: Annotated[bool, typer.Option("--unlisted", metavar="", help="Keep the files of all current models.")] = False,
@@ -87,13 +92,10 @@ def prune(
 
         keep_bytes = parse_size(keep, "keep")
         found, names, named = _scan_files(folder.expanduser(), catalogue, state_dir)
-        if unknown := set(models or ()) - {name for file in found for name in names.get(file.path, ())}:
-            raise InvalidField(
-                "model", f"{min(unknown)!r} has no fetched file in {folder}; see `roost models files`, and set --models or --state-dir"
-            )
+        chosen = {path for word in models or () for path in _files_meant(word, found, names, folder)}
         left_bytes, removed = sum(file.size_bytes for file in found), []
         for file in found:
-            is_chosen = not models or any(name in models for name in names.get(file.path, ()))
+            is_chosen = not models or file.path in chosen
             is_removable = is_chosen and not (file.is_in_use or file.path.resolve() in named or (unlisted and file.path in names))
             if is_removable and (left_bytes > keep_bytes or not keep_bytes) and (dry_run or remove_file(folder.expanduser(), file.path)):
                 left_bytes -= file.size_bytes
@@ -107,6 +109,18 @@ def prune(
         print(f"{format_size(left_bytes)} left in {folder}, of which {in_use} in use")
 
     run(main, as_json=as_json)
+
+
+def _files_meant(word: str, found: list[StoredFile], names: dict[Path, list[str]], folder: Path) -> list[Path]:
+    """Return a model's files, or else the one file with this name or path. Raises InvalidField."""
+    if of_model := [file.path for file in found if word in names.get(file.path, ())]:
+        return of_model
+    paths = [file.path for file in found if word in (file.path.name, str(file.path)) and (file.size_bytes or file.is_in_use)]
+    if not paths:
+        raise InvalidField("model", f"{word!r} has no fetched file in {folder}; see `roost models files`, and set --models or --state-dir")
+    if len(paths) > 1:
+        raise InvalidField("model", f"{word!r} is the name of several files; give one of these paths: {', '.join(map(str, paths))}")
+    return paths
 
 
 async def delete_files_of(name: str, before: Catalogue, after: Catalogue) -> None:
@@ -123,7 +137,7 @@ async def delete_files_of(name: str, before: Catalogue, after: Catalogue) -> Non
     if deleted.freed_bytes:
         print(f"Freed {format_size(deleted.freed_bytes)}.")
     if deleted.in_use:
-        print_stderr("warning: Its files are in use. `roost models prune --unlisted` deletes them later.")
+        print_stderr(f"warning: Its files are in use, so they stay. {HOW_TO_FREE}")
 
 
 def _scan_files(
@@ -141,7 +155,7 @@ def _scan_files(
     names: dict[Path, list[str]] = {}
     named: frozenset[Path] = frozenset()
     clusters = [own.overlay(entries).catalogue for entries in _cluster_models(state_dir)]
-    for each in (one.changed(HubNames(folder, {}).saved) for one in (own.catalogue, *clusters)):
+    for each in (one.changed(HubNames(folder, {}).saved) for one in (own.catalogue, *clusters, *_usual_catalogue())):
         store = ModelStore(each, folder)
         named |= store.named_files(each)
         for spec in each:
@@ -149,6 +163,13 @@ def _scan_files(
                 if spec.name not in names.setdefault(path, []):
                     names[path].append(spec.name)
     return stored_files(folder), names, named
+
+
+def _usual_catalogue() -> Iterator[Catalogue]:
+    """Yield the catalogue that `roost models add` writes to, if this folder has a valid one."""
+    with suppress(CannotStart):
+        if USUAL_CATALOGUE.is_file():
+            yield CatalogueFile(USUAL_CATALOGUE, MODELS_VARIABLE).catalogue
 
 
 def _cluster_models(state_dir: Path | None) -> Iterator[list[ConfigEntry]]:

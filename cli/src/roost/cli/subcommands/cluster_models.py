@@ -20,6 +20,7 @@ from roost.cli.output.model_fit import fit_json, fit_lines
 from roost.cli.output.model_settings import description_json, settings_text
 from roost.cli.output.tables import console_for_stdout, size_text, table
 from roost.cli.runner import print_json, print_stderr, run
+from roost.cli.storage.model_files import HOW_TO_FREE
 from roost.cli.subcommands.cluster_entries import Assignments, assigned, show_warnings, show_written, time_text
 from roost.cli.subcommands.model_changes import describe, follow, has_failed
 from roost.client.admin import AdminClient, uploaded_name
@@ -64,14 +65,14 @@ async def remove_from_cluster(connection: Connection, name: str, *, keeps_files:
             removed = await remove_model(client, name, keeps_files=keeps_files)
         except UnknownEntry:
             if hub_source(name):
-                print_stderr("An interrupted pull or a removed model may have left files. `roost models prune --unlisted` deletes them.")
+                print_stderr(f"An interrupted pull or a removed model may have left files. {HOW_TO_FREE}")
             raise
     if removed.alias_of:
-        print(printable(f"Removed the alias {removed.name}. {removed.alias_of} stays."))
+        print(printable(f"Removed the name {removed.name}. {removed.alias_of} stays."))
     else:
         print(printable(f"Removed {removed.name}{f', and freed {format_size(removed.freed_bytes)}' if removed.freed_bytes else ''}."))
     if removed.has_kept_files:
-        print("Its downloaded files stay. On a worker's machine, `roost models prune --unlisted` frees those that no model lists.")
+        print(f"Its downloaded files stay on the workers' machines. There, {HOW_TO_FREE}")
     show_warnings(removed.warnings)
 
 

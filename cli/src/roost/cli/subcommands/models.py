@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import errno
 import os
-import shlex
 import sys
 import tempfile
 from collections.abc import Iterator
@@ -35,7 +34,7 @@ from roost.cli.output.json_views import model_json
 from roost.cli.output.one_machine import machine_models_table
 from roost.cli.output.tables import console_for_stdout, models_table
 from roost.cli.runner import print_json, print_stderr, run
-from roost.cli.storage.model_files import delete_files_of, files, prune
+from roost.cli.storage.model_files import HOW_TO_FREE, USUAL_CATALOGUE, delete_files_of, files, prune
 from roost.cli.subcommands.cluster_entries import show_warnings
 from roost.cli.subcommands.cluster_models import add_to_cluster, remove_from_cluster, set_, show
 from roost.cli.subcommands.records import history
@@ -66,7 +65,7 @@ File = Annotated[Path, typer.Option("--models", metavar="FILE", help=FILE_HELP)]
 InCluster = Annotated[
     bool, typer.Option("--cluster", metavar="", help="Change the running cluster's database, for all workers, instead of a file.")
 ]
-DEFAULT_FILE = Path("models.toml")
+DEFAULT_FILE = USUAL_CATALOGUE
 Name = Annotated[str, typer.Argument(metavar="NAME", help="Model name used in requests.", show_default=False)]
 
 
@@ -296,8 +295,7 @@ async def _remove_from_file(file: Path, name: str, *, keeps_files: bool) -> None
     print(f"{file} no longer lists {model}.")
     if keeps_files:
         if is_fetched(catalogue.get(model).source):
-            command = f"roost models prune --unlisted --models {shlex.quote(str(file))}"
-            print(f"Its downloaded files stay. `{command}` frees all that neither this file nor the cluster lists.")
+            print(f"Its downloaded files stay. {HOW_TO_FREE}")
     elif not missing_extra("roost.worker"):  # else nothing was downloaded here
         await delete_files_of(model, catalogue, catalogue_of(after, str(file)))
 

@@ -5,11 +5,13 @@ from __future__ import annotations
 from contextlib import suppress
 from typing import NamedTuple
 
+from roost.client.admin import AdminClient
 from roost.client.client import RoostClient
 from roost.cluster.config_entries import API, GROUP, MODEL, ConfigEntry
 from roost.cluster.errors import InvalidField, NotAllowed, UnknownEntry
 from roost.cluster.models.aliases import aliases_meant, spelled
 from roost.cluster.models.distribution import overrides_model
+from roost.cluster.models.hub_choice import names_of
 from roost.cluster.models.listing import owners_of
 from roost.cluster.models.sources import hub_source, is_fetched
 
@@ -62,10 +64,21 @@ async def remove_model(
             settings["aliases"] = remaining
         result = await admin.put(MODEL, entry.name, settings, revision=entry.revision)
         return Removed(removed_aliases[0], 0, tuple(result.warnings), alias_of=entry.name)
+    if other_pulls := [alias for alias in aliases if alias.startswith("hf:") and alias[3:] in aliases]:
+        return await _hand_over(admin, entry, other_pulls[0])
     if entry.kind == GROUP or keeps_files:
         has_files = is_fetched(str(entry.settings.get("source", "")))
         return Removed(entry.name, 0, await admin.delete(entry.kind, entry.name, revision=entry.revision), has_kept_files=has_files)
     return Removed(entry.name, *await admin.delete_with_files(entry.name, revision=entry.revision))
+
+
+async def _hand_over(admin: AdminClient, entry: ConfigEntry, source: str) -> Removed:
+    """Remove a model's name, and keep the model under the name of another pull that has chosen the same file."""
+    name = names_of(source)[0]
+    aliases = [alias for alias in entry.settings["aliases"] if alias != name and alias not in names_of(f"hf:{entry.name}")]
+    warnings = await admin.delete(MODEL, entry.name, revision=entry.revision)
+    await admin.put(MODEL, name, {**entry.settings, "aliases": aliases})
+    return Removed(entry.name, 0, warnings, alias_of=name)
 
 
 async def _check_removable(client: RoostClient, entry: ConfigEntry) -> None:

@@ -69,8 +69,8 @@ def aliases_meant(given: str, model: str, aliases: Sequence[str]) -> list[str]:
         return []
     if _plain(given) != _plain(model):
         return [alias for alias in aliases if _plain(alias) == _plain(given)]
-    differs_only_in_case = given in aliases and given.casefold() == model.casefold()
-    return [given] if differs_only_in_case else []
+    was_chosen = given in aliases and not given.startswith(("hf:", "hf.co/"))  # a pull adds those spellings by itself
+    return [given] if was_chosen else []
 
 
 def _plain(name: str) -> str:

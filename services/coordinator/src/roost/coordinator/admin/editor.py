@@ -186,9 +186,7 @@ class ConfigEditor:
             for each, answer in zip(workers, answers, strict=True)
             if answer.problem
         ]
-        warning = (
-            f"Some of its files remain ({'; '.join(truncate_names(problems, 5))}). `roost models prune --unlisted` deletes them later."
-        )
+        warning = f"Some of its files remain ({'; '.join(truncate_names(problems, 5))}). `roost models prune FILE` deletes one later."
         return sum(answer.freed_bytes for answer in answers), [warning] if problems else []
 
     async def delete(self, which: EntryId, revision: int) -> list[str]:
