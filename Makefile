@@ -74,9 +74,13 @@ coverage: $(STAMP) ## run the fast tests with line and branch coverage; fails be
 	@$(BIN)/coverage combine --quiet
 	$(BIN)/coverage report
 
-.PHONY: theory
-theory: $(STAMP) ## run the long tests: the simulator against queueing and caching theory, and full fault, seed and setting sweeps
+.PHONY: test-full
+test-full: $(STAMP) ## run what `make test-long` only samples: every fault, seed and setting, and the costliest tests
 	$(BIN)/pytest $(LONG) $(PYTEST_ARGS) $(ARGS) || [ $$? -eq $(NO_TESTS) ]
+
+# The name of test-full up to release 0.4.0.
+.PHONY: theory
+theory: test-full
 
 .PHONY: check
 check: lint ## run lint and the fast tests (several minutes on 2 cores)
@@ -160,6 +164,7 @@ images: ## build every image for x86-64 and arm64 with Docker Buildx, into dist/
 .PHONY: release
 release: $(STAMP) ## check that this commit can be released, and build the sdist, both wheels and the images into dist/
 	@$(BIN)/python scripts/check_release.py
+	$(BIN)/pytest tests/repository/test_distribution.py::test_compiled_cores_behave_like_plain_ones_and_accept_a_python_policy
 	@$(MAKE) --no-print-directory dist
 	@$(MAKE) --no-print-directory compiled
 	@$(MAKE) --no-print-directory images

@@ -101,7 +101,6 @@ def test_under_load_every_panel_has_data_and_nothing_fails(gossip_stack: Stack) 
             raise
 
 
-@pytest.mark.sweep(0)
 def test_a_worker_that_dies_gets_nothing_and_comes_back(gossip_stack: Stack) -> None:
     victim = generate(gossip_stack, MODEL).worker_id
     assert run("docker", "kill", gossip_stack.container(victim)).returncode == 0

@@ -23,7 +23,7 @@ def test_every_coordinator_knows_every_worker(replicated_stack: Stack) -> None:
 
 
 @pytest.mark.parametrize("service", [*COORDINATORS, "etcd-1"])
-@pytest.mark.sweep(0)
+@pytest.mark.sweep(1)
 def test_the_others_keep_serving_whichever_one_dies(replicated_stack: Stack, service: str) -> None:
     replicated_stack.compose("kill", service)
     assert generate(replicated_stack, MODEL).completion_tokens == 16

@@ -35,7 +35,7 @@ from .simulation.measure import D, busy, crash, formed, heavy_loss, loss, move
 from .simulation.run import Report, simulate
 
 SEEDS = (0, 1, 5, 7)  # enough for every fault to occur, with both codecs
-MORE_SEEDS, AT_ONCE = 20, 10  # of `make theory`
+MORE_SEEDS, AT_ONCE = 20, 10  # of `make test-full`
 ROOT = Path(__file__).parents[3]
 
 HAPPENS_IN_EVERY_RUN = ("lost", "duplicated", "jittered", "cut", "sent", "suspected", "recovered", "deltas_news", "HotChanged")

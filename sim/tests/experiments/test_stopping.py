@@ -16,7 +16,7 @@ import pytest
 pytestmark = pytest.mark.slow
 ENDED_WITHIN_S = 120
 SIGNALS = {"ctrl-c": (signal.SIGINT, os.killpg, 130), "sigint": (signal.SIGINT, os.kill, 130), "sigterm": (signal.SIGTERM, os.kill, 143)}
-SAMPLE = (("simulated", "ctrl-c"), ("live", "sigterm"))  # the others are as long, and run with `make theory`
+SAMPLE = (("simulated", "ctrl-c"), ("live", "sigterm"))  # the others are as long, and run with `make test-full`
 
 
 @contextmanager
