@@ -5,7 +5,7 @@ import re
 
 import gguf
 import pytest
-from browsers import IN_BROWSER, MARKUP, complaints, keep, open_page
+from browsers import IN_BROWSER, MARKUP, complaints, open_page
 from engine_subjects import needs_xllamacpp
 from serve_process import serving
 from stub_hub import stub_hub
@@ -134,7 +134,6 @@ def test_errors_and_explanations_have_no_cluster_words_and_suggest_no_hidden_mod
 
 
 async def test_the_overview_shows_what_holds_the_memory(tmp_path):
-    """This takes the README's picture. The files are tiny, whatever their names."""
     (models := tmp_path / "models").mkdir()
     for number, name in enumerate(("chat", "coder", "translator", "summarizer")):
         write_tiny_gguf(models / f"{name}.gguf", seed=number, blocks=10 * (number + 1))
@@ -144,4 +143,3 @@ async def test_the_overview_shows_what_holds_the_memory(tmp_path):
         async with open_page(served.server.printed(r"http://\S+/console/")[0]) as page:
             for name in ("chat", "coder"):
                 await page.locator("#overview-memory").get_by_text(name).wait_for()
-            await keep(page, "console-serve", tmp_path)

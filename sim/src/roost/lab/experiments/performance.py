@@ -21,7 +21,7 @@ REPORT_INTERVALS_S = (0.0, 0.5, 1.0, 2.0, 5.0, 10.0)
 SHORT_S = 30.0  # run length in the staleness sweep
 SIZE_RUN_S = {5: 60.0, 10: 60.0, 30: 30.0, 100: 15.0, 300: 8.0, 1000: 5.0}  # keeps request counts similar, as far as run time allows
 MEASURES = (
-    ("hit_rate", "cache hit rate", ".3f"),
+    ("hit_rate", "model cache hit rate", ".3f"),
     ("ttft_p50_s", "time to first token, median, s", ".3f"),
     ("ttft_p95_s", "time to first token, p95, s", ".3f"),
     ("ttft_p99_s", "time to first token, p99, s", ".3f"),
@@ -167,7 +167,7 @@ def _sweep_table(sweep: Sweep, what: str, name_of: Callable[[str, float], str]) 
 
 def _sweep_figure(name: str, caption: str, sweep: Sweep, x_label: str, *, is_age: bool) -> Figure:
     charts = []
-    for measure, title, label in (("hit_rate", "Cache hit rate", "share"), ("ttft_p95_s", "Time to first token, p95", "seconds")):
+    for measure, title, label in (("hit_rate", "Model cache hit rate", "share"), ("ttft_p95_s", "Time to first token, p95", "seconds")):
         lines = []
         for plane in PLANES:
             usual_s = 0.05 if plane == CENTRAL else 0.2
