@@ -35,6 +35,8 @@ def roost(tmp_path_factory):
         path = write_tiny_mtp_gguf(folder / f"{kind}.gguf", is_hybrid=kind == "recurrent", has_weights=kind != "stripped")
         entry = f'source = "path:{path}"\nlimits.context_tokens = 16384\n'
         catalogue += f'[models.{kind}]\n{entry}[models.{kind}-mtp]\n{entry}options = {{ speculative = "draft-mtp", draft_tokens = 2 }}\n'
+    separate = 'options = { speculative = "draft-mtp", draft_tokens = 2, draft = "attention.gguf" }'
+    catalogue += f'[models.stripped-separate]\nsource = "path:{folder}/stripped.gguf"\nlimits.context_tokens = 16384\n{separate}\n'
     with example_cluster(folder, catalogue, "--memory", "4GB") as cluster:
         yield cluster
 
@@ -95,6 +97,17 @@ def test_multi_token_prediction_drafts_changes_no_text_and_counts_in_the_budget(
     assert restored["timings"]["draft_n"] > 0
     assert roost.sizes()[fast] > roost.sizes()[model]
     assert (fit_of(roost, model).has_mtp_head, fit_of(roost, "plain").has_mtp_head) == (True, False)
+
+
+def test_a_head_in_a_file_of_its_own_drafts_and_changes_no_text_across_an_unload(roost):
+    prompt = "ba ca da fa " * 800
+    for _ in range(2):
+        plain, drafted = (ok(complete(roost, name, prompt, max_tokens=12)) for name in ("stripped", "stripped-separate"))
+        assert drafted["choices"][0]["text"] == plain["choices"][0]["text"]
+        assert drafted["timings"]["draft_n"] > 0
+        with roost.cluster.worker(WORKER) as stub:
+            stub.UnloadModel(worker_pb2.WorkerUnloadModelRequest(model="stripped-separate"))
+        prompt += plain["choices"][0]["text"] + " go"
 
 
 @pytest.mark.parametrize("model", ["headless", "stripped-mtp"])

@@ -13,7 +13,7 @@ from installed_servers import SEARCH_PATH
 from PIL import Image
 from scripted_gguf import QWEN_TEMPLATE, write_scripted_gguf
 from tiny_encoders import write_tiny_projector
-from tiny_gguf import write_tiny_gguf
+from tiny_gguf import CHAT_TEMPLATE, write_tiny_gguf
 
 from roost.api.v1 import inference_pb2 as api
 from roost.api.v1 import inference_pb2_grpc
@@ -139,3 +139,12 @@ def test_only_a_template_with_tools_advertises_them_and_gets_a_groups_tools(roos
     assert shown[0]["model_info"]["general.architecture"] == "llama"
     assert shown[0]["model_info"]["llama.context_length"] == shown[0]["model_info"]["roost.context_length"]
     assert ok(post(roost, CHAT, "any", **OFFERS[CHAT][0]))["model"] == "coder"
+
+
+def test_a_tool_with_an_invalid_schema_is_the_clients_error(tmp_path):
+    xml_calls = "{# <tool_call> <function= <parameter= #}{% for tool in tools or [] %}{{ tool.function.name }} {% endfor %}"
+    model = write_tiny_gguf(tmp_path / "m.gguf", chat_template=xml_calls + CHAT_TEMPLATE)
+    function = {"name": "read", "parameters": {"type": "object", "properties": {"a": {"type": "banana"}}}}
+    with example_cluster(tmp_path, f'[models.m]\nsource = "path:{model}"') as cluster:
+        response = post(cluster, CHAT, "m", messages=HELLO, tools=[{"type": "function", "function": function}])
+    assert (response.status_code, "banana" in response.text) == (400, True), response.text

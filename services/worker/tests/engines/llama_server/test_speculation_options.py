@@ -9,7 +9,7 @@ def parse(options):
     return parse_catalogue(f'[models.m]\nsource = "path:/m.gguf"\noptions = {{ speculative = "draft-mtp", {options} }}', "models.toml")
 
 
-@pytest.mark.parametrize("options", ["batch_tokens = 4", "batch_tokens = 32, draft_tokens = 31", 'draft = "small.gguf"'])
+@pytest.mark.parametrize("options", ["batch_tokens = 4", "batch_tokens = 32, draft_tokens = 31"])
 def test_options_that_conflict_with_the_head_are_rejected(options):
     with pytest.raises(CatalogueError, match=options.split()[0]):
         parse(options)

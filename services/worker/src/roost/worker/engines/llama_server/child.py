@@ -84,7 +84,8 @@ def parameters_of(command: Message) -> xllamacpp.CommonParams:
 
 def _set_speculation(parameters: xllamacpp.CommonParams, command: Message) -> None:
     path, mode = str(command.get("draft", "")), str(command.get("speculative", ""))
-    if names := [name for name in (mode, path and "draft-simple") if name]:
+    is_draft_model = bool(path) and not mode.startswith("draft-")  # otherwise the file is that mode's head
+    if names := [name for name in (mode, "draft-simple" if is_draft_model else "") if name]:
         kinds = xllamacpp.common_speculative_type
         parameters.speculative.types = [getattr(kinds, f"COMMON_SPECULATIVE_TYPE_{name.upper().replace('-', '_')}") for name in names]
     draft = parameters.speculative.draft

@@ -37,8 +37,6 @@ def _check_speculation(spec: ModelSpec) -> None:
     if "draft" in spec.options and (not draft.isprintable() or is_fetched(draft) or not draft.endswith(".gguf")):
         raise InvalidField("options.draft", f"must be the path of a .gguf file, absolute or relative to the model (got {draft[:120]!r})")
     has_mtp = spec.options.get("speculative") == MTP
-    if has_mtp and draft:
-        raise InvalidField("options.speculative", f'"{MTP}" uses the head in the model\'s own file; remove it or options.draft')
     if has_mtp and batch_tokens_of(spec) <= (least := mtp_tokens_of(spec) + 1):  # llama.cpp would abort
         raise InvalidField("options.batch_tokens", f"must be more than {least}, which is options.draft_tokens + 1")
     if "draft_tokens" in spec.options and not (draft or has_mtp):
@@ -110,8 +108,8 @@ KIND: Final = EngineKind(
         ),
         "speculative": OptionRule(
             choices=(*NGRAM_MODES, MTP),
-            meaning="Speculative decoding from the n-grams of earlier text, or with the multi-token prediction head in the model's file. "
-            "Default: off.",
+            meaning="Speculative decoding from the n-grams of earlier text, or with a multi-token prediction head: the one in "
+            "`options.draft`, or else in the model's file. Default: off.",
         ),
         "draft": OptionRule(
             meaning="A draft model for speculative decoding: a small GGUF file with the same vocabulary, absolute or relative to the "

@@ -29,6 +29,7 @@ _CLIENT_ERRORS: Final = (
     "input is not supported",
     "Failed to parse messages",
     "Failed to parse tools",
+    "JSON schema error at",
     "[json.exception.",
     "does not support logits",
     _WRONG_ROUTE,

@@ -46,7 +46,7 @@ class FileValidator:
                 raise ModelLoadFailed(spec.name, f"{path} has no vocabulary: it is a projector, or an adapter that needs a `base`")
             if why := why_file_unsupported(spec, header):
                 raise ModelLoadFailed(spec.name, f"{part} {why}")
-        if spec.options.get("speculative") == MTP and not spec.base and not self._has_mtp_weights(spec, path):
+        if _needs_own_head(spec) and not self._has_mtp_weights(spec, path):
             raise ModelLoadFailed(spec.name, f"{path} {NO_MTP_HEAD}")
 
     def _has_mtp_weights(self, spec: ModelSpec, path: Path) -> bool:
@@ -102,10 +102,14 @@ def why_unsupported(spec: ModelSpec, architecture: str, trained_tokens: int) -> 
     return ""
 
 
+def _needs_own_head(spec: ModelSpec) -> bool:
+    return spec.options.get("speculative") == MTP and not spec.base and "draft" not in spec.options
+
+
 def why_file_unsupported(spec: ModelSpec, header: Header) -> str:
     """Return why an entry cannot run the GGUF file with this header, as a verb phrase, or ""."""
     why = why_unsupported(spec, str(header.metadata.get("general.architecture", "")), header.get_int("context_length"))
-    if not why and spec.options.get("speculative") == MTP and not spec.base and header.get_int("block_count") and not has_mtp_head(header):
+    if not why and _needs_own_head(spec) and header.get_int("block_count") and not has_mtp_head(header):
         return NO_MTP_HEAD
     return why
 
