@@ -34,6 +34,7 @@ nav:
       - Evaluations and batches: docs/guides/background.md
       - Slow requests: docs/guides/slow-requests.md
       - Alerts: docs/dashboards.md
+      - gRPC: docs/grpc.md
       - HTTP API: docs/http-api.md
       - Clients: docs/clients.md
       - Docker Compose: docs/compose.md
@@ -42,6 +43,7 @@ nav:
       - Upgrading: docs/upgrading.md
   - Concepts:
       - Overview: docs/concepts.md
+      - Choosing a mode: docs/modes.md
       - Scheduling: docs/scheduling.md
       - Models: docs/models.md
       - llama.cpp: docs/llama-cpp.md
