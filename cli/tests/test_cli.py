@@ -318,6 +318,7 @@ async def test_a_service_starts_in_a_folder_with_files_that_shadow_stdlib_module
     assert (process.returncode, b"--node-id" in out) == (0, True)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("subcommand", ["--help", "state", "models --json", "up --workers 1 --gateway-port 0"])
 async def test_every_subcommand_exits_with_the_sigpipe_code_on_a_closed_pipe(cluster: StandInCluster, subcommand: str) -> None:
     reading, writing = os.pipe()
@@ -331,6 +332,7 @@ async def test_every_subcommand_exits_with_the_sigpipe_code_on_a_closed_pipe(clu
     assert (process.returncode, err) == (141, b"")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("redirection", "code", "words"),
     [

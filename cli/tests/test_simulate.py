@@ -25,6 +25,7 @@ def usage_error(*arguments: str) -> str:
     return result.stderr
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("mode", ["central", "gossip", "hybrid"])
 def test_each_mode_ends_with_a_table(mode: str) -> None:
     table = simulate("--mode", mode)

@@ -72,6 +72,7 @@ def test_many_seeds_end_in_agreement(first: int) -> None:
     assert len(agreed) == AT_ONCE
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", [1, 3])  # one seed per codec
 def test_the_same_seed_gives_the_same_trace_byte_for_byte(seed: int) -> None:
     one, two = simulate(seed, 25, is_tracing=True), simulate(seed, 25, is_tracing=True)

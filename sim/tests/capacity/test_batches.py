@@ -80,6 +80,7 @@ def test_recorded_times_are_kept_if_the_server_does_not_report_its_cached_tokens
     assert not history_of(requests, [], state, 10_000.0).servers
 
 
+@pytest.mark.slow
 def test_models_with_and_without_speeds_are_replayed_together():
     requests, state = recorded(chats(count=3), 1)
     other = ModelSnapshot(CatalogueModel("other", COMMAND, 1, load_time_s=1.0), (), ())
@@ -90,6 +91,7 @@ def test_models_with_and_without_speeds_are_replayed_together():
     assert (outcome.requests, outcome.rejected) == (95, 0)
 
 
+@pytest.mark.slow
 def test_a_cluster_of_external_servers_is_replayed():
     requests, state = recorded(chats(count=3), 2)
     external = ModelSnapshot(replace(state.models[0].model, engine="openai", size_bytes=0, load_time_s=0.0), (), ())

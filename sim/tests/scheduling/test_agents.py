@@ -41,6 +41,7 @@ def test_agents_that_write_their_tool_calls_as_text_are_learned(plane):
     assert loads_per_task(cluster(3, calls_tools=False, plane=plane).run(duration_s=200.0)) < 2.0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("plane", PLANES)
 @pytest.mark.parametrize("calls_tools", [True, False])
 @pytest.mark.parametrize("agents", [2, 3])
@@ -50,6 +51,7 @@ def test_an_endless_loop_keeps_each_other_model_waiting_for_one_turn(plane, call
     assert 0.7 * turn_s < max(run.waits) <= (agents - 1) * (turn_s + SLACK_S) + LOAD_S
 
 
+@pytest.mark.slow
 def test_a_slow_model_is_not_overtaken_for_ever_by_the_shorter_turns_of_fast_ones():
     names = [spec.name for spec in cluster(3).models]
     run = cluster(3, steps=150, load=dict(zip(names, (1.0, 1.0, 10.0), strict=True))).run(duration_s=5.0)
@@ -61,6 +63,7 @@ def test_slow_tools_soon_hold_nothing():
     assert fmean(held.task_times) <= 1.05 * fmean(swapped.task_times)
 
 
+@pytest.mark.slow
 def test_the_default_agents_have_tracelabs_figures():
     run = Simulation(arrivals=agent_loop(20), slots=20, service=0.0).run(duration_s=5_000.0)
     assert len(run.waits) / len(run.task_times) == pytest.approx(8.0, rel=0.1)

@@ -73,6 +73,7 @@ def test_a_shuffled_sweep_loads_each_model_once(plane):
     assert loads == 8
 
 
+@pytest.mark.slow
 @planes
 @pytest.mark.parametrize(("workers", "models"), [(1, 6), (4, 1), (4, 6)])
 def test_an_idle_cluster_finishes_a_sweep_about_as_soon_as_in_the_foreground(plane, workers, models):

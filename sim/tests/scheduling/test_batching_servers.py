@@ -42,6 +42,7 @@ def step_s(result):
     return fmean(result.ledger.sojourn_s[number] for number in late(result))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("plane", PLANES)
 def test_an_empty_cluster_spreads_the_model_and_keeps_conversations_in_their_caches(plane):
     empty, loaded = (run(agents(12), 4, warm=warm, plane=plane) for warm in (False, True))
@@ -58,12 +59,14 @@ def test_one_agent_loads_one_replica(plane):
     assert run(agents(1), 4, warm=False, plane=plane).totals["loads"] == 1
 
 
+@pytest.mark.slow
 def test_a_fast_worker_gets_its_share():
     result = run(agents(6), 2, server=[BatchingServer(slowness=3.0), BatchingServer()])
     served = Counter(result.ledger.worker[number] for number in late(result))
     assert served[1] > 2 * served[0] > 0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("plane", PLANES)
 def test_machines_follow_the_demand_of_several_models_and_then_stay(plane):
     trace = agents(16, models=("a", "a", "a", "b"))

@@ -42,6 +42,7 @@ def test_at_twice_the_capacity_admitted_requests_finish_and_most_others_are_reje
     assert sum(seconds < 1.0 for seconds in unserved_s) > 0.75 * len(unserved_s)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("plane", PLANES)
 def test_below_capacity_every_request_is_served(plane):
     assert all(each.is_served for each in run(trace_at(0.8, range(20, 300), 40.0), plane))

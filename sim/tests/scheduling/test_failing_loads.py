@@ -36,6 +36,7 @@ def failed_attempts(run: Run) -> Counter[str]:
     return +failed
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("plane", [CENTRAL, GOSSIP], ids=["central", "gossip"])
 @pytest.mark.parametrize("policy", policy_names())
 def test_a_worker_that_can_load_nothing_rarely_fails_each_model_and_fails_no_client(policy: str, plane: dict[str, Any]) -> None:
@@ -57,6 +58,7 @@ def test_under_expected_wait_each_model_fails_once_at_most(plane: dict[str, Any]
     assert max(failed_attempts(run).values(), default=0) <= 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("plane", [CENTRAL, GOSSIP], ids=["central", "gossip"])
 @pytest.mark.parametrize("policy", ["expected-wait", "affinity", "weighted-score"])
 def test_an_empty_worker_that_can_load_nothing_is_not_chosen_twice_within_a_backoff(policy: str, plane: dict[str, Any]) -> None:

@@ -56,6 +56,7 @@ def test_a_load_still_waits_for_a_model_that_has_other_users() -> None:
     assert run.waits[trace.index(Ask(100.2, 1))] > 2 * 10.0
 
 
+@pytest.mark.slow
 def test_eight_callers_share_loads_and_finish_more_requests_than_under_affinity() -> None:
     crowd = {"arrivals": closed_loop(8), "models": 4, "cache_models": 2, "popularity": zipf(4, 1.0), "service": exponential(0.4)}
     ours, affinity = (cluster(1.0, policy=policy, **crowd).run(duration_s=100.0) for policy in ("expected-wait", "affinity"))

@@ -30,10 +30,12 @@ def mean_wait_s(scale: float, skew: float, policy: str = "expected-wait") -> flo
     return fmean(run.ttfts) / scale
 
 
+@pytest.mark.slow
 def test_scaling_every_time_scales_the_waits() -> None:
     assert mean_wait_s(8.0, 1.5) == pytest.approx(mean_wait_s(1.0, 1.5), rel=0.1)
 
 
+@pytest.mark.slow
 def test_a_busy_model_is_swapped_out_with_less_waiting_than_under_affinity() -> None:
     assert mean_wait_s(4.0, 3.0) < 0.9 * mean_wait_s(4.0, 3.0, "affinity")
 

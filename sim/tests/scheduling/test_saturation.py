@@ -58,6 +58,7 @@ def test_the_highest_priority_waits_only_for_running_requests_and_equal_prioriti
         assert record.wait_s <= SERVICE_S * (1 + before // SLOTS) + report_s
 
 
+@pytest.mark.slow
 @for_each_queue
 def test_the_lowest_priority_is_served_within_the_aging_bound_though_the_highest_fills_every_slot(
     policy: str, reports: Reports | None

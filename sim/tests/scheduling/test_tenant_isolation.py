@@ -70,6 +70,7 @@ def test_with_memory_for_one_model_a_quiet_tenant_waits_for_a_few_loads_and_not_
     assert quiet_p95_s(plane, FLOODS["12 other models"], cache_models=1) <= 5 * LOAD_S
 
 
+@pytest.mark.slow
 def test_with_sidecars_two_overloading_tenants_get_shares_by_weight():
     heavy = Tenant("heavy", 3.0)
     trace = sorted([*arrivals(heavy, 1.5 * CAPACITY, [0], 1), *arrivals(FLOOD, 1.5 * CAPACITY, [0], 1)])

@@ -162,6 +162,7 @@ async def test_a_removed_model_is_not_kept_although_its_last_change_has_failed(t
             await machine.ask("a")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(8))
 async def test_once_it_is_quiet_every_loaded_model_has_the_recipe_of_its_entry_or_a_reported_failure(tmp_path, seed):
     async def request(name, words):

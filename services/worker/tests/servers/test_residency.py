@@ -34,6 +34,7 @@ def offered(running):
     return {model.name for model in running.runtime.core.catalogue_models()}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("residency", ["vllm-sleep", "sglang"])
 @pytest.mark.parametrize("size", ["60MB", ""])
 async def test_fresh_servers_are_adopted_or_put_to_sleep_and_then_swap(tmp_path, servers, residency, size):

@@ -76,6 +76,7 @@ async def test_one_private_server_within_the_budget_serves_all_models_and_ends_w
     assert not is_alive(process)
 
 
+@pytest.mark.slow
 async def test_a_salt_outlives_a_swap_but_not_other_weights_or_settings(vllm):
     async with caching(vllm) as running:
         salts = [await salt_after_swap(running, "a")]
@@ -91,6 +92,7 @@ async def test_a_salt_outlives_a_swap_but_not_other_weights_or_settings(vllm):
         assert len(set(salts)) == len(salts)
 
 
+@pytest.mark.slow
 async def test_a_hub_models_salt_follows_its_commit_and_unknown_weights_get_no_cache(vllm):
     repository = vllm.folder / "hub/models--org--repo"
     more = f'options.env.HF_HUB_CACHE = "{vllm.folder}/hub"\noptions.env.HF_HUB_OFFLINE = "1"'
@@ -106,6 +108,7 @@ async def test_a_hub_models_salt_follows_its_commit_and_unknown_weights_get_no_c
         assert len(set(salts)) == len(salts)
 
 
+@pytest.mark.slow
 async def test_each_adapter_has_its_own_salt_until_it_is_replaced(vllm):
     vllm.write_program(vllm.folder / "lora/adapter_config.json", '{"r": 8}')
     weights = vllm.write_program(vllm.folder / "lora/adapter_model.safetensors", "first")
@@ -183,6 +186,7 @@ def with_blocks(vllm):
     return vllm.entry("dense") + vllm.entry("hybrid", 'args = ["--block-size", "100"]')
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("order", [("dense", "hybrid"), ("hybrid", "dense")])
 async def test_models_with_different_block_sizes_all_use_lmcache_within_its_memory(vllm, order):
     async with worker_with(vllm.folder, with_blocks(vllm), memory="5GB", lmcache_memory="2GB") as running:

@@ -92,6 +92,7 @@ async def test_the_option_turns_it_off(vllm):
         assert vllm.pids("import") == vllm.pids("serve")
 
 
+@pytest.mark.slow
 async def test_the_spare_goes_before_any_model_when_memory_is_short(vllm):
     catalogue = vllm.entry("a") + vllm.entry("b") + stand_in("other", vllm.folder, size="1GB")
     async with worker_with(vllm.folder, catalogue, memory="3GB") as running:
@@ -113,6 +114,7 @@ async def test_a_spare_serves_only_a_start_with_its_environment(vllm):
         assert server["env"]["HF_HOME"] == "/elsewhere"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("more", "method"),
     [
@@ -128,6 +130,7 @@ async def test_the_engine_is_forked_only_where_that_is_safe(vllm, more, method):
         assert (server["pid"], server["env"]["STAND_IN_METHOD"]) == (pid, method)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("text", "method"),
     [
@@ -163,6 +166,7 @@ async def test_a_key_that_a_wrapper_sets_stays(vllm):
         assert (env["VLLM_API_KEY"], env["STAND_IN_METHOD"]) == ("own", "fork")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("fault", ["unknown_version", "import_initialises_cuda", "import_hangs"])
 async def test_a_vllm_that_cannot_have_a_spare_starts_plainly_and_is_reported_once(tmp_path, fault, monkeypatch):
     monkeypatch.setattr(startup, "STALL_S", 1.0 if fault == "import_hangs" else startup.STALL_S)
@@ -176,6 +180,7 @@ async def test_a_vllm_that_cannot_have_a_spare_starts_plainly_and_is_reported_on
     assert processes_of(vllm.folder) == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("fault", ["fork_fails", "fork_hangs", "fork_spins"])
 async def test_a_model_that_cannot_fork_fails_no_request_and_is_remembered_until_a_reload(vllm, fault, monkeypatch):
     with capture_logs() as logs:
@@ -219,6 +224,7 @@ async def test_a_mistyped_argument_is_not_tried_again_without_the_spare(vllm):
         assert len(vllm.pids("serve")) == 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("number", [signal.SIGKILL, signal.SIGSTOP], ids=["killed", "frozen"])
 async def test_a_lost_spare_is_replaced(vllm, number):
     async with swapping(vllm) as running:
@@ -250,6 +256,7 @@ async def test_a_spare_imports_again_after_a_change_of_the_installed_packages(vl
         assert vllm.pids("import").count(pid) == 2
 
 
+@pytest.mark.slow
 async def test_schedulers_get_the_shorter_load_time_only_while_a_spare_is_ready(vllm):
     catalogue = vllm.entry("a") + vllm.entry("b") + stand_in("other", vllm.folder, size="1GB")
     async with worker_with(vllm.folder, catalogue, memory="3GB") as running:
