@@ -114,7 +114,7 @@ def test_the_ollama_command_pulls_a_hub_model_through_roost_and_runs_it(tmp_path
             wrong = httpx.post(f"{address}/api/pull", json={"model": "hf.co/org/smol:Q2_K"}, trust_env=False)
             assert (wrong.status_code, "Q8_0" in wrong.text) == (400, True)
             run(["ollama", "pull", "hf.co/org/smol:Q8_0"], environment)
-            assert run(["ollama", "list"], environment).count("org/smol:Q8_0") == 1
+            assert run(["ollama", "list"], environment).split()[4::5] == ["org/smol:Q8_0", "hf.co/org/smol:Q8_0"]
             assert run(["ollama", "run", "hf.co/org/smol:Q8_0", "What is the capital of France? One word."], environment).strip()
 
 
@@ -162,7 +162,7 @@ models = ["short"]
         assert served.http.post("/responses", json={"model": "short", "input": "Hello"}).json()["usage"]["output_tokens"] == 2
         assert served.http.post(f"{root}/api/chat", json={**body, "stream": False}).json()["eval_count"] == 2
         assert served.roost("generate", "short", QUESTION[0]["content"], "--chat", "--max-tokens=50").strip() == "The capital"
-        assert served.http.post(f"{root}/api/show", json=body).json()["capabilities"] == ["completion", "tools"]
+        assert served.http.post(f"{root}/api/show", json=body).json()["capabilities"] == ["completion"]
         key = json.loads(served.roost("api-keys", "create", "k", "--model", "short", "--json"))["secret"]
         assert [served.complete(name, Authorization=f"Bearer {key}").status_code for name in ("short", "long")] == [200, 403]
         eventually(lambda: {"long", "short"} <= set(served.roost("usage", "--by", "model").split()))

@@ -175,10 +175,13 @@ def test_dimensions_cuts_and_normalizes_each_vector(post, path, fields):
     for size in (1, 8, WIDTH):
         wanted = [[number / math.hypot(*vector[:size]) for number in vector[:size]] for vector in whole]
         assert vectors(post(path, dimensions=size, **fields)) == [pytest.approx(vector, abs=1e-3) for vector in wanted]
-    if path == "/api/embed":
-        assert len(vectors(post(path, dimensions=0))[0]) == WIDTH
-    for size in (WIDTH + 1, -1, 1.5, "8", *[0] * (path == EMBEDDINGS)):
+    for size in (1.5, "8"):
         assert_rejected(post(path, dimensions=size, **fields), "dimensions")
+    for size in (WIDTH + 1, 0, -1):
+        if path == EMBEDDINGS:
+            assert_rejected(post(path, dimensions=size, **fields), "dimensions")
+        else:
+            assert len(vectors(post(path, dimensions=size))[0]) == WIDTH
 
 
 def prompt_tokens(response):

@@ -71,7 +71,7 @@ def run_services(options: ServeOptions) -> int:
     try:
         with _owning(options.folder):
             if options.served is not None:
-                options.served.write(options.folder / FILE)
+                options.served.write(options.folder / FILE, options.served.listed_in(options.folder / FILE))
             settings = serve_settings(options)
             if options.served is not None:
                 options.served.download(settings.worker)
@@ -225,8 +225,8 @@ async def _get_ready(settings: WorkerSettings, served: ServedModels, folder: Pat
     """Wait for the worker, and add the hub's models. Return the state, and the names of those models."""
     async with RoostClient(settings.coordinator, tls=settings.coordinator_tls) as client:
         state, names = await _wait_for_worker(client), []
-        unkept = []
-        for source in served.sources:
+        unkept = served.listed_in(folder / FILE)
+        for source in [each for each in served.sources if each not in unkept]:
             try:
                 names.append((await add_model(client, source))[0])
             except RoostError as error:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import tomllib
 from collections.abc import Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor, wait
 from contextlib import suppress
@@ -46,6 +47,13 @@ class ServedModels:
             replace_private(path, f"# `roost serve` writes this file at each start.\n{tomlkit.dumps(document)}".encode())
         except (OSError, UnicodeError) as error:
             raise CannotStart(f"{path} cannot be written: {error}") from error
+
+    def listed_in(self, path: Path) -> list[str]:
+        """Return the sources that the last start has served from the catalogue, as 0.3.0 did. They stay there, and out of the database."""
+        with suppress(OSError, ValueError):
+            entries = tomllib.loads(path.read_text("utf-8")).get("models", {})
+            return [source for source in self.sources if names_of(source)[0] in entries]
+        return []
 
     def download(self, settings: WorkerSettings) -> None:
         """Fetch the hub's models that are not on disk yet, with a progress bar. Raises CannotStart."""
