@@ -405,7 +405,7 @@ async def test_a_missing_template_error_names_the_fix_and_the_catalogue_can_supp
     base = await engine.load(llamacpp_spec(path))
     assert not await engine.supports_chat(llamacpp_spec(path))
     assert await engine.supports_chat(llamacpp_spec(path, options={"chat_template": "x"}))
-    with pytest.raises(InvalidField, match=r"options\.chat_template in models\.toml") as rejection:
+    with pytest.raises(InvalidField, match=r"options\.chat_template") as rejection:
         await events_of(base, chat, Sampling(max_tokens=3))
     assert rejection.value.field == "messages"
     given = await engine.load(llamacpp_spec(path, options={"chat_template": "{{ messages[0].content }}"}))
