@@ -94,6 +94,7 @@ class HubLinks:
         self._has_reached_hub = not schedulers  # one has sent a roster, or has rejected the link
         self._cut_off: set[str] = set()  # gateways whose hub was lost
         self._changed = asyncio.Event()
+        self._on_change: Callable[[], None] = lambda: None
 
     @property
     def peers(self) -> set[str]:
@@ -138,7 +139,8 @@ class HubLinks:
     @contextlib.asynccontextmanager
     async def running(self, answer: Answer, on_change: Callable[[], None]) -> AsyncIterator[None]:
         """Keep the links open for the duration of the block. `on_change` is called when `coordinator` may have changed."""
-        task = asyncio.create_task(self._run(answer, on_change))
+        self._on_change = on_change
+        task = asyncio.create_task(self._run(answer))
         try:
             yield
         finally:
@@ -148,7 +150,7 @@ class HubLinks:
     def _hubs(self) -> set[str]:
         return set(self._named_sidecars).union(*self._named_sidecars.values())
 
-    async def _run(self, answer: Answer, on_change: Callable[[], None]) -> None:
+    async def _run(self, answer: Answer) -> None:
         linking: dict[str, asyncio.Task[None]] = {}
         async with asyncio.TaskGroup() as tasks:
             while True:
@@ -158,7 +160,6 @@ class HubLinks:
                     linking[address] = tasks.create_task(self._keep_linked(address, answer))
                 for address in linking.keys() - hubs:
                     linking.pop(address).cancel()
-                on_change()
                 await self.changed()
 
     async def _keep_linked(self, address: str, answer: Answer) -> None:
@@ -219,6 +220,7 @@ class HubLinks:
     def _note_change(self, address: str) -> None:
         self._tried.add(address)
         self._cut_off -= {self._name, *self.peers}
+        self._on_change()  # at once, or a request that is admitted before the waiters wake is not counted
         self._changed.set()
         self._changed.clear()
 
