@@ -29,6 +29,8 @@ FAILURES = {
     "deleted": (404, {"error": {"message": "This deployment does not exist."}}),
     "retired": (410, {"error": {"message": "This model is no longer offered."}}),
     "toolless": (400, {"error": {"message": "toolless does not support tools"}}),
+    "no-suffix": (400, {"error": {"message": "suffix is not currently supported"}}),  # vLLM
+    "no-insert": (400, {"error": {"message": "no-insert does not support insert"}}),  # Ollama
     "blind": (400, {"error": {"message": "blind is not a multimodal model"}}),
 }
 NAMES = (*FAILURES, "cut", "late", "mute", "chat-only")
@@ -113,6 +115,12 @@ def test_a_model_that_is_gone_unfit_or_fails_after_an_empty_event_is_passed_over
     text = running[1].post(path, json={"model": f"{failure}-first", "stream": True, **fields}).raise_for_status().text
     objects = [json.loads(line.removeprefix("data:")) for line in text.splitlines() if line.startswith(("{", "data: {"))]
     assert set().union(*map(models_named, objects)) == {"good"}
+
+
+@pytest.mark.parametrize("failure", ["no-suffix", "no-insert"])
+def test_a_server_that_cannot_fill_in_is_passed_over(running, failure):
+    response = running[1].post("/v1/completions", json={"model": f"{failure}-first", "prompt": "a", "suffix": "b"})
+    assert response.json()["model"] == "good"
 
 
 def test_a_stream_without_a_token_arrives_and_a_missing_route_is_translated_for_the_same_model(running):

@@ -73,6 +73,13 @@ def test_a_model_that_cannot_fill_in_takes_only_a_blank_suffix(roost):
     assert responses[1].json()["error"]["param"] == "suffix"
 
 
+@pytest.mark.parametrize("is_stream", [False, True])
+def test_a_group_gives_a_suffix_to_the_model_that_can_fill_in(roost, is_stream):
+    ok(post(roost, "/v1/completions", "plain", prompt="ba", max_tokens=1))  # so that the group tries it first
+    for path in ("/v1/completions", "/api/generate"):
+        assert "_SUM" in post(roost, path, "any", prompt="BEFORE", suffix="AFTER", stream=is_stream).text
+
+
 def picture(colour, kind, side=32):
     file = io.BytesIO()
     Image.new("RGB", (side, side), colour).save(file, kind, lossless=True)

@@ -58,7 +58,7 @@ MAX_TOO_SMALL: Final = 2  # workers to try with an oversized request; each try m
 MAX_SAME_ENGINE_FAILURES: Final = 3  # at one point of a stream, such as a tool call that the server cannot parse
 _WORKER_SPECIFIC_FIELDS: Final = frozenset({"input", "max_tokens", "messages", "prompt", "request"})  # their limits differ between workers
 _ERROR_BYTES: Final = 600  # hold a server's message; what follows may quote the request
-_ABILITY: Final = re.compile(r"tool|function.?call|image|vision|audio|video|multi.?modal", re.IGNORECASE)
+_ABILITY: Final = re.compile(r"tool|function.?call|image|vision|audio|video|multi.?modal|suffix|support insert", re.IGNORECASE)
 _LACK: Final = re.compile(
     r"(not|n't|un|no endpoints found that) ?(currently )?support|only support|supports only|not enabled|not a multi.?modal"
     r"|requires --|at most 0 |missing data required",
@@ -89,12 +89,12 @@ def model_failure_in(chunk: HttpChunk, path: str) -> InvalidField | None:
     if chunk.status == 410 or (chunk.status == 404 and path not in TRANSLATED_PATHS):
         return InvalidField("model", f"is gone: its server returned {chunk.status}")
     if _names_missing_ability(chunk.body[:_ERROR_BYTES].decode("utf-8", "replace")):
-        return InvalidField("model", "cannot take the request's tools or media")
+        return InvalidField("model", "cannot take the request's tools, media or suffix")
     return None
 
 
 def _names_missing_ability(message: str) -> bool:
-    """Return whether an error says that the model takes no tools or media. Servers have no code for that."""
+    """Return whether an error says that the model takes no tools, media or suffix. Servers have no code for that."""
     return _ABILITY.search(message) is not None and _LACK.search(message) is not None
 
 

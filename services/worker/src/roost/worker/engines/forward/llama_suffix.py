@@ -48,7 +48,7 @@ def suffix_fields(prompt: object, suffix: object, marks: FimMarks | None) -> Map
     if marks is None:
         if suffix.isspace():  # some editors always send a newline, and any continuation fits before it
             return {}
-        raise InvalidField("suffix", "needs a model with fill-in-the-middle tokens, such as Qwen2.5-Coder; leave it out for this one")
+        raise InvalidField("suffix", "is not supported by this model; leave it out, or use one that can fill in, such as Qwen2.5-Coder")
     if isinstance(prompt, str):
         return {"prompt": _around_the_middle(prompt, suffix, marks)}
     if isinstance(prompt, list) and all(isinstance(each, str) for each in prompt):
