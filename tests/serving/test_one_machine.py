@@ -305,7 +305,8 @@ def test_a_downloaded_model_keeps_its_mark_until_it_has_loaded(tmp_path):
             assert json.loads(served.roost("models", "show", name, "--json"))["revision"] == revision
 
 
-def test_a_hub_model_that_0_3_0_has_served_last_still_answers(tmp_path):
+@pytest.mark.parametrize("command", [("set", "request.forced.max_tokens=1"), ("remove",)], ids=["set", "remove"])
+def test_a_hub_model_that_0_3_0_has_served_last_answers_and_can_be_changed(tmp_path, command):
     name = "org/m-GGUF:Q8_0"
     (tmp_path / "state").mkdir(mode=0o700)
     (tmp_path / "state/served-models.toml").write_text(f'folders = []\n[models."{name}"]\nsource = "hf:{name}"\n')
@@ -313,3 +314,11 @@ def test_a_hub_model_that_0_3_0_has_served_last_still_answers(tmp_path):
         hub.publish("org/m-GGUF", "m-Q8_0.gguf", write_tiny_gguf(tmp_path / "m.gguf").read_bytes())
         with serving(tmp_path, f"hf:{name}", **hub.environment(tmp_path)) as served:
             assert served.complete(name).is_success
+            served.roost("models", command[0], f"hf.co/{name}", *command[1:])
+            if command[0] == "set":
+                assert served.complete(name).json()["usage"]["completion_tokens"] == 1
+            else:
+                eventually(lambda: served.complete(name).status_code == 404)
+                assert not list((tmp_path / "store").glob("fetched-*/*.gguf"))
+        with serving(tmp_path, f"hf:{name}", **hub.environment(tmp_path)) as served:
+            assert (served.complete(name).json()["usage"]["completion_tokens"] == 1) is (command[0] == "set")

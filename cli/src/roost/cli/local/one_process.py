@@ -24,10 +24,11 @@ from roost.cli.local.cluster import state_or_none
 from roost.cli.local.lifecycle import example_model
 from roost.cli.local.process_specs import LOOPBACK, WILDCARDS
 from roost.cli.local.serve_settings import ServeOptions, ServeSettings, serve_settings
-from roost.cli.local.served_models import FILE, ServedModels
+from roost.cli.local.served_models import ServedModels
 from roost.cli.local.state_database import remember_once_used
 from roost.cli.runner import print_stderr
 from roost.cli.storage.fetch_progress import DownloadProgress
+from roost.cli.storage.served_file import FILE
 from roost.client.client import RoostClient
 from roost.client.pull import add_model
 from roost.client.results import ClusterState

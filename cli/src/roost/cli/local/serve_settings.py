@@ -12,8 +12,9 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 from roost.cli.local.process_specs import GATEWAY_GRPC_OFFSET, LOOPBACK, METRICS_TOKEN_FILE
-from roost.cli.local.served_models import FILE, ServedModels
+from roost.cli.local.served_models import ServedModels
 from roost.cli.local.state_database import choose_database
+from roost.cli.storage.served_file import FILE
 from roost.coordinator.settings import CoordinatorSettings
 from roost.gateway.settings import GatewaySettings
 from roost.service.files import state_home

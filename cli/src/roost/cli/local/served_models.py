@@ -28,7 +28,6 @@ from roost.worker.model_files.download.hub_names import HubNames
 from roost.worker.model_files.store.model_store import ModelStore
 from roost.worker.settings import WorkerSettings
 
-FILE: Final = "served-models.toml"
 POLL_S: Final = 0.2
 
 
@@ -49,7 +48,7 @@ class ServedModels:
             raise CannotStart(f"{path} cannot be written: {error}") from error
 
     def listed_in(self, path: Path) -> list[str]:
-        """Return the sources that the last start has served from the catalogue, as 0.3.0 did. They stay there, and out of the database."""
+        """Return the sources that the last start has served from the catalogue, as 0.3.0 did. See `move_to_database`."""
         with suppress(OSError, ValueError):
             entries = tomllib.loads(path.read_text("utf-8")).get("models", {})
             return [source for source in self.sources if names_of(source)[0] in entries]

@@ -323,7 +323,8 @@ class ClusterConfig:
     def _file_reloaded(self) -> None:
         file = self._catalogue.file
         tables = {} if file.is_builtin else file.own.tables
-        self._in_file = {which: ConfigEntry(*which, json.dumps(table), origin=FILE) for which, table in tables.items()}
+        details = json.dumps({"listed_in": str(file.path)} if self.subscribers.is_one_machine else {})
+        self._in_file = {which: ConfigEntry(*which, json.dumps(table), details, origin=FILE) for which, table in tables.items()}
         self._publish()
 
     async def _apply(self, stored: Stored) -> None:
