@@ -222,7 +222,7 @@ async def test_a_cache_in_which_a_call_was_held_grows_for_the_next_time(tmp_path
         await asyncio.gather(first.task, second.task)
         return has_streamed
 
-    monkeypatch.setattr("roost.worker.core.memory.choice.SPARE_RAM_FACTOR", 1.0)
+    monkeypatch.setattr("roost.worker.core.memory.choice.SPARE_RAM_SHARE", 0.0)
     monkeypatch.setattr("roost.worker.core.memory.resizer.MIN_WAITED_S", 0.1)
     async with serving(tmp_path, [*TEXT[:3], *call_pieces(FILE)], trained=8192) as running:
         assert not await streams_beside(FILE[200])
@@ -235,6 +235,12 @@ async def test_a_lone_agent_takes_little_more_ram_than_one_whole_context(tmp_pat
         await Chat(running, "x" * 20_000, **AGENT).answer()
         one_context = running.runtime.core.sizer.options_of("m").sizes.covering(32_768)
         assert running.runtime.core.cache.get("m").holding.size_bytes <= 1.2 * one_context.holding.size_bytes
+
+
+async def test_a_stated_context_still_gets_space_for_a_second_agent(tmp_path):
+    async with serving(tmp_path, FORCED, keys="limits.context_tokens = 8192", trained=32_768) as running:
+        await Chat(running, "x" * 1000, **AGENT).answer()
+        assert running.runtime.preparation.recipes.running["m"].spec.cache_tokens >= 2 * 8192
 
 
 async def test_the_space_for_later_agents_does_not_thin_out_the_first_ones_checkpoints(tmp_path, small_start):

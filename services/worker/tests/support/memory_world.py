@@ -11,6 +11,7 @@ from roost.cluster.catalogue import Catalogue, ModelSpec
 from roost.cluster.errors import RoostError
 from roost.cluster.memory.pools import HOST, Footprint, Holding, MemoryPool
 from roost.sim.load.request import SimRequest
+from roost.worker.context.demand import ContextDemand
 from roost.worker.core.cache.residency import Cause, Stage
 from roost.worker.core.effects import Close, Grant, Preempt, Reject, StartLoad
 from roost.worker.core.memory.options import CacheNeed, CacheSizes, ModelOptions, RunOption
@@ -18,6 +19,7 @@ from roost.worker.core.worker_core import Capacity, WorkerCore
 
 LEAST, LIMIT, SLOTS, LOAD_S = 2048, 32_768, 4, 2.0
 SEGMENT, TOKENS_PER_S = 2000, 1000
+CALL_TOKENS = 8704
 
 
 @dataclass(eq=False)
@@ -29,6 +31,7 @@ class Request:
     output: int = 10
     is_background: bool = False
     is_unlimited: bool = False
+    has_tools: bool = False
     priority: int = 0
     generated: int = 0
     cells: int = 0
@@ -79,8 +82,11 @@ class MemoryWorld:
     def send(self, model, prompt, output=10, **fields):
         request = Request(model, prompt, output, **fields)
         incoming = SimRequest(0, model, self.now, priority=request.priority, is_background=request.is_background)
+        need = CacheNeed(prompt * 2 // 3, prompt + 512, prompt * 3 // 2 + 3072)
+        if request.has_tools:
+            need = need.merged(ContextDemand(prompt, 32_000).need_with(CALL_TOKENS, LIMIT))
         try:
-            request.job = self.core.arrive(incoming, self.now, need=CacheNeed(prompt * 2 // 3, prompt + 512, prompt * 3 // 2 + 3072))
+            request.job = self.core.arrive(incoming, self.now, need=need)
             self.requests[request.job] = request
         except RoostError as error:
             request.result = type(error).__name__
@@ -151,7 +157,8 @@ class MemoryWorld:
                 self._at(0.1, lambda: self.core.lifecycle.closed(residency, self.now))
             case Grant(job) if not self.requests[job].result:
                 self.core.resizer.resumed(job, self.now)
-                self._run(self.requests[job])
+                if not (self.requests[job].has_tools and self.core.resizer.prepare(job, job.lease.need, self.now)):
+                    self._run(self.requests[job])
             case Preempt(job):
                 self.end(self.requests[job], "Preempted")
             case Reject(holder, error) if holder in self.requests:

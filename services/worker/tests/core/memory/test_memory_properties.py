@@ -16,6 +16,7 @@ def act(world, rng, requests):
     if kind < 0.7:
         prompt, output = rng.choice([50, 50, 1500, 6000, 20_000]), rng.choice([10, 10, 3000, 12_000])
         fields = {"is_background": rng.random() < 0.2, "is_unlimited": rng.random() < 0.3, "priority": rng.choice([0, 0, 0, 5])}
+        fields["has_tools"] = rng.random() < 0.3
         requests.append(world.send(name, prompt, min(output, LIMIT - prompt), **fields))
     elif kind < 0.76 and requests:
         world.end(rng.choice(requests), "cancelled")

@@ -35,7 +35,7 @@ class RequestFit:
 
     def estimated_need(self, spec: ModelSpec) -> CacheNeed:
         """Return what the request probably needs of a model."""
-        if not spec.grows_context:
+        if not (spec.grows_context or spec.cache_tokens):
             return NO_NEED
         limit = spec.context_limit or MAX_CONTEXT_TOKENS  # it is unknown until the model's file is there
         need = self._demand.need(limit)

@@ -11,7 +11,7 @@ from roost.worker.core.memory.options import CacheNeed, CacheSizes, ModelOptions
 GPU_TOKENS: Final = 4096  # a cache up to this size may push weights off the GPUs, as in llama.cpp's fitting
 OFFLOAD_GROWTH: Final = 1.5  # a cache that pushes weights to RAM gets this multiple of its need, or each turn would restart the model
 SPARE_SLOTS: Final = 8  # the most requests that a cache is sized for before they have come
-SPARE_RAM_FACTOR: Final = 1.2  # times the memory that the model takes with one whole context
+SPARE_RAM_SHARE: Final = 0.2  # of the memory that the model takes with one whole context, in addition to it
 
 
 class Claim(NamedTuple):
@@ -43,6 +43,7 @@ class MemoryView(NamedTuple):
     - `unloaded`: the least memory of the catalogue's other models that are not loaded.
     - `beside_rival`: for an encoder, what is free beside the larger model that needs the GPUs next. None if there is no such model.
     - `has_others`: other models are loaded, or wait to be.
+    - `last_surpluses`: like `surpluses`, but with the space that their agents' next tool call needs.
     """
 
     free: FreeMemory
@@ -51,6 +52,7 @@ class MemoryView(NamedTuple):
     unloaded: Sequence[Holding] = ()
     beside_rival: FreeMemory | None = None
     has_others: bool = False
+    last_surpluses: Sequence[SurplusCache] = ()
 
 
 class MemoryChoice(NamedTuple):
@@ -66,7 +68,8 @@ def choose(claim: Claim, memory: MemoryView) -> MemoryChoice:
 
     1. Free memory holds what its requests are likely to need. It then also gets a generous part of the rest.
     2. Idle models shrink to what their own requests have needed lately, if that makes the space.
-    3. It makes do with less than is likely, as long as that covers what is required.
+    3. It makes do with less than is likely, as long as that covers what is required. For that, idle models also give up the space for
+       a tool call. Two agents' models would restart each other at every turn if they took it from each other for less.
     4. Models are evicted for what is required. If even that cannot fit, the model gets its least cache.
 
     Only a required cache may slow the model down, by pushing weights to RAM, taking a further GPU or costing a slot.
@@ -99,8 +102,8 @@ def choose(claim: Claim, memory: MemoryView) -> MemoryChoice:
         for_two = max(generous.tokens, ample.tokens + need.spare)
         return MemoryChoice(option._replace(spare_tokens=max(0, option.tokens - for_two)))
 
-    for wanted in (likely, required):
-        shrunk = _fewest_to_shrink(wanted.holding, memory)
+    for wanted, surpluses in ((likely, memory.surpluses), (required, memory.surpluses), (required, memory.last_surpluses)):
+        shrunk = _fewest_to_shrink(wanted.holding, memory.free, surpluses)
         if shrunk is not None:
             free = _after_shrinking(memory.free, shrunk)
             return MemoryChoice(largest_in(free, wanted, max(likely.tokens, ample_tokens)), shrunk)
@@ -174,10 +177,14 @@ def _tokens_with_spare(
 
 def _most_unasked_tokens(claim: Claim, sizes: CacheSizes, low: RunOption) -> int:
     """Return the largest cache for requests that have not come. In RAM all of it is resident, so it stays near llama.cpp's own size."""
-    if low.gpus:
-        return sizes.most
-    allowed_bytes = SPARE_RAM_FACTOR * sizes.covering(claim.options.context_tokens).holding.size_bytes
-    return sizes.largest(low, sizes.most, lambda option: option.holding.size_bytes <= allowed_bytes).tokens
+    one_context = sizes.covering(claim.options.context_tokens)
+    allowed_bytes = _ram_bytes(one_context) + SPARE_RAM_SHARE * one_context.holding.size_bytes
+    return sizes.largest(low, sizes.most, lambda option: _ram_bytes(option) <= allowed_bytes).tokens
+
+
+def _ram_bytes(option: RunOption) -> int:
+    footprint = option.holding.footprint
+    return option.holding.size_bytes if footprint is None or not footprint.gpus else footprint.host_bytes
 
 
 def _beside_unloaded(memory: MemoryView, option: RunOption) -> tuple[FreeMemory, int]:
@@ -193,16 +200,16 @@ def _beside_unloaded(memory: MemoryView, option: RunOption) -> tuple[FreeMemory,
     return left, companions
 
 
-def _fewest_to_shrink(wanted: Holding, memory: MemoryView) -> list[SurplusCache] | None:
+def _fewest_to_shrink(wanted: Holding, free: FreeMemory, surpluses: Sequence[SurplusCache]) -> list[SurplusCache] | None:
     """Return the models that must shrink for `wanted`, or None if all of them are not enough. The least recently used go first."""
-    shrunk = list(memory.surpluses)
-    if memory.free.has_space_for(wanted):
+    shrunk = list(surpluses)
+    if free.has_space_for(wanted):
         return []
-    if not _after_shrinking(memory.free, shrunk).has_space_for(wanted):
+    if not _after_shrinking(free, shrunk).has_space_for(wanted):
         return None
-    for surplus in reversed(memory.surpluses):
+    for surplus in reversed(surpluses):
         without = [each for each in shrunk if each is not surplus]
-        if _after_shrinking(memory.free, without).has_space_for(wanted):
+        if _after_shrinking(free, without).has_space_for(wanted):
             shrunk = without
     return shrunk
 

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from typing import Final, NamedTuple
 
+from roost.worker.core.memory.options import NO_NEED, CacheNeed
+
 # A need counts for this many of the model's restart times, so that shrinking and growing again takes a small share of the time.
 FADE_RESTARTS: Final = 8
 MIN_FADE_S: Final = 10.0
@@ -24,21 +26,46 @@ class RecentDemand:
 
     def __init__(self) -> None:
         self.waited_s = 0.0
+        self.awaited_tokens = 0  # the largest cache that they have waited for; it does not fade while their responses go on
         self.outgrown_tokens = 0  # the context that has cut a response short since then
         self._needs: list[_PastNeed] = []  # each is later and smaller than the one before
+        self._agent_need = NO_NEED
+        self._agent_at = 0.0
 
     def record(self, tokens: int, now: float) -> None:
         """Record that a request, or several that overlapped, needed `tokens`."""
         larger = [each for each in self._needs if each.tokens > tokens]
         self._needs = [*larger[: MAX_NEEDS - 1], _PastNeed(now, tokens)]
 
+    def record_agent(self, need: CacheNeed, now: float) -> None:
+        """Record the need of a request that was planned with space for a tool call."""
+        self._agent_need = CacheNeed(likely=need.likely, spare=need.spare)
+        self._agent_at = now
+
+    def record_wait(self, tokens: int, seconds: float) -> None:
+        """Record that a request has waited because the cache had fewer than `tokens`."""
+        self.awaited_tokens = max(self.awaited_tokens, tokens)
+        self.waited_s += seconds
+
+    def forget_waits(self) -> None:
+        self.awaited_tokens = 0
+        self.waited_s = 0.0
+
     def tokens(self, now: float, restart_s: float) -> int:
         """Return the largest need that has not faded, with space for its next turn."""
         if not self._needs:
             return 0
         latest = self._needs[-1]
-        if now - latest.at > max(MIN_LATEST_S, LATEST_RESTARTS * restart_s):
+        if _has_expired(latest.at, now, restart_s):
             return 0
         fade_s = max(MIN_FADE_S, FADE_RESTARTS * restart_s)
         self._needs = [each for each in self._needs if each is latest or now - each.at <= fade_s]
         return round((1 + NEXT_TURN_SHARE) * self._needs[0].tokens)
+
+    def agent_need(self, now: float, restart_s: float) -> CacheNeed:
+        """Return the need of the latest agent's request, unless it has faded."""
+        return NO_NEED if _has_expired(self._agent_at, now, restart_s) else self._agent_need
+
+
+def _has_expired(at: float, now: float, restart_s: float) -> bool:
+    return now - at > max(MIN_LATEST_S, LATEST_RESTARTS * restart_s)

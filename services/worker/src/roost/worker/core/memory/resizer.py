@@ -63,7 +63,8 @@ class ModelResizer:
         if demand is not None and demand.outgrown_tokens >= running.tokens:
             need = need.merged(CacheNeed(likely=running.tokens + 1))
         if demand is not None and demand.waited_s >= MIN_WAITED_S and self._has_waited_long(job.model):
-            need = need.merged(CacheNeed(likely=min(2 * running.tokens, self._sizer.recent_tokens(job.model, now))))
+            wanted = max(demand.awaited_tokens, self._sizer.recent_tokens(job.model, now))
+            need = need.merged(CacheNeed(likely=min(2 * running.tokens, wanted)))
         if not (running.is_on_cpu or (need.likely > running.tokens and residency.running == 1)):
             return False
         options = self._sizer.options_of(job.model)
@@ -78,7 +79,7 @@ class ModelResizer:
         """Get a running job a larger cache. Return whether that is possible; the job is then back in the queue."""
         residency = job.lease.residency
         tokens = _tokens_of(residency)
-        need = need.merged(CacheNeed(ample=2 * tokens))
+        need = need.merged(CacheNeed(ample=2 * tokens, spare=job.lease.need.spare))
         growth = self._growth_for(job, need, now)
         if growth is _Growth.NEVER:
             return False
@@ -184,12 +185,13 @@ class ModelResizer:
         if not job.is_background:
             demand = self._sizer.demand[job.model]
             demand.record(tokens, now)
-            demand.waited_s += seconds
+            demand.record_wait(tokens, seconds)
 
     def resumed(self, job: Job, now: float) -> None:
         """Record that a job has been granted again."""
         if job.cache_wait_began_at is not None:
-            self._sizer.demand[job.model].waited_s += now - max(job.cache_wait_began_at, job.lease.residency.ready_at)
+            waited_s = now - max(job.cache_wait_began_at, job.lease.residency.ready_at)
+            self._sizer.demand[job.model].record_wait(job.crowded_need.likely, waited_s)
             job.cache_wait_began_at = None
 
     def record_cut(self, job: Job) -> None:
@@ -205,8 +207,12 @@ class ModelResizer:
             self._sizer.encoders.record(job.model, seconds, tokens, is_on_cpu=residency.option.is_on_cpu)
         elif residency.footprint is not None and residency.footprint.gpus:
             self._sizer.encoders.record_other(job.model)
-        if options is not None and not job.is_background:
-            self._sizer.demand[job.model].record(min(tokens, _tokens_of(residency)), now)
+        if options is None or job.is_background:
+            return
+        demand = self._sizer.demand[job.model]
+        demand.record(min(tokens, _tokens_of(residency)), now)
+        if job.lease.need.spare:
+            demand.record_agent(job.lease.need, now)
 
     def _growth_for(self, job: Job, need: CacheNeed, now: float) -> _Growth:
         residency = job.lease.residency
@@ -239,6 +245,7 @@ class ModelResizer:
         1. A model under pressure gives up its spare cache. If it has none, or the GPU is full, it is unloaded.
         2. A model returns to the GPUs once there is space, or once the long requests that pushed its weights to RAM have faded.
         3. A model whose requests have waited for each other gets a larger cache, if memory is free.
+        4. So does a model on a GPU that was loaded before its first agent came, and has no space for a second one.
         """
         self._wake_parked(now)
         self._wake_crowded(now)
@@ -295,7 +302,7 @@ class ModelResizer:
     def _may_gain(self, residency: Residency, now: float) -> bool:
         """Return whether a restart looks useful, at the cost of one option. `_improve` has the last word."""
         running = residency.option
-        is_crowded = self._is_crowded(residency.name)
+        is_crowded = self._is_crowded(residency.name) or self._tokens_for_two_agents(residency, now) > _tokens_of(residency)
         if running is None or not (running.offloaded_bytes or running.is_on_cpu or is_crowded):
             return False
         options = self._sizer.options_of(residency.name)
@@ -310,6 +317,13 @@ class ModelResizer:
         demand = self._sizer.demand.get(name)
         return demand is not None and demand.waited_s >= max(MIN_WAITED_S, self._restart_s(name))
 
+    def _tokens_for_two_agents(self, residency: Residency, now: float) -> int:
+        """Return 0 for a model without agents, and for one in RAM, where a cache has a cost even while it is unused."""
+        if residency.option is None or not residency.option.gpus:
+            return 0
+        need = self._sizer.agent_need(residency.name, now)
+        return need.likely + need.spare
+
     def _improve(self, residency: Residency, now: float) -> bool:
         name = residency.name
         running = residency.option
@@ -318,16 +332,22 @@ class ModelResizer:
             return False
         recent = self._sizer.recent_tokens(name, now)
         is_crowded = self._is_crowded(name)
-        self._sizer.demand[name].waited_s = 0.0
-        need = CacheNeed(min(recent, running.tokens), recent, 2 * running.tokens if is_crowded else 0)
+        demand = self._sizer.demand[name]
+        wanted = demand.awaited_tokens if is_crowded and demand.awaited_tokens > running.tokens else recent
+        if is_crowded:
+            demand.forget_waits()
+        need = CacheNeed(min(recent, running.tokens), wanted, 2 * running.tokens if is_crowded else 0)
+        need = need.merged(CacheNeed(ample=self._sizer.agent_need(name, now).likely))
         choice = self._sizer.for_restart(name, options, need, now)
         better = choice.option
         if choice.evicts or choice.shrunk or self._last_move.get(name) == (running, better):  # that restart has changed nothing
             return False
         if _is_faster(better, running):
             cause = Cause("restarted", "to use GPU memory that has become free")
-        elif is_crowded and better.tokens >= recent > running.tokens:
+        elif is_crowded and better.tokens >= wanted > running.tokens:
             cause = Cause("restarted", f"its requests waited for each other, because its KV cache had only {running.tokens} tokens")
+        elif better.tokens >= self._tokens_for_two_agents(residency, now) > running.tokens:
+            cause = Cause("restarted", f"its KV cache of {running.tokens} tokens had space for only one agent")
         else:
             return False
         self._last_move[name] = (running, better)
@@ -338,7 +358,7 @@ class ModelResizer:
         """Record that a model has started anew."""
         demand = self._sizer.demand.get(residency.name)
         if demand is not None:
-            demand.waited_s = 0.0
+            demand.forget_waits()
             demand.outgrown_tokens = 0
         move = self._last_move.get(residency.name)
         if move is not None and move[0] != residency.option:

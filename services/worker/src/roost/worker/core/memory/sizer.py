@@ -17,7 +17,7 @@ from roost.worker.core.cache.residency import Residency, Stage
 from roost.worker.core.cache.sleep import needs_of
 from roost.worker.core.cache.table import ResidencyTable
 from roost.worker.core.memory.choice import Claim, MemoryChoice, MemoryView, SurplusCache, choose, sizes_for
-from roost.worker.core.memory.demand import RecentDemand
+from roost.worker.core.memory.demand import NEXT_TURN_SHARE, RecentDemand
 from roost.worker.core.memory.encoders import EncoderWork
 from roost.worker.core.memory.options import NO_NEED, CacheNeed, ModelOptions, RunOption
 
@@ -74,7 +74,12 @@ class ModelSizer:
         demand = self.demand.get(name)
         return 0 if demand is None else demand.tokens(now, self._restart_s(name))
 
-    def without_surplus(self, residency: Residency, now: float) -> RunOption | None:
+    def agent_need(self, name: str, now: float) -> CacheNeed:
+        """Return the need of the model's latest agent, or NO_NEED if none has used it lately."""
+        demand = self.demand.get(name)
+        return NO_NEED if demand is None else demand.agent_need(now, self._restart_s(name))
+
+    def without_surplus(self, residency: Residency, now: float, *, keeps_tool_call: bool = False) -> RunOption | None:
         """Return the option that an idle model could shrink to, or None if it has no spare cache."""
         running = residency.option
         if running is None or residency.stage is not Stage.READY or residency.is_in_use or residency.is_stuck:
@@ -85,7 +90,10 @@ class ModelSizer:
         if options is None or residency.name in self._table.waiting:
             return None
         sizes = options.on_cpu if running.is_on_cpu and options.on_cpu is not None else options.sizes
-        smaller = sizes.covering(self.recent_tokens(residency.name, now))
+        tokens = self.recent_tokens(residency.name, now)
+        if keeps_tool_call:
+            tokens = max(tokens, round((1 + NEXT_TURN_SHARE) * self.agent_need(residency.name, now).likely))
+        smaller = sizes.covering(tokens)
         return smaller if smaller.tokens < running.tokens else None
 
     def forget(self, name: str) -> None:
@@ -94,7 +102,7 @@ class ModelSizer:
         self.encoders.forget(name)
 
     def _claim(self, name: str, options: ModelOptions, need: CacheNeed, now: float, *, is_generous: bool = True) -> Claim:
-        need = need.merged(CacheNeed(ample=self.recent_tokens(name, now)))
+        need = need.merged(CacheNeed(ample=self.recent_tokens(name, now), spare=self.agent_need(name, now).spare))
         if options.on_cpu is None:
             return Claim(options, need, is_generous)
         rival = self._rival()
@@ -113,14 +121,21 @@ class ModelSizer:
         if is_background:
             kept += [each for each in others if each not in kept and self._is_protected(each, now)]
             shrinkable = [each for each in others if each not in kept]
-        surpluses = []
-        for each in sorted(shrinkable, key=lambda each: each.last_use):
-            smaller = self.without_surplus(each, now)
-            if smaller is not None:
-                surpluses.append(SurplusCache(each.name, each.holding, smaller))
+        surpluses = self._surpluses(shrinkable, now, keeps_tool_call=True)
+        last_surpluses = self._surpluses(shrinkable, now, keeps_tool_call=False)
         unloaded = self._unloaded(name) if options.start_tokens else []
         has_others = bool(others or self._table.waiting.keys() - {name})
-        return MemoryView(free, budget.free_beside(kept), surpluses, unloaded, self._beside_rival(options, free), has_others)
+        return MemoryView(
+            free, budget.free_beside(kept), surpluses, unloaded, self._beside_rival(options, free), has_others, last_surpluses
+        )
+
+    def _surpluses(self, models: list[Residency], now: float, *, keeps_tool_call: bool) -> list[SurplusCache]:
+        surpluses = []
+        for each in sorted(models, key=lambda each: each.last_use):
+            smaller = self.without_surplus(each, now, keeps_tool_call=keeps_tool_call)
+            if smaller is not None:
+                surpluses.append(SurplusCache(each.name, each.holding, smaller))
+        return surpluses
 
     def _least_of_waiting(self, waiting: Residency) -> Holding:
         """Return the memory that a waiting load needs. Its own `holding` may be that of the larger server which it replaces."""
