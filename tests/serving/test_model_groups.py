@@ -29,7 +29,7 @@ FAILURES = {
     "deleted": (404, {"error": {"message": "This deployment does not exist."}}),
     "retired": (410, {"error": {"message": "This model is no longer offered."}}),
     "toolless": (400, {"error": {"message": "toolless does not support tools"}}),
-    "no-suffix": (400, {"error": {"message": "suffix is not supported"}}),
+    "no-suffix": (400, {"error": {"message": "suffix is only supported for models with FIM completion rendering"}}),  # vLLM
     "no-insert": (400, {"error": {"message": "no-insert does not support insert"}}),  # Ollama
     "blind": (400, {"error": {"message": "blind is not a multimodal model"}}),
 }
