@@ -1,9 +1,11 @@
 """The KV cache of a model that agents use: space for their tool calls, and what it may cost."""
 
+import memory_world
 import pytest
 from memory_world import CALL_TOKENS, LIMIT, MemoryWorld
 
 from roost.cluster.memory.pools import Footprint, Holding
+from roost.worker.context.demand import ContextDemand
 from roost.worker.core.memory.options import RunOption
 
 PROMPT = 15_000
@@ -58,3 +60,53 @@ def test_a_model_with_few_layers_on_its_gpu_takes_little_ram_for_agents_that_hav
         world.ask("m", PROMPT, has_tools=True)
         world.wait(30)
     assert world.running("m").holding.size_bytes <= 1.25 * world.option("m", LIMIT).holding.size_bytes
+
+
+def test_an_old_short_wait_for_much_more_does_not_keep_a_held_call_from_its_cache():
+    world = MemoryWorld({"m": 10_000}, ram=10_000 + 50_000)
+    first = world.ask("m", 3000, has_tools=True)
+    world.core.resizer.record_wait(first.job, 120_000, 1, world.now)
+    world.wait(3600)
+    second = world.ask("m", 3000, has_tools=True)
+    world.core.resizer.record_wait(second.job, 43_000, 60, world.now)
+    world.wait(100)
+    assert world.running("m").tokens >= 43_000
+
+
+def converse(world, name, most_tokens):
+    """Play one agent whose prompt grows, with pauses in which its model could restart."""
+    for prompt in range(4000, most_tokens, 2000):
+        assert world.ask(name, prompt, has_tools=True).result == "ok"
+        world.wait(30)
+
+
+@pytest.mark.parametrize("card", [20_000, 50_000, 80_000])
+def test_space_for_further_agents_pushes_no_weights_to_ram_and_costs_no_restart(card, monkeypatch):
+    def play():
+        world = MemoryWorld({"m": 35_000}, ram=1_000_000, card=card)
+        world.ask("m", 100)
+        converse(world, "m", 64_000)
+        return [option.offloaded_bytes for _, option in world.loads]
+
+    monkeypatch.setattr(memory_world, "LIMIT", 131_072)
+    with_spare = play()
+    need_with = ContextDemand.need_with
+    monkeypatch.setattr(ContextDemand, "need_with", lambda *arguments: need_with(*arguments)._replace(spare=0))
+    assert with_spare == play()
+
+
+def test_a_lone_agent_whose_prompt_grows_does_not_restart_its_model_for_a_second_one():
+    world = MemoryWorld({"m": 35_000}, ram=100_000, card=1_000_000)
+    converse(world, "m", 24_000)
+    assert len(world.loads) == 1
+
+
+def test_a_model_that_has_shrunk_for_another_does_not_take_the_memory_back_for_a_second_agent():
+    world = MemoryWorld({"a": 35_000, "b": 60_000}, ram=100_000, card=120_000)
+    world.ask("a", 100)
+    world.ask("a", PROMPT, has_tools=True)
+    world.wait(10)
+    world.ask("b", 100)
+    world.core.commands.unload("b", world.now)
+    world.wait(50)
+    assert world.running("a").tokens < 2 * TURN

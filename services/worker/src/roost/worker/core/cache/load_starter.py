@@ -88,6 +88,7 @@ class LoadStarter:
         if (choice := self._sizer.for_load(head, now)) is None:
             return
         head.option = choice.option if choice.option.tokens else None
+        head.is_for_agents = choice.is_for_agents
         if head.option is not None and not head.is_retry:  # a retry has reserved whole GPUs
             head.size_bytes, head.footprint = head.option.holding
         priority = min(0, head.urgency)

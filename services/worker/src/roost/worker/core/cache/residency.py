@@ -61,6 +61,7 @@ class Residency:
     is_growing: bool = False  # that restart is for a larger KV cache, so its running responses pause for it
     option: RunOption | None = None  # the KV cache and device that were chosen for its load; None for a model without such a choice
     is_frugal: bool = False  # memory is being shared out, so its load takes no more than it needs
+    is_for_agents: bool = False  # an agent had come when that option was chosen
     load_cause: Cause | None = None  # of a restart that no caller waits for
     is_stuck: bool = False  # its last unload failed
     port: int = 0  # the fixed port that its server listens on, or 0

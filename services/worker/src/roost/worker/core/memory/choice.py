@@ -61,6 +61,7 @@ class MemoryChoice(NamedTuple):
     option: RunOption
     shrunk: Sequence[SurplusCache] = ()
     evicts: bool = False
+    is_for_agents: bool = False  # its claim had a spare need
 
 
 def choose(claim: Claim, memory: MemoryView) -> MemoryChoice:
@@ -98,7 +99,7 @@ def choose(claim: Claim, memory: MemoryView) -> MemoryChoice:
             return MemoryChoice(ample)
         generous = _generous(claim, memory, ample, largest_in)
         spare_tokens = min(_tokens_with_spare(claim, memory, ample, largest_in), _most_unasked_tokens(claim, sizes, generous))
-        option = largest_in(memory.free, generous, spare_tokens)
+        option = sizes.largest(generous, spare_tokens, lambda each: memory.free.has_space_for(each.holding) and is_as_fast(each, generous))
         for_two = max(generous.tokens, ample.tokens + need.spare)
         return MemoryChoice(option._replace(spare_tokens=max(0, option.tokens - for_two)))
 
@@ -121,6 +122,11 @@ def sizes_for(claim: Claim, memory: MemoryView) -> CacheSizes:
     if claim.is_worth_a_swap and on_gpu.gpus and memory.reclaimable.has_space_for(on_gpu.holding):
         return options.sizes
     return options.on_cpu
+
+
+def is_as_fast(option: RunOption, other: RunOption) -> bool:
+    """Return whether an option has as many slots as `other`, the same GPUs, and no more weights in RAM."""
+    return option.slots >= other.slots and option.gpus == other.gpus and option.offloaded_bytes <= other.offloaded_bytes
 
 
 def _speed_test(sizes: CacheSizes, required: RunOption) -> Callable[[RunOption], bool]:

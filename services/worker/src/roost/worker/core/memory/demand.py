@@ -26,8 +26,9 @@ class RecentDemand:
 
     def __init__(self) -> None:
         self.waited_s = 0.0
-        self.awaited_tokens = 0  # the largest cache that they have waited for; it does not fade while their responses go on
+        self.awaited_tokens = 0  # the cache that the longest of those waits was for; it does not fade while their responses go on
         self.outgrown_tokens = 0  # the context that has cut a response short since then
+        self._longest_wait_s = 0.0
         self._needs: list[_PastNeed] = []  # each is later and smaller than the one before
         self._agent_need = NO_NEED
         self._agent_at = 0.0
@@ -44,12 +45,15 @@ class RecentDemand:
 
     def record_wait(self, tokens: int, seconds: float) -> None:
         """Record that a request has waited because the cache had fewer than `tokens`."""
-        self.awaited_tokens = max(self.awaited_tokens, tokens)
         self.waited_s += seconds
+        if seconds >= self._longest_wait_s:
+            self._longest_wait_s = seconds
+            self.awaited_tokens = tokens
 
     def forget_waits(self) -> None:
         self.awaited_tokens = 0
         self.waited_s = 0.0
+        self._longest_wait_s = 0.0
 
     def tokens(self, now: float, restart_s: float) -> int:
         """Return the largest need that has not faded, with space for its next turn."""

@@ -11,6 +11,7 @@ from roost.worker.core.cache.model_cache import ModelCache
 from roost.worker.core.cache.residency import Cause, Residency, Stage
 from roost.worker.core.dispatcher import JobDispatcher
 from roost.worker.core.jobs import Job
+from roost.worker.core.memory.choice import is_as_fast
 from roost.worker.core.memory.options import NO_NEED, CacheNeed, ModelOptions, RunOption
 from roost.worker.core.memory.sizer import ModelSizer
 from roost.worker.core.memory.waits import CacheWaits
@@ -318,8 +319,8 @@ class ModelResizer:
         return demand is not None and demand.waited_s >= max(MIN_WAITED_S, self._restart_s(name))
 
     def _tokens_for_two_agents(self, residency: Residency, now: float) -> int:
-        """Return 0 for a model without agents, and for one in RAM, where a cache has a cost even while it is unused."""
-        if residency.option is None or not residency.option.gpus:
+        """Return 0 unless rule 4 of `review` applies. In RAM a cache has a cost even while it is unused."""
+        if residency.option is None or not residency.option.gpus or residency.is_for_agents or residency.is_frugal:
             return 0
         need = self._sizer.agent_need(residency.name, now)
         return need.likely + need.spare
@@ -346,7 +347,7 @@ class ModelResizer:
             cause = Cause("restarted", "to use GPU memory that has become free")
         elif is_crowded and better.tokens >= wanted > running.tokens:
             cause = Cause("restarted", f"its requests waited for each other, because its KV cache had only {running.tokens} tokens")
-        elif better.tokens >= self._tokens_for_two_agents(residency, now) > running.tokens:
+        elif is_as_fast(better, running) and better.tokens >= self._tokens_for_two_agents(residency, now) > running.tokens:
             cause = Cause("restarted", f"its KV cache of {running.tokens} tokens had space for only one agent")
         else:
             return False

@@ -55,7 +55,8 @@ class ModelSizer:
         need = reduce(CacheNeed.merged, (lease.need for lease in head.leases), NO_NEED)
         is_generous = not (head.is_frugal or head.is_retry)
         claim = self._claim(head.name, options, need, now, is_generous=is_generous)
-        return choose(claim, self._view(head.name, options, now, is_background=head.urgency == BACKGROUND))
+        choice = choose(claim, self._view(head.name, options, now, is_background=head.urgency == BACKGROUND))
+        return choice._replace(is_for_agents=claim.need.spare > 0)
 
     def for_restart(self, name: str, options: ModelOptions, need: CacheNeed, now: float, *, is_background: bool = False) -> MemoryChoice:
         """Choose for a loaded model, as if it restarted now."""
