@@ -314,7 +314,14 @@ def test_a_hub_model_that_0_3_0_has_served_last_answers_and_can_be_changed(tmp_p
         hub.publish("org/m-GGUF", "m-Q8_0.gguf", write_tiny_gguf(tmp_path / "m.gguf").read_bytes())
         with serving(tmp_path, f"hf:{name}", **hub.environment(tmp_path)) as served:
             assert served.complete(name).is_success
-            served.roost("models", command[0], f"hf.co/{name}", *command[1:])
+            listed = (tmp_path / "state/served-models.toml").read_text()
+            assert "max_parallel" in served.roost("models", "set", name, "max_parallel=-1", code=2)
+            assert (tmp_path / "state/served-models.toml").read_text() == listed
+            with ThreadPoolExecutor(1) as pool:
+                change = pool.submit(served.roost, "models", command[0], f"hf.co/{name}", *command[1:])
+                while command[0] == "set" and not change.done():
+                    assert served.complete(name).is_success
+                change.result()
             if command[0] == "set":
                 assert served.complete(name).json()["usage"]["completion_tokens"] == 1
             else:

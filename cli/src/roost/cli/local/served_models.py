@@ -48,7 +48,7 @@ class ServedModels:
             raise CannotStart(f"{path} cannot be written: {error}") from error
 
     def listed_in(self, path: Path) -> list[str]:
-        """Return the sources that the last start has served from the catalogue, as 0.3.0 did. See `move_to_database`."""
+        """Return the sources that the last start has served from the catalogue, as 0.3.0 did. See `moved_to_database`."""
         with suppress(OSError, ValueError):
             entries = tomllib.loads(path.read_text("utf-8")).get("models", {})
             return [source for source in self.sources if names_of(source)[0] in entries]

@@ -6,15 +6,17 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager, suppress
 from pathlib import Path
 from typing import Final
 
 from roost.cli.catalogue_text import without_model
 from roost.client.client import RoostClient
-from roost.client.pull import add_model
 from roost.client.removal import find_entry
-from roost.cluster.errors import InvalidField
-from roost.cluster.models.listing import owners_of
+from roost.cluster import config_entries
+from roost.cluster.config_entries import API, LISTED_IN, MODEL
+from roost.cluster.errors import EditConflict, InvalidField, RoostError
 from roost.service.files import replace_private
 
 FILE: Final = "served-models.toml"
@@ -22,29 +24,44 @@ POLL_S: Final = 0.05
 RELOAD_WAIT_S: Final = 30.0
 
 
-async def move_to_database(client: RoostClient, name: str) -> None:
-    """Move the model if that file lists it. If this is killed halfway, the next start adds it to the database. Raises RoostError."""
+@asynccontextmanager
+async def moved_to_database(client: RoostClient, name: str) -> AsyncIterator[None]:
+    """Move the model if that file lists it, and move it back if the block fails. It is served throughout. Raises RoostError."""
     entry = await find_entry(client, name)
-    path = Path(entry.details.get("listed_in", ""))
-    if path.name != FILE or not str(entry.settings.get("source")).startswith("hf:"):
+    path = Path(entry.details.get(LISTED_IN, ""))
+    if path.name != FILE:
+        yield
         return
+    with suppress(EditConflict):  # an interrupted move has left its copy
+        await client.admin.put(MODEL, entry.name, entry.settings)
+    listed = b""
     try:
-        before = path.read_text("utf-8")  # noqa: ASYNC240 - a small local file
-        replace_private(path, without_model(before, str(path), entry.name).encode())
-    except OSError as error:
-        raise InvalidField("name", f"{path} cannot be changed: {error.strerror}; run this as the user of `roost serve`") from error
-    try:
-        await _wait_until_unlisted(client, entry.name)
-        await add_model(client, entry.settings["source"])
-    except BaseException:
-        replace_private(path, before.encode())
+        listed = _remove_from_file(path, entry.name)
+        await _wait_for_origin(client, entry.name, API)
+        yield
+    except RoostError:
+        if listed:
+            replace_private(path, listed)
+        with suppress(RoostError):
+            await _wait_for_origin(client, entry.name, config_entries.FILE)
+            await client.admin.delete(MODEL, entry.name)
         raise
 
 
-async def _wait_until_unlisted(client: RoostClient, name: str) -> None:
+def _remove_from_file(path: Path, name: str) -> bytes:
+    """Return what the file held before."""
+    try:
+        before = path.read_bytes()
+        replace_private(path, without_model(before.decode(), str(path), name).encode())
+    except OSError as error:
+        raise InvalidField("name", f"{path} cannot be changed: {error.strerror}; run this as the user of `roost serve`") from error
+    return before
+
+
+async def _wait_for_origin(client: RoostClient, name: str, origin: str) -> None:
     try:
         async with asyncio.timeout(RELOAD_WAIT_S):
-            while name in owners_of(await client.models()):  # noqa: ASYNC110 - the file is polled too
+            while (await client.admin.get(MODEL, name)).origin != origin:  # noqa: ASYNC110 - the file is polled too
                 await asyncio.sleep(POLL_S)
     except TimeoutError:
-        raise InvalidField("name", f"{name!r} is still in use; try again when its requests have ended") from None
+        raise InvalidField("name", f"`roost serve` has not read its {FILE} again; restart it, and repeat this command") from None

@@ -21,7 +21,7 @@ from roost.cli.output.model_settings import description_json, settings_text
 from roost.cli.output.tables import console_for_stdout, size_text, table
 from roost.cli.runner import print_json, print_stderr, run
 from roost.cli.storage.model_files import HOW_TO_FREE
-from roost.cli.storage.served_file import move_to_database
+from roost.cli.storage.served_file import moved_to_database
 from roost.cli.subcommands.cluster_entries import Assignments, assigned, show_warnings, show_written, time_text
 from roost.cli.subcommands.model_changes import describe, follow, has_failed
 from roost.client.admin import AdminClient, uploaded_name
@@ -63,8 +63,8 @@ async def remove_from_cluster(connection: Connection, name: str, *, keeps_files:
     """Remove a model or group from all workers, with the files that they have downloaded for it. Of an alias, remove only that."""
     async with connection.client() as client:
         try:
-            await move_to_database(client, name)
-            removed = await remove_model(client, name, keeps_files=keeps_files)
+            async with moved_to_database(client, name):
+                removed = await remove_model(client, name, keeps_files=keeps_files)
         except UnknownEntry:
             if hub_source(name):
                 print_stderr(f"An interrupted pull or a removed model may have left files. {HOW_TO_FREE}")
@@ -97,10 +97,10 @@ def set_(
 
     async def main() -> ExitCode:
         async with connection.client() as client:
-            await move_to_database(client, name)
-            entry = await find_entry(client, name)
-            await _upload_source(client.admin, settings := assigned(entry, assignments))
-            result = await client.admin.put(entry.kind, entry.name, settings, revision=entry.revision, force=force)
+            async with moved_to_database(client, name):
+                entry = await find_entry(client, name)
+                await _upload_source(client.admin, settings := assigned(entry, assignments))
+                result = await client.admin.put(entry.kind, entry.name, settings, revision=entry.revision, force=force)
             is_one_machine = await client.admin.is_one_machine()
             result = replace(result, entry=await follow(client.admin, result.entry, is_one_machine=is_one_machine))
         if has_failed(result.entry):

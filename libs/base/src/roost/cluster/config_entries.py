@@ -14,6 +14,7 @@ API, FILE, BUILT_IN, WORKER, FOUND = "api", "file", "built-in", "worker", "found
 WAITING, DOWNLOADING, DRAINING, LOADING, FAILED = "waiting", "downloading", "draining", "loading", "failed"  # the stages of a change
 PENDING: Final = "is_pending"  # among the details of a model whose pull has not finished
 SHARED_WITH: Final = "shared_with"  # among the details of settings over a found model: the other names that its file had then
+LISTED_IN: Final = "listed_in"  # among the details of a hub model in the file of `roost serve`: the path of that file
 QUOTAS: Final = ("tokens_per_day", "tokens_per_month")  # among the settings of a key
 MAX_SETTINGS_CHARACTERS: Final = 100_000  # fits a long chat template
 MAX_NESTING: Final = 16  # settings need 3 levels; far more would exhaust the stack of whatever walks them

@@ -126,6 +126,10 @@ class CatalogueFile:
         seen, self._seen = self._seen, self._current_version()
         return self._has_additions or (self._seen == seen and seen not in (None, self._version))
 
+    def is_stale(self) -> bool:
+        """Return whether the file or its folders differ from what was last read. Blocks."""
+        return self._current_version() not in (None, self._version)
+
     def has_stale_folders(self) -> bool:
         """Return whether only the folders differ from what was last read. A changed models.toml may be half written. Blocks."""
         current = self._current_version()

@@ -12,7 +12,7 @@ from functools import partial
 from pathlib import Path
 from typing import IO, TYPE_CHECKING, Final, TypeVar
 
-from roost.cluster.config_entries import API, BUILT_IN, FILE, FOUND, GROUP, KEY, MODEL, TENANT, ConfigEntry
+from roost.cluster.config_entries import API, BUILT_IN, FILE, FOUND, GROUP, KEY, LISTED_IN, MODEL, TENANT, ConfigEntry
 from roost.cluster.config_entries import WORKER as FROM_WORKER
 from roost.cluster.errors import DatabaseUnavailable, NotServedHere, UnknownWorker
 from roost.cluster.lineage import Lineage
@@ -271,7 +271,8 @@ class ClusterConfig:
         read_only = {*self._in_file, *((TENANT, name) for name in self._tenants.from_file)}
         found = {spec.name for spec in (() if file.is_builtin else file.own) if spec.is_found}  # those of a folder are not distributed
         is_trusted = any(worker.hello.is_trusting for worker in self.subscribers.connected(WORKER))
-        return WriteRules(file.overlay, read_only, known | file.own.all_names, is_trusted, time.time(), found, str(file.path))
+        movable = [each for each in self._in_file.values() if LISTED_IN in each.details]
+        return WriteRules(file.overlay, read_only, known | file.own.all_names, is_trusted, time.time(), found, str(file.path), movable)
 
     def listing(self, kind: str) -> list[ConfigEntry]:
         """Return the entries of a kind from all origins, sorted by name. Raises DatabaseUnavailable if they have never been read."""
@@ -323,8 +324,11 @@ class ClusterConfig:
     def _file_reloaded(self) -> None:
         file = self._catalogue.file
         tables = {} if file.is_builtin else file.own.tables
-        details = json.dumps({"listed_in": str(file.path)} if self.subscribers.is_one_machine else {})
-        self._in_file = {which: ConfigEntry(*which, json.dumps(table), details, origin=FILE) for which, table in tables.items()}
+        self._in_file = {}
+        for which, table in tables.items():
+            is_movable = self.subscribers.is_one_machine and str(table.get("source")).startswith("hf:")
+            details = {LISTED_IN: str(file.path)} if is_movable else {}
+            self._in_file[which] = ConfigEntry(*which, json.dumps(table), json.dumps(details), origin=FILE)
         self._publish()
 
     async def _apply(self, stored: Stored) -> None:

@@ -34,6 +34,7 @@ class WriteRules:
     - `has_trusting_worker`: a connected worker accepts entries that are more than data.
     - `found`: the models of the coordinator's folders, which win over an entry with a source.
     - `path`: of the coordinator's catalogue.
+    - `movable`: the entries of that file that may be copied into the database. The copy takes over once they have left the file.
     """
 
     overlay: Callable[[Sequence[ConfigEntry]], Overlay]
@@ -43,6 +44,7 @@ class WriteRules:
     now: float
     found: Collection[str] = ()
     path: str = "the models file"
+    movable: Collection[ConfigEntry] = ()
 
     def normalized(self, entry: ConfigEntry) -> ConfigEntry:
         """Return an entry with its settings in the one spelling that is stored, which older releases read too. Raises InvalidField."""
@@ -80,6 +82,9 @@ class WriteRules:
     def check_put(self, stored: Stored, entry: ConfigEntry) -> ModelSpec | None:
         """Check an entry whose `revision` is the one that it replaces. Return a model's spec. Raises InvalidField or EditConflict."""
         which = entry.kind, (check_worker_name if entry.kind == TENANT else check_model_name)(entry.name, "name")
+        if any((each.kind, each.name) == which and self.normalized(each).settings == entry.settings for each in self.movable):
+            _check_revision(which, stored.entries.get(which), entry.revision)
+            return self.overlay(()).catalogue.get(entry.name)
         self._check_writable(which)
         _check_revision(which, current := stored.entries.get(which), entry.revision)
         group = (MODEL, GROUP) if entry.kind in (MODEL, GROUP) else (KEY, TENANT)

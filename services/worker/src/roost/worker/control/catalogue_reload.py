@@ -64,11 +64,11 @@ class CatalogueReload:
             self._driver.catalogue_changed()
         return await asyncio.to_thread(self._file.has_changed)
 
-    async def catch_up(self) -> None:
-        """Read the folders now if they have changed. Another process may have noticed a new model before this one's next poll."""
+    async def catch_up(self, *, with_file: bool = False) -> None:
+        """Read changed folders now, or also the file. Another process may have noticed the change before this one's next poll."""
         for _ in range(2):  # a reload for adopted models reads no folder
             async with self._reloading:  # one in progress may bring the change
-                if not await asyncio.to_thread(self._file.has_stale_folders):
+                if not await asyncio.to_thread(self._file.is_stale if with_file else self._file.has_stale_folders):
                     return
             await self()
 

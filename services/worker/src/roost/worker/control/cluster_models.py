@@ -193,6 +193,8 @@ class ClusterModels:
         entry = ConfigEntry(wire.kind, wire.name, wire.settings_json, wire.details_json)
         if overrides_model(entry) and entry.name not in self._file.catalogue.all_names:
             await self._reload.catch_up()
+        elif (MODEL, entry.name) in self._file.own.tables:  # the file wins, unless the entry has just been moved out of it
+            await self._reload.catch_up(with_file=True)
         others = [each for each in self._cluster.entries if (each.kind, each.name) != (entry.kind, entry.name)]
         catalogue, refusals = await asyncio.to_thread(self._file.overlay, [*others, entry])
         if entry.name in refusals:
