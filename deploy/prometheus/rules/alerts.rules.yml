@@ -37,7 +37,7 @@ groups:
           runbook_url: docs/operations.md#when-a-process-fails
       - alert: RoostWorkerDead
         # A coordinator of release 0.4.0 has only their number.
-        expr: sum by (instance, worker) (roost_worker_dead) > 0 or on (instance) sum by (instance) (roost_workers{liveness="dead"}) > 0
+        expr: count by (instance, worker) (roost_worker_alive == 0) or on (instance) sum by (instance) (roost_workers{liveness="dead"}) > 0
         labels: {severity: warning}
         annotations:
           summary: "{{ with $labels.worker }}Worker {{ . }} is{{ else }}{{ $value }} worker(s) are{{ end }} dead according to {{ $labels.instance }}."

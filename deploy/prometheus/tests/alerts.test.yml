@@ -104,8 +104,8 @@ tests:
     interval: 5s
     input_series:
       - {series: 'roost_workers{instance="coordinator",liveness="dead"}', values: 1x12}
-      - {series: 'roost_worker_dead{instance="coordinator",worker="gpu-2"}', values: 1x12}
-      - {series: 'roost_worker_dead{instance="coordinator",worker="gpu-1"}', values: 0x12}
+      - {series: 'roost_worker_alive{instance="coordinator",worker="gpu-2"}', values: 0x12}
+      - {series: 'roost_worker_alive{instance="coordinator",worker="gpu-1"}', values: 1x12}
     alert_rule_test:
       - eval_time: 30s
         alertname: RoostWorkerDead

@@ -92,9 +92,9 @@ roost_prewarm_total{result="wasted"} 0.0
 roost_workers{liveness="live"} 1.0
 roost_workers{liveness="suspect"} 1.0
 roost_workers{liveness="dead"} 0.0
-# TYPE roost_worker_dead gauge
-roost_worker_dead{worker="worker-1"} 0.0
-roost_worker_dead{worker="worker-2"} 0.0
+# TYPE roost_worker_alive gauge
+roost_worker_alive{worker="worker-1"} 1.0
+roost_worker_alive{worker="worker-2"} 1.0
 # TYPE roost_report_age_seconds gauge
 roost_report_age_seconds 1.5
 # TYPE roost_reports_total counter

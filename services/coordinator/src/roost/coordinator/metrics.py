@@ -25,7 +25,7 @@ class CoordinatorMetrics(DecisionMetrics):
         super().__init__(registry, policy)
         workers = Gauge("roost_workers", "Known workers by liveness.", ["liveness"], registry=registry)
         self._workers = {liveness: workers.labels(liveness.value) for liveness in Liveness}
-        self._dead = SnapshotGauge("roost_worker_dead", "1 if a known worker is dead, else 0.", ["worker"], registry)
+        self._alive = SnapshotGauge("roost_worker_alive", "0 if a known worker is dead, else 1.", ["worker"], registry)
         self._report_age = Gauge("roost_report_age_seconds", "Age of the oldest last report among live workers.", registry=registry)
         reports = FastCounter("roost_reports", "Reports received, by result.", ["result"], registry)
         self._accepted_reports = reports.series("accepted")
@@ -92,7 +92,7 @@ class CoordinatorMetrics(DecisionMetrics):
         """Update the gauges from the scheduler's state, in O(workers)."""
         for liveness, count in decider.view.counts().items():
             self._workers[liveness].set(count)
-        self._dead.set({(name,): entry.liveness is Liveness.DEAD for name, entry in decider.view.entries.items()})
+        self._alive.set({(name,): entry.liveness is not Liveness.DEAD for name, entry in decider.view.entries.items()})
         live = [entry for entry in decider.view.entries.values() if entry.liveness is Liveness.LIVE]
         self._report_age.set(max((entry.age_s(now) for entry in live), default=0.0))
         self._reservations.set(decider.placer.reservations)
