@@ -75,3 +75,11 @@ def test_an_unknown_name_never_suggests_a_simulated_model(check):
         with pytest.raises(UnknownModel, match="roost pull") as raised:
             check(f"{name}x")
         assert simulated_names().isdisjoint(raised.value.nearest)
+
+
+@pytest.mark.parametrize(("name", "first"), [("smollm2-135m-instuct", ("smollm2-135m-instruct",)), ("smollm3", ())])
+def test_a_hidden_built_in_model_is_suggested_only_for_a_typo(name, first):
+    known = KnownModels([*builtin_catalogue().catalogue_models(), *parse_catalogue(ENTRY, "f").catalogue_models()])
+    with pytest.raises(UnknownModel) as raised:
+        known.check(name)
+    assert raised.value.nearest[:1] == first

@@ -121,6 +121,8 @@ def models(
             console_for_stdout().print(machine_models_table(known) if is_one_machine else models_table(known))
             if hidden := count - len(known):
                 print_stderr(f"{hidden} built-in or unusable models are not shown; --all lists them.")
+            elif any(each.model.cannot_run and not each.ready_on for each in known):
+                print_stderr("A request to a model that cannot run gives the reason.")
 
     run(main, as_json=as_json)
 

@@ -74,7 +74,7 @@ def check_priority(priority: int, field: str = "priority") -> int:
     return priority
 
 
-def nearest_names(name: str, known: Iterable[str]) -> tuple[str, ...]:
+def nearest_names(name: str, known: Iterable[str], *, min_similarity: float = 0.5) -> tuple[str, ...]:
     """Return up to 3 known names that are most similar to `name`, best first.
 
     Among many names, only those with the same prefix are compared. An overlong name matches nothing.
@@ -83,7 +83,7 @@ def nearest_names(name: str, known: Iterable[str]) -> tuple[str, ...]:
         return ()
     compared = islice(_worth_comparing(name, list(known)), MAX_COMPARED_NAMES)
     by_folded = {_folded(candidate): candidate for candidate in sorted(compared)}
-    matches = difflib.get_close_matches(_folded(name), by_folded, n=NEAREST_NAMES, cutoff=0.5)
+    matches = difflib.get_close_matches(_folded(name), by_folded, n=NEAREST_NAMES, cutoff=min_similarity)
     return tuple(by_folded[match] for match in matches)
 
 

@@ -19,6 +19,7 @@ from roost.cluster.values import attributes
 from roost.cluster.worker_state import CatalogueModel, ModelStatus
 
 MAX_HINTS = 256  # cached spelling suggestions, because clients repeat the same typo
+TYPO_SIMILARITY = 0.9  # a model that listings hide is suggested only for a name this close to its own
 
 
 class SharedCatalogue:
@@ -125,7 +126,8 @@ class KnownModels:
             has_own = any(each.engine and not each.is_builtin and each.group is None for each in known.values())
             hidden = {each.name for each in known.values() if each.is_builtin and has_own}  # as in listings
             names = [*(each for each in known if each not in self._unlisted), *self.aliases]
-            self._hints[name] = nearest_names(name, [each for each in names if self.aliases.get(each, each) not in hidden])
+            shown = [each for each in names if self.aliases.get(each, each) not in hidden]
+            self._hints[name] = nearest_names(name, shown) or nearest_names(name, names, min_similarity=TYPO_SIMILARITY)
         raise UnknownModel(name, self._hints[name])
 
     def share(self, source: tuple[CatalogueModel, ...], before: SharedCatalogue | None) -> SharedCatalogue:
