@@ -329,3 +329,25 @@ def test_a_hub_model_that_0_3_0_has_served_last_answers_and_can_be_changed(tmp_p
                 assert not list((tmp_path / "store").glob("fetched-*/*.gguf"))
         with serving(tmp_path, f"hf:{name}", **hub.environment(tmp_path)) as served:
             assert (served.complete(name).json()["usage"]["completion_tokens"] == 1) is (command[0] == "set")
+
+
+def test_a_rejected_change_keeps_the_settings_that_a_hub_model_had_before_a_downgrade(tmp_path):
+    name = "org/m-GGUF:Q8_0"
+    with stub_hub() as hub:
+        hub.publish("org/m-GGUF", "m-Q8_0.gguf", write_tiny_gguf(tmp_path / "m.gguf").read_bytes())
+        with serving(tmp_path, f"hf:{name}", **hub.environment(tmp_path)) as served:
+            served.roost("models", "set", name, "request.forced.max_tokens=1")
+        (tmp_path / "state/served-models.toml").write_text(f'folders = []\n[models."{name}"]\nsource = "hf:{name}"\n')
+        with serving(tmp_path, f"hf:{name}", **hub.environment(tmp_path)) as served:
+            served.roost("models", "set", name, "max_parallel=-1", code=2)
+            served.roost("models", "set", name, "max_copies=1")
+            assert served.complete(name).json()["usage"]["completion_tokens"] == 1
+
+
+def test_a_hub_model_of_the_users_own_file_cannot_be_added_again(tmp_path):
+    source = "hf:org/m-GGUF:Q8_0"
+    (tmp_path / "models.toml").write_text(f'[models.m]\nsource = "{source}"\n')
+    with stub_hub() as hub:
+        hub.publish("org/m-GGUF", "m-Q8_0.gguf", write_tiny_gguf(tmp_path / "m.gguf").read_bytes())
+        with serving(tmp_path, str(tmp_path / "models.toml"), **hub.environment(tmp_path)) as served:
+            assert "models.toml" in served.roost("models", "add", "m", "--cluster", "--source", source, code=2)

@@ -28,11 +28,11 @@ from roost.cli.local.served_models import ServedModels
 from roost.cli.local.state_database import remember_once_used
 from roost.cli.runner import print_stderr
 from roost.cli.storage.fetch_progress import DownloadProgress
-from roost.cli.storage.served_file import FILE
 from roost.client.client import RoostClient
 from roost.client.pull import add_model
 from roost.client.results import ClusterState
 from roost.client.transport.targets import DEFAULT_TARGET
+from roost.cluster.config_entries import SERVED_FILE
 from roost.cluster.errors import InvalidField, ModelLoadFailed, RoostError
 from roost.cluster.model_spec import ModelSpec
 from roost.cluster.models.hub_choice import names_of
@@ -72,7 +72,7 @@ def run_services(options: ServeOptions) -> int:
     try:
         with _owning(options.folder):
             if options.served is not None:
-                options.served.write(options.folder / FILE, options.served.listed_in(options.folder / FILE))
+                options.served.write(options.folder / SERVED_FILE, options.served.listed_in(options.folder / SERVED_FILE))
             settings = serve_settings(options)
             if options.served is not None:
                 options.served.download(settings.worker)
@@ -226,7 +226,7 @@ async def _get_ready(settings: WorkerSettings, served: ServedModels, folder: Pat
     """Wait for the worker, and add the hub's models. Return the state, and the names of those models."""
     async with RoostClient(settings.coordinator, tls=settings.coordinator_tls) as client:
         state, names = await _wait_for_worker(client), []
-        unkept = served.listed_in(folder / FILE)
+        unkept = served.listed_in(folder / SERVED_FILE)
         for source in [each for each in served.sources if each not in unkept]:
             try:
                 names.append((await add_model(client, source))[0])
@@ -234,7 +234,7 @@ async def _get_ready(settings: WorkerSettings, served: ServedModels, folder: Pat
                 get_logger().warning("model_not_kept", model=source, why=f"{error}; it is served only while `roost serve` names it")
                 unkept.append(source)
         if unkept:
-            served.write(folder / FILE, unkept)
+            served.write(folder / SERVED_FILE, unkept)
             names += [names_of(source)[0] for source in unkept]
             await _wait_until_listed(client, names)
         return await _wait_for_worker(client) if names else state, names

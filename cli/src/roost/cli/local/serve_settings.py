@@ -14,7 +14,7 @@ from typing import Final, NamedTuple
 from roost.cli.local.process_specs import GATEWAY_GRPC_OFFSET, LOOPBACK, METRICS_TOKEN_FILE
 from roost.cli.local.served_models import ServedModels
 from roost.cli.local.state_database import choose_database
-from roost.cli.storage.served_file import FILE
+from roost.cluster.config_entries import SERVED_FILE
 from roost.coordinator.settings import CoordinatorSettings
 from roost.gateway.settings import GatewaySettings
 from roost.service.files import state_home
@@ -72,7 +72,7 @@ def serve_settings(options: ServeOptions) -> ServeSettings:
     worker = _parse(
         WorkerSettings,
         {
-            "models": folder / FILE if options.served else options.models,
+            "models": folder / SERVED_FILE if options.served else options.models,
             "adopt": options.adopt,
             "memory": options.memory,
             "threads": options.threads,

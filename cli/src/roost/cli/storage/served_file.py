@@ -14,12 +14,10 @@ from typing import Final
 from roost.cli.catalogue_text import without_model
 from roost.client.client import RoostClient
 from roost.client.removal import find_entry
-from roost.cluster import config_entries
-from roost.cluster.config_entries import API, LISTED_IN, MODEL
+from roost.cluster.config_entries import API, FILE, LISTED_IN, MODEL, SERVED_FILE
 from roost.cluster.errors import EditConflict, InvalidField, RoostError
 from roost.service.files import replace_private
 
-FILE: Final = "served-models.toml"
 POLL_S: Final = 0.05
 RELOAD_WAIT_S: Final = 30.0
 
@@ -28,12 +26,14 @@ RELOAD_WAIT_S: Final = 30.0
 async def moved_to_database(client: RoostClient, name: str) -> AsyncIterator[None]:
     """Move the model if that file lists it, and move it back if the block fails. It is served throughout. Raises RoostError."""
     entry = await find_entry(client, name)
-    path = Path(entry.details.get(LISTED_IN, ""))
-    if path.name != FILE:
+    if LISTED_IN not in entry.details:
         yield
         return
-    with suppress(EditConflict):  # an interrupted move has left its copy
+    path = Path(entry.details[LISTED_IN])
+    is_copied = False
+    with suppress(EditConflict):  # the database has it from an interrupted move, or from before a downgrade
         await client.admin.put(MODEL, entry.name, entry.settings)
+        is_copied = True
     listed = b""
     try:
         listed = _remove_from_file(path, entry.name)
@@ -43,8 +43,9 @@ async def moved_to_database(client: RoostClient, name: str) -> AsyncIterator[Non
         if listed:
             replace_private(path, listed)
         with suppress(RoostError):
-            await _wait_for_origin(client, entry.name, config_entries.FILE)
-            await client.admin.delete(MODEL, entry.name)
+            await _wait_for_origin(client, entry.name, FILE)
+            if is_copied:
+                await client.admin.delete(MODEL, entry.name)
         raise
 
 
@@ -64,4 +65,4 @@ async def _wait_for_origin(client: RoostClient, name: str, origin: str) -> None:
             while (await client.admin.get(MODEL, name)).origin != origin:  # noqa: ASYNC110 - the file is polled too
                 await asyncio.sleep(POLL_S)
     except TimeoutError:
-        raise InvalidField("name", f"`roost serve` has not read its {FILE} again; restart it, and repeat this command") from None
+        raise InvalidField("name", f"`roost serve` has not read its {SERVED_FILE} again; restart it, and repeat this command") from None

@@ -12,7 +12,7 @@ from functools import partial
 from pathlib import Path
 from typing import IO, TYPE_CHECKING, Final, TypeVar
 
-from roost.cluster.config_entries import API, BUILT_IN, FILE, FOUND, GROUP, KEY, LISTED_IN, MODEL, TENANT, ConfigEntry
+from roost.cluster.config_entries import API, BUILT_IN, FILE, FOUND, GROUP, KEY, LISTED_IN, MODEL, SERVED_FILE, TENANT, ConfigEntry
 from roost.cluster.config_entries import WORKER as FROM_WORKER
 from roost.cluster.errors import DatabaseUnavailable, NotServedHere, UnknownWorker
 from roost.cluster.lineage import Lineage
@@ -324,9 +324,10 @@ class ClusterConfig:
     def _file_reloaded(self) -> None:
         file = self._catalogue.file
         tables = {} if file.is_builtin else file.own.tables
+        is_served_file = self.subscribers.is_one_machine and file.path is not None and file.path.name == SERVED_FILE
         self._in_file = {}
         for which, table in tables.items():
-            is_movable = self.subscribers.is_one_machine and str(table.get("source")).startswith("hf:")
+            is_movable = is_served_file and str(table.get("source")).startswith("hf:")
             details = {LISTED_IN: str(file.path)} if is_movable else {}
             self._in_file[which] = ConfigEntry(*which, json.dumps(table), json.dumps(details), origin=FILE)
         self._publish()
