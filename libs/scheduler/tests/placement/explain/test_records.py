@@ -9,6 +9,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from placement_cases import GB, MODELS, timings, worker
 
+from roost.cluster.conversations import MAX_REPORTED, HeldConversation, mark_ends
 from roost.cluster.errors import NoWorkers
 from roost.cluster.view import ClusterView
 from roost.cluster.worker_state import CacheResult, DecisionOutcome, ModelPhase, ModelStatus, WorkerState
@@ -126,3 +127,13 @@ def test_a_requests_wait_time_is_kept_however_many_others_queue_after_it() -> No
         records.record_wait(name, 1.5, 2.0)
         records.record_rejection(PlacementRequest(name, "m"), NoWorkers("none came"), 2.0)
     assert [each.waited_s for each in records.of("wanted")] == [1.5]
+
+
+@pytest.mark.parametrize("policy", ["expected-wait", "affinity"])
+def test_a_record_does_not_keep_a_workers_conversations_alive(policy) -> None:
+    marks = len(mark_ends(2000))
+    held = {at: HeldConversation(at, "llama-7b", 0, 2000, (at,) * marks, 500) for at in range(MAX_REPORTED)}
+    placer = placer_of(worker("a", queue_depth=2, conversations=held), policy=policy)
+    schedule(placer)
+    [record] = records_of(placer).of("r")
+    assert [(each.entry.state.queue_depth, len(each.entry.state.conversations)) for each in record.considered] == [(2, 0)]

@@ -11,6 +11,7 @@ from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, replace
 from itertools import islice, repeat
 
+from roost.cluster.conversations import NO_CONVERSATIONS
 from roost.cluster.errors import RoostError
 from roost.cluster.models.tiers import StorageTier
 from roost.cluster.values import value
@@ -24,6 +25,7 @@ from roost.placement.state.failures import MAX_SKIPPED_RECORDED, SkippedWorker
 
 DEFAULT_CAPACITY = 1_000  # a record may keep 8 worker states alive, a few kilobytes each
 MAX_CONSIDERED = 8
+MAX_KEPT_CONVERSATIONS = 128  # a table this small is not worth a copy of the state
 RECENT_COUNT = 20  # records returned when no request id is given
 _READY = StorageTier.READY.value
 
@@ -197,8 +199,15 @@ def capture_considered(
     seen = []
     for each in priced:
         tier = _READY if model in each.ready else tier_name(each, model)
-        seen.append(Considered(each.entry, each.reserved.count, each.reserved.by_model.get(model, 0), priced[each][0], tier))
+        seen.append(Considered(_kept(each.entry), each.reserved.count, each.reserved.by_model.get(model, 0), priced[each][0], tier))
     return seen
+
+
+def _kept(entry: WorkerEntry) -> WorkerEntry:
+    """Return an entry without a large table of conversations. Each report has its own, and no explanation reads it."""
+    if len(entry.state.conversations) <= MAX_KEPT_CONVERSATIONS:
+        return entry
+    return replace(entry, state=replace(entry.state, conversations=NO_CONVERSATIONS))
 
 
 def _capture_cheapest(
@@ -211,6 +220,6 @@ def _capture_cheapest(
             break
         found[each] = costs.get(each)
     return [
-        Considered(each.entry, each.reserved.count, each.reserved.by_model.get(model, 0), cost, tier_name(each, model))
+        Considered(_kept(each.entry), each.reserved.count, each.reserved.by_model.get(model, 0), cost, tier_name(each, model))
         for each, cost in found.items()
     ]
