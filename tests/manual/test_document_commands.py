@@ -83,6 +83,7 @@ SKIPPED = {
     "roost capacity --export trace.csv": RECORDED,
     "roost experiment all": "takes minutes",
     "roost experiment all --live": "takes an hour",
+    "roost experiment 1 --trace claude_code_sessions.jsonl.gz": "takes minutes: sim/tests/experiments runs part of it",
     "roost experiment 5 --seeds 3": "takes minutes: sim/tests/experiments runs part of it",
     "roost experiment 6 --trace arena27_trace.csv": "takes minutes: sim/tests/experiments runs part of it",
 }
