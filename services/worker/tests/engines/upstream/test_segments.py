@@ -99,6 +99,7 @@ def test_a_continuation_that_the_server_rejects_is_rerun():
     ("message", "may_be_damaged", "attempts"),
     [
         ("Context size has been exceeded.", False, 4),
+        ("Invalid input batch.", False, 4),
         ("Compute error.", False, 1),
         ("Compute error.", True, 4),
         ("Failed to parse tools", True, 1),

@@ -38,7 +38,7 @@ MAX_RETRIES: Final = 3  # after errors that are not the request's fault
 MAX_INFLATION: Final = 1.1
 TEMPLATE_TOKENS: Final = 16  # that a chat template may put around the output so far
 # llama.cpp fails every running request for these, whichever has caused them.
-_SHARED_ERRORS: Final = ("Context size has been exceeded", "failed to process speculative batch")
+_SHARED_ERRORS: Final = ("Context size has been exceeded", "Invalid input batch", "failed to process speculative batch")
 _CONTEXT_SLACK: Final = 2  # llama.cpp ends a response this many tokens before its context's end, at most
 _UNLIMITED: Final = Allowance(0, 0)
 
