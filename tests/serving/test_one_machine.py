@@ -137,6 +137,28 @@ async def test_a_new_file_takes_settings_if_only_the_coordinator_has_noticed_it(
             assert (await client.admin.put(MODEL, "new", {"idle_unload_s": 300})).entry.workers == ("w1",)
 
 
+@pytest.mark.parametrize("is_in_database", [False, True])
+async def test_an_entry_that_left_the_file_takes_a_change_if_only_the_coordinator_has_noticed(tmp_path, is_in_database):
+    """Each polls the file by itself. In this process, neither does."""
+    source = f"path:{write_tiny_gguf(tmp_path / 'm.gguf')}"
+    without, entry = f'[models.other]\nsource = "{source}"\n', f'[models.m]\nsource = "{source}"\n'
+    (file := tmp_path / "models.toml").write_text(without)
+    settings = CoordinatorSettings(host="127.0.0.1", port=0, metrics_port=0, models=file, database=str(tmp_path / "roost.db"))
+    async with coordinator(settings, warmup_s=0) as scheduler, RoostClient(f"127.0.0.1:{scheduler.port}") as client:
+        revision = (await client.admin.put(MODEL, "m", {"source": source, "idle_unload_s": 200})).entry.revision if is_in_database else 0
+        file.write_text(without + entry)
+        await scheduler.reload()
+        link = {"coordinator_host": "127.0.0.1", "coordinator_port": scheduler.port, "state_dir": tmp_path / "state"}
+        async with worker_with(tmp_path, None, models=file, cluster_models="trusted", **link) as running, asyncio.timeout(HANG_TIMEOUT_S):
+            while not (await client.admin.get(MODEL, "m")).workers:  # noqa: ASYNC110
+                await asyncio.sleep(0.02)
+            file.write_text(without)
+            await scheduler.reload()
+            written = await client.admin.put(MODEL, "m", {"source": source, "idle_unload_s": 300}, revision=revision)
+            assert written.entry.workers == ("w1",)
+            assert running.runtime.preparation.recipes["m"].spec.idle_unload_s == 300
+
+
 async def test_a_file_that_is_being_written_is_read_again_only_once_it_is_stable(tmp_path):
     content = write_tiny_gguf(file := tmp_path / "m.gguf").read_bytes()
     file.write_bytes(content[:-1000])

@@ -130,9 +130,12 @@ class ClusterModels:
             *(change.worked for change in self._changes.pending.values()),
         ]
         incomplete = cluster.incomplete_pulls
+        hidden = self._hidden_by_file()
         self._is_applying = True  # the snapshot's own receipt follows
         try:
             await self._reload.distribute(partial(cluster.take, entries, {entry.source for entry in working}), takes_turns=takes_turns)
+            if self._hidden_by_file() != hidden:  # the coordinator may share the file, and have seen an entry leave it
+                await self._reload.catch_up(with_file=True)
             self._reload.report_again(incomplete - cluster.incomplete_pulls)
             for name in [self._model_of(each) for each in cluster.entries if each.name in before and each.revision != before[each.name]]:
                 self._reconciler.retry(name, waits_for_turn=takes_turns)
@@ -141,6 +144,10 @@ class ClusterModels:
                     self._reconciler.begin(name)
         finally:
             self._is_applying = False
+
+    def _hidden_by_file(self) -> list[ConfigEntry]:
+        """Return the coordinator's entries in whose place this worker serves those of its own file."""
+        return [each for each in self._cluster.entries if (each.kind, each.name) in self._file.own.tables]
 
     def _model_of(self, entry: ConfigEntry) -> str:
         """Return the model that an entry defines, or that it lies over under one of its other names."""
@@ -193,8 +200,6 @@ class ClusterModels:
         entry = ConfigEntry(wire.kind, wire.name, wire.settings_json, wire.details_json)
         if overrides_model(entry) and entry.name not in self._file.catalogue.all_names:
             await self._reload.catch_up()
-        elif (MODEL, entry.name) in self._file.own.tables:  # the file wins, unless the entry has just been moved out of it
-            await self._reload.catch_up(with_file=True)
         others = [each for each in self._cluster.entries if (each.kind, each.name) != (entry.kind, entry.name)]
         catalogue, refusals = await asyncio.to_thread(self._file.overlay, [*others, entry])
         if entry.name in refusals:
