@@ -112,6 +112,13 @@ def test_a_file_that_is_added_to_the_folder_is_served_and_commands_in_the_contai
         stack.compose("exec", "worker-1", "touch", "/my-models/new.gguf")
 
 
+def test_the_error_for_an_unknown_model_says_how_to_list_the_models_from_the_host(stack: Stack) -> None:
+    with pytest.raises(AssertionError) as raised:
+        stack.execute("generate", "nothing", "Hi")
+    listing, _, prefix = re.findall("`(.+?)`", str(raised.value))
+    assert FIRST_MODEL in stack.compose(*prefix.split()[2:], *listing.split())
+
+
 def test_only_the_host_manages_the_cluster_in_the_console(stack: Stack) -> None:
     assert status_outside(stack, CONSOLE, KEYS) == 200
     assert status_outside(stack, CONSOLE, KEYS, host="rebound.example") == 403

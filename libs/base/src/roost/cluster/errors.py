@@ -6,10 +6,15 @@ Domain code raises only these, and RPC handlers let them propagate.
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import ClassVar
+from typing import ClassVar, Final
 
 from roost.cluster.redaction import without_secrets
 from roost.cluster.size_text import format_sizes
+
+_HOW_TO_GET_A_MODEL: Final = (
+    "`roost models` lists the models, and `roost pull hf:ORG/REPO:QUANT` adds one. "
+    "Under Compose, run them after `docker compose exec gateway`, or copy a GGUF file into my-models."
+)
 
 
 class RoostError(Exception):
@@ -80,8 +85,8 @@ class UnknownModel(RoostError):
     reason = "UNKNOWN_MODEL"
 
     def __init__(self, name: str, nearest: Sequence[str] = (), why: str = "") -> None:
-        hint = f"did you mean {', '.join(nearest)}? To" if nearest else "to"
-        not_found = f"was not found; {hint} add a model from the hub: roost pull hf:ORG/REPO:QUANT"
+        hint = f"; did you mean {', '.join(nearest)}?" if nearest else "."
+        not_found = f"was not found{hint} {_HOW_TO_GET_A_MODEL}"
         super().__init__(f"model {name!r} is not served: {why}" if why else f"model {name!r} {not_found}")
         self.name = name
         self.nearest = tuple(nearest)
