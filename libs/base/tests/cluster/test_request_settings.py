@@ -79,7 +79,8 @@ def test_an_unknown_name_never_suggests_a_simulated_model(check):
 
 @pytest.mark.parametrize(("name", "first"), [("smollm2-135m-instuct", ("smollm2-135m-instruct",)), ("smollm3", ())])
 def test_a_hidden_built_in_model_is_suggested_only_for_a_typo(name, first):
-    known = KnownModels([*builtin_catalogue().catalogue_models(), *parse_catalogue(ENTRY, "f").catalogue_models()])
+    entry = ENTRY.replace("models.m", 'models."qwen2.5-7b-instruct"')  # a little like the typo
+    known = KnownModels([*builtin_catalogue().catalogue_models(), *parse_catalogue(entry, "f").catalogue_models()])
     with pytest.raises(UnknownModel) as raised:
         known.check(name)
     assert raised.value.nearest[:1] == first

@@ -127,7 +127,8 @@ class KnownModels:
             hidden = {each.name for each in known.values() if each.is_builtin and has_own}  # as in listings
             names = [*(each for each in known if each not in self._unlisted), *self.aliases]
             shown = [each for each in names if self.aliases.get(each, each) not in hidden]
-            self._hints[name] = nearest_names(name, shown) or nearest_names(name, names, min_similarity=TYPO_SIMILARITY)
+            mistyped = nearest_names(name, names, min_similarity=TYPO_SIMILARITY)
+            self._hints[name] = nearest_names(name, list(dict.fromkeys([*shown, *mistyped])))
         raise UnknownModel(name, self._hints[name])
 
     def share(self, source: tuple[CatalogueModel, ...], before: SharedCatalogue | None) -> SharedCatalogue:
