@@ -39,6 +39,7 @@ if TYPE_CHECKING:
 POLL_S: Final = 0.5  # for the writes of other coordinators, and the database's return
 ALONE_POLL_S: Final = 5.0  # only for a database that is restored, or fails
 REPORT_S: Final = 0.5
+FIRST_REPORT_S: Final = 10.0  # until then, a request for a new model would fail
 DESCRIBE_S: Final = 2.0
 REMEMBER_EVERY_S: Final = 60.0
 _EMPTY: Final = Stored(Lineage(), "", {})
@@ -223,6 +224,19 @@ class ClusterConfig:
                 for worker in self.subscribers.connected(WORKER):
                     while not self._is_reported(worker, name, is_wanted=is_wanted):  # noqa: ASYNC110 - the view has no event for this
                         await asyncio.sleep(REPORT_S / 100)
+        with suppress(TimeoutError):
+            async with asyncio.timeout(FIRST_REPORT_S):
+                while self._awaits_first_report(name):  # noqa: ASYNC110 - as above
+                    await asyncio.sleep(REPORT_S / 100)
+
+    def _awaits_first_report(self, name: str) -> bool:
+        """Return whether workers have accepted a stored model, and the scheduler knows it on none of them."""
+        entry = self.stored.entries.get((MODEL, name))
+        if entry is None or (MODEL, name) in self.stored.unreadable or overrides_model(entry):
+            return False
+        accepting = self.subscribers.with_verdicts(entry, self.subscribers.connected(WORKER)).workers
+        live = [each for each in accepting if each in self._view.entries and self._view.entry(each).liveness is Liveness.LIVE]
+        return bool(live) and not any(self.is_offered(name, each) for each in live)
 
     def _is_reported(self, worker: ConfigSubscriber, name: str, *, is_wanted: bool) -> bool:
         try:

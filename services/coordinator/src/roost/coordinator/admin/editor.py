@@ -124,7 +124,7 @@ class ConfigEditor:
             entry = replace(entry, details_json=await self._inspect(spec.source, warnings))
         entry = marked(entry, is_pending=is_pending)
 
-        is_guarded = not force and (overrides_model(entry) if current is None else is_served(config.subscribers, current))
+        is_guarded = not force and (overrides_model(entry) if current is None else await is_served(config.subscribers, current, CONFIRM_S))
         if is_guarded:
             await check_keeps_a_worker(config.subscribers, entry)
 

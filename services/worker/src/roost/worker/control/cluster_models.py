@@ -146,8 +146,8 @@ class ClusterModels:
             self._is_applying = False
 
     def _hidden_by_file(self) -> list[ConfigEntry]:
-        """Return the coordinator's entries in whose place this worker serves those of its own file."""
-        return [each for each in self._cluster.entries if (each.kind, each.name) in self._file.own.tables]
+        """Return the database's entries in whose place this worker serves those of its own file."""
+        return [each for each in self._cluster.entries if each.revision and (each.kind, each.name) in self._file.own.tables]
 
     def _model_of(self, entry: ConfigEntry) -> str:
         """Return the model that an entry defines, or that it lies over under one of its other names."""

@@ -1,0 +1,93 @@
+"""Changes of a model while its worker lags behind the coordinator. Each polls their common file, but not in this process."""
+
+import asyncio
+from contextlib import asynccontextmanager
+from types import SimpleNamespace
+
+import pytest
+from engine_subjects import needs_xllamacpp
+from hang_timeout import HANG_TIMEOUT_S
+from server_worker import eventually, ready, worker_with
+from tiny_gguf import write_tiny_gguf
+
+from roost.client import RoostClient
+from roost.cluster.config_entries import MODEL
+from roost.cluster.errors import ChangeRefused
+from roost.coordinator.admin import config, editor
+from roost.coordinator.app import coordinator
+from roost.coordinator.settings import CoordinatorSettings
+from roost.worker.control.cluster_models import ClusterModels
+from roost.worker.core.reporting import report_schedule
+
+pytestmark = needs_xllamacpp
+
+
+@pytest.fixture(autouse=True)
+def patient_coordinator(monkeypatch):
+    monkeypatch.setattr(editor, "CONFIRM_S", HANG_TIMEOUT_S)
+    monkeypatch.setattr(config, "FIRST_REPORT_S", HANG_TIMEOUT_S)
+
+
+@asynccontextmanager
+async def cluster_in(folder, *, is_in_database=False):
+    """Serve the models `other` and `m` from the file. `list_only` changes it, and has only the coordinator read it."""
+    source = f"path:{write_tiny_gguf(folder / 'm.gguf')}"
+    (file := folder / "models.toml").write_text(f'[models.other]\nsource = "{source}"\n')
+
+    async def list_only(*names, more=""):
+        file.write_text("".join(f'[models.{name}]\nsource = "{source}"\n{more}\n' for name in names))
+        await scheduler.reload()
+
+    settings = CoordinatorSettings(host="127.0.0.1", port=0, metrics_port=0, models=file, database=str(folder / "roost.db"))
+    async with coordinator(settings, warmup_s=0) as scheduler, RoostClient(f"127.0.0.1:{scheduler.port}") as client:
+        revision = (await client.admin.put(MODEL, "m", {"source": source, "idle_unload_s": 200})).entry.revision if is_in_database else 0
+        await list_only("other", "m")
+        link = {"coordinator_host": "127.0.0.1", "coordinator_port": scheduler.port, "state_dir": folder / "state"}
+        async with worker_with(folder, None, models=file, cluster_models="trusted", **link) as running, asyncio.timeout(HANG_TIMEOUT_S):
+            while not ((await client.admin.get(MODEL, "m")).workers and (await client.state()).workers):  # noqa: ASYNC110
+                await asyncio.sleep(0.02)
+            recipes = running.runtime.preparation.recipes
+            yield SimpleNamespace(client=client, worker=running, source=source, revision=revision, recipes=recipes, list_only=list_only)
+
+
+@pytest.mark.parametrize("is_in_database", [False, True])
+async def test_a_model_that_has_just_left_the_file_takes_a_change(tmp_path, is_in_database):
+    async with cluster_in(tmp_path, is_in_database=is_in_database) as cluster:
+        await cluster.list_only("other")
+        settings = {"source": cluster.source, "idle_unload_s": 300}
+        written = await cluster.client.admin.put(MODEL, "m", settings, revision=cluster.revision)
+        assert written.entry.workers == ("w1",)
+        assert cluster.recipes["m"].spec.idle_unload_s == 300
+
+
+async def test_a_change_of_the_coordinators_file_makes_no_worker_read_its_own_early(tmp_path):
+    async with cluster_in(tmp_path) as cluster:
+        await cluster.list_only("other", "later", more="idle_unload_s = 300")
+        await eventually(lambda: "later" in cluster.recipes)
+        await cluster.client.admin.put(MODEL, "last", {"source": cluster.source})
+        assert "m" in cluster.recipes
+
+
+async def test_a_change_that_would_stop_a_model_is_refused_while_the_last_one_is_unconfirmed(tmp_path, monkeypatch):
+    apply = ClusterModels.apply
+
+    async def apply_late(self, entries):
+        await asyncio.sleep(0.3)
+        await apply(self, entries)
+
+    async with cluster_in(tmp_path, is_in_database=True) as cluster:
+        monkeypatch.setattr(ClusterModels, "apply", apply_late)
+        await cluster.list_only("other")
+        settings = {"source": cluster.source, "limits": {"context_tokens": 9000}}
+        with pytest.raises(ChangeRefused):
+            await cluster.client.admin.put(MODEL, "m", settings, revision=cluster.revision)
+
+
+async def test_a_new_model_can_be_loaded_at_once_although_reports_are_late(tmp_path, monkeypatch):
+    monkeypatch.setattr(config, "REPORT_S", 0.01)
+    monkeypatch.setattr(report_schedule, "MIN_GAP_S", 0.5)
+    async with cluster_in(tmp_path) as cluster:
+        for name in ("first", "second"):
+            await cluster.client.admin.put(MODEL, name, {"source": cluster.source})
+        await cluster.client.load_model("second")
+        assert "second" in ready(cluster.worker)
