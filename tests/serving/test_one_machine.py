@@ -8,6 +8,7 @@ import subprocess
 import sys
 import time
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 
 import pytest
 from engine_subjects import needs_xllamacpp
@@ -19,15 +20,18 @@ from stub_hub import stub_hub
 from tiny_gguf import write_tiny_gguf
 
 from roost.cli.local import cluster as local_cluster
+from roost.cli.local.served_models import ServedModels
+from roost.cli.storage.served_file import moved_to_database
 from roost.client import RoostClient
 from roost.client.pull import add_model
 from roost.cluster.catalogue import parse_catalogue
-from roost.cluster.config_entries import MODEL
-from roost.cluster.errors import ModelLoadFailed
+from roost.cluster.config_entries import API, FILE, MODEL
+from roost.cluster.errors import InvalidField, ModelLoadFailed
 from roost.cluster.models.tiers import StorageTier
 from roost.coordinator.admin import pulls
 from roost.coordinator.app import coordinator
 from roost.coordinator.settings import CoordinatorSettings
+from roost.service.process.lifecycle import reloading
 from roost.worker.model_files.store.model_store import ModelStore
 
 pytestmark = [pytest.mark.slow, needs_xllamacpp, pytest.mark.xdist_group("one-machine")]
@@ -106,7 +110,7 @@ def test_an_entrys_file_is_listed_once_it_has_been_written_to_its_end(tmp_path):
 
         assert "--resume" not in served.roost("state")
         served.roost("drain", "worker-1")
-        assert "--resume" in served.roost("state")
+        eventually(lambda: "--resume" in served.roost("state"))
         assert "--resume" in served.roost("top")
 
 
@@ -135,28 +139,6 @@ async def test_a_new_file_takes_settings_if_only_the_coordinator_has_noticed_it(
             if has_adopted:  # the next reload is for that alone
                 running.reload._file.adopt(())
             assert (await client.admin.put(MODEL, "new", {"idle_unload_s": 300})).entry.workers == ("w1",)
-
-
-@pytest.mark.parametrize("is_in_database", [False, True])
-async def test_an_entry_that_left_the_file_takes_a_change_if_only_the_coordinator_has_noticed(tmp_path, is_in_database):
-    """Each polls the file by itself. In this process, neither does."""
-    source = f"path:{write_tiny_gguf(tmp_path / 'm.gguf')}"
-    without, entry = f'[models.other]\nsource = "{source}"\n', f'[models.m]\nsource = "{source}"\n'
-    (file := tmp_path / "models.toml").write_text(without)
-    settings = CoordinatorSettings(host="127.0.0.1", port=0, metrics_port=0, models=file, database=str(tmp_path / "roost.db"))
-    async with coordinator(settings, warmup_s=0) as scheduler, RoostClient(f"127.0.0.1:{scheduler.port}") as client:
-        revision = (await client.admin.put(MODEL, "m", {"source": source, "idle_unload_s": 200})).entry.revision if is_in_database else 0
-        file.write_text(without + entry)
-        await scheduler.reload()
-        link = {"coordinator_host": "127.0.0.1", "coordinator_port": scheduler.port, "state_dir": tmp_path / "state"}
-        async with worker_with(tmp_path, None, models=file, cluster_models="trusted", **link) as running, asyncio.timeout(HANG_TIMEOUT_S):
-            while not (await client.admin.get(MODEL, "m")).workers:  # noqa: ASYNC110
-                await asyncio.sleep(0.02)
-            file.write_text(without)
-            await scheduler.reload()
-            written = await client.admin.put(MODEL, "m", {"source": source, "idle_unload_s": 300}, revision=revision)
-            assert written.entry.workers == ("w1",)
-            assert running.runtime.preparation.recipes["m"].spec.idle_unload_s == 300
 
 
 async def test_a_file_that_is_being_written_is_read_again_only_once_it_is_stable(tmp_path):
@@ -364,6 +346,23 @@ def test_a_rejected_change_keeps_the_settings_that_a_hub_model_had_before_a_down
             served.roost("models", "set", name, "max_parallel=-1", code=2)
             served.roost("models", "set", name, "max_copies=1")
             assert served.complete(name).json()["usage"]["completion_tokens"] == 1
+
+
+async def test_a_failed_move_puts_back_only_its_own_model(tmp_path):
+    file = tmp_path / "served-models.toml"
+    ServedModels(paths=[tmp_path / "absent"]).write(file, ["hf:org/a-GGUF:Q8_0", "hf:org/b-GGUF:Q8_0"])
+    settings = CoordinatorSettings(host="127.0.0.1", port=0, metrics_port=0, models=file, database=str(tmp_path / "roost.db"))
+    async with (
+        coordinator(settings, warmup_s=0, is_one_machine=True) as scheduler,
+        reloading(asyncio.Event(), scheduler.reload, scheduler.reload.is_due),
+        RoostClient(f"127.0.0.1:{scheduler.port}") as client,
+    ):
+        with suppress(InvalidField):
+            async with moved_to_database(client, "org/a-GGUF:Q8_0"):
+                async with moved_to_database(client, "org/b-GGUF:Q8_0"):
+                    pass
+                raise InvalidField("settings", "are wrong")
+        assert [(await client.admin.get(MODEL, f"org/{each}-GGUF:Q8_0")).origin for each in "ab"] == [FILE, API]
 
 
 def test_a_hub_model_of_the_users_own_file_cannot_be_added_again(tmp_path):

@@ -6,12 +6,12 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager, suppress
 from pathlib import Path
 from typing import Final
 
-from roost.cli.catalogue_text import without_model
+from roost.cli.catalogue_text import with_models, without_model
 from roost.client.client import RoostClient
 from roost.client.removal import find_entry
 from roost.cluster.config_entries import API, FILE, LISTED_IN, MODEL, SERVED_FILE
@@ -34,29 +34,27 @@ async def moved_to_database(client: RoostClient, name: str) -> AsyncIterator[Non
     with suppress(EditConflict):  # the database has it from an interrupted move, or from before a downgrade
         await client.admin.put(MODEL, entry.name, entry.settings)
         is_copied = True
-    listed = b""
+    is_removed = False
     try:
-        listed = _remove_from_file(path, entry.name)
+        _edit_file(path, lambda text: without_model(text, str(path), entry.name))
+        is_removed = True
         await _wait_for_origin(client, entry.name, API)
         yield
     except RoostError:
-        if listed:
-            replace_private(path, listed)
         with suppress(RoostError):
+            if is_removed:  # another command may have moved another model meanwhile
+                _edit_file(path, lambda text: with_models(text, str(path), {entry.name: entry.settings}))
             await _wait_for_origin(client, entry.name, FILE)
             if is_copied:
                 await client.admin.delete(MODEL, entry.name)
         raise
 
 
-def _remove_from_file(path: Path, name: str) -> bytes:
-    """Return what the file held before."""
+def _edit_file(path: Path, edit: Callable[[str], str]) -> None:
     try:
-        before = path.read_bytes()
-        replace_private(path, without_model(before.decode(), str(path), name).encode())
+        replace_private(path, edit(path.read_text(encoding="utf-8")).encode())
     except OSError as error:
         raise InvalidField("name", f"{path} cannot be changed: {error.strerror}; run this as the user of `roost serve`") from error
-    return before
 
 
 async def _wait_for_origin(client: RoostClient, name: str, origin: str) -> None:
