@@ -20,6 +20,7 @@ from roost.worker.control.cluster_models import ClusterModels
 from roost.worker.core.reporting import report_schedule
 
 pytestmark = needs_xllamacpp
+TOO_LONG = {"context_tokens": 9000}  # for the tiny model
 
 
 @pytest.fixture(autouse=True)
@@ -68,7 +69,7 @@ async def test_a_change_of_the_coordinators_file_makes_no_worker_read_its_own_ea
         assert "m" in cluster.recipes
 
 
-async def test_a_change_that_would_stop_a_model_is_refused_while_the_last_one_is_unconfirmed(tmp_path, monkeypatch):
+async def test_a_change_that_would_stop_a_model_is_refused_while_it_leaves_the_file(tmp_path, monkeypatch):
     apply = ClusterModels.apply
 
     async def apply_late(self, entries):
@@ -78,9 +79,32 @@ async def test_a_change_that_would_stop_a_model_is_refused_while_the_last_one_is
     async with cluster_in(tmp_path, is_in_database=True) as cluster:
         monkeypatch.setattr(ClusterModels, "apply", apply_late)
         await cluster.list_only("other")
-        settings = {"source": cluster.source, "limits": {"context_tokens": 9000}}
+        settings = {"source": cluster.source, "limits": TOO_LONG}
         with pytest.raises(ChangeRefused):
             await cluster.client.admin.put(MODEL, "m", settings, revision=cluster.revision)
+
+
+async def test_a_change_that_would_stop_a_model_is_refused_after_a_write_that_the_worker_has_not_confirmed(tmp_path, monkeypatch):
+    apply, may_apply = ClusterModels.apply, asyncio.Event()
+    check = editor.check_keeps_a_worker
+
+    async def apply_when_allowed(self, entries):
+        await may_apply.wait()
+        await apply(self, entries)
+
+    async def allow_and_check(*arguments):
+        may_apply.set()
+        monkeypatch.setattr(editor, "CONFIRM_S", HANG_TIMEOUT_S)
+        await check(*arguments)
+
+    async with cluster_in(tmp_path) as cluster:
+        revision = (await cluster.client.admin.put(MODEL, "served", {"source": cluster.source})).entry.revision
+        monkeypatch.setattr(ClusterModels, "apply", apply_when_allowed)
+        monkeypatch.setattr(editor, "check_keeps_a_worker", allow_and_check)
+        monkeypatch.setattr(editor, "CONFIRM_S", 0.01)
+        await cluster.client.admin.put(MODEL, "unrelated", {"source": cluster.source})
+        with pytest.raises(ChangeRefused):
+            await cluster.client.admin.put(MODEL, "served", {"source": cluster.source, "limits": TOO_LONG}, revision=revision)
 
 
 async def test_a_new_model_can_be_loaded_at_once_although_reports_are_late(tmp_path, monkeypatch):

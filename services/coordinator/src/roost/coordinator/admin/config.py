@@ -39,7 +39,7 @@ if TYPE_CHECKING:
 POLL_S: Final = 0.5  # for the writes of other coordinators, and the database's return
 ALONE_POLL_S: Final = 5.0  # only for a database that is restored, or fails
 REPORT_S: Final = 0.5
-FIRST_REPORT_S: Final = 10.0  # until then, a request for a new model would fail
+FIRST_REPORT_S: Final = 10.0
 DESCRIBE_S: Final = 2.0
 REMEMBER_EVERY_S: Final = 60.0
 _EMPTY: Final = Stored(Lineage(), "", {})
@@ -224,6 +224,9 @@ class ClusterConfig:
                 for worker in self.subscribers.connected(WORKER):
                     while not self._is_reported(worker, name, is_wanted=is_wanted):  # noqa: ASYNC110 - the view has no event for this
                         await asyncio.sleep(REPORT_S / 100)
+
+    async def wait_first_report(self, name: str) -> None:
+        """Wait until the scheduler knows a new model on one worker, since a request for it would fail before."""
         with suppress(TimeoutError):
             async with asyncio.timeout(FIRST_REPORT_S):
                 while self._awaits_first_report(name):  # noqa: ASYNC110 - as above

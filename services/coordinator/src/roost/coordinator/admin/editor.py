@@ -124,7 +124,7 @@ class ConfigEditor:
             entry = replace(entry, details_json=await self._inspect(spec.source, warnings))
         entry = marked(entry, is_pending=is_pending)
 
-        is_guarded = not force and (overrides_model(entry) if current is None else await is_served(config.subscribers, current, CONFIRM_S))
+        is_guarded = not force and (overrides_model(entry) if current is None else is_served(config.subscribers, current))
         if is_guarded:
             await check_keeps_a_worker(config.subscribers, entry)
 
@@ -234,6 +234,8 @@ class ConfigEditor:
         await subscribers.wait_confirmed(role, CONFIRM_S)
         if role == WORKER:
             await self._config.wait_reported(which[1])
+        if which[0] == MODEL and replaced is None:
+            await self._config.wait_first_report(which[1])
         takes_rights = which[0] == KEY and replaced is not None
         warnings += self._unreached(role, NAME_GATEWAYS_S if takes_rights else REMEMBER_S)
         if which[0] == KEY and (open_ones := [each.hello.name for each in subscribers.connected(GATEWAY) if each.hello.is_open]):

@@ -17,13 +17,10 @@ ANSWER_S: Final = 5.0
 ASKED_AT_ONCE: Final = 20  # workers; the first that would serve the entry ends the search
 
 
-async def is_served(subscribers: Subscribers, entry: ConfigEntry, timeout_s: float) -> bool:
-    """Return whether a connected worker serves this model entry. Those that have not confirmed the last change get `timeout_s` to."""
-    if entry.kind != MODEL:
-        return False
-    if not subscribers.with_verdicts(entry, subscribers.connected(WORKER)).workers:
-        await subscribers.wait_confirmed(WORKER, timeout_s)
-    return bool(subscribers.with_verdicts(entry, subscribers.connected(WORKER)).workers)
+def is_served(subscribers: Subscribers, entry: ConfigEntry) -> bool:
+    """Return whether a connected worker serves this model entry. One that has not confirmed the last change counts by its last receipt."""
+    workers = [each for each in subscribers.connected(WORKER) if not subscribers.is_refusing(each)]
+    return entry.kind == MODEL and any(not each.refusals.get(entry.name) for each in workers)
 
 
 async def check_keeps_a_worker(subscribers: Subscribers, entry: ConfigEntry) -> None:
