@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+import shutil
 from collections.abc import Callable
 from dataclasses import replace
 from pathlib import Path
@@ -112,11 +113,19 @@ def test_a_file_that_is_added_to_the_folder_is_served_and_commands_in_the_contai
         stack.compose("exec", "worker-1", "touch", "/my-models/new.gguf")
 
 
+def test_the_error_for_a_private_file_names_the_command_that_makes_it_usable(stack: Stack, tmp_path: Path) -> None:
+    (private := write_tiny_gguf(tmp_path / "private.gguf")).chmod(0o600)
+    file = shutil.copy(private, stack.settings["ROOST_MODELS_FOLDER"])
+    error = eventually(lambda: re.search(r"chmod \S+\b", stack.roost("generate", "private", "Hi").stderr), what="the file is noticed")
+    succeed(*error[0].split(), file)
+    eventually(lambda: stack.roost("generate", "private", "Hi", "--max-tokens", "4").returncode == 0 or None, what="it answers")
+
+
 def test_the_error_for_an_unknown_model_says_how_to_list_the_models_from_the_host(stack: Stack) -> None:
     with pytest.raises(AssertionError) as raised:
         stack.execute("generate", "nothing", "Hi")
-    listing, _, prefix = re.findall("`(.+?)`", str(raised.value))
-    assert FIRST_MODEL in stack.compose(*prefix.split()[2:], *listing.split())
+    words = re.findall("`docker compose (.+?)`", str(raised.value))[0].split()
+    assert FIRST_MODEL in stack.compose(*words)
 
 
 def test_only_the_host_manages_the_cluster_in_the_console(stack: Stack) -> None:

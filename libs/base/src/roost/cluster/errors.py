@@ -13,7 +13,7 @@ from roost.cluster.size_text import format_sizes
 
 _HOW_TO_GET_A_MODEL: Final = (
     "`roost models` lists the models, and `roost pull hf:ORG/REPO:QUANT` adds one. "
-    "Under Compose, run them after `docker compose exec gateway`, or copy a GGUF file into my-models."
+    "Under Compose, run `docker compose exec gateway roost models`, and copy GGUF files into the folder my-models."
 )
 
 

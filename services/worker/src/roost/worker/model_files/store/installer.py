@@ -44,7 +44,7 @@ from roost.worker.model_files.store.disk_space import DiskSpace
 from roost.worker.model_files.store.inventory import STAGING, folder_bytes
 from roost.worker.model_files.store.packages import AllowedPackages
 from roost.worker.model_files.store.paths import ModelPaths, expand_home, key_of, modified_ns, origin_of
-from roost.worker.model_files.store.validation import FileValidator, check_sha256, must_be_gguf, read_validated_header
+from roost.worker.model_files.store.validation import FileValidator, check_sha256, file_error, must_be_gguf, read_validated_header
 
 _NOT_FOUND: Final = re.compile(r"(?<![\w/.:-])404 ")
 
@@ -77,7 +77,7 @@ class FileInstaller:
         except FetchAborted as error:
             raise ModelLoadFailed(spec.name, str(error)) from error
         except OSError as error:
-            raise ModelLoadFailed(spec.name, f"{error.strerror or error}: {error.filename or self._models_dir}") from error
+            raise file_error(spec, error, self._models_dir) from error
 
     @contextlib.contextmanager
     def _leased(self, spec: ModelSpec, job: FetchJob) -> Iterator[None]:

@@ -33,7 +33,7 @@ from roost.worker.model_files.store.installer import FileInstaller
 from roost.worker.model_files.store.inventory import FileLease
 from roost.worker.model_files.store.packages import AllowedPackages
 from roost.worker.model_files.store.paths import ModelPaths, expand_home, has_files, key_of
-from roost.worker.model_files.store.validation import FileValidator
+from roost.worker.model_files.store.validation import FileValidator, file_error
 from roost.worker.weights_sample import sample_digest
 
 MAX_HASHED_BYTES: Final = 300_000_000  # of a file whose load waits for its checksum; that takes about 1 s
@@ -109,7 +109,7 @@ class ModelStore:
             if "draft" in spec.options and (existing := self.existing_file(spec)) and (draft := draft_of(spec, self._paths.path_of(spec))):
                 self._validator.check_draft(spec, draft, existing)
         except OSError as error:
-            raise ModelLoadFailed(spec.name, f"{error.strerror or error}: {error.filename or self._models_dir}") from error
+            raise file_error(spec, error, self._models_dir) from error
 
     def existing_file(self, spec: ModelSpec) -> Path | None:
         """Return the model's file if it is on disk, else None. Before quantization, this may be the unquantized file. Raises OSError."""
@@ -174,7 +174,7 @@ class ModelStore:
         try:
             return spec.sha256 or await self.recorded_sha256(path)  # the catalogue's value is already verified
         except OSError as error:
-            raise ModelLoadFailed(spec.name, f"{error.strerror or error}: {error.filename or path}") from error
+            raise file_error(spec, error, path) from error
 
     async def weights_id(self, spec: ModelSpec, path: Path) -> str:
         """Return what identifies a GGUF model's content on every worker: a small file's SHA-256, or else a digest of samples.

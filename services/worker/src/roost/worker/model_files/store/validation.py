@@ -157,6 +157,14 @@ def _find_hole(path: Path, size_bytes: int) -> int:
     return size_bytes
 
 
+def file_error(spec: ModelSpec, error: OSError, path: Path) -> ModelLoadFailed:
+    """Return the error for a file that could not be read or written. It names `path` if the system names no file."""
+    why = f"{error.strerror or error}: {error.filename or path}"
+    if isinstance(error, PermissionError):
+        why += "; give the user that runs Roost access to it (for a model's file: chmod a+r)"
+    return ModelLoadFailed(spec.name, why)
+
+
 def check_sha256(spec: ModelSpec, path: Path, found: str) -> None:
     if found != spec.sha256:
         raise ModelLoadFailed(spec.name, f"{path} has sha256 {found}; its entry specifies {spec.sha256}")
