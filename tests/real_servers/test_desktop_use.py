@@ -132,7 +132,7 @@ def test_a_user_of_ollama_lists_changes_pulls_and_removes_models(tmp_path):
 
             assert "tiny:1m" in served.run("models", "set", "pirate", "limits.context_tokens=256").stderr
             command("rm", "tiny:1m")
-            eventually(lambda: "tiny:1m" not in served.models())
+            eventually(lambda: "tiny:1m" not in served.roost("models", "--all", "--json"))  # for both the scheduler and the worker
             assert "context_tokens = 256" in served.roost("models", "show", "pirate")
             served.roost("models", "set", "pirate", "limits.context_tokens=384")
             assert "context_tokens = 384" in served.roost("models", "show", "pirate")
