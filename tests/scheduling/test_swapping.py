@@ -82,15 +82,16 @@ async def test_the_highest_priority_bypasses_a_queue_of_the_lowest_which_is_stil
     await at_once(cluster, ["sim-a"])
     async with RoostClient(cluster.address) as client, asyncio.TaskGroup() as tasks:
         ended: list[int] = []
+        is_flowing = asyncio.Event()
 
         async def send(priority: int) -> None:
             await client.generate_text("sim-a", "Once", max_tokens=1, priority=priority)
             ended.append(priority)
+            is_flowing.set()
 
         for _ in range(300):
             tasks.create_task(send(0))
-        state = await asyncio.to_thread(cluster.await_state, lambda state: any(worker.report.busy_slots == 2 for worker in state.workers))
-        assert state is not None
+        await is_flowing.wait()
         for _ in range(4):
             tasks.create_task(send(9))
     assert len(ended) == 304

@@ -195,8 +195,8 @@ def test_a_group_uses_its_substitute_while_the_preferred_model_starts_or_is_lost
         body = {"model": model, "prompt": prompt, "stream": False}
         return httpx.post(f"http://127.0.0.1:{port}/v1/completions", json=body, timeout=HANG_TIMEOUT_S).raise_for_status().headers
 
-    def is_large(state, where):
-        return any(each.model.name == "large" and getattr(each, where) for each in state.models)
+    def wait_for(model, where):
+        cluster.await_state(lambda state: any(each.model.name == model and getattr(each, where) for each in state.models))
 
     try:
         cluster.start_coordinator()
@@ -205,11 +205,12 @@ def test_a_group_uses_its_substitute_while_the_preferred_model_starts_or_is_lost
         cluster.await_live(2)
         with gateway(cluster, port, free_port()):
             complete("small")
+            wait_for("small", "ready_on")
             assert complete()["x-roost-model"] == "small"
-            cluster.await_state(lambda state: is_large(state, "loading_on"))
+            wait_for("large", "loading_on")
             assert {complete()["x-roost-model"] for _ in range(5)} == {"small"}
             gate.touch()
-            cluster.await_state(lambda state: is_large(state, "ready_on"))
+            wait_for("large", "ready_on")
             assert complete()["x-roost-model"] == "large"
             with ThreadPoolExecutor(6) as pool:
                 pending = [pool.submit(complete, prompt="wait=1") for _ in range(6)]
