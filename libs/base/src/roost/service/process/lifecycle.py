@@ -6,6 +6,7 @@ The first SIGINT or SIGTERM starts a graceful shutdown, and the second exits imm
 from __future__ import annotations
 
 import asyncio
+import concurrent.futures.thread  # noqa: F401 - asyncio would import it at its first use, when no file descriptor may be left
 import contextlib
 import ctypes
 import errno
