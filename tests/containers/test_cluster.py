@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+import shlex
 import shutil
 from collections.abc import Callable
 from dataclasses import replace
@@ -111,6 +112,12 @@ def test_a_file_that_is_added_to_the_folder_is_served_and_commands_in_the_contai
         stack.execute("models", "files")
     with pytest.raises(AssertionError, match="Read-only"):
         stack.compose("exec", "worker-1", "touch", "/my-models/new.gguf")
+
+
+def test_a_pull_ends_with_a_command_that_works_on_the_host(stack: Stack) -> None:
+    stack.execute("models", "set", "later", "aliases=org/later-GGUF:Q8_0")  # so that the pull needs no hub
+    (hint,) = re.findall("docker compose (.+)", stack.execute("pull", "hf:org/later-GGUF:Q8_0"))
+    assert stack.compose(*shlex.split(hint), "--max-tokens", "4").strip()
 
 
 def test_the_error_for_a_private_file_names_the_command_that_makes_it_usable(stack: Stack, tmp_path: Path) -> None:

@@ -33,12 +33,17 @@ def missing_extra(package: str) -> str | None:
     return extra if any(importlib.util.find_spec(name) is None for name in needs) else None
 
 
+def is_in_image() -> bool:
+    """Return whether this process runs in one of Roost's container images."""
+    return Path(_IMAGE_FILE).is_file()
+
+
 def missing_extras_message(extras: set[str]) -> str:
     """Return the error for missing extras. Its last line is the command that adds them to this installation."""
     from roost.cli.installation import this_installation  # noqa: PLC0415 - would slow down every start
 
     for service, has in _CONTAINERS.items():
-        if extras <= has and Path(_IMAGE_FILE).is_file():
+        if extras <= has and is_in_image():
             return f"roost: this command needs another container. Under Compose, run:\n  docker compose exec {service} roost ..."
     command = this_installation().command_for_extras(extras)
     return f"roost: missing the extras [{','.join(sorted(extras))}]. To add them, run:\n  {command}"

@@ -12,6 +12,7 @@ from typing import Annotated, Final
 import typer
 
 from roost.cli.connection import Connection, calls_cluster
+from roost.cli.extras import is_in_image
 from roost.cli.options import USE, examples
 from roost.cli.runner import print_stderr, run
 from roost.cli.storage.fetch_progress import download_bar
@@ -79,7 +80,10 @@ def pull(
                     except asyncio.CancelledError:
                         print_stderr(f"roost: {name} is incomplete; the same command resumes its download")
                         raise
-                print(printable(f"{name} is ready. Try: {shlex.join(['roost', 'generate', name, 'Once upon a time'])}"))
+                example = shlex.join(["roost", "generate", name, "Once upon a time"])
+                print(printable(f"{name} is ready. Try: {example}"))
+                if is_in_image():
+                    print(printable(f"Under Compose, run: docker compose exec gateway {example}"))
 
     run(main)
 
