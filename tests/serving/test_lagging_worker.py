@@ -1,6 +1,7 @@
 """Changes of a model while its worker lags behind the coordinator. Each polls their common file, but not in this process."""
 
 import asyncio
+import tomllib
 from contextlib import asynccontextmanager
 from types import SimpleNamespace
 
@@ -8,6 +9,7 @@ import pytest
 from engine_subjects import needs_xllamacpp
 from hang_timeout import HANG_TIMEOUT_S
 from server_worker import eventually, ready, worker_with
+from sleeping_servers import SleepingServer
 from tiny_gguf import write_tiny_gguf
 
 from roost.client import RoostClient
@@ -16,6 +18,7 @@ from roost.cluster.errors import ChangeRefused
 from roost.coordinator.admin import config, editor
 from roost.coordinator.app import coordinator
 from roost.coordinator.settings import CoordinatorSettings
+from roost.worker.control import server_sync, standby
 from roost.worker.control.cluster_models import ClusterModels
 from roost.worker.core.reporting import report_schedule
 
@@ -115,3 +118,21 @@ async def test_a_new_model_can_be_loaded_at_once_although_reports_are_late(tmp_p
             await cluster.client.admin.put(MODEL, name, {"source": cluster.source})
         await cluster.client.load_model("second")
         assert "second" in ready(cluster.worker)
+
+
+async def test_a_change_is_confirmed_only_once_the_worker_knows_who_owns_the_models_server(tmp_path, monkeypatch):
+    monkeypatch.setattr("tempfile.tempdir", str(tmp_path))
+    monkeypatch.setattr(server_sync, "SYNC_S", 3600.0)
+    monkeypatch.setattr(standby, "OWNER_WAIT_S", HANG_TIMEOUT_S)
+    server = SleepingServer(set())
+    settings = tomllib.loads(server.entry("shared"))["models"]["shared"]
+    (elsewhere := tmp_path / "elsewhere").mkdir()
+    try:
+        async with worker_with(elsewhere, server.entry("own"), node_id="owner"), cluster_in(tmp_path) as cluster:
+            added = (await cluster.client.admin.put(MODEL, "shared", settings)).entry
+            assert not added.workers
+            assert "owner" in added.refusals["w1"]
+            changed = await cluster.client.admin.put(MODEL, "shared", {"source": cluster.source}, revision=added.revision)
+            assert changed.entry.workers == ("w1",)
+    finally:
+        server.stop()

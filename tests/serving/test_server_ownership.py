@@ -1,5 +1,6 @@
 """Real workers that share a stand-in for Ollama. Each has its own TMPDIR, so the file lock does not apply, as on separate machines."""
 
+import asyncio
 import fcntl
 import json
 import socket
@@ -12,6 +13,8 @@ import pytest
 from hang_timeout import HANG_TIMEOUT_S
 from local_cluster import LocalCluster
 
+from roost.client import RoostClient
+from roost.cluster.config_entries import MODEL
 from roost.v1 import worker_pb2
 
 pytestmark = pytest.mark.slow
@@ -70,7 +73,7 @@ def cluster(ollama, tmp_path, monkeypatch):
     entry = '[models.{0}]\nsource = "http://{1}:{2}/v1#{0}:latest"\nengine = "openai"\nsize = {3}\noptions = {{ residency = "ollama" }}\n'
     models = tmp_path / "models.toml"
     models.write_text("".join(entry.format(name, host, port, SIZES[f"{name}:latest"]) for name in ("small", "large")))
-    made = LocalCluster(tmp_path, models)
+    made = LocalCluster(tmp_path, models, coordinator_args=("--database", str(tmp_path / "roost.db")))
     try:
         made.start_coordinator()
         yield made
@@ -84,7 +87,7 @@ def start(cluster, monkeypatch):
         (cluster.folder / name).mkdir(exist_ok=True)
         with monkeypatch.context() as patch:
             patch.setenv("TMPDIR", str(cluster.folder / name))
-            cluster.start_worker(name, "--memory", memory)
+            cluster.start_worker(name, "--memory", memory, "--cluster-models", "trusted")
 
     return start_worker
 
@@ -140,3 +143,40 @@ def test_a_worker_that_started_without_a_scheduler_yields_without_unloading(clus
     wait_until(lambda: not offered_by(cluster, "newcomer") and not state_of(cluster, "newcomer").report.models)
     assert list(state_of(cluster, "owner").report.loaded_models) == ["small"]
     assert not ollama.unloads
+
+
+def put(cluster, name, settings):
+    async def write():
+        async with RoostClient(cluster.address) as client:
+            revisions = {each.name: each.revision for each in await client.admin.entries(MODEL)}
+            await client.admin.put(MODEL, name, settings, revision=revisions.get(name, 0))
+
+    asyncio.run(write())
+
+
+def verdicts(cluster, name):
+    async def read():
+        async with RoostClient(cluster.address) as client:
+            return await client.admin.get(MODEL, name)
+
+    return asyncio.run(read())
+
+
+@pytest.mark.parametrize("ollama", ["loopback"], indirect=True)
+def test_only_the_owner_is_said_to_serve_a_model_and_a_change_can_hand_the_server_over(cluster, ollama, start):
+    cluster.kill("coordinator")
+    cluster.models_file.write_text("")  # or else its models would keep the server with its first owner
+    cluster.start_coordinator()
+    start("first", "2GB")
+    start("second", "2GB")
+    cluster.await_live(2)
+    settings = {"source": "http://{}:{}/v1#small:latest".format(*ollama.server_address), "options": {"residency": "ollama"}, "size": "1GB"}
+    put(cluster, "shared", settings | {"workers": ["first"]})
+    wait_until(lambda: any(claim.confirmed for claim in state_of(cluster, "first").server_claims))
+
+    put(cluster, "shared", settings)
+    wait_until(lambda: "first" in verdicts(cluster, "shared").refusals.get("second", ""))
+    assert verdicts(cluster, "shared").workers == ("first",)
+
+    put(cluster, "shared", settings | {"workers": ["second"]})
+    wait_until(lambda: verdicts(cluster, "shared").workers == ("second",) and "shared" in offered_by(cluster, "second"))

@@ -643,11 +643,32 @@ class ConfigReceipt(_message.Message):
         def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
         def WhichOneof(self, oneof_group: _Never) -> None: ...
 
+    @_typing.final
+    class StandbyEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.str
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: _builtins.str = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
     SERIAL_FIELD_NUMBER: _builtins.int
     REFUSALS_FIELD_NUMBER: _builtins.int
     PRESETS_FIELD_NUMBER: _builtins.int
     PROBLEM_FIELD_NUMBER: _builtins.int
     CHANGES_FIELD_NUMBER: _builtins.int
+    STANDBY_FIELD_NUMBER: _builtins.int
     serial: _builtins.int
     """As in ConfigSnapshot."""
     problem: _builtins.str
@@ -664,6 +685,10 @@ class ConfigReceipt(_message.Message):
     def changes(self) -> _containers.RepeatedCompositeFieldContainer[Global___ModelChange]:
         """A worker's changes that have not succeeded yet."""
 
+    @_builtins.property
+    def standby(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
+        """The models that the worker accepts but does not serve while another worker owns their server, and why, by name."""
+
     def __init__(
         self,
         *,
@@ -672,10 +697,11 @@ class ConfigReceipt(_message.Message):
         presets: _abc.Iterable[_builtins.str] | None = ...,
         problem: _builtins.str = ...,
         changes: _abc.Iterable[Global___ModelChange] | None = ...,
+        standby: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["changes", b"changes", "presets", b"presets", "problem", b"problem", "refusals", b"refusals", "serial", b"serial"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["changes", b"changes", "presets", b"presets", "problem", b"problem", "refusals", b"refusals", "serial", b"serial", "standby", b"standby"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

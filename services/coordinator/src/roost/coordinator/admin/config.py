@@ -246,7 +246,7 @@ class ClusterConfig:
             is_offered = self._view.model_on(self._view.entry(worker.hello.name), name) is not None
         except UnknownWorker:
             return True
-        return name in worker.refusals or is_offered == is_wanted
+        return name in worker.refusals or name in worker.standby or is_offered == is_wanted
 
     def is_offered(self, name: str, worker: str) -> bool:
         """Return whether a worker's report lists a model."""

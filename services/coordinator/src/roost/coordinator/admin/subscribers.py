@@ -51,6 +51,7 @@ class ConfigSubscriber:
     revision: int = 0
     problem: str = ""
     refusals: Mapping[str, str] = field(default_factory=dict)
+    standby: Mapping[str, str] = field(default_factory=dict)  # no refusals: a change may hand their server over to this worker
     changes: Mapping[str, ModelChange] = field(default_factory=dict)  # by model
     turns: set[str] = field(default_factory=set)  # the models for which it has a turn, but still reports waiting
     left_at: float | None = None
@@ -143,7 +144,7 @@ class Subscribers:
 
     def with_verdicts(self, entry: ConfigEntry, workers: Sequence[ConfigSubscriber]) -> ConfigEntry:
         """Return a model with the `workers` that can serve it, why the others cannot, and how far each is with its last change."""
-        refusals = {each.hello.name: why for each in workers if (why := each.refusals.get(entry.name))}
+        refusals = {each.hello.name: why for each in workers if (why := each.refusals.get(entry.name) or each.standby.get(entry.name))}
         refusals |= {each.hello.name: "it has not confirmed the last change yet" for each in workers if self.is_behind(each)}
         refusals |= {each.hello.name: "it follows another database" for each in workers if self.is_refusing(each)}
         serving = tuple(sorted(each.hello.name for each in workers if each.hello.name not in refusals))
@@ -198,6 +199,7 @@ class Subscribers:
                             self.has_new_gateway.set()
                         subscriber.serial, subscriber.follows, subscriber.revision = serial, sent[serial], sent[serial].revision
                         subscriber.refusals, subscriber.problem = dict(message.receipt.refusals), message.receipt.problem[:1000]
+                        subscriber.standby = dict(message.receipt.standby)
                         hello.presets[:] = message.receipt.presets
                         self._set_changes(subscriber, message.receipt.changes)
                         for older in [each for each in sent if each < serial]:

@@ -194,7 +194,7 @@ class WorkerModels:
         self._check = cluster.check
         self.reconciler = Reconciler(runtime, recipes, changes, self._fetcher)
         self.reload = CatalogueReload(cluster.file, driver, recipes, changes, self.reconciler, self._forget_failures)
-        self._cluster_models = ClusterModels(settings, cluster, runtime, changes, self.reconciler, self.reload)
+        self._cluster_models = ClusterModels(cluster, runtime, changes, self.reconciler, self.reload, self._sync.standby)
         self.reload.add_all()
 
     async def start(self, tasks: asyncio.TaskGroup, address: str) -> list[asyncio.Task[None]]:

@@ -28,6 +28,7 @@ from roost.worker.control.model_description import describe
 from roost.worker.control.model_fits import ModelFits
 from roost.worker.control.reconciler import Reconciler
 from roost.worker.control.source_headers import SourceHeaders
+from roost.worker.control.standby import Standby
 from roost.worker.engines.command.presets import PRESETS
 from roost.worker.execution.runtime import Runtime
 from roost.worker.model_files.download.hub_access import Uninspected, list_repository
@@ -48,6 +49,7 @@ class ClusterEntries:
     """The coordinator's entries in a worker's catalogue `file`. It starts with the snapshot on disk."""
 
     def __init__(self, settings: WorkerSettings, file: CatalogueFile, check: EntryCheck) -> None:
+        self.settings = settings
         self.uploads = UploadReader(settings.coordinators, settings.coordinator_tls)
         self.folder = settings.state_dir or default_state_dir("worker", settings.coordinators, settings.port)
         self.follower = ConfigFollower(settings.coordinators, settings.coordinator_tls, self.folder)
@@ -94,20 +96,21 @@ class ClusterModels:
 
     def __init__(
         self,
-        settings: WorkerSettings,
         cluster: ClusterEntries,
         runtime: Runtime,
         changes: EntryChanges,
         reconciler: Reconciler,
         reload: CatalogueReload,
+        standby: Standby,
     ) -> None:
-        self._settings = settings
+        self._settings = cluster.settings
         self._cluster = cluster
         self._file = cluster.file
         self._runtime = runtime
         self._changes = changes
         self._reconciler = reconciler
         self._reload = reload
+        self._standby = standby
         self._is_applying = False
         self._refusals: dict[str, str] = {}
         self._recipes = runtime.preparation.recipes
@@ -115,6 +118,7 @@ class ClusterModels:
         self._fits = ModelFits(self._recipes, runtime.core.cache.budget, headers, cluster.details_of)
         changes.watch(self._confirm)
         reload.watch(self._find_refusals)
+        standby.watch(self._confirm)
 
     async def run(self) -> None:
         """Follow the coordinator's changes, until cancelled."""
@@ -142,6 +146,7 @@ class ClusterModels:
             if not takes_turns:  # an older coordinator has taken over
                 for name in list(self._changes.pending):
                     self._reconciler.begin(name)
+            await self._standby.wait_decided()
         finally:
             self._is_applying = False
 
@@ -165,15 +170,22 @@ class ClusterModels:
         """Say which models this worker cannot serve, and how far it is with their changes."""
         presets = [name for name in PRESETS if self._cluster.check.is_installed(self._file.own, name)]
         receipt, size_bytes = admin_pb2.ConfigReceipt(presets=presets), 0
-        for name, why in self._refusals.items():
-            size_bytes += len(name) + len(why) + len(_SHORT_REFUSAL)
-            receipt.refusals[name] = why if size_bytes < MAX_RECEIPT_BYTES // 2 else _SHORT_REFUSAL
+        for reasons, field in ((self._refusals, receipt.refusals), (self._standby_reasons(), receipt.standby)):
+            for name, why in reasons.items():
+                size_bytes += len(name) + len(why) + len(_SHORT_REFUSAL)
+                field[name] = why if size_bytes < MAX_RECEIPT_BYTES // 2 else _SHORT_REFUSAL
         for name, change in self._changes.pending.items():
             if name not in receipt.refusals:  # else it is of another entry than the cluster's
                 error = without_secrets(change.error)[:MAX_ERROR_CHARACTERS].encode("utf-8", "replace").decode()
                 previous = map(previous_value, differences(change.worked, change.wanted))
                 receipt.changes.add(model=name, stage=self._reconciler.stage_of(name), error=error, previous=previous)
         return receipt
+
+    def _standby_reasons(self) -> dict[str, str]:
+        """Return the coordinator's models whose server another worker owns, and that reason."""
+        reasons = self._standby.reasons
+        entries = self._cluster.entries if reasons else ()
+        return {each.name: why for each in entries if each.kind == MODEL and (why := reasons.get(self._model_of(each)))}
 
     async def _find_refusals(self) -> None:
         verdicts = await collect_in_slices((each.name, self._why_refused(each)) for each in self._cluster.entries if each.kind == MODEL)

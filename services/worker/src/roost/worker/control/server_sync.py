@@ -12,13 +12,13 @@ from __future__ import annotations
 import asyncio
 from collections import defaultdict
 from collections.abc import Awaitable, Callable, Sequence
-from contextlib import suppress
 from typing import Final
 
 from roost.cluster.catalogue import ModelSpec
 from roost.cluster.errors import ModelLoadFailed, ModelTooLarge, NoCapacity, RoostError
 from roost.cluster.memory.victims import Victims
 from roost.service.telemetry.logs import get_logger
+from roost.worker.control.standby import Standby
 from roost.worker.driver import EffectDriver
 from roost.worker.engines.context import MemoryUse
 from roost.worker.engines.interface import UnloadFailed
@@ -58,15 +58,13 @@ class ServerSync:
     ) -> None:
         self._servers = servers
         self._recipes = recipes
-        self._catalogue = recipes.catalogue
         self._runtime = runtime
         self._on_memory = on_memory
-        self._driver = driver
+        self.standby = Standby(recipes.catalogue, driver)
         self._find_peer_owner = find_peer_owner
         self._specs: dict[str, ModelSpec] = {}  # the models that the worker loads and unloads in such servers
         self._rounds: dict[ManagedServer, asyncio.Task[None]] = {}
         self._sized: set[ManagedServer] = set()
-        self._withheld: dict[ManagedServer, list[str]] = {}
         self._problems: dict[str, str] = {}  # the last one logged, by server
         self._has_synced = asyncio.Event()
         recipes.watch_entries(self._entry_changed)
@@ -76,6 +74,10 @@ class ServerSync:
         if name in self._recipes and endpoints_of(entry := self._recipes[name].entry) is not None:
             self._specs[name] = entry
             self._sized.clear()
+        if name in self._specs or name in self.standby.reasons:
+            self.standby.mark_undecided(name)
+        else:
+            self.standby.mark_decided([name])
 
     async def wait_first_round(self) -> None:
         """Wait until every external model server has been polled once for its loaded models, but at most FIRST_ROUND_S seconds."""
@@ -91,36 +93,49 @@ class ServerSync:
     async def _run_rounds(self) -> None:
         async with task_scope() as tasks:
             while True:
-                by_server: defaultdict[ManagedServer, list[ModelSpec]] = defaultdict(list)
-                for spec in list(self._specs.values()):
-                    with suppress(ModelLoadFailed):  # a request for the model reports this
-                        by_server[await self._servers.of(spec)].append(spec)
+                self.standby.is_lookup_due.clear()
+                by_server = await self._specs_by_server()
                 self._rounds = {server: task for server, task in self._rounds.items() if not task.done()}
                 for server in by_server.keys() - self._rounds.keys():
                     self._rounds[server] = tasks.create_task(self._round(server, by_server[server]), name=f"sync {server.id}")
-                for server in self._withheld.keys() - by_server.keys():
-                    self._withhold(server, [])
+                for server in self.standby.by_server.keys() - by_server.keys():
+                    self._set_owner(server, (), "")
                 await self._servers.drop_unused(self._rounds)
                 if self._rounds and not self._has_synced.is_set():
                     await asyncio.wait(self._rounds.values(), timeout=FIRST_ROUND_S)
                 self._has_synced.set()
-                await asyncio.sleep(SYNC_S)
+                await wait_at_most(SYNC_S, self.standby.is_lookup_due.wait())
+
+    async def _specs_by_server(self) -> dict[ManagedServer, list[ModelSpec]]:
+        by_server: defaultdict[ManagedServer, list[ModelSpec]] = defaultdict(list)
+        for spec in list(self._specs.values()):
+            try:
+                by_server[await self._servers.of(spec)].append(spec)
+            except ModelLoadFailed:  # a request for the model reports this
+                self.standby.mark_decided([spec.name])
+        return by_server
+
+    def _set_owner(self, server: ManagedServer, specs: Sequence[ModelSpec], owner: str) -> None:
+        names = [spec.name for spec in specs]
+        gone = [name for name in self.standby.by_server.get(server, ()) if name not in self._specs]
+        self.standby.set_owner(server, names, owner)
+        self.standby.mark_decided([*names, *gone])
 
     async def _round(self, server: ManagedServer, specs: Sequence[ModelSpec]) -> None:
         try:
             server.peer_owner = await self._find_peer_owner(server)
-            problem = server.why_not_owned()
-            self._withhold(server, [spec.name for spec in specs] if problem else [])
-            if problem:
+            self._set_owner(server, specs, server.other_owner())
+            if problem := server.why_not_owned():
                 server.mark_lost(None, problem)
             else:
                 await self._sync(server, [spec for spec in specs if not spec.base])
         except (ControlError, UnloadFailed, OSError) as error:
             problem = str(error)
+            self.standby.mark_decided(spec.name for spec in specs)
         if problem != self._problems.get(server.id, ""):
             self._problems[server.id] = problem
             if problem:
-                log.warning("server_claimed" if server in self._withheld else "server_not_synced", server=server.id, why=problem)
+                log.warning("server_claimed" if server in self.standby.by_server else "server_not_synced", server=server.id, why=problem)
             else:
                 log.info("server_synced", server=server.id)
 
@@ -150,10 +165,3 @@ class ServerSync:
             log.debug("model_not_adopted", model=spec.name, why=str(error))
         else:
             log.info("model_adopted", model=spec.name)
-
-    def _withhold(self, server: ManagedServer, names: list[str]) -> None:
-        self._withheld = {each: held for each, held in {**self._withheld, server: names}.items() if held}
-        withheld = frozenset(name for held in self._withheld.values() for name in held)
-        if withheld != self._catalogue.withheld:
-            self._catalogue.withheld = withheld
-            self._driver.catalogue_changed()

@@ -98,9 +98,13 @@ class ManagedServer:
         """
         return self._lock.acquire(self._node_id)
 
+    def other_owner(self) -> str:
+        """Return the name of the other worker that has exclusive control of this model server, or else "". Raises OSError."""
+        return self.local_owner() or self.peer_owner
+
     def why_not_owned(self) -> str:
         """Return an error message if another worker has exclusive control of this model server, or else "". Raises OSError."""
-        owner = self.local_owner() or self.peer_owner
+        owner = self.other_owner()
         fix = "one server has one owning worker, so give each worker its own server, or remove options.residency"
         return owner and f"{self.api.server} is already managed by the worker {owner}; {fix}"
 
