@@ -12,6 +12,7 @@ from server_worker import eventually, ready, worker_with
 from sleeping_servers import SleepingServer
 from tiny_gguf import write_tiny_gguf
 
+from roost.cli.doctor.findings import FindingSeverity, check_served
 from roost.client import RoostClient
 from roost.cluster.config_entries import MODEL
 from roost.cluster.errors import ChangeRefused
@@ -132,6 +133,8 @@ async def test_a_change_is_confirmed_only_once_the_worker_knows_who_owns_the_mod
             added = (await cluster.client.admin.put(MODEL, "shared", settings)).entry
             assert not added.workers
             assert "owner" in added.refusals["w1"]
+            assert added.standby == ("w1",)
+            assert [each.severity for each in check_served([added])] == [FindingSeverity.WARNING]
             changed = await cluster.client.admin.put(MODEL, "shared", {"source": cluster.source}, revision=added.revision)
             assert changed.entry.workers == ("w1",)
     finally:

@@ -15,6 +15,7 @@ from local_cluster import LocalCluster
 
 from roost.client import RoostClient
 from roost.cluster.config_entries import MODEL
+from roost.cluster.errors import ChangeRefused
 from roost.v1 import worker_pb2
 
 pytestmark = pytest.mark.slow
@@ -168,7 +169,7 @@ def test_only_the_owner_is_said_to_serve_a_model_and_a_change_can_hand_the_serve
     cluster.models_file.write_text("")  # or else its models would keep the server with its first owner
     cluster.start_coordinator()
     start("first", "2GB")
-    start("second", "2GB")
+    start("second", "4GB")
     cluster.await_live(2)
     settings = {"source": "http://{}:{}/v1#small:latest".format(*ollama.server_address), "options": {"residency": "ollama"}, "size": "1GB"}
     put(cluster, "shared", settings | {"workers": ["first"]})
@@ -177,6 +178,9 @@ def test_only_the_owner_is_said_to_serve_a_model_and_a_change_can_hand_the_serve
     put(cluster, "shared", settings)
     wait_until(lambda: "first" in verdicts(cluster, "shared").refusals.get("second", ""))
     assert verdicts(cluster, "shared").workers == ("first",)
+
+    with pytest.raises(ChangeRefused):  # only the standby has the memory
+        put(cluster, "shared", settings | {"size": "3GB"})
 
     put(cluster, "shared", settings | {"workers": ["second"]})
     wait_until(lambda: verdicts(cluster, "shared").workers == ("second",) and "shared" in offered_by(cluster, "second"))

@@ -183,9 +183,14 @@ def check_changes(status: GetConfigStatusResponse) -> Iterator[Finding]:
 
 
 def check_served(models: Sequence[ConfigEntry]) -> Iterator[Finding]:
-    """Report each model that every connected worker refuses."""
+    """Report each model that no connected worker serves."""
     for model in models:
-        if model.refusals and not model.workers:
+        if model.standby and not model.workers:
+            worker = model.standby[0]
+            yield warning(
+                f"{model.name} has only a standby ({worker}: {model.refusals[worker]})", "wait, or give each worker its own server"
+            )
+        elif model.refusals and not model.workers:
             worker, why = min(model.refusals.items())
             place = f"{worker}: " if len(model.refusals) > 1 else ""
             yield broken(f"{model.name} cannot run ({place}{why})", f"correct it; `roost models show {model.name}` has its settings")

@@ -243,7 +243,9 @@ def _report(verb: str, entry: ConfigEntry, fits: Sequence[ModelFit] = (), *, is_
     yield from _verdicts(entry, is_one_machine=is_one_machine)
     if entry.origin != API or entry.kind != MODEL or entry.workers:
         return
-    if entry.refusals:
+    if entry.standby:
+        yield "It is served once its server has been taken over."
+    elif entry.refusals:
         problem = "" if is_one_machine else "No connected worker can serve it. "
         yield f"{problem}Correct it with `roost models set`, or remove it with `roost models remove`."
     elif not is_one_machine:

@@ -46,6 +46,7 @@ class ConfigEntry:
     workers: tuple[str, ...] = ()
     refusals: Mapping[str, str] = field(default_factory=dict, hash=False)
     changes: tuple[ModelChange, ...] = ()
+    standby: tuple[str, ...] = ()
 
     @property
     def settings(self) -> dict[str, Any]:

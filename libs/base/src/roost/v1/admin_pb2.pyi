@@ -57,6 +57,7 @@ class ConfigEntry(_message.Message):
     WORKERS_FIELD_NUMBER: _builtins.int
     REFUSALS_FIELD_NUMBER: _builtins.int
     CHANGES_FIELD_NUMBER: _builtins.int
+    STANDBY_FIELD_NUMBER: _builtins.int
     kind: _builtins.str
     """"model", "group", "key" or "tenant"."""
     name: _builtins.str
@@ -87,6 +88,10 @@ class ConfigEntry(_message.Message):
     def changes(self) -> _containers.RepeatedCompositeFieldContainer[Global___ModelChange]:
         """For a model in a response: the workers that do not run it with these settings yet."""
 
+    @_builtins.property
+    def standby(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """For a model in a response: the workers in `refusals` that only wait to take over its server from another worker."""
+
     def __init__(
         self,
         *,
@@ -101,10 +106,11 @@ class ConfigEntry(_message.Message):
         workers: _abc.Iterable[_builtins.str] | None = ...,
         refusals: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
         changes: _abc.Iterable[Global___ModelChange] | None = ...,
+        standby: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["changes", b"changes", "details_json", b"details_json", "kind", b"kind", "name", b"name", "origin", b"origin", "refusals", b"refusals", "revision", b"revision", "settings_json", b"settings_json", "updated_at", b"updated_at", "updated_by", b"updated_by", "workers", b"workers"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["changes", b"changes", "details_json", b"details_json", "kind", b"kind", "name", b"name", "origin", b"origin", "refusals", b"refusals", "revision", b"revision", "settings_json", b"settings_json", "standby", b"standby", "updated_at", b"updated_at", "updated_by", b"updated_by", "workers", b"workers"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

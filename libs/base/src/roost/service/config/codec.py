@@ -16,13 +16,19 @@ _SCALARS = ("kind", "name", "settings_json", "details_json", "revision", "origin
 def entry_to_wire(entry: ConfigEntry) -> admin_pb2.ConfigEntry:
     """Encode an entry."""
     changes = [admin_pb2.ModelChange(model=entry.name, **asdict(each)) for each in entry.changes]
-    return admin_pb2.ConfigEntry(**attributes(entry, *_SCALARS), workers=entry.workers, refusals=entry.refusals, changes=changes)
+    return admin_pb2.ConfigEntry(**attributes(entry, *_SCALARS, "workers", "refusals", "standby"), changes=changes)
 
 
 def entry_from_wire(wire: admin_pb2.ConfigEntry) -> ConfigEntry:
     """Decode an entry."""
     changes = tuple(change_from_wire(each, each.worker) for each in wire.changes)
-    return ConfigEntry(**attributes(wire, *_SCALARS), workers=tuple(wire.workers), refusals=dict(wire.refusals), changes=changes)
+    return ConfigEntry(
+        **attributes(wire, *_SCALARS),
+        workers=tuple(wire.workers),
+        refusals=dict(wire.refusals),
+        changes=changes,
+        standby=tuple(wire.standby),
+    )
 
 
 def change_from_wire(wire: admin_pb2.ModelChange, worker: str) -> ModelChange:
@@ -38,5 +44,6 @@ def lineage_of(snapshot: admin_pb2.ConfigSnapshot) -> Lineage:
 def entry_json(entry: ConfigEntry) -> dict[str, Any]:
     """Return an entry as the CLI and the JSON routes show it."""
     changes = [{**asdict(each), "previous": list(each.previous)} for each in entry.changes]
-    verdicts = {"workers": list(entry.workers), "refusals": dict(entry.refusals), "changes": changes} if entry.kind == MODEL else {}
-    return {**attributes(entry, "kind", "name", "settings", "details", "revision", "origin", "updated_at", "updated_by"), **verdicts}
+    verdicts = {"workers": list(entry.workers), "refusals": dict(entry.refusals), "changes": changes, "standby": list(entry.standby)}
+    fields = attributes(entry, "kind", "name", "settings", "details", "revision", "origin", "updated_at", "updated_by")
+    return {**fields, **verdicts} if entry.kind == MODEL else fields

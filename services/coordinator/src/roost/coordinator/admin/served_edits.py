@@ -20,7 +20,7 @@ ASKED_AT_ONCE: Final = 20  # workers; the first that would serve the entry ends 
 def is_served(subscribers: Subscribers, entry: ConfigEntry) -> bool:
     """Return whether a connected worker serves this model entry. One that has not confirmed the last change counts by its last receipt."""
     workers = [each for each in subscribers.connected(WORKER) if not subscribers.is_refusing(each)]
-    return entry.kind == MODEL and any(not each.refusals.get(entry.name) for each in workers)
+    return entry.kind == MODEL and any(not each.refusals.get(entry.name) and entry.name not in each.standby for each in workers)
 
 
 async def check_keeps_a_worker(subscribers: Subscribers, entry: ConfigEntry) -> None:

@@ -144,12 +144,14 @@ class Subscribers:
 
     def with_verdicts(self, entry: ConfigEntry, workers: Sequence[ConfigSubscriber]) -> ConfigEntry:
         """Return a model with the `workers` that can serve it, why the others cannot, and how far each is with its last change."""
-        refusals = {each.hello.name: why for each in workers if (why := each.refusals.get(entry.name) or each.standby.get(entry.name))}
+        refusals = {each.hello.name: why for each in workers if (why := each.refusals.get(entry.name))}
         refusals |= {each.hello.name: "it has not confirmed the last change yet" for each in workers if self.is_behind(each)}
         refusals |= {each.hello.name: "it follows another database" for each in workers if self.is_refusing(each)}
+        standby = {each.hello.name: why for each in workers if each.hello.name not in refusals and (why := each.standby.get(entry.name))}
+        refusals |= standby
         serving = tuple(sorted(each.hello.name for each in workers if each.hello.name not in refusals))
         changes = sorted((each.changes[entry.name] for each in self._changing if entry.name in each.changes), key=lambda each: each.worker)
-        return replace(entry, workers=serving, refusals=refusals, changes=tuple(changes))
+        return replace(entry, workers=serving, refusals=refusals, changes=tuple(changes), standby=tuple(sorted(standby)))
 
     def changes(self) -> list[admin_pb2.ModelChange]:
         """Return the stage of each change that has not succeeded yet."""

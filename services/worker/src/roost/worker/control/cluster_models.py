@@ -219,7 +219,9 @@ class ClusterModels:
         if catalogue.resolve_alias(entry.name) not in catalogue:
             return ""
         spec = catalogue.get(entry.name)
-        return self._fits.why_edit_unfit(spec) if spec.may_run_on(self._settings.name) else "workers: does not list this worker"
+        if not spec.may_run_on(self._settings.name):
+            return "workers: does not list this worker"
+        return self._fits.why_edit_unfit(spec) or self._standby.why_withheld(spec)
 
     async def _delete_files(self, removed: ConfigEntry) -> admin_pb2.WorkerAnswer:
         folder, entries = self._settings.models_dir.expanduser(), self._cluster.entries
