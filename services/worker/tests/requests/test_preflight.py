@@ -8,6 +8,7 @@ import pytest
 from steered_engine import SteeredEngine, catalogue_of
 from worker_world import generate, world
 
+from roost.api.v1 import inference_pb2
 from roost.cluster.catalogue import Catalogue, ModelSpec
 from roost.cluster.chat import Chat, ChatMessage
 from roost.cluster.errors import InvalidField, ModelLoadFailed
@@ -45,8 +46,9 @@ async def test_a_chat_request_for_a_model_without_chat_support_loads_nothing() -
     async with world(catalogue_of(good=80, base=80)) as made:
         await generate(made.runtime, "good").completed()
         made.engine.without_chats.add("base")
-        with pytest.raises(InvalidField, match="need a chat template"):
+        with pytest.raises(InvalidField, match="need a chat template") as rejection:
             await generate(made.runtime, "base", prompt="", chat=Chat((ChatMessage("user", "Hi"),))).completed()
+        assert inference_pb2.DESCRIPTOR.services_by_name["Inference"].methods_by_name["Complete"].name in str(rejection.value)
         assert made.engine.loads == {"good": 1}
 
 

@@ -81,9 +81,8 @@ def pull(
                         print_stderr(f"roost: {name} is incomplete; the same command resumes its download")
                         raise
                 example = shlex.join(["roost", "generate", name, "Once upon a time"])
-                print(printable(f"{name} is ready. Try: {example}"))
-                if is_in_image():
-                    print(printable(f"Under Compose, run: docker compose exec gateway {example}"))
+                hint = f"Under Compose, try: docker compose exec gateway {example}" if is_in_image() else f"Try: {example}"
+                print(printable(f"{name} is ready. {hint}"))
 
     run(main)
 

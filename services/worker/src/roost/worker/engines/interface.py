@@ -27,7 +27,8 @@ from roost.worker.kvcache.admission import Shortage
 
 PREFILL_PROGRESS_S: Final = 0.5  # interval between PrefillProgress events
 NO_CHAT_TEMPLATE: Final = (
-    "need a chat template, and this model has none: use a chat model, set its options.chat_template, or send a prompt (/v1/completions)"
+    "need a chat template, and this model has none: use a chat model, set its options.chat_template (see `roost models set`), "
+    "or send a prompt (/v1/completions, or Complete over gRPC)"
 )
 
 NO_EMBEDDINGS: Final = (
