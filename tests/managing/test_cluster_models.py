@@ -257,3 +257,17 @@ def test_the_worker_decides_how_and_whether_a_distributed_entry_runs(tmp_path):
         cluster.roost("load", "data", "--worker", "wary", code=1)  # the stand-in records its arguments and exits
         assert "--dtype half" in (tmp_path / "arguments").read_text()
         assert "smollm2-135m" in {each.name for each in cluster.admin("entries", "model")}
+
+
+def test_a_setting_that_leaves_a_found_model_with_no_worker_can_be_undone(tmp_path):
+    (folder := tmp_path / "own").mkdir()
+    write_tiny_gguf(folder / "mine.gguf")
+    with managed_cluster(tmp_path) as cluster:
+        cluster.start_worker("w", f"--models={folder}")
+        gateway = cluster.start_gateway()
+        cluster.await_subscribers(2)
+        for undo in ('workers=["w"]', "workers="):
+            cluster.roost("models", "set", "mine", 'workers=["typo"]', "--force")
+            eventually(lambda: "mine" not in gateway.models())
+            cluster.roost("models", "set", "mine", undo)
+            eventually(lambda: "mine" in gateway.models())

@@ -137,7 +137,7 @@ class WriteRules:
             raise InvalidField("name", f"{entry.name!r} is already a {taken.kind}")
         after = self.overlay([*others, entry])
         if overrides_model(entry):
-            self._check_override(entry, after)
+            self._check_override(stored, entry, after)
             self._check_dependants(stored, others, after)
             return None
         if entry.name in self.found:
@@ -154,10 +154,12 @@ class WriteRules:
         self._check_dependants(stored, others, after)
         return spec
 
-    def _check_override(self, entry: ConfigEntry, after: Overlay) -> None:
+    def _check_override(self, stored: Stored, entry: ConfigEntry, after: Overlay) -> None:
         """Raise InvalidField for settings that cannot lie over a model. The workers judge those for a model that only they have found."""
         refusal = after.refusals.get(entry.name)
-        if isinstance(refusal, NothingToOverride) and not self.known.isdisjoint([entry.name, *names_sharing(entry)]):
+        is_known = not self.known.isdisjoint([entry.name, *names_sharing(entry)])
+        is_edit = any(each.name == entry.name and overrides_model(each) for each in stored.of_kind(MODEL))  # it may have hidden its model
+        if isinstance(refusal, NothingToOverride) and (is_known or is_edit):
             if keys := entry.settings.keys() & {"min_copies", "max_copies", "keep_warm"}:
                 raise InvalidField(min(keys), "needs the coordinator to know the model: give it the model's folder with --models")
         elif refusal is not None:
