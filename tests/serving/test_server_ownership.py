@@ -183,4 +183,6 @@ def test_only_the_owner_is_said_to_serve_a_model_and_a_change_can_hand_the_serve
         put(cluster, "shared", settings | {"size": "3GB"})
 
     put(cluster, "shared", settings | {"workers": ["second"]})
+    with pytest.raises(ChangeRefused):  # a model stays guarded while it has only a standby
+        put(cluster, "shared", settings | {"workers": ["typo"]})
     wait_until(lambda: verdicts(cluster, "shared").workers == ("second",) and "shared" in offered_by(cluster, "second"))

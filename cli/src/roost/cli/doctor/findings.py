@@ -187,9 +187,8 @@ def check_served(models: Sequence[ConfigEntry]) -> Iterator[Finding]:
     for model in models:
         if model.standby and not model.workers:
             worker = model.standby[0]
-            yield warning(
-                f"{model.name} has only a standby ({worker}: {model.refusals[worker]})", "wait, or give each worker its own server"
-            )
+            problem = f"{model.name} has only a standby ({worker}: {model.refusals[worker]})"
+            yield warning(problem, "if this lasts a minute, move the owner's other models on that server too, or stop the owner")
         elif model.refusals and not model.workers:
             worker, why = min(model.refusals.items())
             place = f"{worker}: " if len(model.refusals) > 1 else ""

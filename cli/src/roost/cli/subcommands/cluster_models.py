@@ -244,7 +244,7 @@ def _report(verb: str, entry: ConfigEntry, fits: Sequence[ModelFit] = (), *, is_
     if entry.origin != API or entry.kind != MODEL or entry.workers:
         return
     if entry.standby:
-        yield "It is served once its server has been taken over."
+        yield "No worker serves it until a standby takes over. If the server's owner has other models there, move them too."
     elif entry.refusals:
         problem = "" if is_one_machine else "No connected worker can serve it. "
         yield f"{problem}Correct it with `roost models set`, or remove it with `roost models remove`."

@@ -728,6 +728,7 @@ class WorkerAnswer(_message.Message):
     QUANTIZATIONS_FIELD_NUMBER: _builtins.int
     DESCRIPTION_FIELD_NUMBER: _builtins.int
     FREED_BYTES_FIELD_NUMBER: _builtins.int
+    KEEPS_SERVER_FIELD_NUMBER: _builtins.int
     id: _builtins.int
     """As in WorkerQuery."""
     text: _builtins.str
@@ -738,6 +739,8 @@ class WorkerAnswer(_message.Message):
     """True: the source itself is at fault, not the worker's access to it."""
     freed_bytes: _builtins.int
     """The answer to `delete_files_of`, in bytes."""
+    keeps_server: _builtins.bool
+    """With an objection: the worker would still own the model's server, so no standby could take it over."""
     @_builtins.property
     def fit(self) -> Global___ModelFit:
         """The answer to `fit_of`. Unset: the worker does not have the model, or is too old for the query."""
@@ -766,10 +769,11 @@ class WorkerAnswer(_message.Message):
         quantizations: _abc.Iterable[Global___HubQuantization] | None = ...,
         description: Global___DescribeModelResponse | None = ...,
         freed_bytes: _builtins.int = ...,
+        keeps_server: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["description", b"description", "fit", b"fit", "running", b"running"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["description", b"description", "fit", b"fit", "freed_bytes", b"freed_bytes", "id", b"id", "is_invalid", b"is_invalid", "problem", b"problem", "quantizations", b"quantizations", "running", b"running", "text", b"text"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["description", b"description", "fit", b"fit", "freed_bytes", b"freed_bytes", "id", b"id", "is_invalid", b"is_invalid", "keeps_server", b"keeps_server", "problem", b"problem", "quantizations", b"quantizations", "running", b"running", "text", b"text"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

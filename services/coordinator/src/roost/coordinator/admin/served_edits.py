@@ -20,21 +20,26 @@ ASKED_AT_ONCE: Final = 20  # workers; the first that would serve the entry ends 
 def is_served(subscribers: Subscribers, entry: ConfigEntry) -> bool:
     """Return whether a connected worker serves this model entry. One that has not confirmed the last change counts by its last receipt."""
     workers = [each for each in subscribers.connected(WORKER) if not subscribers.is_refusing(each)]
-    return entry.kind == MODEL and any(not each.refusals.get(entry.name) and entry.name not in each.standby for each in workers)
+    return entry.kind == MODEL and any(not each.refusals.get(entry.name) for each in workers)
 
 
 async def check_keeps_a_worker(subscribers: Subscribers, entry: ConfigEntry) -> None:
-    """Raise ChangeRefused if every connected worker says that it would not serve the entry."""
+    """Raise ChangeRefused if every connected worker says that it would not serve the entry, or is a standby that could not take over."""
     query = admin_pb2.WorkerQuery(objection_to=admin_pb2.ConfigEntry(**attributes(entry, "kind", "name", "settings_json", "details_json")))
     workers = subscribers.connected(WORKER)
     objections: dict[ConfigSubscriber, str] = {}
+    has_willing_standby = False
+    is_server_kept = False
     for start in range(0, len(workers), ASKED_AT_ONCE):
         asked = workers[start : start + ASKED_AT_ONCE]
         answers = await asyncio.gather(*(subscribers.ask(each, query, ANSWER_S) for each in asked))
-        if not all(answer.text for answer in answers):
-            return
-        objections |= {each: answer.text for each, answer in zip(asked, answers, strict=True)}
-    if objections:
+        for worker, answer in zip(asked, answers, strict=True):
+            if not (why := answer.text or worker.standby.get(entry.name)):
+                return
+            objections[worker] = why
+            has_willing_standby |= not answer.text
+            is_server_kept |= answer.keeps_server
+    if objections and (is_server_kept or not has_willing_standby):
         raise _refusal(subscribers, entry.name, objections)
 
 

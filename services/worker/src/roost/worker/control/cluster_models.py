@@ -30,6 +30,7 @@ from roost.worker.control.reconciler import Reconciler
 from roost.worker.control.source_headers import SourceHeaders
 from roost.worker.control.standby import Standby
 from roost.worker.engines.command.presets import PRESETS
+from roost.worker.engines.managed.managed_server import endpoints_of
 from roost.worker.execution.runtime import Runtime
 from roost.worker.model_files.download.hub_access import Uninspected, list_repository
 from roost.worker.model_files.download.inspection import ReadStart, inspect_source, read_from_web
@@ -205,23 +206,25 @@ class ClusterModels:
         self._fits.supply_weights(name)  # its details may be all that has changed
         return self._fits.why_unfit(name)
 
-    async def _objection_to(self, wire: admin_pb2.ConfigEntry) -> str:
-        """Return why this worker would not serve an entry, as far as that shows before it is in effect, or ""."""
+    async def _objection_to(self, wire: admin_pb2.ConfigEntry) -> admin_pb2.WorkerAnswer:
+        """Say why this worker would not serve an entry, as far as that shows before it is in effect."""
         if self._settings.cluster_models == "off":
-            return "it runs with --cluster-models off"
+            return admin_pb2.WorkerAnswer(text="it runs with --cluster-models off")
         entry = ConfigEntry(wire.kind, wire.name, wire.settings_json, wire.details_json)
         if overrides_model(entry) and entry.name not in self._file.catalogue.all_names:
             await self._reload.catch_up()
         others = [each for each in self._cluster.entries if (each.kind, each.name) != (entry.kind, entry.name)]
         catalogue, refusals = await asyncio.to_thread(self._file.overlay, [*others, entry])
         if entry.name in refusals:
-            return without_secrets(str(refusals[entry.name]))
+            return admin_pb2.WorkerAnswer(text=without_secrets(str(refusals[entry.name])))
         if catalogue.resolve_alias(entry.name) not in catalogue:
-            return ""
+            return admin_pb2.WorkerAnswer()
         spec = catalogue.get(entry.name)
         if not spec.may_run_on(self._settings.name):
-            return "workers: does not list this worker"
-        return self._fits.why_edit_unfit(spec) or self._standby.why_withheld(spec)
+            return admin_pb2.WorkerAnswer(text="workers: does not list this worker")
+        is_owner = endpoints_of(spec) is not None and spec.name not in self._standby.reasons
+        why = self._fits.why_edit_unfit(spec)
+        return admin_pb2.WorkerAnswer(text=why, keeps_server=bool(why) and is_owner)
 
     async def _delete_files(self, removed: ConfigEntry) -> admin_pb2.WorkerAnswer:
         folder, entries = self._settings.models_dir.expanduser(), self._cluster.entries
@@ -261,7 +264,7 @@ class ClusterModels:
         if query.HasField("fit_of"):
             return admin_pb2.WorkerAnswer(fit=await self._fit_of(query.fit_of))
         if query.HasField("objection_to"):
-            return admin_pb2.WorkerAnswer(text=await self._objection_to(query.objection_to))
+            return await self._objection_to(query.objection_to)
         if query.HasField("quantizations_of") and self._settings.cluster_models != "off":
             return await asyncio.to_thread(_quantizations_of, query.quantizations_of)
         if query.HasField("log_of"):

@@ -98,7 +98,7 @@ class ServerSync:
                 self._rounds = {server: task for server, task in self._rounds.items() if not task.done()}
                 for server in by_server.keys() - self._rounds.keys():
                     self._rounds[server] = tasks.create_task(self._round(server, by_server[server]), name=f"sync {server.id}")
-                for server in self.standby.servers.keys() - by_server.keys():
+                for server in self.standby.by_server.keys() - by_server.keys():
                     self._set_owner(server, (), "")
                 await self._servers.drop_unused(self._rounds)
                 if self._rounds and not self._has_synced.is_set():
@@ -117,8 +117,7 @@ class ServerSync:
 
     def _set_owner(self, server: ManagedServer, specs: Sequence[ModelSpec], owner: str) -> None:
         names = [spec.name for spec in specs]
-        before = self.standby.servers[server].models if server in self.standby.servers else ()
-        gone = [name for name in before if name not in self._specs]
+        gone = [name for name in self.standby.by_server.get(server, ()) if name not in self._specs]
         self.standby.set_owner(server, names, owner)
         self.standby.mark_decided([*names, *gone])
 
@@ -136,7 +135,7 @@ class ServerSync:
         if problem != self._problems.get(server.id, ""):
             self._problems[server.id] = problem
             if problem:
-                log.warning("server_claimed" if server in self.standby.servers else "server_not_synced", server=server.id, why=problem)
+                log.warning("server_claimed" if server in self.standby.by_server else "server_not_synced", server=server.id, why=problem)
             else:
                 log.info("server_synced", server=server.id)
 

@@ -4,24 +4,14 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Collection, Iterable, Mapping
-from dataclasses import dataclass
 from typing import Final
 
-from roost.cluster.catalogue import Catalogue, ModelSpec
+from roost.cluster.catalogue import Catalogue
 from roost.worker.driver import EffectDriver
-from roost.worker.engines.managed.managed_server import ManagedServer, endpoints_of, server_id
-from roost.worker.engines.upstream.server import Server
+from roost.worker.engines.managed.managed_server import ManagedServer
 from roost.worker.tasks import wait_at_most
 
 OWNER_WAIT_S: Final = 3.0  # less than the coordinator waits for a receipt
-
-
-@dataclass(frozen=True, slots=True)
-class OwnedServer:
-    """The other worker that owns a server, and this worker's models in it."""
-
-    owner: str
-    models: Collection[str]
 
 
 class Standby:
@@ -30,8 +20,8 @@ class Standby:
     def __init__(self, catalogue: Catalogue, driver: EffectDriver) -> None:
         self._catalogue = catalogue
         self._driver = driver
-        self.servers: dict[ManagedServer, OwnedServer] = {}
         self.reasons: Mapping[str, str] = {}  # by model
+        self.by_server: dict[ManagedServer, Mapping[str, str]] = {}  # each server's part of `reasons`
         self.is_lookup_due = asyncio.Event()
         self._undecided: set[str] = set()
         self._is_decided = asyncio.Event()
@@ -43,10 +33,11 @@ class Standby:
 
     def set_owner(self, server: ManagedServer, models: Collection[str], owner: str) -> None:
         """Withhold a server's `models` if another worker is its `owner`, and offer them if that is ""."""
-        self.servers.pop(server, None)
+        self.by_server.pop(server, None)
         if owner:
-            self.servers[server] = OwnedServer(owner, models)
-        reasons = {name: _reason(each, owned.owner) for each, owned in self.servers.items() for name in owned.models}
+            why = f"{owner} owns its server, {server.api.server}; this worker takes over when {owner} stops or has no model there"
+            self.by_server[server] = dict.fromkeys(models, why)
+        reasons = {name: why for part in self.by_server.values() for name, why in part.items()}
         if reasons == self.reasons:
             return
         self.reasons = reasons
@@ -54,15 +45,6 @@ class Standby:
         self._driver.catalogue_changed()
         for on_change in self._watchers:
             on_change()
-
-    def why_withheld(self, edited: ModelSpec) -> str:
-        """Return why an edited entry would be withheld, if it keeps its server with another owner, or else ""."""
-        if endpoints_of(edited) is None:
-            return ""
-        for server, owned in self.servers.items():
-            if server.id == server_id(Server.of(edited).root_url) and edited.may_run_on(owned.owner):
-                return _reason(server, owned.owner)
-        return ""
 
     def mark_undecided(self, model: str) -> None:
         """Note that `reasons` may be wrong for a model whose entry has changed."""
@@ -80,7 +62,3 @@ class Standby:
         if self._undecided:
             self.is_lookup_due.set()
             await wait_at_most(OWNER_WAIT_S, self._is_decided.wait())
-
-
-def _reason(server: ManagedServer, owner: str) -> str:
-    return f"{owner} owns its server, {server.api.server}; this worker takes over when {owner} stops or has no model there"
