@@ -1,6 +1,7 @@
 """Models are added, changed and removed for the whole cluster, with real llama.cpp workers."""
 
 import json
+import re
 import sys
 from concurrent.futures import ThreadPoolExecutor
 
@@ -259,15 +260,15 @@ def test_the_worker_decides_how_and_whether_a_distributed_entry_runs(tmp_path):
         assert "smollm2-135m" in {each.name for each in cluster.admin("entries", "model")}
 
 
-def test_a_setting_that_leaves_a_found_model_with_no_worker_can_be_undone(tmp_path):
+def test_the_error_for_a_found_model_that_its_settings_hide_names_the_command_that_restores_it(tmp_path):
     (folder := tmp_path / "own").mkdir()
     write_tiny_gguf(folder / "mine.gguf")
     with managed_cluster(tmp_path) as cluster:
         cluster.start_worker("w", f"--models={folder}")
         gateway = cluster.start_gateway()
         cluster.await_subscribers(2)
-        for undo in ('workers=["w"]', "workers="):
-            cluster.roost("models", "set", "mine", 'workers=["typo"]', "--force")
-            eventually(lambda: "mine" not in gateway.models())
-            cluster.roost("models", "set", "mine", undo)
-            eventually(lambda: "mine" in gateway.models())
+        cluster.roost("models", "set", "mine", 'workers=["typo"]', "--force")
+        eventually(lambda: "mine" not in cluster.roost("models"))
+        (fix,) = re.findall("`roost (.+?)`", cluster.roost("models", "set", "mine", "workers=", code=2))
+        cluster.roost(*fix.split())
+        eventually(lambda: "mine" in gateway.models())

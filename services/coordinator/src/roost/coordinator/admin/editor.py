@@ -11,7 +11,7 @@ from typing import Any, Final, NamedTuple
 
 from roost.cluster.config_entries import FOUND, GROUP, KEY, MODEL, SHARED_WITH, ConfigEntry, parse_settings
 from roost.cluster.errors import InvalidField
-from roost.cluster.models.distribution import names_sharing, overrides_model
+from roost.cluster.models.distribution import overrides_model
 from roost.cluster.models.overrides import pruned, split
 from roost.cluster.models.sources import is_fetched
 from roost.coordinator.admin.config import ClusterConfig
@@ -79,8 +79,6 @@ class ConfigEditor:
         own, shared = split(pruned(entry.settings))
         holders_own, shared_before = split(holder.settings)
         sharing = sorted(name for name, each in holders.items() if each == holder_name)
-        if entry.name not in config.rules().known:  # its settings may have hidden the model, with all its names
-            sharing = sharing or names_sharing(holder)
         if holder_name == entry.name:
             written = await self._store_override(entry, own | shared, sharing, force=force)
         else:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import shlex
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import lru_cache
@@ -157,11 +158,12 @@ class WriteRules:
     def _check_override(self, stored: Stored, entry: ConfigEntry, after: Overlay) -> None:
         """Raise InvalidField for settings that cannot lie over a model. The workers judge those for a model that only they have found."""
         refusal = after.refusals.get(entry.name)
-        is_known = not self.known.isdisjoint([entry.name, *names_sharing(entry)])
-        is_edit = any(each.name == entry.name and overrides_model(each) for each in stored.of_kind(MODEL))  # it may have hidden its model
-        if isinstance(refusal, NothingToOverride) and (is_known or is_edit):
+        if isinstance(refusal, NothingToOverride) and not self.known.isdisjoint([entry.name, *names_sharing(entry)]):
             if keys := entry.settings.keys() & {"min_copies", "max_copies", "keep_warm"}:
                 raise InvalidField(min(keys), "needs the coordinator to know the model: give it the model's folder with --models")
+        elif isinstance(refusal, NothingToOverride) and (holder := _restricting_entry(stored, entry.name)):
+            fix = f"start one that its `workers` lists, or drop its settings with `roost models remove {shlex.quote(holder)} --cluster`"
+            raise InvalidField("source", f"is missing, and no connected worker offers {entry.name!r}; {fix}")
         elif refusal is not None:
             raise refusal
 
@@ -174,6 +176,12 @@ class WriteRules:
                 raise InvalidField("name", f"{other.name!r} would become invalid, so change it first: {after.refusals[other.name]}")
             if other.kind == GROUP and (members := lost.intersection(other.settings["models"])):
                 raise InvalidField("name", f"the group {other.name!r} has {min(members)!r}, so change the group first")
+
+
+def _restricting_entry(stored: Stored, name: str) -> str:
+    """Return the name of the entry that keeps a found model to some workers, or ""."""
+    restricting = (each for each in stored.of_kind(MODEL) if overrides_model(each) and "workers" in each.settings)
+    return next((each.name for each in restricting if name in (each.name, *names_sharing(each))), "")
 
 
 def _size_bytes(entry: ConfigEntry) -> int:
