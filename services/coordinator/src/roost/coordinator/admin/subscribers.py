@@ -51,7 +51,7 @@ class ConfigSubscriber:
     revision: int = 0
     problem: str = ""
     refusals: Mapping[str, str] = field(default_factory=dict)
-    standby: Mapping[str, str] = field(default_factory=dict)  # no refusals: a change may hand their server over to this worker
+    standby: Mapping[str, str] = field(default_factory=dict)  # apart from refusals, since a change may hand a server over
     changes: Mapping[str, ModelChange] = field(default_factory=dict)  # by model
     turns: set[str] = field(default_factory=set)  # the models for which it has a turn, but still reports waiting
     left_at: float | None = None

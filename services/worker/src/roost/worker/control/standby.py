@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Callable, Collection, Iterable, Mapping
 from typing import Final
 
-from roost.cluster.catalogue import Catalogue
+from roost.cluster.catalogue import LiveCatalogue
 from roost.worker.driver import EffectDriver
 from roost.worker.engines.managed.managed_server import ManagedServer
 from roost.worker.tasks import wait_at_most
@@ -17,7 +17,7 @@ OWNER_WAIT_S: Final = 3.0  # less than the coordinator waits for a receipt
 class Standby:
     """The models for which this worker is only a standby. `ServerSync` looks up their servers' owners, at once if `is_lookup_due`."""
 
-    def __init__(self, catalogue: Catalogue, driver: EffectDriver) -> None:
+    def __init__(self, catalogue: LiveCatalogue, driver: EffectDriver) -> None:
         self._catalogue = catalogue
         self._driver = driver
         self.reasons: Mapping[str, str] = {}  # by model
