@@ -28,6 +28,7 @@ from structlog.testing import capture_logs
 from tiny_encoders import write_tiny_projector
 from tiny_gguf import TINY_KINDS, write_tiny_gguf
 
+from roost.cluster.prefix import hash_text
 from roost.placement.queueing.fairness import Tenant
 from roost.relay.messages import HttpChunk, HttpRequest
 from roost.worker.conversations import files, returns, store, transfer
@@ -77,7 +78,7 @@ class Talk:
     async def ask(self, running, cache_peer="", *, is_background=False, **fields):
         body = json.dumps({"messages": self.messages, "max_tokens": 4, "temperature": 0, **fields}).encode()
         request = GenerationRequest(model="m", http=HttpRequest("/v1/chat/completions", body), tenant=self.tenant, cache_peer=cache_peer)
-        request = replace(request, is_background=is_background)
+        request = replace(request, is_background=is_background, hashes=hash_text(str(each["content"]) for each in self.messages))
         return json.loads(b"".join([event.body async for event in running.runtime.generate(request) if isinstance(event, HttpChunk)]))
 
     async def turn(self, running, cache_peer="", **fields):
@@ -309,6 +310,29 @@ async def test_eight_conversations_share_two_slots(tmp_path, keys, stores):
         for _ in range(3):
             assert min(await asyncio.gather(*(talk.turn(running) for talk in talks))) > 0.9
         assert len(list(stores[-1])) <= 8  # a turn replaces the one before it
+
+
+@pytest.mark.parametrize("kind", ["dense", "hybrid"])
+async def test_a_conversation_stays_in_the_report_while_it_moves_between_a_slot_and_a_file(tmp_path, monkeypatch, kind):
+    counts, save = [], saving.SlotSaver.save
+
+    async def count_and_save(self, *arguments):
+        counts.append(len(running.reporter.state().conversations))
+        return await save(self, *arguments)
+
+    async with serving(tmp_path, parallel=2, kind=kind) as running:
+        talks = [Talk(seed) for seed in range(5)]
+        for talk in talks:
+            talk.messages[0]["content"] *= 2
+            await talk.turn(running)
+        monkeypatch.setattr(saving.SlotSaver, "save", count_and_save)
+        for _ in range(2):
+            turns = asyncio.gather(*(talk.turn(running) for talk in talks))
+            while not turns.done():
+                counts.append(len(running.reporter.state().conversations))
+                await asyncio.sleep(0.001)
+            await turns
+        assert min(counts) >= len(talks)
 
 
 async def test_a_request_whose_slot_the_server_chooses_destroys_no_conversation(tmp_path):

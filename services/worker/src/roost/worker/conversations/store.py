@@ -120,8 +120,8 @@ class ConversationStore:
         return any(server.model == model for server in self.servers)
 
     def inventory(self) -> list[StoredKv]:
-        """Return the conversations to report: those in files, and then those in idle slots."""
-        saved = [each.conversation for each in self._saved if each.file >= 0]
+        """Return the conversations to report: those in files, also while these are written, and then those in idle slots."""
+        saved = [each.conversation for each in self._saved]
         idle = [each for server in self.servers for each in server.idle_conversations()]
         in_files = [StoredKv(each.turn, each.tokens, is_saved=True) for each in saved if each.turn is not None]
         return in_files + [StoredKv(each.turn, each.tokens, is_saved=False) for each in idle if each.turn is not None]
