@@ -42,6 +42,12 @@ class Heir(worker_pb2_grpc.WorkerServicer):
 async def test_conversations_are_handed_over(tmp_path, monkeypatch, front, budgets, bytes_per_s, received):
     monkeypatch.setattr(store, "FREE_BYTES", -(10**15))
     monkeypatch.setattr(transfer, "LINGER_S", 0)
+    early, finish = [], store.ConversationStore.finish
+
+    def check_and_finish(self, saved, *arguments):
+        early.extend(each for each in self.inventory() if each.turn is saved.conversation.turn)
+        finish(self, saved, *arguments)
+
     async with AsyncExitStack() as stack:
         own, *heirs = (store.ConversationStore(tmp_path, budget or 0, Mock(), AsyncMock(), Mock(), tuple) for budget in (FREE, *budgets))
         for each in (own, *heirs):
@@ -61,6 +67,8 @@ async def test_conversations_are_handed_over(tmp_path, monkeypatch, front, budge
                 await stack.enter_async_context(rpc_server(host="127.0.0.1", port=port, services=services, metrics=metrics, front=front))
         rate = CopyRate()
         rate.record(bytes_per_s, 1.0, time.monotonic(), was_given_up=True)
+        monkeypatch.setattr(store.ConversationStore, "finish", check_and_finish)
         await transfer.ConversationTransfer("w", own, AsyncMock(return_value=peers), None, rate).hand_over()
+        assert not early  # a copy is reported only once it has arrived
         assert [len(heir.inventory()) for heir in heirs] == received
         assert (rate.bytes_per_s(time.monotonic()) > bytes_per_s) is any(received)

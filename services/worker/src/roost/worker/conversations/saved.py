@@ -37,6 +37,7 @@ class SavedConversation:
         self.path = path
         self.file = -1
         self.is_indexed = False
+        self.is_copy = False  # from another worker
         self.written = asyncio.Event()
         self._checksum: asyncio.Future[int | None] | None = None
         self._trusted_stamp: tuple[int, int] | None = None  # None for a file of an earlier run, which a crash may have torn

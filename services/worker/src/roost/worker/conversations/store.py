@@ -120,8 +120,11 @@ class ConversationStore:
         return any(server.model == model for server in self.servers)
 
     def inventory(self) -> list[StoredKv]:
-        """Return the conversations to report: those in files, also while these are written, and then those in idle slots."""
-        saved = [each.conversation for each in self._saved]
+        """Return the conversations to report: those in files, and then those in idle slots.
+
+        One that is being saved counts, since its slot may be taken already. A copy counts only once it has arrived.
+        """
+        saved = [each.conversation for each in self._saved if each.file >= 0 or not each.is_copy]
         idle = [each for server in self.servers for each in server.idle_conversations()]
         in_files = [StoredKv(each.turn, each.tokens, is_saved=True) for each in saved if each.turn is not None]
         return in_files + [StoredKv(each.turn, each.tokens, is_saved=False) for each in idle if each.turn is not None]

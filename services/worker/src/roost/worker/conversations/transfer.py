@@ -117,6 +117,7 @@ class ConversationTransfer:
         saved = store.begin(conversation, head.token_s, head.size_bytes, use) if store.saves(conversation.owner) else None
         if saved is None:
             raise NoCapacity(f"{self._name} has no space for this conversation (--conversation-disk)", 60.0)
+        saved.is_copy = True
         file = -1
         try:
             with tempfile.TemporaryFile(dir=store.folder) if saved.path is None else saved.path.open("x+b") as target:
