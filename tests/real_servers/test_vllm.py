@@ -15,7 +15,7 @@ from example_cluster import ONE_AT_A_TIME, WORKER, example_cluster, ok
 from hang_timeout import HANG_TIMEOUT_S
 from installed_servers import descendants, is_alive, missing, pss_bytes
 
-from roost.client import Client
+from roost.client import Client, RoostClient
 from roost.v1 import worker_pb2
 
 pytestmark = [
@@ -143,6 +143,8 @@ def test_the_server_stays_within_its_size_and_serves_the_models_whole_context(ro
 @pytest.mark.parametrize("fault", [signal.SIGKILL, signal.SIGSTOP], ids=["killed", "frozen"])
 @pytest.mark.sweep(1)
 async def test_the_streams_of_a_lost_engine_finish_with_the_right_text(roost, http, fault):
+    async with RoostClient(roost.cluster.address, timeout_s=HANG_TIMEOUT_S) as client:
+        await client.unload_model("smol")  # or else a recent crash would delay the restart
     undisturbed = await asyncio.gather(*(text_of(stream(http, prompt, 48)) for prompt in PROMPTS))
     engine, streams = engine_of(roost), [stream(http, prompt, 48) for prompt in PROMPTS]
     starts = await asyncio.gather(*map(anext, streams))
