@@ -244,12 +244,13 @@ services:
   check-settings: # warns of the lines in .env that have no effect
     <<: *once
     image: *gateway-image
+    extends: *member
     entrypoint: [python, -m, roost.cli.compose.check_settings, /clone, /notes/warnings]
-    environment: {CATALOGUE: *models}
+    environment: {CATALOGUE: *models, ALERTMANAGER: "${COMPOSE_PROJECT_NAME}-alertmanager-1"}
     user: root # only its owner may be able to read .env
     cap_add: [DAC_OVERRIDE]
-    network_mode: none
     volumes: [".:/clone:ro", "notes:/notes", *folder]
+    depends_on: {alertmanager: {<<: *started, required: false}}
 
   # Never runs. Compose's own error for ROOST_LISTEN=localhost names no variable. Its error for a list with equal items has this name.
   set-ROOST_LISTEN-to-127.0.0.1-not-localhost:

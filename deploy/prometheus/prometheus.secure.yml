@@ -1,8 +1,8 @@
 # Like prometheus.yml, with a client certificate, for docker-compose.secure.yml.
 global:
-  scrape_interval: 5s
-  scrape_timeout: 4s
-  evaluation_interval: 5s
+  scrape_interval: 10s # with every core in use, each scrape stalls a model
+  scrape_timeout: 9s
+  evaluation_interval: 10s
 
 rule_files:
   - rules/*.rules.yml

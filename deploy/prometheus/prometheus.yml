@@ -1,7 +1,7 @@
 global:
-  scrape_interval: 5s
-  scrape_timeout: 4s
-  evaluation_interval: 5s
+  scrape_interval: 10s # with every core in use, each scrape stalls a model
+  scrape_timeout: 9s
+  evaluation_interval: 10s
 
 rule_files:
   - rules/*.rules.yml
@@ -27,7 +27,7 @@ scrape_configs:
       - names: [worker]
         type: A
         port: 9101
-        refresh_interval: 5s
+        refresh_interval: 10s
     relabel_configs: *name-without-port
 
   - job_name: roost-gossip

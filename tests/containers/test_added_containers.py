@@ -225,3 +225,13 @@ def test_without_keys_a_neighbour_reaches_every_service(stack: Stack) -> None:
     assert complete(stack, "").status_code == 200
     who = [from_host(stack, "ROOST_CONSOLE_PORT", "/console/who", host=host).json() for host in ("localhost", "rebound.example.test")]
     assert [each["role"] for each in who] == ["operator", "client"]
+
+
+def test_turning_keys_on_without_its_profile_warns_that_alertmanager_was_left_behind(stack: Stack) -> None:
+    settings = Path(stack.environment["COMPOSE_ENV_FILES"])
+    settings.write_text(SETTINGS.replace("REQUIRE_KEYS=true", "REQUIRE_KEYS=false"))
+    stack.compose("up", "--detach", "--no-build", "alertmanager")
+    settings.write_text(SETTINGS)
+    check = ("up", "--no-build", "--force-recreate", "check-settings")
+    assert "--profile alert" in stack.compose(*check, settings={"COMPOSE_PROFILES": ""})
+    assert "--profile alert" not in stack.compose(*check)

@@ -32,7 +32,7 @@ def catalogue(tmp_path):
     return path
 
 
-@pytest.mark.parametrize("name", ["memory", "host_memory", "state_memory", "conversation_disk", "disk_budget"])
+@pytest.mark.parametrize("name", ["memory", "host_memory", "state_memory", "conversation_disk"])
 @pytest.mark.parametrize(("written", "size_bytes"), [("81", 81), ("0.51", 0)])
 def test_a_workers_variable_warns_once_and_keeps_its_value(monkeypatch, capsys, name, written, size_bytes):
     monkeypatch.setenv(f"ROOST_WORKER_{name.upper()}", written)
@@ -41,6 +41,17 @@ def test_a_workers_variable_warns_once_and_keeps_its_value(monkeypatch, capsys, 
     printed = capsys.readouterr()
     assert printed.err.count(f"{name}: {missing_unit(written)}") == 1
     assert printed.out == ""
+
+
+def test_a_disk_budget_without_a_unit_warns_and_deletes_nothing(monkeypatch, capsys):
+    monkeypatch.setenv("ROOST_WORKER_DISK_BUDGET", "200")
+    assert parse_settings(WorkerSettings, {}).disk_budget == 0
+    assert missing_unit(200) in capsys.readouterr().err
+
+
+def test_a_misspelt_shared_budget_names_the_right_form():
+    with pytest.raises(BadSettings, match="shared:"):
+        parse_settings(WorkerSettings, {"memory": "share:8GB"})
 
 
 @pytest.mark.parametrize(

@@ -65,3 +65,14 @@ async def test_the_password_is_required_and_not_passed_on(tmp_path: Path) -> Non
         response = await client.get("/", auth=("ada", "right"))
     assert response.status_code == 200
     assert b"authorization" not in response.content.lower()
+
+
+async def test_a_token_of_the_service_passes_only_beside_the_password(tmp_path: Path) -> None:
+    (tmp_path / "token").write_text("right\n")
+    login = {"authorization": "Bearer glsa_own"}
+    async with proxied(tmp_path / "token") as client:
+        assert (await client.get("/", headers=login)).status_code == 401
+        assert (await client.get("/", headers=login | {"proxy-authorization": "Bearer wrong"})).status_code == 401
+        response = await client.get("/", headers=login | {"proxy-authorization": "Bearer right"})
+    assert b"glsa_own" in response.content
+    assert b"right" not in response.content

@@ -1,5 +1,5 @@
 # Shared ratios and quantiles. Names are level:metric:operation, where level lists the remaining labels ("cluster" for none).
-# The 1-minute window holds 12 samples at a 5 s scrape interval.
+# The 1-minute window holds 6 samples at a 10 s scrape interval.
 groups:
   - name: roost-cache
     rules:

@@ -9,5 +9,5 @@ datasources:
     isDefault: true
     editable: false
     jsonData:
-      timeInterval: 5s # the scrape interval; Grafana derives $__rate_interval from it
+      timeInterval: 10s # the scrape interval; Grafana derives $__rate_interval from it
       httpMethod: POST

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import os
 import re
+import socket
 import sys
 from collections.abc import Collection, Iterable, Iterator
 from contextlib import suppress
@@ -58,6 +59,19 @@ def warnings_for(clone: Path, catalogue: str) -> Iterator[str]:
         yield f"your catalogue names {name}, which the workers do not get. Set it in the file {WORKERS_FILE}, beside .env."
 
 
+def is_left_behind(container: str, trusted_network: str) -> bool:
+    """Return whether a container runs, but is not on the network that keys bring. `up` skips a profile that it is not given."""
+    return bool(trusted_network) and _resolves(container) and not _resolves(f"{container}.{trusted_network}")
+
+
+def _resolves(name: str) -> bool:
+    try:
+        socket.getaddrinfo(name, None)
+    except (OSError, UnicodeError):
+        return False
+    return True
+
+
 def _why_ignored(name: str, known: Collection[str]) -> str:
     if name in FIXED_SETTINGS:
         return FIXED_SETTINGS[name]
@@ -88,7 +102,10 @@ def _read(path: Path) -> str:
 
 def main(clone: Path, notes: Path) -> None:
     catalogue = _read(Path(catalogue_path(os.environ.get("CATALOGUE", ""))))
-    report = "".join(f"Warning: {warning}\n" for warning in warnings_for(clone, catalogue))
+    warnings = list(warnings_for(clone, catalogue))
+    if is_left_behind(os.environ.get("ALERTMANAGER", ""), os.environ.get("ROOST_TRUSTED_NETWORK", "")):
+        warnings.append("Alertmanager gets no alerts, because it runs with older settings. Run: docker compose --profile alert up --detach")
+    report = "".join(f"Warning: {warning}\n" for warning in warnings)
     sys.stdout.write(report)
     with suppress(OSError):  # a full disk must not stop the start
         notes.write_text(report, encoding="utf-8")

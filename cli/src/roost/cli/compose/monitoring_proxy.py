@@ -31,6 +31,7 @@ _FORBIDDEN: Final = (
 _UNAUTHORIZED: Final = (
     b'HTTP/1.1 401 Unauthorized\r\nWWW-Authenticate: Basic realm="Roost"\r\nConnection: close\r\n\r\n'
     b"Give any user name, and this password: docker compose exec gateway cat state/metrics.token\n"
+    b"Beside a token of Grafana's own, send it as `Proxy-Authorization: Bearer PASSWORD`.\n"
 )
 _UNAVAILABLE: Final = b"HTTP/1.1 502 Bad Gateway\r\nConnection: close\r\n\r\nThe service is not running. See: docker compose ps\n"
 
@@ -80,10 +81,12 @@ class MonitoringProxy:
             writer.write(_FORBIDDEN)
             return
         if self._token_file is not None:
-            if not has_password(headers.get("authorization", ""), self._token_file):
+            # A client that logs in to Grafana needs Authorization for that.
+            name = "proxy-authorization" if "proxy-authorization" in headers else "authorization"
+            if not has_password(headers.get(name, ""), self._token_file):
                 writer.write(_UNAUTHORIZED)
                 return
-            lines = [line for line in lines if _name(line) != "authorization"]  # Grafana would take it for a login
+            lines = [line for line in lines if _name(line) != name]  # Grafana would take it for a login
         # A second request on this connection would go unchecked. A browser sends none after asking for a WebSocket.
         if "upgrade" not in headers:
             lines = [*(line for line in lines if _name(line) != "connection"), "Connection: close"]

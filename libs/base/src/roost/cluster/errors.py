@@ -39,7 +39,8 @@ class NotIdentified(RoostError):
     def __init__(self) -> None:
         super().__init__(
             "not authenticated: the API key or token is missing, unknown or revoked; send a valid one as a bearer token (in Python, "
-            "api_key or ROOST_API_KEY; with `roost`, --token-file), or present a client certificate"
+            "api_key or ROOST_API_KEY; with `roost`, --token-file), or present a client certificate. An operator makes keys with "
+            "`roost api-keys create NAME`"
         )
 
 

@@ -51,7 +51,7 @@ def missing_unit(written: object, min_plain_bytes: int = MIN_PLAIN_BYTES) -> str
     number = decimal_of(match[1])
     if not 0 < number < min_plain_bytes:
         return ""
-    return f'{match[1]} has no unit, so it is read as {int(number)} bytes; add one, as in "{match[1]}GB" or "{match[1]}MB"'
+    return f'{match[1]} has no unit, which means bytes; add one, as in "{match[1]}GB" or "{match[1]}MB"'
 
 
 def _checked(size_bytes: int, field: str, written: str) -> int:

@@ -19,7 +19,7 @@ from pydantic_settings import BaseSettings, EnvSettingsSource, PydanticBaseSetti
 from roost.cluster.errors import InvalidField
 from roost.cluster.quantities import DAY_S, parse_count, parse_duration, parse_number
 from roost.cluster.setting_names import flag_name
-from roost.cluster.sizes import MIN_PLAIN_BYTES, missing_unit, parse_size
+from roost.cluster.sizes import MAX_SIZE_BYTES, MIN_PLAIN_BYTES, missing_unit, parse_size
 from roost.service.auth.guard import AccessConfig
 from roost.service.auth.trusted_network import NETWORK_VARIABLE, find_trusted_network
 from roost.service.environment import LINK_VALUE, find_misspelt, strip_quotes
@@ -374,5 +374,5 @@ def _limits(field: FieldInfo) -> Iterator[str]:
     for constraint in field.metadata:
         for attribute, template in _BOUND_TEMPLATES:
             limit = getattr(constraint, attribute, None)
-            if limit is not None:
+            if limit not in (None, MAX_SIZE_BYTES):  # no real size comes near that
                 yield template.format(limit)

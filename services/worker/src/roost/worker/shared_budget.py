@@ -29,7 +29,7 @@ class SharedBudget(NamedTuple):
 
 def parse_shared_budget(written: object, field: str) -> SharedBudget | None:
     """Return the shared budget that a setting names, or None for any other value. Raises InvalidField."""
-    if not isinstance(written, str) or not written.strip().lower().startswith(SHARED_MEMORY):
+    if not isinstance(written, str) or not written.strip().lower().startswith("shar"):  # also "share:8GB", to name the right form
         return None
     found = _WRITTEN.fullmatch(written.strip())
     if found is None:

@@ -31,7 +31,7 @@ from roost.worker.recipes.model_recipes import ModelRecipes
 
 MAX_RUNNING: Final = 4  # further fetches wait
 PROGRESS_S: Final = 0.5
-SCAN_S: Final = 1.0  # between scans of the disk, where other processes add and remove files
+SCAN_S: Final = 2.0  # between scans of the disk, where other processes add and remove files
 SCAN_SHARE: Final = 0.02  # the most of its time that a worker with a large catalogue spends on scans
 
 log = get_logger()

@@ -20,6 +20,7 @@ from roost.worker.tasks import task_scope, wait_at_most
 
 POLL_S: Final = 0.25  # the longest that a load waits until another worker notices it
 CONTENDED_POLL_S: Final = 0.02
+EMPTY_POLL_S: Final = 2.0  # a worker without models has nothing to give way, and its polls take CPU from the others' models
 
 log = get_logger()
 
@@ -54,8 +55,12 @@ class RamSharing:
             self._follow_pins()
             self._driver.core.lifecycle.review_memory(self._clock())
             self._driver.dispatch()
-            is_contended = self._cache.has_waiting or self._ram.is_contended
-            await wait_at_most(CONTENDED_POLL_S if is_contended else POLL_S, self._changed.wait())
+            await wait_at_most(self._poll_s(), self._changed.wait())
+
+    def _poll_s(self) -> float:
+        if self._cache.has_waiting or self._ram.is_contended:
+            return CONTENDED_POLL_S
+        return POLL_S if self._cache.used_bytes else EMPTY_POLL_S
 
     def confirm(self, residency: Residency) -> bool:
         """Return whether a load that the core has begun may take its RAM. Raises ModelLoadFailed if the ledger cannot be used.

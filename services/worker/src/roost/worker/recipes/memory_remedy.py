@@ -12,6 +12,7 @@ from roost.service.process.deployment import Deployment
 from roost.service.process.memory_limit import MEMORY_SHARE, usable_bytes, usable_of_limit
 
 HEADROOM: Final = 1.1  # a budget that only just holds the model leaves it the shortest context
+_IN_ENV: Final = "in .env and run `docker compose up` again"
 _GB: Final = 10**9
 _GIB: Final = 2**30
 
@@ -87,7 +88,7 @@ def _larger_virtual_machine(ram_bytes: int, setup: RamSetup) -> str:
 
 def _higher_limit(ram_bytes: int, setup: RamSetup) -> str:
     if setup.deployment is Deployment.COMPOSE:
-        return "Raise or remove ROOST_WORKER_LIMIT in .env"
+        return f"Raise or remove ROOST_WORKER_LIMIT {_IN_ENV}"
     gibibytes = math.ceil(HEADROOM * ram_bytes / MEMORY_SHARE / _GIB)
     if setup.deployment is Deployment.KUBERNETES:
         return f"Raise the pod's memory limit (Helm's workers.resources) to {gibibytes}Gi"
@@ -108,7 +109,7 @@ def _larger_budget(least_bytes: int, ram_bytes: int, gpu_bytes: int, setup: RamS
         settings["MEMORY"] = size
     variables = " and ".join(f"ROOST_WORKER_{name}={value}" for name, value in settings.items())
     if is_compose:
-        return f"Set {variables} in .env"
+        return f"Set {variables} {_IN_ENV}"
     if "HOST_MEMORY" in settings:  # not every command has its flag
         return f"Start Roost with {variables}"
     if setup.deployment is Deployment.KUBERNETES:

@@ -21,7 +21,7 @@ from roost.cluster.memory.pools import FreeMemory, Holding
 from roost.cluster.names import BACKGROUND
 from roost.cluster.sizes import MAX_SIZE_BYTES
 
-SILENT_AFTER_S: Final = 15.0  # workers publish several times a second; one that is frozen for this long is no longer waited for
+SILENT_AFTER_S: Final = 15.0  # workers publish at least every few seconds; one that is frozen for this long is no longer waited for
 
 
 class Use(enum.IntEnum):
