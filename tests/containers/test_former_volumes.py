@@ -1,4 +1,4 @@
-"""The volumes of release 35c4bdde's (0.4.0) Compose cluster open under today's, with their keys, models and usage."""
+"""The volumes of earlier releases' Compose clusters open under today's, with their keys, models and usage."""
 
 import csv
 import subprocess
@@ -13,7 +13,6 @@ from tests.containers.stack import HYBRID, OVERRIDES, STACK_DEADLINE_S, WORKSPAC
 from tests.containers.stack_client import FIRST_MODEL
 
 pytestmark = [pytest.mark.containers, pytest.mark.theory, pytest.mark.timeout(STACK_DEADLINE_S), pytest.mark.xdist_group("stack")]
-RELEASE = "35c4bdde"
 MODELS = (FIRST_MODEL, "uploaded")
 
 
@@ -38,10 +37,11 @@ def wait_for_usage(stack, requests):
 
 
 @pytest.mark.sweep(0)
-def test_keys_models_and_usage_outlive_the_upgrade_without_a_download(engine, tmp_path):
+@pytest.mark.parametrize("release", ["35c4bdde", "564f949a"])
+def test_keys_models_and_usage_outlive_the_upgrade_without_a_download(engine, tmp_path, release):
     archive = tmp_path / "release.tar"
-    if run("git", "-C", str(WORKSPACE), "archive", "--output", str(archive), RELEASE).returncode:
-        pytest.skip(f"this checkout lacks commit {RELEASE}")
+    if run("git", "-C", str(WORKSPACE), "archive", "--output", str(archive), release).returncode:
+        pytest.skip(f"this checkout lacks commit {release}")
     clone = tmp_path / "clone"
     clone.mkdir()
     subprocess.run(["tar", "-xf", archive, "-C", clone], check=True)
