@@ -246,7 +246,8 @@ services:
     image: *gateway-image
     extends: *member
     entrypoint: [python, -m, roost.cli.compose.check_settings, /clone, /notes/warnings]
-    environment: {CATALOGUE: *models, ALERTMANAGER: "${COMPOSE_PROJECT_NAME}-alertmanager-1"}
+    environment: {CATALOGUE: *models, PROJECT: "${COMPOSE_PROJECT_NAME}"}
+    networks: [cluster, default] # to find Alertmanager on either
     user: root # only its owner may be able to read .env
     cap_add: [DAC_OVERRIDE]
     volumes: [".:/clone:ro", "notes:/notes", *folder]

@@ -144,7 +144,7 @@ def queries_of(*dashboards: str) -> dict[str, str]:
         for panel in document["panels"]:
             for target in panel.get("targets", ()):
                 expression = target["expr"]
-                for variable, value in {"$__rate_interval": "20s", **chosen}.items():
+                for variable, value in {"$__rate_interval": "40s", **chosen}.items():
                     expression = expression.replace(variable, value)
                 queries[expression] = panel["title"]
     return queries

@@ -227,11 +227,12 @@ def test_without_keys_a_neighbour_reaches_every_service(stack: Stack) -> None:
     assert [each["role"] for each in who] == ["operator", "client"]
 
 
-def test_turning_keys_on_without_its_profile_warns_that_alertmanager_was_left_behind(stack: Stack) -> None:
+@pytest.mark.parametrize(("before", "after"), [("false", "true"), ("true", "false")])
+def test_a_change_of_keys_without_its_profile_warns_that_alertmanager_is_cut_off(stack: Stack, before: str, after: str) -> None:
     settings = Path(stack.environment["COMPOSE_ENV_FILES"])
-    settings.write_text(SETTINGS.replace("REQUIRE_KEYS=true", "REQUIRE_KEYS=false"))
+    settings.write_text(SETTINGS.replace("REQUIRE_KEYS=true", f"REQUIRE_KEYS={before}"))
     stack.compose("up", "--detach", "--no-build", "alertmanager")
-    settings.write_text(SETTINGS)
+    settings.write_text(SETTINGS.replace("REQUIRE_KEYS=true", f"REQUIRE_KEYS={after}"))
     check = ("up", "--no-build", "--force-recreate", "check-settings")
     assert "--profile alert" in stack.compose(*check, settings={"COMPOSE_PROFILES": ""})
     assert "--profile alert" not in stack.compose(*check)

@@ -59,9 +59,13 @@ def warnings_for(clone: Path, catalogue: str) -> Iterator[str]:
         yield f"your catalogue names {name}, which the workers do not get. Set it in the file {WORKERS_FILE}, beside .env."
 
 
-def is_left_behind(container: str, trusted_network: str) -> bool:
-    """Return whether a container runs, but is not on the network that keys bring. `up` skips a profile that it is not given."""
-    return bool(trusted_network) and _resolves(container) and not _resolves(f"{container}.{trusted_network}")
+def is_alertmanager_cut_off(project: str, *, has_keys: bool) -> bool:
+    """Return whether Alertmanager has missed a change of the network, which keys decide. `up` skips a profile that it is not given."""
+    container = f"{project}-alertmanager-1"
+    is_on_cluster = _resolves(f"{container}.0-{project}-cluster")
+    if has_keys:
+        return not is_on_cluster and _resolves(container)
+    return is_on_cluster and not _resolves(f"{container}.{project}_default")
 
 
 def _resolves(name: str) -> bool:
@@ -103,8 +107,8 @@ def _read(path: Path) -> str:
 def main(clone: Path, notes: Path) -> None:
     catalogue = _read(Path(catalogue_path(os.environ.get("CATALOGUE", ""))))
     warnings = list(warnings_for(clone, catalogue))
-    if is_left_behind(os.environ.get("ALERTMANAGER", ""), os.environ.get("ROOST_TRUSTED_NETWORK", "")):
-        warnings.append("Alertmanager gets no alerts, because it runs with older settings. Run: docker compose --profile alert up --detach")
+    if is_alertmanager_cut_off(os.environ.get("PROJECT", ""), has_keys=bool(os.environ.get("ROOST_TRUSTED_NETWORK"))):
+        warnings.append("Alertmanager runs with older settings, and gets no alerts. Repeat your `up` command with `--profile alert`.")
     report = "".join(f"Warning: {warning}\n" for warning in warnings)
     sys.stdout.write(report)
     with suppress(OSError):  # a full disk must not stop the start

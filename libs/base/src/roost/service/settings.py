@@ -206,13 +206,16 @@ def _number(name: str, text: str, *, is_whole: bool) -> float:
     return parse_count(text, name) if is_whole else parse_number(text, name)
 
 
-def parse_size_setting(written: str, name: str) -> int:
-    """Parse the size setting `name`, and warn on stderr if it seems to lack a unit. Raises InvalidField.
+def parse_size_setting(written: str, name: str, *, needs_unit: bool = False) -> int:
+    """Parse the size setting `name`, and warn on stderr if it seems to lack a unit. With `needs_unit`, it is then 0. Raises InvalidField.
 
     That is no error, because a unit file or a joined machine's saved flags that hold such a size must still start.
     """
     min_plain_bytes = MIN_NAMED_BYTES if name.endswith("_bytes") else MIN_PLAIN_BYTES
     if problem := missing_unit(written, min_plain_bytes):
+        if needs_unit:
+            _warn_once(f"{name}: {problem}. Until then, there is no limit")
+            return 0
         _warn_once(f"{name}: {problem}")
     return parse_size(written, name)
 

@@ -14,7 +14,7 @@ from pydantic_settings import NoDecode, SettingsConfigDict
 
 from roost.cluster.errors import InvalidField
 from roost.cluster.names import MAX_WORKER_NAME, check_worker_name
-from roost.cluster.sizes import MAX_SIZE_BYTES, format_size, missing_unit
+from roost.cluster.sizes import MAX_SIZE_BYTES, format_size
 from roost.service.codec.addresses import check_address
 from roost.service.process.addresses import join, plain_host, reachable_host
 from roost.service.process.memory_limit import container_memory_bytes, model_memory_bytes
@@ -261,10 +261,8 @@ class WorkerSettings(ServiceSettings):
             return raw
         if info.field_name == "memory" and (share := re.fullmatch(r"1/([1-9][0-9]{0,3})", raw)):
             return container_memory_bytes(int(share[1]))
-        size_bytes = parse_size_setting(raw, info.field_name or "")
-        if info.field_name == "disk_budget" and missing_unit(raw):
-            return 0  # a budget of a few bytes would delete every download
-        return size_bytes
+        # A disk budget of a few bytes would delete every download.
+        return parse_size_setting(raw, info.field_name or "", needs_unit=info.field_name == "disk_budget")
 
     @field_validator("model_folders", mode="before")
     @classmethod

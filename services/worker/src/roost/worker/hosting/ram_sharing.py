@@ -60,7 +60,8 @@ class RamSharing:
     def _poll_s(self) -> float:
         if self._cache.has_waiting or self._ram.is_contended:
             return CONTENDED_POLL_S
-        return POLL_S if self._cache.used_bytes else EMPTY_POLL_S
+        has_pins_beside = self._cache.budget.share.most_bytes < self._ram.place.total_bytes  # they make this worker reject loads
+        return POLL_S if self._cache.used_bytes or has_pins_beside else EMPTY_POLL_S
 
     def confirm(self, residency: Residency) -> bool:
         """Return whether a load that the core has begun may take its RAM. Raises ModelLoadFailed if the ledger cannot be used.

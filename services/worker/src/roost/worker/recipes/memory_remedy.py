@@ -12,7 +12,7 @@ from roost.service.process.deployment import Deployment
 from roost.service.process.memory_limit import MEMORY_SHARE, usable_bytes, usable_of_limit
 
 HEADROOM: Final = 1.1  # a budget that only just holds the model leaves it the shortest context
-_IN_ENV: Final = "in .env and run `docker compose up` again"
+_IN_ENV: Final = "in .env and repeat your `docker compose up` command"
 _GB: Final = 10**9
 _GIB: Final = 2**30
 
