@@ -230,7 +230,8 @@ services:
     image: *gateway-image
     extends: *private
     entrypoint: [sh, /scripts/ready.sh]
-    environment: {<<: *cli, KEYS: *keys, CATALOGUE: *models, ROOST_LISTEN, ROOST_HTTP_PORT, ROOST_GRPC_PORT, ROOST_GATEWAY_CONSOLE_PORT, ROOST_GRAFANA_PORT, ROOST_PROMETHEUS_PORT}
+    environment: {<<: *cli, KEYS: *keys, CATALOGUE: *models, ROOST_LISTEN, ROOST_HTTP_PORT, ROOST_GRPC_PORT, ROOST_GATEWAY_CONSOLE_PORT, ROOST_GRAFANA_PORT, ROOST_PROMETHEUS_PORT, PROJECT: "${COMPOSE_PROJECT_NAME}"}
+    networks: [cluster, default] # to find Alertmanager on either
     volumes: ["models:/var/lib/roost/models:ro", "./deploy:/deploy:ro", "notes:/notes:ro", *folder]
     healthcheck: {<<: *check, test: [CMD, test, -e, /tmp/announced], interval: 15s} # `up --wait` returns after the message
     init: true
@@ -240,18 +241,17 @@ services:
       coordinator: *healthy-if-any # the gossip cluster has none
       prepare-models: {<<: *done, required: false} # your own models need no hub
       check-settings: *done
+      alertmanager: {<<: *started, required: false}
 
   check-settings: # warns of the lines in .env that have no effect
     <<: *once
     image: *gateway-image
-    extends: *member
     entrypoint: [python, -m, roost.cli.compose.check_settings, /clone, /notes/warnings]
-    environment: {CATALOGUE: *models, PROJECT: "${COMPOSE_PROJECT_NAME}"}
-    networks: [cluster, default] # to find Alertmanager on either
+    environment: {CATALOGUE: *models}
     user: root # only its owner may be able to read .env
     cap_add: [DAC_OVERRIDE]
+    network_mode: none
     volumes: [".:/clone:ro", "notes:/notes", *folder]
-    depends_on: {alertmanager: {<<: *started, required: false}}
 
   # Never runs. Compose's own error for ROOST_LISTEN=localhost names no variable. Its error for a list with equal items has this name.
   set-ROOST_LISTEN-to-127.0.0.1-not-localhost:

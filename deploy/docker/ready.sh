@@ -55,6 +55,18 @@ case $(echo "$KEYS" | tr '[:upper:]' '[:lower:]') in
   ;;
 esac
 
+# `up` skips a profile that it is not given, so Alertmanager can miss the change of network that keys bring.
+alertmanager=${PROJECT:=roost}-alertmanager-1
+is_on() { getent hosts "$alertmanager.$1" >/dev/null; }
+if [ -n "${ROOST_TRUSTED_NETWORK:-}" ]; then
+  is_cut_off() { is_on "${PROJECT}_default" && ! is_on "$ROOST_TRUSTED_NETWORK"; }
+else
+  is_cut_off() { is_on "0-$PROJECT-cluster" && ! is_on "${PROJECT}_default"; }
+fi
+if is_cut_off; then
+  echo 'Warning: Alertmanager runs with older settings, and gets no alerts. Repeat your "up" command with --profile alert.'
+fi &
+
 # check-settings writes this file at every `up`, also if this container keeps running. `up --wait` treats an exit as a failure.
 tail -n +1 -F /notes/warnings 2>/dev/null &
 touch /tmp/announced

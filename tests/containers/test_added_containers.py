@@ -15,7 +15,7 @@ import pytest
 from hang_timeout import HANG_TIMEOUT_S
 
 from tests.containers import outside_server
-from tests.containers.stack import HYBRID, STACK_DEADLINE_S, WORKSPACE, Stack, eventually, run, succeed
+from tests.containers.stack import HYBRID, STACK_DEADLINE_S, START_DEADLINE_S, WORKSPACE, Stack, eventually, run, succeed
 
 pytestmark = [pytest.mark.containers, pytest.mark.timeout(STACK_DEADLINE_S), pytest.mark.xdist_group("stack")]
 
@@ -145,6 +145,7 @@ def test_the_start_names_the_device_and_the_lines_that_have_no_effect(stack: Sta
     assert all(word in message for word in ("CPU", "COMPOSE_FILE=docker-compose.nvidia.yml", "roost serve", "ROOST_WORKER_1_PORT"))
     assert message.count(" in .env ") == 2
     assert "secret" not in message
+    assert "--profile alert" not in message
 
 
 def test_downloads_use_the_proxy_and_nothing_else_does(stack: Stack, key: str) -> None:
@@ -233,6 +234,5 @@ def test_a_change_of_keys_without_its_profile_warns_that_alertmanager_is_cut_off
     settings.write_text(SETTINGS.replace("REQUIRE_KEYS=true", f"REQUIRE_KEYS={before}"))
     stack.compose("up", "--detach", "--no-build", "alertmanager")
     settings.write_text(SETTINGS.replace("REQUIRE_KEYS=true", f"REQUIRE_KEYS={after}"))
-    check = ("up", "--no-build", "--force-recreate", "check-settings")
-    assert "--profile alert" in stack.compose(*check, settings={"COMPOSE_PROFILES": ""})
-    assert "--profile alert" not in stack.compose(*check)
+    stack.compose("up", "--detach", "--no-build", deadline_s=START_DEADLINE_S, settings={"COMPOSE_PROFILES": ""})
+    eventually(lambda: "--profile alert" in log_of(stack, "ready") or None, what="the warning")

@@ -46,7 +46,8 @@ def test_keys_models_and_usage_outlive_the_upgrade_without_a_download(engine, tm
     clone.mkdir()
     subprocess.run(["tar", "-xf", archive, "-C", clone], check=True)
     settings = {"ROOST_REQUIRE_KEYS": "true", "ROOST_WORKER_MEMORY": "500MB"}
-    former = Stack(replace(HYBRID, file=str(clone / HYBRID.file)), settings=settings)
+    overrides = tuple(str(clone / each) for each in OVERRIDES if (clone / each).exists())
+    former = Stack(replace(HYBRID, file=str(clone / HYBRID.file)), overrides=overrides, settings=settings)
     current = replace(former, spec=HYBRID, overrides=OVERRIDES, settings={**settings, "HF_ENDPOINT": "http://127.0.0.1:9"})
     try:
         former.build()

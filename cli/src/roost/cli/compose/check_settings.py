@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import os
 import re
-import socket
 import sys
 from collections.abc import Collection, Iterable, Iterator
 from contextlib import suppress
@@ -59,23 +58,6 @@ def warnings_for(clone: Path, catalogue: str) -> Iterator[str]:
         yield f"your catalogue names {name}, which the workers do not get. Set it in the file {WORKERS_FILE}, beside .env."
 
 
-def is_alertmanager_cut_off(project: str, *, has_keys: bool) -> bool:
-    """Return whether Alertmanager has missed a change of the network, which keys decide. `up` skips a profile that it is not given."""
-    container = f"{project}-alertmanager-1"
-    is_on_cluster = _resolves(f"{container}.0-{project}-cluster")
-    if has_keys:
-        return not is_on_cluster and _resolves(container)
-    return is_on_cluster and not _resolves(f"{container}.{project}_default")
-
-
-def _resolves(name: str) -> bool:
-    try:
-        socket.getaddrinfo(name, None)
-    except (OSError, UnicodeError):
-        return False
-    return True
-
-
 def _why_ignored(name: str, known: Collection[str]) -> str:
     if name in FIXED_SETTINGS:
         return FIXED_SETTINGS[name]
@@ -106,10 +88,7 @@ def _read(path: Path) -> str:
 
 def main(clone: Path, notes: Path) -> None:
     catalogue = _read(Path(catalogue_path(os.environ.get("CATALOGUE", ""))))
-    warnings = list(warnings_for(clone, catalogue))
-    if is_alertmanager_cut_off(os.environ.get("PROJECT", ""), has_keys=bool(os.environ.get("ROOST_TRUSTED_NETWORK"))):
-        warnings.append("Alertmanager runs with older settings, and gets no alerts. Repeat your `up` command with `--profile alert`.")
-    report = "".join(f"Warning: {warning}\n" for warning in warnings)
+    report = "".join(f"Warning: {warning}\n" for warning in warnings_for(clone, catalogue))
     sys.stdout.write(report)
     with suppress(OSError):  # a full disk must not stop the start
         notes.write_text(report, encoding="utf-8")
