@@ -14,15 +14,16 @@ from statistics import fmean
 
 from roost.cluster.catalogue import ModelSpec
 from roost.placement.tuning.values import DEFAULT_TUNING, Tuning
+from roost.sim.batching.server import BatchingServer
 from roost.sim.load.agents import PAUSES, TASK_STEPS, AgentLoop, agent_loop
 from roost.sim.load.arrivals import ClosedLoop, closed_loop
 from roost.sim.load.clients import Delays
-from roost.sim.load.distributions import drifting, exponential, gamma_time, zipf
+from roost.sim.load.distributions import deterministic, drifting, exponential, gamma_time, zipf
 from roost.sim.planes.report_links import Reports
 from roost.sim.seeds import rng_for
 from roost.sim.simulation import Simulation
 from roost.sim.workers.models import equal_models
-from roost.sim.workload import Ask
+from roost.sim.workload import Ask, Tokens
 from roost.worker.core.published_speeds import BANDWIDTH_BY_TIER, DEFAULT_TIER
 
 POISSON, BURSTY, BURST = "poisson", "bursty", "burst"
@@ -44,6 +45,7 @@ LONG_TARGET_REQUESTS, LONG_SHORTEST_S, LONG_LONGEST_S = 2_500, 1200.0, 3600.0  #
 LONG_HIGHEST_RATE_PER_S = 4.0
 USER_TURNS = 150  # a run lasts this many turns of a user, if a quarter of them wait for a load
 AGENT_TASKS = 10  # a run lasts this many tasks of an agent, if each waits for 2 loads
+PROMPT_TOKENS, ANSWER_TOKENS, MAX_ANSWER_TOKENS = 200, 100, 100_000
 DELAYS = Delays(ask_s=0.001, send_s=0.0005, reply_s=0.0005, spread=0.5)
 REPORTS = Reports()
 
@@ -153,6 +155,15 @@ class Regime:
     def _time_scale(self, spec: ModelSpec) -> float:
         return self.load_s / self.speedup * BANDWIDTH_BY_TIER[DEFAULT_TIER] / spec.size_bytes
 
+    def _server(self) -> BatchingServer:
+        """Return a server on which a mean request takes `service_s` alone."""
+        return BatchingServer(slowness=self.service_s / self.speedup / BatchingServer().lone_s(PROMPT_TOKENS, 0, ANSWER_TOKENS))
+
+    def _with_tokens(self, request: Ask) -> Ask:
+        """Turn a request's duration into its tokens, from which workers measure and report their work as real ones do."""
+        answer_tokens = round(ANSWER_TOKENS * request.service_s * self.speedup / self.service_s)
+        return request._replace(prompt_tokens=PROMPT_TOKENS, output_tokens=min(MAX_ANSWER_TOKENS, max(1, answer_tokens)))
+
     def _loop(self) -> ClosedLoop | AgentLoop:
         if self.agents:
             return agent_loop(self.agents)
@@ -167,13 +178,15 @@ class Regime:
         mean_bytes = equal_models(1, self.slots)[0].size_bytes
         memory_bytes = max(self.spaces * mean_bytes, *(spec.size_bytes for spec in specs))
         is_closed = (self.users > 0 or self.agents > 0) and requests is None
+        trace = None if is_closed else map(self._with_tokens, self.requests(seed) if requests is None else requests)
         return Simulation(
             workers=self.workers,
             slots=self.slots,
             arrivals=self._loop() if is_closed else None,
             popularity=zipf(self.models, self.skew),
-            trace=None if is_closed else self.requests(seed) if requests is None else requests,
-            service=exponential(self.service_s / self.speedup) if is_closed else "trace",
+            trace=trace,
+            tokens=Tokens(deterministic(PROMPT_TOKENS), exponential(ANSWER_TOKENS)),
+            server=dict.fromkeys([spec.name for spec in specs], self._server()),
             models=specs,
             memory_bytes=memory_bytes,
             warm=False,

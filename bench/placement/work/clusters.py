@@ -52,11 +52,14 @@ class Cluster:
     inequality: float = 1.0
     cache_tokens: int = 430_000
     seed: int = 1
+    token_bytes: float = 4.0
+    reports_cached: bool = True
 
     @property
     def servers(self) -> list[BatchingServer]:
         factors = [self.inequality if number % 2 else 1.0 for number in range(self.workers)]
-        return [BatchingServer(cache_tokens=self.cache_tokens, slowness=self.slowness * factor) for factor in factors]
+        server = BatchingServer(cache_tokens=self.cache_tokens, reports_cached=self.reports_cached)
+        return [replace(server, slowness=self.slowness * factor) for factor in factors]
 
     @property
     def duration_s(self) -> float:
@@ -111,7 +114,7 @@ def _read(folder: Path, name: str) -> PrefixTrace:
 
 def trace_for(folder: Path, cluster: Cluster) -> PrefixTrace:
     """Return the cluster's trace, at a load that follows its workers' speeds."""
-    trace = replace(_read(folder, cluster.trace), max_prompt_tokens=MAX_PROMPT_TOKENS)
+    trace = replace(_read(folder, cluster.trace), max_prompt_tokens=MAX_PROMPT_TOKENS, token_bytes=cluster.token_bytes)
     capacity = sum(1.0 / server.slowness for server in cluster.servers)
     if cluster.trace != AGENTS:
         return replace(trace, speed=cluster.load * capacity / CHAT_WORKERS)

@@ -55,6 +55,7 @@ class To:
     worker_id: str
     model: str = ""
     has_fallback: bool = False
+    short_context_tokens: int = 0
 
 
 AFlow = Flow[str, To]

@@ -23,6 +23,7 @@ class To:
     worker_id: str
     model: str = ""
     has_fallback: bool = False
+    short_context_tokens: int = 0
 
 
 def calling(timeout_s=600.0, **config):

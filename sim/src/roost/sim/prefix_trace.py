@@ -43,6 +43,7 @@ class PrefixTrace:
     - `max_prompt_tokens`: a longer request is left out, with the rest of its conversation.
     - `agents`: the conversations that run at a time. Their starts are spread over `ramp_s`.
     - `max_pause_s` caps the recorded pauses, which last up to hours. None keeps them.
+    - `token_bytes`: the text's bytes per token, which clients hash; 0.0 for 4.
     """
 
     requests: Sequence[TracedRequest] = field(default=(), repr=False)
@@ -53,6 +54,7 @@ class PrefixTrace:
     agents: int = DEFAULT_AGENTS
     ramp_s: float = 60.0
     max_pause_s: float | None = 60.0
+    token_bytes: float = 0.0
 
     @property
     def models(self) -> tuple[str, ...]:

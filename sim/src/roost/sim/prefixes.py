@@ -39,11 +39,11 @@ class BlockIds(NamedTuple):
             system = system[len(run) :]
         return BlockIds(tuple(filter(None, runs)), self.block_tokens)
 
-    def hashes(self, prompt_tokens: int) -> PromptHashes:
+    def hashes(self, prompt_tokens: int, token_bytes: float = 0.0) -> PromptHashes:
         """Return the hashes that a client sends. A partial block is left out, because its id changes when the next turn fills it."""
         ids = self.expand()
         whole_blocks = min(len(ids), prompt_tokens // self.block_tokens)
-        block_bytes = self.block_tokens * TOKEN_BYTES
+        block_bytes = round(self.block_tokens * (token_bytes or TOKEN_BYTES))
         ends = block_ends(whole_blocks * block_bytes)
         blocks = [_hash(f"{ids[(end - 1) // block_bytes]} {end}") for end in ends]
         return PromptHashes(tuple(blocks), ends[-1] if ends else 0)

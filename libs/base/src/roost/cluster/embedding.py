@@ -21,6 +21,11 @@ class Embedding:
     dimensions: int = 0
     tenant: str = ""  # set by a worker: whose prefix cache the model's server may use
 
+    @property
+    def input_bytes(self) -> int:
+        """The size of the strings together."""
+        return sum([len(each.encode("utf-8", "replace")) for each in self.inputs])
+
     def __post_init__(self) -> None:
         if not 1 <= len(self.inputs) <= MAX_INPUTS:
             raise InvalidField("input", f"must have 1-{MAX_INPUTS} strings (got {len(self.inputs)})")

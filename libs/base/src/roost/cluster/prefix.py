@@ -11,7 +11,7 @@ import hashlib
 import importlib.util
 from collections.abc import Callable, Iterable
 from functools import lru_cache
-from typing import Final, NamedTuple
+from typing import Final, NamedTuple, NewType
 
 from roost.cluster.errors import InvalidField
 
@@ -30,6 +30,28 @@ SAVED_FOR_S: Final = 6 * 3600.0  # since a conversation's last use: it outlasts 
 MAX_KEEP_S: Final = 300.0  # that a worker with --keep-conversations may need to stop, beyond its drain
 COPY_SHARE: Final = 0.5  # of the prefill that a copy saves, which it may take; the server then needs time to read the file
 MIN_COPY_S: Final = 1.0  # a copy may always take this long, since a shorter delay says nothing about the disk or the network
+
+
+TextBytes = NewType("TextBytes", int)
+"""The length of a text. Only a `TokenSize` turns it into tokens."""
+NO_TEXT: Final = TextBytes(0)
+
+
+class TokenSize(NamedTuple):
+    """A model's bytes per token: about 2 for JSON or logs, 4 for English, and 20 for letters that JSON has escaped."""
+
+    token_bytes: float = TOKEN_BYTES
+
+    def tokens(self, length: TextBytes) -> int:
+        """Estimate the tokens of a text."""
+        return int(length / self.token_bytes)
+
+    def length(self, tokens: int) -> TextBytes:
+        """Estimate the text of these tokens."""
+        return TextBytes(int(tokens * self.token_bytes))
+
+
+USUAL_TOKEN_SIZE: Final = TokenSize()
 
 
 class PromptHashes(NamedTuple):

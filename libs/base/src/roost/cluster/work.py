@@ -12,6 +12,7 @@ MAX_COUNTED_REQUESTS: Final = 20  # a typical request that rests on this many ha
 # Until a server has shown how context slows it, these are the contexts that double its times. They are those of an 8B model.
 PREFILL_DOUBLING_TOKENS: Final = 50_000
 DECODE_DOUBLING_TOKENS: Final = 120_000
+MIN_TOKEN_BYTES: Final = 0.25  # a large picture's, which counts as 2 KB
 MIN_REQUEST_TOKENS: Final = 4000  # that each further request in a batch counts as, so that short ones show their cost too
 
 
@@ -28,6 +29,8 @@ class ModelWork(NamedTuple):
     - `cache_tokens`: the capacity of a KV cache that the server owns; 0 if unknown, or if the worker manages it.
     - `conversations`: the running requests, and the resting conversations. Each of those counts less the longer it has rested.
     - `conversation_tokens`: their lengths without shared prefixes, weighted alike.
+    - `parallel_share`: how far requests run side by side without delaying each other; 1 for a provider. `prefill_s` allows for it.
+    - `confirmed_wait_s`: the longest recent wait in the server that was both predicted and observed.
     """
 
     prefill_s: float = 0.0
@@ -35,6 +38,8 @@ class ModelWork(NamedTuple):
     cache_tokens: int = 0
     conversations: float = 0.0
     conversation_tokens: int = 0
+    parallel_share: float = 0.0
+    confirmed_wait_s: float = 0.0
 
 
 class ServerSpeeds(NamedTuple):
@@ -62,7 +67,7 @@ class TypicalRequest(NamedTuple):
     """The means over a model's recent `requests`, which are counted up to MAX_COUNTED_REQUESTS.
 
     `new_tokens` of the prompt were not expected in the cache. `return_share` of the requests continued a conversation, and added
-    `turn_tokens` to it.
+    `turn_tokens` to it. A prompt has `token_bytes` for each token; 0.0 if that is not known.
     """
 
     requests: int = 0
@@ -71,6 +76,7 @@ class TypicalRequest(NamedTuple):
     answer_tokens: float = 0.0
     return_share: float = 0.0
     turn_tokens: float = 0.0
+    token_bytes: float = 0.0
 
 
 NO_WORK: Final = ModelWork()

@@ -117,9 +117,13 @@ class ModelStatus:
     is_protected: bool = False  # background work may not evict it
     tasks: AgentTasks | None = None
     work: ModelWork | None = None  # None until it has had a request, and from an older worker
+    is_lone: bool = False  # it has lately had one request at a time; False from an older worker
+    overdue_s: float = 0.0  # the further wait for a load or a request that is overdue and holds up this model; part of `ready_in_s`
 
     def __post_init__(self) -> None:
         check_model_name(self.name, "models.name")
+        if not 0 <= self.overdue_s <= MAX_DURATION_S:
+            raise InvalidField("models.overdue_s", INVALID_DURATION)
         if not 0 <= self.ready_in_s <= MAX_DURATION_S:  # also rejects NaN
             raise InvalidField("models.ready_in_s", INVALID_DURATION)
 
@@ -156,6 +160,7 @@ class ModelTiming:
     checkpoint_tokens: int = 0  # between the places at which a sliding-window or hybrid model can resume; 0 if it can at any token
     speeds: ServerSpeeds | None = None  # both are None until a request has ended, and from an older worker
     typical: TypicalRequest | None = None
+    is_load_doubtful: bool = False  # `load_time_s` rests on one load, which may have been a first start that compiled
 
     def __post_init__(self) -> None:
         if (

@@ -28,6 +28,7 @@ class CallScheduler(Generic[TargetT]):
     model: str = ""  # for a group's request that has output, the model that must finish it
     failed_models: tuple[str, ...] = ()  # for any other, the models that have failed it
     has_output: bool = False
+    prompt_tokens: int = 0  # the longest context that the request has exceeded
 
 
 @value

@@ -24,6 +24,9 @@ class WorkerChoice(Protocol):
     @property
     def has_fallback(self) -> bool: ...
 
+    @property
+    def short_context_tokens(self) -> int: ...
+
 
 DecisionT = TypeVar("DecisionT", bound=WorkerChoice)
 

@@ -5,6 +5,7 @@
 3. If the worker rejects the request or is lost, exclude it, back off, and return to step 1.
 4. After the first token, send the tokens so far to the next worker, which resumes from there.
 
+A prompt that exceeds its worker's context goes to one with a longer context, if the scheduler has named that chance.
 A request for a group tries the next model if one fails before the first token. After that token it keeps its model.
 A background request that is preempted returns to step 1, without using up an attempt, and resumes as in step 4.
 While it has a next model, a relayed stream's first events are held back until one has a token.
@@ -30,7 +31,7 @@ from roost.flow.schedulers import SchedulerPool, SchedulerRound
 from roost.flow.stream_events import Accepted, Completed, Phase, Progress, Resumed, ResumePolicy, Started, Token
 from roost.flow.transcript import Transcript
 from roost.flow.transitions import FlowAction, FlowState, Trigger, transition_of
-from roost.flow.worker_failures import FailureKind, WorkerFailures, is_model_failure, model_failure_in
+from roost.flow.worker_failures import FailureKind, WorkerFailures, is_model_failure, model_failure_in, overflow_in
 from roost.placement.rejections import background_timeout
 from roost.placement.rng import Rng
 from roost.relay.messages import HttpChunk
@@ -151,6 +152,7 @@ class Flow(Generic[TargetT, DecisionT]):
         self._last_message_at = now
         if self.state is FlowState.ASKING and type(event) is not Unreachable:
             self._round.record_success(now)
+        event = self._with_longer_context(event)
         if self._decision is not None and self._decision.has_fallback and not self._transcript.has_output:
             event = _with_fallback(event, self._config.path)
             if type(event) is HttpChunk and event.is_stream and (event := self._hold_back(event)) is self._held:
@@ -166,6 +168,17 @@ class Flow(Generic[TargetT, DecisionT]):
             mismatch = self._transcript.resume_mismatch(event, self._config.resume)
             event = WorkerLost(mismatch, FailureKind.CANNOT_RESUME) if mismatch else event
         return self._step(_TRIGGERS.get(type(event)) or _classify_rejection(event), event, now)
+
+    def _with_longer_context(self, event: FlowEvent[DecisionT]) -> FlowEvent[DecisionT]:
+        """Turn the rejection of a long prompt into the event that makes the request try a worker with a longer context, if there is one."""
+        tokens = 0 if self._decision is None else self._decision.short_context_tokens
+        if not tokens or tokens <= self._exceeded_tokens or self._transcript.has_output:
+            return event
+        if type(event) is HttpChunk and (error := overflow_in(event)) is not None:
+            return WorkerRejected(error, FailureKind.SHORT_CONTEXT)
+        if type(event) is WorkerRejected and event.kind is FailureKind.TOO_SMALL:
+            return WorkerRejected(event.error, FailureKind.SHORT_CONTEXT)
+        return event
 
     def _hold_back(self, chunk: HttpChunk) -> HttpChunk:
         """Return a stream's chunk joined to those held back. Hold that back in turn if it has no token."""
@@ -277,7 +290,12 @@ class Flow(Generic[TargetT, DecisionT]):
             if failures is not None and excluded and not failures.are_all_permanent:  # they may be back, and idle
                 deadline_s = min(deadline_s, RESUME_WAIT_S)
         has_output = self._transcript.has_output
-        return CallScheduler(self._round.next(), excluded, may_wait, deadline_s, self._kept_model, self._ruled_out, has_output)
+        target = self._round.next()
+        return CallScheduler(target, excluded, may_wait, deadline_s, self._kept_model, self._ruled_out, has_output, self._exceeded_tokens)
+
+    @property
+    def _exceeded_tokens(self) -> int:
+        return 0 if self._failures is None else self._failures.exceeded_tokens
 
     @property
     def _ruled_out(self) -> tuple[str, ...]:
@@ -422,6 +440,9 @@ class Flow(Generic[TargetT, DecisionT]):
         worker_id = self._decision.worker_id
         if isinstance(event, WorkerRejected) and event.kind is FailureKind.MODEL_FAILED:
             failures.record_model_failure(self._decision.model, Failure(worker_id, str(event.error)))
+            return self._back_off(0.0, now, is_expected=True)
+        if isinstance(event, WorkerRejected) and event.kind is FailureKind.SHORT_CONTEXT:
+            failures.record_short_context(self._decision.short_context_tokens, Failure(worker_id, str(event.error)))
             return self._back_off(0.0, now, is_expected=True)
         if isinstance(event, WorkerRejected) and event.kind is not None:
             failures.record_rejection(worker_id, event.error, event.kind, event.retry_after_s)

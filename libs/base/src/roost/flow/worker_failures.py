@@ -35,6 +35,7 @@ class FailureKind(enum.Enum):
     SILENT = "silent"  # it sent nothing within the silence limit: frozen, or short of CPU
     CANNOT_LOAD = "cannot load"  # the model fails to load there, so a retry would fail too
     TOO_SMALL = "too small"  # the request exceeds this worker's limits
+    SHORT_CONTEXT = "short context"  # likewise, and the scheduler knows of a worker with a longer context
     CANNOT_RESUME = "cannot resume"  # it cannot resume the stream, or not exactly enough
     MODEL_FAILED = "model failed"  # its model failed before the first token, and the request's group has another
 
@@ -80,12 +81,19 @@ def is_model_failure(error: RoostError, kind: FailureKind | None) -> bool:
     return kind in _MODEL_FAILURES and not isinstance(error, StaleAttempt)
 
 
+def overflow_in(chunk: HttpChunk) -> InvalidField | None:
+    """Return the error of a relayed response to a prompt that exceeds the context, or None for any other response."""
+    if chunk.status == 413 or (chunk.status >= 400 and b"context_length_exceeded" in chunk.body):
+        return InvalidField("messages", "is too long for the model's context")
+    return None
+
+
 def model_failure_in(chunk: HttpChunk, path: str) -> InvalidField | None:
     """Return the error of a relayed response that another model of a group may not give, or None for any other response."""
     if chunk.status < 400:
         return None
-    if chunk.status == 413 or b"context_length_exceeded" in chunk.body:
-        return InvalidField("messages", "is too long for the model's context")
+    if (overflow := overflow_in(chunk)) is not None:
+        return overflow
     if chunk.status == 410 or (chunk.status == 404 and path not in TRANSLATED_PATHS):
         return InvalidField("model", f"is gone: its server returned {chunk.status}")
     if _names_missing_ability(chunk.body[:_ERROR_BYTES].decode("utf-8", "replace")):
@@ -111,6 +119,7 @@ class WorkerFailures:
         "_names_workers",
         "_rejections",
         "_worker_error",
+        "exceeded_tokens",
         "exclusions",
         "failed_models",
         "failures",
@@ -123,6 +132,7 @@ class WorkerFailures:
         self.failures: list[Failure] = []
         self.exclusions: dict[str, FailureKind] = {}
         self.failed_models: tuple[str, ...] = ()
+        self.exceeded_tokens = 0  # the longest context that was too short
         self._busy = 0  # failures of kind BUSY
         self._busy_retry_after_s: float | None = None
         self._engine_failed_at = -1  # the tokens that the stream had then
@@ -182,6 +192,13 @@ class WorkerFailures:
         self.failures.append(failure)
         self._rejections.add(failure)
         self.failed_models += (model,)
+        self.limit += 1
+
+    def record_short_context(self, context_tokens: int, failure: Failure) -> None:
+        """Record that the request exceeds a context. That uses up no attempt, and schedulers then pass over all that are no longer."""
+        self.failures.append(failure)
+        self._rejections.add(failure)
+        self.exceeded_tokens = context_tokens
         self.limit += 1
 
     def record_failure(self, failure: Failure, kind: FailureKind) -> None:

@@ -829,6 +829,8 @@ class ResidencyRecord(_message.Message):
     PROTECTED_FIELD_NUMBER: _builtins.int
     TASKS_FIELD_NUMBER: _builtins.int
     WORK_FIELD_NUMBER: _builtins.int
+    LONE_FIELD_NUMBER: _builtins.int
+    OVERDUE_S_FIELD_NUMBER: _builtins.int
     phase: _messages_pb2.ModelPhase.ValueType
     """Loading or ready."""
     size_bytes: _builtins.int
@@ -847,6 +849,10 @@ class ResidencyRecord(_message.Message):
     """As ModelStatus.background, updated when it halves or doubles. 0: none."""
     protected: _builtins.bool
     """As ModelStatus.protected."""
+    lone: _builtins.bool
+    """As ModelStatus.lone."""
+    overdue_s: _builtins.float
+    """As ModelStatus.overdue_s, updated when it halves or doubles. 0: nothing is overdue."""
     @_builtins.property
     def footprint(self) -> _messages_pb2.Footprint:
         """As in ModelStatus."""
@@ -873,10 +879,12 @@ class ResidencyRecord(_message.Message):
         protected: _builtins.bool = ...,
         tasks: _messages_pb2.AgentTasks | None = ...,
         work: _messages_pb2.ModelWork | None = ...,
+        lone: _builtins.bool = ...,
+        overdue_s: _builtins.float = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["footprint", b"footprint", "tasks", b"tasks", "work", b"work"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["background", b"background", "footprint", b"footprint", "in_use", b"in_use", "max_parallel", b"max_parallel", "phase", b"phase", "pinned", b"pinned", "protected", b"protected", "ready_in_s", b"ready_in_s", "size_bytes", b"size_bytes", "tasks", b"tasks", "work", b"work"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["background", b"background", "footprint", b"footprint", "in_use", b"in_use", "lone", b"lone", "max_parallel", b"max_parallel", "overdue_s", b"overdue_s", "phase", b"phase", "pinned", b"pinned", "protected", b"protected", "ready_in_s", b"ready_in_s", "size_bytes", b"size_bytes", "tasks", b"tasks", "work", b"work"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -957,6 +965,7 @@ class TimingRecord(_message.Message):
     CHECKPOINT_TOKENS_FIELD_NUMBER: _builtins.int
     SPEEDS_FIELD_NUMBER: _builtins.int
     TYPICAL_FIELD_NUMBER: _builtins.int
+    LOAD_DOUBTFUL_FIELD_NUMBER: _builtins.int
     service_time_s: _builtins.float
     """Smoothed seconds a request holds a slot. 0: never measured."""
     load_time_s: _builtins.float
@@ -974,6 +983,8 @@ class TimingRecord(_message.Message):
     keeps_kv_in_ram: _builtins.bool
     """As in ModelTiming."""
     checkpoint_tokens: _builtins.int
+    """As in ModelTiming."""
+    load_doubtful: _builtins.bool
     """As in ModelTiming."""
     @_builtins.property
     def speeds(self) -> _messages_pb2.ServerSpeeds:
@@ -997,10 +1008,11 @@ class TimingRecord(_message.Message):
         checkpoint_tokens: _builtins.int = ...,
         speeds: _messages_pb2.ServerSpeeds | None = ...,
         typical: _messages_pb2.TypicalRequest | None = ...,
+        load_doubtful: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["speeds", b"speeds", "typical", b"typical"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["checkpoint_tokens", b"checkpoint_tokens", "keeps_kv_in_ram", b"keeps_kv_in_ram", "kv_token_bytes", b"kv_token_bytes", "load_time_s", b"load_time_s", "prompt_token_s", b"prompt_token_s", "service_samples", b"service_samples", "service_time_s", b"service_time_s", "speeds", b"speeds", "typical", b"typical", "unload_time_s", b"unload_time_s", "wake_time_s", b"wake_time_s"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["checkpoint_tokens", b"checkpoint_tokens", "keeps_kv_in_ram", b"keeps_kv_in_ram", "kv_token_bytes", b"kv_token_bytes", "load_doubtful", b"load_doubtful", "load_time_s", b"load_time_s", "prompt_token_s", b"prompt_token_s", "service_samples", b"service_samples", "service_time_s", b"service_time_s", "speeds", b"speeds", "typical", b"typical", "unload_time_s", b"unload_time_s", "wake_time_s", b"wake_time_s"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

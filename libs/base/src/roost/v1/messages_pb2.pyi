@@ -474,6 +474,7 @@ class ScheduleRequest(_message.Message):
     BACKGROUND_FIELD_NUMBER: _builtins.int
     CONTINUED_FIELD_NUMBER: _builtins.int
     LAST_WORKER_FIELD_NUMBER: _builtins.int
+    INPUT_BYTES_FIELD_NUMBER: _builtins.int
     request_id: _builtins.str
     """The request's id, up to 128 characters. Empty: the scheduler generates one (not allowed on a stream)."""
     model_required: _builtins.str
@@ -510,6 +511,8 @@ class ScheduleRequest(_message.Message):
     """True for background work, which ranks below priority 0 and gets only what other requests leave. `priority` is then ignored."""
     continued: _builtins.bool
     """True for background work that gave way after a part of its response was sent. It goes before requests that have not begun."""
+    input_bytes: _builtins.int
+    """The size in bytes of an input that has no prefix_blocks, such as the texts to embed. 0: not known."""
     @_builtins.property
     def excluded_workers(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """Workers to avoid, typically after a rejection or failure, at most 256."""
@@ -552,10 +555,11 @@ class ScheduleRequest(_message.Message):
         background: _builtins.bool = ...,
         continued: _builtins.bool = ...,
         last_worker: Global___LastWorker | None = ...,
+        input_bytes: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["last_worker", b"last_worker"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["allow_queueing", b"allow_queueing", "asked_priority", b"asked_priority", "background", b"background", "continued", b"continued", "deadline_s", b"deadline_s", "dry_run", b"dry_run", "excluded_workers", b"excluded_workers", "failed_models", b"failed_models", "last_worker", b"last_worker", "max_tokens", b"max_tokens", "model_required", b"model_required", "prefix_blocks", b"prefix_blocks", "prefix_bytes", b"prefix_bytes", "priority", b"priority", "prompt_tokens", b"prompt_tokens", "request_id", b"request_id", "session", b"session", "tenant", b"tenant", "traceparent", b"traceparent"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["allow_queueing", b"allow_queueing", "asked_priority", b"asked_priority", "background", b"background", "continued", b"continued", "deadline_s", b"deadline_s", "dry_run", b"dry_run", "excluded_workers", b"excluded_workers", "failed_models", b"failed_models", "input_bytes", b"input_bytes", "last_worker", b"last_worker", "max_tokens", b"max_tokens", "model_required", b"model_required", "prefix_blocks", b"prefix_blocks", "prefix_bytes", b"prefix_bytes", "priority", b"priority", "prompt_tokens", b"prompt_tokens", "request_id", b"request_id", "session", b"session", "tenant", b"tenant", "traceparent", b"traceparent"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -615,6 +619,7 @@ class ScheduleResponse(_message.Message):
     HAS_FALLBACK_FIELD_NUMBER: _builtins.int
     CACHE_PEER_FIELD_NUMBER: _builtins.int
     WORKER_PEER_ADDRESS_FIELD_NUMBER: _builtins.int
+    SHORT_CONTEXT_TOKENS_FIELD_NUMBER: _builtins.int
     worker_id: _builtins.str
     """node_id of the chosen worker."""
     action: Global___Action.ValueType
@@ -651,6 +656,10 @@ class ScheduleResponse(_message.Message):
     """
     worker_peer_address: _builtins.str
     """The worker's host:port for a caller inside the workers' private network. Empty: same as worker_address."""
+    short_context_tokens: _builtins.int
+    """The model's context on the chosen worker, if another worker's may be longer. If the prompt exceeds it, ask again with this as
+    prompt_tokens. 0: no other is longer.
+    """
     @_builtins.property
     def moves(self) -> _containers.RepeatedCompositeFieldContainer[Global___Move]:
         """With ACTION_MIGRATE: the requests that first migrate off the chosen worker to free memory for the model."""
@@ -682,10 +691,11 @@ class ScheduleResponse(_message.Message):
         has_fallback: _builtins.bool = ...,
         cache_peer: _builtins.str = ...,
         worker_peer_address: _builtins.str = ...,
+        short_context_tokens: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "cache_peer", b"cache_peer", "decision_id", b"decision_id", "dry_run", b"dry_run", "estimated_wait_time", b"estimated_wait_time", "has_fallback", b"has_fallback", "model", b"model", "moves", b"moves", "plane", b"plane", "policy", b"policy", "reason", b"reason", "request_id", b"request_id", "spare_copies", b"spare_copies", "view_age_s", b"view_age_s", "waited_for_load", b"waited_for_load", "worker_address", b"worker_address", "worker_id", b"worker_id", "worker_peer_address", b"worker_peer_address"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "cache_peer", b"cache_peer", "decision_id", b"decision_id", "dry_run", b"dry_run", "estimated_wait_time", b"estimated_wait_time", "has_fallback", b"has_fallback", "model", b"model", "moves", b"moves", "plane", b"plane", "policy", b"policy", "reason", b"reason", "request_id", b"request_id", "short_context_tokens", b"short_context_tokens", "spare_copies", b"spare_copies", "view_age_s", b"view_age_s", "waited_for_load", b"waited_for_load", "worker_address", b"worker_address", "worker_id", b"worker_id", "worker_peer_address", b"worker_peer_address"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -740,6 +750,8 @@ class ModelStatus(_message.Message):
     PROTECTED_FIELD_NUMBER: _builtins.int
     TASKS_FIELD_NUMBER: _builtins.int
     WORK_FIELD_NUMBER: _builtins.int
+    LONE_FIELD_NUMBER: _builtins.int
+    OVERDUE_S_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     """Catalogue name, 1-128 characters."""
     phase: Global___ModelPhase.ValueType
@@ -760,6 +772,10 @@ class ModelStatus(_message.Message):
     """Running and waiting background requests for this model, which in_flight and queued leave out. 0: none."""
     protected: _builtins.bool
     """True if background work may not evict the model, as it was used lately. Set only once the worker has had a background request."""
+    lone: _builtins.bool
+    """True if the model has lately had one request at a time, so that another replica would gain nothing. False: several, or not known."""
+    overdue_s: _builtins.float
+    """The expected further wait, in seconds, for a load or a request that is overdue and holds up this model. 0: nothing is overdue."""
     @_builtins.property
     def footprint(self) -> Global___Footprint:
         """Where the model's memory is. Absent: all of size_bytes is in the host pool."""
@@ -788,10 +804,12 @@ class ModelStatus(_message.Message):
         protected: _builtins.bool = ...,
         tasks: Global___AgentTasks | None = ...,
         work: Global___ModelWork | None = ...,
+        lone: _builtins.bool = ...,
+        overdue_s: _builtins.float = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["footprint", b"footprint", "tasks", b"tasks", "work", b"work"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["background", b"background", "footprint", b"footprint", "in_flight", b"in_flight", "max_parallel", b"max_parallel", "name", b"name", "phase", b"phase", "pinned", b"pinned", "protected", b"protected", "queued", b"queued", "ready_in_s", b"ready_in_s", "size_bytes", b"size_bytes", "tasks", b"tasks", "work", b"work"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["background", b"background", "footprint", b"footprint", "in_flight", b"in_flight", "lone", b"lone", "max_parallel", b"max_parallel", "name", b"name", "overdue_s", b"overdue_s", "phase", b"phase", "pinned", b"pinned", "protected", b"protected", "queued", b"queued", "ready_in_s", b"ready_in_s", "size_bytes", b"size_bytes", "tasks", b"tasks", "work", b"work"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -808,6 +826,8 @@ class ModelWork(_message.Message):
     CACHE_TOKENS_FIELD_NUMBER: _builtins.int
     CONVERSATIONS_FIELD_NUMBER: _builtins.int
     CONVERSATION_TOKENS_FIELD_NUMBER: _builtins.int
+    PARALLEL_SHARE_FIELD_NUMBER: _builtins.int
+    CONFIRMED_WAIT_S_FIELD_NUMBER: _builtins.int
     prefill_s: _builtins.float
     """Seconds until every request in the server has its first token, with any wait inside the server. 0: none is waiting."""
     batch_tokens: _builtins.int
@@ -818,6 +838,10 @@ class ModelWork(_message.Message):
     """The running requests and the resting conversations, of which each counts less the longer it has rested. 0: none."""
     conversation_tokens: _builtins.int
     """Their lengths without shared prefixes, weighted alike. 0: none."""
+    parallel_share: _builtins.float
+    """How far requests run side by side without delaying each other, 0.0-1.0. 0: the server prefills in order, or has not shown otherwise."""
+    confirmed_wait_s: _builtins.float
+    """The longest recent wait in the server that was both predicted and observed, in seconds. 0: none."""
     def __init__(
         self,
         *,
@@ -826,10 +850,12 @@ class ModelWork(_message.Message):
         cache_tokens: _builtins.int = ...,
         conversations: _builtins.float = ...,
         conversation_tokens: _builtins.int = ...,
+        parallel_share: _builtins.float = ...,
+        confirmed_wait_s: _builtins.float = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["batch_tokens", b"batch_tokens", "cache_tokens", b"cache_tokens", "conversation_tokens", b"conversation_tokens", "conversations", b"conversations", "prefill_s", b"prefill_s"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["batch_tokens", b"batch_tokens", "cache_tokens", b"cache_tokens", "confirmed_wait_s", b"confirmed_wait_s", "conversation_tokens", b"conversation_tokens", "conversations", b"conversations", "parallel_share", b"parallel_share", "prefill_s", b"prefill_s"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -881,6 +907,7 @@ class TypicalRequest(_message.Message):
     ANSWER_TOKENS_FIELD_NUMBER: _builtins.int
     RETURN_SHARE_FIELD_NUMBER: _builtins.int
     TURN_TOKENS_FIELD_NUMBER: _builtins.int
+    TOKEN_BYTES_FIELD_NUMBER: _builtins.int
     requests: _builtins.int
     """How many requests they rest on, capped at 20. 0: none."""
     prompt_tokens: _builtins.float
@@ -893,6 +920,8 @@ class TypicalRequest(_message.Message):
     """The share of the requests that continued a conversation, 0.0-1.0. 0: none."""
     turn_tokens: _builtins.float
     """The tokens that each of those added to its conversation. 0: there were none."""
+    token_bytes: _builtins.float
+    """The bytes of a prompt for each of its tokens. 0: not known."""
     def __init__(
         self,
         *,
@@ -902,10 +931,11 @@ class TypicalRequest(_message.Message):
         answer_tokens: _builtins.float = ...,
         return_share: _builtins.float = ...,
         turn_tokens: _builtins.float = ...,
+        token_bytes: _builtins.float = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["answer_tokens", b"answer_tokens", "new_tokens", b"new_tokens", "prompt_tokens", b"prompt_tokens", "requests", b"requests", "return_share", b"return_share", "turn_tokens", b"turn_tokens"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["answer_tokens", b"answer_tokens", "new_tokens", b"new_tokens", "prompt_tokens", b"prompt_tokens", "requests", b"requests", "return_share", b"return_share", "token_bytes", b"token_bytes", "turn_tokens", b"turn_tokens"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1163,6 +1193,7 @@ class ModelTiming(_message.Message):
     CHECKPOINT_TOKENS_FIELD_NUMBER: _builtins.int
     SPEEDS_FIELD_NUMBER: _builtins.int
     TYPICAL_FIELD_NUMBER: _builtins.int
+    LOAD_DOUBTFUL_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     """Catalogue name, 1-128 characters."""
     service_time_s: _builtins.float
@@ -1185,6 +1216,8 @@ class ModelTiming(_message.Message):
     """The model's conversations outlive an unload in this worker's RAM, as with LMCache. Other workers cannot copy them."""
     checkpoint_tokens: _builtins.int
     """The tokens between the context checkpoints at which a sliding-window or hybrid model can resume. 0: it can at any token, or unknown."""
+    load_doubtful: _builtins.bool
+    """True if load_time_s rests on a single load. False: on several, or not known."""
     @_builtins.property
     def speeds(self) -> Global___ServerSpeeds:
         """The server's speeds. Absent: no request has ended, or the worker is older."""
@@ -1208,10 +1241,11 @@ class ModelTiming(_message.Message):
         checkpoint_tokens: _builtins.int = ...,
         speeds: Global___ServerSpeeds | None = ...,
         typical: Global___TypicalRequest | None = ...,
+        load_doubtful: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["speeds", b"speeds", "typical", b"typical"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["checkpoint_tokens", b"checkpoint_tokens", "keeps_kv_in_ram", b"keeps_kv_in_ram", "kv_token_bytes", b"kv_token_bytes", "load_time_s", b"load_time_s", "name", b"name", "prompt_token_s", b"prompt_token_s", "service_samples", b"service_samples", "service_time_s", b"service_time_s", "speeds", b"speeds", "typical", b"typical", "unload_time_s", b"unload_time_s", "wake_time_s", b"wake_time_s"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["checkpoint_tokens", b"checkpoint_tokens", "keeps_kv_in_ram", b"keeps_kv_in_ram", "kv_token_bytes", b"kv_token_bytes", "load_doubtful", b"load_doubtful", "load_time_s", b"load_time_s", "name", b"name", "prompt_token_s", b"prompt_token_s", "service_samples", b"service_samples", "service_time_s", b"service_time_s", "speeds", b"speeds", "typical", b"typical", "unload_time_s", b"unload_time_s", "wake_time_s", b"wake_time_s"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -49,7 +49,7 @@ from roost.client.transport.schedule_stream import PendingSchedule, ScheduleStre
 from roost.client.transport.targets import LOCAL_CLUSTER, Target, parse_schedulers, parse_target
 from roost.cluster.chat import Prompt
 from roost.cluster.conversations import describe
-from roost.cluster.embedding import Input
+from roost.cluster.embedding import Embedding, Input
 from roost.cluster.errors import InvalidField, RoostError, UnknownModel
 from roost.cluster.limits import GENERATION_ID_BYTES
 from roost.cluster.names import check_model_name
@@ -73,6 +73,7 @@ from roost.flow.stream_events import ResumePolicy
 from roost.placement.request import LastWorker, PlacementRequest
 from roost.placement.rng import Rng
 from roost.relay.messages import HttpChunk
+from roost.relay.sizes import input_bytes_of
 from roost.service.codec.decisions import request_to_wire
 from roost.service.peer_network import address_for_client
 from roost.service.rpc.channels import open_channel
@@ -216,7 +217,8 @@ class RoostClient:
         and NoWorkerTookIt, GenerationInterrupted (with the text so far), CallTimedOut, EngineFailed, ModelLoadFailed.
         """
         request = generate_request(model, prompt, options.get("request_id") or uuid.uuid4().hex, options, self._draw_id())
-        return cast("AsyncGenerator[Event, None]", self._run(request, hash_text(_prompt_parts(request)), options))
+        input_bytes = prompt.input_bytes if isinstance(prompt, Embedding) else 0
+        return cast("AsyncGenerator[Event, None]", self._run(request, hash_text(_prompt_parts(request)), options, input_bytes=input_bytes))
 
     def forward(self, model: str, forward: Forward, **options: Unpack[GenerateOptions]) -> AsyncGenerator[Event | HttpChunk, None]:
         """Relay an HTTP request to the model's server, with the scheduling and retries of `generate`. Yields HttpChunks, not Tokens.
@@ -224,10 +226,16 @@ class RoostClient:
         After a failover to another worker, a new HTTP response starts. The caller must join its body to the output received so far.
         """
         request = generate_request(model, None, options.get("request_id") or uuid.uuid4().hex, options, self._draw_id())
-        return self._run(request, hash_prompt(forward.prompt_start), options, forward)
+        return self._run(request, hash_prompt(forward.prompt_start), options, forward, input_bytes=input_bytes_of(forward.http))
 
     def _run(
-        self, request: worker_pb2.GenerateRequest, prefix: PromptHashes, options: GenerateOptions, forward: Forward | None = None
+        self,
+        request: worker_pb2.GenerateRequest,
+        prefix: PromptHashes,
+        options: GenerateOptions,
+        forward: Forward | None = None,
+        *,
+        input_bytes: int,
     ) -> AsyncGenerator[Event | HttpChunk, None]:
         model = request.model
         timeout_s = options.get("timeout_s")
@@ -267,6 +275,7 @@ class RoostClient:
             schedule_request = _schedule_request(request, model, prefix, effect, self._last_workers.if_usable(last, effect.excluded))
             schedule_request.tenant, schedule_request.asked_priority = tenant, asked_priority
             schedule_request.session = session
+            schedule_request.input_bytes = input_bytes
             return self._schedule_streams.submit(effect.target, schedule_request)
 
         max_tokens, now = request.max_tokens, asyncio.get_running_loop().time()
@@ -486,6 +495,7 @@ def _schedule_request(
         request_id=request.request_id,
         model=effect.model or model,
         priority=request.priority,
+        prompt_tokens=effect.prompt_tokens,
         max_tokens=request.max_tokens,
         deadline_s=effect.deadline_s,
         excluded=effect.excluded,

@@ -3,7 +3,7 @@
 With the default `expected-wait` policy, every arrival, worker report and timer runs the same steps:
 
 1. Order the queue (`queueing/`). There is one queue per model. Higher priority goes first, and waiting raises priority. Ties go to the
-   tenant with the least weighted usage, then to the oldest request.
+   tenant with the least weighted usage, then to the model with the least, then to the oldest request.
 2. Price the workers (`cost/`, `policies/expected_wait/`). Of the workers that can take the request, pick the lowest price in seconds: the
    work ahead, any load, the request's own prefill and answer, and its delay to the batch, to resting conversations and to evicted models.
 3. Bind or wait (`late_binding.py`). Assign the request if that worker can start it soon, and reserve its slot until a report confirms its
@@ -11,6 +11,7 @@ With the default `expected-wait` policy, every arrival, worker report and timer 
    until the queue's starvation deadline. One that interrupts an agent's task waits for a bounded turn (`cost/turns.py`). Reject a request
    that cannot start by its own deadline or within `longest_wait_s`.
 4. Replicate (`plans/replication/`). Load another replica once the delay that it would remove, in queues or in batches, exceeds its cost.
+   A model with one caller gets none. Requests that an overdue load or request holds up get another worker (`queueing/overdue.py`).
 
 Sidecars schedule from stale state, so they wait in step 3 only for loads, and correct mistakes by re-routing (`rerouting.py`).
 A request for a group of models first gets one of them (`groups.py`). Background requests skip these steps (`queueing/background.py`).
@@ -146,10 +147,10 @@ class Decider:
         last = request.last_worker
         if last is not None and last.worker_id not in request.excluded and self._hidden.is_hidden(last.worker_id, now):
             return self.placer.place_on_hidden(request, last, now)
-        if request.model in self._indirect_names:
+        if request.model in self._indirect_names or request.prefix or request.prompt_tokens:
             if request.group is None and (group := self.view.group_of(request.model)) is not None:
                 return self._schedule_group(request, group, now)
-            request = self.placer.resolve_alias(request)
+            request = self.placer.resolve(request)
         if request.is_background:
             return self._schedule_background(request, now)
         try:
@@ -200,7 +201,7 @@ class Decider:
         """
         try:
             group = self.view.group_of(request.model)
-            request = self.placer.resolve_alias(request) if group is None else self.groups.resolve(request, group, now)[0]
+            request = self.placer.resolve(request) if group is None else self.groups.resolve(request, group, now)[0]
             return self.placer.preview(request, now)
         except RoostError as error:
             if self.records is not None:
@@ -397,6 +398,8 @@ class Decider:
             if gained_capability or (before is not None and before.is_available and not after.is_available):
                 self.background.wake_all(now)
             self._bind(after.state.node_id, now, gained_capability=gained_capability)
+        if (worker := self.placer.fleet.get(after.state.node_id)) is not None and worker.has_overdue:
+            self.planner.on_overdue(worker, now)
         if self._rerouter is not None and (command := self._rerouter.poll(now)) is not None and self.placer.rules.apply("rerouting"):
             self._effects.append(command)
 

@@ -51,6 +51,7 @@ class Decision:
     - `model`: if the request named a group, the model that was chosen. `has_fallback`: the group has another to try.
     - `cache_peer`: a worker to copy the conversation's KV cache from, or empty.
     - `worker_peer_address`: the worker's address inside its private network, or empty.
+    - `short_context_tokens`: the model's context on this worker if another's may be longer, else 0.
     """
 
     decision_id: str
@@ -69,6 +70,7 @@ class Decision:
     has_fallback: bool = False
     cache_peer: str = ""
     worker_peer_address: str = ""
+    short_context_tokens: int = 0
 
 
 @value
@@ -77,7 +79,8 @@ class Cost:
 
     The request itself waits `queue_s` for a slot (beyond the load), `load_s` for the rest of the model load, `memory_s` for free memory,
     and `first_token_s` for its prefill. Other requests wait `eviction_s` because models are evicted and slots idle during the load, and
-    `crowding_s` because a newly loaded model competes for this worker's slots. `cost/work.py` describes the remaining terms.
+    `crowding_s` because a newly loaded model competes for this worker's slots, or is too short there.
+    `cost/work.py` describes the remaining terms.
 
     `load_s` includes fetching the model's files and unloading evicted models. `first_token_s` includes loading a LoRA adapter.
     """

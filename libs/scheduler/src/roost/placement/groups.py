@@ -88,7 +88,7 @@ class GroupRouter:
         names = self._names(request, now)
         first, *others = [name for name in names if not self._is_too_short(name, request)] or names
         choice = GroupChoice(request.model, f"group {request.model} chose {first}", group.max_wait_s, tuple(others))
-        return replace(self._placer.resolve_alias(_for_model(request, first)), group=choice)
+        return replace(self._placer.resolve(_for_model(request, first)), group=choice)
 
     def _is_too_short(self, name: str, request: PlacementRequest) -> bool:
         known = self._view.model(self._view.base_of(name))
@@ -99,7 +99,7 @@ class GroupRouter:
         self._placer.advance(now)
         options = []
         for name in names:
-            member = self._placer.resolve_alias(_for_model(request, name))
+            member = self._placer.resolve(_for_model(request, name))
             options.append(Option(member, self._wait_s(member, now)))
             if options[-1].wait_s <= bound_s:
                 break
@@ -129,10 +129,11 @@ class GroupRouter:
         if not isinstance(choice := placer.choose(request), Choice):
             return math.inf
         candidate, state = choice.candidate, self._dispatcher.queue_state_for(request, now)
-        wait_s = placer.estimates.of(candidate, request, now).wait_s
+        wait_s = placer.expected_wait(request, choice, now).wait_s
         if model not in candidate.ready and not is_external(known):
             status = candidate.state.models.get(model)
-            if not placer.estimates.is_load_measured(model) or (status is not None and status.ready_in_s <= MIN_READY_IN_S):
+            is_overdue = status is not None and (status.overdue_s > 0 or status.ready_in_s <= MIN_READY_IN_S)
+            if is_overdue or not placer.estimates.is_load_measured(model):
                 wait_s = max(wait_s, UNKNOWN_LOAD_S)
         if backlog := state.backlog if ahead is None else ahead:
             wait_s += placer.plan_context.costs.backlog_s(candidate, model, backlog)
@@ -172,10 +173,10 @@ def with_member(placer: Placer, request: PlacementRequest, name: str) -> Placeme
     """Return a request from `GroupRouter.in_order` for the model `name` of its group."""
     group, preferred = request.group, request.adapter or request.model
     if group is None or name == preferred:
-        return placer.resolve_alias(request)
+        return placer.resolve(request)
     fallbacks = tuple([each for each in (preferred, *group.fallbacks) if each != name])
     why = f"group {group.name} chose {name} (no worker has memory to spare for {preferred})"
-    return replace(placer.resolve_alias(_for_model(request, name)), group=GroupChoice(group.name, why, group.max_wait_s, fallbacks))
+    return replace(placer.resolve(_for_model(request, name)), group=GroupChoice(group.name, why, group.max_wait_s, fallbacks))
 
 
 def _for_model(request: PlacementRequest, name: str) -> PlacementRequest:

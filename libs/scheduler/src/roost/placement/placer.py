@@ -18,7 +18,6 @@ from roost.placement.cost.costs import CostModel
 from roost.placement.cost.demand import Demand
 from roost.placement.cost.estimates import LearnedSnapshot, WaitEstimator
 from roost.placement.cost.eviction import EvictionCosts
-from roost.placement.cost.prospects import prompt_tokens_of
 from roost.placement.decision import Action, Decision
 from roost.placement.explain.reasons import background_state, reason, with_cached, with_rules
 from roost.placement.explain.records import Considered, DecisionRecords, capture_considered
@@ -31,7 +30,7 @@ from roost.placement.registry import DEFAULT_POLICY, MakePolicy, policy_factory
 from roost.placement.rejections import check_may_be_loaded, rejection_for
 from roost.placement.request import LastWorker, PlacementRequest
 from roost.placement.rng import Rng
-from roost.placement.state.candidate import Candidate
+from roost.placement.state.candidate import Candidate, Estimate
 from roost.placement.state.failures import Backoffs, SkippedWorker, exclude_skipped
 from roost.placement.state.fleet import Fleet
 from roost.placement.state.reservations import Reservation, ReservedWork
@@ -46,6 +45,7 @@ _COLD_START = Action.COLD_START
 _MIGRATE = Action.MIGRATE
 NO_REPLICAS: tuple[str, ...] = ()
 NEW = QueueState(is_new=True)
+CONFIRMED_RATIO = 2.0  # a wait in a server is believed up to this many times the longest that was lately observed there
 OVERRIDE_AFTER_S = 0.1  # a longer wait for memory or a load makes plans look for an alternative, such as a migration
 
 
@@ -160,6 +160,20 @@ class Placer:
     def can_defer(self) -> bool:
         """Whether requests may queue in the scheduler instead of being bound to a worker immediately."""
         return self._allows_deferral and self._policy.can_defer
+
+    def resolve(self, request: PlacementRequest) -> PlacementRequest:
+        """Return the request as it is routed: by `resolve_alias`, and without the workers whose context is too short for it."""
+        request = self.resolve_alias(request)
+        if not (request.prefix or request.prompt_tokens):
+            return request
+        contexts = self._fleet.contexts.of(request.model)
+        if not (contexts.shorter or request.lacking_adapter):
+            return request
+        unable = contexts.too_short_for(self._costs.prospects.context_tokens(request))
+        if request.adapter or request.model in self._view.indirect_names:
+            unable |= request.lacking_adapter
+        excluded = request.excluded - request.lacking_adapter
+        return replace(request, excluded=excluded | unable, lacking_adapter=unable - excluded)
 
     def resolve_alias(self, request: PlacementRequest) -> PlacementRequest:
         """Return the request with the model name to route by: the canonical name for an alias, or the base model for a LoRA adapter.
@@ -291,6 +305,7 @@ class Placer:
             chosen.entry.age_s(now),
             self.policy,
             worker_peer_address=chosen.state.peer_address,
+            short_context_tokens=self._fleet.contexts.of(model).shorter.get(chosen.node_id, 0),
         )
         if group is not None:
             decision = replace(
@@ -375,6 +390,19 @@ class Placer:
             return False
         return node_id not in excluded and self._view.can_load(node_id, model)
 
+    def expected_wait(self, request: PlacementRequest, choice: Choice, now: float) -> Estimate:
+        """Return the time until the request's own prefill begins on the chosen worker. Deadlines, groups and callers all get this one."""
+        chosen, cost = choice.candidate, choice.cost
+        if cost is None:
+            return self._estimates.of(chosen, request, now)
+        estimate = choice.considered[chosen][1]
+        if not cost.ahead_s or request.model not in self._estimates.workloads.typical:
+            return estimate
+        status = chosen.state.models.get(request.model)
+        confirmed_s = 0.0 if status is None or status.work is None else CONFIRMED_RATIO * status.work.confirmed_wait_s
+        guessed_s = estimate.guessed_s + max(0.0, cost.ahead_s - confirmed_s)
+        return replace(estimate, wait_s=estimate.wait_s + cost.ahead_s, guessed_s=guessed_s)
+
     def _place(  # noqa: C901, PLR0912  # hot path: kept in one function to avoid call overhead
         self,
         request: PlacementRequest,
@@ -390,11 +418,9 @@ class Placer:
         if not isinstance(choice, Choice):
             raise TypeError(f"{self.policy} deferred a request that cannot wait")
         chosen, cost, moves = choice.candidate, choice.cost, choice.moves
-        estimate = self._estimates.of(chosen, request, now) if cost is None else choice.considered[chosen][1]
-        if cost is not None and cost.ahead_s and request.model in self._estimates.workloads.typical:
-            estimate = replace(estimate, wait_s=estimate.wait_s + cost.ahead_s)
+        estimate = self.expected_wait(request, choice, now)
         if request.deadline_s and request.deadline_s < estimate.wait_s:
-            check_worker_wait(request, estimate, self._estimates)
+            check_worker_wait(request, chosen, estimate, self._estimates)
         action, is_join, spare_copies = _SERVE, False, NO_REPLICAS
         if estimate.load_s is not None:
             action, is_join = _COLD_START, estimate.is_loading or request.model in chosen.reserved.by_model
@@ -414,8 +440,8 @@ class Placer:
             self._decisions += 1
             decision_id = f"{self.scheduler_id}-{self._decisions}"
             work = None
-            if request.prefix and cost is not None:
-                work = ReservedWork(round(1000 * cost.first_token_s), prompt_tokens_of(request))
+            if (request.prefix or request.input_bytes) and cost is not None:
+                work = ReservedWork(round(1000 * cost.first_token_s), self._costs.prospects.prompt_tokens(request))
             reservation = Reservation(chosen.node_id, request.model, request.priority, now, work)
             self._reservations.make(decision_id, reservation, chosen.reserved)
             chosen.reserve()
@@ -439,6 +465,7 @@ class Placer:
             spare_copies=spare_copies,
             cache_peer=cache_peer,
             worker_peer_address=chosen.state.peer_address,
+            short_context_tokens=self._fleet.contexts.of(request.model).shorter.get(chosen.node_id, 0),
         )
         if (group := request.group) is not None:
             model = request.adapter or request.model

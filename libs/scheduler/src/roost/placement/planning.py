@@ -17,7 +17,9 @@ from roost.placement.plans.background import BackgroundPlanner, owner_of
 from roost.placement.plans.plan import Plan, PlannedLoad
 from roost.placement.plans.registry import SHARED_PLANS, background_plans, enabled_plans
 from roost.placement.policies.policy import Choice, Deferral
+from roost.placement.queueing.overdue import OverdueWork
 from roost.placement.request import PlacementRequest
+from roost.placement.state.candidate import Candidate
 from roost.placement.state.failures import exclude_skipped
 
 SAMPLE_S = 0.001  # interval between cache hits sampled for plans, per worker, because a plan may scan every worker
@@ -37,6 +39,7 @@ class Planner:
         """Rebuild the rules that load or migrate models, discarding their state."""
         config, placer, context = self._config, self._placer, self._placer.plan_context
         self._plans = enabled_plans(config.plans, context, is_view_shared=config.is_view_shared) if config.can_send_commands else ()
+        self._overdue = OverdueWork(placer)
         self._read_ahead: dict[str, str] = {}  # the model that each worker was last told to prepare for
         self._wait_listeners = tuple(plan for plan in self._plans if type(plan).on_wait is not Plan.on_wait)
         self.next_sample_at = -math.inf if self._plans and placer.can_defer else math.inf
@@ -81,6 +84,17 @@ class Planner:
         for plan in self._plans:
             if (load := plan.on_hit(request, now)) is not None:
                 self._start_load(load, now)
+
+    def on_overdue(self, worker: Candidate, now: float) -> None:
+        """Help the requests that something overdue holds up on a worker. Of several schedulers, only that worker's own does."""
+        config = self._config
+        if not config.can_send_commands or (config.is_view_shared and worker.node_id != config.local_worker):
+            return
+        for command in self._overdue.propose(worker, now):
+            if isinstance(command, PlannedLoad):
+                self._start_load(command, now)
+            else:
+                self._emit(command)
 
     def load_for_retry(self, request: PlacementRequest, now: float) -> None:
         """Start loading the model of a request that was rejected for its deadline, if no worker has it, so that a retry can succeed.

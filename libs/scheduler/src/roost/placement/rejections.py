@@ -51,13 +51,15 @@ def rejection_for(
     if small and not pinned and not failing and not _could_be_loaded(view, request):
         return lost_gpu_rejection(view, unable, request.model) or small[0]
     counts = view.counts()
+    short = excluded & request.lacking_adapter & fleet.contexts.of(request.model).shorter.keys()
     causes = {
         "dead": counts[Liveness.DEAD],
         "suspect": counts[Liveness.SUSPECT],
         "draining": len(fleet.draining()),
         "excluded": len(excluded - request.lacking_adapter),
+        "with too short a context": len(short),
         f"without {request.adapter} in its catalogue" if request.adapter else f"with only a simulated {request.model}": len(
-            excluded & request.lacking_adapter
+            (excluded & request.lacking_adapter) - short
         ),
         f"in backoff after failures of {request.model}": len(failing),
         f"with too little memory for {request.model}": len(small),

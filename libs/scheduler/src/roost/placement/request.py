@@ -49,7 +49,7 @@ class PlacementRequest:
     tenant: Tenant | None = None  # None if tenants are not configured
     requested_priority: int = 0  # the client's priority if the tenant's cap lowered it to `priority`, else 0
     adapter: str = ""  # set by the scheduler for a LoRA adapter; `model` is then its base model
-    lacking_adapter: frozenset[str] = NO_WORKERS  # the workers added to `excluded` because they lack `adapter`, or only simulate `model`
+    lacking_adapter: frozenset[str] = NO_WORKERS  # added to `excluded`: they lack `adapter`, only simulate `model`, or are too short
     failed_models: tuple[str, ...] = ()  # if `model` is a group, its models that have failed this request
     group: GroupChoice | None = None  # set by the scheduler if the request named a group; `model` is then the chosen one
     prefix_bytes: int = 0  # the length that `prefix` covers; 0 if its blocks all have BLOCK_BYTES, as older clients send them
@@ -57,6 +57,7 @@ class PlacementRequest:
     is_background: bool = False  # it ranks below priority 0; see `queueing/background.py`
     is_continued: bool = False  # background work that has given way after a part of its response
     last_worker: LastWorker | None = None
+    input_bytes: int = 0  # of an input that has no `prefix`, such as the texts to embed; 0 if unknown
 
     def __post_init__(self) -> None:
         check_request_id(self.request_id)
@@ -98,4 +99,5 @@ class PlacementRequest:
             self.is_background,
             self.is_continued,
             self.last_worker,
+            self.input_bytes,
         )

@@ -71,7 +71,7 @@ class GatewaySettings(ServiceSettings):
         default=None,
         description="file with the gateway's token (`roost token gateway NAME`) for a cluster that has --tokens; needs --cluster-authority",
     )
-    max_requests: int = Field(default=4096, ge=1, le=100_000, description="maximum concurrent requests; further requests get 429")
+    max_requests: int = Field(default=12_000, ge=1, le=100_000, description="maximum concurrent requests; further requests get 429")
     max_body_bytes: int = Field(default=MAX_BODY_BYTES, ge=1024, le=MAX_BODY_BYTES, description="maximum request body size; more gets 413")
     forward_headers: str = Field(
         default="x-session-id",

@@ -19,6 +19,7 @@ class BatchingServer:
     - `step_s`: the fixed time of a step. `token_s`: the time of each token that it computes.
     - `attend_s`, `read_s`: the further time per token of context, for a prefilled and for a decoded token.
     - `slowness` multiplies all of these times.
+    - `reports_cached`: a response says how much of its prompt was cached.
     """
 
     cache_tokens: int = 430_000
@@ -28,6 +29,7 @@ class BatchingServer:
     attend_s: float = 1e-9
     read_s: float = 4.9e-8
     slowness: float = 1.0
+    reports_cached: bool = True
 
     def lone_s(self, prompt_tokens: int, cached_tokens: int, output_tokens: int) -> float:
         """Return the time of a request that has the server to itself."""

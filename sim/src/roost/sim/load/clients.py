@@ -94,7 +94,7 @@ class ClientConfig:
 
 def _hashes_of(req: SimRequest) -> PromptHashes:
     if req.blocks is not None:
-        return req.blocks.hashes(req.prompt_tokens)
+        return req.blocks.hashes(req.prompt_tokens, req.token_bytes)
     if not req.conversation:
         return NO_HASHES
     ends = block_ends(req.prompt_tokens * TOKEN_BYTES)
@@ -199,7 +199,7 @@ class Clients(SchedulerClient):
     def _recall(self, number: int, model: str, excluded: frozenset[str]) -> Decision | None:
         """Choose a worker without a scheduler, by reusing one that served this model before. Return None if there is no such worker."""
         known = self._last_workers.if_usable(self._last_turns.get(number), excluded) or self._known_workers.recall(model, excluded)
-        return None if known is None else replace(known, decision_id="", action=Action.SERVE, moves=())
+        return None if known is None else replace(known, decision_id="", action=Action.SERVE, moves=(), short_context_tokens=0)
 
     def _wake(self, req: SimRequest) -> None:
         assert req.flow is not None  # noqa: S101  # it has begun
@@ -233,12 +233,22 @@ class Clients(SchedulerClient):
         return replace(request, last_worker=LastWorker(last.worker_id, last.worker_address, last.model))
 
     def _request(self, req: SimRequest, call: CallScheduler[str]) -> PlacementRequest:
-        if call.excluded or call.deadline_s or req.excluded or req.group or req.conversation or req.blocks:
+        if (
+            call.excluded
+            or call.deadline_s
+            or req.excluded
+            or req.group
+            or req.conversation
+            or req.blocks
+            or req.is_embedding
+            or call.prompt_tokens
+        ):
             hashes = _hashes_of(req)
             return PlacementRequest(
                 "",
                 call.model or req.group or req.model,
                 req.priority,
+                prompt_tokens=call.prompt_tokens,
                 max_tokens=req.output_tokens if self._flow_config.has_deadline else 0,
                 deadline_s=call.deadline_s,
                 excluded=call.excluded | req.excluded,
@@ -249,6 +259,7 @@ class Clients(SchedulerClient):
                 prefix_bytes=hashes.length,
                 session=req.conversation,
                 is_background=req.is_background,
+                input_bytes=req.input_bytes,
             )
         key = (req.model, req.priority, call.may_wait, req.tenant)
         request = self._requests.get(key)

@@ -53,6 +53,7 @@ class ReplaySource(TrafficSource):
     ) -> None:
         super().__init__(event_queue, request_log, clients, entry_count)
         self._trace = trace
+        self._token_bytes = trace.token_bytes
         self._service = service
         self._rng = rng_for(seed, "replay")
         self._models = _model_numbers(trace.models, request_log.models)

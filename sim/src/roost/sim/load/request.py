@@ -8,7 +8,7 @@ from typing import Protocol
 from roost.cluster.conversations import HeldConversation, describe
 from roost.cluster.errors import RoostError
 from roost.cluster.limits import REROUTE_ATTEMPTS
-from roost.cluster.prefix import NO_HASHES, PromptHashes
+from roost.cluster.prefix import NO_HASHES, TOKEN_BYTES, PromptHashes
 from roost.flow.flow import Flow
 from roost.placement.decision import Decision
 from roost.placement.queueing.fairness import Tenant
@@ -67,7 +67,10 @@ class SimRequest:
     conversation: int = 0  # see `Ask`
     blocks: BlockIds | None = None  # of its prompt, if its trace has them
     hashes: PromptHashes = NO_HASHES  # of its prompt, as its client has sent them
-    cached_tokens: int = -1  # of its prompt, as its server says; -1 if it does not
+    token_bytes: float = 0.0  # of its text; 0.0 for the usual
+    is_embedding: bool = False  # it has no hashes, and its response comes in one piece
+    cached_tokens: int = -1  # of its prompt; -1 if its server has no prefix cache
+    is_cache_hidden: bool = False  # its server does not report `cached_tokens`
     step: TaskStep = PLAIN_STEP
     calls_tool: bool = False  # its response is a tool call
     group: str = ""  # the group that it asked for, once `model` is the one that was chosen
@@ -90,6 +93,11 @@ class SimRequest:
     def description(self, model: str) -> HeldConversation | None:
         """Describe its conversation, or return None if its prompt is short or has no hashes."""
         return describe(model, "" if self.tenant is None else self.tenant.name, self.hashes, self.conversation)
+
+    @property
+    def input_bytes(self) -> int:
+        """The size of an input that has no hashes, or 0."""
+        return round(self.prompt_tokens * (self.token_bytes or TOKEN_BYTES)) if self.is_embedding else 0
 
     @property
     def decision_id(self) -> str:

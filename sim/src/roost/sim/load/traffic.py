@@ -31,6 +31,7 @@ class TrafficSource:
         self._clients = clients
         self._entry_count = entry_count
         self._remaining = 0
+        self._token_bytes = 0.0
 
     def begin(self, requests: int | None, duration_s: float | None) -> None:
         """Start generating at most `requests` requests, for at most `duration_s` seconds."""
@@ -59,6 +60,7 @@ class TrafficSource:
         req.conversation, req.is_background = request.conversation, request.is_background
         req.step, req.calls_tool = step, calls_tool
         req.blocks = blocks
+        req.token_bytes = self._token_bytes
         req.first_sidecar = (number if client < 0 else client) % self._entry_count
         self._clients.begin(req)
 

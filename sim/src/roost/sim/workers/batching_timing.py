@@ -43,7 +43,9 @@ class BatchingTiming(LoadTimes, TimingModel):
     def started(self, worker: RequestHost, req: SimRequest, residency: Residency) -> None:
         batch = self._batch_of(worker, residency)
         allocation = _allocation_of(req)
-        cache_tokens = self._server_of(worker, residency.name).cache_tokens
+        server = self._server_of(worker, residency.name)
+        cache_tokens = server.cache_tokens
+        req.is_cache_hidden = not server.reports_cached
         if allocation.tokens > cache_tokens:
             worker.fail(req, InvalidField("prompt", f"needs {allocation.tokens} tokens of KV cache, but the server has {cache_tokens}"))
             return

@@ -212,6 +212,8 @@ class SimWorker:
         except RoostError:
             self._perform_effects()
             raise
+        job.is_unstreamed = req.is_embedding
+        job.input_bytes = req.input_bytes
         req.worker, req.job = self, job
         self.active_requests[job] = req
         self._perform_effects()
@@ -228,9 +230,10 @@ class SimWorker:
             self.core.resizer.record_use(job, req.prompt_tokens + req.output_tokens, self._event_queue.now)
         job.calls_tool, job.tokens = req.calls_tool, req.prompt_tokens + req.output_tokens
         job.prompt_tokens = req.prompt_tokens
-        job.cached_tokens = req.cached_tokens
+        job.cached_tokens = -1 if req.is_cache_hidden else req.cached_tokens
         job.answer_tokens = req.output_tokens - round(req.delivered_share * req.output_tokens)
-        job.may_cache_prompt = req.cached_tokens >= 0
+        job.may_cache_prompt = req.cached_tokens >= 0 and not req.is_embedding
+        job.is_one_piece = req.is_embedding
         job.is_restored = req.has_kv_cache
         self.core.release(job, self._event_queue.now, is_ok=is_ok)
         if job.granted_at is not None:
@@ -386,7 +389,7 @@ class SimWorker:
 
     def first_token(self, req: SimRequest) -> None:
         """Record that a running request's prefill is over."""
-        if req.worker is self and req.job is not None:
+        if req.worker is self and req.job is not None and not req.is_embedding:
             self.core.first_token(req.job, self._event_queue.now)
             self._perform_effects()
 

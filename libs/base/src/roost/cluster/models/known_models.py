@@ -218,9 +218,9 @@ class KnownModels:
         self._union = None
 
     def _with_reports(self, model: CatalogueModel, *, keeps_context: bool) -> CatalogueModel:
-        """Add what only workers know. The context length is the shortest that any reports, since a request may go to any of them."""
+        """Add what only workers know. The context length is the longest that any reports, since a request goes where it fits."""
         reported = [shared.models.get(model.name, model) for shared in self._shared.values()]
-        tokens = model.context_tokens if keeps_context else min(filter(None, (each.context_tokens for each in reported)), default=0)
+        tokens = model.context_tokens if keeps_context else max((each.context_tokens for each in reported), default=0)
         own = [shared.models[model.name] for shared in self._shared.values() if model.name in shared.models]
         if not own:
             return model if tokens == model.context_tokens else replace(model, context_tokens=tokens)

@@ -46,6 +46,7 @@ def request_from_wire(wire: scheduler_pb2.ScheduleRequest, fallback_id: str = ""
         prefix_bytes=wire.prefix_bytes if has_conversation else 0,
         session=wire.session,
         last_worker=_last_worker_from_wire(wire) if has_conversation else None,
+        input_bytes=wire.input_bytes,
     )
     if wire.background:
         request = replace(request, is_background=True, is_continued=wire.continued)
@@ -82,6 +83,7 @@ def request_to_wire(request: PlacementRequest) -> scheduler_pb2.ScheduleRequest:
         allow_queueing=request.may_queue,
         prefix_blocks=request.prefix or None,
         prefix_bytes=request.prefix_bytes,
+        input_bytes=request.input_bytes,
         session=request.session,
         tenant="" if request.tenant is None else request.tenant.name,
         asked_priority=request.requested_priority,
@@ -114,6 +116,7 @@ def write_decision(wire: scheduler_pb2.ScheduleResponse, decision: Decision, pla
     wire.plane = plane
     wire.request_id = decision.request_id
     wire.policy = decision.policy
+    wire.short_context_tokens = decision.short_context_tokens
     if decision.decision_id and not (
         decision.waited_for_load or decision.spare_copies or decision.moves or decision.model or decision.cache_peer
     ):
@@ -150,4 +153,5 @@ def decision_from_wire(wire: scheduler_pb2.ScheduleResponse) -> Decision:
         model=wire.model,
         has_fallback=wire.has_fallback,
         cache_peer=wire.cache_peer,
+        short_context_tokens=wire.short_context_tokens,
     )

@@ -15,11 +15,14 @@ def work_to_wire(work: ModelWork | None) -> messages_pb2.ModelWork | None:
         cache_tokens=work.cache_tokens,
         conversations=work.conversations,
         conversation_tokens=work.conversation_tokens,
+        parallel_share=work.parallel_share,
+        confirmed_wait_s=work.confirmed_wait_s,
     )
 
 
 def work_from_wire(wire: messages_pb2.ModelWork) -> ModelWork:
-    work = ModelWork(wire.prefill_s, wire.batch_tokens, wire.cache_tokens, wire.conversations, wire.conversation_tokens)
+    sizes = wire.batch_tokens, wire.cache_tokens, wire.conversations, wire.conversation_tokens
+    work = ModelWork(wire.prefill_s, *sizes, wire.parallel_share, wire.confirmed_wait_s)
     return checked(work, "models.work")
 
 
@@ -43,9 +46,11 @@ def typical_to_wire(typical: TypicalRequest | None) -> messages_pb2.TypicalReque
         answer_tokens=typical.answer_tokens,
         return_share=typical.return_share,
         turn_tokens=typical.turn_tokens,
+        token_bytes=typical.token_bytes,
     )
 
 
 def typical_from_wire(wire: messages_pb2.TypicalRequest) -> TypicalRequest:
-    typical = TypicalRequest(wire.requests, wire.prompt_tokens, wire.new_tokens, wire.answer_tokens, wire.return_share, wire.turn_tokens)
+    lengths = wire.prompt_tokens, wire.new_tokens, wire.answer_tokens
+    typical = TypicalRequest(wire.requests, *lengths, wire.return_share, wire.turn_tokens, wire.token_bytes)
     return checked(typical, "timings.typical")

@@ -91,6 +91,8 @@ def model_to_wire(status: ModelStatus) -> state_pb2.ModelStatus:
         background=status.background,
         protected=status.is_protected,
         work=work_to_wire(status.work),
+        lone=status.is_lone,
+        overdue_s=status.overdue_s,
     )
     if status.footprint is not None:
         wire.footprint.CopyFrom(footprint_to_wire(status.footprint))
@@ -139,6 +141,8 @@ def model_from_wire(wire: state_pb2.ModelStatus, pool_count: int = 0) -> ModelSt
         wire.protected,
         _tasks_from_wire(wire.tasks) if wire.HasField("tasks") else None,
         work_from_wire(wire.work) if wire.HasField("work") else None,
+        wire.lone,
+        wire.overdue_s,
     )
 
 
@@ -285,6 +289,7 @@ def _timing_from_wire(wire: state_pb2.ModelTiming) -> ModelTiming:
         wire.checkpoint_tokens,
         speeds_from_wire(wire.speeds) if wire.HasField("speeds") else None,
         typical_from_wire(wire.typical) if wire.HasField("typical") else None,
+        wire.load_doubtful,
     )
 
 
@@ -297,6 +302,7 @@ def timing_to_wire(name: str, timing: ModelTiming) -> state_pb2.ModelTiming:
         service_samples=timing.service_samples,
         speeds=speeds_to_wire(timing.speeds),
         typical=typical_to_wire(timing.typical),
+        load_doubtful=timing.is_load_doubtful,
     )
     if timing.unload_time_s or timing.wake_time_s:
         wire.wake_time_s, wire.unload_time_s = timing.wake_time_s, timing.unload_time_s

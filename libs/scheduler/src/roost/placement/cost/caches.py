@@ -14,7 +14,7 @@ import math
 from typing import Final
 
 from roost.cluster.conversations import ConversationMatch
-from roost.cluster.prefix import COPY_SHARE, MIN_COPY_S
+from roost.cluster.prefix import COPY_SHARE, MIN_COPY_S, NO_TEXT, TextBytes, TokenSize
 from roost.cluster.work import ServerSpeeds
 from roost.cluster.worker_state import ModelTiming, WorkerState
 from roost.placement.decision import CachedPrompt
@@ -27,43 +27,44 @@ FAST_COPY_BYTES_PER_S: Final = 1.25e9  # 10 Gbit/s; a worker tries any copy that
 
 
 class CacheLocations:
-    """Where one request's prompt is cached. `in_slot`, `in_ram` and `saved` give tokens by worker, which may be in several.
+    """Where one request's prompt is cached. `in_slot`, `in_ram` and `saved` give its length by worker, which may be in several.
 
     `is_cacheable` is false if the model's engine has no prefix cache. `sessions_replica` is a worker that may have the conversation
     although no hash shows it, or "". `longest_on` is the worker with most of the prompt, or "".
     """
 
-    def __init__(self, match: PrefixMatch) -> None:
+    def __init__(self, match: PrefixMatch, size: TokenSize) -> None:
         self.match = match
+        self.size = size
         self.reported: dict[str, ConversationMatch] = {}  # each worker's best match
-        self.in_slot: dict[str, int] = {}
-        self.in_ram: dict[str, int] = {}
-        self.saved: dict[str, int] = {}
+        self.in_slot: dict[str, TextBytes] = {}
+        self.in_ram: dict[str, TextBytes] = {}
+        self.saved: dict[str, TextBytes] = {}
         self.is_cacheable = False
         self.kv_token_bytes = 0
         self.sessions_replica = ""
-        self._longest_tokens = 0
+        self._longest = NO_TEXT
         self.longest_on = ""
 
-    def add(self, node_id: str, tokens: int, timing: ModelTiming, *, is_in_slot: bool, is_kept: bool) -> None:
-        """Record that a worker has `tokens` of the prompt. With `is_kept`, they outlast their slot where the server allows it."""
-        if tokens <= 0:
+    def add(self, node_id: str, length: TextBytes, timing: ModelTiming, *, is_in_slot: bool, is_kept: bool) -> None:
+        """Record that a worker has `length` of the prompt. With `is_kept`, that outlasts its slot where the server allows it."""
+        if length <= 0:
             return
         self.is_cacheable |= timing.prompt_token_s > 0
-        if tokens > self._longest_tokens and (is_in_slot or timing.keeps_kv_in_ram or timing.kv_token_bytes):
-            self._longest_tokens = tokens
+        if length > self._longest and (is_in_slot or timing.keeps_kv_in_ram or timing.kv_token_bytes):
+            self._longest = length
             self.longest_on = node_id
         if is_in_slot:
-            self.in_slot[node_id] = max(tokens, self.in_slot.get(node_id, 0))
+            self.in_slot[node_id] = max(length, self.in_slot.get(node_id, NO_TEXT))
         if is_kept and timing.keeps_kv_in_ram:
-            self.in_ram[node_id] = max(tokens, self.in_ram.get(node_id, 0))
+            self.in_ram[node_id] = max(length, self.in_ram.get(node_id, NO_TEXT))
         if is_kept and timing.kv_token_bytes:
             self.kv_token_bytes = timing.kv_token_bytes
-            self.saved[node_id] = max(tokens, self.saved.get(node_id, 0))
+            self.saved[node_id] = max(length, self.saved.get(node_id, NO_TEXT))
 
-    def tokens_on(self, node_id: str) -> int:
+    def length_on(self, node_id: str) -> TextBytes:
         """Return how much of the prompt a worker has, in any place."""
-        return max(self.in_slot.get(node_id, 0), self.in_ram.get(node_id, 0), self.saved.get(node_id, 0))
+        return max(self.in_slot.get(node_id, NO_TEXT), self.in_ram.get(node_id, NO_TEXT), self.saved.get(node_id, NO_TEXT))
 
     def has_last_turn(self, node_id: str) -> bool:
         """Return whether a worker has the request's own conversation, rather than a shared prefix or an earlier turn."""
@@ -73,13 +74,13 @@ class CacheLocations:
         """Return the workers that have some of the prompt, and the session's replica."""
         names = {**self.in_slot, **self.in_ram, **self.saved}
         if self.sessions_replica:
-            names.setdefault(self.sessions_replica, 0)
+            names.setdefault(self.sessions_replica, NO_TEXT)
         return list(names)
 
     def nearly_longest(self) -> list[str]:
         """Return the workers that have at least half as much of the prompt as any."""
         places = (self.in_slot, self.in_ram, self.saved)
-        return [name for place in places for name, tokens in place.items() if 2 * tokens >= self._longest_tokens]
+        return [name for place in places for name, length in place.items() if 2 * length >= self._longest]
 
     def on(self, candidate: Candidate, speeds: ServerSpeeds) -> CachedPrompt | None:
         """Return the cheapest way for a worker with these speeds to get the prompt's known tokens, or None if that is their prefill."""
@@ -87,12 +88,13 @@ class CacheLocations:
             return None
         node_id = candidate.node_id
         best = None
-        tokens = self.in_slot.get(node_id, 0)
-        if (kept_tokens := self.in_ram.get(node_id, 0)) > tokens:
+        tokens = self.size.tokens(self.in_slot.get(node_id, NO_TEXT))
+        if (kept_tokens := self.size.tokens(self.in_ram.get(node_id, NO_TEXT))) > tokens:
             best = CachedPrompt(kept_tokens, speeds.prefill_s(0, kept_tokens), is_saved=True)
         elif tokens:
             best = CachedPrompt(tokens, speeds.prefill_s(0, tokens))
-        for holder, tokens in self.saved.items():
+        for holder, length in self.saved.items():
+            tokens = self.size.tokens(length)
             prefill_s = speeds.prefill_s(0, tokens)
             saved_s = prefill_s - tokens * self.kv_token_bytes / RESTORE_BYTES_PER_S
             if holder != node_id:
@@ -109,7 +111,7 @@ class CacheLocations:
             return cached
         own = cached or CachedPrompt(0, 0.0)
         holder = max(self.saved, key=self.saved.__getitem__)
-        tokens = self.saved[holder]
+        tokens = self.size.tokens(self.saved[holder])
         fastest_s = COPY_SETUP_S + tokens * self.kv_token_bytes / FAST_COPY_BYTES_PER_S
         if holder == candidate.node_id or fastest_s > COPY_SHARE * speeds.prefill_s(own.tokens, tokens):
             return cached

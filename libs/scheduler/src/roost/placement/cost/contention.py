@@ -14,6 +14,7 @@ from typing import Final, NamedTuple
 
 from roost.cluster.work import NO_WORK
 from roost.placement.cost.estimates import WaitEstimator
+from roost.placement.cost.work import queued_share
 from roost.placement.cost.workloads import lone_request_s
 from roost.placement.state.candidate import Candidate
 from roost.placement.state.fleet import Fleet
@@ -56,10 +57,10 @@ def _miss_share(fill: float) -> float:
 
 
 def load_of(model: str, fleet: Fleet, estimates: WaitEstimator, now: float) -> ModelLoad:
-    """Return a model's load, from its request rate and its replicas' reports. It is NO_LOAD unless they report work."""
+    """Return a model's load, from its request rate and its replicas' reports. It is NO_LOAD without work, and for a single caller."""
     typical = estimates.workloads.typical.get(model)
     replicas = fleet.ready_on(model)
-    if typical is None or not replicas:
+    if typical is None or not replicas or fleet.has_one_caller(model):
         return NO_LOAD
     sampled = [replicas[name] for name in sorted(replicas)[:MAX_SAMPLED]]
     works = [each.state.models[model].work or NO_WORK for each in sampled]
@@ -72,7 +73,7 @@ def load_of(model: str, fleet: Fleet, estimates: WaitEstimator, now: float) -> M
     cached_tokens = max(0.0, typical.prompt_tokens - typical.new_tokens)
     return ModelLoad(
         requests=rate * lone_s,
-        exclusive=rate * max(0.0, exclusive_s),
+        exclusive=rate * max(0.0, exclusive_s) * max([queued_share(work) for work in works]),
         recompute=rate * speeds.prefill_s(0.0, cached_tokens),
         fill=tokens / cache_tokens if cache_tokens else 0.0,
     )

@@ -18,6 +18,7 @@ from roost.placement.state.candidate import Candidate, Estimate, Group
 from roost.placement.state.fleet import Fleet
 
 CACHE_TTL_S = 0.05  # one report interval; recounting for every cost would be O(queues)
+USEFUL_CONTEXT_TOKENS = 32_768  # few chats outgrow this, and an agent's first turns fit
 
 Priced = tuple[Cost, Estimate]
 
@@ -125,7 +126,18 @@ class CostModel:
         crowding_s = 0.0
         if queue_s + load_s + memory_s + work_s + eviction_s < at_most:
             crowding_s = self._fleet.rules.charge("crowding-cost", self.crowding_s(candidate, model, load_s, forecast))
+        crowding_s += self._short_context_s(candidate, model, load_s)
         return ready.with_load(queue_s, load_s, memory_s, eviction_s, crowding_s), estimate
+
+    def _short_context_s(self, candidate: Candidate, model: str, load_s: float) -> float:
+        """Return the expected time of a second load, for the prompts that a model's first replica would be too short for."""
+        contexts = self._fleet.contexts.of(model)
+        tokens = contexts.shorter.get(candidate.node_id)
+        if tokens is None or self._fleet.has_ready(model):
+            return 0.0
+        typical = self.estimates.workloads.typical.get(model)
+        wanted_tokens = max(USEFUL_CONTEXT_TOKENS, 0.0 if typical is None else 2.0 * (typical.prompt_tokens + typical.answer_tokens))
+        return load_s * max(0.0, 1.0 - tokens / min(contexts.longest, wanted_tokens))
 
     def _backlog_delay_s(self, candidate: Candidate, model: str, load_s: float, forecast: EvictionForecast) -> float:
         """Estimate the total delay to other models' queued requests while this worker swaps models instead of serving them.

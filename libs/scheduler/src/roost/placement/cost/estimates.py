@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Mapping
+from dataclasses import replace
 from typing import NamedTuple
 
 from roost.cluster.catalogue import MAX_MODELS
@@ -30,7 +31,7 @@ from roost.placement.cost.service_times import ServiceTimes
 from roost.placement.cost.workloads import Workloads
 from roost.placement.request import PlacementRequest
 from roost.placement.state.candidate import DEPENDS_ON_MODEL, FREE_SLOT, Candidate, Estimate
-from roost.placement.state.occupancy import ahead_and_free, count_blocked
+from roost.placement.state.occupancy import ahead_and_free, ahead_in_turns, count_blocked
 from roost.placement.tuning.values import DEFAULT_TUNING, Tuning
 
 _DISK = StorageTier.DISK  # cached: enum member lookup is slow
@@ -130,6 +131,13 @@ class WaitEstimator:
         return self._of_ready(candidate, request)
 
     def _of_ready(self, candidate: Candidate, request: PlacementRequest) -> Estimate:
+        estimate = self._for_slot(candidate, request)
+        overdue_s = candidate.state.models[request.model].overdue_s
+        if overdue_s:
+            return replace(estimate, wait_s=estimate.wait_s + overdue_s, guessed_s=overdue_s)
+        return estimate
+
+    def _for_slot(self, candidate: Candidate, request: PlacementRequest) -> Estimate:
         model = request.model
         ahead, free = ahead_and_free(candidate, request.priority)
         status = candidate.state.models[model]
@@ -137,6 +145,8 @@ class WaitEstimator:
         if blocked is None:
             blocked = count_blocked(candidate)
         waiting = (max(ahead - blocked, min(status.queued, ahead)) if blocked else ahead) - free
+        if waiting > 0 and len(candidate.ready) > 1 and not _has_more_urgent(candidate, request.priority):
+            waiting = int(min(waiting, ahead_in_turns(candidate, model)))
         if 0 < status.max_parallel < candidate.state.slots:
             return self._with_concurrency_limit(candidate, request, status, ahead, waiting)
         if waiting < 0:
@@ -157,12 +167,14 @@ class WaitEstimator:
     def _base_estimate(self, candidate: Candidate) -> Estimate:
         """Estimate how long a default-priority request would queue on this worker. Return DEPENDS_ON_MODEL if that varies by model."""
         slots = candidate.state.slots
-        if candidate.has_limits:
+        if candidate.has_limits or candidate.has_overdue:
             return DEPENDS_ON_MODEL
         ahead, free = ahead_and_free(candidate, 0)
         waiting = ahead - free
         if waiting < 0:
             return FREE_SLOT
+        if len(candidate.ready) > 1 and waiting >= slots + len(candidate.ready):  # the models take turns in a long queue
+            return DEPENDS_ON_MODEL
         if candidate.loading and count_blocked(candidate):  # without concurrency limits, only a load blocks requests
             return DEPENDS_ON_MODEL
         service_s = candidate.service_time_s
@@ -208,7 +220,9 @@ class WaitEstimator:
         if (releases := ahead - same_load + 1 - free) > 0:
             wait_s = _expected_max_s(wait_s, self._slot_wait_s(candidate, model, 1), releases)
         wait_s = max(wait_s, self._slot_wait_s(candidate, model, ahead + 1 - free))
-        return Estimate(wait_s, max(0, ahead - free), load_s, status is not None, memory_s, fetch_s, None if tier is _DISK else tier)
+        overdue_s = 0.0 if status is None else status.overdue_s
+        tier = None if tier is _DISK else tier
+        return Estimate(wait_s, max(0, ahead - free), load_s, status is not None, memory_s, fetch_s, tier, overdue_s)
 
     def _with_first_load(self, candidate: Candidate, request: PlacementRequest, now: float) -> Estimate:
         """Estimate the request's wait if it caused a cold start on this worker."""
@@ -275,13 +289,18 @@ class WaitEstimator:
         """Return whether any worker has measured the model's load time."""
         return model in self._load_time_s
 
+    def is_load_confirmed(self, candidate: Candidate, model: str) -> bool:
+        """Return whether several loads on this worker agree on their time. A first start may be many times slower than the next."""
+        timing = candidate.state.timings.get(model, NEVER_MEASURED)
+        return timing.load_time_s > 0 and not timing.is_load_doubtful
+
     def certain_wait_s(self, estimate: Estimate) -> float:
         """Return a cautious estimate of a request's wait, so that deadline checks do not reject requests on a guess.
 
         Queueing time is left out until a request duration has been measured. The time for a model download that has not started is left out
         too: otherwise every request might be rejected, and the download would never start.
         """
-        return (estimate.wait_s if self.is_service_known else estimate.load_s or 0.0) - estimate.fetch_s
+        return (estimate.wait_s if self.is_service_known else estimate.load_s or 0.0) - estimate.fetch_s - estimate.guessed_s
 
     def _load_s(self, candidate: Candidate, model: str, status: ModelStatus | None, now: float) -> float:
         """Return the time until the model would be ready on the worker, excluding any wait for memory."""
@@ -426,6 +445,10 @@ class WaitEstimator:
         """Return the model's settings from the worker's list of loadable models, else from the cluster-wide list."""
         catalogue = candidate.entry.catalogue
         return (None if catalogue is None else catalogue.models.get(model)) or self._view.model(model)
+
+
+def _has_more_urgent(candidate: Candidate, priority: int) -> bool:
+    return any(candidate.state.queue_by_priority[priority + 1 :])
 
 
 def _holding_on(candidate: Candidate, known: CatalogueModel) -> Holding:

@@ -4,18 +4,19 @@ from __future__ import annotations
 
 from typing import Final
 
-from roost.cluster.prefix import BLOCK_BYTES, TOKEN_BYTES
+from roost.cluster.prefix import BLOCK_BYTES, TextBytes
 from roost.cluster.work import NO_WORK, ModelWork, ServerSpeeds, TypicalRequest
 from roost.cluster.worker_state import ModelStatus, WorkerState
 from roost.placement.cost.caches import CacheLocations
 from roost.placement.cost.estimates import WaitEstimator
-from roost.placement.cost.work import Prospect
+from roost.placement.cost.neighbours import running_beside
+from roost.placement.cost.work import Prospect, queued_share
 from roost.placement.cost.workloads import UNMEASURED_TURN_TOKENS, scaled
 from roost.placement.request import PlacementRequest
 from roost.placement.state.candidate import Candidate
 from roost.placement.state.fleet import Fleet
 
-SHORT_PROMPT_TOKENS: Final = BLOCK_BYTES // TOKEN_BYTES // 2  # a prompt without hashes is shorter than a block
+SHORT_PROMPT: Final = TextBytes(BLOCK_BYTES // 2)  # a prompt without hashes is shorter than a block
 
 
 class Prospects:
@@ -56,16 +57,19 @@ class Prospects:
         model = request.model
         speeds = self.speeds_on(candidate, model)
         typical = self.typical_of(candidate, model)
-        prompt_tokens = prompt_tokens_of(request) or min(SHORT_PROMPT_TOKENS, typical.prompt_tokens)
+        size = self._workloads.token_size(model)
+        prompt_tokens = self.prompt_tokens(request) or typical.prompt_tokens
+        if typical.answer_tokens >= 1.0 and not (request.prefix or request.input_bytes or request.prompt_tokens):
+            prompt_tokens = min(prompt_tokens, size.tokens(SHORT_PROMPT))
         answer_tokens = max(1.0, min(request.max_tokens or typical.answer_tokens, typical.answer_tokens))
         work = _work_on(candidate, model, speeds, prompt_tokens, now)
         cached = None if caches is None else caches.on(candidate, speeds)
         cached_tokens = 0 if cached is None else min(cached.tokens, prompt_tokens)
         sharers = 0 if caches is None else caches.match.branches
         is_resident = caches is not None and caches.has_last_turn(candidate.node_id)
-        running = candidate.outstanding
-        if is_resident and running == 1 and work.conversations <= 1 and len(candidate.state.models) == 1:
-            running = 0  # that is its own last turn, whose end has yet to be reported
+        running = queued_share(work) * self._running_beside(candidate, model)
+        if is_resident and candidate.outstanding == 1 and work.conversations <= 1 and len(candidate.state.models) == 1:
+            running = max(0.0, running - 1.0)  # that is its own last turn, whose end has yet to be reported
             work = work._replace(prefill_s=0.0, batch_tokens=0)
         return Prospect(
             speeds,
@@ -78,16 +82,32 @@ class Prospects:
             cached_tokens,
             0.0 if cached is None else cached.saved_s,
             is_resident,
-            caches.match.tokens if caches is not None and caches.is_cacheable else 0,
+            size.tokens(caches.match.length) if caches is not None and caches.is_cacheable else 0,
             sharers,
             caches is not None and caches.sessions_replica == candidate.node_id,
         )
 
+    def prompt_tokens(self, request: PlacementRequest) -> int:
+        """Return the length of the request's prompt or input, or 0 if it is short or unknown."""
+        length = request.prefix_bytes or len(request.prefix) * BLOCK_BYTES
+        typical = self._workloads.typical.get(request.model)
+        if not length and typical is not None and typical.token_bytes:  # until then, the bytes may be those of a recording
+            length = request.input_bytes
+        return self._workloads.token_size(request.model).tokens(TextBytes(length)) or request.prompt_tokens
 
-def prompt_tokens_of(request: PlacementRequest) -> int:
-    """Return the length of the request's prompt, or 0 if it is short or unknown. It is in the unit of the prompt's matches."""
-    hashed_bytes = request.prefix_bytes or len(request.prefix) * BLOCK_BYTES
-    return hashed_bytes // TOKEN_BYTES or request.prompt_tokens
+    def context_tokens(self, request: PlacementRequest) -> float:
+        """Return the context that the request is expected to need. The texts of an embedding each have their own."""
+        if not request.prefix:
+            return request.prompt_tokens
+        typical = self._workloads.typical.get(request.model)
+        answer_tokens = 0.0 if typical is None else min(request.max_tokens or typical.answer_tokens, typical.answer_tokens)
+        return max(request.prompt_tokens, self.prompt_tokens(request) + answer_tokens)
+
+    def _running_beside(self, candidate: Candidate, model: str) -> float:
+        if not (candidate.outstanding or candidate.state.shared_ram_id):
+            return 0.0
+        wanted = self._estimates.holding(candidate, model).footprint if candidate.state.pools else None
+        return running_beside(self._fleet, candidate, model, wanted)
 
 
 def _work_on(candidate: Candidate, model: str, speeds: ServerSpeeds, prompt_tokens: float, now: float) -> ModelWork:
@@ -108,14 +128,17 @@ def _work_on(candidate: Candidate, model: str, speeds: ServerSpeeds, prompt_toke
         prefill_s += status.queued * speeds.prefill_s(0.0, prompt_tokens)
         batch_tokens += status.queued * prompt_tokens
     reserved = candidate.reserved.work.get(model)
-    if reserved is None:
-        return ModelWork(prefill_s, round(batch_tokens), work.cache_tokens, work.conversations, work.conversation_tokens)
+    if reserved is not None:
+        prefill_s += queued_share(work) * reserved.prefill_s
+        batch_tokens += reserved.prompt_tokens
     return ModelWork(
-        prefill_s + reserved.prefill_s,
-        round(batch_tokens) + reserved.prompt_tokens,
+        prefill_s,
+        round(batch_tokens),
         work.cache_tokens,
         work.conversations,
         work.conversation_tokens,
+        work.parallel_share,
+        work.confirmed_wait_s,
     )
 
 

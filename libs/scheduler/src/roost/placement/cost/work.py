@@ -21,7 +21,7 @@ from roost.placement.tuning.values import Tuning
 class Prospect(NamedTuple):
     """One request on one worker.
 
-    - `work`: the server's, with the requests that are on their way to it. `running` counts them all.
+    - `work`: the server's, with the requests that are on their way to it. `running` counts those on its device that it would slow.
     - `cached_tokens` need no prefill there, which saves `saved_s`. With `is_resident`, they are the request's own conversation.
     - `shared_tokens`: the start of the prompt, from which `sharers` earlier requests have gone their own way.
     - `return_share`: the chance that the conversation goes on.
@@ -30,7 +30,7 @@ class Prospect(NamedTuple):
     speeds: ServerSpeeds
     typical: TypicalRequest
     work: ModelWork
-    running: int
+    running: float
     prompt_tokens: float
     answer_tokens: float
     return_share: float
@@ -40,6 +40,11 @@ class Prospect(NamedTuple):
     shared_tokens: float
     sharers: int
     is_sessions_replica: bool
+
+
+def queued_share(work: ModelWork) -> float:
+    """Return how far a server's requests delay each other: 1.0 if it takes them in order, and 0.0 for a provider."""
+    return max(0.0, 1.0 - work.parallel_share)
 
 
 def ahead_s(prospect: Prospect) -> float:
@@ -59,7 +64,7 @@ def prefill_s(prospect: Prospect) -> float:
 
 def answer_s(prospect: Prospect) -> float:
     """Return the time to decode a typical response. Each step reads the whole batch."""
-    batch_tokens = prospect.work.batch_tokens + prospect.prompt_tokens
+    batch_tokens = queued_share(prospect.work) * prospect.work.batch_tokens + prospect.prompt_tokens
     return prospect.answer_tokens * prospect.speeds.decode_s(prospect.running + 1, batch_tokens)
 
 
@@ -70,7 +75,7 @@ def batch_s(prospect: Prospect, own_prefill_s: float, tuning: Tuning) -> float:
     """
     speeds = prospect.speeds
     longer_step_s = speeds.token_s + speeds.read_s * prospect.prompt_tokens
-    resting = max(0.0, prospect.work.conversations - prospect.running - prospect.is_resident)
+    resting = max(0.0, queued_share(prospect.work) * prospect.work.conversations - prospect.running - prospect.is_resident)
     stalled = prospect.running + tuning.stall_share * prospect.typical.return_share * resting
     return stalled * own_prefill_s + prospect.running * tuning.remaining_share * prospect.answer_tokens * longer_step_s
 
@@ -106,7 +111,7 @@ def later_turns_s(prospect: Prospect, tuning: Tuning) -> float:
     read_tokens = neighbours * prospect.prompt_tokens + neighbour_tokens
     overlap_s = 2.0 * neighbours * turn_prefill_s + typical.answer_tokens * speeds.read_s * read_tokens
     turns = tuning.later_turns_weight * prospect.return_share
-    return turns * (lone_turn_s + tuning.overlap_share * typical.return_share * overlap_s)
+    return turns * (lone_turn_s + tuning.overlap_share * typical.return_share * queued_share(work) * overlap_s)
 
 
 def reuse_s(prospect: Prospect, tuning: Tuning) -> float:

@@ -11,7 +11,15 @@ import math
 from collections.abc import Callable, Iterable, Sequence
 from typing import Final
 
-from roost.cluster.work import DECODE_DOUBLING_TOKENS, MAX_COUNTED_REQUESTS, PREFILL_DOUBLING_TOKENS, ServerSpeeds, TypicalRequest
+from roost.cluster.prefix import USUAL_TOKEN_SIZE, TokenSize
+from roost.cluster.work import (
+    DECODE_DOUBLING_TOKENS,
+    MAX_COUNTED_REQUESTS,
+    MIN_TOKEN_BYTES,
+    PREFILL_DOUBLING_TOKENS,
+    ServerSpeeds,
+    TypicalRequest,
+)
 from roost.cluster.worker_state import ModelTiming, WorkerState
 from roost.placement.tuning.values import Tuning
 
@@ -84,12 +92,19 @@ class Workloads:
         if mean is None:
             self.typical.pop(model, None)
             return
-        prompt_tokens, new_tokens, answer_tokens, return_share, returned_tokens = mean.numbers()
+        prompt_tokens, new_tokens, answer_tokens, return_share, returned_tokens, sized_bytes, sized_tokens = mean.numbers()
         turn_tokens = returned_tokens / return_share if return_share else UNMEASURED_TURN_TOKENS
         # Every conversation begins with a turn that continues none, so the first requests say little.
         assumed_share = PRIOR_REQUESTS / (PRIOR_REQUESTS + mean.weight)
         return_share += assumed_share * (self._tuning.default_return_share - return_share)
-        self.typical[model] = TypicalRequest(mean.weight, prompt_tokens, new_tokens, answer_tokens, min(1.0, return_share), turn_tokens)
+        token_bytes = max(MIN_TOKEN_BYTES, sized_bytes / sized_tokens) if sized_tokens else 0.0
+        lengths = prompt_tokens, new_tokens, answer_tokens
+        self.typical[model] = TypicalRequest(mean.weight, *lengths, min(1.0, return_share), turn_tokens, token_bytes)
+
+    def token_size(self, model: str) -> TokenSize:
+        """Return the model's bytes per token: as its workers have measured them, or else the usual ones."""
+        typical = self.typical.get(model)
+        return TokenSize(typical.token_bytes) if typical is not None and typical.token_bytes else USUAL_TOKEN_SIZE
 
     def pooled_speeds(self, model: str, *, is_gpu: bool) -> ServerSpeeds:
         """Return the model's speeds on a kind of worker: as measured there, else derived from the other kind, else assumed."""
@@ -190,7 +205,9 @@ def _samples(timing: ModelTiming) -> Iterable[tuple[str, int, Sequence[float]]]:
     typical, speeds = timing.typical, timing.speeds
     if typical is not None and typical.requests:
         lengths = typical.prompt_tokens, typical.new_tokens, typical.answer_tokens
-        yield _REQUESTS, typical.requests, (*lengths, typical.return_share, typical.return_share * typical.turn_tokens)
+        returns = typical.return_share, typical.return_share * typical.turn_tokens
+        sized_tokens = typical.prompt_tokens if typical.token_bytes else 0.0
+        yield _REQUESTS, typical.requests, (*lengths, *returns, sized_tokens * typical.token_bytes, sized_tokens)
     weight = 1 if typical is None else max(1, typical.requests)
     if speeds is not None and speeds.token_s:
         yield _PREFILL, weight, (speeds.token_s, speeds.attend_s)

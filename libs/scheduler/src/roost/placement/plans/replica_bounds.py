@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import math
 from collections.abc import Collection, Iterator
 
 from roost.placement.plans.destinations import slots_elsewhere
@@ -13,11 +12,10 @@ from roost.placement.state.candidate import Candidate
 class EnforceReplicaBounds(Plan):
     """The `bounds` rule: keep each model's replica count between `min_copies` and `max_copies`, whatever the demand.
 
-    A missing replica is loaded where it costs least, without disturbing running requests. The least busy excess replica is removed once
-    other workers have slots for its requests. The default policy and the other rules also respect `max_copies`.
+    A missing replica is loaded into free memory, or else where it costs least, without disturbing running requests.
+    The least busy excess replica is removed once other workers have slots for its requests. The default policy and the other rules also respect `max_copies`.
 
-    Use bounds for known demand or licence limits. If the minimums together exceed the cluster's memory, the models keep evicting each
-    other.
+    Use bounds for known demand or licence limits. If the minimums together exceed the cluster's memory, those that came first stay.
     """
 
     def __init__(self, context: PlanContext) -> None:
@@ -32,31 +30,46 @@ class EnforceReplicaBounds(Plan):
         for model in fleet.bounded_models():
             replicas = fleet.replica_count(model.name)
             if replicas < model.min_copies:
-                target = self._load_target(model.name)
-                if target:
-                    yield PlannedLoad(target, model.name, f"replica count {replicas} is below min_copies ({model.min_copies})")
+                load = self._load(model.name, f"replica count {replicas} is below min_copies ({model.min_copies})")
+                if load is not None:
+                    yield load
             elif 0 < model.max_copies < replicas and fleet.has_ready(model.name):
                 holders = fleet.ready_on(model.name).items()
                 _, running, name = min((not fleet.lacks_gpu(name, model.name), _running(each, model.name), name) for name, each in holders)
                 if slots_elsewhere(self._context, model.name, excluding=name) >= running:
                     yield PlannedMigration(name, model.name, f"replica count {replicas} is above max_copies ({model.max_copies})")
 
-    def _load_target(self, model: str) -> str:
-        """Return the worker that can load the model now at the lowest eviction cost, or "" if the load would have to wait for memory."""
+    def _load(self, model: str, why: str) -> PlannedLoad | None:
+        """Return the load that evicts least, or None if every worker would have to wait for memory or break another minimum."""
         fleet, eviction = self._context.fleet, self._context.eviction
-        options = [
-            (
-                model in candidate.state.failing or fleet.lacks_gpu(candidate.node_id, model),
-                *eviction.forecast_for(candidate, model),
-                eviction.utilization(candidate),
-                candidate.node_id,
-            )
-            for group in fleet.groups_for(model)
-            for candidate in group.members
-            if not candidate.has_or_loads(model)
-        ]
-        _, memory_s, *_, name = min(options, default=(False, math.inf, 0.0, 0.0, ""))
-        return name if memory_s <= 0 else ""
+        options = []
+        for candidate in [each for group in fleet.groups_for(model) for each in group.members if not each.has_or_loads(model)]:
+            forecast = eviction.forecast_for(candidate, model)
+            victims = self._victims(candidate, model)
+            if victims is not None and forecast.memory_s <= 0:
+                is_unwell = model in candidate.state.failing or fleet.lacks_gpu(candidate.node_id, model)
+                is_short = candidate.node_id in fleet.contexts.of(model).shorter
+                rank = is_unwell, bool(victims), forecast.eviction_s, is_short, eviction.utilization(candidate), candidate.node_id
+                options.append((rank, PlannedLoad(candidate.node_id, model, why, victims)))
+        return min(options)[1] if options else None
+
+    def _victims(self, candidate: Candidate, model: str) -> tuple[str, ...] | None:
+        """Return the models that a load on this worker would evict, or None if they are needed for their own minimums."""
+        eviction = self._context.eviction
+        if eviction.fits_without_eviction(candidate, model):
+            return ()
+        allowed = [each for each in eviction.victims(candidate) if self._may_lose(candidate, each.model)]
+        victims = eviction.victims_for(candidate, model, allowed)
+        return None if victims is None else tuple([each.model for each in victims])
+
+    def _may_lose(self, candidate: Candidate, model: str) -> bool:
+        """Return whether a model has a replica beyond its minimum, or free memory on another machine to go to."""
+        fleet, eviction = self._context.fleet, self._context.eviction
+        if not fleet.min_replicas(model) or not fleet.is_at_min_replicas(model):
+            return True
+        own = fleet.sharing_ram_with(candidate)
+        others = [each for group in fleet.groups_for(model) for each in group.members if each not in own and not each.has_or_loads(model)]
+        return any(model not in each.state.failing and eviction.fits_without_eviction(each, model) for each in others)
 
 
 def _running(candidate: Candidate, model: str) -> int:

@@ -158,7 +158,7 @@ class BackgroundDispatcher:
         capacity = self.capacity
         capacity.changes_at, capacity.is_unsettled = math.inf, False
         if len(names) == 1:
-            request = self._placer.resolve_alias(first)  # the catalogues may have changed since its arrival
+            request = self._placer.resolve(first)  # the catalogues may have changed since its arrival
             return request, capacity.eligible(request, now)
         options = []
         for name in names:
@@ -186,7 +186,7 @@ class BackgroundDispatcher:
             if len(queue.names) > 1:
                 request = with_member(self._placer, ticket.request, queue.request.adapter or queue.model)
             else:
-                request = self._placer.resolve_alias(ticket.request)
+                request = self._placer.resolve(ticket.request)
             queue.placed_at = now
             bound.append(Binding(ticket, self.capacity.place(request, chosen, now)))
 

@@ -17,12 +17,12 @@ from roost.placement.request import PlacementRequest
 from roost.placement.state.candidate import Candidate, Estimate
 from roost.placement.state.fleet import Fleet
 
-GUESSED_LOAD_SHARE: Final = 0.25  # a load time that no worker has measured may be 4 times too high
+GUESSED_LOAD_SHARE: Final = 0.05  # a guess or a first start, which compiles, may be 20 times longer than the next
 SLOW_TOKEN_S: Final = 0.05  # few engines need longer per token, so `max_tokens` bounds a short request's run time
 SAMPLED_REQUESTS: Final = 32  # the newest requests stand for the whole queue, which bounds the cost of a check
 
 
-def check_worker_wait(request: PlacementRequest, estimate: Estimate, estimates: WaitEstimator) -> None:
+def check_worker_wait(request: PlacementRequest, candidate: Candidate, estimate: Estimate, estimates: WaitEstimator) -> None:
     """Raise DeadlineImpossible if the estimated wait on the chosen worker would make the request miss its deadline.
 
     The check is more lenient for a request with a very low `max_tokens`, because the requests ahead of it may be short too. The worker,
@@ -30,7 +30,7 @@ def check_worker_wait(request: PlacementRequest, estimate: Estimate, estimates: 
     """
     wait_s = estimates.certain_wait_s(estimate)
     is_generation = request.may_queue or bool(request.excluded)  # a client's first try or a retry, which the worker checks again
-    if is_generation and estimate.load_s and not estimates.is_load_measured(request.model):
+    if is_generation and estimate.load_s and not estimates.is_load_confirmed(candidate, request.model):
         wait_s -= (1.0 - GUESSED_LOAD_SHARE) * (estimate.load_s - estimate.fetch_s - estimate.memory_s)
     elif is_generation and request.max_tokens and estimate.load_s is None:
         wait_s *= min(1.0, SLOW_TOKEN_S * request.max_tokens / estimates.services.by_model.get(request.model, math.inf) or 1.0)
@@ -56,7 +56,7 @@ def check_queue_wait(
     for holder in holders.values():
         slots += holder.slots_for(model)
     if request.tenant is None and not request.priority:  # otherwise the request may pass other models' queues
-        work_s += _competing_work_s(model, fleet, estimates)
+        work_s += _competing_work_s(model, work_s + run_s, fleet, estimates)
     if work_s <= slots * deadline_s:
         return
     others = [each for group in fleet.groups_for(model) for each in group.members if each.node_id not in holders]
@@ -65,13 +65,13 @@ def check_queue_wait(
         raise DeadlineImpossible(deadline_s, (work_s - added_s) / slots)
 
 
-def _competing_work_s(model: str, fleet: Fleet, estimates: WaitEstimator) -> float:
-    """Return the seconds of work that other models' queued requests will need from this model's workers."""
+def _competing_work_s(model: str, own_s: float, fleet: Fleet, estimates: WaitEstimator) -> float:
+    """Return the seconds of work that this model's workers do for other models' queues meanwhile. Each gets at most as much, `own_s`."""
     ours, shares_s = fleet.ready_on(model).keys(), []
     for other, queued in estimates.demand.queued_by_model.items():
         theirs, service_s = fleet.ready_on(other), estimates.services.by_model.get(other, 0.0)
         if other != model and theirs:
-            shares_s.append(queued * service_s * len(ours & theirs.keys()) / len(theirs))
+            shares_s.append(min(own_s, queued * service_s * len(ours & theirs.keys()) / len(theirs)))
     return math.fsum(shares_s)
 
 

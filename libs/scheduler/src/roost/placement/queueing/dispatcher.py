@@ -1,6 +1,7 @@
 """Late binding: hold requests in the scheduler until a worker can take them, and choose which to assign next. No IO.
 
-There is one queue per (model, excluded workers), with priority aging. Invariants: the number of queued requests is bounded; each is
+There is one queue per (model, excluded workers), with priority aging. A tenant's models take turns.
+Invariants: the number of queued requests is bounded; each is
 assigned, rejected or removed exactly once; a queue serves its head first. A queue with an eligible
 worker is retried at least every RETRY_S, or every tick if it needs a slow load.
 After a maximum wait, it is served even if that delays others.
@@ -20,15 +21,16 @@ from roost.placement.decision import Action, Decision
 from roost.placement.placer import Placer
 from roost.placement.policies.policy import Deferral, QueueState
 from roost.placement.queueing.deadlines import check_queue_wait
-from roost.placement.queueing.fairness import NO_TENANT
+from roost.placement.queueing.fairness import NO_TENANT, Shares, Tenant
 from roost.placement.queueing.model_queue import ModelQueue, ModelQueueSnapshot, Ticket
 from roost.placement.queueing.starvation import StarvationDeadlines
 from roost.placement.rejections import WorkersStarting
 from roost.placement.request import PlacementRequest
 
-MAX_WAITING = 1_000  # each queued request holds a call open; beyond this, a rejection with a retry hint is better
+MAX_WAITING = 10_000  # the chunks of a large upload, sent at once; each holds a call open
 WAITING_PER_SLOT = 256  # at least the workers' own queue capacity, because a rejected request loses its position
 HARD_QUEUE_LIMIT = 100_000
+RESERVE_RATIO = 10  # a full queue still takes this part of its limit from models with short queues
 MIN_RETRY_HINT_S, MAX_RETRY_HINT_S = 0.1, 10.0  # range of the retry hint when the queue is full
 RETRY_S = 0.1  # catches changes that no report signals: falling request rates, and models that become evictable
 MIN_RETRY_S = 0.005
@@ -90,6 +92,7 @@ class Dispatcher:
         self._queues: dict[_QueueKey, ModelQueue] = {}
         self._deadlines = StarvationDeadlines(placer.fleet, placer.estimates)
         self._turn_waits: dict[str, _TurnWait] = {}  # by model; snapshots omit them
+        self._model_turns = Shares()  # the slot time that each model has had since the queues were last empty; snapshots omit it
         self._held_by = ""  # the placement rule that deferred the last new request
         self._stuck_since = math.inf  # when the last new request arrived, if no worker was eligible for it
         self.count = 0  # queued requests; read-only
@@ -144,7 +147,9 @@ class Dispatcher:
         The error tells the client to retry when the first of the models that queued requests are waiting for finishes loading.
         """
         limit = min(HARD_QUEUE_LIMIT, max(self._capacity, self._per_slot * self._placer.fleet.slots()))
-        if self.count >= limit and not self._shares.is_below_queue_share(request.tenant or NO_TENANT, limit):
+        reserve = limit // RESERVE_RATIO
+        is_below_model_share = self.count < limit + reserve and self._placer.demand.queued(request.model) < reserve
+        if self.count >= limit and not (is_below_model_share or self._shares.is_below_queue_share(request.tenant or NO_TENANT, limit)):
             ready_in_s = self._placer.fleet.next_ready_in_s(key[0] for key in self._queues)
             retry_s = 1.0 if ready_in_s is None else min(MAX_RETRY_HINT_S, max(MIN_RETRY_HINT_S, ready_in_s))
             raise NoCapacity(f"the queue is full: {self.count} requests are waiting", retry_s)
@@ -190,6 +195,8 @@ class Dispatcher:
                 self._bind_queue(queue, now, bound)
         self.count -= len(bound)
         self._queues = {key: queue for key, queue in self._queues.items() if queue.tickets}
+        if not self._queues:
+            self._model_turns = Shares()
         return bound
 
     def next_timer(self) -> float:
@@ -236,7 +243,7 @@ class Dispatcher:
         """Replace the queues with those of a snapshot. `last_ticket` is the serial number of the last request that was queued."""
         self.last_ticket = last_ticket
         self._deadlines = StarvationDeadlines(self._placer.fleet, self._placer.estimates)
-        self._queues, self._turn_waits = {}, {}
+        self._queues, self._turn_waits, self._model_turns = {}, {}, Shares()
         for tickets, retry_at, is_stuck, served_at in queues:
             request = tickets[0].request
             queue = self._queues[request.model, request.excluded] = ModelQueue(HARD_QUEUE_LIMIT, self._aging_s, self._shares)
@@ -248,8 +255,8 @@ class Dispatcher:
         self.count = sum(len(queue.tickets) for queue in self._queues.values())
 
     def _serving_order(self, queues: list[ModelQueue], now: float) -> list[ModelQueue]:
-        """Sort the queues by aged priority. Those that need a load then trade places, so that the most urgent load gets the next memory."""
-        ordered = sorted(queues, key=lambda queue: queue.serving_key(now))
+        """Sort the queues by priority and turn. Those that need a load then trade places, so that the most urgent gets the next memory."""
+        ordered = sorted(queues, key=lambda queue: queue.serving_key(self._model_turns, now))
         places = [at for at, queue in enumerate(ordered) if not self._placer.fleet.has_ready(queue.model)]
         if len(places) > 1:
             for at, queue in zip(places, sorted([ordered[at] for at in places], key=lambda each: self._load_key(each, now)), strict=True):
@@ -267,11 +274,16 @@ class Dispatcher:
     def _bind_fairly(self, queues: list[ModelQueue], now: float, bound: list[Binding]) -> None:
         """Assign workers to queued requests one at a time, in tenant fair-share order, which is recomputed after each assignment."""
         while firsts := [
-            (queue.fair_share_key(ticket, now), at, ticket) for at, queue in enumerate(queues) if (ticket := queue.first(now)) is not None
+            (self._fair_key(queue, ticket, now), at, ticket) for at, queue in enumerate(queues) if (ticket := queue.first(now)) is not None
         ]:
             _, at, ticket = min(firsts)
             if not self._bind_one(queues[at], ticket, now, bound):
                 del queues[at]
+
+    def _fair_key(self, queue: ModelQueue, ticket: Ticket, now: float) -> tuple[float, ...]:
+        level, tenant_usage_s, since = queue.fair_share_key(ticket, now)
+        _, model_usage_s, _ = queue.serving_key(self._model_turns, now)
+        return level, tenant_usage_s, model_usage_s, since
 
     def _bind_one(self, queue: ModelQueue, ticket: Ticket, now: float, bound: list[Binding]) -> bool:
         """Try to assign a worker to the queued request, or reject it. Return False if it must keep waiting, which blocks its queue."""
@@ -282,11 +294,15 @@ class Dispatcher:
         if ticket.request.tenant is None or self._placer.rules.apply("tenant-deadline"):
             queue.served_at = now
         self._placer.demand.add_queued(ticket.request.model, -1)
+        if isinstance(result, Decision):
+            model = ticket.request.model
+            services = self._placer.estimates.services
+            self._model_turns.charge(Tenant(model), services.by_model.get(model) or services.mean_s or self._tuning.default_service_s, now)
         bound.append(Binding(ticket, result))
         return True
 
     def _try(self, queue: ModelQueue, ticket: Ticket, now: float) -> Decision | RoostError | None:  # noqa: PLR0911
-        request = self._placer.resolve_alias(ticket.request)  # the catalogues may have changed since its arrival
+        request = self._placer.resolve(ticket.request)  # the catalogues may have changed since its arrival
         if queue.is_stuck and self._placer.is_group(request.model):  # the client's retry gets one of its models
             return NoWorkers(f"the group {request.model} was not known yet")
         due_in_s = self._due_in_s(queue, request, now)

@@ -175,6 +175,7 @@ class LineParser:
             fields.get("model", ""),
             bool(fields.get("has_fallback")),
             fields.get("cache_peer", ""),
+            short_context_tokens=int(fields.get("short_context_tokens", 0)),
         )
 
 

@@ -161,6 +161,9 @@ def _optional_status_columns(status: ModelStatus) -> tuple[Json, ...]:
     row = None
     if (tasks := status.tasks) is not None:
         row = tasks.announced, tasks.inferred, tasks.priority, tasks.reload_s, tasks.prefill_s, tasks.return_share
+    if status.is_lone or status.overdue_s:
+        work = None if status.work is None else tuple(status.work)
+        return footprint, status.background, status.is_protected, row, work, status.is_lone, status.overdue_s
     if status.work is not None:
         return footprint, status.background, status.is_protected, row, tuple(status.work)
     if row is not None:
@@ -173,7 +176,7 @@ def _optional_status_columns(status: ModelStatus) -> tuple[Json, ...]:
 def _models(rows: Json) -> Mapping[str, ModelStatus]:
     models = {}
     for row in cast("Rows", rows):
-        *first, tasks, work = columns(row, "", "", 0, 0, 0, 0.0, False, 0, None, 0, False, None, None)
+        *first, tasks, work, is_lone, overdue_s = columns(row, "", "", 0, 0, 0, 0.0, False, 0, None, 0, False, None, None, False, 0.0)
         name, phase, size_bytes, in_flight, queued, ready_in_s, is_pinned, max_parallel, footprint, background, is_protected = first
         models[name] = ModelStatus(
             name=name,
@@ -188,6 +191,8 @@ def _models(rows: Json) -> Mapping[str, ModelStatus]:
             is_protected=is_protected,
             tasks=None if tasks is None else AgentTasks(*columns(tasks)),
             work=None if work is None else checked(ModelWork(*columns(work)), "models.work"),
+            is_lone=is_lone,
+            overdue_s=overdue_s,
             footprint=None if footprint is None else footprint_from_json(footprint),
         )
     return models
@@ -317,7 +322,7 @@ def failing_from_json(row: object) -> ModelFailure:
 def _timings(rows: Json) -> Mapping[str, ModelTiming]:
     timings = {}
     for row in cast("Rows", rows):
-        *first, speeds, typical = columns(row, "", 0.0, 0.0, 0.0, 0, 0.0, 0.0, 0, False, 0, None, None)
+        *first, speeds, typical, is_load_doubtful = columns(row, "", 0.0, 0.0, 0.0, 0, 0.0, 0.0, 0, False, 0, None, None, False)
         name, service_s, load_s, prompt_token_s, samples, wake_s, unload_s, kv_bytes, is_in_ram, checkpoint_tokens = first
         timings[name] = ModelTiming(
             service_time_s=service_s,
@@ -331,6 +336,7 @@ def _timings(rows: Json) -> Mapping[str, ModelTiming]:
             checkpoint_tokens=checkpoint_tokens,
             speeds=None if speeds is None else checked(ServerSpeeds(*columns(speeds)), "timings.speeds"),
             typical=None if typical is None else checked(TypicalRequest(*columns(typical)), "timings.typical"),
+            is_load_doubtful=is_load_doubtful,
         )
     return timings
 
@@ -339,8 +345,8 @@ def _timing_to_json(timing: ModelTiming) -> tuple[Json, ...]:
     """Encode one model's measured load and request times as a JSON array, dropping trailing zeros but keeping at least 2 columns."""
     measured = (timing.service_time_s, timing.load_time_s, timing.prompt_token_s, timing.service_samples)
     kv_cache = (timing.kv_token_bytes, timing.keeps_kv_in_ram, timing.checkpoint_tokens)
-    if timing.speeds is not None or timing.typical is not None:
-        work = (timing.speeds and tuple(timing.speeds), timing.typical and tuple(timing.typical))
+    if timing.speeds is not None or timing.typical is not None or timing.is_load_doubtful:
+        work = (timing.speeds and tuple(timing.speeds), timing.typical and tuple(timing.typical), timing.is_load_doubtful)
         return (*measured, timing.wake_time_s, timing.unload_time_s, *kv_cache, *work)
     if timing.checkpoint_tokens:
         return (*measured, timing.wake_time_s, timing.unload_time_s, *kv_cache)

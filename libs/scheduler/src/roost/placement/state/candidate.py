@@ -33,6 +33,7 @@ class Estimate:
     memory_s: float = 0.0  # the part of `load_s` spent waiting for memory
     fetch_s: float = 0.0  # the part of `load_s` spent downloading, if the load has not started
     tier: StorageTier | None = None  # where such a load gets the weights; None for the worker's own disk
+    guessed_s: float = 0.0  # a further part of `wait_s` that no observed wait has confirmed
 
 
 FREE_SLOT = Estimate(0.0, 0, None, False)
@@ -94,6 +95,7 @@ class Candidate:
         "fetching",
         "group",
         "has_limits",
+        "has_overdue",
         "has_unsized",
         "held_memory",
         "held_pools",
@@ -134,6 +136,7 @@ class Candidate:
         self.max_indexed_key = 0.0
         self.remeasured: tuple[str, ...] | None = None  # models whose timings changed in the last report; None means all
         self.has_limits = False  # some model's concurrency limit is below the slot count
+        self.has_overdue = False  # some model is held up by an overdue load or request
         self.has_unsized = False  # some model has no size yet, because it waits for memory
         self.unpinned_pools: tuple[int, ...] = ()  # `unpinned_bytes` for the host and each GPU; empty without GPUs
         self.unusable_bytes = 0  # memory that no model can fill; 0 without GPUs
@@ -156,10 +159,9 @@ class Candidate:
         if state.stored is not NOTHING_STORED or self._stored is not NOTHING_STORED:
             state = self._read_tiers(state)
         slots = state.slots
-        to_check = (
-            tuple(models) if delta is None or self.has_limits or self.has_unsized or slots != self.state.slots else delta.changed_models
-        )
-        self.has_limits = self.has_unsized = False
+        checks_all = self.has_limits or self.has_unsized or self.has_overdue or slots != self.state.slots
+        to_check = tuple(models) if delta is None or checks_all else delta.changed_models
+        self.has_limits = self.has_unsized = self.has_overdue = False
         for name in to_check:
             status = models.get(name)
             if status is not None:
@@ -167,6 +169,8 @@ class Candidate:
                     self.has_limits = True
                 if not status.size_bytes:
                     self.has_unsized = True
+                if status.overdue_s:
+                    self.has_overdue = True
         self.remeasured = None if delta is None else delta.changed_timings
         self.entry = entry
         self.unpinned_bytes = unpinned  # memory not used by pinned models; 0 if unknown

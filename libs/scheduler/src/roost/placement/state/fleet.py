@@ -10,6 +10,7 @@ from __future__ import annotations
 import math
 from collections.abc import Iterable, Mapping, Sequence
 from collections.abc import Set as AbstractSet
+from itertools import chain
 from typing import Protocol
 
 from roost.cluster.model_spec import is_external
@@ -19,6 +20,7 @@ from roost.cluster.tracking.worker_memory import fits_unpinned, has_gpu_for, pin
 from roost.cluster.view import ClusterView, WorkerEntry, fits
 from roost.cluster.worker_state import CatalogueModel, Liveness, ModelPhase, ReportDelta, WorkerState
 from roost.placement.state.candidate import Candidate, Group, GroupKey
+from roost.placement.state.contexts import Contexts
 from roost.placement.state.reported_conversations import ReportedConversations
 from roost.placement.state.reservations import Reservations
 from roost.placement.tuning.rules import RuleSwitches
@@ -69,6 +71,7 @@ class Fleet:
         self._ready_on: dict[str, dict[str, Candidate]] = {}
         self._loading_on: dict[str, dict[str, Candidate]] = {}
         self._listeners: list[FleetListener] = []
+        self.contexts = Contexts(self.groups_for)
 
     # --- queries ---
 
@@ -135,6 +138,11 @@ class Fleet:
     def replica_count(self, model: str) -> int:
         """Count the available workers that have the model loaded or are loading it."""
         return len(self.ready_on(model)) + len(self.loading_on(model))
+
+    def has_one_caller(self, model: str) -> bool:
+        """Return whether every worker with the model has lately seen one request at a time. False if that is not known."""
+        ready, loading = self.ready_on(model), self.loading_on(model)
+        return bool(ready or loading) and all(each.state.models[model].is_lone for each in chain(ready.values(), loading.values()))
 
     def bounded_models(self) -> Sequence[CatalogueModel]:
         """Return the models that have a configured minimum or maximum replica count (`min_copies`, `max_copies`)."""
@@ -257,6 +265,7 @@ class Fleet:
 
     def _join(self, candidate: Candidate) -> None:
         self._candidates[candidate.node_id] = candidate
+        self.contexts.clear()
         if candidate.state.pools:
             self._gpu_workers.add(candidate.node_id)
         if candidate.state.shared_ram_id:
@@ -278,6 +287,7 @@ class Fleet:
         for listener in self._listeners:
             listener.on_left(candidate)
         del self._candidates[candidate.node_id]
+        self.contexts.clear()
         self._gpu_workers.discard(candidate.node_id)
         if candidate.state.shared_ram_id:
             _unlist(self._by_shared_ram, candidate.state.shared_ram_id, candidate)

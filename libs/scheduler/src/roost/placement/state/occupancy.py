@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import math
+
 from roost.placement.state.candidate import Candidate
 
 SCARCE_FROM = 0.75  # requests per slot; below this, a briefly idle slot costs no throughput
@@ -33,6 +35,20 @@ def count_blocked(candidate: Candidate) -> int:
                     blocked += status.queued
         candidate.cache_blocked_requests(blocked)
     return blocked
+
+
+def ahead_in_turns(candidate: Candidate, model: str) -> float:
+    """Return the most requests of its own priority that would start before a new one, since the worker's models take turns.
+
+    Gossip does not say whose the queued requests are. A model with one caller has none of them.
+    """
+    models, reserved = candidate.state.models, candidate.reserved.by_model
+    status = models[model]
+    own = status.queued + reserved.get(model, 0)
+    if status.in_flight and not status.is_lone:
+        own += unattributed_queue(candidate)
+    busy = sum([bool(each.queued or each.in_flight or name in reserved) for name, each in models.items() if name != model])
+    return own + (own + 1) * busy if busy else math.inf
 
 
 def unattributed_queue(candidate: Candidate) -> int:

@@ -8,9 +8,9 @@ from __future__ import annotations
 
 import math
 from collections import OrderedDict
-from typing import Final
+from typing import Final, cast
 
-from roost.cluster.prefix import BLOCK_BYTES, TOKEN_BYTES, block_ends
+from roost.cluster.prefix import BLOCK_BYTES, NO_TEXT, TextBytes, block_ends
 from roost.cluster.values import value
 from roost.placement.request import PlacementRequest
 
@@ -43,28 +43,28 @@ class Visit:
 
 @value
 class Earlier:
-    """What a worker had of a prompt before a visit. Its last `visit` had shared `sent_tokens` with the prompt."""
+    """What a worker had of a prompt before a visit. Its last `visit` had shared `sent_length` with the prompt."""
 
-    cached_tokens: int
-    sent_tokens: int = 0
+    cached_length: TextBytes
+    sent_length: TextBytes = NO_TEXT
     visit: Visit | None = None
 
 
 class _Block:
-    __slots__ = ("branches", "is_fork", "turn_tokens", "visits")
+    __slots__ = ("branches", "is_fork", "turn_length", "visits")
 
     def __init__(self) -> None:
         self.visits: dict[str, Visit] = {}
         self.branches = 0
         self.is_fork = False  # two prompts have diverged here
-        self.turn_tokens = 0  # the latest place up to here at which a prompt has ended
+        self.turn_length = NO_TEXT  # the latest place up to here at which a prompt has ended
 
 
 @value
 class Rewind:
-    """Where a prompt diverges from an earlier one: after a turn that ended at `turn_tokens`. With `is_fork`, others have done so too."""
+    """Where a prompt diverges from an earlier one: after a turn that ended at `turn_length`. With `is_fork`, others have done so too."""
 
-    turn_tokens: int
+    turn_length: TextBytes
     is_fork: bool
 
 
@@ -72,15 +72,15 @@ class Rewind:
 class PrefixMatch:
     """What is known of a prompt.
 
-    `holders` gives each worker's longest matching prefix in tokens, longest first. `tokens` is the longest of all. `branches` counts the
+    `holders` gives each worker's longest matching prefix, longest first. `length` is the longest of all. `branches` counts the
     earlier requests that went their own way from there: 0 for a conversation's own last turn, many for a shared system prompt.
 
     `rewound` has the holders whose last prompt went on differently.
     """
 
-    holders: dict[str, tuple[int, Visit]]
+    holders: dict[str, tuple[TextBytes, Visit]]
     rewound: dict[str, Rewind]
-    tokens: int = 0
+    length: TextBytes = NO_TEXT
     branches: int = 0
 
 
@@ -104,7 +104,7 @@ class PrefixIndex:
             if block is None:
                 block = table[key] = _Block()
                 if request.prefix_bytes - ends[at] <= LAST_BATCH_BYTES:
-                    block.turn_tokens = ends[at] // TOKEN_BYTES
+                    block.turn_length = ends[at]
                 new_blocks.append(block)
                 is_branch = True
             else:
@@ -134,7 +134,7 @@ class PrefixIndex:
             if block is None or visit is None or visit.last_mark != last_mark:
                 continue
             earlier = visit.earlier
-            if earlier is not None and earlier.visit is not None and ends[at] // TOKEN_BYTES <= earlier.sent_tokens:
+            if earlier is not None and earlier.visit is not None and ends[at] <= earlier.sent_length:
                 block.visits[node_id] = earlier.visit
             else:
                 del block.visits[node_id]
@@ -153,28 +153,28 @@ class PrefixIndex:
     def lookup(self, request: PlacementRequest) -> PrefixMatch:
         """Return how much of the request's prompt each worker was sent before."""
         scope, prefix = _scope(request), request.prefix
-        holders: dict[str, tuple[int, Visit]] = {}
+        holders: dict[str, tuple[TextBytes, Visit]] = {}
         rewound: dict[str, Rewind] = {}
         last_matched: dict[str, int] = {}  # the block number, while no fork has been passed
-        longest, branches = 0, 0
+        longest, branches = NO_TEXT, 0
         ends = _ends_of(request)
         for at in range(len(prefix) - 1, -1, -1):
             block = self._blocks.get((scope, prefix[at]))
             if block is None:
                 continue  # prompts of different lengths have only some block ends in common
-            tokens = ends[at] // TOKEN_BYTES
+            length = ends[at]
             if not longest:
-                longest, branches = tokens, block.branches
+                longest, branches = length, block.branches
             if block.is_fork:  # the visits from here on may be those of other conversations
                 last_matched.clear()
             for node_id, visit in block.visits.items():
                 if node_id not in holders:
-                    holders[node_id] = (tokens, visit)
+                    holders[node_id] = (length, visit)
                     last_matched[node_id] = at
                 # A later turn has left its visit only in the larger blocks, so each of those is checked.
                 if node_id in last_matched and _diverges(visit, ends, last_matched[node_id]):
                     matched = self._blocks[scope, prefix[last_matched.pop(node_id)]]
-                    rewound[node_id] = Rewind(matched.turn_tokens, matched.is_fork)
+                    rewound[node_id] = Rewind(matched.turn_length, matched.is_fork)
             if len(holders) >= MAX_HOLDERS:
                 break
         return PrefixMatch(holders, rewound, longest, branches)
@@ -187,25 +187,25 @@ class PrefixIndex:
         return len(self._blocks)
 
 
-def _record_branch(ends: tuple[int, ...], at: int, block: _Block, new_blocks: list[_Block]) -> None:
+def _record_branch(ends: tuple[TextBytes, ...], at: int, block: _Block, new_blocks: list[_Block]) -> None:
     """Record that a request goes on with `new_blocks` after its block number `at`, which was known."""
     block.branches += 1
     block.is_fork = block.is_fork or any(_diverges(visit, ends, at) for visit in block.visits.values())
     for each in (block, *new_blocks):
-        each.turn_tokens = max(each.turn_tokens, ends[at] // TOKEN_BYTES)
+        each.turn_length = max(each.turn_length, ends[at])
 
 
-def _diverges(visit: Visit, ends: tuple[int, ...], at: int) -> bool:
+def _diverges(visit: Visit, ends: tuple[TextBytes, ...], at: int) -> bool:
     """Return whether an earlier prompt went on differently after the request's block number `at`, the last that the two share."""
     return visit.prompt_bytes >= ends[at + 1] + BLOCK_BYTES
 
 
-def _ends_of(request: PlacementRequest) -> tuple[int, ...]:
+def _ends_of(request: PlacementRequest) -> tuple[TextBytes, ...]:
     """Return the offsets at which the blocks of the request's prompt end, and one more for what may follow."""
     ends = block_ends(request.prefix_bytes)
     if ends:
-        return (*ends, ends[-1])
-    return tuple(range(BLOCK_BYTES, (len(request.prefix) + 2) * BLOCK_BYTES, BLOCK_BYTES))
+        return cast("tuple[TextBytes, ...]", (*ends, ends[-1]))
+    return tuple(map(TextBytes, range(BLOCK_BYTES, (len(request.prefix) + 2) * BLOCK_BYTES, BLOCK_BYTES)))
 
 
 def _scope(request: PlacementRequest) -> str:

@@ -207,6 +207,8 @@ def published_status(status: ModelStatus, in_use: AbstractSet[str], slots: int) 
         is_protected=status.is_protected,
         tasks=status.tasks,
         work=published_work(status.work),
+        is_lone=status.is_lone,
+        overdue_s=round(status.overdue_s, 1),
     )
 
 
@@ -217,7 +219,11 @@ def is_significant_change(before: Record, after: Record) -> bool:  # noqa: PLR09
     if isinstance(before, ModelStatus) and isinstance(after, ModelStatus):
         if _has_doubled_or_halved(before.background, after.background) or _have_tasks_changed(before.tasks, after.tasks):
             return True
-        unmoved = replace(before, ready_in_s=after.ready_in_s, background=after.background, tasks=after.tasks, work=after.work)
+        if _has_doubled_or_halved(before.overdue_s, after.overdue_s):
+            return True
+        unmoved = replace(
+            before, ready_in_s=after.ready_in_s, background=after.background, tasks=after.tasks, work=after.work, overdue_s=after.overdue_s
+        )
         return unmoved != after or has_work_changed(before.work, after.work)
     if isinstance(before, ModelTiming) and isinstance(after, ModelTiming):
         return (
@@ -229,6 +235,7 @@ def is_significant_change(before: Record, after: Record) -> bool:  # noqa: PLR09
             or _has_moved(before.kv_token_bytes, after.kv_token_bytes)
             or _has_moved(before.checkpoint_tokens, after.checkpoint_tokens)
             or before.keeps_kv_in_ram != after.keeps_kv_in_ram
+            or before.is_load_doubtful != after.is_load_doubtful
             or before.service_samples < after.service_samples >= ENOUGH_SAMPLES
             or have_speeds_changed(before, after)
         )

@@ -94,11 +94,13 @@ class RemoteReport:
 def _advance_loads(models: Mapping[str, ModelStatus], by_s: Mapping[str, float], waiting: int) -> Mapping[str, ModelStatus]:
     """Estimate the progress of a remote worker's model loads since they were gossiped.
 
-    Each model's time left drops by its seconds in `by_s`. The `waiting` requests are divided evenly among the loading models.
+    Each model's time left drops by its seconds in `by_s`, unless it is overdue. The `waiting` requests are divided evenly among them.
     """
     advanced, queued = dict(models), waiting // len(by_s)
     for name, seconds in by_s.items():
-        advanced[name] = replace(models[name], queued=queued, ready_in_s=max(MIN_READY_IN_S, models[name].ready_in_s - seconds))
+        status = models[name]
+        ready_in_s = status.ready_in_s if status.overdue_s else max(MIN_READY_IN_S, status.ready_in_s - seconds)
+        advanced[name] = replace(status, queued=queued, ready_in_s=ready_in_s)
     return advanced
 
 

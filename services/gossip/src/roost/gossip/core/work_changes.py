@@ -15,6 +15,7 @@ MIN_PREFILL_S: Final = 1.0
 PREFILL_STEP: Final = 1.5
 CONVERSATION_STEP: Final = 1.2
 MIN_CONVERSATION_CHANGE: Final = 0.7  # less than one that comes, and more than one fades between its turns
+PARALLEL_STEP: Final = 0.1
 SPEED_STEP: Final = 1.1
 TYPICAL_STEP: Final = 1.3
 _NO_REQUESTS: Final = TypicalRequest()
@@ -25,7 +26,8 @@ def published_work(work: ModelWork | None) -> ModelWork | None:
     if work is None:
         return None
     prefill_s = round(work.prefill_s, 1) if work.prefill_s >= MIN_PREFILL_S else 0.0
-    return ModelWork(prefill_s, 0, work.cache_tokens, work.conversations, work.conversation_tokens)
+    confirmed_wait_s = round(work.confirmed_wait_s, 1) if work.confirmed_wait_s >= MIN_PREFILL_S else 0.0
+    return work._replace(prefill_s=prefill_s, batch_tokens=0, confirmed_wait_s=confirmed_wait_s)
 
 
 def has_work_changed(published: ModelWork | None, work: ModelWork | None) -> bool:
@@ -33,6 +35,9 @@ def has_work_changed(published: ModelWork | None, work: ModelWork | None) -> boo
     before = published or NO_WORK
     after = work or NO_WORK
     if _differs(before.prefill_s, after.prefill_s, PREFILL_STEP) or _differs(before.cache_tokens, after.cache_tokens, CONVERSATION_STEP):
+        return True
+    has_new_share = abs(before.parallel_share - after.parallel_share) >= PARALLEL_STEP
+    if has_new_share or _differs(before.confirmed_wait_s, after.confirmed_wait_s, PREFILL_STEP):
         return True
     if not (before.conversation_tokens or after.conversation_tokens):  # short requests, which the load record counts
         return False
@@ -58,6 +63,7 @@ def have_speeds_changed(published: ModelTiming, timing: ModelTiming) -> bool:
         or _differs(was_typical.requests, typical.requests, 2.0)
         or _differs(was_typical.prompt_tokens, tokens, TYPICAL_STEP)
         or _differs(was_typical.answer_tokens, typical.answer_tokens, TYPICAL_STEP)
+        or _differs(was_typical.token_bytes, typical.token_bytes, SPEED_STEP)
         or _differs(1.0 + was_typical.return_share, 1.0 + typical.return_share, SPEED_STEP)
     )
 

@@ -89,6 +89,7 @@ def _to_wire(record: Record) -> Message:  # noqa: C901, PLR0911  # one for each 
                 checkpoint_tokens=record.checkpoint_tokens,
                 speeds=speeds_to_wire(record.speeds),
                 typical=typical_to_wire(record.typical),
+                load_doubtful=record.is_load_doubtful,
             )
         case DemandRecord(rate_per_s):
             return gossip_pb2.AskedRecord(rate_per_s=rate_per_s)
@@ -118,6 +119,8 @@ def _to_wire(record: Record) -> Message:  # noqa: C901, PLR0911  # one for each 
                 protected=record.is_protected,
                 tasks=None if record.tasks is None else tasks_to_wire(record.tasks),
                 work=work_to_wire(record.work),
+                lone=record.is_lone,
+                overdue_s=record.overdue_s,
                 footprint=None if record.footprint is None else footprint_to_wire(record.footprint),
             )
         case WorkerRecord():
@@ -154,6 +157,8 @@ def _residency(data: bytes, name: str) -> ModelStatus:
             max_parallel=message.max_parallel,
             background=message.background,
             protected=message.protected,
+            lone=message.lone,
+            overdue_s=message.overdue_s,
             tasks=message.tasks if message.HasField("tasks") else None,
             work=message.work if message.HasField("work") else None,
             footprint=message.footprint if message.HasField("footprint") else None,
@@ -194,6 +199,7 @@ def _timing(data: bytes, _name: str) -> ModelTiming:
         timing.checkpoint_tokens,
         speeds_from_wire(timing.speeds) if timing.HasField("speeds") else None,
         typical_from_wire(timing.typical) if timing.HasField("typical") else None,
+        timing.load_doubtful,
     )
 
 

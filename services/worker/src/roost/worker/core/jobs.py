@@ -80,6 +80,7 @@ class Job:
     lease: Lease
     number: int = 0  # in order of arrival
     ticket: QueueHandle | None = field(default=None, repr=False)
+    waiting_since: float = 0.0  # with its time in a scheduler's queue
     granted_at: float | None = None  # when it got a slot
     can_reroute: bool = False
     is_counted: bool = False  # as a model cache hit or miss
@@ -109,7 +110,8 @@ class Job:
     may_cache_prompt: bool = False  # its server may cache prefixes, but does not time its prefill; likewise
     is_one_piece: bool = False  # its response was not streamed, so its first token says nothing about the prefill; likewise
     is_unstreamed: bool = False  # it has asked for its response in one piece; set before it runs
-    is_restored: bool = False  # it went on from another worker's KV cache; likewise
+    input_bytes: int = 0  # of an input that has no hashes; likewise
+    is_restored: bool = False  # it went on from another worker's KV cache; set before it is released
     has_failed: bool = False  # its server has rejected or failed it; likewise
     prompt: OpenPrompt | None = None  # unless it is short; set before it runs
     held_id: int = -1  # of its conversation in the worker's reports, once it runs

@@ -1,7 +1,8 @@
 """The worker's execution slots and the bounded queue in front of them.
 
 The queue is ordered by priority, and a job (an accepted request) gains one level for every `aging_s` that it waits. Tenants take turns by
-weighted fair queueing. At most `slots` jobs run. A job runs only if its model is ready and below its concurrency limit. A job whose model
+weighted fair queueing, and so do each tenant's models.
+At most `slots` jobs run. A job runs only if its model is ready and below its concurrency limit. A job whose model
 is loading or at its limit does not block other jobs.
 
 Background jobs have a queue of their own, and get the slots that no other job can use. Counts include them unless they say otherwise.
@@ -44,6 +45,7 @@ class Slots:
         self._cpu_models: frozenset[str] = frozenset()
         self._queued: dict[str, int] = {}
         self._running: dict[str, int] = {}
+        self._started_at: dict[str, float] = {}  # of each running model's latest job
         self._changed: dict[str, None] = {}
 
     def resize(self, concurrency: Concurrency) -> None:
@@ -92,9 +94,9 @@ class Slots:
         running, queued = self.background.get(model, (0, 0))
         return self._running.get(model, 0) - running, self._queued.get(model, 0) - queued
 
-    def position(self, priority: int, now: float, waited_s: float = 0.0, tenant: Tenant | None = None) -> int:
+    def position(self, model: str, priority: int, now: float, waited_s: float = 0.0, tenant: Tenant | None = None) -> int:
         """Count the queued requests that would run before a new request of this priority, which has already waited `waited_s` seconds."""
-        return self.queue.ahead_of(tenant, priority, now, waited_s)
+        return self.queue.ahead_of(tenant, model, priority, now, waited_s)
 
     @property
     def is_full(self) -> bool:
@@ -135,6 +137,16 @@ class Slots:
         """Return whether a request for this model could start now."""
         is_cpu_busy = residency.name in self._cpu_models and self._cpu_busy >= self._cpu_slots
         return self.busy < self.slots and residency.can_run and not is_cpu_busy
+
+    def holders_of(self, residency: Residency) -> dict[str, float]:
+        """Return the models whose running jobs leave this one no slot, each with the start of its latest job."""
+        if self.has_slot_for(residency) or self.background_running:
+            return {}
+        if not residency.can_run:
+            return {name: at for name, at in self._started_at.items() if name == residency.name}
+        if self.busy >= self.slots:
+            return self._started_at
+        return {name: at for name, at in self._started_at.items() if name in self._cpu_models}
 
     def holds_slot_of(self, job: Job, residency: Residency) -> bool:
         """Return whether stopping the running `job` would help a request for this model to start."""
@@ -180,7 +192,7 @@ class Slots:
         return self.has_slot_for(job.lease.residency)
 
     def _run(self, job: Job, now: float) -> None:
-        job.granted_at = now
+        job.granted_at = job.lease.started_at = self._started_at[job.model] = now
         self.busy += 1
         self.waits.started(job)
         if job.is_background:
@@ -210,6 +222,8 @@ class Slots:
         if job.model in self._cpu_models:
             self._cpu_busy -= 1
         _decrement(self._running, job.model)
+        if job.model not in self._running:
+            del self._started_at[job.model]
         if job.is_background:
             del self.background_running[job]
             self._count_background(job, -1, 0)

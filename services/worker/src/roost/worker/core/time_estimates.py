@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Final
+from typing import Final, NamedTuple
 
 from roost.cluster.catalogue import Catalogue, ModelSpec
 from roost.cluster.models.tiers import WAKE_BYTES_PER_S
@@ -12,9 +12,17 @@ from roost.placement.cost.estimates import NEVER_MEASURED
 from roost.worker.core.cache.residency import Residency
 from roost.worker.core.timings import MeasuredTimes
 
+OVERDUE_REQUESTS: Final = 8.0  # mean durations; with exponential ones, 1 request in 3,000 takes longer
+OVERDUE_LOADS: Final = 3.0
+MIN_OVERDUE_S: Final = 3.0  # a busy machine delays anything by this much
 TRIAL_LOADS: Final = 5
 MIN_TRIAL_S: Final = 600.0  # a start that must compile again takes minutes, however short the others were
 TRIAL_SHARE: Final = 0.5
+
+
+class RemainingStart(NamedTuple):
+    seconds: float
+    is_overdue: bool
 
 
 class TimeEstimates:
@@ -59,6 +67,16 @@ class TimeEstimates:
         if not timing.kv_token_bytes:
             return prefill_s
         return min(prefill_s, 2 * tokens * timing.kv_token_bytes / RESTORE_BYTES_PER_S)
+
+    def overdue_after_s(self, name: str) -> float:
+        """Return the age at which a running request is no longer expected to end soon."""
+        return max(MIN_OVERDUE_S, OVERDUE_REQUESTS * self.service_s(name))
+
+    def remaining_start(self, residency: Residency, now: float) -> RemainingStart:
+        """Return what is left of a load or a wake-up. One that is late is expected to take as much longer again."""
+        usual_s = self.start_s(residency)
+        elapsed_s = now - residency.load_started_at
+        return RemainingStart(abs(usual_s - elapsed_s), is_overdue=elapsed_s > OVERDUE_LOADS * usual_s + MIN_OVERDUE_S)
 
     def service_s(self, name: str) -> float:
         """Return the expected seconds that a request for the model holds a slot."""

@@ -11,9 +11,9 @@ from roost.cluster.tracking.change_log import ChangeLog
 from roost.cluster.tracking.table_versions import SMALL, edited
 from roost.cluster.work import ServerSpeeds, TypicalRequest
 from roost.cluster.worker_state import ENOUGH_SAMPLES, MAX_KV_TOKEN_BYTES, MIN_DURATION_S, ModelTiming
+from roost.worker.core.measurements import NEW_WEIGHT, MovingTime
 
 MAX_TIMED_MODELS = 256  # the limit in a report; the least recently measured model is dropped first
-EWMA_WEIGHT = 0.2  # EWMA weight of a new load or prefill sample: about the last 10 count
 # A mean over 20 requests is off by about a sixth, which schedulers would mistake for slow workers or busy models. Short requests are
 # therefore averaged over SMOOTHED_S of service time, so a real change shows as quickly as a change in demand.
 SMOOTHED_S, MAX_SAMPLES = 10.0, 200.0
@@ -30,6 +30,16 @@ class SpareUse(NamedTuple):
     ahead_s: float
 
 
+class _LoadTimes:
+    """One model's times to load without a ready spare and with one, to wake, and to free its memory."""
+
+    def __init__(self) -> None:
+        self.plain = MovingTime()
+        self.spare = MovingTime()
+        self.wake = MovingTime()
+        self.unload = MovingTime()
+
+
 class MeasuredTimes:
     """Keeps moving averages of model load time, prefill time and request duration, for the 256 most recently measured models."""
 
@@ -38,8 +48,8 @@ class MeasuredTimes:
         self._timings: dict[str, ModelTiming] = {}
         self._recent: OrderedDict[str, int] = OrderedDict()  # model -> number of samples in its mean, in LRU order
         self.priced_with_spare: frozenset[str] = frozenset()  # the models for which a spare is ready
-        self._plain_load_s: dict[str, float] = {}
-        self._spare_load_s: dict[str, float] = {}
+        self._loads: dict[str, _LoadTimes] = {}
+        self._now = 0.0  # of the latest measurement or ageing
         self._snapshot: Mapping[str, ModelTiming] = {}
         self._snapshot_version = 0
 
@@ -79,27 +89,39 @@ class MeasuredTimes:
             self._recent[name] = 0
             self._store(name, replace(known, service_time_s=0.0, service_samples=0, prompt_token_s=0.0, speeds=None, typical=None))
 
-    def loaded(self, name: str, load_time_s: float, spare: SpareUse | None = None) -> None:
+    def loaded(self, name: str, load_time_s: float, spare: SpareUse | None = None, now: float = 0.0) -> None:
         """Record the duration of a model load. One that used a spare shows both load times: with all imports, and without."""
+        loads = self._loads_of(name, now)
         if spare is None:
-            self._spare_load_s.pop(name, None)
+            loads.spare = MovingTime()
         else:
             load_time_s += spare.ahead_s
-            self._spare_load_s[name] = _smooth(self._spare_load_s.get(name, 0.0), load_time_s - spare.import_s)
-        self._plain_load_s[name] = _smooth(self.plain_load_s(name), load_time_s)
+            loads.spare.add(max(MIN_DURATION_S, load_time_s - spare.import_s), self._now)
+        loads.plain.add(max(MIN_DURATION_S, load_time_s), self._now)
         self._store(name, self._with_load_s(name))
+
+    def _loads_of(self, name: str, now: float) -> _LoadTimes:
+        self._now = max(self._now, now)
+        return self._loads.setdefault(name, _LoadTimes())
+
+    def age(self, now: float) -> None:
+        """Let load times that are unusually long return to the usual ones."""
+        self._now = now
+        for name in list(self._loads):
+            self._update_load_s(name)
 
     def set_load_s(self, name: str, load_time_s: float) -> None:
         """Replace the model's smoothed load time with one from an earlier run, or with 0.0 to drop it."""
-        self._spare_load_s.pop(name, None)
-        if load_time_s or name in self._plain_load_s:
-            self._plain_load_s[name] = load_time_s
+        if load_time_s or name in self._loads:
+            loads = self._loads_of(name, self._now)
+            loads.plain = MovingTime(load_time_s)
+            loads.spare = MovingTime()
             self._update_load_s(name)
 
     @property
     def timed_with_spare(self) -> Collection[str]:
         """The models whose load time from a spare is known."""
-        return self._spare_load_s.keys()
+        return [name for name, loads in self._loads.items() if loads.spare.samples]
 
     def price_with_spare(self, names: frozenset[str]) -> None:
         """Set the models for which a spare is ready."""
@@ -108,23 +130,34 @@ class MeasuredTimes:
             self._update_load_s(name)
 
     def _with_load_s(self, name: str) -> ModelTiming:
-        spare_s = self._spare_load_s.get(name, 0.0) if name in self.priced_with_spare else 0.0
-        return replace(self._timings.get(name, UNMEASURED), load_time_s=spare_s or self.plain_load_s(name))
+        known = self._timings.get(name, UNMEASURED)
+        if (loads := self._loads.get(name)) is None:
+            return known
+        now = self._now
+        spare_s = loads.spare.at(now) if name in self.priced_with_spare else 0.0
+        return replace(
+            known,
+            load_time_s=spare_s or loads.plain.at(now),
+            is_load_doubtful=loads.plain.samples == 1,
+            wake_time_s=loads.wake.at(now),
+            unload_time_s=loads.unload.at(now),
+        )
 
     def _update_load_s(self, name: str) -> None:
         if (timing := self._with_load_s(name)) != self._timings.get(name, UNMEASURED):
             self._store(name, timing)
 
-    def woke(self, name: str, wake_time_s: float) -> None:
+    def woke(self, name: str, wake_time_s: float, now: float) -> None:
         """Record how long a sleeping model took to become ready."""
-        known = self._timings.get(name, UNMEASURED)
-        self._store(name, replace(known, wake_time_s=_smooth(known.wake_time_s, wake_time_s)))
+        self._loads_of(name, now).wake.add(max(MIN_DURATION_S, wake_time_s), now)
+        self._update_load_s(name)
 
-    def evicted(self, name: str, unload_time_s: float) -> None:
+    def evicted(self, name: str, unload_time_s: float, now: float) -> None:
         """Record how long an evicted model took to free its memory. A time too short to matter for scheduling is ignored."""
         known = self._timings.get(name, UNMEASURED)
         if known.unload_time_s or unload_time_s >= MIN_UNLOAD_S:
-            self._store(name, replace(known, unload_time_s=_smooth(known.unload_time_s, unload_time_s)))
+            self._loads_of(name, now).unload.add(max(MIN_DURATION_S, unload_time_s), now)
+            self._update_load_s(name)
 
     def measured_wake_s(self, name: str) -> float:
         """Return the model's smoothed wake time, or 0.0 before it has first woken."""
@@ -163,7 +196,8 @@ class MeasuredTimes:
 
     def plain_load_s(self, name: str) -> float:
         """Return the model's smoothed load time without a ready spare, or 0.0 before its first load."""
-        return self._plain_load_s.get(name, 0.0)
+        loads = self._loads.get(name)
+        return 0.0 if loads is None else loads.plain.at(self._now)
 
     def measured_load_s(self, name: str) -> float:
         """Return the model's smoothed load time, from a spare if one is ready, or 0.0 before its first load."""
@@ -190,15 +224,14 @@ class MeasuredTimes:
         if len(self._timings) > MAX_TIMED_MODELS:
             oldest, _ = self._recent.popitem(last=False)
             del self._timings[oldest]
-            self._plain_load_s.pop(oldest, None)
-            self._spare_load_s.pop(oldest, None)
+            self._loads.pop(oldest, None)
             self.log.changed(oldest)
 
 
 def _smooth(known_s: float, measured_s: float) -> float:
     """Update a moving average. The first sample replaces the initial 0."""
     measured_s = max(measured_s, MIN_DURATION_S)
-    return measured_s if known_s <= 0 else known_s + EWMA_WEIGHT * (measured_s - known_s)
+    return measured_s if known_s <= 0 else known_s + NEW_WEIGHT * (measured_s - known_s)
 
 
 def _after_request(
@@ -217,4 +250,5 @@ def _after_request(
         known.checkpoint_tokens,
         speeds,
         typical,
+        known.is_load_doubtful,
     )

@@ -25,7 +25,7 @@ from roost.cluster.conversations import HeldConversation
 from roost.cluster.errors import HandedOver
 from roost.cluster.memory.pools import MemoryPool
 from roost.cluster.models.tiers import StoredModel
-from roost.cluster.prefix import PromptHashes
+from roost.cluster.prefix import PromptHashes, TextBytes
 from roost.cluster.work import ModelWork
 from roost.cluster.worker_state import CatalogueModel, PromptCacheUse
 from roost.worker.core.admission.arrivals import JobArrivals
@@ -52,11 +52,13 @@ from roost.worker.core.reporting.conversations import ConversationTracker, KvInv
 from roost.worker.core.reporting.copy_rate import CopyRate
 from roost.worker.core.reporting.failures import ModelFailures
 from roost.worker.core.reporting.outcomes import Outcomes
-from roost.worker.core.reporting.work import ExpectedPrompt, WorkTracker
+from roost.worker.core.reporting.prompt_sizes import KnownPrompt
+from roost.worker.core.reporting.work import WorkTracker
 from roost.worker.core.slots import Slots
 from roost.worker.core.time_estimates import TimeEstimates
 from roost.worker.core.timings import MeasuredTimes
 
+AGE_EVERY_S: Final = 10.0
 MIN_REPORTED_PREFILL_S: Final = 0.1  # the end of a shorter prefill waits for the next report
 
 
@@ -103,6 +105,7 @@ class WorkerCore:
         self.catalogue = catalogue
         self.catalogue_version = 0  # grows whenever schedulers need the list of models again
         self._migrate_at = math.inf
+        self._ages_at = -math.inf
         self._is_stopping = False
         self._leaving: set[str] = set()  # the models and adapters whose requests migrate ahead of that time
         self._migrating_models: Counter[str] = Counter()  # models being unloaded with migration
@@ -133,6 +136,7 @@ class WorkerCore:
             models=SizedModels(catalogue, options_of, self.expected.load_s),
             tasks_of=self.tasks.unfinished,
             remedy_of=remedy_of,
+            overdue_after_s=self.expected.overdue_after_s,
         )
         assert self.cache.sizer is not None  # noqa: S101 - it was given the models
         self.sizer = self.cache.sizer
@@ -178,8 +182,8 @@ class WorkerCore:
 
     def begin_turn(self, job: Job, turn: HeldConversation | None, prompt: PromptHashes, now: float) -> None:
         """Have the next report carry the work of a request that has started to run, and its conversation if it has a `turn`."""
-        expected = ExpectedPrompt() if turn is None else self.conversations.begin(job, turn, prompt)
-        self.work.begin(job, expected, now)
+        known = KnownPrompt(TextBytes(job.input_bytes)) if turn is None else self.conversations.begin(job, turn, prompt)
+        self.work.begin(job, known, now)
         self.slots.mark_changed(job.model)
         if turn is not None:
             self.conversations_changed()
@@ -233,6 +237,8 @@ class WorkerCore:
             if holder.charged_s and holder.granted_at is not None:
                 self.slots.queue.settle(holder, now - holder.granted_at)
             self.slots.release(holder)
+            if not holder.is_background:
+                self.statuses.overlaps.ended(holder.model, sum(self.slots.foreground(holder.model)), now, is_ok=is_ok)
         else:
             self._dispatcher.preloads.remove(holder)
         self._dispatcher.apply_cache_effects(self.cache.release(holder.lease, now))
@@ -274,10 +280,17 @@ class WorkerCore:
         return len(rerouted)
 
     def review_turns(self, now: float) -> None:
-        """Start the loads that waited for an agent which has not returned, or whose turn is over."""
+        """Start the loads that waited for an agent which has not returned, or whose turn is over. End a drain that is stuck."""
         if self.cache.has_waiting:
             self._dispatcher.apply_cache_effects(self.cache.advance_loads(now))
             self._dispatcher.advance(now)
+
+    def age_measurements(self, now: float) -> None:
+        """Let the speeds and load times that nothing has confirmed lately fade. Call this before each report."""
+        if now >= self._ages_at:
+            self._ages_at = now + AGE_EVERY_S
+            self.times.age(now)
+            self.work.age(now)
 
     def expect_load(self, name: str) -> None:
         """Pass on a scheduler's notice that the model is to be loaded next. Raises UnknownModel."""

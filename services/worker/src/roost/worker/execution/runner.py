@@ -22,6 +22,7 @@ from roost.cluster.errors import (
     UnknownModel,
 )
 from roost.cluster.model_spec import engine_kind
+from roost.relay.sizes import input_bytes_of
 from roost.worker.context.request_fit import RequestFit
 from roost.worker.core.jobs import Job, OpenPrompt
 from roost.worker.core.request_status import RequestStatus, waiting_status
@@ -115,6 +116,7 @@ class RequestRunner:
         job.must_finish = request.must_finish
         job.prompt = None if origin.turn is None else OpenPrompt(origin.turn, request.hashes)
         job.is_unstreamed = request.http is not None and not request.http.is_stream
+        job.input_bytes = _input_bytes(request)
         job.has_output = request.is_background and request.generated.first_index > 0
         granted = self._waiters.wait(job)
         progress.accepted(job, request.generated.first_index)
@@ -231,3 +233,9 @@ class RequestRunner:
         if engine_kind(spec.engine).routes is None:
             raise NotServedHere(f"{spec.name} runs on the {spec.engine} engine, which has no HTTP server", "call Generate")
         return UpstreamBody(request.http, request.model, spec, origin)
+
+
+def _input_bytes(request: GenerationRequest) -> int:
+    if request.http is not None:
+        return input_bytes_of(request.http)
+    return 0 if request.embedding is None else request.embedding.input_bytes

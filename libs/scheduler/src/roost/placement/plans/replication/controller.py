@@ -15,6 +15,7 @@ Those count the wait for slots. A batching server has free slots long after its 
 6. `work-replica`: the share of that contention which a replica would have removed reaches its load time. Load into free memory, or else
    in place of replicas that their models need less (`work_balance.py`).
 
+Waits are predicted, so none of them counts until a worker has seen two of the model's requests at once, or they have queued.
 The plan `spare-memory` enables steps 1 to 3, `housing` step 4, and `copies` step 5. Step 6 needs the first for free memory, and the
 second to evict.
 
@@ -64,13 +65,15 @@ class ReplicaController(Plan):
     def on_hit(self, request: PlacementRequest, now: float) -> PlannedLoad | None:
         if not (self._uses_surplus_memory and self._extra.lacks_headroom(request.model, now)):
             return None
+        if self._fleet.has_one_caller(request.model):
+            return None
         target = self._extra.target(request, "", now, may_replace=False)
         if target is None or not self._rules.apply("headroom-replica"):
             return None
         return self._in_surplus_memory(target, request.model, "its workers are nearly out of slots, and memory is free", now)
 
     def on_wait(self, request: PlacementRequest, choice: Choice | Deferral, backlog: int, now: float) -> Sequence[PlannedLoad]:
-        if not (self._uses_surplus_memory or self._replaces):
+        if not (self._uses_surplus_memory or self._replaces) or (not backlog and self._fleet.has_one_caller(request.model)):
             return ()
         model, extra, load = request.model, self._extra, None
         delay = self._delays.add(request, choice, backlog, now)
@@ -111,7 +114,7 @@ class ReplicaController(Plan):
             return None
         speed = self._work.relative_speed(target, model)
         load_s = self._costs.estimates.full_load_s(target, model)
-        if delay.total_s * speed / (replicas + speed) < self._tuning.free_replica_loads * load_s:
+        if not speed or delay.total_s * speed / (replicas + speed) < self._tuning.free_replica_loads * load_s:
             return None
         why = f"its requests delayed each other by {delay.total_s:.1f} s in {now - delay.since:.1f} s, and a load takes {load_s:.1f} s"
         return PlannedLoad(target.node_id, model, why, evicts_no_other=True)

@@ -14,6 +14,7 @@ from typing import Final, NamedTuple
 
 from roost.placement.cost.contention import WORK_UTILIZATION, destroyed_s, load_of
 from roost.placement.cost.memory import Victim
+from roost.placement.cost.neighbours import shares_cores
 from roost.placement.cost.workloads import lone_request_s
 from roost.placement.plans.plan import PlanContext, PlannedLoad
 from roost.placement.plans.replication.model_balance import is_stable
@@ -44,6 +45,8 @@ class WorkBalance:
 
     def relative_speed(self, candidate: Candidate, model: str) -> float:
         """Return how many of the model's present replicas a new one on this worker would be worth."""
+        if shares_cores(self._fleet, candidate, model):
+            return 0.0
         prospects = self._costs.prospects
         replicas = self._fleet.ready_on(model) or self._fleet.loading_on(model)
         typical = prospects.typical_of(candidate, model)

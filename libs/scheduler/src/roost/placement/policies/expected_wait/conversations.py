@@ -12,11 +12,10 @@ from itertools import islice
 from typing import Final
 
 from roost.cluster.conversations import MIN_PROMPT_BYTES, ConversationMatch, hash_tenant, is_next_turn, mark_of
-from roost.cluster.prefix import MIN_SAVED_TOKENS, SAVED_FOR_S, TOKEN_BYTES, PromptHashes
+from roost.cluster.prefix import MIN_SAVED_TOKENS, NO_TEXT, SAVED_FOR_S, PromptHashes, TextBytes, TokenSize
 from roost.cluster.worker_state import ModelTiming, WorkerState
 from roost.placement.cost.caches import CacheLocations
 from roost.placement.cost.costs import CostModel
-from roost.placement.cost.prospects import prompt_tokens_of
 from roost.placement.request import PlacementRequest
 from roost.placement.state.candidate import Candidate
 from roost.placement.state.fleet import Fleet
@@ -51,7 +50,7 @@ class Conversations:
         is_next = found is not None and found.has_last_turn(candidate.node_id)
         if request.prefix and not is_next and (status is None or status.work is None):
             sent = candidate.sent.get(model) or SentConversations()
-            candidate.sent[model] = sent.with_another(prompt_tokens_of(request), now)
+            candidate.sent[model] = sent.with_another(self._costs.prospects.prompt_tokens(request), now)
 
     def _is_reported(self, candidate: Candidate, found: CacheLocations | None) -> bool:
         """Return whether the worker is likely to report the request. It cannot if an older client sends it no hashes."""
@@ -59,9 +58,9 @@ class Conversations:
             return False
         if found is None or found.match.branches or candidate.node_id not in found.match.holders:
             return True
-        tokens, visit = found.match.holders[candidate.node_id]
+        length, visit = found.match.holders[candidate.node_id]
         match = found.reported.get(candidate.node_id)
-        if tokens < MIN_SAVED_TOKENS or (match is not None and match.is_extended):
+        if length < MIN_PROMPT_BYTES or (match is not None and match.is_extended):
             return True
         return self._fleet.conversations.was_evicted(candidate.node_id, visit.last_mark, visit.sent_at)
 
@@ -69,7 +68,7 @@ class Conversations:
         """Return where the request's prompt is probably cached."""
         sent = self._prefixes.lookup(request)
         attempts = self._undo_attempts(request, sent)
-        found = CacheLocations(sent)
+        found = CacheLocations(sent, self._costs.estimates.workloads.token_size(request.model))
         prompt = PromptHashes(request.prefix, request.prefix_bytes)
         matches = self._fleet.conversations.index.matches(self._cache_name(request), _tenant_of(request), prompt)
         max_matches = min(MAX_HOLDERS, self._fleet.conversations.workers)  # a shared system prompt soon matches on all
@@ -82,7 +81,7 @@ class Conversations:
             is_draining = holder is None  # it may have run the attempt
             if node_id in reported and not is_draining and _lists_attempt(request, reported[node_id]):
                 timing = entry.state.timings.get(request.model, _UNMEASURED)
-                found.add(node_id, attempts.get(node_id, 0), timing, is_in_slot=False, is_kept=True)
+                found.add(node_id, attempts.get(node_id, NO_TEXT), timing, is_in_slot=False, is_kept=True)
             elif node_id in reported:
                 self._add_reported(found, sent, entry.state, request)
             if node_id in sent.holders and not _has_moved_on(entry.state, sent, reported):
@@ -97,9 +96,9 @@ class Conversations:
             found.sessions_replica = self._sessions_replica(request, found)
         return found
 
-    def _undo_attempts(self, request: PlacementRequest, sent: PrefixMatch) -> dict[str, int]:
-        """Take a retry's own attempts out of `sent`. Return how many of its tokens each of those workers had before."""
-        tokens_before = {}
+    def _undo_attempts(self, request: PlacementRequest, sent: PrefixMatch) -> dict[str, TextBytes]:
+        """Take a retry's own attempts out of `sent`. Return how much of its prompt each of those workers had before."""
+        before = {}
         for node_id in request.excluded:
             entry = self._fleet.get(node_id) or self._fleet.draining().get(node_id)
             if node_id not in sent.holders or entry is None or not entry.state.reports_conversations:
@@ -108,13 +107,13 @@ class Conversations:
             if visit.last_mark != mark_of(request.prefix[-1]):
                 continue
             sent.rewound.pop(node_id, None)
-            earlier = visit.earlier or Earlier(0)
-            tokens_before[node_id] = earlier.cached_tokens
+            earlier = visit.earlier or Earlier(NO_TEXT)
+            before[node_id] = earlier.cached_length
             if earlier.visit is None:
                 del sent.holders[node_id]
             else:
-                sent.holders[node_id] = earlier.sent_tokens, earlier.visit
-        return tokens_before
+                sent.holders[node_id] = earlier.sent_length, earlier.visit
+        return before
 
     def _may_cache(self, node_id: str, model: str, *, is_reported: bool) -> bool:
         """Return whether a worker without a prefill time may yet have a cache. A second turn can overtake the gossip about the first."""
@@ -132,35 +131,35 @@ class Conversations:
         model = request.model
         match = found.reported[state.node_id]
         timing = state.timings.get(model, _UNMEASURED)
-        tokens = match.shared_bytes // TOKEN_BYTES
-        is_shared_prefix = sent.branches > 0 and tokens <= sent.tokens
+        length = match.shared_bytes
+        is_shared_prefix = sent.branches > 0 and length <= sent.length
         if match.is_extended and not is_shared_prefix and match.held.session == request.session:
-            tokens = match.held.prompt_bytes // TOKEN_BYTES
-        if tokens > found.match.tokens:
-            found.match = replace(sent, tokens=tokens, branches=0)
+            length = match.held.prompt_bytes
+        if length > found.match.length:
+            found.match = replace(sent, length=TextBytes(length), branches=0)
         if not match.is_extended:
-            tokens -= timing.checkpoint_tokens
-        tokens = min(tokens, match.held.cached_bytes // TOKEN_BYTES)
+            length -= found.size.length(timing.checkpoint_tokens)
+        length = min(length, match.held.cached_bytes)
         holder = self._fleet.get(state.node_id)
         is_in_slot = not match.held.is_saved and holder is not None and holder.has_or_loads(model)
-        found.add(state.node_id, tokens, timing, is_in_slot=is_in_slot, is_kept=True)
+        found.add(state.node_id, TextBytes(length), timing, is_in_slot=is_in_slot, is_kept=True)
 
     def _add_sent(self, found: CacheLocations, sent: PrefixMatch, state: WorkerState, model: str) -> None:
         """Add a prompt that this scheduler has sent to a worker, unless the worker's reports say what has become of it."""
         node_id = state.node_id
-        matched_tokens, visit = sent.holders[node_id]
+        matched, visit = sent.holders[node_id]
         if state.epoch != visit.epoch or self._fleet.conversations.was_evicted(node_id, visit.last_mark, visit.sent_at):
             return
         timing = state.timings.get(model, _UNMEASURED)
-        tokens = _resumable_tokens(matched_tokens, sent.rewound.get(node_id), timing)
+        length = _resumable(matched, sent.rewound.get(node_id), timing, found.size)
         holder = self._fleet.get(node_id)
         match = found.reported.get(node_id)
         if match is not None and match.held.evicted_bytes and match.held.marks[-1] == visit.last_mark:
-            tokens = min(tokens, match.held.cached_bytes // TOKEN_BYTES)
+            length = min(length, TextBytes(match.held.cached_bytes))
         has_left_slot = match is not None and match.is_extended and match.held.is_saved
         is_in_slot = holder is not None and not has_left_slot and _is_in_slot(holder, model, visit)
-        is_kept = tokens >= MIN_SAVED_TOKENS and self._costs.now - visit.sent_at < SAVED_FOR_S
-        found.add(node_id, tokens, timing, is_in_slot=is_in_slot, is_kept=is_kept)
+        is_kept = found.size.tokens(length) >= MIN_SAVED_TOKENS and self._costs.now - visit.sent_at < SAVED_FOR_S
+        found.add(node_id, length, timing, is_in_slot=is_in_slot, is_kept=is_kept)
 
     def _cache_name(self, request: PlacementRequest) -> str:
         """Return the name under which workers report the request's conversation. A variant shares its model's cache."""
@@ -191,9 +190,9 @@ class Conversations:
 def _earlier_on(node_id: str, found: CacheLocations) -> Earlier:
     """Return what a worker has of a prompt before it is sent there."""
     if node_id not in found.match.holders:
-        return Earlier(found.tokens_on(node_id))
-    sent_tokens, visit = found.match.holders[node_id]
-    return Earlier(found.tokens_on(node_id), sent_tokens, visit.alone())
+        return Earlier(found.length_on(node_id))
+    sent_length, visit = found.match.holders[node_id]
+    return Earlier(found.length_on(node_id), sent_length, visit.alone())
 
 
 def _lists_attempt(request: PlacementRequest, match: ConversationMatch) -> bool:
@@ -207,17 +206,17 @@ def _has_moved_on(state: WorkerState, sent: PrefixMatch, reported: dict[str, Con
     if not state.reports_conversations or state.node_id in sent.rewound:
         return False
     elsewhere = [match for match in reported.values() if match.worker != state.node_id and is_next_turn(match)]
-    tokens, visit = sent.holders[state.node_id]
-    return any(match.held.prompt_bytes >= visit.prompt_bytes and match.shared_bytes >= tokens * TOKEN_BYTES for match in elsewhere)
+    length, visit = sent.holders[state.node_id]
+    return any(match.held.prompt_bytes >= visit.prompt_bytes and match.shared_bytes >= length for match in elsewhere)
 
 
-def _resumable_tokens(matched_tokens: int, rewind: Rewind | None, timing: ModelTiming) -> int:
+def _resumable(matched: TextBytes, rewind: Rewind | None, timing: ModelTiming, size: TokenSize) -> TextBytes:
     """Return how much of a matching prefix a model can use. After a rewind, one with checkpoints needs one before the changed turn."""
     if rewind is None or not timing.checkpoint_tokens:
-        return matched_tokens
+        return matched
     if rewind.is_fork and timing.kv_token_bytes:  # the first request that diverged there has left a saved prefix or a checkpoint
-        return matched_tokens
-    return max(0, rewind.turn_tokens - timing.checkpoint_tokens)
+        return matched
+    return TextBytes(max(0, rewind.turn_length - size.length(timing.checkpoint_tokens)))
 
 
 def _is_in_slot(holder: Candidate, model: str, visit: Visit) -> bool:

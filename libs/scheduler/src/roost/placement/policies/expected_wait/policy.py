@@ -135,7 +135,7 @@ class ExpectedWait(Policy):
         load_s = self._costs.estimates.replica_load_s(holder.worker, model)
         is_running = cost.contention_s > 0 and load_s <= self._fleet.tuning.lookahead_s
         may_pay = wait_s > 0 and load_s < wait_s + min(cost.first_token_s, self._costs.estimates.model_service_s(holder.worker, model))
-        if not ((is_running or may_pay) and self._fleet.can_add_replica(model)):
+        if not ((is_running or may_pay) and self._fleet.can_add_replica(model)) or self._may_wait_for_itself(model, queue, holder.worker):
             return None
         at_most_s = cost.total_s - cost.load_s + backlog_s
         replica = self._load_placement.cheapest(request, considered, at_most_s, caches=caches)
@@ -143,6 +143,13 @@ class ExpectedWait(Policy):
             return None
         is_enabled = self._fleet.rules.apply("queue-replica")
         return replica if is_enabled else None
+
+    def _may_wait_for_itself(self, model: str, queue: QueueState, holder: Candidate) -> bool:
+        """Return whether the request ahead may be the caller's own last one, whose end has yet to be reported."""
+        has_waited = queue.backlog > 0 or queue.oldest_s >= self._fleet.tuning.lookahead_s
+        if has_waited or holder.has_overdue or holder.reserved.by_model.get(model, 0) > 1:
+            return False
+        return self._fleet.has_one_caller(model)
 
     def _replica_for_backlog(self, request: PlacementRequest, considered: Considered, backlog: int, holder: Best) -> Best | None:
         """Find a worker that can shorten the model's queue by loading another replica into free memory, or return None.

@@ -65,7 +65,17 @@ class ReadyReplicas:
             best = self._or_cheaper(best, index.near_min(EXTRA_CANDIDATES), request, caches, considered)
         if len(index) > 1 and (cost.answer_s or cost.later_turns_s or cost.contention_s):  # the workers differ in more than their slots
             best = self._or_cheaper(best, self._others(index, request, best), request, caches, considered)
+        if 1 < len(index) <= FULL_SCAN_REPLICAS and self._fleet.has_one_caller(request.model):
+            return self._first_if_as_good(best, request, considered)
         return best
+
+    def _first_if_as_good(self, best: Best, request: PlacementRequest, considered: Considered) -> Best:
+        """Keep a single caller to one replica, which is the same for all schedulers, so that the others can time out."""
+        first = min(considered, key=lambda each: each.node_id)
+        cost = considered[first][0]
+        is_free = first.outstanding <= (request.model in first.reserved.by_model) + first.state.models[request.model].in_flight
+        is_as_good = not cost.queue_s and cost.total_s < best.cost.total_s + self._fleet.tuning.lookahead_s / 2
+        return Best(first, cost) if is_free and is_as_good else best
 
     def _others(self, index: LoadIndex, request: PlacementRequest, best: Best) -> list[Candidate]:
         """Return further replicas to price, in random order among equals, because a tie goes to the first."""

@@ -109,6 +109,7 @@ class JobArrivals:
         if not is_background:
             owner = "" if request.tenant is None else request.tenant.name, job.caller
             job.conversation = self._tasks.begin(job.model, owner, step, job.priority, now - waited_s)
+            self._statuses.overlaps.arrived(job.model, sum(slots.foreground(job.model)), now - waited_s, now)
         self._dispatcher.holders[lease] = job
         self._outbox.record_outcome(request.decision_id, result)
         if acquired.effects:
@@ -178,7 +179,10 @@ class JobArrivals:
 
     def position(self, request: IncomingRequest, now: float, *, waited_s: float = 0.0) -> int:
         """Count the queued jobs that would run before this request if it arrived now."""
-        return self._slots.position(request.requested_priority or request.priority, now, waited_s, request.tenant)
+        model = self._catalogue.resolve_alias(request.model)
+        if model in self._catalogue:
+            model = self._catalogue.get(model).base or model
+        return self._slots.position(model, request.requested_priority or request.priority, now, waited_s, request.tenant)
 
     def _enable_fair_sharing(self, tenant: Tenant | None) -> Tenant:
         """Turn on fair sharing of model memory between tenants, if it is not on yet.

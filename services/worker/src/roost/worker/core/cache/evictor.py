@@ -21,6 +21,8 @@ from roost.worker.core.fair.loads import FairLoads
 
 UNKNOWN_FOR_S: Final = 1.0  # until a load has reached every sidecar, and the requests that they sent meanwhile have arrived
 
+BLOCKED_FOR_S: Final = 5.0  # before a load whose victims are blocked looks for others
+
 TasksOf = Callable[[str, float], AgentTasks | None]
 """Returns a model's unfinished tasks at a given time, or None if it has none."""
 
@@ -29,8 +31,15 @@ class Evictor:
     """Applies the eviction policy `order`. Models for which `keeps` returns true are evicted last."""
 
     def __init__(
-        self, table: ResidencyTable, order: VictimOrder, keeps: Callable[[str], bool], max_sleepers: int, tasks_of: TasksOf
+        self,
+        table: ResidencyTable,
+        order: VictimOrder,
+        keeps: Callable[[str], bool],
+        max_sleepers: int,
+        tasks_of: TasksOf,
+        overdue_after_s: Callable[[str], float],
     ) -> None:
+        self._overdue_after_s = overdue_after_s
         self._tasks_of = tasks_of
         self.fair: FairLoads | None = None
         self._table = table
@@ -65,7 +74,7 @@ class Evictor:
             each for each in displaced if each.stage is not Stage.LOADING or each.urgency == BACKGROUND
         ]  # its own requests run first
         draining: set[str] = set()
-        if head is not None and any(self._has_turn_before(victim, head, now) for victim in victims):
+        if head is not None and self._must_wait(head, victims, now):
             return draining
         for victim in victims:
             if self._table.has_priorities:
@@ -85,6 +94,27 @@ class Evictor:
                     self._go_to_sleep(victim, effects)
         return draining
 
+    def _must_wait(self, head: Residency, victims: list[Residency], now: float) -> bool:
+        """Return whether a load leaves its victims alone for now. Record those that are blocked."""
+        head.blocked_by = ()
+        if any(self._has_turn_before(victim, head, now) for victim in victims):
+            return True
+        for victim in victims:
+            victim.wanted_since = min(victim.wanted_since, now)
+        head.blocked_by = tuple([each for each in victims if self.is_blocked(each, now)])
+        head.blocked_until = now + BLOCKED_FOR_S
+        return bool(head.blocked_by)
+
+    def is_blocked(self, residency: Residency, now: float) -> bool:
+        """Return whether an overdue request keeps a model in memory, so that a drain would only stop its other requests.
+
+        That request must have begun before the memory was wanted. Later ones therefore delay a swap by at most their own time.
+        """
+        if not residency.running:
+            return False
+        since = residency.running_since
+        return since <= residency.wanted_since and now - since > self._overdue_after_s(residency.name)
+
     def forced_out(self, wanted: Holding, head: Residency, now: float) -> list[str]:
         """Return the models that the worker's own limits would evict for the load `head`, whatever other workers hold."""
         closing = [each for each in self._table.resident.values() if each.stage is Stage.CLOSING and not each.is_stuck]
@@ -97,6 +127,9 @@ class Evictor:
         cause = Cause("low_memory") if load is None else Cause("evicted", load.name)
         draining: set[str] = set()
         for victim in [each for each in self._victims(now) if each.name in share.giving_way]:
+            victim.wanted_since = min(victim.wanted_since, now)
+            if load is not None and self.is_blocked(victim, now):
+                continue
             if self._table.has_priorities:
                 self._clear_queue(victim, 0 if load is None else load.priority, effects, now)
             if victim.is_in_use:
@@ -203,7 +236,8 @@ class Evictor:
         """Return the models that may be evicted, in eviction order.
 
         Idle models come first, then draining models. Sleeping models, models with a minimum replica count and those of unfinished tasks
-        come later. The eviction policy breaks ties. A model with only background requests counts as idle, and goes before those that were
+        come later. Those with an overdue request come last. The eviction policy breaks ties.
+        A model with only background requests counts as idle, and goes before those that were
         used lately.
         """
         has_priorities = self._table.has_priorities
@@ -224,6 +258,7 @@ class Evictor:
         return sorted(
             candidates,
             key=lambda each: (
+                self.is_blocked(each, now),
                 is_drain_begun and each in held,
                 is_busy(each),
                 not each.is_draining,

@@ -4,12 +4,15 @@ Loads do not starve. If evicting idle models cannot free enough memory for the h
 current requests (at most queue capacity + slots) and accept no more. The load at position n (from 0) thus gets its memory within n + 1
 rounds, each lasting at most one load plus those requests. New requests for a draining model join the end of the queue.
 A load for a higher priority overtakes the head of the queue, whose priority then rises by 1 for every `aging_s`.
+A load whose victim has an overdue request cannot begin anyway. Meanwhile the victim goes on serving, and other loads pass.
 
 Once requests have tenants, `FairLoads` reorders the queue between tenants and limits what each load may evict.
 If workers share their machine's RAM, the head of the queue also waits in their common line; see `ram_division.py`.
 """
 
 from __future__ import annotations
+
+import math
 
 from roost.cluster.errors import ModelTooLarge, NoCapacity, Preempted, RoostError
 from roost.cluster.memory.pools import Holding
@@ -33,6 +36,7 @@ class LoadStarter:
     def __init__(self, table: ResidencyTable, evictor: Evictor, sizer: ModelSizer | None, aging_s: float) -> None:
         self._sizer = sizer
         self._aging_s = aging_s
+        self._may_have_wanted = False
         self._overtaken: tuple[Residency | None, float] = None, 0.0  # the head of the queue, and when it was first overtaken
         self.fair: FairLoads | None = None
         self.shared_ram: SharedRam | None = None
@@ -44,16 +48,26 @@ class LoadStarter:
         """Start queued model loads in order while they fit in memory, then evict models for the first load that does not fit."""
         is_contended = self.shared_ram is not None and self.shared_ram.is_contended
         if not (self._table.waiting or self._table.draining or self._budget.is_exceeded or is_contended):
+            self._forget_wanted()
             return ()
+        self._may_have_wanted = True
         weightless = [
             waiting for waiting in self._table.waiting.values() if _is_weightless(waiting) and waiting.name not in self._table.resident
         ]
         effects: list[CacheEffect] = [self._table.start_load(residency, (), now) for residency in weightless]  # these need no memory
-        draining: set[str] = set()
         if self._table.has_priorities:
             self._drop_background_loads(effects)
-        while self._table.waiting:
-            head, tenant = self._next_load(now)
+        draining = self._serve_queue(effects, now)
+        if self._budget.share.giving_way:
+            draining |= self._evictor.give_way(self._budget.share, effects, now)
+        for name in [each for each in self._table.draining if each not in draining and each not in self._table.waiting]:
+            self._table.set_draining(self._table.draining[name], is_draining=False)
+        return tuple(effects)
+
+    def _serve_queue(self, effects: list[CacheEffect], now: float) -> set[str]:
+        """Start the loads that fit, up to one that must wait for memory. Return the models that drain."""
+        while unblocked := {name: each for name, each in self._table.waiting.items() if not self._is_blocked(each, now)}:
+            head, tenant = self._next_load(unblocked, now)
             self._line_up(head, now)
             self._size(head, effects, now)
             self._line_up(head, now)  # with its new size
@@ -62,19 +76,26 @@ class LoadStarter:
                 continue
             if not self._advance(head, effects, now):
                 draining = self._free_memory_for(head, tenant, effects, now)
-                break
+                if self._is_blocked(head, now):
+                    continue
+                return draining
             started = self._table.resident.get(head.name)
             if self.fair is not None and tenant is not None and started is not None and started.stage is Stage.LOADING:
                 self.fair.charge(started, tenant, now)
-        else:
-            self._line_up(None, now)
-            if self._budget.is_exceeded:
-                draining = self._evictor.free_memory(Holding(0), None, None, effects, now)
-        if self._budget.share.giving_way:
-            draining |= self._evictor.give_way(self._budget.share, effects, now)
-        for name in [each for each in self._table.draining if each not in draining and each not in self._table.waiting]:
-            self._table.set_draining(self._table.draining[name], is_draining=False)
-        return tuple(effects)
+        self._line_up(None, now)
+        return self._evictor.free_memory(Holding(0), None, None, effects, now) if self._budget.is_exceeded else set()
+
+    def _is_blocked(self, waiting: Residency, now: float) -> bool:
+        if not waiting.blocked_by:
+            return False
+        waiting.blocked_by = tuple([each for each in waiting.blocked_by if self._evictor.is_blocked(each, now)])
+        return bool(waiting.blocked_by) and now < waiting.blocked_until
+
+    def _forget_wanted(self) -> None:
+        if self._may_have_wanted:
+            self._may_have_wanted = False
+            for each in self._table.resident.values():
+                each.wanted_since = math.inf
 
     def _line_up(self, head: Residency | None, now: float) -> None:
         if self.shared_ram is not None:
@@ -123,9 +144,8 @@ class LoadStarter:
             need = CacheNeed(required=surplus.smaller.tokens)
             effects += self._table.restart_idle(self._table.resident[surplus.name], cause, need, is_frugal=True, priority=priority)
 
-    def _next_load(self, now: float) -> tuple[Residency, Tenant | None]:
+    def _next_load(self, waiting: dict[str, Residency], now: float) -> tuple[Residency, Tenant | None]:
         """Return the queued model load to start next, and the tenant to charge for its load time (None without tenants)."""
-        waiting = self._table.waiting
         head, tenant = (
             (next(iter(waiting.values())), None) if self.fair is None else self.fair.next_load(waiting, self._table.resident, now)
         )
@@ -155,7 +175,7 @@ class LoadStarter:
         A model that can never fit is rejected. If the model is still in memory, its requests use it without a new load.
         """
         resident = self._table.resident.get(head.name)
-        must_go = self._budget.is_exceeded or self._must_give_way(head)
+        must_go = self._budget.is_exceeded or self._must_give_way(head, resident, now)
         if resident is not None and resident.stage is Stage.READY and (resident.is_fixed or not must_go):
             self._table.stop_waiting(head)
             self._table.set_draining(resident, is_draining=False)
@@ -176,9 +196,11 @@ class LoadStarter:
         effects.append(self._table.start_load(head, cards, now))
         return True
 
-    def _must_give_way(self, head: Residency) -> bool:
+    def _must_give_way(self, head: Residency, resident: Residency | None, now: float) -> bool:
         """Return whether the model must leave its RAM to another worker's load that is ahead of `head`, or has outgrown the RAM."""
         share = self._budget.share
+        if share.for_load is not None and resident is not None and self._evictor.is_blocked(resident, now):
+            return False
         return head.name in share.giving_way and (share.for_load is None or not share.may_evict)
 
     def _wake(self, sleeper: Residency, head: Residency, effects: list[CacheEffect], now: float) -> bool:

@@ -17,6 +17,7 @@ model has at most one residency with memory, and at most one in the FIFO queue o
 from __future__ import annotations
 
 import itertools
+import math
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 
@@ -73,7 +74,8 @@ class ModelCache:
 
     `victims` sets the eviction order. Models for which `keeps` returns true are evicted last. `port_of` returns a model's fixed
     port, or 0. A model counts as used lately for `protect_s` after a request, or for PROTECT_LOADS of its loads.
-    Without `models`, every model has one fixed size. Times are monotonic seconds.
+    A request is overdue after its model's `overdue_after_s`. Without `models`, every model has one fixed size.
+    Times are monotonic seconds.
     """
 
     def __init__(  # noqa: PLR0913
@@ -91,6 +93,7 @@ class ModelCache:
         models: SizedModels | None = None,
         tasks_of: TasksOf = lambda _name, _now: None,
         remedy_of: RemedyOf | None = None,
+        overdue_after_s: Callable[[str], float] = lambda _: math.inf,
     ) -> None:
         self._protect_s = protect_s
         self.budget = MemoryBudget(budget_bytes, pools, remedy_of)
@@ -101,7 +104,7 @@ class ModelCache:
         self._order: VictimOrder = victims or LeastRecentlyUsed()
         self._keeps = keeps
         self._table = ResidencyTable(self.budget, port_of)
-        self._evictor = Evictor(self._table, self._order, keeps, max_sleepers, tasks_of)
+        self._evictor = Evictor(self._table, self._order, keeps, max_sleepers, tasks_of, overdue_after_s)
         self.sizer = None if models is None else ModelSizer(self._table, models, self._evictor.is_protected)
         self._starter = LoadStarter(self._table, self._evictor, self.sizer, aging_s)
         self._uses = itertools.count(1)

@@ -31,7 +31,7 @@ class Use(enum.IntEnum):
     IDLE = 1  # or it has only background work
     DRAINING = 2
     BUSY = 3
-    LOADING = 4
+    LOADING = 4  # or it has an overdue request
     FIXED = 5  # it never gives way
 
 

@@ -68,6 +68,9 @@ class Residency:
     last_use: int = 0
     queued_at: float = math.inf  # when a request or command asked for the load; infinite for a reload
     must_start_at: float = math.inf  # for its requests to meet their deadlines
+    blocked_by: tuple[Residency, ...] = ()  # the victims of this load that an overdue request keeps in memory
+    blocked_until: float = 0.0  # when to look for other victims
+    wanted_since: float = math.inf  # since when a load has wanted its memory
     load_started_at: float = 0.0
     ready_at: float = 0.0
     idle_since: float = 0.0
@@ -86,6 +89,11 @@ class Residency:
     def urgency(self) -> int:
         """The highest priority among the requests that hold the model. It is BACKGROUND if there are only such requests, or none."""
         return max([lease.priority for lease in self.leases], default=BACKGROUND)
+
+    @property
+    def running_since(self) -> float:
+        """The start of its oldest running request, other than background work; infinite if it has none."""
+        return min([each.started_at for each in self.leases if each.is_running and each.priority != BACKGROUND], default=math.inf)
 
     @property
     def holding(self) -> Holding:
@@ -124,6 +132,7 @@ class Lease:
     is_use: bool = True  # False for background work, and for a restart that no request has asked for
     priority: int = 0  # 0-9, or BACKGROUND
     need: CacheNeed = NO_NEED  # of its model's next load
+    started_at: float = 0.0  # when it last began to run
 
     def __repr__(self) -> str:
         return f"<Lease on {self.residency!r}{' running' if self.is_running else ''}>"

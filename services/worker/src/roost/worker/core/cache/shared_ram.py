@@ -106,7 +106,7 @@ class SharedRam:
         return HeldModel(
             name=residency.name,
             size_bytes=residency.holding.host_bytes,
-            use=_use_of(residency),
+            use=Use.LOADING if not residency.is_fixed and self._evictor.is_blocked(residency, now) else _use_of(residency),
             idle_since=residency.idle_since,
             priority=self._evictor.priority_of(residency, now),
             is_kept=self._evictor.is_kept(residency, now),

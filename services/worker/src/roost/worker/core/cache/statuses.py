@@ -12,9 +12,11 @@ from roost.cluster.tracking.change_log import ChangeLog
 from roost.cluster.tracking.table_versions import edited
 from roost.cluster.work import ModelWork
 from roost.cluster.worker_state import MIN_READY_IN_S, ModelPhase, ModelStatus
+from roost.placement.tuning.values import DEFAULT_TUNING
 from roost.worker.core.agent_tasks import TaskTracker
 from roost.worker.core.cache.model_cache import ModelCache
 from roost.worker.core.cache.residency import Residency, Stage
+from roost.worker.core.reporting.overlap import Overlaps
 from roost.worker.core.slots import Slots
 from roost.worker.core.tiers import Tiers
 from roost.worker.core.time_estimates import TimeEstimates
@@ -43,6 +45,7 @@ class Statuses:
         work_of: WorkOf,
     ) -> None:
         self._work_of = work_of
+        self.overlaps = Overlaps()
         self._tasks = tasks
         self._tiers = tiers
         self._fetching: list[str] = []  # at the last refresh
@@ -57,7 +60,7 @@ class Statuses:
         self._pending: dict[str, ModelStatus] = {}  # changes for the next snapshot
         self._in_transition: dict[str, Residency] = {}
         self._now = 0.0
-        self.recheck_at = math.inf  # when a model's protection from background work, or the wait for one of its callers, may end
+        self.recheck_at = math.inf  # when time alone may have changed a status
         self._reports_protection = False
 
     def report_protection(self) -> None:
@@ -102,7 +105,7 @@ class Statuses:
             self._tiers.set_in_memory(name, None)
         if residency is not None and residency.takes_new_requests:
             self._in_transition.pop(name, None)
-            self._set(self._status(residency, _READY, 0.0, residency.max_parallel))
+            self._set(self._status(residency, _READY, 0.0, residency.max_parallel, self._stuck_s(residency)))
             return True
         if residency is not None and (residency.is_draining or residency.stage is _LOADING_STAGE):
             self._in_transition[name] = residency
@@ -112,26 +115,35 @@ class Statuses:
 
     def _loading_statuses(self, now: float) -> Iterator[ModelStatus]:
         """Yield the statuses of loading models, then of those waiting for memory, each with its estimated time until ready."""
-        expected, waiting_s, service_s = self._expected, 0.0, 0.0
+        expected, waiting_s, service_s, overdue_s = self._expected, 0.0, 0.0, 0.0
         for residency in self._in_transition.values():
             if residency.is_draining:
                 service_s = max(service_s, expected.service_s(residency.name))
+                self._recheck(residency.running_since + expected.overdue_after_s(residency.name))
                 continue
-            remaining_s = max(MIN_READY_IN_S, residency.load_started_at + expected.start_s(residency) - now)
+            remaining = expected.remaining_start(residency, now)
+            remaining_s = max(MIN_READY_IN_S, remaining.seconds)
+            own_overdue_s = remaining_s if remaining.is_overdue else 0.0
             waiting_s = max(waiting_s, remaining_s)
-            yield self._status(residency, _LOADING_PHASE, remaining_s, self._catalogue.get(residency.name).max_parallel)
+            overdue_s = max(overdue_s, own_overdue_s)
+            yield self._status(residency, _LOADING_PHASE, remaining_s, self._catalogue.get(residency.name).max_parallel, own_overdue_s)
         waiting_s += service_s
         for residency in self._cache.waiting:
             sleeper = self._cache.get(residency.name)
             waiting_s += max(MIN_READY_IN_S, expected.start_s(residency if sleeper is None else sleeper))
-            yield self._status(residency, _LOADING_PHASE, waiting_s, self._catalogue.get(residency.name).max_parallel)
+            # An overdue request is expected to run for as long again.
+            blocked_s = max([0.0, *[now - each.running_since for each in residency.blocked_by]])
+            if blocked_s:
+                self._recheck(residency.blocked_until)
+            max_parallel = self._catalogue.get(residency.name).max_parallel
+            yield self._status(residency, _LOADING_PHASE, waiting_s + blocked_s, max_parallel, overdue_s + blocked_s)
         for name, fetch in self._tiers.fetches.items():
             if self._catalogue.get(name).base:  # a LoRA adapter has no status
                 continue
             ready_in_s = max(MIN_READY_IN_S, fetch.left_s(now) + expected.load_s(name))
             yield self._status(fetch.residency, _LOADING_PHASE, ready_in_s, self._catalogue.get(name).max_parallel)
 
-    def _status(self, residency: Residency, phase: ModelPhase, ready_in_s: float, max_parallel: int) -> ModelStatus:
+    def _status(self, residency: Residency, phase: ModelPhase, ready_in_s: float, max_parallel: int, overdue_s: float = 0.0) -> ModelStatus:
         name, slots = residency.name, self._slots
         size_bytes, footprint = (residency.size_bytes, residency.footprint) if residency.has_memory else (0, None)
         running, queued = slots.foreground(name)
@@ -157,7 +169,32 @@ class Statuses:
             is_protected,
             tasks,
             work,
+            self._is_lone(name, running + queued),
+            overdue_s,
         )
+
+    def _is_lone(self, name: str, requests: int) -> bool:
+        """Return whether the model has had one request at a time for as long as schedulers remember its demand."""
+        overlapped_at = self.overlaps.overlapped_at(name, requests, self._now)
+        if requests >= 2 or overlapped_at == -math.inf:
+            return requests < 2
+        window_s = max(DEFAULT_TUNING.demand_window_s, DEFAULT_TUNING.demand_window_loads * self._expected.load_s(name))
+        if self._now >= overlapped_at + window_s:
+            return True
+        self._recheck(overlapped_at + window_s)
+        return False
+
+    def _stuck_s(self, residency: Residency) -> float:
+        """Return how long overdue requests have held every slot that a ready model could use, or 0.0."""
+        holders = self._slots.holders_of(residency)
+        if not holders:
+            return 0.0
+        overdue_at = max([at + self._expected.overdue_after_s(name) for name, at in holders.items()])
+        self._recheck(overdue_at)
+        return self._now - max(holders.values()) if self._now > overdue_at else 0.0
+
+    def _recheck(self, at: float) -> None:
+        self.recheck_at = min(self.recheck_at, max(self._now + RECHECK_S, at))
 
     def _set(self, status: ModelStatus) -> None:
         before = self._snapshot.get(status.name)

@@ -1,9 +1,9 @@
-"""The worker's queue of jobs (accepted requests): one priority queue per tenant, served by weighted fair queueing.
+"""The worker's queue of jobs (accepted requests): one `ModelQueues` per tenant, served by weighted fair queueing.
 
 A tenant's usage is the slot time of its jobs. A job is charged its expected duration when it leaves the queue, and the charge is corrected
 when it ends. Usage is forgotten whenever the queue is empty, because time on an uncontended worker delays no other tenant.
 
-Until the first job with a tenant arrives, this is a single priority queue and keeps no accounts.
+Until the first job with a tenant arrives, there is only one, and no accounts of tenants are kept.
 """
 
 from __future__ import annotations
@@ -12,20 +12,20 @@ from collections.abc import Callable
 
 from roost.cluster.names import PRIORITIES
 from roost.placement.queueing.fairness import NO_TENANT, FairShareKey, Shares, Tenant, served_meanwhile
-from roost.placement.queueing.priority_queue import PriorityQueue
+from roost.worker.core.fair.model_queues import ModelQueues
 from roost.worker.core.jobs import Job
 
 
 class TenantJobs:
     """One tenant's queued requests, and the tenant's latest fair-share weight."""
 
-    def __init__(self, tenant: Tenant, capacity: int, aging_s: float) -> None:
+    def __init__(self, tenant: Tenant, jobs: ModelQueues) -> None:
         self.tenant = tenant
-        self.jobs: PriorityQueue[Job] = PriorityQueue(capacity=capacity, aging_s=aging_s)
+        self.jobs = jobs
 
 
 class FairJobQueue:
-    """A request queue with weighted fair queueing between tenants. Each tenant's own requests are ordered by priority and age.
+    """A request queue with weighted fair queueing between tenants.
 
     `service_s` returns a model's expected request duration in seconds. Requests without a tenant count as one tenant of weight 1.
     """
@@ -35,7 +35,7 @@ class FairJobQueue:
         self._capacity = capacity
         self._aging_s = aging_s
         self._service_s = service_s
-        self._unnamed = TenantJobs(NO_TENANT, capacity, aging_s)
+        self._unnamed = TenantJobs(NO_TENANT, ModelQueues(capacity, aging_s, service_s))
         self._tenants = {"": self._unnamed}  # a named tenant is listed only while it has queued jobs
         self._shares = Shares()
         self._has_tenants = False
@@ -48,10 +48,10 @@ class FairJobQueue:
             if not self._has_tenants:
                 self._has_tenants, self._depths = True, list(own.jobs.depth_by_priority())
             if tenant.name not in self._tenants:
-                self._tenants[tenant.name] = TenantJobs(tenant, self._capacity, self._aging_s)
+                self._tenants[tenant.name] = TenantJobs(tenant, ModelQueues(self._capacity, self._aging_s, self._service_s))
             own = self._tenants[tenant.name]
             own.tenant = tenant
-        job.ticket = own.jobs.push(job, job.requested_priority or job.priority, now, waited_s)
+        own.jobs.push(job, now, waited_s)
         self.depth += 1
         if self._has_tenants:
             self._depths[job.priority] += 1
@@ -76,7 +76,7 @@ class FairJobQueue:
     def remove(self, job: Job) -> bool:
         """Remove a job without charging its tenant. Return False if it was not queued."""
         name = _tenant_name(job)
-        if job.ticket is None or not self._tenants[name].jobs.remove(job.ticket):
+        if job.ticket is None or not self._tenants[name].jobs.remove(job):
             return False
         self._count_removed(job, name)
         return True
@@ -100,19 +100,19 @@ class FairJobQueue:
         most, name = max(others, default=(0.0, ""))
         return name if most > wanted else None
 
-    def ahead_of(self, tenant: Tenant | None, priority: int, now: float, waited_s: float) -> int:
+    def ahead_of(self, tenant: Tenant | None, model: str, priority: int, now: float, waited_s: float) -> int:
         """Count the queued jobs expected to run before a new job of this tenant and priority, which has waited `waited_s` elsewhere."""
         if tenant is None and not self._has_tenants:
-            return self._unnamed.jobs.ahead_of(priority, now, waited_s)
+            return self._unnamed.jobs.ahead_of(model, priority, now, waited_s)
         tenant = tenant or NO_TENANT
         own = self._tenants.get(tenant.name)
-        return self._with_other_tenants(0 if own is None else own.jobs.ahead_of(priority, now, waited_s), tenant)
+        return self._with_other_tenants(0 if own is None else own.jobs.ahead_of(model, priority, now, waited_s), tenant)
 
     def position(self, job: Job, now: float) -> int:
         """Count the queued jobs expected to run before `job`. Return 0 if it is not queued."""
         if job.ticket is None:
             return 0
-        ahead = self._tenants[_tenant_name(job)].jobs.position(job.ticket, now)
+        ahead = self._tenants[_tenant_name(job)].jobs.position(job, now)
         return self._with_other_tenants(ahead, job.tenant or NO_TENANT) if self._has_tenants else ahead
 
     def depth_by_priority(self) -> tuple[int, ...]:
@@ -123,8 +123,7 @@ class FairJobQueue:
         """Return the fair-share sort key and the name of each tenant that has queued jobs."""
         candidates = []
         for name, each in self._tenants.items():
-            if (first := each.jobs.first(now)) is not None:
-                job = first[1]
+            if (job := each.jobs.first(now)) is not None:
                 candidates.append((self._shares.sort_key(name, job.priority, job.accepted_at, now, aging_s=self._aging_s), name))
         return candidates
 

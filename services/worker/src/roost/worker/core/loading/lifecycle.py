@@ -57,9 +57,9 @@ class ModelLifecycle:
         self.loads += 1
         residency.asleep = residency.asleep or asleep  # a measured value stays
         if residency.awake is not None:
-            self._times.woke(residency.name, now - residency.load_started_at)
+            self._times.woke(residency.name, now - residency.load_started_at, now)
         elif is_timed:  # false for a model that its server already had in memory
-            self._times.loaded(residency.name, now - residency.load_started_at, spare)
+            self._times.loaded(residency.name, now - residency.load_started_at, spare, now)
         self._failures.loaded(residency.name)
         self._resizer.loaded(residency)
         self._dispatcher.apply_cache_effects(self._cache.loaded(residency, max_parallel, now))
@@ -99,7 +99,7 @@ class ModelLifecycle:
     def _count_eviction(self, residency: Residency, now: float) -> None:
         if residency.is_evicted and residency.has_memory:
             self.evictions += 1
-            self._times.evicted(residency.name, now - residency.closing_since)
+            self._times.evicted(residency.name, now - residency.closing_since, now)
 
     def close_failed(self, residency: Residency, now: float, *, is_usable: bool) -> None:
         """Record that unloading a model failed. If `is_usable`, the model serves requests again and is not evicted for now."""

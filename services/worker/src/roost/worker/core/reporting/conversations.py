@@ -22,10 +22,10 @@ from roost.cluster.conversations import (
     HeldConversations,
     is_next_turn,
 )
-from roost.cluster.prefix import MIN_SAVED_TOKENS, TOKEN_BYTES, PromptHashes
+from roost.cluster.prefix import MIN_SAVED_TOKENS, PromptHashes, TextBytes
 from roost.worker.core.jobs import Job
 from roost.worker.core.reporting.cache_capacity import CacheCapacity
-from roost.worker.core.reporting.work import ExpectedPrompt
+from roost.worker.core.reporting.prompt_sizes import KnownPrompt
 from roost.worker.core.timings import UNMEASURED, MeasuredTimes
 
 HIT_SHARE: Final = 0.5  # of a conversation's own tokens, which the server must have had
@@ -87,7 +87,7 @@ class ConversationTracker:
         if not self._times.timings.get(model, UNMEASURED).keeps_kv_in_ram:
             self._capacities[model] = CacheCapacity(tokens)
 
-    def begin(self, job: Job, turn: HeldConversation, prompt: PromptHashes) -> ExpectedPrompt:
+    def begin(self, job: Job, turn: HeldConversation, prompt: PromptHashes) -> KnownPrompt:
         """Record that a request has started to run, and return how much of its prompt the server should have."""
         is_managed = self._managed is not None and self._managed.manages(job.model)
         self._turns += 1
@@ -113,10 +113,11 @@ class ConversationTracker:
         if len(self._entries) > MAX_REPORTED:
             self._remove(next(iter(self._entries.values())))
         if entry.earlier is None:
-            shared_tokens = 0 if match is None else match.shared_bytes // TOKEN_BYTES
-            return ExpectedPrompt(turn.tokens, shared_tokens, shared_tokens)
-        cached_tokens = min(turn.tokens, entry.earlier.held.cached_bytes // TOKEN_BYTES)
-        return ExpectedPrompt(turn.tokens, cached_tokens, min(cached_tokens, entry.shared_tokens), is_next_turn=True)
+            return KnownPrompt(TextBytes(turn.prompt_bytes), TextBytes(0 if match is None else match.shared_bytes))
+        last = entry.earlier.held
+        cached = TextBytes(min(turn.prompt_bytes, last.cached_bytes))
+        counted_tokens = entry.earlier.prompt_tokens * cached // last.prompt_bytes
+        return KnownPrompt(TextBytes(turn.prompt_bytes), cached, counted_tokens, entry.shared_tokens, is_next_turn=True)
 
     def capacity_tokens(self, model: str) -> int:
         """Return the capacity of the cache that a loaded model's server owns, or 0 if that is unknown."""

@@ -96,6 +96,7 @@ class ReportBuilder:
     ) -> WorkerState:
         core = self._core
         slots, budget = core.slots, core.cache.budget
+        core.age_measurements(now)
         models, timings = core.statuses.refresh(now), core.times.timings
         busy = slots.foreground_busy
         shared = core.cache.shared_ram

@@ -5,21 +5,16 @@ from __future__ import annotations
 from typing import Final
 
 from roost.cluster.work import DECODE_DOUBLING_TOKENS, PREFILL_DOUBLING_TOKENS, UNMEASURED_SPEEDS, ServerSpeeds, read_tokens
+from roost.worker.core.measurements import History
 
 DECAY: Final = 0.95  # of the earlier samples' weight, with each new one
 PRIOR_SPREAD_TOKENS: Final = 8000.0  # contexts must differ by about this much before they outweigh the assumed slope
 MAX_CONTEXT_SHARE: Final = 0.9  # of the mean time, so that a short context is never free
-OUTLIER_RATIO: Final = 2.0
-FASTER_IN_A_ROW: Final = 2  # outliers that show a new speed
-SLOWER_IN_A_ROW: Final = 4
 MIN_TOKEN_S: Final = 1e-9
 
 
 class ContextFit:
-    """A weighted least-squares fit of `base_s + context_s * context`, which forgets old samples. Both are 0.0 before the first.
-
-    An outlier is capped, and a run of them starts the fit anew. Fewer faster ones suffice, since a warm-up or a busy machine only slows.
-    """
+    """A weighted least-squares fit of `base_s + context_s * context`, which forgets old samples. Both are 0.0 before the first."""
 
     def __init__(self, doubling_tokens: int) -> None:
         self.base_s = 0.0
@@ -30,16 +25,16 @@ class ContextFit:
         self._mean_s = 0.0
         self._variance = 0.0
         self._covariance = 0.0
-        self._samples = 0
-        self._outliers: list[float] = []  # the latest samples over their expected times, while they are all too slow or all too fast
+        self._history = History()
 
     def token_s(self, context: float) -> float:
         return self.base_s + self.context_s * context
 
-    def add(self, context: float, token_s: float, tokens: float) -> None:
+    def add(self, context: float, token_s: float, tokens: float, now: float) -> None:
         """Add the mean time of `tokens` at this mean context."""
-        token_s = self._without_outlier(max(MIN_TOKEN_S, token_s), self.token_s(context))
-        self._samples += 1
+        token_s, is_new_level = self._history.count(max(MIN_TOKEN_S, token_s), self.token_s(context), now)
+        if is_new_level:
+            self._weight = 0.0
         self._weight = self._weight * DECAY + tokens
         share = tokens / self._weight
         context_gap = context - self._mean_context
@@ -49,23 +44,17 @@ class ContextFit:
         self._variance = (1.0 - share) * (self._variance + share * context_gap * context_gap)
         self._covariance = (1.0 - share) * (self._covariance + share * context_gap * time_gap)
         self._solve()
+        self._history.settle(self._level_s, now)
 
-    def _without_outlier(self, token_s: float, expected_s: float) -> float:
-        """Return the time to count for a sample. Forget the earlier samples if it shows a new speed."""
-        ratio = token_s / expected_s if expected_s else 1.0
-        if 1.0 / OUTLIER_RATIO <= ratio <= OUTLIER_RATIO:
-            self._outliers = []
-            return token_s
-        is_faster = ratio < 1.0
-        self._outliers = [*(each for each in self._outliers if (each < 1.0) == is_faster), ratio]
-        needed = min(self._samples, FASTER_IN_A_ROW) if is_faster else SLOWER_IN_A_ROW
-        if len(self._outliers) < needed:
-            return expected_s / OUTLIER_RATIO if is_faster else expected_s * OUTLIER_RATIO
-        mildest = max(self._outliers) if is_faster else min(self._outliers)
-        self._outliers = []
-        self._weight = 0.0
-        self._samples = 0
-        return mildest * expected_s
+    @property
+    def _level_s(self) -> float:
+        """The mean time without the assumed effect of the context, so that longer prompts do not look like a slower server."""
+        return self._mean_s / (1.0 + self._mean_context / self._doubling_tokens)
+
+    def at(self, now: float) -> tuple[float, float]:
+        """Return the `base_s` and `context_s` to expect, given their age."""
+        factor = self._history.age_factor(self._level_s, now)
+        return factor * self.base_s, factor * self.context_s
 
     def _solve(self) -> None:
         assumed_s = self._mean_s / (self._doubling_tokens + self._mean_context)
@@ -81,12 +70,18 @@ class SpeedMeter:
 
     def __init__(self) -> None:
         self.speeds = UNMEASURED_SPEEDS
+        self._now = 0.0
         self._prefill = ContextFit(PREFILL_DOUBLING_TOKENS)
         self._decode = ContextFit(DECODE_DOUBLING_TOKENS)
 
+    def age(self, now: float) -> None:
+        """Advance the meter's clock, by which it dates the next samples."""
+        self._now = now
+        self._update()
+
     def record_prefill(self, start: int, end: int, seconds: float) -> None:
         """Record the prefill of a prompt from token `start` to token `end`."""
-        self._prefill.add((start + end) / 2, seconds / (end - start), end - start)
+        self._prefill.add((start + end) / 2, seconds / (end - start), end - start, self._now)
         self._update()
 
     def restart_prefill(self, start: int, end: int, seconds: float) -> None:
@@ -97,8 +92,8 @@ class SpeedMeter:
     def record_decode(self, steps: int, step_s: float, requests: float, batch_tokens: float) -> None:
         """Record decode steps, with the mean size of their batch."""
         others_s = min(step_s / 2, self.speeds.token_s * max(0.0, requests - 1))
-        self._decode.add(read_tokens(requests, batch_tokens), step_s - others_s, steps)
+        self._decode.add(read_tokens(requests, batch_tokens), step_s - others_s, steps, self._now)
         self._update()
 
     def _update(self) -> None:
-        self.speeds = ServerSpeeds(self._prefill.base_s, self._prefill.context_s, self._decode.base_s, self._decode.context_s)
+        self.speeds = ServerSpeeds(*self._prefill.at(self._now), *self._decode.at(self._now))

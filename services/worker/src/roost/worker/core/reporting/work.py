@@ -9,6 +9,7 @@ A server prefills in order of arrival, and then decodes the request in a batch:
 - A prefill is timed by the server, or else by the TTFT of a request that waited for nothing.
 - Decode steps are timed only while the server is quiet, because a prefill delays them.
 - The rest of a TTFT is a wait inside the server, for a slot or for KV cache. It counts as work ahead of the next request.
+- Each predicted wait is checked against the observed one, because some servers run requests side by side (`waits.py`).
 - A response that is not streamed shows no first token, so its prefill is taken to end as predicted.
 """
 
@@ -21,9 +22,12 @@ from typing import Final, NamedTuple
 from roost.cluster.prefix import MIN_SAVED_TOKENS
 from roost.cluster.work import MAX_COUNTED_REQUESTS, MAX_NUMBER, ModelWork, ServerSpeeds, TypicalRequest
 from roost.worker.core.jobs import Job
+from roost.worker.core.measurements import OUTLIER_RATIO
 from roost.worker.core.reporting.hidden_cache import HiddenCache, TimedPrefill
+from roost.worker.core.reporting.prompt_sizes import ExpectedPrompt, KnownPrompt, TokenSizeMeter, counted, estimated
 from roost.worker.core.reporting.resting import RestingConversations
 from roost.worker.core.reporting.speeds import SpeedMeter
+from roost.worker.core.reporting.waits import ServerWaits
 from roost.worker.core.timings import MAX_TIMED_MODELS, UNMEASURED, MeasuredTimes
 
 MIN_TIMED_PROMPT_TOKENS: Final = MIN_SAVED_TOKENS  # below this, the TTFT is mostly fixed overhead
@@ -32,21 +36,11 @@ QUIET_PREFILL_S: Final = 0.005  # so little is always pending in a large batch o
 MIN_QUIET_SHARE: Final = 0.6  # of a response's time, for its steps to be timed
 PROMPT_TOKENS_PER_OUTPUT_TOKEN: Final = 50  # that take the same time; an assumption, between a CPU's ratio and a large GPU's
 UNMEASURED_TOKEN_S: Final = 1e-4  # a GPU's prefill, which is the least that a prompt costs
-WAIT_WEIGHT: Final = 0.2
 TYPICAL_REQUESTS: Final = 100  # that the typical request is averaged over
 MIN_CONVERSATIONS: Final = 0.05  # fewer are reported as none
 IDLE_HALF_LIFE_S: Final = 600.0  # of the count of requests that the measurements rest on, so that schedulers try an unused server again
 MIN_RECHECK_S: Final = 0.5
 RECHECK_SHARE: Final = 0.25  # of a fading figure's time, after which it is reported anew
-
-
-class ExpectedPrompt(NamedTuple):
-    """A prompt's estimated `tokens`, of which the server should have `cached_tokens`. Other conversations have `shared_tokens` too."""
-
-    tokens: int = 0
-    cached_tokens: int = 0
-    shared_tokens: int = 0
-    is_next_turn: bool = False
 
 
 class _Quiet(NamedTuple):
@@ -59,8 +53,10 @@ class _Quiet(NamedTuple):
 
 @dataclass(slots=True)
 class _Request:
+    known: KnownPrompt
     prompt: ExpectedPrompt
     prefill_s: float  # as predicted
+    ahead_s: float  # the work before it, if the server takes its requests in order
     began_at: float
     ended_before: int  # the server's count of ended requests when it began
     has_waited: bool  # behind another prefill, or maybe for another request's end
@@ -77,14 +73,16 @@ class _Server:
     def __init__(self) -> None:
         self.meter = SpeedMeter()
         self.hidden_cache = HiddenCache(self.meter)
+        self.token_size = TokenSizeMeter()
+        self.waits = ServerWaits()
         self.resting = RestingConversations()
         self.typical = TypicalRequest()
         self.requests: dict[Job, _Request] = {}
         self.pending: dict[Job, _Request] = {}  # those without a first token, oldest first
         self.pending_s = 0.0
         self.unseen_until = -math.inf  # when the prefills of the unstreamed requests should end
+        self.unseen_s = 0.0  # all of those prefills together
         self.front_since = 0.0  # when the oldest pending request's turn came
-        self.wait_s = 0.0  # the mean time at the front beyond the prefill, in a server that is not empty
         self.batch_tokens = 0
         self.shared_tokens = 0
         self.ended = 0
@@ -113,14 +111,31 @@ class _Server:
         request.unblocked_s = max(0.0, min(request.at_front_s, now - self.ended_at, now - self.unseen_until))
         self.front_since = now
 
-    def prefill_s(self, now: float) -> float:
+    def in_order_s(self, now: float) -> float:
+        """Return the time until every request has its first token, if they are taken in order."""
         unseen_s = max(0.0, self.unseen_until - now)
         if not self.pending:
             return unseen_s
-        wait_s = max(0.0, self.wait_s)
+        wait_s = self.waits.slot_wait_s(now)
         front = next(iter(self.pending.values()))
         done_s = max(0.0, min(now - self.front_since, front.prefill_s + wait_s))
         return unseen_s + max(0.0, self.pending_s + wait_s * len(self.pending) - done_s)
+
+    def overdue_s(self, now: float) -> float:
+        """Return by how much the oldest pending request is overdue. It is expected to take that much longer still."""
+        if not self.pending:
+            return 0.0
+        front = next(iter(self.pending.values()))
+        expected_s = front.prefill_s + self.waits.slot_wait_s(now) + self.waits.latency_s(now)
+        return max(0.0, now - self.front_since - OUTLIER_RATIO * expected_s - MIN_RECHECK_S)
+
+    def expect(self, known: KnownPrompt, *, is_hashed: bool) -> ExpectedPrompt:
+        """Return the tokens of a prompt. An embedder's input of unknown size is taken to be typical."""
+        if not known.length and self.typical.answer_tokens < 1.0:
+            return ExpectedPrompt(round(self.typical.prompt_tokens))
+        if known.length and not (is_hashed or self.token_size.reported_bytes):  # it may be a recording
+            return ExpectedPrompt()
+        return estimated(known, self.token_size.size)
 
 
 class WorkTracker:
@@ -130,7 +145,7 @@ class WorkTracker:
         self._times = times
         self._servers: dict[str, _Server] = {}  # least recently used first
 
-    def begin(self, job: Job, prompt: ExpectedPrompt, now: float) -> None:
+    def begin(self, job: Job, known: KnownPrompt, now: float) -> None:
         """Record that a request has gone to its server."""
         server = self._server_of(job.model)
         if job.is_background or job in server.requests:
@@ -138,14 +153,17 @@ class WorkTracker:
         is_alone = not server.requests
         server.advance(now)
         server.resting.wake(job.held_id, now)
+        prompt = server.expect(known, is_hashed=not job.input_bytes)
         speeds = server.meter.speeds
         prefill_s = speeds.prefill_s(prompt.cached_tokens, prompt.tokens)
         if not speeds.token_s:
             token_s = self._times.timings.get(job.model, UNMEASURED).prompt_token_s or UNMEASURED_TOKEN_S
             prefill_s = token_s * (prompt.tokens - prompt.cached_tokens)
         has_waited = bool(server.pending) or now < server.unseen_until
-        request = server.requests[job] = _Request(prompt, prefill_s, now, server.ended, has_waited, is_alone=is_alone)
+        request = _Request(known, prompt, prefill_s, server.in_order_s(now), now, server.ended, has_waited, is_alone=is_alone)
+        server.requests[job] = request
         if job.is_unstreamed:
+            server.unseen_s += prefill_s
             server.unseen_until = max(now, server.unseen_until) + prefill_s
         else:
             if not server.pending:
@@ -175,13 +193,14 @@ class WorkTracker:
         if job not in server.pending:
             return 0.0
         server.leave_pending(job, now)
-        return request.prefill_s + server.wait_s
+        return request.prefill_s + server.waits.slot_wait_s(now)
 
     def end(self, job: Job, now: float, *, is_ok: bool, is_beside_background: bool) -> None:
         """Record that a request has left its server, and learn from it."""
         server = self._servers.get(job.model)
         if server is None or job not in server.requests:
             return
+        has_first_token = server.requests[job].first_token_at >= 0
         self.first_token(job, now)
         server.advance(now)
         request = server.requests.pop(job)
@@ -189,24 +208,38 @@ class WorkTracker:
         server.shared_tokens -= request.prompt.shared_tokens
         server.ended += 1
         server.ended_at = now
+        if job.is_unstreamed:
+            server.unseen_s = max(0.0, server.unseen_s - request.prefill_s)
+            server.unseen_until = min(server.unseen_until, now + server.unseen_s)
         if not server.requests:
             server.unseen_until = -math.inf
+            server.unseen_s = 0.0
         if not is_ok or job.has_failed:
+            if has_first_token or not job.is_unstreamed:
+                own_s = request.prefill_s + server.waits.latency_s(now)
+                server.waits.confirm(request.ahead_s, request.first_token_at - request.began_at - own_s, now)
             return
-        prompt_tokens = job.prompt_tokens or request.prompt.tokens
+        self._learn(server, request, job, now, is_timed=not is_beside_background)
+
+    def _learn(self, server: _Server, request: _Request, job: Job, now: float, *, is_timed: bool) -> None:
+        server.meter.age(now)
+        prompt = counted(request.known, job.prompt_tokens or server.token_size.size.tokens(request.known.length))
+        if job.prompt_tokens or job.input_bytes:
+            server.token_size.record(request.known.length, prompt.tokens)
         if job.held_id >= 0:
-            server.resting.add(job.held_id, max(0, max(job.tokens, prompt_tokens) - request.prompt.shared_tokens), now)
+            server.resting.add(job.held_id, max(0, max(job.tokens, prompt.tokens) - prompt.shared_tokens), now)
+        start = min(prompt.tokens, job.cached_tokens if job.cached_tokens >= 0 else prompt.cached_tokens)
+        speeds = server.meter.speeds
+        _check_wait(server, request, job, speeds.prefill_s(start, prompt.tokens), now)
         if not (job.answer_tokens or job.may_cache_prompt or job.prompt_token_s):
-            _time_whole(server, request, now)
-        elif not is_beside_background:
-            start = min(prompt_tokens, job.cached_tokens if job.cached_tokens >= 0 else request.prompt.cached_tokens)
-            speeds = server.meter.speeds
-            self._time_prefill(server, request, job, start, prompt_tokens)
+            _time_whole(server, request, prompt.tokens, now)
+        elif is_timed:
+            self._time_prefill(server, request, job, start, prompt.tokens, now)
             if job.is_one_piece:
                 _time_one_piece(server, request, job, speeds, start)
             else:
                 _time_decode(server, request, job, now)
-        _count_request(server, request.prompt, job, prompt_tokens)
+        _count_request(server, prompt, job, is_next_turn=request.known.is_next_turn)
         server.counted_at = now
         self._times.record_work(job.model, server.meter.speeds, server.typical)
 
@@ -227,25 +260,29 @@ class WorkTracker:
         server = self._servers.get(model)
         if server is None:
             return None, math.inf
-        ages_at = self._age(model, server, now)
         resting = server.resting
         resting.advance(now)
         is_resting = resting.count >= MIN_CONVERSATIONS
-        prefill_s = round(server.prefill_s(now), 3)
+        waits = server.waits
+        prefill_s = round(waits.queued_share * (server.in_order_s(now) + server.overdue_s(now)), 3)
         conversations = len(server.requests) + (resting.count if is_resting else 0.0)
         tokens = server.batch_tokens - server.shared_tokens + (resting.tokens if is_resting else 0.0)
-        work = ModelWork(prefill_s, server.batch_tokens, cache_tokens, round(conversations, 2), round(min(MAX_NUMBER, tokens)))
-        if prefill_s > MIN_RECHECK_S:
+        sizes = server.batch_tokens, cache_tokens, round(conversations, 2), round(min(MAX_NUMBER, tokens))
+        work = ModelWork(prefill_s, *sizes, round(1.0 - waits.queued_share, 2), round(waits.confirmed_s(now), 1))
+        if prefill_s > MIN_RECHECK_S or server.pending:
             return work, now + max(MIN_RECHECK_S, RECHECK_SHARE * min(prefill_s, resting.fade_s))
-        return work, now + RECHECK_SHARE * resting.fade_s if is_resting else ages_at
+        return work, now + RECHECK_SHARE * resting.fade_s if is_resting else math.inf
 
-    def _age(self, model: str, server: _Server, now: float) -> float:
-        """Give less weight to the measurements of a server that is not used. Return when that is next due."""
-        if server.typical.requests > 1 and now >= server.counted_at + IDLE_HALF_LIFE_S and not server.requests:
-            server.typical = server.typical._replace(requests=server.typical.requests // 2)
-            server.counted_at = now
-            self._times.record_work(model, server.meter.speeds, server.typical)
-        return server.counted_at + IDLE_HALF_LIFE_S if server.typical.requests > 1 and not server.requests else math.inf
+    def age(self, now: float) -> None:
+        """Age the speeds of the servers that are not used, and give their measurements less weight."""
+        for model, server in self._servers.items():
+            before = server.meter.speeds, server.typical
+            server.meter.age(now)
+            if server.typical.requests > 1 and now >= server.counted_at + IDLE_HALF_LIFE_S and not server.requests:
+                server.typical = server.typical._replace(requests=server.typical.requests // 2)
+                server.counted_at = now
+            if before != (server.meter.speeds, server.typical):
+                self._times.record_work(model, server.meter.speeds, server.typical)
 
     def _server_of(self, model: str) -> _Server:
         server = self._servers.pop(model) if model in self._servers else _Server()
@@ -256,20 +293,31 @@ class WorkTracker:
                 del self._servers[idle[0]]
         return server
 
-    def _time_prefill(self, server: _Server, request: _Request, job: Job, start: int, prompt_tokens: int) -> None:
+    def _time_prefill(self, server: _Server, request: _Request, job: Job, start: int, prompt_tokens: int, now: float) -> None:
         tokens = prompt_tokens - start
         earlier_token_s = self._times.timings.get(job.model, UNMEASURED).prompt_token_s
         if earlier_token_s and tokens > 0 and job.cached_tokens < 0 and not (server.meter.speeds.token_s or job.prompt_token_s):
             server.hidden_cache.assume(start, prompt_tokens, earlier_token_s * tokens)
         speeds = server.meter.speeds
-        if not (request.is_alone or job.is_one_piece or job.is_unstreamed) and (speeds.token_s or tokens < MIN_TIMED_PROMPT_TOKENS):
-            server.wait_s += WAIT_WEIGHT * (request.at_front_s - speeds.prefill_s(start, prompt_tokens) - server.wait_s)
+        if not (job.is_one_piece or job.is_unstreamed) and (speeds.token_s or tokens < MIN_TIMED_PROMPT_TOKENS):
+            self._time_wait(server, request, job, request.at_front_s - speeds.prefill_s(start, prompt_tokens), now)
         if tokens < MIN_TIMED_PROMPT_TOKENS or job.is_restored:
             return
         if job.prompt_token_s:
             server.meter.record_prefill(start, prompt_tokens, job.prompt_token_s * tokens)
         else:
             self._time_by_ttft(server, request, job, start, prompt_tokens)
+
+    def _time_wait(self, server: _Server, request: _Request, job: Job, beyond_prefill_s: float, now: float) -> None:
+        waits = server.waits
+        if request.is_alone:
+            waits.record_latency(beyond_prefill_s, now)
+            return
+        speeds, typical = server.meter.speeds, server.typical
+        request_s = typical.answer_tokens * speeds.decode_s(1, typical.prompt_tokens) or self._times.expected_service_s(job.model)
+        # A latency passes while the request waits for those before it.
+        latency_s = max(0.0, waits.latency_s(now) - (request.first_token_at - request.began_at - request.at_front_s))
+        waits.record_slot_wait(beyond_prefill_s - latency_s, request_s, now)
 
     def _time_by_ttft(self, server: _Server, request: _Request, job: Job, start: int, end: int) -> None:
         speeds = server.meter.speeds
@@ -279,7 +327,7 @@ class WorkTracker:
         if job.cached_tokens < 0:
             at_most_s = min(seconds, request.at_front_s or seconds)
             at_least_s = min(at_most_s, request.unblocked_s) if request.has_waited else at_most_s
-            probable_start = server.hidden_cache.start_of(TimedPrefill(start, end, request.prompt.is_next_turn, at_least_s, at_most_s))
+            probable_start = server.hidden_cache.start_of(TimedPrefill(start, end, request.known.is_next_turn, at_least_s, at_most_s))
             if probable_start is None:
                 return
             start = probable_start
@@ -325,9 +373,28 @@ def _time_decode(server: _Server, request: _Request, job: Job, now: float) -> No
     server.meter.record_decode(steps, quiet_s / steps, requests, batch_tokens)
 
 
-def _time_whole(server: _Server, request: _Request, now: float) -> None:
-    """Count an embedding or a transcription as one step. Their sizes vary unseen, so only the mean of many is a speed."""
-    if not request.is_alone or server.typical.answer_tokens >= 1.0:
+def _check_wait(server: _Server, request: _Request, job: Job, prefill_s: float, now: float) -> None:
+    """Compare the time until a request's first output with what it would have taken alone, if the speeds can tell that."""
+    if not request.ahead_s:
+        return
+    own_s = prefill_s + server.waits.latency_s(now)
+    if job.is_one_piece:
+        own_s += max(1, job.answer_tokens) * server.meter.speeds.decode_s(1, job.prompt_tokens)
+    if prefill_s or (own_s and request.prompt.tokens < MIN_TIMED_PROMPT_TOKENS):
+        server.waits.check(request.ahead_s, request.first_token_at - request.began_at - own_s, own_s, now)
+
+
+def _time_whole(server: _Server, request: _Request, tokens: int, now: float) -> None:
+    """Count a long input to embed or transcribe as a prefill, and any other as one step. Only the mean of many steps is a speed."""
+    if server.typical.answer_tokens >= 1.0:
+        return
+    if tokens >= MIN_TIMED_PROMPT_TOKENS:
+        seconds = now - request.began_at
+        # Beside other requests, the time is only an upper bound.
+        if request.is_alone or not 0 < server.meter.speeds.prefill_s(0, tokens) <= seconds:
+            server.meter.record_prefill(0, tokens, seconds)
+        return
+    if not request.is_alone:
         return
     server.wholes += 1
     server.whole_s += (now - request.began_at - server.whole_s) / min(server.wholes, TYPICAL_REQUESTS)
@@ -335,12 +402,13 @@ def _time_whole(server: _Server, request: _Request, now: float) -> None:
         server.meter.record_decode(1, server.whole_s, 1, 0)
 
 
-def _count_request(server: _Server, prompt: ExpectedPrompt, job: Job, prompt_tokens: int) -> None:
+def _count_request(server: _Server, prompt: ExpectedPrompt, job: Job, *, is_next_turn: bool) -> None:
     server.served += 1
+    prompt_tokens = prompt.tokens
     share, before = 1.0 / min(server.served, TYPICAL_REQUESTS), server.typical
     new_tokens = max(0, prompt_tokens - max(prompt.cached_tokens, job.cached_tokens))
     turn_tokens = before.turn_tokens
-    if prompt.is_next_turn:
+    if is_next_turn:
         server.next_turns += 1
         turn_tokens += (prompt.tokens - prompt.cached_tokens - turn_tokens) / min(server.next_turns, TYPICAL_REQUESTS)
     server.typical = TypicalRequest(
@@ -348,6 +416,7 @@ def _count_request(server: _Server, prompt: ExpectedPrompt, job: Job, prompt_tok
         before.prompt_tokens + share * (min(MAX_NUMBER, prompt_tokens) - before.prompt_tokens),
         before.new_tokens + share * (min(MAX_NUMBER, new_tokens) - before.new_tokens),
         before.answer_tokens + share * (min(MAX_NUMBER, max(0, job.answer_tokens)) - before.answer_tokens),
-        before.return_share + share * (prompt.is_next_turn - before.return_share),
+        before.return_share + share * (is_next_turn - before.return_share),
         turn_tokens,
+        server.token_size.reported_bytes,
     )

@@ -1,0 +1,70 @@
+"""Count the requests that would compute on the same device as a new one. Only those slow each other.
+
+A device is a GPU, or a machine's CPU, which several workers may share. A model on an external server is on no device of its worker.
+"""
+
+from __future__ import annotations
+
+from roost.cluster.memory.pools import Footprint
+from roost.cluster.worker_state import ModelStatus
+from roost.placement.state.candidate import Candidate
+from roost.placement.state.fleet import Fleet
+
+
+def running_beside(fleet: Fleet, candidate: Candidate, model: str, wanted: Footprint | None) -> float:
+    """Count the requests, running or about to, on the device that the model has on a worker. If it is not there, it would take `wanted`."""
+    state = candidate.state
+    status = state.models.get(model)
+    if status is not None and len(state.models) == 1 and not state.shared_ram_id:
+        return candidate.outstanding
+    footprint = wanted if status is None or status.footprint is None else status.footprint
+    if fleet.is_external(model):
+        return _count(candidate, {model: 1.0})
+    is_on_cpu = footprint is None or not footprint.gpus
+    workers = fleet.sharing_ram_with(candidate) if is_on_cpu else (candidate,)
+    return sum([_count(each, _shares(fleet, each, model, footprint)) for each in workers if each.outstanding])
+
+
+def shares_cores(fleet: Fleet, candidate: Candidate, model: str) -> bool:
+    """Return whether a replica on this worker would compute on the same cores as one that the model has already."""
+    if not candidate.state.shared_ram_id or candidate.state.pools or fleet.is_external(model):
+        return False
+    return any(each is not candidate and each.has_or_loads(model) for each in fleet.sharing_ram_with(candidate))
+
+
+def _shares(fleet: Fleet, worker: Candidate, model: str, footprint: Footprint | None) -> dict[str, float]:
+    """Return, for each of the worker's busy models, the chance that it is on the device."""
+    shares = {model: 1.0}
+    gpus = max(1, len(worker.state.pools) - 1)
+    for name in {*worker.reserved.by_model, *[each.name for each in worker.state.models.values() if each.in_flight or each.queued]}:
+        if name != model and not fleet.is_external(name):
+            status = worker.state.models.get(name)
+            shares[name] = 1.0 if status is None else _overlap(footprint, status.footprint, gpus)
+    return shares
+
+
+def _overlap(own: Footprint | None, other: Footprint | None, gpus: int) -> float:
+    if own is None or not own.gpus:
+        return float(other is None or not other.gpus)
+    if other is None or not other.gpus:
+        return 0.0
+    if own.cards and other.cards:
+        return float(not set(own.cards).isdisjoint(other.cards))
+    return min(1.0, own.gpus * other.gpus / gpus)
+
+
+def _count(worker: Candidate, shares: dict[str, float]) -> float:
+    """Divide a worker's requests among its models, and add up `shares` of those. Gossip gives only their total, and the busy models."""
+    weights = {name: _weight(status) for name, status in worker.state.models.items() if status.in_flight or status.queued}
+    reported = worker.state.busy_slots + worker.state.queue_depth
+    reserved = sum([count * shares.get(name, 0.0) for name, count in worker.reserved.by_model.items()])
+    if not weights:
+        return reported + reserved
+    return reserved + reported * sum([weight * shares.get(name, 0.0) for name, weight in weights.items()]) / sum(weights.values())
+
+
+def _weight(status: ModelStatus) -> float:
+    requests = status.in_flight + status.queued
+    if requests > 1 or status.is_lone or status.work is None:
+        return requests
+    return max(requests, status.work.conversations)

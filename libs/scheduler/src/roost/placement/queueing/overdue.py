@@ -1,0 +1,83 @@
+"""Get requests away from a worker on which something overdue holds them up: a start that hangs, or a request that does not end.
+
+- Behind a start, the model is loaded once more elsewhere. The requests move when that replica is ready, since the first may yet finish.
+- Behind a request, or behind another model's start, they move at once if another worker is expected to start them sooner.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Final
+
+from roost.cluster.worker_state import ModelStatus
+from roost.placement.effects import RerouteEffect
+from roost.placement.placer import Placer
+from roost.placement.plans.plan import PlannedLoad
+from roost.placement.policies.policy import Choice
+from roost.placement.request import PlacementRequest
+from roost.placement.state.candidate import Candidate
+from roost.placement.state.failures import exclude_skipped
+
+UNMEASURED_LATE_S: Final = 600.0  # a first start may download and compile for this long beyond any guess
+LATE_LOADS: Final = 2.0  # of the measured load time, by which a start must be late
+MAX_ATTEMPTS: Final = 2  # at once; if both hang, the model is at fault
+REPEAT_S: Final = 1.0  # until a command shows in the workers' reports
+
+
+class OverdueWork:
+    """Proposes commands for the models that a worker reports as held up."""
+
+    def __init__(self, placer: Placer) -> None:
+        self._placer = placer
+        self._checked_at: dict[str, float] = {}  # by worker
+
+    def propose(self, worker: Candidate, now: float) -> Iterator[PlannedLoad | RerouteEffect]:
+        """Yield the commands that are due after a worker's report."""
+        self._checked_at = {name: at for name, at in self._checked_at.items() if now < at + REPEAT_S}
+        if worker.node_id in self._checked_at:
+            return
+        self._checked_at[worker.node_id] = now
+        self._placer.advance(now)
+        for status in list(worker.state.models.values()):
+            if status.overdue_s and (command := self._command_for(worker, status, now)) is not None:
+                yield command
+
+    def _command_for(self, worker: Candidate, status: ModelStatus, now: float) -> PlannedLoad | RerouteEffect | None:
+        fleet, model = self._placer.fleet, status.name
+        is_starting = not status.is_ready and status.size_bytes > 0
+        is_needed = self._placer.demand.queued(model) or (fleet.is_at_min_replicas(model) and fleet.min_replicas(model))
+        if not (status.queued or (is_starting and is_needed)) or (choice := self._elsewhere(model, now)) is None:
+            return None
+        other = choice.candidate
+        if not (other.has_or_loads(model) or fleet.can_add_replica(model)):
+            return None
+        if is_starting and model not in other.ready:
+            return self._second_attempt(worker, status, other)
+        start_s = (
+            self._placer.expected_wait(PlacementRequest("", model), choice, now).wait_s if choice.cost is None else choice.cost.start_s
+        )
+        if not status.queued or fleet.tuning.reroute_load_margin * start_s >= max(status.overdue_s, status.ready_in_s):
+            return None
+        return RerouteEffect(
+            worker.node_id, model, f"it is held up here, and {other.node_id} is expected to serve it sooner", status.queued
+        )
+
+    def _second_attempt(self, worker: Candidate, status: ModelStatus, other: Candidate) -> PlannedLoad | None:
+        placer, model = self._placer, status.name
+        starts = [each for each in placer.fleet.loading_on(model).values() if each.state.models[model].size_bytes]
+        if other.has_or_loads(model) or len(starts) >= MAX_ATTEMPTS:
+            return None
+        is_measured = placer.estimates.is_load_measured(model)
+        if status.overdue_s < (LATE_LOADS * placer.estimates.disk_load_s(worker, model) if is_measured else UNMEASURED_LATE_S):
+            return None
+        return PlannedLoad(other.node_id, model, f"its start on {worker.node_id} is {status.overdue_s:.0f} s late")
+
+    def _elsewhere(self, model: str, now: float) -> Choice | None:
+        """Return the policy's choice among the workers on which the model is not held up."""
+        placer = self._placer
+        holders = {**placer.fleet.ready_on(model), **placer.fleet.loading_on(model)}
+        request = PlacementRequest(
+            "", model, excluded=frozenset([name for name, each in holders.items() if each.state.models[model].overdue_s])
+        )
+        choice = placer.choose(exclude_skipped(request, placer.failures.skipped_workers(request, placer.fleet, now)))
+        return choice if isinstance(choice, Choice) else None
