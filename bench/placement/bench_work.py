@@ -8,6 +8,7 @@ docs/simulator.md. Each part draws its clusters from the seed, and prints the ge
 
 - `agents`: the mean step against LMetric's rule, with the model loaded everywhere.
 - `table`: 32 agents on 8 workers; the prefill over a perfect cache's.
+- `text`: the same prefill with 2 to 4 bytes a token, on servers that report `cached_tokens` and on those that do not.
 - `empty`: the mean step from an empty cluster, after 5 load times, against loaded everywhere.
 - `gossip`: the mean step with sidecars against a coordinator.
 - `chats`: the mean TTFT on each Mooncake trace against LMetric's rule.
@@ -22,6 +23,7 @@ from collections.abc import Callable, Iterator
 from concurrent.futures import Future, ProcessPoolExecutor
 from dataclasses import replace
 from functools import cache
+from itertools import product
 from operator import attrgetter
 from pathlib import Path
 from statistics import geometric_mean
@@ -29,8 +31,9 @@ from typing import Final, NamedTuple
 
 from work.clusters import AGENTS, CHATS, Cluster, Outcome, Setup, best_split, draw_clusters, simulate
 
-PARTS: Final = ("agents", "table", "empty", "gossip", "chats", "models", "shift")
+PARTS: Final = ("agents", "table", "text", "empty", "gossip", "chats", "models", "shift")
 TABLE_SEEDS: Final = 4
+TOKEN_BYTES: Final = (2.0, 3.0, 4.0)
 MODEL_WORKERS: Final = (8, 12, 16)
 
 
@@ -55,6 +58,11 @@ def comparisons(
             yield Comparison("table", cluster, "prefill_ratio", run(cluster, Setup()), None)
             yield Comparison("table, step", cluster, "step_s", run(cluster, Setup()), run(cluster, Setup(is_lmetric=True)))
             yield Comparison("table, from empty", cluster, "step_s", run(cluster, Setup(is_empty=True)), run(cluster, Setup()))
+    elif part == "text":
+        for number, (token_bytes, reports_cached) in enumerate(product(TOKEN_BYTES, (True, False))):
+            cluster = replace(table[number % TABLE_SEEDS], token_bytes=token_bytes, reports_cached=reports_cached)
+            name = f"text, {token_bytes:g} bytes a token, {'with' if reports_cached else 'without'} cached_tokens"
+            yield Comparison(name, cluster, "prefill_ratio", run(cluster, Setup()), None)
     elif part == "chats":
         for trace in CHATS:
             for cluster in draw_clusters(trace, options.clusters // 2, options.seed):

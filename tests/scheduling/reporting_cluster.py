@@ -59,6 +59,11 @@ class Worker:
         job.prompt_token_s = 0.001
         self.core.release(job, now, is_ok=not fails)
 
+    def has_two_callers(self, now):
+        jobs = [self.core.arrive(Request("m"), now) for _ in range(3)]
+        for job in jobs:
+            self.core.release(job, now, is_ok=True)
+
     def report(self, now=0.0):
         state = self.reports.next_report(now, now, None, has_catalogue=True, outcomes=(), follows=self.last.sequence if self.last else 0)
         self.wire, self.last = delta_to_wire(state, self.last), state

@@ -1,12 +1,15 @@
 """A scheduler prices the work that workers report."""
 
+from contextlib import nullcontext
+
 import pytest
 
 from roost.cluster.errors import DeadlineImpossible
 from roost.cluster.prefix import TOKEN_BYTES
 from roost.placement.autoscaling import WorkersWanted
+from roost.placement.cost.contention import destroyed_s
 from roost.worker.core.reporting.work import IDLE_HALF_LIFE_S
-from tests.scheduling.working_cluster import GPU, Cluster, Worker, text
+from tests.scheduling.working_cluster import GPU, ON_GPU, TOKEN_S, Cluster, Worker, text
 
 
 def test_a_faster_worker_gets_more_but_the_slower_one_is_used():
@@ -84,8 +87,17 @@ def test_a_deadline_counts_the_work_ahead_on_every_worker():
     a.start(text(2, 30_000), 20.0)
     assert Cluster(a, b).route(chat, 20.0) == "a"
     assert Cluster(a, b).route(chat, 20.0, deadline_s=2.0) == "b"
-    with pytest.raises(DeadlineImpossible):
-        Cluster(a).route(chat, 20.0, deadline_s=2.0)
+
+
+@pytest.mark.parametrize(("is_observed", "now"), [(True, 30.0), (False, 30.0), (True, 3000.0)])
+def test_only_a_wait_that_was_lately_observed_is_a_reason_to_refuse(is_observed, now):
+    a = Worker("a")
+    after_s = a.serve(text(1, 60_000), 1.0)
+    if is_observed:
+        a.serve_in_order([text(3, 30_000), text(4, 30_000)], after_s)
+    a.start(text(2, 30_000), now)
+    with pytest.raises(DeadlineImpossible) if is_observed and now < 100 else nullcontext():
+        Cluster(a).route(text(5, 1000), now, deadline_s=2.0)
 
 
 @pytest.mark.parametrize("load_s", [0.05, 20.0])
@@ -119,17 +131,68 @@ def test_contention_adds_a_replica_although_slots_are_free():
 
 
 def test_the_recommended_worker_count_follows_the_work():
-    def recommended(tokens):
+    def recommended(tokens, callers):
         a = Worker("a")
         cluster, now = Cluster(a), 1.0
-        for number in range(100):
-            prompt = text(number, tokens)
-            cluster.route(prompt, now)
-            now = a.serve(prompt, now)
+        for number in range(50):
+            prompts = [text(f"{number} {each}", tokens) for each in range(callers)]
+            for prompt in prompts:
+                cluster.route(prompt, now)
+            now = a.serve_in_order(prompts, now)
         return WorkersWanted().update(cluster.decider.placer.plan_context, now)
 
-    assert recommended(500) == 1
-    assert recommended(100_000) > 1
+    assert recommended(500, callers=2) == 1
+    assert recommended(100_000, callers=2) > 1
+    assert recommended(100_000, callers=1) == 1
+
+
+def test_a_request_waits_for_the_kv_cache_that_a_batch_fills():
+    def wait_s(cache_tokens):
+        a = Worker("a", cache_tokens=cache_tokens)
+        now = a.serve(text(0, 2000), 1.0)
+        now = a.prefill(a.start(text(1, 90_000), now), now)
+        return Cluster(a).decide(text(2, 50_000), now).estimated_wait_s
+
+    assert wait_s(100_000) > wait_s(200_000) + 0.3
+
+
+def test_evicting_a_replica_costs_the_prefill_of_its_conversations():
+    a = Worker("a")
+    now = 1.0
+    for tokens in (50_000, 51_000, 52_000):
+        now = a.serve(text(1, 52_000)[: tokens * TOKEN_BYTES], now, cached_tokens=0 if tokens == 50_000 else tokens - 1000)
+    cluster = Cluster(a)
+    cluster.report(now)
+    placer = cluster.decider.placer
+    assert 0.3 * TOKEN_S * 52_000 < destroyed_s(placer.fleet.get("a"), "m", placer.estimates) < 2 * TOKEN_S * 52_000
+
+
+@pytest.mark.parametrize("is_gpu_measured", [True, False])
+def test_an_unmeasured_gpu_is_taken_to_be_faster_than_a_cpu(is_gpu_measured):
+    gpu, cpu = Worker("gpu", pools=GPU, footprint=ON_GPU), Worker("cpu")
+    now = (gpu if is_gpu_measured else cpu).serve(text(0, 2000), 1.0)
+    cluster = Cluster(gpu, cpu)
+    assert {cluster.route(text(number, 2000), now + 10 * number) for number in range(1, 9)} == {"gpu"}
+
+
+def test_a_cancelled_request_is_not_measured():
+    a = Worker("a")
+    now = a.serve(text(0, 2000), 1.0)
+    before = a.core.times.timings["m"]
+    job = a.start(text(1, 2000), now)
+    job.may_cache_prompt = True
+    a.core.release(job, now + 0.3, is_ok=False)
+    after = a.core.times.timings["m"]
+    assert (after.speeds, after.typical) == (before.speeds, before.typical)
+
+
+def test_speeds_follow_a_change_that_is_too_small_to_be_an_outlier():
+    a = Worker("a")
+    now = 1.0
+    for number in range(300):
+        a.slowness = 1.0 if number < 230 else 1.5
+        now = a.serve(text(number, 1000), now)
+    assert a.prefill_s(1000) == pytest.approx(1.5 * TOKEN_S * 1000, rel=0.05)
 
 
 # --- how it travels ---

@@ -41,6 +41,8 @@ def test_users_who_all_open_alike_spread_and_then_stay(system_tokens):
     opening = text("system", system_tokens) + b"Hi"
     homes = []
     for user in range(200):
+        for worker in cluster.workers.values():
+            worker.has_two_callers(cluster.now)
         cluster.send(opening)
         homes.append(cluster.send(opening + text(user, 1000)))
     assert max(Counter(homes).values()) < 90

@@ -8,7 +8,7 @@ from core_player import Request
 from steered_engine import catalogue_of
 
 from roost.cluster.conversations import describe
-from roost.cluster.memory.pools import MemoryPool
+from roost.cluster.memory.pools import Footprint, MemoryPool
 from roost.cluster.prefix import TOKEN_BYTES, hash_prompt
 from roost.cluster.view import ClusterView
 from roost.placement.config import SchedulerConfig
@@ -23,6 +23,7 @@ TOKEN_S = 1e-4
 STEP_S = 0.015
 ANSWER_TOKENS = 101
 GPU = (MemoryPool("host", 5 * 10**8), MemoryPool("gpu0", 5 * 10**8))
+ON_GPU = Footprint(0, 10**7, 1)
 
 
 def text(seed, tokens):
@@ -32,10 +33,11 @@ def text(seed, tokens):
 class Worker:
     """A worker's core in front of a stand-in for a server that reports cached tokens but no timings."""
 
-    def __init__(self, name, loaded="m", *, cache_tokens=430_000, load_s=60.0, slowness=1.0, pools=()):
+    def __init__(self, name, loaded="m", *, cache_tokens=430_000, load_s=60.0, slowness=1.0, pools=(), footprint=None):
         self.core = WorkerCore(name, catalogue_of(m=40, n=40), Capacity(10**9, 64, 64), unmeasured_load_s=lambda _: load_s)
         self.slowness = slowness
         self._pools = pools
+        self._footprint = footprint
         self._reports = ReportBuilder(self.core, epoch=1)
         for model in loaded:
             job = self.core.arrive(Request(model), -load_s)
@@ -44,7 +46,12 @@ class Worker:
             self.core.conversations.set_capacity(model, cache_tokens)
 
     def report(self, now):
-        return replace(self._reports.next_report(now, now, None, has_catalogue=True, outcomes=(), follows=0), pools=self._pools)
+        state = replace(self._reports.next_report(now, now, None, has_catalogue=True, outcomes=(), follows=0), pools=self._pools)
+        if self._footprint is None:
+            return state
+        catalogue = tuple([replace(each, footprint=self._footprint, is_simulated=False) for each in state.catalogue])
+        models = {name: replace(each, footprint=self._footprint) for name, each in state.models.items()}
+        return replace(state, catalogue=catalogue, models=models, changes=None)
 
     def start(self, prompt, now, model="m", *, is_unstreamed=False):
         hashes = hash_prompt(prompt)
@@ -72,6 +79,13 @@ class Worker:
         job = self.start(prompt, now)
         return self.finish(job, self.prefill(job, now + delay_s, cached_tokens))
 
+    def serve_in_order(self, prompts, now):
+        """Start the prompts at once, and return when the last has ended."""
+        jobs = [self.start(each, now) for each in prompts]
+        for job in jobs:
+            now = self.prefill(job, now)
+        return max([self.finish(job, now) for job in jobs])
+
     def work(self, now):
         return self.report(now).models["m"].work
 
@@ -91,11 +105,14 @@ class Cluster:
             self.decider.handle_event(Reported(worker.report(now), is_streamed=True, stream=1), now)
 
     def route(self, prompt, now, **fields):
+        return self.decide(prompt, now, **fields).worker_id
+
+    def decide(self, prompt, now, **fields):
         self.report(now)
         blocks, length = hash_prompt(prompt)
         decision = self.decider.schedule(PlacementRequest("r", "m", prefix=blocks, prefix_bytes=length, **fields), now)
         self.loads += [effect.node_id for effect in self.decider.effects() if isinstance(effect, LoadEffect)]
-        return decision.worker_id
+        return decision
 
     def share_out(self, now, count=100, gap_s=1.0):
         """Route new conversations of 2,000 tokens, and count each worker's."""

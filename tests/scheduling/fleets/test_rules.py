@@ -205,7 +205,10 @@ def test_another_machine_does_no_harm(seed):
 
 
 def test_an_outlier_refuses_nothing_later(seed):
-    """A first start or some first tokens take 15 times as long. Later requests meet a deadline of 3 times their longest, plus 10 s."""
+    """A first start or some first tokens take 15 times as long.
+
+    Later requests meet a deadline of 3 times their longest on any machine, plus 10 s.
+    """
     rng, scenario = Random(seed), draw_cluster(seed)
     model = rng.choice([each for each in scenario.models if each.kind != EMBEDDER])
     if model.kind == LOCAL and model.load_s < 100 and rng.random() < 0.5:
@@ -217,7 +220,9 @@ def test_an_outlier_refuses_nothing_later(seed):
     early = [Caller(CHAT, model.name, 10, 600, 0.3 * scenario.load_s + 3, 1.0 + each) for each in range(2)]
     late = [Caller(CHAT, model.name, 3, 600, 0.5, later_s + each / 10) for each in range(5)]
     scenario = replace(scenario, callers=(*early, *late), mishaps=mishaps)
-    longest_s = max(call.seconds for call in Fleet(scenario).play().calls if call.caller in late)
+    free = Fleet(scenario).play()
+    calls = [call for call in free.calls if call.caller in late]
+    longest_s = max(max(call.seconds, free.lone_s(call, each.number)) for call in calls for each in free.workers)
     fleet = Fleet(replace(scenario, timeout_s=round(3 * longest_s + SLACK_S))).play()
     failed = [call for call in fleet.calls if call.caller in late and not call.is_answered and call.seconds < fleet.scenario.timeout_s / 2]
     assert not failed, f"{failed}\n{fleet.scenario}"
@@ -228,6 +233,7 @@ def test_an_overdue_start_is_not_nearly_ready(seed):
     scenario = draw_cluster(seed)
     machine = replace(scenario.machines[0], warm=(), pinned=())
     load_s = scenario.model("a").load_s
+    scenario = replace(scenario, models=tuple([replace(each, min_copies=0) for each in scenario.models]))
     scenario = replace(
         scenario, machines=(machine,), callers=(Caller(CHAT, "a", 1, 60, 0.0),), mishaps=(Mishap("a", 0.0, 3 * load_s, is_start=True),)
     )

@@ -42,13 +42,14 @@ def one_pass(core: WorkerCore, now: float) -> Iterator[ModelStatus]:
         if residency.takes_new_requests:
             yield status(residency, ModelPhase.READY, 0.0)
         elif residency.stage is Stage.LOADING:
-            remaining_s = max(MIN_READY_IN_S, residency.load_started_at + core.expected.load_s(residency.name) - now)
+            remaining_s = max(MIN_READY_IN_S, abs(core.expected.load_s(residency.name) - (now - residency.load_started_at)))
             waiting_s = max(waiting_s, remaining_s)
             yield status(residency, ModelPhase.LOADING, remaining_s)
     waiting_s += max((core.expected.service_s(each.name) for each in core.cache.resident if each.is_draining), default=0.0)
     for residency in core.cache.waiting:
         waiting_s += max(MIN_READY_IN_S, core.expected.load_s(residency.name))
-        yield status(residency, ModelPhase.LOADING, waiting_s)
+        blocked_s = max([now - each.running_since for each in residency.blocked_by], default=0.0)
+        yield status(residency, ModelPhase.LOADING, waiting_s + blocked_s)
 
 
 def differing(before: Mapping[str, object], after: Mapping[str, object]) -> set[str]:
@@ -78,7 +79,8 @@ class CoreWorld(RuleBasedStateMachine):
     def seen(self) -> WorkerState:
         """Return the current report's content, without time-dependent fields."""
         state = self.reports.state(self.now, 0.0)
-        models = {name: replace(status, tasks=None) for name, status in state.models.items()}  # expected callers expire with time
+        timed = {"tasks": None, "is_lone": False, "overdue_s": 0.0}
+        models = {name: replace(status, **timed) for name, status in state.models.items()}
         assert models == {status.name: status for status in one_pass(self.core, self.now)}
         assert self.core.statuses.pinned_bytes == sum(status.size_bytes for status in state.models.values() if status.is_pinned)
         still = {name: replace(status, ready_in_s=float(status.ready_in_s > 0)) for name, status in models.items()}

@@ -266,7 +266,7 @@ def test_the_prefix_index_is_bounded_and_keeps_the_newest_entries() -> None:
     for number in range(MAX_HOLDERS + 2):
         prefixes.record(request(1, 2), f"w{number}", visit)
     known = prefixes.lookup(request(1, 2, 3)).holders
-    assert known["w9"] == (2 * BLOCK_TOKENS, visit)
+    assert known["w9"] == (2 * BLOCK_BYTES, visit)
     assert len(known) == MAX_HOLDERS
     assert "w0" not in known
     for block in range(3, 70_000):

@@ -145,8 +145,8 @@ class WaitEstimator:
         if blocked is None:
             blocked = count_blocked(candidate)
         waiting = (max(ahead - blocked, min(status.queued, ahead)) if blocked else ahead) - free
-        if waiting > 0 and len(candidate.ready) > 1 and not _has_more_urgent(candidate, request.priority):
-            waiting = int(min(waiting, ahead_in_turns(candidate, model)))
+        if waiting > (round_size := _round_size(candidate)) and not _has_more_urgent(candidate, request.priority):
+            waiting = int(min(waiting, max(round_size, ahead_in_turns(candidate, model))))
         if 0 < status.max_parallel < candidate.state.slots:
             return self._with_concurrency_limit(candidate, request, status, ahead, waiting)
         if waiting < 0:
@@ -173,7 +173,7 @@ class WaitEstimator:
         waiting = ahead - free
         if waiting < 0:
             return FREE_SLOT
-        if len(candidate.ready) > 1 and waiting >= slots + len(candidate.ready):  # the models take turns in a long queue
+        if waiting > _round_size(candidate):
             return DEPENDS_ON_MODEL
         if candidate.loading and count_blocked(candidate):  # without concurrency limits, only a load blocks requests
             return DEPENDS_ON_MODEL
@@ -445,6 +445,11 @@ class WaitEstimator:
         """Return the model's settings from the worker's list of loadable models, else from the cluster-wide list."""
         catalogue = candidate.entry.catalogue
         return (None if catalogue is None else catalogue.models.get(model)) or self._view.model(model)
+
+
+def _round_size(candidate: Candidate) -> float:
+    """Return the length of a worker's queue beyond which a request's place in it depends on its model."""
+    return candidate.state.slots + len(candidate.ready) if len(candidate.ready) > 1 else math.inf
 
 
 def _has_more_urgent(candidate: Candidate, priority: int) -> bool:

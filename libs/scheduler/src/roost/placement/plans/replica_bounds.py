@@ -12,8 +12,8 @@ from roost.placement.state.candidate import Candidate
 class EnforceReplicaBounds(Plan):
     """The `bounds` rule: keep each model's replica count between `min_copies` and `max_copies`, whatever the demand.
 
-    A missing replica is loaded into free memory, or else where it costs least, without disturbing running requests.
-    The least busy excess replica is removed once other workers have slots for its requests. The default policy and the other rules also respect `max_copies`.
+    A missing replica is loaded into free memory, or else where it costs least, without disturbing running requests. The least busy excess
+    replica is removed once other workers have slots for its requests. The default policy and the other rules also respect `max_copies`.
 
     Use bounds for known demand or licence limits. If the minimums together exceed the cluster's memory, those that came first stay.
     """

@@ -17,7 +17,8 @@ from roost.placement.request import PlacementRequest
 from roost.placement.state.candidate import Candidate, Estimate
 from roost.placement.state.fleet import Fleet
 
-GUESSED_LOAD_SHARE: Final = 0.05  # a guess or a first start, which compiles, may be 20 times longer than the next
+GUESSED_LOAD_SHARE: Final = 0.25  # a load time that no worker has measured may be 4 times too high
+UNCONFIRMED_LOAD_SHARE: Final = 0.05  # a first start, which compiles, may be 20 times longer than the next
 SLOW_TOKEN_S: Final = 0.05  # few engines need longer per token, so `max_tokens` bounds a short request's run time
 SAMPLED_REQUESTS: Final = 32  # the newest requests stand for the whole queue, which bounds the cost of a check
 
@@ -31,7 +32,8 @@ def check_worker_wait(request: PlacementRequest, candidate: Candidate, estimate:
     wait_s = estimates.certain_wait_s(estimate)
     is_generation = request.may_queue or bool(request.excluded)  # a client's first try or a retry, which the worker checks again
     if is_generation and estimate.load_s and not estimates.is_load_confirmed(candidate, request.model):
-        wait_s -= (1.0 - GUESSED_LOAD_SHARE) * (estimate.load_s - estimate.fetch_s - estimate.memory_s)
+        share = UNCONFIRMED_LOAD_SHARE if estimates.is_load_measured(request.model) else GUESSED_LOAD_SHARE
+        wait_s -= (1.0 - share) * (estimate.load_s - estimate.fetch_s - estimate.memory_s)
     elif is_generation and request.max_tokens and estimate.load_s is None:
         wait_s *= min(1.0, SLOW_TOKEN_S * request.max_tokens / estimates.services.by_model.get(request.model, math.inf) or 1.0)
     if request.deadline_s < wait_s:

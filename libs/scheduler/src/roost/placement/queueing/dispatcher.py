@@ -256,7 +256,7 @@ class Dispatcher:
 
     def _serving_order(self, queues: list[ModelQueue], now: float) -> list[ModelQueue]:
         """Sort the queues by priority and turn. Those that need a load then trade places, so that the most urgent gets the next memory."""
-        ordered = sorted(queues, key=lambda queue: queue.serving_key(self._model_turns, now))
+        ordered = [queues[at] for at in self._model_turns.in_turns([queue.head(now) for queue in queues], now, aging_s=self._aging_s)]
         places = [at for at, queue in enumerate(ordered) if not self._placer.fleet.has_ready(queue.model)]
         if len(places) > 1:
             for at, queue in zip(places, sorted([ordered[at] for at in places], key=lambda each: self._load_key(each, now)), strict=True):
@@ -282,7 +282,7 @@ class Dispatcher:
 
     def _fair_key(self, queue: ModelQueue, ticket: Ticket, now: float) -> tuple[float, ...]:
         level, tenant_usage_s, since = queue.fair_share_key(ticket, now)
-        _, model_usage_s, _ = queue.serving_key(self._model_turns, now)
+        _, model_usage_s, _ = self._model_turns.sort_key(*queue.head(now), now, aging_s=self._aging_s)
         return level, tenant_usage_s, model_usage_s, since
 
     def _bind_one(self, queue: ModelQueue, ticket: Ticket, now: float, bound: list[Binding]) -> bool:

@@ -7,7 +7,7 @@ it can name the next tenant without changing state, and charge a request after i
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from typing import Final, NamedTuple
 
 from roost.cluster.errors import TenantLimit
@@ -73,6 +73,14 @@ def served_meanwhile(requests: int, tenant: Tenant, others: Iterable[tuple[Tenan
     `requests` is how many of this tenant's own requests are served in that time. `others` lists each other tenant with its queue length.
     """
     return sum(min(queued, int(requests * (other.weight / tenant.weight))) for other, queued in others)
+
+
+class QueueHead(NamedTuple):
+    """The next request of the queue `name`."""
+
+    name: str
+    priority: int
+    since: float
 
 
 class Shares:
@@ -143,9 +151,22 @@ class Shares:
         gives a tenant no advantage.
         """
         account = self._accounts.get(name)
-        unserved_s = now - since if account is None else min(now - since, now - account.served_at)
         usage_s = self._virtual_time_s if account is None else max(self._virtual_time_s, account.usage_s)
-        return -min(PRIORITIES - 1, priority + int(unserved_s / aging_s)), usage_s, since
+        return -min(PRIORITIES - 1, priority + int(self._unserved_s(name, since, now) / aging_s)), usage_s, since
+
+    def in_turns(self, heads: Sequence[QueueHead], now: float, *, aging_s: float) -> list[int]:
+        """Return the indexes of several queues in serving order. Priorities age steadily, and equal ones take turns by `sort_key`."""
+        by_turn = sorted(range(len(heads)), key=lambda at: self.sort_key(*heads[at], now, aging_s=aging_s))
+        priorities = {head.priority for head in heads}
+        if len(priorities) < 2:
+            return by_turn
+        aged = [min(PRIORITIES - 1, head.priority + self._unserved_s(head.name, head.since, now) / aging_s) for head in heads]
+        equals = {priority: iter([at for at in by_turn if heads[at].priority == priority]) for priority in priorities}
+        return [next(equals[heads[at].priority]) for at in sorted(by_turn, key=lambda at: -aged[at])]
+
+    def _unserved_s(self, name: str, since: float, now: float) -> float:
+        account = self._accounts.get(name)
+        return now - since if account is None else min(now - since, now - account.served_at)
 
     def would_exceed_share(self, tenant: Tenant, seconds: float, since: float) -> bool:
         """Return whether `seconds` more worker time would put the tenant over its fair share.

@@ -7,7 +7,7 @@ from collections import OrderedDict
 from dataclasses import dataclass
 from typing import NamedTuple
 
-from roost.placement.queueing.fairness import NO_TENANT, FairShareKey, Shares, Tenant, served_meanwhile
+from roost.placement.queueing.fairness import NO_TENANT, FairShareKey, QueueHead, Shares, Tenant, served_meanwhile
 from roost.placement.queueing.priority_queue import PriorityQueue, QueueHandle
 from roost.placement.request import PlacementRequest
 
@@ -84,12 +84,12 @@ class ModelQueue:
             return min(firsts, key=lambda ticket: self.fair_share_key(ticket, now))
         return firsts[0] if firsts else None
 
-    def serving_key(self, turns: Shares, now: float) -> FairShareKey:
-        """Return the sort key that decides which of a tenant's models is served first. `turns` has the slot time of each."""
+    def head(self, now: float) -> QueueHead:
+        """Return what decides which of a tenant's models is served first."""
         first = self.first(now)
         if first is None:
-            return 0, math.inf, math.inf
-        return turns.sort_key(first.request.model, first.request.priority_within_tenant, first.since, now, aging_s=self._aging_s)
+            return QueueHead(self.model, 0, now)
+        return QueueHead(first.request.model, first.request.priority_within_tenant, first.since)
 
     def fair_share_key(self, ticket: Ticket, now: float) -> FairShareKey:
         """Return a queued request's sort key for fair queueing between tenants. The lowest key goes first, even across models."""

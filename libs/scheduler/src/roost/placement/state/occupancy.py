@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import math
-
 from roost.placement.state.candidate import Candidate
 
 SCARCE_FROM = 0.75  # requests per slot; below this, a briefly idle slot costs no throughput
@@ -37,7 +35,7 @@ def count_blocked(candidate: Candidate) -> int:
     return blocked
 
 
-def ahead_in_turns(candidate: Candidate, model: str) -> float:
+def ahead_in_turns(candidate: Candidate, model: str) -> int:
     """Return the most requests of its own priority that would start before a new one, since the worker's models take turns.
 
     Gossip does not say whose the queued requests are. A model with one caller has none of them.
@@ -48,7 +46,7 @@ def ahead_in_turns(candidate: Candidate, model: str) -> float:
     if status.in_flight and not status.is_lone:
         own += unattributed_queue(candidate)
     busy = sum([bool(each.queued or each.in_flight or name in reserved) for name, each in models.items() if name != model])
-    return own + (own + 1) * busy if busy else math.inf
+    return own + (own + 1) * max(1, busy)
 
 
 def unattributed_queue(candidate: Candidate) -> int:

@@ -6,7 +6,7 @@ from collections.abc import Callable
 
 from roost.cluster.errors import NoCapacity
 from roost.cluster.names import PRIORITIES
-from roost.placement.queueing.fairness import Shares, Tenant
+from roost.placement.queueing.fairness import QueueHead, Shares, Tenant
 from roost.placement.queueing.priority_queue import RETRY_AFTER_S, PriorityQueue
 from roost.worker.core.jobs import Job
 
@@ -89,10 +89,9 @@ class ModelQueues:
     def _firsts(self, now: float) -> list[Job]:
         """Return each model's next job, in the order in which they go."""
         firsts = [first[1] for queue in self._queues.values() if (first := queue.first(now)) is not None]
-        key = self._shares.sort_key
-        return sorted(
-            firsts, key=lambda job: (*key(job.model, _priority_of(job), job.waiting_since, now, aging_s=self._aging_s), job.number)
-        )
+        firsts.sort(key=lambda job: job.number)
+        heads = [QueueHead(job.model, _priority_of(job), job.waiting_since) for job in firsts]
+        return [firsts[at] for at in self._shares.in_turns(heads, now, aging_s=self._aging_s)]
 
     def _count_removed(self, job: Job) -> None:
         self._depths[_priority_of(job)] -= 1
