@@ -196,3 +196,14 @@ def test_speeds_follow_a_change_that_is_too_small_to_be_an_outlier():
 
 
 # --- how it travels ---
+
+
+def test_one_caller_keeps_to_one_of_two_equal_replicas_so_that_the_other_can_time_out():
+    cluster, now, used = Cluster(Worker("a"), Worker("b")), 10.0, set()
+    for each in cluster.workers.values():
+        each.serve(b"hi", 1.0)
+    for _ in range(30):
+        name = cluster.route(b"hi", now)
+        used.add(name)
+        now = cluster.workers[name].serve(b"hi", now) + 60.0
+    assert len(used) == 1

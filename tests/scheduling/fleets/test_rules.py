@@ -1,6 +1,6 @@
 """The rules that hold on any cluster, checked on drawn ones. Each test states its tolerance.
 
-`make test` plays a few seeds. For others: `FLEET_SEEDS=1000-1500 make test ARGS=tests/scheduling/fleets`.
+`make test` plays a few seeds. For others: `ROOST_TEST_SEEDS=1000-1499 make test ARGS=tests/scheduling/fleets`.
 """
 
 import math
@@ -30,8 +30,8 @@ from tests.scheduling.fleets.drawn import (
 )
 from tests.scheduling.fleets.playing import Fleet
 
-FIRST, LAST = map(int, os.environ.get("FLEET_SEEDS", "0-12").split("-"))
-pytestmark = pytest.mark.parametrize("seed", range(FIRST, LAST))
+FIRST, _, LAST = os.environ.get("ROOST_TEST_SEEDS", "0-11").partition("-")
+pytestmark = pytest.mark.parametrize("seed", range(int(FIRST), int(LAST or FIRST) + 1))
 SLACK_S = 10.0
 
 

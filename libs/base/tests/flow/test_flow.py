@@ -816,3 +816,35 @@ def test_a_call_that_breaks_at_the_deadline_is_a_timeout_and_not_a_lost_worker()
     error = error_of(flow.handle_event(WorkerLost("Deadline Exceeded"), 20.5))
     assert (error.is_timeout, error.text) == (True, "Hel")
     assert "worker-1" not in str(error)
+
+
+# --- unequal contexts ---
+
+TOO_LONG = HttpChunk(b'{"error": {"code": "context_length_exceeded"}}', status=400)
+
+
+@pytest.mark.parametrize("rejection", [TOO_LONG, HttpChunk(b"", status=413)])
+def test_a_prompt_that_exceeds_a_short_context_is_scheduled_again_with_that_length(rejection):
+    flow = flow_of()
+    for event in (Decided(To("a", short_context_tokens=4096)), ACCEPTED):
+        flow.handle_event(event, 1.0)
+    scheduler_call, _ = retry_after(flow, rejection, 1.0)
+    assert scheduler_call.prompt_tokens == 4096
+
+
+@pytest.mark.parametrize(("short_context_tokens", "rejection"), [(0, TOO_LONG), (4096, HttpChunk(b'{"error": "bad role"}', status=400))])
+def test_the_caller_gets_the_longest_contexts_rejection_and_any_other_error(short_context_tokens, rejection):
+    flow = flow_of()
+    for event in (Decided(To("a", short_context_tokens=short_context_tokens)), ACCEPTED):
+        flow.handle_event(event, 1.0)
+    assert flow.handle_event(rejection, 1.0) == Emit(rejection)
+
+
+def test_a_scheduler_that_names_a_short_context_again_causes_no_endless_retries():
+    flow = flow_of()
+    for event in (Decided(To("a", short_context_tokens=4096)), ACCEPTED):
+        flow.handle_event(event, 1.0)
+    _, now = retry_after(flow, TOO_LONG, 1.0)
+    for event in (Decided(To("b", short_context_tokens=4096)), ACCEPTED):
+        flow.handle_event(event, now)
+    assert flow.handle_event(TOO_LONG, now) == Emit(TOO_LONG)
