@@ -23,7 +23,7 @@ from collections.abc import Callable, Iterator
 from concurrent.futures import Future, ProcessPoolExecutor
 from dataclasses import replace
 from functools import cache
-from itertools import product
+from itertools import cycle, product
 from operator import attrgetter
 from pathlib import Path
 from statistics import geometric_mean
@@ -59,10 +59,7 @@ def comparisons(
             yield Comparison("table, step", cluster, "step_s", run(cluster, Setup()), run(cluster, Setup(is_lmetric=True)))
             yield Comparison("table, from empty", cluster, "step_s", run(cluster, Setup(is_empty=True)), run(cluster, Setup()))
     elif part == "text":
-        for number, (token_bytes, reports_cached) in enumerate(product(TOKEN_BYTES, (True, False))):
-            cluster = replace(table[number % TABLE_SEEDS], token_bytes=token_bytes, reports_cached=reports_cached)
-            name = f"text, {token_bytes:g} bytes a token, {'with' if reports_cached else 'without'} cached_tokens"
-            yield Comparison(name, cluster, "prefill_ratio", run(cluster, Setup()), None)
+        yield from text_comparisons(table, run)
     elif part == "chats":
         for trace in CHATS:
             for cluster in draw_clusters(trace, options.clusters // 2, options.seed):
@@ -78,6 +75,14 @@ def comparisons(
         peer = Setup(is_lmetric=part == "agents")
         for cluster in agents:
             yield Comparison(part, cluster, "step_s", run(cluster, ours), run(cluster, peer))
+
+
+def text_comparisons(table: list[Cluster], run: Callable[..., Future[Outcome]]) -> Iterator[Comparison]:
+    """Start a run for each kind of text and of server."""
+    for drawn, (token_bytes, reports_cached) in zip(cycle(table), product(TOKEN_BYTES, (True, False))):
+        cluster = replace(drawn, token_bytes=token_bytes, reports_cached=reports_cached)
+        name = f"text, {token_bytes:g} bytes a token, {'with' if reports_cached else 'without'} cached_tokens"
+        yield Comparison(name, cluster, "prefill_ratio", run(cluster, Setup()), None)
 
 
 def ratio_of(comparison: Comparison) -> float:

@@ -315,7 +315,7 @@ def waits_of(services: dict[str, Service]) -> dict[str, dict[str, str]]:
 def test_only_the_announcement_waits_for_the_download_and_it_does_not_wait_for_the_dashboards(services: dict[str, Service]) -> None:
     waits = waits_of(services)
     assert [name for name, others in waits.items() if "prepare-models" in others] == ["ready"]
-    assert waits["ready"].keys() - {"coordinator"} == {"gateway", "worker-1", "prepare-models", "check-settings"}
+    assert waits["ready"].keys() - {"coordinator", "alertmanager"} == {"gateway", "worker-1", "prepare-models", "check-settings"}
 
 
 def grace_period_s(service: Service) -> int:

@@ -169,7 +169,7 @@ def test_evicting_a_replica_costs_the_prefill_of_its_conversations():
 
 @pytest.mark.parametrize("is_gpu_measured", [True, False])
 def test_an_unmeasured_gpu_is_taken_to_be_faster_than_a_cpu(is_gpu_measured):
-    gpu, cpu = Worker("gpu", pools=GPU, footprint=ON_GPU), Worker("cpu")
+    gpu, cpu = Worker("gpu", pools=GPU, listed=ON_GPU), Worker("cpu")
     now = (gpu if is_gpu_measured else cpu).serve(text(0, 2000), 1.0)
     cluster = Cluster(gpu, cpu)
     assert {cluster.route(text(number, 2000), now + 10 * number) for number in range(1, 9)} == {"gpu"}
@@ -207,3 +207,12 @@ def test_one_caller_keeps_to_one_of_two_equal_replicas_so_that_the_other_can_tim
         used.add(name)
         now = cluster.workers[name].serve(b"hi", now) + 60.0
     assert len(used) == 1
+
+
+@pytest.mark.parametrize(("max_copies", "expected"), [(0, "long"), (1, "short")])
+def test_a_prompt_that_is_too_long_loads_another_replica_unless_max_copies_forbids_it(max_copies, expected):
+    short = Worker("short", listed={"context_tokens": 2048, "max_copies": max_copies})
+    long = Worker("long", "n", listed={"context_tokens": 65_536, "max_copies": max_copies})
+    cluster = Cluster(short, long)
+    cluster.decider.view.set_catalogue(short.report(0.5).catalogue)
+    assert cluster.route(text(1, 20_000), 1.0) == expected

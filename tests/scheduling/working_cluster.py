@@ -23,7 +23,7 @@ TOKEN_S = 1e-4
 STEP_S = 0.015
 ANSWER_TOKENS = 101
 GPU = (MemoryPool("host", 5 * 10**8), MemoryPool("gpu0", 5 * 10**8))
-ON_GPU = Footprint(0, 10**7, 1)
+ON_GPU = {"footprint": Footprint(1, 10**7, 0), "is_simulated": False}
 
 
 def text(seed, tokens):
@@ -33,11 +33,12 @@ def text(seed, tokens):
 class Worker:
     """A worker's core in front of a stand-in for a server that reports cached tokens but no timings."""
 
-    def __init__(self, name, loaded="m", *, cache_tokens=430_000, load_s=60.0, slowness=1.0, pools=(), footprint=None):
+    def __init__(self, name, loaded="m", *, cache_tokens=430_000, load_s=60.0, slowness=1.0, pools=(), listed=None):
+        """`listed` replaces fields of the catalogue in its reports."""
         self.core = WorkerCore(name, catalogue_of(m=40, n=40), Capacity(10**9, 64, 64), unmeasured_load_s=lambda _: load_s)
         self.slowness = slowness
         self._pools = pools
-        self._footprint = footprint
+        self._listed = listed
         self._reports = ReportBuilder(self.core, epoch=1)
         for model in loaded:
             job = self.core.arrive(Request(model), -load_s)
@@ -47,10 +48,10 @@ class Worker:
 
     def report(self, now):
         state = replace(self._reports.next_report(now, now, None, has_catalogue=True, outcomes=(), follows=0), pools=self._pools)
-        if self._footprint is None:
+        if self._listed is None:
             return state
-        catalogue = tuple([replace(each, footprint=self._footprint, is_simulated=False) for each in state.catalogue])
-        models = {name: replace(each, footprint=self._footprint) for name, each in state.models.items()}
+        catalogue = tuple([replace(each, **self._listed) for each in state.catalogue])
+        models = {name: replace(each, footprint=self._listed.get("footprint")) for name, each in state.models.items()}
         return replace(state, catalogue=catalogue, models=models, changes=None)
 
     def start(self, prompt, now, model="m", *, is_unstreamed=False):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -181,3 +182,19 @@ def test_a_job_starts_immediately_only_if_it_would_be_next_anyway() -> None:
     assert not slots.try_start(job(ready), 1.0)  # a queued job goes first
     slots.release(first)
     assert (slots.busy, slots.running("a")) == (0, 0)
+
+
+@pytest.mark.parametrize(("backlog_priority", "other_priority"), [(0, 5), (0, 1), (0, 0)])
+def test_an_old_backlog_and_another_models_steady_requests_take_turns(backlog_priority, other_priority):
+    slots, a, b = Slots(1, queue_capacity=64, aging_s=10.0), residency("a"), residency("b")
+    for _ in range(20):
+        slots.admit(job(a, backlog_priority), 0.0)
+    slots.admit(job(b, other_priority), 100.0)
+    served = ""
+    for now in range(100, 120):
+        started = slots.next(now)
+        slots.release(started)
+        served += started.model
+        if started.model == "b":
+            slots.admit(job(b, other_priority), now)
+    assert 9 <= served.count("a") <= 11

@@ -14,6 +14,7 @@ from typing import NamedTuple
 from roost.cluster.errors import RoostError
 from roost.cluster.view import ClusterView
 from roost.cluster.worker_state import DecisionOutcome
+from roost.placement.cost.context_fit import too_short_workers
 from roost.placement.cost.costs import CostModel
 from roost.placement.cost.demand import Demand
 from roost.placement.cost.estimates import LearnedSnapshot, WaitEstimator
@@ -166,13 +167,12 @@ class Placer:
         request = self.resolve_alias(request)
         if not (request.prefix or request.prompt_tokens):
             return request
-        contexts = self._fleet.contexts.of(request.model)
-        if not (contexts.shorter or request.lacking_adapter):
+        if not (self._fleet.contexts.of(request.model).shorter or request.lacking_adapter):
             return request
-        unable = contexts.too_short_for(self._costs.prospects.context_tokens(request))
-        if request.adapter or request.model in self._view.indirect_names:
-            unable |= request.lacking_adapter
+        is_indirect = request.adapter or request.model in self._view.indirect_names
+        lacking = request.lacking_adapter if is_indirect else frozenset()
         excluded = request.excluded - request.lacking_adapter
+        unable = lacking | too_short_workers(request, excluded | lacking, self._fleet, self._costs.prospects)
         return replace(request, excluded=excluded | unable, lacking_adapter=unable - excluded)
 
     def resolve_alias(self, request: PlacementRequest) -> PlacementRequest:

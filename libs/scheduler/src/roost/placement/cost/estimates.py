@@ -290,9 +290,14 @@ class WaitEstimator:
         return model in self._load_time_s
 
     def is_load_confirmed(self, candidate: Candidate, model: str) -> bool:
-        """Return whether several loads on this worker agree on their time. A first start may be many times slower than the next."""
-        timing = candidate.state.timings.get(model, NEVER_MEASURED)
-        return timing.load_time_s > 0 and not timing.is_load_doubtful
+        """Return whether several loads agree on their time: this worker's, or another's if it has had none.
+
+        A first start may be many times slower than the next.
+        """
+        timings = [candidate.state.timings.get(model, NEVER_MEASURED)]
+        if not timings[0].load_time_s:
+            timings = [entry.state.timings.get(model, NEVER_MEASURED) for entry in self._view.entries.values()]
+        return any(each.load_time_s > 0 and not each.is_load_doubtful for each in timings)
 
     def certain_wait_s(self, estimate: Estimate) -> float:
         """Return a cautious estimate of a request's wait, so that deadline checks do not reject requests on a guess.

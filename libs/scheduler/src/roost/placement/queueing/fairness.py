@@ -151,22 +151,30 @@ class Shares:
         gives a tenant no advantage.
         """
         account = self._accounts.get(name)
-        usage_s = self._virtual_time_s if account is None else max(self._virtual_time_s, account.usage_s)
-        return -min(PRIORITIES - 1, priority + int(self._unserved_s(name, since, now) / aging_s)), usage_s, since
+        unserved_s = now - since if account is None else min(now - since, now - account.served_at)
+        return -min(PRIORITIES - 1, priority + int(unserved_s / aging_s)), self._usage_s(name), since
 
     def in_turns(self, heads: Sequence[QueueHead], now: float, *, aging_s: float) -> list[int]:
-        """Return the indexes of several queues in serving order. Priorities age steadily, and equal ones take turns by `sort_key`."""
+        """Return the indexes of several queues in serving order.
+
+        Priorities age steadily, and equal ones take turns by `sort_key`. So does a lower one that has aged past a higher one.
+        """
         by_turn = sorted(range(len(heads)), key=lambda at: self.sort_key(*heads[at], now, aging_s=aging_s))
         priorities = {head.priority for head in heads}
         if len(priorities) < 2:
             return by_turn
-        aged = [min(PRIORITIES - 1, head.priority + self._unserved_s(head.name, head.since, now) / aging_s) for head in heads]
+        aged = [min(PRIORITIES - 1, head.priority + (now - head.since) / aging_s) for head in heads]
         equals = {priority: iter([at for at in by_turn if heads[at].priority == priority]) for priority in priorities}
-        return [next(equals[heads[at].priority]) for at in sorted(by_turn, key=lambda at: -aged[at])]
+        order = [next(equals[heads[at].priority]) for at in sorted(by_turn, key=lambda at: -aged[at])]
+        passed = next((at for at in order if heads[at].priority > heads[order[0]].priority), None)
+        if passed is not None and self._usage_s(heads[passed].name) < self._usage_s(heads[order[0]].name):
+            order.remove(passed)
+            order.insert(0, passed)
+        return order
 
-    def _unserved_s(self, name: str, since: float, now: float) -> float:
+    def _usage_s(self, name: str) -> float:
         account = self._accounts.get(name)
-        return now - since if account is None else min(now - since, now - account.served_at)
+        return self._virtual_time_s if account is None else max(self._virtual_time_s, account.usage_s)
 
     def would_exceed_share(self, tenant: Tenant, seconds: float, since: float) -> bool:
         """Return whether `seconds` more worker time would put the tenant over its fair share.

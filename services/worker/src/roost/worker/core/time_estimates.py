@@ -10,11 +10,9 @@ from roost.cluster.models.tiers import WAKE_BYTES_PER_S
 from roost.placement.cost.caches import RESTORE_BYTES_PER_S
 from roost.placement.cost.estimates import NEVER_MEASURED
 from roost.worker.core.cache.residency import Residency
-from roost.worker.core.timings import MeasuredTimes
+from roost.worker.core.timings import MIN_OVERDUE_S, MeasuredTimes, overdue_after_s
 
-OVERDUE_REQUESTS: Final = 8.0  # mean durations; with exponential ones, 1 request in 3,000 takes longer
 OVERDUE_LOADS: Final = 3.0
-MIN_OVERDUE_S: Final = 3.0  # a busy machine delays anything by this much
 TRIAL_LOADS: Final = 5
 MIN_TRIAL_S: Final = 600.0  # a start that must compile again takes minutes, however short the others were
 TRIAL_SHARE: Final = 0.5
@@ -69,8 +67,8 @@ class TimeEstimates:
         return min(prefill_s, 2 * tokens * timing.kv_token_bytes / RESTORE_BYTES_PER_S)
 
     def overdue_after_s(self, name: str) -> float:
-        """Return the age at which a running request is no longer expected to end soon."""
-        return max(MIN_OVERDUE_S, OVERDUE_REQUESTS * self.service_s(name))
+        """Return the age at which a request for the model is overdue."""
+        return overdue_after_s(self._times.usual_service_s(name))
 
     def remaining_start(self, residency: Residency, now: float) -> RemainingStart:
         """Return what is left of a load or a wake-up. One that is late is expected to take as much longer again."""

@@ -18,6 +18,8 @@ MAX_TIMED_MODELS = 256  # the limit in a report; the least recently measured mod
 # therefore averaged over SMOOTHED_S of service time, so a real change shows as quickly as a change in demand.
 SMOOTHED_S, MAX_SAMPLES = 10.0, 200.0
 MIN_UNLOAD_S = 0.1
+OVERDUE_REQUESTS = 8.0  # mean durations; with exponential ones, 1 request in 3,000 takes longer
+MIN_OVERDUE_S = 3.0  # a busy machine delays anything by this much
 UNMEASURED = ModelTiming()
 UNMEASURED_SERVICE_S = 1.0  # a short completion from a small model on one core
 CACHE_HIT_DECAY = 0.98  # the share of the estimated prefill time that a probable cache hit counts as
@@ -48,6 +50,7 @@ class MeasuredTimes:
         self._timings: dict[str, ModelTiming] = {}
         self._recent: OrderedDict[str, int] = OrderedDict()  # model -> number of samples in its mean, in LRU order
         self.priced_with_spare: frozenset[str] = frozenset()  # the models for which a spare is ready
+        self._usual_s: dict[str, float] = {}  # the mean service time, without what was overdue
         self._loads: dict[str, _LoadTimes] = {}
         self._now = 0.0  # of the latest measurement or ageing
         self._snapshot: Mapping[str, ModelTiming] = {}
@@ -76,6 +79,8 @@ class MeasuredTimes:
             counted = max(ENOUGH_SAMPLES, min(counted, int(min(MAX_SAMPLES, SMOOTHED_S / known.service_time_s))))
         mean_s = known.service_time_s + (max(service_time_s, MIN_DURATION_S) - known.service_time_s) / counted
         self._recent[name] = counted
+        usual_s = self._usual_s.get(name, mean_s) if counted > 1 else mean_s
+        self._usual_s[name] = usual_s + (min(service_time_s, overdue_after_s(usual_s)) - usual_s) / counted
         self._store(name, _after_request(known, mean_s, min(counted, ENOUGH_SAMPLES), known.speeds, known.typical))
 
     def record_work(self, name: str, speeds: ServerSpeeds, typical: TypicalRequest) -> None:
@@ -87,6 +92,7 @@ class MeasuredTimes:
         """Drop what the model's requests have measured."""
         if (known := self._timings.get(name)) is not None:
             self._recent[name] = 0
+            self._usual_s.pop(name, None)
             self._store(name, replace(known, service_time_s=0.0, service_samples=0, prompt_token_s=0.0, speeds=None, typical=None))
 
     def loaded(self, name: str, load_time_s: float, spare: SpareUse | None = None, now: float = 0.0) -> None:
@@ -211,6 +217,10 @@ class MeasuredTimes:
             return known.service_time_s
         return self.mean_service_s()
 
+    def usual_service_s(self, name: str) -> float:
+        """Return the same, but without the overdue part of any request. One endless answer would otherwise hide the next."""
+        return self._usual_s.get(name) or self.expected_service_s(name)
+
     def mean_service_s(self) -> float:
         """Return the mean service time over all measured models, or 1 s if there are none."""
         measured = [timing.service_time_s for timing in self._timings.values() if timing.service_time_s > 0]
@@ -225,7 +235,13 @@ class MeasuredTimes:
             oldest, _ = self._recent.popitem(last=False)
             del self._timings[oldest]
             self._loads.pop(oldest, None)
+            self._usual_s.pop(oldest, None)
             self.log.changed(oldest)
+
+
+def overdue_after_s(usual_s: float) -> float:
+    """Return the age at which a running request is no longer expected to end soon."""
+    return max(MIN_OVERDUE_S, OVERDUE_REQUESTS * usual_s)
 
 
 def _smooth(known_s: float, measured_s: float) -> float:

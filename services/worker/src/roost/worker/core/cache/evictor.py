@@ -22,6 +22,7 @@ from roost.worker.core.fair.loads import FairLoads
 UNKNOWN_FOR_S: Final = 1.0  # until a load has reached every sidecar, and the requests that they sent meanwhile have arrived
 
 BLOCKED_FOR_S: Final = 5.0  # before a load whose victims are blocked looks for others
+LATE_BLOCK_S: Final = 600.0  # a third of the longest that a request waits by default
 
 TasksOf = Callable[[str, float], AgentTasks | None]
 """Returns a model's unfinished tasks at a given time, or None if it has none."""
@@ -108,12 +109,12 @@ class Evictor:
     def is_blocked(self, residency: Residency, now: float) -> bool:
         """Return whether an overdue request keeps a model in memory, so that a drain would only stop its other requests.
 
-        That request must have begun before the memory was wanted. Later ones therefore delay a swap by at most their own time.
+        That request must have begun within LATE_BLOCK_S of when the memory was first wanted, so that the swap does not starve.
         """
         if not residency.running:
             return False
         since = residency.running_since
-        return since <= residency.wanted_since and now - since > self._overdue_after_s(residency.name)
+        return since <= residency.wanted_since + LATE_BLOCK_S and now - since > self._overdue_after_s(residency.name)
 
     def forced_out(self, wanted: Holding, head: Residency, now: float) -> list[str]:
         """Return the models that the worker's own limits would evict for the load `head`, whatever other workers hold."""

@@ -1,0 +1,47 @@
+"""Find the workers whose context is too short for a prompt. Its tokens are a guess until a server has rejected it.
+
+The more it costs to pass a worker over, the surer that must be:
+
+- Beside a longer replica, it is enough that the prompt and a typical response are expected to exceed its context.
+- If that takes a load, a ready replica is passed over only for a prompt that exceeds it even as sparse text.
+- If no longer worker can load the model, none is passed over, so that the caller gets a server's own answer.
+
+A wrong try costs little: the client asks again with the context that was exceeded, as `prompt_tokens`.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from roost.cluster.prefix import TextBytes, TokenSize
+from roost.placement.cost.prospects import Prospects
+from roost.placement.request import PlacementRequest
+from roost.placement.state.fleet import Fleet
+
+SPARSE_TEXT: Final = TokenSize(8.0)  # twice as many bytes a token as English
+_NOBODY: Final = frozenset[str]()
+
+
+def too_short_workers(request: PlacementRequest, excluded: frozenset[str], fleet: Fleet, prospects: Prospects) -> frozenset[str]:
+    """Return the workers to pass over for the request's length. `excluded` are those that it cannot use anyway."""
+    model = request.model
+    contexts = fleet.contexts.of(model)
+    expected_tokens = prospects.context_tokens(request)
+    probable = contexts.too_short_for(expected_tokens)
+    if not probable:
+        return probable
+    unusable = probable | excluded
+    if not unusable.issuperset(fleet.ready_on(model)):
+        return probable
+    least_tokens = min(expected_tokens, SPARSE_TEXT.tokens(TextBytes(request.prefix_bytes)))
+    certain = contexts.too_short_for(max(request.prompt_tokens, least_tokens))
+    if not _can_load_elsewhere(fleet, model, unusable):
+        return certain if _can_load_elsewhere(fleet, model, certain | excluded) or fleet.ready_on(model).keys() - certain else _NOBODY
+    return certain | probable.difference(fleet.ready_on(model))
+
+
+def _can_load_elsewhere(fleet: Fleet, model: str, unusable: frozenset[str]) -> bool:
+    if not unusable.issuperset(fleet.loading_on(model)):
+        return True
+    workers = (each for group in fleet.groups_for(model) for each in group.members if each.node_id not in unusable)
+    return fleet.can_add_replica(model) and any(model not in each.state.failing for each in workers)

@@ -1,0 +1,35 @@
+"""Single clusters that the drawn ones seldom or never are."""
+
+from tests.scheduling.fleets.drawn import CHAT, DOCUMENTS, ENDLESS, PICTURES, Caller, Machine, Model, Scenario
+from tests.scheduling.fleets.playing import Fleet
+
+SHORT_AND_COLD = Machine(context_tokens=2048, warm=("a",)), Machine(warm=("b",))
+
+
+def test_a_guessed_length_loads_no_replica_for_a_prompt_that_fits():
+    models = Model("a", token_bytes=6.0, load_s=60.0), Model("b")
+    fleet = Fleet(Scenario(1, SHORT_AND_COLD, models, (Caller(DOCUMENTS, "a", 2, 1500, 0.0, 1.0),), timeout_s=20)).play()
+    assert all(call.is_answered for call in fleet.calls)
+    assert not fleet.loads
+
+
+def test_a_prompt_that_a_short_replica_rejects_gets_a_longer_one():
+    models = Model("a", token_bytes=2.0), Model("b")
+    fleet = Fleet(Scenario(1, SHORT_AND_COLD, models, (Caller(DOCUMENTS, "a", 2, 3000, 0.0, 1.0),))).play()
+    assert [(call.is_answered, call.worker) for call in fleet.calls] == [(True, 1), (True, 1)]
+
+
+def test_pictures_do_not_make_the_next_text_look_too_long():
+    machines = Machine(context_tokens=8192, warm=("a",)), Machine(warm=("b",))
+    callers = Caller(PICTURES, "a", 5, 1500, 0.0, 1.0), Caller(DOCUMENTS, "a", 1, 3000, 0.0, 20.0)
+    fleet = Fleet(Scenario(1, machines, (Model("a", load_s=60.0), Model("b")), callers, timeout_s=20)).play()
+    assert all(call.is_answered for call in fleet.calls)
+    assert not fleet.loads
+
+
+def test_endless_answers_in_a_row_neither_stop_their_model_nor_starve_a_swap():
+    chat, other = Caller(CHAT, "a", 130, 60, 4.0), Caller(CHAT, "b", 1, 60, 0.0, 20.0)
+    endless = [Caller(ENDLESS, "a", 1, 60, 0.0, begins_s) for begins_s in (5.0, 300.0, 650.0, 1000.0, 1350.0)]
+    fleet = Fleet(Scenario(1, (Machine(warm=("a",)),), (Model("a"), Model("b")), (chat, other, *endless))).play()
+    assert max(call.seconds for call in fleet.calls_of(chat) if call.req.arrival_s < 550) < 10
+    assert fleet.calls_of(other)[0].seconds < 1100
