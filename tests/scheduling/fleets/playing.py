@@ -231,7 +231,7 @@ class Fleet:
             return
         req.output_tokens = Random(f"{self.scenario.seed} {number} {turn}").randint(10, 60)
         if caller.kind == ENDLESS:
-            req.output_tokens = 400_000
+            req.output_tokens = 200_000  # two of them fit in a KV cache
             self.events.at(req.arrival_s + max(ENDLESS_S, 10 * self.scenario.load_s), self._cancel, req)
             return
         conversation, step = divmod(turn, TURNS.get(caller.kind, 1))
