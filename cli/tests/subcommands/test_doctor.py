@@ -354,3 +354,18 @@ async def test_expiring_certificates_and_missing_files_are_reported(cluster: Sta
     problems = [each.problem for each in found]
     assert any("operator-anna.pem" in problem for problem in problems), problems
     assert any(re.search("mine .*/nowhere/mine.gguf", problem) for problem in problems), problems
+
+
+@pytest.mark.parametrize(
+    ("status", "expected"),
+    [
+        (ModelStatus("gemma", ModelPhase.LOADING, GB, ready_in_s=5.0), []),
+        (ModelStatus("gemma", ModelPhase.LOADING, GB, ready_in_s=40.0, overdue_s=40.0), ["gemma on worker-1.* 40 s"]),
+        (ModelStatus("gemma", ModelPhase.READY, GB, in_flight=4, queued=1, overdue_s=40.0), ["gemma on worker-1"]),
+        (ModelStatus("gemma", ModelPhase.READY, GB, in_flight=4, overdue_s=40.0), []),
+    ],
+)
+def test_an_overdue_load_is_reported_and_so_is_a_request_that_holds_up_others(status, expected):
+    snapshot = worker()
+    snapshot = replace(snapshot, state=replace(snapshot.state, models={"gemma": status}))
+    assert_problems(check_state(cluster_of(snapshot), NOW), expected)

@@ -151,7 +151,7 @@ def _progress_text(model: StoredModel) -> str:
 def _resident(model: ModelStatus) -> str:
     text = model.name
     if model.phase is not ModelPhase.READY:
-        text += " (loading)"
+        text += " (loading, overdue)" if model.overdue_s else " (loading)"
     if model.is_pinned:
         text += " (pinned)"
     elif model.is_protected:
