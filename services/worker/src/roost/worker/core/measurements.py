@@ -37,7 +37,7 @@ class Counted(NamedTuple):
     is_new_level: bool = False
 
 
-class History:
+class SampleHistory:
     """What is remembered of one duration beside its estimate. `samples` counts those of the present level."""
 
     def __init__(self) -> None:
@@ -94,7 +94,7 @@ class MovingTime:
     def __init__(self, seconds: float = 0.0) -> None:
         """Start from a time that an earlier run has measured, if there is one."""
         self._level_s = seconds
-        self._history = History()
+        self._history = SampleHistory()
         if seconds:
             self._history.count(seconds, 0.0, 0.0)
 

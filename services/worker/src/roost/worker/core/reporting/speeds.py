@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Final
 
 from roost.cluster.work import DECODE_DOUBLING_TOKENS, PREFILL_DOUBLING_TOKENS, UNMEASURED_SPEEDS, ServerSpeeds, read_tokens
-from roost.worker.core.measurements import History
+from roost.worker.core.measurements import SampleHistory
 
 DECAY: Final = 0.95  # of the earlier samples' weight, with each new one
 PRIOR_SPREAD_TOKENS: Final = 8000.0  # contexts must differ by about this much before they outweigh the assumed slope
@@ -25,7 +25,7 @@ class ContextFit:
         self._mean_s = 0.0
         self._variance = 0.0
         self._covariance = 0.0
-        self._history = History()
+        self._history = SampleHistory()
 
     def token_s(self, context: float) -> float:
         return self.base_s + self.context_s * context
