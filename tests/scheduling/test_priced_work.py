@@ -4,7 +4,7 @@ from contextlib import nullcontext
 
 import pytest
 
-from roost.cluster.errors import DeadlineImpossible
+from roost.cluster.errors import DeadlineImpossible, NoWorkers
 from roost.cluster.prefix import TOKEN_BYTES
 from roost.placement.autoscaling import WorkersWanted
 from roost.placement.cost.contention import destroyed_s
@@ -216,3 +216,10 @@ def test_a_prompt_that_is_too_long_loads_another_replica_unless_max_copies_forbi
     cluster = Cluster(short, long)
     cluster.decider.view.set_catalogue(short.report(0.5).catalogue)
     assert cluster.route(text(1, 20_000), 1.0) == expected
+
+
+def test_a_prompt_that_has_exceeded_a_context_waits_for_the_longer_worker_that_it_has_left():
+    cluster = Cluster(Worker("short", listed={"context_tokens": 2048}), Worker("long", listed={"context_tokens": 65_536}))
+    assert cluster.route(text(1, 3000), 1.0, excluded=frozenset({"long"})) == "short"
+    with pytest.raises(NoWorkers):
+        cluster.route(text(1, 3000), 1.0, excluded=frozenset({"long"}), prompt_tokens=2048)

@@ -35,13 +35,17 @@ def too_short_workers(request: PlacementRequest, excluded: frozenset[str], fleet
         return probable
     least_tokens = min(expected_tokens, SPARSE_TEXT.tokens(TextBytes(request.prefix_bytes)))
     certain = contexts.too_short_for(max(request.prompt_tokens, least_tokens))
-    if not _can_load_elsewhere(fleet, model, unusable):
-        return certain if _can_load_elsewhere(fleet, model, certain | excluded) or fleet.ready_on(model).keys() - certain else _NOBODY
-    return certain | probable.difference(fleet.ready_on(model))
+    if _has_other_worker(fleet, model, unusable):
+        return certain | probable.difference(fleet.ready_on(model))
+    if _has_other_worker(fleet, model, certain | excluded):
+        return certain
+    exceeded = contexts.too_short_for(request.prompt_tokens)  # a client returns to a worker that it has excluded
+    return exceeded if _has_other_worker(fleet, model, exceeded) else _NOBODY
 
 
-def _can_load_elsewhere(fleet: Fleet, model: str, unusable: frozenset[str]) -> bool:
-    if not unusable.issuperset(fleet.loading_on(model)):
+def _has_other_worker(fleet: Fleet, model: str, unusable: frozenset[str]) -> bool:
+    """Return whether a worker outside `unusable` has the model, or may load it."""
+    if not (unusable.issuperset(fleet.ready_on(model)) and unusable.issuperset(fleet.loading_on(model))):
         return True
     workers = (each for group in fleet.groups_for(model) for each in group.members if each.node_id not in unusable)
     return fleet.can_add_replica(model) and any(model not in each.state.failing for each in workers)
