@@ -102,6 +102,7 @@ class WorkerCall:
         async with self._channels.lease(self._address) as channel:
             call: GenerateCall | None = None
             response: object = None
+            token = self._channels.token_version()
             try:
                 await self._connect(channel)
                 call = self._start(channel)
@@ -123,7 +124,7 @@ class WorkerCall:
             except grpc.aio.AioRpcError as error:
                 if is_transport_failure(error) and error.code() is not grpc.StatusCode.DEADLINE_EXCEEDED:
                     self._channels.forget(self._address)
-                may_be_rotated = response is not None and is_token_rejected(error)
+                may_be_rotated = is_token_rejected(error) and (response is not None or token != self._channels.token_version())
                 yield WorkerLost("the token that opened the call was revoked") if may_be_rotated else event_from_error(error)
             finally:
                 if call is not None:

@@ -100,6 +100,10 @@ class ChannelCache:
         """
         return entry.channel.get_state() is grpc.ChannelConnectivity.IDLE and entry.certificate != self._certificate_version()
 
+    def token_version(self) -> Version | None:
+        """Return the version of the token file. If it changes during a call, the call may have carried a token that is now revoked."""
+        return None if self.tls is None or self.tls.token is None else version_of(self.tls.token)
+
     def _certificate_version(self) -> Version | None:
         return None if self.tls is None or self.tls.certificate is None else version_of(self.tls.certificate)
 

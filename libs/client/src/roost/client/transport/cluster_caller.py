@@ -57,8 +57,8 @@ def is_transport_failure(error: grpc.aio.AioRpcError) -> bool:
 def is_token_rejected(error: grpc.aio.AioRpcError) -> bool:
     """Return whether the server rejected the caller's authentication token.
 
-    If this happens in the middle of a stream, the token was revoked after the stream opened. The caller should then retry once on a new
-    stream, which reads the token file again and may find a rotated token.
+    If this happens in the middle of a stream, or after the token file has changed, the token may have been rotated since the call began.
+    The caller should then retry with a new call, which reads the token file again.
     """
     return error.code() is grpc.StatusCode.UNAUTHENTICATED
 
@@ -185,12 +185,15 @@ class ClusterCaller:
         metadata: tuple[tuple[str, str], ...],
     ) -> Response:
         """Make a unary call to one scheduler. Raises the server's error, TargetUnavailable or CallTimedOut."""
+        token = self._channels.token_version()
         try:
             async with self._connected(target, timeout_s) as channel:
                 response = await rpc(channel)(request, timeout=timeout_s, metadata=metadata or None)
         except CannotConnect as error:
             raise TargetUnavailable(Failure(str(target), await diagnose_connection(target, error, self._channels.tls))) from error
         except grpc.aio.AioRpcError as error:
+            if is_token_rejected(error) and token != self._channels.token_version():
+                return await self._call_target(target, rpc, request, timeout_s=timeout_s, is_repeatable=is_repeatable, metadata=metadata)
             raise TargetUnavailable(self._failure(target, error, timeout_s=timeout_s, is_repeatable=is_repeatable)) from error
         self._schedulers.record_success(target, self._now())
         return response

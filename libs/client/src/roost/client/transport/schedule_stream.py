@@ -134,6 +134,7 @@ class _Stream:
     async def _run(self) -> None:
         """Run the stream until it fails, then pass the cause to all waiting requests."""
         last: ScheduleUpdate = Unreachable(Failure(str(self._target), "it ended the stream"))
+        token = self._channels.token_version()
         try:
             async with self._channels.lease(str(self._target)) as channel:
                 try:
@@ -148,7 +149,7 @@ class _Stream:
             try:
                 last = Unreachable(failure_of(self._target, error))
             except RoostError as rejection:
-                may_be_rotated = self.received > 0 and is_token_rejected(error)
+                may_be_rotated = is_token_rejected(error) and (self.received > 0 or token != self._channels.token_version())
                 last = Unreachable(Failure(str(self._target), str(rejection))) if may_be_rotated else SchedulerRejected(rejection)
         finally:
             unfinished, self._pending = self._pending, {}
