@@ -380,6 +380,7 @@ services:
     restart: "no"
 
 networks:
+  default: {} # podman-compose does not add it
   cluster: # used with keys. Docker resolves a name on the first network in lexical order, which must be this one.
     name: 0-${COMPOSE_PROJECT_NAME}-cluster
 

@@ -52,6 +52,9 @@ case $(echo "$KEYS" | tr '[:upper:]' '[:lower:]') in
   else
     echo "Warning: callers need a key, but this cluster has no database to make one in. See docs/compose.md."
   fi
+  if [ -z "${ROOST_TRUSTED_NETWORK:-}" ]; then # podman-compose does not follow nested `extends`
+    echo "Warning: containers that you add can bypass the keys, because this Compose tool set up no private network. Use Docker Compose."
+  fi
   ;;
 esac
 
