@@ -68,6 +68,7 @@ class Scenario:
     noise: float = 0.0  # the most that is added to a request's time, as a share of its prefill
     timeout_s: float | None = None
     rests_s: float = 0.0  # after the last response
+    shares_ram: bool = False  # the machines are workers of one machine, and each may hold all of its RAM
 
     def model(self, name):
         return next(each for each in self.models if each.name == name)

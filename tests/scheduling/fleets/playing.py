@@ -20,12 +20,14 @@ from roost.sim.request_log import RequestLog
 from roost.sim.workers.batching_timing import BatchingTiming
 from roost.sim.workers.models import MODEL_BYTES, speeds_of
 from roost.sim.workers.worker import SimWorker, SimWorkerConfig
+from roost.worker.core.cache.shared_ram import RamPlace
 from roost.worker.core.worker_core import Capacity
 from tests.scheduling.fleets.drawn import AGENT, CHAT, DOCUMENTS, EMBEDDINGS, ENDLESS, PICTURES, PROVIDER, UPLOAD, Caller
 
 GATEWAY_TIMEOUT_S = 3600.0
 LOAD_TIMEOUT_S = 1800.0
 BLOCK_TOKENS = 64
+POLL_S = 0.25
 ENDLESS_S = 400.0  # or 10 load times if that is longer; its caller then cancels it
 TURNS = {CHAT: 8, AGENT: 30, DOCUMENTS: 3, PICTURES: 1}  # of one conversation
 TURN_TOKENS = {CHAT: 150, AGENT: 700, DOCUMENTS: 150, PICTURES: 0}
@@ -111,6 +113,34 @@ class Servers:
         self.batching.forget(worker)
 
 
+class Ledger:
+    """A stand-in for the ledger of workers that share RAM. They see each other's claims at once, and act on them a poll later."""
+
+    def __init__(self, fleet):
+        self._fleet = fleet
+        total_bytes = fleet.scenario.machines[0].spaces * MODEL_BYTES
+        self._shares = [each.core.cache.share_ram(RamPlace("ram", total_bytes, each.number, each.node_id)) for each in fleet.workers]
+        self._is_due = False
+        for worker in fleet.workers:
+            worker.on_change.insert(0, self._exchange)
+
+    def _exchange(self):
+        now = self._fleet.events.now
+        claims = [each.claims(now) for each in self._shares]
+        for number, share in enumerate(self._shares):
+            share.set_siblings(claims[:number] + claims[number + 1 :], now)
+        if not self._is_due and any(each.core.cache.has_waiting for each in self._fleet.workers):
+            self._is_due = True
+            self._fleet.events.at(now + POLL_S, self._poll, None)
+
+    def _poll(self, _):
+        self._is_due = False
+        for worker in self._fleet.workers:
+            self._exchange()
+            worker.core.lifecycle.review_memory(self._fleet.events.now)
+            worker.reroute("a", 0)  # carries out what is due
+
+
 def spec_on(machine, model):
     if model.kind == PROVIDER:
         return ModelSpec(model.name, "openai", "http://provider.test/v1#m", context_tokens=0, max_parallel=64)
@@ -141,6 +171,8 @@ class Fleet:
         self._watch, self._watch_s = watch, watch_s
         self.servers = [Servers(self, number) for number in range(len(scenario.machines))]
         self.workers = [self._worker(number) for number in range(len(scenario.machines))]
+        if scenario.shares_ram:
+            Ledger(self)
         self.log = RequestLog([each.name for each in scenario.models], [each.node_id for each in self.workers])
         view = choose_view_config(scenario.plane, (), Reports(), 0.0, counts_own=True)
         builder = ControlPlaneBuilder(self.events, self.workers, view, Schedulers(scenario), lambda _: None)

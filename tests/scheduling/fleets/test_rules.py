@@ -21,6 +21,7 @@ from tests.scheduling.fleets.drawn import (
     PROVIDER,
     UPLOAD,
     Caller,
+    Machine,
     Mishap,
     draw_caller,
     draw_cluster,
@@ -187,7 +188,7 @@ def test_an_endless_answer_does_not_stop_its_models_other_callers(seed):
         assert call.seconds < 12 * longest_s + 2 * scenario.load_s + 2 * SLACK_S, f"{call}\n{scenario}"
 
 
-# --- 5. Adding a machine never makes the cluster worse. ---
+# --- 5. Adding a machine never makes the cluster worse. How it is divided into workers hardly matters. ---
 
 
 def test_another_machine_does_no_harm(seed):
@@ -199,6 +200,19 @@ def test_another_machine_does_no_harm(seed):
     own_s = fmean(after.lone_s(call, -1) for call in after.calls)  # nothing shows a machine's speed before it has run a request
     before_s, after_s = (fmean(call.seconds for call in fleet.calls) for fleet in (before, after))
     assert after_s < 2 * before_s + scenario.load_s / 2 + own_s, f"{after_s:.1f} s, not {before_s:.1f} s\n{larger}"
+
+
+def test_workers_that_share_a_machine_load_about_as_often_as_one_worker(seed):
+    """Under skewed traffic, at most twice as often, plus one load for each worker and model that fits."""
+    rng, scenario = Random(seed), draw_cluster(seed)
+    machine = Machine(slowness=rng.choice((10.0, 30.0)), spaces=rng.randint(1, 4), parallel=4)
+    models = tuple(draw_model(rng, name, LOCAL, min(scenario.load_s, 20.0)) for name in "abcd"[: rng.randint(2, 4)])
+    wanted = rng.choices(models, weights=(8, 2, 1, 1)[: len(models)], k=12)
+    callers = tuple(Caller(CHAT, each.name, 8, 60, rng.choice((0.0, 0.3, 3.0)), round(rng.uniform(0, 20), 1)) for each in wanted)
+    scenario = replace(scenario, machines=(machine,), models=models, callers=callers)
+    one, three = Fleet(scenario).play(), Fleet(replace(scenario, machines=(machine,) * 3, shares_ram=True)).play()
+    assert_all_answered(three)
+    assert len(three.loads) <= 2 * len(one.loads) + 3 * machine.spaces, f"{three.loads}, not {one.loads}\n{three.scenario}"
 
 
 # --- 6. An estimate recovers from an outlier. What is overdue is expected later, not sooner. ---
