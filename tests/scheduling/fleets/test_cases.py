@@ -1,6 +1,10 @@
 """Single clusters that the drawn ones seldom or never are."""
 
-from tests.scheduling.fleets.drawn import CHAT, DOCUMENTS, ENDLESS, PICTURES, Caller, Machine, Model, Scenario
+import math
+
+import pytest
+
+from tests.scheduling.fleets.drawn import CHAT, DOCUMENTS, ENDLESS, PICTURES, Caller, Machine, Mishap, Model, Scenario
 from tests.scheduling.fleets.playing import Fleet
 
 SHORT_AND_COLD = Machine(context_tokens=2048, warm=("a",)), Machine(warm=("b",))
@@ -33,3 +37,13 @@ def test_endless_answers_in_a_row_neither_stop_their_model_nor_starve_a_swap():
     fleet = Fleet(Scenario(1, (Machine(warm=("a",)),), (Model("a"), Model("b")), (chat, other, *endless))).play()
     assert max(call.seconds for call in fleet.calls_of(chat) if call.req.arrival_s < 550) < 10
     assert fleet.calls_of(other)[0].seconds < 1100
+
+
+@pytest.mark.parametrize("plane", ["central", "gossip"])
+@pytest.mark.parametrize(("load_s", "extra_s", "loads", "within_s"), [(2.0, math.inf, 2, 120), (60.0, 400.0, 1, 500)])
+def test_a_first_start_is_repeated_sooner_for_a_small_model(plane, load_s, extra_s, loads, within_s):
+    mishap = Mishap("a", 0.0, extra_s, is_start=True)
+    scenario = Scenario(1, (Machine(), Machine()), (Model("a", load_s=load_s),), (Caller(CHAT, "a", 1, 60, 0.0, 1.0),), (mishap,), plane)
+    fleet = Fleet(scenario).play()
+    assert fleet.calls[0].seconds < within_s
+    assert len(fleet.loads) == loads

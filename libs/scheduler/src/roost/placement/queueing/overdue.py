@@ -18,8 +18,10 @@ from roost.placement.request import PlacementRequest
 from roost.placement.state.candidate import Candidate
 from roost.placement.state.failures import exclude_skipped
 
-UNMEASURED_LATE_S: Final = 600.0  # a first start may download and compile for this long beyond any guess
 LATE_LOADS: Final = 2.0  # of the measured load time, by which a start must be late
+LATE_GUESSES: Final = 20.0  # the same for a guessed one, because a first start may download and compile
+MIN_GUESSED_LATE_S: Final = 30.0
+MAX_GUESSED_LATE_S: Final = 600.0
 MAX_ATTEMPTS: Final = 2  # at once; if both hang, the model is at fault
 REPEAT_S: Final = 1.0  # until a command shows in the workers' reports
 
@@ -67,8 +69,9 @@ class OverdueWork:
         starts = [each for each in placer.fleet.loading_on(model).values() if each.state.models[model].size_bytes]
         if other.has_or_loads(model) or len(starts) >= MAX_ATTEMPTS:
             return None
-        is_measured = placer.estimates.is_load_measured(model)
-        if status.overdue_s < (LATE_LOADS * placer.estimates.disk_load_s(worker, model) if is_measured else UNMEASURED_LATE_S):
+        load_s = placer.estimates.disk_load_s(worker, model)
+        guessed_late_s = min(MAX_GUESSED_LATE_S, max(MIN_GUESSED_LATE_S, LATE_GUESSES * load_s))
+        if status.overdue_s < (LATE_LOADS * load_s if placer.estimates.is_load_measured(model) else guessed_late_s):
             return None
         return PlannedLoad(other.node_id, model, f"its start on {worker.node_id} is {status.overdue_s:.0f} s late")
 
