@@ -68,3 +68,15 @@ def test_short_requests_are_averaged_over_many_samples_and_a_real_change_shows_w
     for _ in range(150):
         times.served("a", 0.2)
     assert times.expected_service_s("a") == pytest.approx(0.2, rel=0.15)
+
+
+def test_a_slow_prefill_counts_little_and_a_slow_spell_fades():
+    times = MeasuredTimes()
+    for token_s in [0.001] * 50 + [1.0]:
+        times.record_prefill("a", token_s)
+    assert times.timings["a"].prompt_token_s < 0.002
+    for _ in range(3):
+        times.record_prefill("a", 1.0)
+    assert times.timings["a"].prompt_token_s > 0.5
+    times.age(3600.0)
+    assert times.timings["a"].prompt_token_s < 0.002

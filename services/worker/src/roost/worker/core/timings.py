@@ -11,7 +11,7 @@ from roost.cluster.tracking.change_log import ChangeLog
 from roost.cluster.tracking.table_versions import SMALL, edited
 from roost.cluster.work import ServerSpeeds, TypicalRequest
 from roost.cluster.worker_state import ENOUGH_SAMPLES, MAX_KV_TOKEN_BYTES, MIN_DURATION_S, ModelTiming
-from roost.worker.core.measurements import NEW_WEIGHT, MovingTime
+from roost.worker.core.measurements import MovingTime
 
 MAX_TIMED_MODELS = 256  # the limit in a report; the least recently measured model is dropped first
 # A mean over 20 requests is off by about a sixth, which schedulers would mistake for slow workers or busy models. Short requests are
@@ -32,14 +32,15 @@ class SpareUse(NamedTuple):
     ahead_s: float
 
 
-class _LoadTimes:
-    """One model's times to load without a ready spare and with one, to wake, and to free its memory."""
+class _ModelTimes:
+    """One model's times to load without a ready spare and with one, to wake, to free its memory, and to prefill a token."""
 
     def __init__(self) -> None:
         self.plain = MovingTime()
         self.spare = MovingTime()
         self.wake = MovingTime()
         self.unload = MovingTime()
+        self.prefill = MovingTime()
 
 
 class MeasuredTimes:
@@ -51,7 +52,7 @@ class MeasuredTimes:
         self._recent: OrderedDict[str, int] = OrderedDict()  # model -> number of samples in its mean, in LRU order
         self.priced_with_spare: frozenset[str] = frozenset()  # the models for which a spare is ready
         self._usual_s: dict[str, float] = {}  # the mean service time, without what was overdue
-        self._loads: dict[str, _LoadTimes] = {}
+        self._times: dict[str, _ModelTimes] = {}
         self._now = 0.0  # of the latest measurement or ageing
         self._snapshot: Mapping[str, ModelTiming] = {}
         self._snapshot_version = 0
@@ -93,77 +94,79 @@ class MeasuredTimes:
         if (known := self._timings.get(name)) is not None:
             self._recent[name] = 0
             self._usual_s.pop(name, None)
+            self._times_of(name, self._now).prefill = MovingTime()
             self._store(name, replace(known, service_time_s=0.0, service_samples=0, prompt_token_s=0.0, speeds=None, typical=None))
 
     def loaded(self, name: str, load_time_s: float, spare: SpareUse | None = None, now: float = 0.0) -> None:
         """Record the duration of a model load. One that used a spare shows both load times: with all imports, and without."""
-        loads = self._loads_of(name, now)
+        times = self._times_of(name, now)
         if spare is None:
-            loads.spare = MovingTime()
+            times.spare = MovingTime()
         else:
             load_time_s += spare.ahead_s
-            loads.spare.add(max(MIN_DURATION_S, load_time_s - spare.import_s), self._now)
-        loads.plain.add(max(MIN_DURATION_S, load_time_s), self._now)
-        self._store(name, self._with_load_s(name))
+            times.spare.add(max(MIN_DURATION_S, load_time_s - spare.import_s), self._now)
+        times.plain.add(max(MIN_DURATION_S, load_time_s), self._now)
+        self._store(name, self._with_times(name))
 
-    def _loads_of(self, name: str, now: float) -> _LoadTimes:
+    def _times_of(self, name: str, now: float) -> _ModelTimes:
         self._now = max(self._now, now)
-        return self._loads.setdefault(name, _LoadTimes())
+        return self._times.setdefault(name, _ModelTimes())
 
     def age(self, now: float) -> None:
-        """Let load times that are unusually long return to the usual ones."""
+        """Let times that are unusually long return to the usual ones."""
         self._now = now
-        for name in list(self._loads):
-            self._update_load_s(name)
+        for name in list(self._times):
+            self._update_times(name)
 
     def set_load_s(self, name: str, load_time_s: float) -> None:
         """Replace the model's smoothed load time with one from an earlier run, or with 0.0 to drop it."""
-        if load_time_s or name in self._loads:
-            loads = self._loads_of(name, self._now)
-            loads.plain = MovingTime(load_time_s)
-            loads.spare = MovingTime()
-            self._update_load_s(name)
+        if load_time_s or name in self._times:
+            times = self._times_of(name, self._now)
+            times.plain = MovingTime(load_time_s)
+            times.spare = MovingTime()
+            self._update_times(name)
 
     @property
     def timed_with_spare(self) -> Collection[str]:
         """The models whose load time from a spare is known."""
-        return [name for name, loads in self._loads.items() if loads.spare.samples]
+        return [name for name, times in self._times.items() if times.spare.samples]
 
     def price_with_spare(self, names: frozenset[str]) -> None:
         """Set the models for which a spare is ready."""
         changed, self.priced_with_spare = names ^ self.priced_with_spare, names
         for name in sorted(changed):
-            self._update_load_s(name)
+            self._update_times(name)
 
-    def _with_load_s(self, name: str) -> ModelTiming:
+    def _with_times(self, name: str) -> ModelTiming:
         known = self._timings.get(name, UNMEASURED)
-        if (loads := self._loads.get(name)) is None:
+        if (times := self._times.get(name)) is None:
             return known
         now = self._now
-        spare_s = loads.spare.at(now) if name in self.priced_with_spare else 0.0
+        spare_s = times.spare.at(now) if name in self.priced_with_spare else 0.0
         return replace(
             known,
-            load_time_s=spare_s or loads.plain.at(now),
-            is_load_doubtful=loads.plain.samples == 1,
-            wake_time_s=loads.wake.at(now),
-            unload_time_s=loads.unload.at(now),
+            load_time_s=spare_s or times.plain.at(now),
+            is_load_doubtful=times.plain.samples == 1,
+            wake_time_s=times.wake.at(now),
+            unload_time_s=times.unload.at(now),
+            prompt_token_s=times.prefill.at(now),
         )
 
-    def _update_load_s(self, name: str) -> None:
-        if (timing := self._with_load_s(name)) != self._timings.get(name, UNMEASURED):
+    def _update_times(self, name: str) -> None:
+        if (timing := self._with_times(name)) != self._timings.get(name, UNMEASURED):
             self._store(name, timing)
 
     def woke(self, name: str, wake_time_s: float, now: float) -> None:
         """Record how long a sleeping model took to become ready."""
-        self._loads_of(name, now).wake.add(max(MIN_DURATION_S, wake_time_s), now)
-        self._update_load_s(name)
+        self._times_of(name, now).wake.add(max(MIN_DURATION_S, wake_time_s), now)
+        self._update_times(name)
 
     def evicted(self, name: str, unload_time_s: float, now: float) -> None:
         """Record how long an evicted model took to free its memory. A time too short to matter for scheduling is ignored."""
         known = self._timings.get(name, UNMEASURED)
         if known.unload_time_s or unload_time_s >= MIN_UNLOAD_S:
-            self._loads_of(name, now).unload.add(max(MIN_DURATION_S, unload_time_s), now)
-            self._update_load_s(name)
+            self._times_of(name, now).unload.add(max(MIN_DURATION_S, unload_time_s), now)
+            self._update_times(name)
 
     def measured_wake_s(self, name: str) -> float:
         """Return the model's smoothed wake time, or 0.0 before it has first woken."""
@@ -178,7 +181,8 @@ class MeasuredTimes:
         known = self._timings.get(name, UNMEASURED)
         if may_be_cached and token_s < known.prompt_token_s / 2:
             token_s = CACHE_HIT_DECAY * known.prompt_token_s
-        self._store(name, replace(known, prompt_token_s=_smooth(known.prompt_token_s, token_s)))
+        self._times_of(name, self._now).prefill.add(max(MIN_DURATION_S, token_s), self._now)
+        self._update_times(name)
 
     def record_saving(self, name: str, token_bytes: int, checkpoint_tokens: int = 0) -> None:
         """Record that the worker saves the model's conversations, at this size per token. 0 means that it has stopped."""
@@ -202,8 +206,8 @@ class MeasuredTimes:
 
     def plain_load_s(self, name: str) -> float:
         """Return the model's smoothed load time without a ready spare, or 0.0 before its first load."""
-        loads = self._loads.get(name)
-        return 0.0 if loads is None else loads.plain.at(self._now)
+        times = self._times.get(name)
+        return 0.0 if times is None else times.plain.at(self._now)
 
     def measured_load_s(self, name: str) -> float:
         """Return the model's smoothed load time, from a spare if one is ready, or 0.0 before its first load."""
@@ -234,7 +238,7 @@ class MeasuredTimes:
         if len(self._timings) > MAX_TIMED_MODELS:
             oldest, _ = self._recent.popitem(last=False)
             del self._timings[oldest]
-            self._loads.pop(oldest, None)
+            self._times.pop(oldest, None)
             self._usual_s.pop(oldest, None)
             self.log.changed(oldest)
 
@@ -242,12 +246,6 @@ class MeasuredTimes:
 def overdue_after_s(usual_s: float) -> float:
     """Return the age at which a running request is no longer expected to end soon."""
     return max(MIN_OVERDUE_S, OVERDUE_REQUESTS * usual_s)
-
-
-def _smooth(known_s: float, measured_s: float) -> float:
-    """Update a moving average. The first sample replaces the initial 0."""
-    measured_s = max(measured_s, MIN_DURATION_S)
-    return measured_s if known_s <= 0 else known_s + NEW_WEIGHT * (measured_s - known_s)
 
 
 def _after_request(
