@@ -18,7 +18,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from types import MappingProxyType
 
-from roost.cluster.prefix import TOKEN_BYTES, block_ends
+from roost.cluster.prefix import TOKEN_BYTES, TextBytes, block_ends
 from roost.cluster.view import ClusterView
 from roost.cluster.worker_state import CacheResult, CatalogueModel, DecisionOutcome, ModelPhase, ModelStatus, ModelTiming, WorkerState
 from roost.placement.config import SchedulerConfig
@@ -129,7 +129,8 @@ class Run:
         chat.tokens += round(self.rng.expovariate(1 / MESSAGE_TOKENS)) + 1
         turn = Turn(chat, now, round(self.rng.expovariate(1 / OUTPUT_TOKENS)) + 1)
         prefix, length = (chat.blocks(), chat.tokens * TOKEN_BYTES) if self.sends_prefixes else ((), 0)
-        result = self.scheduler.schedule(PlacementRequest("r", MODEL.name, may_queue=True, prefix=prefix, prefix_bytes=length), now)
+        request = PlacementRequest("r", MODEL.name, may_queue=True, prefix=prefix, prefix_bytes=TextBytes(length))
+        result = self.scheduler.schedule(request, now)
         if isinstance(result, Decision):
             self.send(result, turn, now)
         else:

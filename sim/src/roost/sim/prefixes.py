@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from itertools import pairwise
 from typing import NamedTuple
 
-from roost.cluster.prefix import TOKEN_BYTES, PromptHashes, block_ends
+from roost.cluster.prefix import TOKEN_BYTES, PromptHashes, TextBytes, block_ends
 
 
 class BlockIds(NamedTuple):
@@ -46,7 +46,7 @@ class BlockIds(NamedTuple):
         block_bytes = round(self.block_tokens * (token_bytes or TOKEN_BYTES))
         ends = block_ends(whole_blocks * block_bytes)
         blocks = [_hash(f"{ids[(end - 1) // block_bytes]} {end}") for end in ends]
-        return PromptHashes(tuple(blocks), ends[-1] if ends else 0)
+        return PromptHashes(tuple(blocks), TextBytes(ends[-1] if ends else 0))
 
 
 def runs_of(ids: Sequence[int]) -> tuple[range, ...]:

@@ -58,7 +58,7 @@ class PromptHashes(NamedTuple):
     """A hash for each of `block_ends(length)`, where `length` is in bytes. Each hash covers the prompt up to that end."""
 
     blocks: tuple[int, ...] = ()
-    length: int = 0
+    length: TextBytes = NO_TEXT
 
 
 NO_HASHES: Final = PromptHashes()
@@ -102,7 +102,7 @@ def hash_prompt(prompt: bytes) -> PromptHashes:
         checksum = _crc32(view[start:end], checksum)
         blocks.append(end << 32 | checksum)
         start = end
-    return PromptHashes(tuple(blocks), start)
+    return PromptHashes(tuple(blocks), TextBytes(start))
 
 
 def hash_session(name: str) -> int:

@@ -8,7 +8,7 @@ from typing import NamedTuple
 
 from roost.cluster.errors import InvalidField
 from roost.cluster.names import check_model_name, check_priority, check_request_id
-from roost.cluster.prefix import check_hashes
+from roost.cluster.prefix import NO_TEXT, TextBytes, check_hashes
 from roost.cluster.values import value
 from roost.placement.queueing.fairness import Tenant
 
@@ -52,12 +52,12 @@ class PlacementRequest:
     lacking_adapter: frozenset[str] = NO_WORKERS  # added to `excluded`: they lack `adapter`, only simulate `model`, or are too short
     failed_models: tuple[str, ...] = ()  # if `model` is a group, its models that have failed this request
     group: GroupChoice | None = None  # set by the scheduler if the request named a group; `model` is then the chosen one
-    prefix_bytes: int = 0  # the length that `prefix` covers; 0 if its blocks all have BLOCK_BYTES, as older clients send them
+    prefix_bytes: TextBytes = NO_TEXT  # the length that `prefix` covers; 0 if its blocks all have BLOCK_BYTES, as older clients send them
     session: int = 0  # from `hash_session`; 0 if the client named no conversation
     is_background: bool = False  # it ranks below priority 0; see `queueing/background.py`
     is_continued: bool = False  # background work that has given way after a part of its response
     last_worker: LastWorker | None = None
-    input_bytes: int = 0  # of an input that has no `prefix`, such as the texts to embed; 0 if unknown
+    input_bytes: TextBytes = NO_TEXT  # of an input that has no `prefix`, such as the texts to embed; 0 if unknown
 
     def __post_init__(self) -> None:
         check_request_id(self.request_id)

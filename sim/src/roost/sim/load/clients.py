@@ -11,7 +11,7 @@ from dataclasses import dataclass, replace
 from functools import partial
 
 from roost.cluster.errors import HandedOver, NoCapacity, RoostError
-from roost.cluster.prefix import NO_HASHES, TOKEN_BYTES, PromptHashes, block_ends
+from roost.cluster.prefix import NO_HASHES, TOKEN_BYTES, PromptHashes, TextBytes, block_ends
 from roost.cluster.tracking.run_times import UNKNOWN_RUN, RunTimes
 from roost.cluster.worker_state import CacheResult
 from roost.flow.config import BACKGROUND_WAIT_S, MAX_ATTEMPTS, SILENCE_S, FlowConfig
@@ -99,7 +99,7 @@ def _hashes_of(req: SimRequest) -> PromptHashes:
         return NO_HASHES
     ends = block_ends(req.prompt_tokens * TOKEN_BYTES)
     blocks = [req.conversation << 32 | end for end in ends]
-    return PromptHashes(tuple(blocks), ends[-1] if ends else 0)
+    return PromptHashes(tuple(blocks), TextBytes(ends[-1] if ends else 0))
 
 
 class Clients(SchedulerClient):

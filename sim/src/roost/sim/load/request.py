@@ -8,7 +8,7 @@ from typing import Protocol
 from roost.cluster.conversations import HeldConversation, describe
 from roost.cluster.errors import RoostError
 from roost.cluster.limits import REROUTE_ATTEMPTS
-from roost.cluster.prefix import NO_HASHES, TOKEN_BYTES, PromptHashes
+from roost.cluster.prefix import NO_HASHES, TOKEN_BYTES, PromptHashes, TextBytes
 from roost.flow.flow import Flow
 from roost.placement.decision import Decision
 from roost.placement.queueing.fairness import Tenant
@@ -95,9 +95,9 @@ class SimRequest:
         return describe(model, "" if self.tenant is None else self.tenant.name, self.hashes, self.conversation)
 
     @property
-    def input_bytes(self) -> int:
+    def input_bytes(self) -> TextBytes:
         """The size of an input that has no hashes, or 0."""
-        return round(self.prompt_tokens * (self.token_bytes or TOKEN_BYTES)) if self.is_embedding else 0
+        return TextBytes(round(self.prompt_tokens * (self.token_bytes or TOKEN_BYTES)) if self.is_embedding else 0)
 
     @property
     def decision_id(self) -> str:

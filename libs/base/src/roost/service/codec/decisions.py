@@ -9,6 +9,7 @@ from typing import Final
 from roost.cluster.errors import InvalidField
 from roost.cluster.models.groups import MAX_MEMBERS
 from roost.cluster.names import check_model_name, check_priority, check_worker_name
+from roost.cluster.prefix import TextBytes
 from roost.placement.decision import Action, Decision, Move
 from roost.placement.queueing.fairness import Tenant
 from roost.placement.request import MAX_EXCLUDED, NO_WORKERS, LastWorker, PlacementRequest
@@ -43,10 +44,10 @@ def request_from_wire(wire: scheduler_pb2.ScheduleRequest, fallback_id: str = ""
         frozenset(excluded) if excluded else NO_WORKERS,
         wire.allow_queueing,
         prefix,
-        prefix_bytes=wire.prefix_bytes if has_conversation else 0,
+        prefix_bytes=TextBytes(wire.prefix_bytes if has_conversation else 0),
         session=wire.session,
         last_worker=_last_worker_from_wire(wire) if has_conversation else None,
-        input_bytes=wire.input_bytes,
+        input_bytes=TextBytes(wire.input_bytes),
     )
     if wire.background:
         request = replace(request, is_background=True, is_continued=wire.continued)

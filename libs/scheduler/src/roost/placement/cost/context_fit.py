@@ -13,7 +13,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from roost.cluster.prefix import TextBytes, TokenSize
+from roost.cluster.prefix import TokenSize
 from roost.placement.cost.prospects import Prospects
 from roost.placement.request import PlacementRequest
 from roost.placement.state.fleet import Fleet
@@ -33,7 +33,7 @@ def too_short_workers(request: PlacementRequest, excluded: frozenset[str], fleet
     unusable = probable | excluded
     if not unusable.issuperset(fleet.ready_on(model)):
         return probable
-    least_tokens = min(expected_tokens, SPARSE_TEXT.tokens(TextBytes(request.prefix_bytes)))
+    least_tokens = min(expected_tokens, SPARSE_TEXT.tokens(request.prefix_bytes))
     certain = contexts.too_short_for(max(request.prompt_tokens, least_tokens))
     if _has_other_worker(fleet, model, unusable):
         return certain | probable.difference(fleet.ready_on(model))

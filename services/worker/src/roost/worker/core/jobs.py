@@ -6,7 +6,7 @@ from dataclasses import dataclass, field
 from typing import NamedTuple, Protocol
 
 from roost.cluster.conversations import HeldConversation
-from roost.cluster.prefix import PromptHashes
+from roost.cluster.prefix import NO_TEXT, PromptHashes, TextBytes
 from roost.cluster.tracking.run_times import RunEstimate
 from roost.cluster.worker_state import CacheResult
 from roost.placement.queueing.fairness import NO_TENANT, Tenant
@@ -110,7 +110,7 @@ class Job:
     may_cache_prompt: bool = False  # its server may cache prefixes, but does not time its prefill; likewise
     is_one_piece: bool = False  # its response was not streamed, so its first token says nothing about the prefill; likewise
     is_unstreamed: bool = False  # it has asked for its response in one piece; set before it runs
-    input_bytes: int = 0  # of an input that has no hashes; likewise
+    input_bytes: TextBytes = NO_TEXT  # of an input that has no hashes; likewise
     is_restored: bool = False  # it went on from another worker's KV cache; set before it is released
     has_failed: bool = False  # its server has rejected or failed it; likewise
     prompt: OpenPrompt | None = None  # unless it is short; set before it runs

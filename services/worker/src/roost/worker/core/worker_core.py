@@ -25,7 +25,7 @@ from roost.cluster.conversations import HeldConversation
 from roost.cluster.errors import HandedOver
 from roost.cluster.memory.pools import MemoryPool
 from roost.cluster.models.tiers import StoredModel
-from roost.cluster.prefix import PromptHashes, TextBytes
+from roost.cluster.prefix import PromptHashes
 from roost.cluster.work import ModelWork
 from roost.cluster.worker_state import CatalogueModel, PromptCacheUse
 from roost.worker.core.admission.arrivals import JobArrivals
@@ -182,7 +182,7 @@ class WorkerCore:
 
     def begin_turn(self, job: Job, turn: HeldConversation | None, prompt: PromptHashes, now: float) -> None:
         """Have the next report carry the work of a request that has started to run, and its conversation if it has a `turn`."""
-        known = KnownPrompt(TextBytes(job.input_bytes)) if turn is None else self.conversations.begin(job, turn, prompt)
+        known = KnownPrompt(job.input_bytes) if turn is None else self.conversations.begin(job, turn, prompt)
         self.work.begin(job, known, now)
         self.slots.mark_changed(job.model)
         if turn is not None:

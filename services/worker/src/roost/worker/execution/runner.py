@@ -22,6 +22,7 @@ from roost.cluster.errors import (
     UnknownModel,
 )
 from roost.cluster.model_spec import engine_kind
+from roost.cluster.prefix import TextBytes
 from roost.relay.sizes import input_bytes_of
 from roost.worker.context.request_fit import RequestFit
 from roost.worker.core.jobs import Job, OpenPrompt
@@ -116,7 +117,7 @@ class RequestRunner:
         job.must_finish = request.must_finish
         job.prompt = None if origin.turn is None else OpenPrompt(origin.turn, request.hashes)
         job.is_unstreamed = request.http is not None and not request.http.is_stream
-        job.input_bytes = _input_bytes(request)
+        job.input_bytes = TextBytes(_input_bytes(request))
         job.has_output = request.is_background and request.generated.first_index > 0
         granted = self._waiters.wait(job)
         progress.accepted(job, request.generated.first_index)

@@ -8,7 +8,7 @@ from roost.cluster.chat import Chat, ChatMessage, check_messages
 from roost.cluster.embedding import Embedding
 from roost.cluster.errors import InvalidField
 from roost.cluster.limits import GENERATION_ID_BYTES
-from roost.cluster.prefix import NO_HASHES, PromptHashes
+from roost.cluster.prefix import NO_HASHES, PromptHashes, TextBytes
 from roost.cluster.worker_state import CacheResult
 from roost.relay.messages import REQUIRES_DEFAULTS, HttpChunk, HttpRequest
 from roost.v1 import state_pb2, worker_pb2
@@ -94,7 +94,7 @@ def generation_request_from_wire(
         waited_for_load=wire.waited_for_load,
         spare_copies=tuple(wire.spare_copies[:]),
         cache_peer=wire.cache_peer,
-        hashes=PromptHashes(tuple(wire.prefix_blocks[:]), wire.prefix_bytes) if wire.prefix_bytes else NO_HASHES,
+        hashes=PromptHashes(tuple(wire.prefix_blocks[:]), TextBytes(wire.prefix_bytes)) if wire.prefix_bytes else NO_HASHES,
         session=wire.session,
         generated=generated_from_wire(wire.generated) if wire.HasField("generated") else NOTHING_GENERATED,
         generation_id=wire.generation_id,
