@@ -174,11 +174,13 @@ class LateBinding:
     def _may_drain(self, model: str, queue_state: QueueState, candidate: Candidate, cost: Cost) -> bool:
         """Return whether the worker should stop admitting requests for a busy model, to free its memory for `model`.
 
-        A batching server is rarely idle, so its memory is freed only by a drain. The worker must first finish its loads and serve its
-        queues, because a swap that leaves requests behind has to be repeated for them. A drain also ties the requests to this worker,
-        so they first wait as long as it would take, in case some worker's model falls idle.
+        A batching server is rarely idle, so its memory is freed only by a drain. All loads into that memory must first finish, and the
+        worker must serve its queues, because a swap that leaves requests behind has to be repeated for them. A drain also ties the
+        requests to this worker, so they first wait as long as it would take, in case some worker's model falls idle.
         """
-        if candidate.queue_depth or _has_loads(candidate) or queue_state.waited_s < self._break_even_s(model, queue_state, candidate, cost):
+        if candidate.queue_depth or any(map(_has_loads, self._fleet.sharing_ram_with(candidate))):
+            return False
+        if queue_state.waited_s < self._break_even_s(model, queue_state, candidate, cost):
             return False
         has_had_turn = bool(self._costs.eviction.forecast_for(candidate, model).holds)
         if queue_state.waited_s < queue_state.weight * cost.memory_s and not has_had_turn:
