@@ -29,6 +29,7 @@ LOAD_TIMEOUT_S = 1800.0
 BLOCK_TOKENS = 64
 POLL_S = 0.25
 ENDLESS_S = 400.0  # or 10 load times if that is longer; its caller then cancels it
+MAX_ENDLESS_S = 2400.0  # the requests behind it can still be answered before the gateway gives up
 TURNS = {CHAT: 8, AGENT: 30, DOCUMENTS: 3, PICTURES: 1}  # of one conversation
 TURN_TOKENS = {CHAT: 150, AGENT: 700, DOCUMENTS: 150, PICTURES: 0}
 
@@ -264,7 +265,7 @@ class Fleet:
         req.output_tokens = Random(f"{self.scenario.seed} {number} {turn}").randint(10, 60)
         if caller.kind == ENDLESS:
             req.output_tokens = 200_000  # two of them fit in a KV cache
-            self.events.at(req.arrival_s + max(ENDLESS_S, 10 * self.scenario.load_s), self._cancel, req)
+            self.events.at(req.arrival_s + min(MAX_ENDLESS_S, max(ENDLESS_S, 10 * self.scenario.load_s)), self._cancel, req)
             return
         conversation, step = divmod(turn, TURNS.get(caller.kind, 1))
         req.prompt_tokens += step * TURN_TOKENS.get(caller.kind, 0)

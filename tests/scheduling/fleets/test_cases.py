@@ -1,10 +1,11 @@
 """Single clusters that the drawn ones seldom or never are."""
 
 import math
+from dataclasses import replace
 
 import pytest
 
-from tests.scheduling.fleets.drawn import CHAT, DOCUMENTS, ENDLESS, PICTURES, Caller, Machine, Mishap, Model, Scenario
+from tests.scheduling.fleets.drawn import AGENT, CHAT, DOCUMENTS, ENDLESS, PICTURES, Caller, Machine, Mishap, Model, Scenario
 from tests.scheduling.fleets.playing import Fleet
 
 SHORT_AND_COLD = Machine(context_tokens=2048, warm=("a",)), Machine(warm=("b",))
@@ -47,3 +48,18 @@ def test_a_first_start_is_repeated_sooner_for_a_small_model(plane, load_s, extra
     fleet = Fleet(scenario).play()
     assert fleet.calls[0].seconds < within_s
     assert len(fleet.loads) == loads
+
+
+def test_a_replica_that_is_too_short_for_its_callers_gives_way_before_the_one_that_fits():
+    machines = Machine(warm=("a",)), Machine(slowness=3.0, context_tokens=8192, warm=("a",))
+    callers = Caller(AGENT, "a", 15, 12_000, 0.3), Caller(CHAT, "b", 8, 60, 3.0, begins_s=4.0)
+    fleet = Fleet(Scenario(1, machines, (Model("a", load_s=4.0), Model("b", load_s=3.0)), callers)).play()
+    assert [(number, model) for _, number, model in fleet.loads] == [(1, "b")]
+
+
+def test_workers_of_one_machine_do_not_line_up_loads_that_evict_each_other():
+    models = tuple(Model(name, load_s=15.0) for name in "abcd")
+    callers = tuple(Caller(CHAT, name, 8, 60, 0.3, begins_s=2.0 * at) for at, name in enumerate("aaaaaabbcd"))
+    scenario = Scenario(1, (Machine(slowness=30.0, parallel=4),), models, callers)
+    one, three = Fleet(scenario).play(), Fleet(replace(scenario, machines=scenario.machines * 3, shares_ram=True)).play()
+    assert len(three.loads) <= 1.25 * len(one.loads)

@@ -284,7 +284,7 @@ class EvictionCosts:
 
     def _hold_on(self, candidate: Candidate, model: str) -> TaskHold | None:
         tasks = self._tasks_on(candidate, model)
-        if tasks is None or self._fleet.ready_on(model).keys() - {candidate.node_id}:
+        if tasks is None or self._fleet.ready_on(model).keys() - {candidate.node_id} - self._too_short(model):
             return None
         if not (callers := self._expected_callers(candidate, model, tasks)):
             return None
@@ -393,9 +393,23 @@ class EvictionCosts:
         return min(more_wait * load_s, eviction_delay_s(usage.rate / replicas, load_s))
 
     def usage(self, candidate: Candidate, model: str) -> ModelUsage:
-        """Return the model's request rate, its service time on this worker and its replica count."""
+        """Return the model's request rate, its service time on this worker and its replica count.
+
+        A replica that is too short for the model's typical prompt stands in for no other, and has none of its traffic.
+        """
         rate = self.demand.rate(model, self.now)
-        return ModelUsage(rate, self.estimates.model_service_s(candidate, model), len(self._fleet.ready_on(model)))
+        replicas = len(self._fleet.ready_on(model))
+        if too_short := self._too_short(model):
+            if candidate.node_id in too_short:
+                rate = 0.0
+            else:
+                replicas -= len(too_short.intersection(self._fleet.ready_on(model)))
+        return ModelUsage(rate, self.estimates.model_service_s(candidate, model), replicas)
+
+    def _too_short(self, model: str) -> frozenset[str]:
+        contexts = self._fleet.contexts.of(model)
+        typical = self.estimates.workloads.typical.get(model) if contexts.shorter else None
+        return frozenset() if typical is None else contexts.too_short_for(typical.prompt_tokens)
 
     def utilization(self, candidate: Candidate) -> float:
         """Estimate the fraction of the worker's request slots in use, from the request rates of the models it holds or is about to load."""
