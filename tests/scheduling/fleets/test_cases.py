@@ -5,7 +5,20 @@ from dataclasses import replace
 
 import pytest
 
-from tests.scheduling.fleets.drawn import AGENT, CHAT, DOCUMENTS, ENDLESS, PICTURES, Caller, Machine, Mishap, Model, Scenario
+from tests.scheduling.fleets.drawn import (
+    AGENT,
+    CHAT,
+    DOCUMENTS,
+    ENDLESS,
+    PICTURES,
+    PROVIDER,
+    UPLOAD,
+    Caller,
+    Machine,
+    Mishap,
+    Model,
+    Scenario,
+)
 from tests.scheduling.fleets.playing import Fleet
 
 SHORT_AND_COLD = Machine(context_tokens=2048, warm=("a",)), Machine(warm=("b",))
@@ -63,3 +76,9 @@ def test_workers_of_one_machine_do_not_line_up_loads_that_evict_each_other():
     scenario = Scenario(1, (Machine(slowness=30.0, parallel=4),), models, callers)
     one, three = Fleet(scenario).play(), Fleet(replace(scenario, machines=scenario.machines * 3, shares_ram=True)).play()
     assert len(three.loads) <= 1.25 * len(one.loads)
+
+
+def test_a_burst_for_a_provider_is_not_refused_for_the_slots_of_a_worker_that_has_yet_to_connect():
+    callers = Caller(UPLOAD, "a", 2, 1000, 25.0), Caller(UPLOAD, "a", 60, 1000, 0.0, begins_s=60.0)
+    scenario = Scenario(1, (Machine(), Machine()), (Model("a", PROVIDER, 0.01, thinking_s=4.0),), callers, plane="gossip", timeout_s=20)
+    assert all(call.is_answered for call in Fleet(scenario).play().calls)

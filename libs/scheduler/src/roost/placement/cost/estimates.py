@@ -220,9 +220,9 @@ class WaitEstimator:
         if (releases := ahead - same_load + 1 - free) > 0:
             wait_s = _expected_max_s(wait_s, self._slot_wait_s(candidate, model, 1), releases)
         wait_s = max(wait_s, self._slot_wait_s(candidate, model, ahead + 1 - free))
-        overdue_s = 0.0 if status is None else status.overdue_s
+        guessed_s = wait_s - load_s if status is None else status.overdue_s  # a worker reports a model's slots only with its load
         tier = None if tier is _DISK else tier
-        return Estimate(wait_s, max(0, ahead - free), load_s, status is not None, memory_s, fetch_s, tier, overdue_s)
+        return Estimate(wait_s, max(0, ahead - free), load_s, status is not None, memory_s, fetch_s, tier, guessed_s)
 
     def _with_first_load(self, candidate: Candidate, request: PlacementRequest, now: float) -> Estimate:
         """Estimate the request's wait if it caused a cold start on this worker."""
