@@ -348,3 +348,14 @@ def test_no_request_is_lost_bound_twice_or_starved(program: list[tuple[str, obje
     assert not gone & set(names)
     assert len(names) + len(gone) + len(harness.dispatcher) + rejected == submitted
     assert len(harness.dispatcher) <= 20
+
+
+@pytest.mark.parametrize(("model", "depth", "is_sent"), [("phi-2", 130, True), ("llama-7b", 130, False), ("phi-2", 250, False)])
+def test_a_worker_queue_that_one_model_keeps_long_still_takes_another_models_request(model, depth, is_sent):
+    models = {
+        "llama-7b": ModelStatus("llama-7b", ModelPhase.READY, 13 * GB, in_flight=4, queued=depth),
+        "phi-2": ModelStatus("phi-2", ModelPhase.READY, 5 * GB),
+    }
+    case = Case("expected-wait", [worker("w", models=models, timings=MEASURED, slots=4, busy_slots=4, queue_depth=depth)])
+    case.placer.is_view_shared = True
+    assert (Dispatcher(case.placer).place(PlacementRequest("r", model, may_queue=True), 0.0) is not None) == is_sent

@@ -15,11 +15,12 @@ from roost.placement.policies.policy import Deferral, QueueState
 from roost.placement.request import PlacementRequest
 from roost.placement.state.candidate import Candidate
 from roost.placement.state.fleet import Fleet
-from roost.placement.state.occupancy import ahead_and_free, are_slots_plentiful
+from roost.placement.state.occupancy import ahead_and_free, ahead_in_turns, are_slots_plentiful
 
 EVICTION_POLL_S = 0.01  # retry interval while waiting for the report that shows what a load evicted
 # A worker rejects requests beyond its queue capacity, which is 256 by default and is not reported.
 MAX_WORKER_QUEUE = 128
+RESERVED_PLACES = 96  # beyond that, for the models that have few requests in it
 
 
 class LateBinding:
@@ -32,7 +33,7 @@ class LateBinding:
 
     def deferral(self, request: PlacementRequest, queue_state: QueueState, candidate: Candidate, cost: Cost) -> Deferral | None:
         """Return a Deferral if the request should stay in the scheduler's queue, or None to send it now to the best worker, `candidate`."""
-        if candidate.queue_depth >= MAX_WORKER_QUEUE and (cost.queue_s or cost.load_s or request.model not in candidate.ready):
+        if candidate.queue_depth >= MAX_WORKER_QUEUE and not _may_join_long_queue(candidate, request.model, cost):
             return Deferral(self._tuning.lookahead_s, cost)
         if not candidate.has_or_loads(request.model):
             if request.priority and not self._is_ready_for(request) and self._outranks_victims(request, candidate):
@@ -209,6 +210,16 @@ class LateBinding:
         """Return whether the request's model is loaded on at least one worker that is not on the request's exclusion list."""
         holders = self._fleet.ready_on(request.model)
         return not holders.keys() <= request.excluded if request.excluded else bool(holders)
+
+
+def _may_join_long_queue(candidate: Candidate, model: str, cost: Cost) -> bool:
+    """Return whether a request would pass most of a worker's queue. Another scheduler may keep that long for as long as it likes."""
+    if model not in candidate.ready or cost.load_s:
+        return False
+    if not cost.queue_s:
+        return True
+    has_place = candidate.queue_depth < MAX_WORKER_QUEUE + RESERVED_PLACES
+    return has_place and len(candidate.ready) > 1 and ahead_in_turns(candidate, model) < RESERVED_PLACES / 2
 
 
 def _has_loads(candidate: Candidate) -> bool:
