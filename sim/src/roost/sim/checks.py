@@ -148,6 +148,8 @@ def _check_servers(servers: Iterable[BatchingServer]) -> None:
         check_type("server", each, BatchingServer)
         for name in ("cache_tokens", "chunk_tokens"):
             check_integer(f"server.{name}", getattr(each, name), least=1)
+        for name in ("kv_token_bytes", "fixed_bytes"):
+            check_integer(f"server.{name}", getattr(each, name), least=0)
         for name in ("step_s", "token_s", "attend_s", "read_s", "slowness"):
             check_range(f"server.{name}", getattr(each, name), 0.0)
 

@@ -3,6 +3,7 @@
 1. A step decodes one token of every request that is past its prefill.
 2. It also prefills up to `chunk_tokens`, in order of arrival. A prefill's last step gives the first token.
 3. A request waits until the cache has space for its prompt and its whole response, so none is preempted.
+4. Servers that have requests on the same GPU get equal shares of its time.
 
 Steps that only decode are one event, until a request ends, arrives or leaves.
 """
@@ -10,7 +11,7 @@ Steps that only decode are one event, until a request ends, arrives or leaves.
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field, replace
 
 from roost.sim.batching.prefix_cache import Allocation, PrefixCache
@@ -48,8 +49,15 @@ class _Steps:
         return min(self.count - 1, int((now - self.began_at) / self.each_s))
 
 
+Card = list["Batch"]
+"""The servers that have requests on one GPU."""
+
+
 class Batch:
-    """One loaded model's requests. `prefilled` is called at a request's first token. `finished` is at its last, and must `remove` it."""
+    """One loaded model's requests, on the GPUs `cards`.
+
+    `prefilled` is called at a request's first token. `finished` is at its last, and must `remove` it.
+    """
 
     def __init__(
         self,
@@ -57,7 +65,9 @@ class Batch:
         event_queue: EventQueue,
         finished: Callable[[BatchedRequest], None],
         prefilled: Callable[[SimRequest], None],
+        cards: Sequence[Card] = (),
     ) -> None:
+        self._cards = cards
         self._prefilled = prefilled
         self._server = server
         self._event_queue = event_queue
@@ -122,6 +132,7 @@ class Batch:
 
     def _plan(self) -> None:
         chunks = self._take_chunks()
+        sharers = self._share_cards() if self._cards else 1
         if not self._running:
             self._steps = None
             return
@@ -135,7 +146,20 @@ class Batch:
         for request in decoding:
             mean_context = request.prompt_tokens + request.decoded_tokens + (count - 1) / 2
             step_s += server.token_s + mean_context * server.read_s
-        self._schedule(_Steps(self._event_queue.now, step_s * server.slowness, count, chunks))
+        self._schedule(_Steps(self._event_queue.now, step_s * server.slowness * sharers, count, chunks))
+
+    def _share_cards(self) -> int:
+        """Join or leave the servers that are busy on its GPUs. Return their number on the busiest, which sets the pace."""
+        for card in self._cards:
+            if bool(self._running) == (self in card):
+                continue
+            if not self._running:
+                card.remove(self)
+            for other in card:
+                other._plan_after_this_step()  # noqa: SLF001
+            if self._running:
+                card.append(self)
+        return max(map(len, self._cards))
 
     def _take_chunks(self) -> dict[BatchedRequest, int]:
         """Share out a step's prefill. Only its last chunk can leave a prompt unfinished."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Mapping
 from dataclasses import replace
 from functools import partial
@@ -9,7 +10,7 @@ from random import Random
 from typing import Final, NamedTuple
 
 from roost.cluster.errors import InvalidField
-from roost.sim.batching.batch import Batch, BatchedRequest
+from roost.sim.batching.batch import Batch, BatchedRequest, Card
 from roost.sim.batching.prefills import PrefillLog
 from roost.sim.batching.prefix_cache import Allocation
 from roost.sim.batching.server import BatchingServer, Servers
@@ -38,12 +39,13 @@ class BatchingTiming(LoadTimes, TimingModel):
         self._speeds = speeds
         self._servers = servers
         self._loaded: dict[int, dict[str, _Loaded]] = {}  # by worker and model
+        self._cards: dict[int, defaultdict[int, Card]] = {}  # by worker and GPU
         self._attempts: dict[SimRequest, tuple[Batch, BatchedRequest]] = {}
 
     def started(self, worker: RequestHost, req: SimRequest, residency: Residency) -> None:
         batch = self._batch_of(worker, residency)
         allocation = _allocation_of(req)
-        server = self._server_of(worker, residency.name)
+        server = self._server_of(worker, residency)
         cache_tokens = server.cache_tokens
         req.is_cache_hidden = not server.reports_cached
         if allocation.tokens > cache_tokens:
@@ -68,20 +70,24 @@ class BatchingTiming(LoadTimes, TimingModel):
 
     def forget(self, worker: RequestHost) -> None:
         self._loaded[worker.number] = {}
+        self._cards[worker.number] = defaultdict(list)
 
-    def _server_of(self, worker: RequestHost, model: str) -> BatchingServer:
+    def _server_of(self, worker: RequestHost, residency: Residency) -> BatchingServer:
+        footprint = residency.footprint
+        size_bytes = sum(footprint.gpu_sizes) if footprint is not None and footprint.gpus else residency.size_bytes
         if isinstance(self._servers, Mapping):
-            return self._servers[model]
-        server = self._servers[worker.number]
-        return replace(server, slowness=server.slowness * self._speeds[model].time_scale)
+            return self._servers[residency.name].in_memory(size_bytes)
+        server = self._servers[worker.number].in_memory(size_bytes)
+        return replace(server, slowness=server.slowness * self._speeds[residency.name].time_scale)
 
     def _batch_of(self, worker: RequestHost, residency: Residency) -> Batch:
         models = self._loaded[worker.number]
         name = residency.name
         load = residency.key, residency.ready_at
         if name not in models or models[name].load != load:
-            server = self._server_of(worker, name)
-            models[name] = _Loaded(load, Batch(server, self._event_queue, partial(self._finish, worker), worker.first_token))
+            server = self._server_of(worker, residency)
+            cards = [self._cards[worker.number][card] for card in residency.cards]
+            models[name] = _Loaded(load, Batch(server, self._event_queue, partial(self._finish, worker), worker.first_token, cards))
             worker.record_cache_capacity(name, server.cache_tokens)
         return models[name].batch
 

@@ -10,6 +10,7 @@ import math
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
+from functools import partial
 
 from roost.cluster.catalogue import Catalogue, ModelSpec
 from roost.cluster.errors import ModelInUse, ModelLoadFailed, Preempted, RoostError
@@ -18,6 +19,7 @@ from roost.cluster.worker_state import CatalogueModel, DecisionOutcome, ModelFai
 from roost.placement.effects import CommandEffect, LoadEffect, MigrateEffect, RerouteEffect
 from roost.sim.event_queue import EventQueue
 from roost.sim.load.request import SimRequest
+from roost.sim.workers.cards import CardTurns
 from roost.sim.workers.durations import TimingModel
 from roost.sim.workers.storage import SimDisk, Storage, catalogue_without_tiers, report_without_tiers
 from roost.worker.core.cache.residency import Residency, Stage
@@ -128,6 +130,7 @@ class SimWorker:
         self._reports = ReportBuilder(core, epoch=self.epoch)
         self._reports.address = f"{self.node_id}:8001"
         self._counted_at = self._event_queue.now
+        self._turns = CardTurns(self._event_queue)
         self._timing.forget(self)
         if self.disk is not None:
             self.disk.attach(core)
@@ -402,14 +405,21 @@ class SimWorker:
             self.rejected(req, error)
 
     def _start_load(self, residency: Residency) -> None:
-        fails_after_s, now = self.fails_after_s(residency.name, self._event_queue.now), self._event_queue.now
-        if fails_after_s is not None:
-            self._event_queue.at(now + fails_after_s, self._load_failed, (self.core, residency))
-        elif residency.awake is not None:
-            self._event_queue.at(now + self._config.storage.wake_s, self._loaded, (self.core, residency))
-        else:
-            load_s = self._config.load_factor * self._timing.load_s(self._catalogue.get(residency.name))
-            self._event_queue.at(now + load_s, self._loaded, (self.core, residency))
+        self._turns.run(residency.cards, partial(self._begin_load, self.core, residency))
+
+    def _begin_load(self, core: WorkerCore, residency: Residency) -> float:
+        """Start a load or a wake-up whose turn on its GPUs has come, and return its duration."""
+        if not self.is_up or core is not self.core or residency.stage is not Stage.LOADING:
+            return 0.0
+        now = residency.load_started_at = self._event_queue.now
+        seconds = self.fails_after_s(residency.name, now)
+        end = self._loaded if seconds is None else self._load_failed
+        if seconds is None and residency.awake is not None:
+            seconds = self._config.storage.wake_s
+        elif seconds is None:
+            seconds = self._config.load_factor * self._timing.load_s(self._catalogue.get(residency.name))
+        self._event_queue.at(now + seconds, end, (core, residency))
+        return seconds
 
     def _close(self, residency: Residency) -> None:
         if self.disk is not None:
@@ -417,7 +427,12 @@ class SimWorker:
         if residency.awake is None:
             self.core.lifecycle.closed(residency, self._event_queue.now)
         else:
-            self._event_queue.at(self._event_queue.now + self._config.storage.sleep_s, self._slept, (self.core, residency))
+            self._turns.run(residency.cards, partial(self._begin_sleep, self.core, residency))
+
+    def _begin_sleep(self, core: WorkerCore, residency: Residency) -> float:
+        sleep_s = self._config.storage.sleep_s
+        self._event_queue.at(self._event_queue.now + sleep_s, self._slept, (core, residency))
+        return sleep_s
 
     def _reject(self, holder: Holder, error: RoostError) -> None:
         req = self.active_requests.pop(holder, None)
