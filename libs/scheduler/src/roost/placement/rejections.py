@@ -15,6 +15,7 @@ from roost.placement.state.failures import SkippedWorker, earliest_retry_s
 from roost.placement.state.fleet import Fleet
 
 BACKGROUND_RETRY_S: Final = 10.0
+MAX_NAMED_PINS: Final = 12
 MIN_RETRY_S: Final = 0.1  # minimum retry hint, used while another request is probing the worker
 
 
@@ -23,6 +24,10 @@ class WorkersStarting(NoWorkers):
 
     def __init__(self, within_s: float) -> None:
         super().__init__("some workers have not reported yet, and one of them may have the model", within_s)
+
+
+class BlockedByPins(NoWorkers):
+    """Every worker that could hold the model has pinned too much. Only an operator can change that."""
 
 
 def background_timeout(waited_s: float) -> NoCapacity:
@@ -69,14 +74,25 @@ def rejection_for(
     known = len(view.entries)
     summary = ", ".join(f"{count} {cause}" for cause, count in causes.items() if count)
     why = f"{known} worker{'s' if known != 1 else ''} known: {summary}"
-    if known == pinned == 1:
-        why = f"too much memory is pinned to load {request.model}; unpin another model"
+    if pinned and not skipped and not _could_be_loaded(view, request) and (pins := _name_pins(view, fleet, unable, request.model)):
+        return BlockedByPins(f"too much memory is pinned to load {request.model} ({pins}); free some with `roost unpin`")
     if len(unable) == known and not errors:
         return _not_offered(request.model, why, known)
     if not skipped:
         return NoWorkers(why)
     is_final = not pinned and not _could_be_loaded(view, request)
     return _in_backoff(request.model, skipped, why, now, names_worker=known > 1, is_final=is_final)
+
+
+def _name_pins(view: ClusterView, fleet: Fleet, entries: Iterable[WorkerEntry], model: str) -> str:
+    """Name the pinned models on the workers that could otherwise hold the model, and on those that share their RAM."""
+    able = [fleet.get(entry.state.node_id) for entry in entries if None in size_errors(view, [entry], model)]
+    holders = {each.node_id: each.state for worker in able if worker is not None for each in fleet.sharing_ram_with(worker)}
+    pins = sorted([(name, node_id) for node_id, state in holders.items() for name, status in state.models.items() if status.is_pinned])
+    named = [name if len(view.entries) == 1 else f"{name} on {node_id}" for name, node_id in pins[:MAX_NAMED_PINS]]
+    if len(pins) > MAX_NAMED_PINS:
+        named.append(f"{len(pins) - MAX_NAMED_PINS} more")
+    return ", ".join(named)
 
 
 def _in_backoff(

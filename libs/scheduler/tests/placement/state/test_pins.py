@@ -5,9 +5,12 @@ from __future__ import annotations
 import pytest
 from placement_cases import GB, MODELS, Case, worker
 
-from roost.cluster.errors import ModelTooLarge, NoWorkers
+from roost.cluster.errors import ModelLoadFailed, ModelTooLarge, NoWorkers
 from roost.cluster.worker_state import ModelPhase, ModelStatus, WorkerState
+from roost.placement.decision import Decision
+from roost.placement.queueing.dispatcher import UNPIN_S, Dispatcher
 from roost.placement.registry import policy_names
+from roost.placement.request import PlacementRequest
 
 every_policy = pytest.mark.parametrize("policy", policy_names())
 
@@ -50,14 +53,23 @@ def test_pins_may_change_with_each_report(policy: str) -> None:
     assert case.decide().worker_id == "w"
 
 
-def test_a_rejection_reports_that_memory_is_pinned() -> None:
+def test_a_rejection_names_the_pins_of_the_workers_that_could_hold_the_model() -> None:
     case = Case("weighted-score", [pinning("a"), pinning("b"), worker("small", memory_capacity_bytes=GB), worker("without", catalogue=())])
     with pytest.raises(NoWorkers) as rejected:
         case.decide()
-    assert str(rejected.value) == (
-        "4 workers known: 1 with too little memory for llama-7b, 2 with too much memory pinned to load llama-7b, "
-        "1 without llama-7b in its catalogue"
-    )
+    assert "phi-2 on a, phi-2 on b" in str(rejected.value)
+
+
+@pytest.mark.parametrize("is_unpinned", [False, True])
+def test_a_queued_request_that_pins_keep_out_fails_unless_an_unpin_was_on_its_way(is_unpinned):
+    case = Case("expected-wait", [pinning("w")])
+    dispatcher, request = Dispatcher(case.placer), PlacementRequest("r", "llama-7b", may_queue=True)
+    assert dispatcher.place(request, 0.0) is None
+    dispatcher.enqueue(request, 0.0)
+    assert not dispatcher.bind(1.0)
+    case.view.apply(pinning("w", sequence=2, pinned=not is_unpinned, catalogue=None), UNPIN_S, is_streamed=True)
+    [(_, result)] = dispatcher.bind(dispatcher.next_timer())
+    assert isinstance(result, Decision) if is_unpinned else (isinstance(result, ModelLoadFailed) and "phi-2" in str(result))
 
 
 def test_a_model_that_a_worker_could_hold_without_its_pins_is_not_called_too_large() -> None:

@@ -14,7 +14,7 @@ from collections.abc import Callable, Iterable
 from dataclasses import replace
 from typing import NamedTuple
 
-from roost.cluster.errors import NoCapacity, NoWorkers, RoostError
+from roost.cluster.errors import ModelLoadFailed, NoCapacity, NoWorkers, RoostError
 from roost.cluster.names import PRIORITIES
 from roost.placement.cost.turns import TURN_RULE
 from roost.placement.decision import Action, Decision
@@ -24,7 +24,7 @@ from roost.placement.queueing.deadlines import check_queue_wait
 from roost.placement.queueing.fairness import NO_TENANT, Shares, Tenant
 from roost.placement.queueing.model_queue import ModelQueue, ModelQueueSnapshot, Ticket
 from roost.placement.queueing.starvation import StarvationDeadlines
-from roost.placement.rejections import WorkersStarting
+from roost.placement.rejections import BlockedByPins, WorkersStarting
 from roost.placement.request import PlacementRequest
 
 MAX_WAITING = 10_000  # the chunks of a large upload, sent at once; each holds a call open
@@ -36,6 +36,7 @@ RETRY_S = 0.1  # catches changes that no report signals: falling request rates, 
 MIN_RETRY_S = 0.005
 TICK_TURNS = 0.04  # longest retry tick of a queue that needs a load, as a share of its load time plus service time
 OUTAGE_S = 30.0  # a request for which no worker is eligible for this long fails, so that callers see the outage
+UNPIN_S = 10.0  # a request that only pins keep out waits this long, since an unpin may be on its way
 AGING_S = 10.0  # a queued request gains 1 priority level per this time
 
 _QueueKey = tuple[str, frozenset[str]]
@@ -310,6 +311,10 @@ class Dispatcher:
             if request.deadline_s:
                 request = replace(request, deadline_s=max(1e-6, request.deadline_s - (now - ticket.since)))
             result = self._placer.decide_or_defer(request, self._state_for_head(queue, request, due_in_s, now), now)
+        except BlockedByPins as error:
+            queue.stuck_since = min(queue.stuck_since, now)
+            queue.retry_at = self.stuck_since(ticket) + UNPIN_S
+            return None if now < queue.retry_at else ModelLoadFailed(request.model, str(error))
         except NoWorkers as error:
             is_starting = isinstance(error, WorkersStarting)
             backoff_s = error.retry_after_s if is_starting else self._placer.failures.backoff_remaining_s(request, self._placer.fleet, now)
