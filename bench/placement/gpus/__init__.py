@@ -1,0 +1,1 @@
+"""The traffic and the rival of `bench_gpus.py`."""

@@ -1,0 +1,160 @@
+"""The rival: load on a miss, add a replica while all are crowded, and evict the least recently used. It sees every server without delay."""
+
+from __future__ import annotations
+
+import math
+from collections import deque
+from dataclasses import dataclass, field
+from functools import partial
+from typing import Final
+
+from gpus.traffic import CARD_BYTES, SLOTS, Score, Traffic, score
+from roost.sim.batching.batch import Batch, BatchedRequest, Card
+from roost.sim.batching.prefix_cache import Allocation
+from roost.sim.event_queue import EventQueue
+from roost.sim.load.request import SimRequest
+
+CROWDED_REQUESTS: Final = 16
+CROWDED_WAIT_S: Final = 2.0
+DRAIN_AFTER_S: Final = 30.0  # that a model without a replica waits before busy ones give way
+FEW_REQUESTS: Final = 3  # up to this many go to the oldest replica, so that the others can fall idle
+TICK_S: Final = 1.0
+LAST_ANSWERS_S: Final = 600.0
+
+
+@dataclass(eq=False)
+class _Gpu:
+    busy: Card = field(default_factory=list)
+    replicas: list[_Replica] = field(default_factory=list)
+    free_at: float = 0.0
+
+
+@dataclass(eq=False)
+class _Replica:
+    model: int
+    gpu: _Gpu
+    size_bytes: int
+    victims: list[_Replica]
+    batch: Batch | None = None  # None until it is ready
+    requests: list[BatchedRequest] = field(default_factory=list)
+    used_at: float = 0.0
+
+    def is_crowded(self, now: float) -> bool:
+        waits_s = [now - each.sent_at for each in self.requests if not (each.prefilled_tokens or each.decoded_tokens)]
+        return len(self.requests) >= SLOTS or (len(self.requests) > CROWDED_REQUESTS and max(waits_s, default=0.0) > CROWDED_WAIT_S)
+
+
+class Lru:
+    """One run of `traffic` on `count` GPUs."""
+
+    def __init__(self, traffic: Traffic, count: int) -> None:
+        self._traffic = traffic
+        self._events = EventQueue()
+        self._gpus = [_Gpu() for _ in range(count)]
+        self._replicas: list[list[_Replica]] = [[] for _ in traffic.models]
+        self._queues: list[deque[int]] = [deque() for _ in traffic.models]
+        self._unstarted: list[_Replica] = []  # their victims still have requests
+        self._times: dict[int, tuple[float, float]] = {}
+        self._loads = 0
+
+    def run(self) -> Score:
+        for number, ask in enumerate(self._traffic.asks):
+            self._events.at(ask.at_s, self._arrive, number)
+        self._events.at(0.0, self._tick, None)
+        self._events.run_until(self._traffic.asks[-1].at_s + LAST_ANSWERS_S)
+        return score(self._traffic, self._times, self._loads)
+
+    def _arrive(self, number: int) -> None:
+        model = self._traffic.asks[number].model
+        self._queues[model].append(number)
+        self._dispatch(model)
+        if all(each.is_crowded(self._events.now) for each in self._replicas[model]):
+            self._add_replica(model)
+
+    def _tick(self, _: None) -> None:
+        absent = [model for model, queue in enumerate(self._queues) if queue and not self._replicas[model]]
+        for model in sorted(absent, key=lambda model: self._queues[model][0]):
+            self._add_replica(model)
+        self._start_loads()
+        self._events.at(self._events.now + TICK_S, self._tick, None)
+
+    def _add_replica(self, model: int) -> None:
+        now, queue = self._events.now, self._queues[model]
+        size_bytes = self._traffic.models[model].size_bytes
+        may_drain = bool(queue) and not self._replicas[model] and now - self._traffic.asks[queue[0]].at_s > DRAIN_AFTER_S
+        gpus = [gpu for gpu in self._gpus if not any(each.model == model or each in self._unstarted for each in gpu.replicas)]
+        options = [
+            _Replica(model, gpu, size_bytes, victims) for gpu in gpus if (victims := _victims(gpu, size_bytes, may_drain)) is not None
+        ]
+        if not options:
+            return
+        replica = min(options, key=lambda each: _rank(each, now))
+        for victim in replica.victims:
+            replica.gpu.replicas.remove(victim)
+            self._replicas[victim.model].remove(victim)
+        replica.gpu.replicas.append(replica)
+        self._replicas[model].append(replica)
+        self._unstarted.append(replica)
+        self._start_loads()
+
+    def _start_loads(self) -> None:
+        for replica in [each for each in self._unstarted if not any(victim.requests for victim in each.victims)]:
+            self._unstarted.remove(replica)
+            self._loads += 1
+            gpu = replica.gpu
+            gpu.free_at = max(gpu.free_at, self._events.now) + self._traffic.models[replica.model].load_s
+            self._events.at(gpu.free_at, self._ready, replica)
+
+    def _ready(self, replica: _Replica) -> None:
+        server = self._traffic.models[replica.model].server.in_memory(replica.size_bytes)
+        replica.batch = Batch(server, self._events, partial(self._finish, replica), lambda _: None, [replica.gpu.busy])
+        replica.used_at = self._events.now
+        self._dispatch(replica.model)
+
+    def _dispatch(self, model: int) -> None:
+        now, queue = self._events.now, self._queues[model]
+        while queue and (free := [each for each in self._replicas[model] if each.batch and len(each.requests) < SLOTS]):
+            replica = min(free, key=lambda each: max(FEW_REQUESTS, len(each.requests)))
+            number = queue.popleft()
+            ask = self._traffic.asks[number]
+            req = SimRequest(number, str(model), ask.at_s, prompt_tokens=ask.prompt_tokens)
+            request = BatchedRequest(
+                req, Allocation([], 1, ask.prompt_tokens + ask.output_tokens), ask.prompt_tokens, ask.output_tokens, now
+            )
+            replica.requests.append(request)
+            replica.used_at = now
+            assert replica.batch is not None
+            replica.batch.add(request)
+
+    def _finish(self, replica: _Replica, request: BatchedRequest) -> None:
+        now, req = self._events.now, request.req
+        self._times[req.number] = request.first_token_at - req.arrival_s, now - req.arrival_s
+        assert replica.batch is not None
+        replica.batch.remove(request)
+        replica.requests.remove(request)
+        replica.used_at = now
+        self._dispatch(replica.model)
+
+
+def _free_bytes(gpu: _Gpu, victims: list[_Replica]) -> int:
+    return CARD_BYTES - sum([each.size_bytes for each in gpu.replicas if each not in victims])
+
+
+def _victims(gpu: _Gpu, size_bytes: int, may_drain: bool) -> list[_Replica] | None:  # noqa: FBT001
+    """Return the replicas that give way on a GPU, idle ones first and none needlessly, or None if they free too little."""
+    evictable = [each for each in gpu.replicas if each.batch and (may_drain or not each.requests)]
+    victims: list[_Replica] = []
+    for each in sorted(evictable, key=lambda each: (bool(each.requests), each.used_at)):
+        if _free_bytes(gpu, victims) < size_bytes:
+            victims.append(each)
+    for each in victims[-2::-1]:
+        if _free_bytes(gpu, victims) - each.size_bytes >= size_bytes:
+            victims.remove(each)
+    return victims if _free_bytes(gpu, victims) >= size_bytes else None
+
+
+def _rank(option: _Replica, now: float) -> tuple[int, float, bool, int, int]:
+    """Prefer to interrupt few requests, to evict what is oldest, to start at once, to have few busy neighbours, and to fit tightly."""
+    gpu, victims = option.gpu, option.victims
+    used_at = max([each.used_at for each in victims], default=-math.inf)
+    return sum([len(each.requests) for each in victims]), used_at, gpu.free_at > now, len(gpu.busy), _free_bytes(gpu, victims)
