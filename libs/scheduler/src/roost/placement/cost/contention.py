@@ -1,8 +1,8 @@
 """Estimate how much a model's requests delay each other on a given number of replicas, in seconds of delay per second.
 
-A batch shares the fixed time of its steps. The rest is exclusive: prefills, and the reading of each request's context. A replica whose
-exclusive work takes the share u of its time stretches each request by u / (1 - u), as in processor sharing. Conversations that do not fit
-the replicas' caches add their whole prefill to that work.
+A batch shares the fixed time of its steps, among as many requests as its KV cache holds. The rest is exclusive: prefills, and the reading
+of each request's context. A replica whose exclusive work takes the share u of its time stretches each request by u / (1 - u), as in
+processor sharing. Conversations that do not fit the replicas' caches add their whole prefill to that work.
 
 The same function says what another replica would gain and what one less would lose, so machines do not go back and forth.
 """
@@ -67,8 +67,9 @@ def load_of(model: str, fleet: Fleet, estimates: WaitEstimator, now: float) -> M
     speeds = estimates.workloads.pooled_speeds(model, is_gpu=any(each.state.pools for each in sampled))
     rate = estimates.demand.rate(model, now)
     lone_s = lone_request_s(speeds, typical)
-    exclusive_s = lone_s - typical.answer_tokens * (speeds.step_s - speeds.token_s)
     cache_tokens = max([work.cache_tokens for work in works])
+    cache_share = min(1.0, (typical.prompt_tokens + typical.answer_tokens) / cache_tokens) if cache_tokens else 0.0
+    exclusive_s = lone_s - (1.0 - cache_share) * typical.answer_tokens * (speeds.step_s - speeds.token_s)
     tokens = typical.return_share * sum([work.conversation_tokens for work in works]) * len(replicas) / len(sampled)
     cached_tokens = max(0.0, typical.prompt_tokens - typical.new_tokens)
     return ModelLoad(

@@ -100,7 +100,7 @@ class ReplicaController(Plan):
         load = self._in_free_memory(request, delay, replicas, now) if self._uses_surplus_memory else None
         if load is None and self._replaces:
             delay.next_check_at = now + max(RECHECK_S, REPLACEMENT_CHECK_LOADS * self._delays.load_s(model))
-            load = self._work.replacement(request, now)
+            load = self._work.replacement(request, now, delay.total_s)
         if load is None or not self._rules.apply("work-replica"):
             return None
         self._contention.reset(model, now)

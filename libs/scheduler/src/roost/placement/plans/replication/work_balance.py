@@ -1,8 +1,8 @@
 """Find the worker on which another replica would remove the most delay, beyond what its load and its evictions cost.
 
-The gain and the losses are rates (`cost/contention.py`), taken over one demand window. No model's last replica is replaced while it is in
-use, because its next request would take a machine back. Of several replicas, the first by name always stay, so that replacements
-which do not yet know of each other cannot take them all.
+The gain and the losses are rates (`cost/contention.py`), taken over one demand window. The last replica of a model in use is replaced only
+if that model has a place on another worker, because its next request would otherwise take the machine back. Of several replicas, the
+first by name always stay, so that replacements which do not yet know of each other cannot take them all.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ class _Replacement(NamedTuple):
 
 
 class WorkBalance:
-    """Compares the models' contention. Stateless."""
+    """Compares the models' contention."""
 
     def __init__(self, context: PlanContext) -> None:
         self._tuning = context.fleet.tuning
@@ -38,6 +38,7 @@ class WorkBalance:
         self._costs = context.costs
         self._eviction = context.eviction
         self._estimates = context.costs.estimates
+        self._has_place: dict[str, bool] = {}  # by model, during one search
 
     def replicas(self, model: str) -> int:
         """Count the model's replicas, with those that are on their way."""
@@ -57,22 +58,30 @@ class WorkBalance:
         present_s = [lone_request_s(prospects.speeds_on(each, model), typical) for each in sampled]
         return len(sampled) / math.fsum([own_s / each_s if each_s else 1.0 for each_s in present_s])
 
-    def replacement(self, request: PlacementRequest, now: float) -> PlannedLoad | None:
-        """Propose a replica of the request's model in place of other models' replicas, or return None if none would pay."""
+    def replacement(self, request: PlacementRequest, now: float, delayed_s: float = 0.0) -> PlannedLoad | None:
+        """Propose a replica of the request's model in place of other models' replicas, or return None if none would pay.
+
+        `delayed_s` is by how much its requests have delayed each other in the last demand window.
+        """
         model, fleet = request.model, self._fleet
         if not fleet.can_add_replica(model):
             return None
         members = [each for group in fleet.groups_for(model) for each in group.members]
         others = [each for each in members if is_stable(each) and not each.has_or_loads(model) and each.node_id not in request.excluded]
+        self._has_place.clear()
         losses: dict[str, float] = {}
         own_load = load_of(model, fleet, self._estimates, now)
         replicas = max(1, self.replicas(model))
+        # A backlog delays more than the mean rate explains. Each request beyond the usual ones loses a second in every second.
+        present = sum([each.state.models[model].in_flight + each.state.models[model].queued for each in fleet.ready_on(model).values()])
+        observed = min(present - own_load.requests, delayed_s / self._eviction.demand.window_s)
         best = _Replacement(0.0, PlannedLoad("", model))
         for candidate in heapq.nsmallest(MAX_CHECKED, others, key=load):
             victims = self._eviction.victims_for(candidate, model, self._evictable(candidate, request, now))
             if not victims:
                 continue
-            gain = own_load.delay(replicas) - own_load.delay(replicas + self.relative_speed(candidate, model))
+            speed = self.relative_speed(candidate, model)
+            gain = max(own_load.delay(replicas) - own_load.delay(replicas + speed), observed * speed / (replicas + speed))
             for victim in victims:
                 if victim.model not in losses:
                     losses[victim.model] = self._loss(candidate, victim.model, now)
@@ -111,9 +120,24 @@ class WorkBalance:
             return self._is_spare(candidate, model, request, now)
         if request.tenant is not None or candidate.state.models[model].in_flight:  # the model may serve another tenant
             return False
-        load_s = self._estimates.disk_load_s(candidate, model)
-        active_share = self._eviction.demand.active_share(model, now, pause_s=load_s)
-        return active_share * self._eviction.demand.rate(model, now) * self._eviction.demand.window_s <= 1.0
+        demand = self._eviction.demand
+        active_share = demand.active_share(model, now, pause_s=self._estimates.disk_load_s(candidate, model))
+        if active_share * demand.rate(model, now) * demand.window_s <= 1.0:
+            return True
+        if model not in self._has_place:
+            self._has_place[model] = self._fits_elsewhere(candidate, model, request.model)
+        return self._has_place[model]
+
+    def _fits_elsewhere(self, holder: Candidate, model: str, busy_model: str) -> bool:
+        """Return whether another worker has memory for a model, if need be in place of idle ones that are needed less."""
+        cost_s = self._eviction.eviction_cost_s(holder, model)
+        members = [each for group in self._fleet.groups_for(model) for each in group.members if each is not holder]
+        for other in heapq.nsmallest(MAX_CHECKED, members, key=load):
+            idle = [each for each in self._eviction.victims(other) if not each.is_protected and each.model != busy_model]
+            victims = self._eviction.victims_for(other, model, idle)
+            if victims is not None and self._tuning.replacement_margin * math.fsum([each.cost_s for each in victims]) < cost_s:
+                return True
+        return False
 
     def _is_spare(self, candidate: Candidate, model: str, request: PlacementRequest, now: float) -> bool:
         """Return whether one of a model's several replicas may go. A tenant may not overload another's model to get more than that has."""
