@@ -21,7 +21,7 @@ from roost.placement.state.failures import exclude_skipped
 LATE_LOADS: Final = 2.0  # of the measured load time, by which a start must be late
 LATE_GUESSES: Final = 20.0  # the same for a guessed one, because a first start may download and compile
 MIN_GUESSED_LATE_S: Final = 30.0
-MAX_GUESSED_LATE_S: Final = 600.0
+MAX_GUESSED_LATE_S: Final = 600.0  # always this long if the second attempt would evict a model in use
 MAX_ATTEMPTS: Final = 2  # at once; if both hang, the model is at fault
 REPEAT_S: Final = 1.0  # until a command shows in the workers' reports
 
@@ -70,8 +70,13 @@ class OverdueWork:
         if other.has_or_loads(model) or len(starts) >= MAX_ATTEMPTS:
             return None
         load_s = placer.estimates.disk_load_s(worker, model)
-        guessed_late_s = min(MAX_GUESSED_LATE_S, max(MIN_GUESSED_LATE_S, LATE_GUESSES * load_s))
-        if status.overdue_s < (LATE_LOADS * load_s if placer.estimates.is_load_measured(model) else guessed_late_s):
+        if placer.estimates.is_load_measured(model):
+            late_s = LATE_LOADS * load_s
+        elif placer.plan_context.eviction.fits_at_no_cost(other, model):
+            late_s = min(MAX_GUESSED_LATE_S, max(MIN_GUESSED_LATE_S, LATE_GUESSES * load_s))
+        else:
+            late_s = MAX_GUESSED_LATE_S
+        if status.overdue_s < late_s:
             return None
         return PlannedLoad(other.node_id, model, f"its start on {worker.node_id} is {status.overdue_s:.0f} s late")
 
