@@ -235,13 +235,15 @@ class NoWorkers(RoostError):
     """No worker can take the request: none is known, or all are unresponsive, dead, draining or excluded by the request.
 
     `will_try` is True if a worker is only in backoff after a failure, and will be used again in `retry_after_s` seconds.
+    `is_final` is True if only an operator can help, so that the client does not retry.
     """
 
     reason = "NO_WORKERS"
-    will_try = False  # default for older schedulers, which do not send it
+    will_try = is_final = False  # defaults for older schedulers, which do not send them
 
-    def __init__(self, why: str, retry_after_s: float = 1.0, *, will_try: bool = False) -> None:
+    def __init__(self, why: str, retry_after_s: float = 1.0, *, will_try: bool = False, is_final: bool = False) -> None:
         super().__init__(why)
+        self.is_final = is_final
         self.retry_after_s = retry_after_s
         self.will_try = will_try
 

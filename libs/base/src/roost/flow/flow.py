@@ -533,6 +533,8 @@ def _with_fallback(event: FlowEvent[DecisionT], path: str) -> FlowEvent[Decision
 def _classify_rejection(event: object) -> Trigger:
     """Classify a scheduler's or worker's rejection of the request as retryable or final."""
     if isinstance(event, SchedulerRejected):
-        return Trigger.RETRYABLE_REJECTION if isinstance(event.error, NoWorkers | NoCapacity) else Trigger.FINAL_REJECTION
+        error = event.error
+        may_retry = isinstance(error, NoCapacity) or (isinstance(error, NoWorkers) and not error.is_final)
+        return Trigger.RETRYABLE_REJECTION if may_retry else Trigger.FINAL_REJECTION
     assert isinstance(event, WorkerRejected)  # noqa: S101  # all other events are in _TRIGGERS
     return Trigger.FINAL_REJECTION if event.kind is None else Trigger.WORKER_REJECTED

@@ -140,13 +140,13 @@ STATUS: Final[Mapping[type[RoostError], StatusMapping]] = {
         _CODE.UNAVAILABLE,
         _RETRY,
         "No worker offers the model; `roost models show` says why. RetryInfo gives the retry delay.",
-        {"name": str, "why": str, "retry_after_s": float, "will_try": _is_true},
+        {"name": str, "why": str, "retry_after_s": float, "will_try": _is_true, "is_final": _is_true},
     ),
     errors.NoWorkers: StatusMapping(
         _CODE.UNAVAILABLE,
         _RETRY,
         "No worker is eligible for the request; RetryInfo gives the retry delay.",
-        {"retry_after_s": float, "will_try": _is_true},
+        {"retry_after_s": float, "will_try": _is_true, "is_final": _is_true},
     ),
     errors.WorkerDraining: StatusMapping(
         _CODE.UNAVAILABLE, _ELSEWHERE, "The worker is draining and rejects new requests.", {"worker_id": str}
@@ -201,7 +201,7 @@ STATUS: Final[Mapping[type[RoostError], StatusMapping]] = {
         _CODE.UNAVAILABLE,
         _RETRY,
         "The model has just failed to load wherever it fits. RetryInfo gives the retry delay.",
-        {"name": str, "why": str, "retry_after_s": float, "will_try": _is_true},
+        {"name": str, "why": str, "retry_after_s": float, "will_try": _is_true, "is_final": _is_true},
     ),
     errors.ModelLoadFailed: StatusMapping(
         _CODE.FAILED_PRECONDITION,

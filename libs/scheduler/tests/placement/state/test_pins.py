@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 from placement_cases import GB, MODELS, Case, worker
 
-from roost.cluster.errors import ModelLoadFailed, ModelTooLarge, NoWorkers
+from roost.cluster.errors import ModelTooLarge, NoWorkers
 from roost.cluster.worker_state import ModelPhase, ModelStatus, WorkerState
 from roost.placement.decision import Decision
 from roost.placement.queueing.dispatcher import UNPIN_S, Dispatcher
@@ -69,7 +69,7 @@ def test_a_queued_request_that_pins_keep_out_fails_unless_an_unpin_was_on_its_wa
     assert not dispatcher.bind(1.0)
     case.view.apply(pinning("w", sequence=2, pinned=not is_unpinned, catalogue=None), UNPIN_S, is_streamed=True)
     [(_, result)] = dispatcher.bind(dispatcher.next_timer())
-    assert isinstance(result, Decision) if is_unpinned else (isinstance(result, ModelLoadFailed) and "phi-2" in str(result))
+    assert isinstance(result, Decision) if is_unpinned else (isinstance(result, NoWorkers) and result.is_final and "phi-2" in str(result))
 
 
 def test_a_model_that_a_worker_could_hold_without_its_pins_is_not_called_too_large() -> None:

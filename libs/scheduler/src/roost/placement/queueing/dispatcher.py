@@ -14,7 +14,7 @@ from collections.abc import Callable, Iterable
 from dataclasses import replace
 from typing import NamedTuple
 
-from roost.cluster.errors import ModelLoadFailed, NoCapacity, NoWorkers, RoostError
+from roost.cluster.errors import NoCapacity, NoWorkers, RoostError
 from roost.cluster.names import PRIORITIES
 from roost.placement.cost.turns import TURN_RULE
 from roost.placement.decision import Action, Decision
@@ -314,7 +314,7 @@ class Dispatcher:
         except BlockedByPins as error:
             queue.stuck_since = min(queue.stuck_since, now)
             queue.retry_at = self.stuck_since(ticket) + UNPIN_S
-            return None if now < queue.retry_at else ModelLoadFailed(request.model, str(error))
+            return None if now < queue.retry_at else NoWorkers(str(error), is_final=True)
         except NoWorkers as error:
             is_starting = isinstance(error, WorkersStarting)
             backoff_s = error.retry_after_s if is_starting else self._placer.failures.backoff_remaining_s(request, self._placer.fleet, now)
