@@ -6,6 +6,8 @@ import pytest
 
 from roost.cluster.catalogue import ModelSpec
 from roost.sim import Ask, BatchingServer, Reports, Simulation
+from roost.sim.workers.worker import SimWorkerConfig
+from roost.worker.core.worker_core import Capacity
 
 GB = 10**9
 SERVER = BatchingServer(step_s=0.1, token_s=0.0, attend_s=0.0, read_s=0.0)
@@ -55,3 +57,20 @@ def test_a_model_whose_kv_cache_is_full_gets_the_card_of_a_quiet_one_that_can_mo
     _, run = play(models, sorted(quiet + busy), 1, servers, workers=3, reports=Reports(), load=load_s)
     assert max(each.ttft_s for each in run.ledger.records() if each.arrival_s > 100.0 + 6 * load_s + 30) < 1.0
     assert run.totals["loads"] == 5
+
+
+def test_two_quiet_models_do_not_give_way_for_one_free_place():
+    servers = dict.fromkeys(("busy", "a", "b", "c"), replace(SERVER, step_s=0.05, token_s=1e-5, cache_tokens=20_000))
+    models = [replace(model("busy", 60), max_parallel=64), *(model(name, 30) for name in "abc")]
+    quiet = [Ask(step * 20 / 3, 1 + step % 3, 100, 10) for step in range(120)]
+    busy = [Ask(100.0 + step, 0, 4500, 100, conversation=1 + step) for step in range(700)]
+    _, run = play(models, sorted(quiet + busy), 1, servers, workers=3, reports=Reports(), load=60.0)
+    assert run.totals["loads"] <= 8
+
+
+def test_a_request_that_pins_keep_out_ends_long_before_its_deadline():
+    config = SimWorkerConfig(Capacity(80 * GB, 4, 256), ("pinned",), pinned=frozenset({"pinned"}))
+    models = [ModelSpec(name, "simulated", "published", 60 * GB) for name in ("pinned", "other")]
+    run = Simulation(models=models, configs=[config], trace=[Ask(0.0, 1, 10, 1)], may_queue=True, warm=False, timeout_s=3600.0).run()
+    assert not run.sojourns
+    assert 0.0 < run.ledger.sojourn_s[0] < 60.0

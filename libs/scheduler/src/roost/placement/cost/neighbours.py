@@ -19,10 +19,15 @@ def running_beside(fleet: Fleet, candidate: Candidate, model: str, wanted: Footp
         return candidate.outstanding
     footprint = wanted if status is None or status.footprint is None else status.footprint
     if fleet.is_external(model):
-        return _count(candidate, {model: 1.0})
+        return requests_for(candidate, model)
     is_on_cpu = footprint is None or not footprint.gpus
     workers = fleet.sharing_ram_with(candidate) if is_on_cpu else (candidate,)
     return sum([_count(each, _shares(fleet, each, model, footprint)) for each in workers if each.outstanding])
+
+
+def requests_for(candidate: Candidate, model: str) -> float:
+    """Count a model's requests on a worker: running, queued or on their way."""
+    return _count(candidate, {model: 1.0})
 
 
 def shares_cores(fleet: Fleet, candidate: Candidate, model: str) -> bool:

@@ -14,7 +14,7 @@ from typing import Final, NamedTuple
 
 from roost.placement.cost.contention import WORK_UTILIZATION, destroyed_s, load_of
 from roost.placement.cost.memory import Victim
-from roost.placement.cost.neighbours import shares_cores
+from roost.placement.cost.neighbours import requests_for, shares_cores
 from roost.placement.cost.workloads import lone_request_s
 from roost.placement.plans.plan import PlanContext, PlannedLoad
 from roost.placement.plans.replication.model_balance import is_stable
@@ -38,7 +38,7 @@ class WorkBalance:
         self._costs = context.costs
         self._eviction = context.eviction
         self._estimates = context.costs.estimates
-        self._has_place: dict[str, bool] = {}  # by model, during one search
+        self._places: dict[str, set[str]] = {}  # the workers to which a model could move, during one search
 
     def replicas(self, model: str) -> int:
         """Count the model's replicas, with those that are on their way."""
@@ -68,17 +68,17 @@ class WorkBalance:
             return None
         members = [each for group in fleet.groups_for(model) for each in group.members]
         others = [each for each in members if is_stable(each) and not each.has_or_loads(model) and each.node_id not in request.excluded]
-        self._has_place.clear()
+        self._places.clear()
         losses: dict[str, float] = {}
         own_load = load_of(model, fleet, self._estimates, now)
         replicas = max(1, self.replicas(model))
         # A backlog delays more than the mean rate explains. Each request beyond the usual ones loses a second in every second.
-        present = sum([each.state.models[model].in_flight + each.state.models[model].queued for each in fleet.ready_on(model).values()])
+        present = sum([requests_for(each, model) for each in fleet.ready_on(model).values()])
         observed = min(present - own_load.requests, delayed_s / self._eviction.demand.window_s)
         best = _Replacement(0.0, PlannedLoad("", model))
         for candidate in heapq.nsmallest(MAX_CHECKED, others, key=load):
             victims = self._eviction.victims_for(candidate, model, self._evictable(candidate, request, now))
-            if not victims:
+            if not victims or not self._all_have_places(candidate, victims, now):
                 continue
             speed = self.relative_speed(candidate, model)
             gain = max(own_load.delay(replicas) - own_load.delay(replicas + speed), observed * speed / (replicas + speed))
@@ -120,24 +120,43 @@ class WorkBalance:
             return self._is_spare(candidate, model, request, now)
         if request.tenant is not None or candidate.state.models[model].in_flight:  # the model may serve another tenant
             return False
+        return not self._must_move(candidate, model, now) or bool(self._places_for(candidate, model, request.model))
+
+    def _must_move(self, candidate: Candidate, model: str, now: float) -> bool:
+        """Return whether this is a model's last replica, and its next request would soon load it again."""
+        if len(self._fleet.ready_on(model)) > 1:
+            return False
         demand = self._eviction.demand
         active_share = demand.active_share(model, now, pause_s=self._estimates.disk_load_s(candidate, model))
-        if active_share * demand.rate(model, now) * demand.window_s <= 1.0:
-            return True
-        if model not in self._has_place:
-            self._has_place[model] = self._fits_elsewhere(candidate, model, request.model)
-        return self._has_place[model]
+        return active_share * demand.rate(model, now) * demand.window_s > 1.0
 
-    def _fits_elsewhere(self, holder: Candidate, model: str, busy_model: str) -> bool:
-        """Return whether another worker has memory for a model, if need be in place of idle ones that are needed less."""
+    def _all_have_places(self, candidate: Candidate, victims: Sequence[Victim], now: float) -> bool:
+        """Return whether each victim that must move has another worker to itself."""
+        taken: set[str] = set()
+        moving = [each.model for each in victims if self._must_move(candidate, each.model, now)]
+        for places in sorted([self._places[model] for model in moving], key=len):
+            if not (left := places - taken):
+                return False
+            taken.add(min(left))
+        return True
+
+    def _places_for(self, holder: Candidate, model: str, busy_model: str) -> set[str]:
+        """Return the like workers that have memory for a model, if need be in place of idle ones that are needed less."""
+        if model in self._places:
+            return self._places[model]
+        shorter = self._fleet.contexts.of(model).shorter
         cost_s = self._eviction.eviction_cost_s(holder, model)
         members = [each for group in self._fleet.groups_for(model) for each in group.members if each is not holder]
+        places = self._places[model] = set()
         for other in heapq.nsmallest(MAX_CHECKED, members, key=load):
+            is_shorter = shorter.get(other.node_id, math.inf) < shorter.get(holder.node_id, math.inf)
+            if is_shorter or model in other.state.failing or (holder.state.pools and not other.state.pools):
+                continue
             idle = [each for each in self._eviction.victims(other) if not each.is_protected and each.model != busy_model]
             victims = self._eviction.victims_for(other, model, idle)
             if victims is not None and self._tuning.replacement_margin * math.fsum([each.cost_s for each in victims]) < cost_s:
-                return True
-        return False
+                places.add(other.node_id)
+        return places
 
     def _is_spare(self, candidate: Candidate, model: str, request: PlacementRequest, now: float) -> bool:
         """Return whether one of a model's several replicas may go. A tenant may not overload another's model to get more than that has."""
