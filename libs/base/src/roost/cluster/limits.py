@@ -12,3 +12,4 @@ MAX_SIDECARS: Final = 64  # fallback schedulers that a client remembers; more wo
 # The attempts during which a queued request may be re-routed. In a burst several requests race for one free slot; with only 1 attempt, the
 # losers waited next to idle workers.
 REROUTE_ATTEMPTS: Final = range(1, 5)  # excludes 0: a client that does not count attempts could loop forever
+OVERDUE_REROUTE_ATTEMPTS: Final = range(1, 13)  # the same for a request that waits for an overdue load

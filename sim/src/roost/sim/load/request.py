@@ -7,7 +7,7 @@ from typing import Protocol
 
 from roost.cluster.conversations import HeldConversation, describe
 from roost.cluster.errors import RoostError
-from roost.cluster.limits import REROUTE_ATTEMPTS
+from roost.cluster.limits import OVERDUE_REROUTE_ATTEMPTS, REROUTE_ATTEMPTS
 from roost.cluster.prefix import NO_HASHES, TOKEN_BYTES, PromptHashes, TextBytes
 from roost.flow.flow import Flow
 from roost.placement.decision import Decision
@@ -113,3 +113,8 @@ class SimRequest:
     def can_reroute(self) -> bool:
         """Whether a worker may send this queued request back to be routed again. Only a request's first few attempts allow that."""
         return self.flow is not None and self.flow.attempt in REROUTE_ATTEMPTS
+
+    @property
+    def can_leave_overdue_load(self) -> bool:
+        """Whether a worker may send this request back if its model's load is overdue."""
+        return self.flow is not None and self.flow.attempt in OVERDUE_REROUTE_ATTEMPTS and not self.is_background

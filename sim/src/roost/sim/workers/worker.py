@@ -216,6 +216,7 @@ class SimWorker:
             self._perform_effects()
             raise
         job.is_unstreamed = req.is_embedding
+        job.can_leave_overdue_load = req.can_leave_overdue_load
         job.input_bytes = req.input_bytes
         req.worker, req.job = self, job
         self.active_requests[job] = req

@@ -34,7 +34,7 @@ from roost.worker.core.agent_tasks import PLAIN_STEP, SwapCost, TaskStep, TaskTr
 from roost.worker.core.cache.budget import RemedyOf
 from roost.worker.core.cache.eviction import EVICTIONS
 from roost.worker.core.cache.model_cache import PROTECT_S, ModelCache
-from roost.worker.core.cache.residency import Cause
+from roost.worker.core.cache.residency import Cause, Stage
 from roost.worker.core.cache.statuses import Statuses
 from roost.worker.core.concurrency import CPU_SLOTS
 from roost.worker.core.dispatcher import JobDispatcher, arrival_order
@@ -271,7 +271,9 @@ class WorkerCore:
         """
         name = self.catalogue.get(name).name
         jobs = [job for job in self._dispatcher.holders.values() if isinstance(job, Job) and job.model == name]
-        waiting = [job for job in jobs if job.granted_at is None and job.can_reroute]
+        held = self.cache.get(name)
+        is_overdue = held is not None and held.stage is Stage.LOADING and self.expected.remaining_start(held, now).is_overdue
+        waiting = [job for job in jobs if job.granted_at is None and (job.can_reroute or (is_overdue and job.can_leave_overdue_load))]
         rerouted = sorted(waiting, key=lambda job: (self.slots.ahead(job, now), job.number))[:requests]
         for job in rerouted:
             self._dispatcher.abort(job, HandedOver(self.node_id), now)

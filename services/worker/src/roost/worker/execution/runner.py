@@ -117,6 +117,7 @@ class RequestRunner:
         job.must_finish = request.must_finish
         job.prompt = None if origin.turn is None else OpenPrompt(origin.turn, request.hashes)
         job.is_unstreamed = request.http is not None and not request.http.is_stream
+        job.can_leave_overdue_load = request.can_leave_overdue_load and not job.is_background
         job.input_bytes = TextBytes(_input_bytes(request))
         job.has_output = request.is_background and request.generated.first_index > 0
         granted = self._waiters.wait(job)

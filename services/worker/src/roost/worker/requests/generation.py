@@ -10,7 +10,7 @@ from roost.cluster.chat import Chat
 from roost.cluster.conversations import describe
 from roost.cluster.embedding import Embedding, Input
 from roost.cluster.errors import InvalidField
-from roost.cluster.limits import GENERATION_ID_BYTES, MAX_PROMPT_BYTES, MAX_WAITED_S, REROUTE_ATTEMPTS
+from roost.cluster.limits import GENERATION_ID_BYTES, MAX_PROMPT_BYTES, MAX_WAITED_S, OVERDUE_REROUTE_ATTEMPTS, REROUTE_ATTEMPTS
 from roost.cluster.names import check_model_name, check_priority, check_request_id, check_victims, check_worker_name
 from roost.cluster.prefix import NO_HASHES, PromptHashes, check_hashes
 from roost.cluster.values import value
@@ -125,6 +125,11 @@ class GenerationRequest:
     def can_reroute(self) -> bool:
         """Whether the request may be sent to another worker while queued here. Only its first attempts may, to prevent routing loops."""
         return self.attempt in REROUTE_ATTEMPTS and self.is_resumable
+
+    @property
+    def can_leave_overdue_load(self) -> bool:
+        """Whether the request may be sent to another worker if its model's load here is overdue."""
+        return self.attempt in OVERDUE_REROUTE_ATTEMPTS and self.is_resumable
 
     @property
     def can_fail_over_on_stall(self) -> bool:
