@@ -5,6 +5,7 @@ from dataclasses import replace
 
 import pytest
 
+from tests.scheduling.fleets import test_rules
 from tests.scheduling.fleets.drawn import (
     AGENT,
     CHAT,
@@ -82,3 +83,19 @@ def test_a_burst_for_a_provider_is_not_refused_for_the_slots_of_a_worker_that_ha
     callers = Caller(UPLOAD, "a", 2, 1000, 25.0), Caller(UPLOAD, "a", 60, 1000, 0.0, begins_s=60.0)
     scenario = Scenario(1, (Machine(), Machine()), (Model("a", PROVIDER, 0.01, thinking_s=4.0),), callers, plane="gossip", timeout_s=20)
     assert all(call.is_answered for call in Fleet(scenario).play().calls)
+
+
+def test_a_slow_first_start_is_not_repeated_in_place_of_a_model_in_use():
+    models = Model("a", load_s=5.0), Model("b", load_s=60.0)
+    callers = Caller(CHAT, "a", 1, 60, 0.0, 1.0), Caller(CHAT, "b", 12, 60, 30.0)
+    scenario = Scenario(1, (Machine(), Machine(warm=("b",))), models, callers, (Mishap("a", 0.0, 180.0, count=2, is_start=True),))
+    assert len(Fleet(scenario).play().loads) == 1
+
+
+@pytest.mark.parametrize(
+    ("rule", "seed"),
+    [(test_rules.test_nobody_waits_beside_an_idle_worker, 3001), (test_rules.test_another_machine_does_no_harm, 3080)],
+    ids=["a request out of re-routes leaves a hung load", "a short replica does not end an agent's turn"],
+)
+def test_a_rare_seed(rule, seed):
+    rule(seed)

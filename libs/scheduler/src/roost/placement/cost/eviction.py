@@ -12,6 +12,7 @@ from collections.abc import Iterable, Iterator, Sequence
 
 from roost.cluster.names import MAX_NAMED_VICTIMS
 from roost.cluster.values import value
+from roost.cluster.work import NO_WORK
 from roost.cluster.worker_state import AgentTasks
 from roost.placement.cost.contention import destroyed_s, load_of
 from roost.placement.cost.demand import eviction_delay_s, swap_delay_s
@@ -284,7 +285,7 @@ class EvictionCosts:
 
     def _hold_on(self, candidate: Candidate, model: str) -> TaskHold | None:
         tasks = self._tasks_on(candidate, model)
-        if tasks is None or self._fleet.ready_on(model).keys() - {candidate.node_id} - self._too_short(model):
+        if tasks is None or self._fleet.ready_on(model).keys() - {candidate.node_id} - self._too_short(candidate, model):
             return None
         if not (callers := self._expected_callers(candidate, model, tasks)):
             return None
@@ -395,21 +396,28 @@ class EvictionCosts:
     def usage(self, candidate: Candidate, model: str) -> ModelUsage:
         """Return the model's request rate, its service time on this worker and its replica count.
 
-        A replica that is too short for the model's typical prompt stands in for no other, and has none of its traffic.
+        A replica that is too short for this one's prompts does not stand in for it. One too short for typical prompts has no traffic.
         """
         rate = self.demand.rate(model, self.now)
         replicas = len(self._fleet.ready_on(model))
-        if too_short := self._too_short(model):
+        if too_short := self._too_short(candidate, model):
             if candidate.node_id in too_short:
                 rate = 0.0
             else:
                 replicas -= len(too_short.intersection(self._fleet.ready_on(model)))
         return ModelUsage(rate, self.estimates.model_service_s(candidate, model), replicas)
 
-    def _too_short(self, model: str) -> frozenset[str]:
+    def _too_short(self, candidate: Candidate, model: str) -> frozenset[str]:
+        """Return the workers that cannot take the model's typical prompt, or the mean conversation that this worker holds."""
         contexts = self._fleet.contexts.of(model)
-        typical = self.estimates.workloads.typical.get(model) if contexts.shorter else None
-        return frozenset() if typical is None else contexts.too_short_for(typical.prompt_tokens)
+        if not contexts.shorter:
+            return frozenset()
+        typical = self.estimates.workloads.typical.get(model)
+        status = candidate.state.models.get(model)
+        work = NO_WORK if status is None or status.work is None else status.work
+        held_tokens = work.conversation_tokens / work.conversations if work.conversations else 0.0
+        too_short_for_held = contexts.too_short_for(held_tokens) - {candidate.node_id}
+        return too_short_for_held | contexts.too_short_for(0.0 if typical is None else typical.prompt_tokens)
 
     def utilization(self, candidate: Candidate) -> float:
         """Estimate the fraction of the worker's request slots in use, from the request rates of the models it holds or is about to load."""

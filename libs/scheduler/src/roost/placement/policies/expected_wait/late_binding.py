@@ -179,7 +179,8 @@ class LateBinding:
         worker must serve its queues, because a swap that leaves requests behind has to be repeated for them. A drain also ties the
         requests to this worker, so they first wait as long as it would take, in case some worker's model falls idle.
         """
-        if candidate.queue_depth or any(map(_has_loads, self._fleet.sharing_ram_with(candidate))):
+        rivals = self._fleet.sharing_ram_with(candidate) if self._costs.eviction.shared_ram.lacks_ram(candidate, model) else [candidate]
+        if candidate.queue_depth or any(map(_has_loads, rivals)):
             return False
         if queue_state.waited_s < self._break_even_s(model, queue_state, candidate, cost):
             return False
