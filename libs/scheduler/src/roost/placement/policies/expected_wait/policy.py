@@ -147,7 +147,7 @@ class ExpectedWait(Policy):
     def _may_wait_for_itself(self, model: str, queue: QueueState, holder: Candidate) -> bool:
         """Return whether the request ahead may be the caller's own last one, whose end has yet to be reported."""
         has_waited = queue.backlog > 0 or queue.oldest_s >= self._fleet.tuning.lookahead_s
-        if has_waited or holder.has_overdue or holder.reserved.by_model.get(model, 0) > 1:
+        if has_waited or holder.reserved.by_model.get(model, 0) > 1:
             return False
         return self._fleet.has_one_caller(model)
 
