@@ -98,6 +98,7 @@ def test_a_slow_first_start_is_not_repeated_in_place_of_a_model_in_use():
         pytest.param(test_rules.test_nobody_waits_beside_an_idle_worker, 3001, id="a request out of re-routes leaves a hung load"),
         pytest.param(test_rules.test_another_machine_does_no_harm, 3080, id="a short replica does not end an agent's turn"),
         pytest.param(test_rules.test_one_caller_causes_one_load_at_most, 4270, id="a caller's own overdue request adds no replica"),
+        pytest.param(test_rules.test_nobody_waits_beside_an_idle_worker, 4336, id="a request that cannot move hides no others"),
     ],
 )
 def test_a_rare_seed(rule, seed):

@@ -52,6 +52,7 @@ class Rerouter:
         self._local_worker = local_worker
         self._next_poll_at = -math.inf
         self._acted_on: WorkerState | None = None
+        self._tried: dict[str, int] = {}  # each model's queued requests when it was last proposed
 
     @property
     def has_queued_requests(self) -> bool:
@@ -70,9 +71,15 @@ class Rerouter:
         found = [self._gain(own, each, now) for each in waiting[:MAX_MODELS_CHECKED]]
         if without_memory := [each for each in waiting if not (each.is_ready or each.size_bytes or each.name in own.fetching)]:
             found.append(self._gain_of_load(own, max(without_memory, key=lambda each: each.ready_in_s), now))
-        best = max(filter(None, found), default=None)
+        gains = [each for each in found if each is not None]
+        # A request that is out of attempts stays, and must not hide the other models' requests.
+        untried = [each for each in gains if self._tried.get(each.model) != own.state.models[each.model].queued]
+        best = max(untried or gains, default=None)
         if best is None:
             return None
+        earlier = self._tried if untried else {}
+        self._tried = {each.model: earlier[each.model] for each in gains if each.model in earlier}
+        self._tried[best.model] = own.state.models[best.model].queued
         self._acted_on = own.state
         why = f"{best.to} is expected to serve it {best.seconds:.2f} s sooner"
         return RerouteEffect(self._local_worker, best.model, why, best.requests)
