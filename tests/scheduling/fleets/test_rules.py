@@ -5,6 +5,7 @@
 
 import math
 import os
+from collections import Counter
 from dataclasses import replace
 from random import Random
 from statistics import fmean
@@ -192,12 +193,17 @@ def test_an_endless_answer_does_not_stop_its_models_other_callers(seed):
 
 
 def test_another_machine_does_no_harm(seed):
-    """Nothing fails. The mean time is at most doubled, plus half a load time and the mean request's own time on the new machine."""
+    """Nothing fails. The mean time is at most doubled, plus half a load time and the mean request's own time on the new machine.
+
+    Nothing shows a machine's speed before it has run a request. A model with one caller gets no second replica, so for its requests
+    that time is the one on whichever machine it was given.
+    """
     scenario = with_callers(draw_cluster(seed))
     larger = replace(scenario, machines=(*scenario.machines, draw_machine(Random(seed), are_contexts_equal=False)))
     before, after = Fleet(scenario).play(), Fleet(larger).play()
     assert_all_answered(after)
-    own_s = fmean(after.lone_s(call, -1) for call in after.calls)  # nothing shows a machine's speed before it has run a request
+    callers = Counter(each.model for each in scenario.callers)
+    own_s = fmean(max(after.lone_s(call, -1), after.lone_s(call, call.worker) * (callers[call.req.model] == 1)) for call in after.calls)
     before_s, after_s = (fmean(call.seconds for call in fleet.calls) for fleet in (before, after))
     assert after_s < 2 * before_s + scenario.load_s / 2 + own_s, f"{after_s:.1f} s, not {before_s:.1f} s\n{larger}"
 
