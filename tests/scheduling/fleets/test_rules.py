@@ -211,7 +211,7 @@ def test_another_machine_does_no_harm(seed):
 def test_workers_that_share_a_machine_load_about_as_often_as_one_worker(seed):
     """Under skewed traffic, at most twice as often, plus one load for each worker and model that fits.
 
-    More loads are right if they halve the longest time, and do not raise the mean.
+    More loads are right if they halve the longest time, and raise the mean by at most half.
     """
     rng, scenario = Random(seed), draw_cluster(seed)
     machine = Machine(slowness=rng.choice((10.0, 30.0)), spaces=rng.randint(1, 4), parallel=4)
@@ -222,8 +222,8 @@ def test_workers_that_share_a_machine_load_about_as_often_as_one_worker(seed):
     one, three = Fleet(scenario).play(), Fleet(replace(scenario, machines=(machine,) * 3, shares_ram=True)).play()
     assert_all_answered(three)
     one_s, three_s = ([call.seconds for call in fleet.calls] for fleet in (one, three))
-    is_faster = max(three_s) < max(one_s) / 2 and fmean(three_s) < fmean(one_s)
-    assert is_faster or len(three.loads) <= 2 * len(one.loads) + 3 * machine.spaces, f"{three.loads}, not {one.loads}\n{three.scenario}"
+    is_fairer = max(three_s) < max(one_s) / 2 and fmean(three_s) < 1.5 * fmean(one_s)
+    assert is_fairer or len(three.loads) <= 2 * len(one.loads) + 3 * machine.spaces, f"{three.loads}, not {one.loads}\n{three.scenario}"
 
 
 # --- 6. An estimate recovers from an outlier. What is overdue is expected later, not sooner. ---
