@@ -56,7 +56,7 @@ def rejection_for(
     if small and not pinned and not failing and not _could_be_loaded(view, request):
         return lost_gpu_rejection(view, unable, request.model) or small[0]
     counts = view.counts()
-    short = excluded & request.lacking_adapter & fleet.contexts.of(request.model).shorter.keys()
+    short = excluded.intersection(request.lacking_adapter, fleet.contexts.of(request.model).shorter)
     causes = {
         "dead": counts[Liveness.DEAD],
         "suspect": counts[Liveness.SUSPECT],

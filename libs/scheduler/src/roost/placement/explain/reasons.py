@@ -108,7 +108,7 @@ def _describe_replicas(fleet: Fleet, request: PlacementRequest) -> str:
         return f"1 other worker has {request.model} ready"
     if elsewhere:
         return f"{elsewhere} other workers have {request.model} ready"
-    if excluded and holders.keys() <= request.lacking_adapter & fleet.contexts.of(request.model).shorter.keys():
+    if excluded and holders.keys() <= request.lacking_adapter.intersection(fleet.contexts.of(request.model).shorter):
         return f"the replicas of {request.model} have too short a context for its prompt"
     if excluded:
         return f"only excluded workers have {request.model} ready"
