@@ -396,7 +396,7 @@ class EvictionCosts:
     def usage(self, candidate: Candidate, model: str) -> ModelUsage:
         """Return the model's request rate, its service time on this worker and its replica count.
 
-        A replica that is too short for this one's prompts does not stand in for it. One too short for typical prompts has no traffic.
+        Replicas whose context is too short for this worker's prompts are not counted. If its own is too short, the rate is 0.
         """
         rate = self.demand.rate(model, self.now)
         replicas = len(self._fleet.ready_on(model))

@@ -214,7 +214,7 @@ class LateBinding:
 
 
 def _may_join_long_queue(candidate: Candidate, model: str, cost: Cost) -> bool:
-    """Return whether a request would pass most of a worker's queue. Another scheduler may keep that long for as long as it likes."""
+    """Return whether a request would pass most of a worker's queue. Another scheduler may keep that queue long indefinitely."""
     if model not in candidate.ready or cost.load_s:
         return False
     if not cost.queue_s:

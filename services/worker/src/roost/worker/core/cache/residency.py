@@ -28,8 +28,6 @@ class Stage(enum.Enum):
 
 # Cached because enum member lookup is slow and every request uses these.
 _LOADING, _READY, _CLOSING = Stage.LOADING, Stage.READY, Stage.CLOSING
-WORK_WINDOW_S = 60.0
-BUSY_SHARE = 0.25  # of the time; a neighbour on its device would then often run at half speed
 
 
 class Cause(NamedTuple):
@@ -82,7 +80,6 @@ class Residency:
     recent_until: float = 0.0  # until when it counts as used lately, by requests other than background work
     priority: int = 0  # the highest among those requests
     priority_until: float = 0.0
-    worked_s: float = 0.0  # the run time of its requests as of `idle_since`, which fades over WORK_WINDOW_S
 
     @property
     def is_in_use(self) -> bool:
@@ -97,16 +94,6 @@ class Residency:
     def running_since(self) -> float:
         """The start of its oldest running request, other than background work; infinite if it has none."""
         return min([each.started_at for each in self.leases if each.is_running and each.priority != BACKGROUND], default=math.inf)
-
-    def recent_work_s(self, now: float) -> float:
-        """Return the run time of the requests that have ended lately."""
-        return self.worked_s and self.worked_s * math.exp(min(0.0, self.idle_since - now) / WORK_WINDOW_S)
-
-    def is_busy(self, now: float) -> bool:
-        """Return whether the model keeps its device in use, or several requests wait for its load."""
-        if self.stage is not _READY:
-            return len(self.leases) > 1
-        return self.recent_work_s(now) + max(0.0, now - self.running_since) >= BUSY_SHARE * WORK_WINDOW_S
 
     @property
     def holding(self) -> Holding:
