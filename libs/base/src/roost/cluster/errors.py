@@ -426,16 +426,19 @@ class ModelNotOffered(LoadWillBeRetried):
 class EngineFailed(RoostError):
     """The engine failed while serving the request. Another worker may succeed.
 
-    `is_model_lost` is True if the failure also unloaded the model and ended its other requests.
+    `is_model_lost` is True if the failure also unloaded the model and ended its other requests. With `has_other_replica`, the same worker
+    can still serve the model.
     """
 
     reason = "ENGINE_FAILED"
+    has_other_replica = False
 
-    def __init__(self, name: str, why: str, *, is_model_lost: bool = False) -> None:
+    def __init__(self, name: str, why: str, *, is_model_lost: bool = False, has_other_replica: bool = False) -> None:
         super().__init__(f"the engine of {name} failed: {why}")
         self.name = name
         self.why = without_secrets(why)
         self.is_model_lost = is_model_lost
+        self.has_other_replica = has_other_replica
 
 
 class CommandFailed(RoostError):

@@ -16,7 +16,9 @@ from roost.cluster.errors import InvalidField, message_of
 from roost.cluster.memory.pools import MAX_GPUS, Footprint
 from roost.cluster.models.options import Option, OptionRule, unknown_key
 from roost.cluster.models.replica_bounds import NO_REPLICA_BOUNDS, ReplicaBounds
+from roost.cluster.models.replica_names import MAX_REPLICATED_NAME, replica_name
 from roost.cluster.models.request_settings import NO_SETTINGS, ModelVariant, RequestSettings
+from roost.cluster.models.single_servers import is_single_server
 from roost.cluster.names import check_aliases, check_model_name
 from roost.cluster.redaction import without_secrets
 from roost.cluster.sizes import MAX_SIZE_BYTES, format_size
@@ -183,6 +185,7 @@ class ModelSpec:
     - `confined_to`: set by a worker for a distributed entry that it does not trust: the only folders whose files the entry may name.
     - `cache_tokens`: set by a worker: the size of the KV cache that the slots share; 0 if each has a whole context.
     - `spare_tokens`: set by a worker: the part of the KV cache that one conversation is unlikely to fill.
+    - `replica`: set by a worker: the number of the replica that runs with these settings.
     - `size_limits`: set by a worker for a load whose sizes the engine is to report: the most bytes on each GPU, and then in RAM.
     """
 
@@ -230,6 +233,7 @@ class ModelSpec:
     origins: Mapping[tuple[str, ...], str] = field(default_factory=dict, compare=False)
     template_lacks_tools: bool = field(default=False, compare=False)
     spare_tokens: int = field(default=0, compare=False)
+    replica: int = field(default=1, compare=False)
 
     def __post_init__(self) -> None:
         check_model_name(self.name, "name")
@@ -342,6 +346,20 @@ class ModelSpec:
         return int(self.options.get("port", 0)) if self.engine == COMMAND else 0
 
     @property
+    def replica_name(self) -> str:
+        """The key of its server in the worker's tables."""
+        return replica_name(self.name, self.replica)
+
+    @property
+    def can_replicate(self) -> bool:
+        """Whether a worker can run several servers of it at once, each on its own GPUs."""
+        if self.footprint is None or not self.footprint.gpus or self.base or len(self.name) > MAX_REPLICATED_NAME:
+            return False
+        return self.engine != COMMAND or not (
+            self.fixed_port or is_single_server(self.command + self.args, self.stop_command, self.options)
+        )
+
+    @property
     def extra_routes(self) -> list[str]:
         """The extra HTTP paths (`options.routes`) that are forwarded to this model's server, besides the built-in API routes."""
         return str(self.options.get("routes", "")).replace(",", " ").split()
@@ -393,6 +411,7 @@ class ModelSpec:
             is_found=self.is_found,
             chosen_aliases=self.chosen_aliases,
             file_bytes=self.size_bytes if self.has_file else 0,
+            can_replicate=self.can_replicate,
         )
 
     def __repr__(self) -> str:

@@ -119,6 +119,7 @@ class ModelStatus:
     work: ModelWork | None = None  # None until it has had a request, and from an older worker
     is_lone: bool = False  # it has lately had one request at a time; False from an older worker
     overdue_s: float = 0.0  # the further wait for a load or a request that is overdue and holds up this model; part of `ready_in_s`
+    replicas: tuple[ModelStatus, ...] = ()  # by number; empty if it has only its first. See `roost.cluster.models.replicas`
 
     def __post_init__(self) -> None:
         check_model_name(self.name, "models.name")
@@ -212,6 +213,7 @@ class CatalogueModel:
     chosen_aliases: tuple[str, ...] = ()  # those of a found model's aliases that an operator has set
     why_too_large: str = ""  # the error that its requests get if it exceeds the reporting worker's memory, with the remedy
     lacks_gpu: bool = False  # it would use a GPU, but the reporting worker has lost them all
+    can_replicate: bool = False  # the reporting worker can hold several replicas of it, on different GPUs
 
     def __post_init__(self) -> None:
         check_model_name(self.name, "catalogue.name")
@@ -233,6 +235,7 @@ MODEL_FLAGS: Final = (
     "is_found",
     "cannot_generate",
     "lacks_gpu",
+    "can_replicate",
 )
 
 
@@ -403,7 +406,7 @@ class WorkerState:
         pinned = 0
         for status in self.models.values():
             if status.is_pinned:
-                pinned += status.size_bytes
+                pinned += sum([each.size_bytes for each in status.replicas if each.is_pinned]) if status.replicas else status.size_bytes
         return pinned
 
     def has_ready(self, model: str) -> bool:

@@ -446,6 +446,8 @@ class Flow(Generic[TargetT, DecisionT]):
             return self._back_off(0.0, now, is_expected=True)
         if isinstance(event, WorkerRejected) and event.kind is not None:
             failures.record_rejection(worker_id, event.error, event.kind, event.retry_after_s)
+            if isinstance(event.error, EngineFailed) and event.error.has_other_replica:
+                failures.exclusions.pop(worker_id, None)
             if isinstance(event.error, HandedOver):  # a migration or re-route does not use up an attempt
                 failures.limit = min(failures.limit + 1, self._config.max_attempts + MAX_RESUMES)
         else:

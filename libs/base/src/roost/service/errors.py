@@ -210,7 +210,10 @@ STATUS: Final[Mapping[type[RoostError], StatusMapping]] = {
         {"name": str, "why": str},
     ),
     errors.EngineFailed: StatusMapping(
-        _CODE.ABORTED, _ELSEWHERE, "The engine failed while serving the request.", {"name": str, "why": str}
+        _CODE.ABORTED,
+        _ELSEWHERE,
+        "The engine failed while serving the request. With `has_other_replica`, the same worker can still serve the model.",
+        {"name": str, "why": str, "has_other_replica": _is_true},
     ),
     CommandFailed: StatusMapping(
         _CODE.UNKNOWN,

@@ -231,7 +231,7 @@ class LoadModelCommand(_message.Message):
     SPARE_COPIES_FIELD_NUMBER: _builtins.int
     OPERATOR_FIELD_NUMBER: _builtins.int
     model: _builtins.str
-    """Catalogue name, 1-128 characters."""
+    """Catalogue name, 1-128 characters. For one replica of a model that can_replicate, "NAME#N " with a final space; likewise in the lists."""
     pin: _builtins.bool
     """True to protect the model from eviction."""
     evicts_no_other: _builtins.bool
@@ -277,7 +277,7 @@ class UnloadModelCommand(_message.Message):
     HAND_OVER_FIELD_NUMBER: _builtins.int
     OPERATOR_FIELD_NUMBER: _builtins.int
     model: _builtins.str
-    """Catalogue name, 1-128 characters."""
+    """Catalogue name, 1-128 characters, for all of the model's replicas; or one of them, as in LoadModelCommand."""
     when_free: _builtins.bool
     """True: wait until the model is idle. False: fail if it is in use."""
     hand_over: _builtins.bool
@@ -309,7 +309,7 @@ class HandOnCommand(_message.Message):
     MODEL_FIELD_NUMBER: _builtins.int
     REQUESTS_FIELD_NUMBER: _builtins.int
     model: _builtins.str
-    """Catalogue name, 1-128 characters."""
+    """As in UnloadModelCommand."""
     requests: _builtins.int
     """Maximum number to re-route, from the head of the queue. Running, non-resumable and already re-routed requests stay."""
     def __init__(

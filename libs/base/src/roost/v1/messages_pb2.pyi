@@ -620,6 +620,7 @@ class ScheduleResponse(_message.Message):
     CACHE_PEER_FIELD_NUMBER: _builtins.int
     WORKER_PEER_ADDRESS_FIELD_NUMBER: _builtins.int
     SHORT_CONTEXT_TOKENS_FIELD_NUMBER: _builtins.int
+    REPLICA_FIELD_NUMBER: _builtins.int
     worker_id: _builtins.str
     """node_id of the chosen worker."""
     action: Global___Action.ValueType
@@ -660,6 +661,8 @@ class ScheduleResponse(_message.Message):
     """The model's context on the chosen worker, if another worker's may be longer. If the prompt exceeds it, ask again with this as
     prompt_tokens. 0: no other is longer.
     """
+    replica: _builtins.int
+    """The number of the chosen replica, if the worker has or gets several of the model. Pass it to Worker.Generate. 0: any."""
     @_builtins.property
     def moves(self) -> _containers.RepeatedCompositeFieldContainer[Global___Move]:
         """With ACTION_MIGRATE: the requests that first migrate off the chosen worker to free memory for the model."""
@@ -692,10 +695,11 @@ class ScheduleResponse(_message.Message):
         cache_peer: _builtins.str = ...,
         worker_peer_address: _builtins.str = ...,
         short_context_tokens: _builtins.int = ...,
+        replica: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "cache_peer", b"cache_peer", "decision_id", b"decision_id", "dry_run", b"dry_run", "estimated_wait_time", b"estimated_wait_time", "has_fallback", b"has_fallback", "model", b"model", "moves", b"moves", "plane", b"plane", "policy", b"policy", "reason", b"reason", "request_id", b"request_id", "short_context_tokens", b"short_context_tokens", "spare_copies", b"spare_copies", "view_age_s", b"view_age_s", "waited_for_load", b"waited_for_load", "worker_address", b"worker_address", "worker_id", b"worker_id", "worker_peer_address", b"worker_peer_address"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "cache_peer", b"cache_peer", "decision_id", b"decision_id", "dry_run", b"dry_run", "estimated_wait_time", b"estimated_wait_time", "has_fallback", b"has_fallback", "model", b"model", "moves", b"moves", "plane", b"plane", "policy", b"policy", "reason", b"reason", "replica", b"replica", "request_id", b"request_id", "short_context_tokens", b"short_context_tokens", "spare_copies", b"spare_copies", "view_age_s", b"view_age_s", "waited_for_load", b"waited_for_load", "worker_address", b"worker_address", "worker_id", b"worker_id", "worker_peer_address", b"worker_peer_address"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -752,6 +756,8 @@ class ModelStatus(_message.Message):
     WORK_FIELD_NUMBER: _builtins.int
     LONE_FIELD_NUMBER: _builtins.int
     OVERDUE_S_FIELD_NUMBER: _builtins.int
+    REPLICAS_FIELD_NUMBER: _builtins.int
+    REPLICA_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     """Catalogue name, 1-128 characters."""
     phase: Global___ModelPhase.ValueType
@@ -776,6 +782,10 @@ class ModelStatus(_message.Message):
     """True if the model has lately had one request at a time, so that another replica would gain nothing. False: several, or not known."""
     overdue_s: _builtins.float
     """The expected further wait, in seconds, for a load or a request that is overdue and holds up this model. 0: nothing is overdue."""
+    replica: _builtins.int
+    """In `replicas`: the replica's number, 1-64. Elsewhere, as in commands, timings and conversations, replica 2 is called "NAME#2 ", with a
+    final space, which no model's name has.
+    """
     @_builtins.property
     def footprint(self) -> Global___Footprint:
         """Where the model's memory is. Absent: all of size_bytes is in the host pool."""
@@ -787,6 +797,12 @@ class ModelStatus(_message.Message):
     @_builtins.property
     def work(self) -> Global___ModelWork:
         """The work on the model's server. Absent: it has had no request, or the worker is older."""
+
+    @_builtins.property
+    def replicas(self) -> _containers.RepeatedCompositeFieldContainer[Global___ModelStatus]:
+        """Each replica of the model on this worker, by number. The other fields then add them up: the model is ready if any replica is, and has
+        the slots of those, and memory on all their GPUs. Empty: it has only replica 1.
+        """
 
     def __init__(
         self,
@@ -806,10 +822,12 @@ class ModelStatus(_message.Message):
         work: Global___ModelWork | None = ...,
         lone: _builtins.bool = ...,
         overdue_s: _builtins.float = ...,
+        replicas: _abc.Iterable[Global___ModelStatus] | None = ...,
+        replica: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["footprint", b"footprint", "tasks", b"tasks", "work", b"work"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["background", b"background", "footprint", b"footprint", "in_flight", b"in_flight", "lone", b"lone", "max_parallel", b"max_parallel", "name", b"name", "overdue_s", b"overdue_s", "phase", b"phase", "pinned", b"pinned", "protected", b"protected", "queued", b"queued", "ready_in_s", b"ready_in_s", "size_bytes", b"size_bytes", "tasks", b"tasks", "work", b"work"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["background", b"background", "footprint", b"footprint", "in_flight", b"in_flight", "lone", b"lone", "max_parallel", b"max_parallel", "name", b"name", "overdue_s", b"overdue_s", "phase", b"phase", "pinned", b"pinned", "protected", b"protected", "queued", b"queued", "ready_in_s", b"ready_in_s", "replica", b"replica", "replicas", b"replicas", "size_bytes", b"size_bytes", "tasks", b"tasks", "work", b"work"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1321,6 +1339,7 @@ class CatalogueModel(_message.Message):
     CHOSEN_ALIASES_FIELD_NUMBER: _builtins.int
     WHY_TOO_LARGE_FIELD_NUMBER: _builtins.int
     LACKS_GPU_FIELD_NUMBER: _builtins.int
+    CAN_REPLICATE_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     """Catalogue name, 1-128 characters."""
     engine: _builtins.str
@@ -1363,6 +1382,8 @@ class CatalogueModel(_message.Message):
     """
     lacks_gpu: _builtins.bool
     """Whether it would use a GPU, but the worker has lost them all. It then runs on the CPU there, or not at all."""
+    can_replicate: _builtins.bool
+    """True if the reporting worker can hold several replicas of the model, on different GPUs. False: one, as on an older worker."""
     @_builtins.property
     def aliases(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """Alternative names for requests, at most 32, with the same limits as name."""
@@ -1408,10 +1429,11 @@ class CatalogueModel(_message.Message):
         chosen_aliases: _abc.Iterable[_builtins.str] | None = ...,
         why_too_large: _builtins.str = ...,
         lacks_gpu: _builtins.bool = ...,
+        can_replicate: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["footprint", b"footprint", "group", b"group"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["adds_stop", b"adds_stop", "aliases", b"aliases", "base", b"base", "can_think", b"can_think", "cannot_generate", b"cannot_generate", "cannot_run", b"cannot_run", "chosen_aliases", b"chosen_aliases", "context_tokens", b"context_tokens", "download_bytes", b"download_bytes", "engine", b"engine", "file_bytes", b"file_bytes", "footprint", b"footprint", "group", b"group", "is_builtin", b"is_builtin", "is_found", b"is_found", "is_variant", b"is_variant", "lacks_gpu", b"lacks_gpu", "lacks_pictures", b"lacks_pictures", "lacks_tools", b"lacks_tools", "load_time_s", b"load_time_s", "name", b"name", "simulated", b"simulated", "size_bytes", b"size_bytes", "why_too_large", b"why_too_large"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["adds_stop", b"adds_stop", "aliases", b"aliases", "base", b"base", "can_replicate", b"can_replicate", "can_think", b"can_think", "cannot_generate", b"cannot_generate", "cannot_run", b"cannot_run", "chosen_aliases", b"chosen_aliases", "context_tokens", b"context_tokens", "download_bytes", b"download_bytes", "engine", b"engine", "file_bytes", b"file_bytes", "footprint", b"footprint", "group", b"group", "is_builtin", b"is_builtin", "is_found", b"is_found", "is_variant", b"is_variant", "lacks_gpu", b"lacks_gpu", "lacks_pictures", b"lacks_pictures", "lacks_tools", b"lacks_tools", "load_time_s", b"load_time_s", "name", b"name", "simulated", b"simulated", "size_bytes", b"size_bytes", "why_too_large", b"why_too_large"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -87,6 +87,7 @@ def decision_from_wire(wire: scheduler_pb2.ScheduleResponse) -> Decision:
         model=wire.model,
         has_fallback=wire.has_fallback,
         cache_peer=wire.cache_peer,
+        replica=wire.replica,
         short_context_tokens=wire.short_context_tokens,
     )
 

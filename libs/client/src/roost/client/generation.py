@@ -40,6 +40,7 @@ from roost.flow.events import FlowEvent, WorkerLost, WorkerRejected
 from roost.flow.flow import Flow
 from roost.flow.stream_events import Started
 from roost.flow.worker_failures import FailureKind, failure_kind_of
+from roost.placement.decision import Action
 from roost.relay.messages import HttpChunk
 from roost.service.errors import RemoteError, from_rpc_error, retry_after_s
 from roost.service.rpc.tls_diagnosis import diagnose_tls
@@ -300,6 +301,8 @@ def _write_attempt(request: worker_pb2.GenerateRequest, call: CallWorker[Decisio
     request.waited_s, request.waited_for_load = call.waited_s, decision.waited_for_load
     request.spare_copies[:] = decision.spare_copies
     request.cache_peer = decision.cache_peer
+    request.replica = decision.replica
+    request.starts_replica = decision.replica > 0 and decision.action is not Action.SERVE
     request.attempt, request.time_left_s = call.attempt, call.time_left_s
     if call.seed is not None:
         request.seed = call.seed

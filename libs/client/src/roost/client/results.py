@@ -70,6 +70,7 @@ class Decision:
     - `spare_copies`: models with enough replicas elsewhere, which the worker should evict first if it needs memory.
     - `model`: if the request named a group, the model that was chosen, else empty. `has_fallback`: the group has another to try.
     - `cache_peer`: a worker from which the chosen one should copy the conversation's KV cache, or empty.
+    - `replica`: the number of the chosen replica, if the worker has or gets several of the model, else 0.
     - `short_context_tokens`: the model's context on this worker if another's may be longer, else 0.
     """
 
@@ -91,6 +92,7 @@ class Decision:
     has_fallback: bool = False
     cache_peer: str = ""
     short_context_tokens: int = 0
+    replica: int = 0
 
     def again(self, request_id: str) -> Self:
         """Copy this routing decision for a new request, so that a client can use the same worker while no scheduler is reachable.
@@ -112,6 +114,7 @@ class Decision:
             has_fallback=False,
             cache_peer="",
             short_context_tokens=0,
+            replica=0,
         )
 
 

@@ -52,6 +52,7 @@ class Decision:
     - `cache_peer`: a worker to copy the conversation's KV cache from, or empty.
     - `worker_peer_address`: the worker's address inside its private network, or empty.
     - `short_context_tokens`: the model's context on this worker if another's may be longer, else 0.
+    - `replica`: the number of the chosen replica, if the worker has or gets several of the model, else 0.
     """
 
     decision_id: str
@@ -71,6 +72,7 @@ class Decision:
     cache_peer: str = ""
     worker_peer_address: str = ""
     short_context_tokens: int = 0
+    replica: int = 0
 
 
 @value

@@ -306,6 +306,7 @@ class Placer:
             self.policy,
             worker_peer_address=chosen.state.peer_address,
             short_context_tokens=self._fleet.contexts.of(model).shorter.get(chosen.node_id, 0),
+            replica=chosen.number if chosen.number > 1 or model in chosen.replicated else 0,
         )
         if group is not None:
             decision = replace(
@@ -338,15 +339,15 @@ class Placer:
 
     def charge_load(self, request: PlacementRequest, node_id: str, now: float) -> None:
         """Add the cost of a model load to the fair-share usage of the tenant whose request caused it."""
-        candidate = self._fleet.get(node_id)
+        candidate = self._fleet.at(node_id, request.model)
         if request.tenant is not None and candidate is not None:
             self.shares.charge(request.tenant, self._costs.load_charge_s(candidate, request.model), now)
 
     def record_load_command(self, node_id: str, model: str, now: float) -> None:
         """Record that a worker was ordered to load a model, so that decisions account for the load before it is reported."""
-        candidate = self._fleet.get(node_id)
+        candidate = self._fleet.at(node_id, model)
         if candidate is not None and not candidate.has_or_loads(model):
-            self._reservations.make_for_load(node_id, model, now)
+            self._reservations.make_for_load(candidate.node_id, candidate.name_of(model), now)
             candidate.reserve()
             self._policy.on_load_command(candidate, model)
 
@@ -442,8 +443,8 @@ class Placer:
             work = None
             if (request.prefix or request.input_bytes) and cost is not None:
                 work = ReservedWork(round(1000 * cost.first_token_s), self._costs.prospects.prompt_tokens(request))
-            reservation = Reservation(chosen.node_id, request.model, request.priority, now, work)
-            self._reservations.make(decision_id, reservation, chosen.reserved)
+            reservation = Reservation(chosen.node_id, chosen.name_of(request.model), request.priority, now, work)
+            self._reservations.make(decision_id, reservation, chosen.host.reserved)
             chosen.reserve()
             if not self.is_view_shared:
                 self.statistics.record_decision(self._decisions, action, is_join=is_join)
@@ -459,13 +460,14 @@ class Placer:
             action,
             estimate.wait_s,
             with_rules(why, choice.rule, held_by, self.tuning.turn_loads) if choice.rule or held_by else why,
-            age_s if (age_s := now - chosen.entry.received_at) > 0.0 else 0.0,
+            age_s if (age_s := now - chosen.host.entry.received_at) > 0.0 else 0.0,
             self.policy,
             moves=moves,
             spare_copies=spare_copies,
             cache_peer=cache_peer,
             worker_peer_address=chosen.state.peer_address,
             short_context_tokens=self._fleet.contexts.of(request.model).shorter.get(chosen.node_id, 0),
+            replica=chosen.number if chosen.number > 1 or (cost is not None and request.model in chosen.replicated) else 0,
         )
         if (group := request.group) is not None:
             model = request.adapter or request.model

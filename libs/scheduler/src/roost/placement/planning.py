@@ -9,6 +9,7 @@ import math
 from collections.abc import Callable, Collection
 
 from roost.cluster.memory.victims import Victims
+from roost.cluster.models.replica_names import model_of, worker_of
 from roost.placement.config import SchedulerConfig
 from roost.placement.decision import Decision
 from roost.placement.effects import CommandEffect, LoadEffect, MigrateEffect, ReadAheadEffect
@@ -52,7 +53,7 @@ class Planner:
         """Return whether this scheduler manages the model's background loads and migrations. Among several schedulers, a hash picks one."""
         if not self._config.is_view_shared:
             return True
-        return owner_of(model, [each.node_id for each in self._placer.fleet.candidates()]) == self._config.local_worker
+        return owner_of(model_of(model), [each.node_id for each in self._placer.fleet.candidates()]) == self._config.local_worker
 
     # --- actions triggered by a request ---
 
@@ -107,7 +108,7 @@ class Planner:
         choice = placer.choose(exclude_skipped(request, placer.failures.skipped_workers(request, fleet, now)))
         if isinstance(choice, Choice) and choice.cost is not None and choice.cost.eviction_s <= choice.cost.load_s:
             why = "a request could not wait for the load, and may be retried"
-            self._start_charged_load(PlannedLoad(choice.candidate.node_id, model, why), request, now)
+            self._start_charged_load(PlannedLoad(choice.candidate.place, model, why), request, now)
 
     def load_for(self, request: PlacementRequest, node_id: str, why: str, now: float) -> None:
         """Start loading the model of a request that went elsewhere, at its tenant's expense."""
@@ -117,7 +118,7 @@ class Planner:
     def start_migrations(self, decision: Decision) -> None:
         """Order the worker chosen for a request to move running streams elsewhere, if the decision requires that to free memory."""
         for model in dict.fromkeys(move.model for move in decision.moves):
-            self._emit(MigrateEffect(decision.worker_id, model, decision.reason))
+            self._emit(MigrateEffect(*self._address(decision.worker_id, model), decision.reason))
 
     def _on_wait(self, request: PlacementRequest, choice: Choice | Deferral, backlog: int, now: float) -> None:
         for plan in self._wait_listeners:
@@ -146,11 +147,17 @@ class Planner:
             if isinstance(step, PlannedLoad):
                 self._start_load(step, now)
             else:
-                self._emit(MigrateEffect(*step))
+                self._emit(MigrateEffect(*self._address(step.node_id, step.model), step.why))
 
     def _start_load(self, load: PlannedLoad, now: float) -> None:
         context = self._placer.plan_context
-        target = context.fleet.get(load.node_id)
+        target = context.fleet.at(load.node_id, load.model)
         spare_copies = () if load.in_place_of or target is None else context.eviction.surplus_replicas(target, load.model)
         self._placer.record_load_command(load.node_id, load.model, now)
-        self._emit(LoadEffect(load.node_id, load.model, load.why, Victims(load.in_place_of, spare_copies, load.evicts_no_other)))
+        victims = Victims(load.in_place_of, spare_copies, load.evicts_no_other)
+        self._emit(LoadEffect(*self._address(load.node_id, load.model), load.why, victims))
+
+    def _address(self, place: str, name: str) -> tuple[str, str]:
+        """Return the worker for a command about one replica, and the name by which that worker tells it from its siblings."""
+        replica = self._placer.fleet.at(place, name)
+        return (worker_of(place), name) if replica is None else (replica.node_id, replica.address_of(name))

@@ -13,6 +13,7 @@ from typing import Final
 
 from prometheus_client import CollectorRegistry, Counter
 
+from roost.cluster.models.replica_names import model_of
 from roost.cluster.worker_state import WorkerState
 from roost.service.telemetry.collectors import SnapshotGauge
 from roost.service.telemetry.labels import BoundedLabels
@@ -60,8 +61,8 @@ class ActivityMetrics:
         self._loading_since = now if any(each.stage is Stage.LOADING for each in core.cache.resident) else None
 
     def _by_model(self, values: Iterable[tuple[str, float]]) -> dict[tuple[str, ...], float]:
-        """Key values by their label. Of the models that share one, the highest counts."""
-        return {(self._models.label_for(name),): value for name, value in sorted(values, key=lambda each: each[1])}
+        """Key values by their label. Of the models and replicas that share one, the highest counts."""
+        return {(self._models.label_for(model_of(name)),): value for name, value in sorted(values, key=lambda each: each[1])}
 
 
 def _waiting(core: WorkerCore, servers: Mapping[str, ServerLoad]) -> Iterator[QueuedRequest]:
@@ -84,7 +85,7 @@ def _newest_running(jobs: Sequence[Job], model: str, count: int) -> list[Job]:
     """Return the jobs that a server's queue probably holds. It states only their number, which may include other programs' requests."""
     if not count:
         return []
-    running = [job for job in jobs if job.model == model and job.granted_at is not None]
+    running = [job for job in jobs if job.replica == model and job.granted_at is not None]
     return sorted(running, key=lambda job: job.granted_at or 0.0)[-count:]
 
 

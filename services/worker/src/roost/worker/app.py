@@ -325,7 +325,7 @@ async def _update_gauges(reporter: Reporter, runtime: Runtime, store: Conversati
             metrics.init_series([spec.name for spec in catalogue])
         state = reporter.state()
         metrics.update_gauges(state)
-        loads = {each.model: ServerLoad(fill) for each in store.servers if (fill := each.cache_fill()) is not None}
+        loads = {each.replica: ServerLoad(fill) for each in store.servers if (fill := each.cache_fill()) is not None}
         metrics.activity.update(runtime.core, state, loads | runtime.host.server_loads.by_model, time.monotonic())
         await asyncio.sleep(gap_s)
         gap_s = min(MAX_GAUGE_GAP_S, 1.2 * gap_s) if changed.is_set() else MIN_GAP_S

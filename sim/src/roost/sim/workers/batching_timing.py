@@ -76,9 +76,9 @@ class BatchingTiming(LoadTimes, TimingModel):
         footprint = residency.footprint
         size_bytes = sum(footprint.gpu_sizes) if footprint is not None and footprint.gpus else residency.size_bytes
         if isinstance(self._servers, Mapping):
-            return self._servers[residency.name].in_memory(size_bytes)
+            return self._servers[residency.model].in_memory(size_bytes)
         server = self._servers[worker.number].in_memory(size_bytes)
-        return replace(server, slowness=server.slowness * self._speeds[residency.name].time_scale)
+        return replace(server, slowness=server.slowness * self._speeds[residency.model].time_scale)
 
     def _batch_of(self, worker: RequestHost, residency: Residency) -> Batch:
         models = self._loaded[worker.number]
@@ -129,13 +129,13 @@ class MixedTiming(BatchingTiming):
         return model in self._servers or self._others.counts_tokens(model)
 
     def started(self, worker: RequestHost, req: SimRequest, residency: Residency) -> None:
-        if residency.name in self._servers:
+        if residency.model in self._servers:
             super().started(worker, req, residency)
         else:
             self._others.started(worker, req, residency)
 
     def stopped(self, worker: RequestHost, req: SimRequest, residency: Residency) -> None:
-        if residency.name in self._servers:
+        if residency.model in self._servers:
             super().stopped(worker, req, residency)
         else:
             self._others.stopped(worker, req, residency)

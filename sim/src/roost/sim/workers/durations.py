@@ -114,7 +114,7 @@ class TokenTiming(LoadTimes, TimingModel):
     def started(self, worker: RequestHost, req: SimRequest, residency: Residency) -> None:
         batch = self._running.setdefault((worker.number, residency.key), [])
         batch.append((worker, req))
-        speed, now = self._speeds[residency.name], self._event_queue.now
+        speed, now = self._speeds[residency.model], self._event_queue.now
         total_tokens = max(1, req.output_tokens)
         delivered = round(req.delivered_share * total_tokens)
         req.tokens_left = float(total_tokens - delivered)
@@ -136,7 +136,7 @@ class TokenTiming(LoadTimes, TimingModel):
         if batch:
             self._running[key] = batch
             if residency.max_parallel > 1:
-                self._reschedule(batch, self._speeds[residency.name])
+                self._reschedule(batch, self._speeds[residency.model])
         else:
             self._running.pop(key, None)
 

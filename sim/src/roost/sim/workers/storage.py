@@ -96,7 +96,7 @@ class SimDisk:
         The download fails if that would not free enough space.
         """
         now, size_bytes = self._event_queue.now, self._catalogue.get(residency.name).size_bytes
-        in_use = {each.name for each in (*core.cache.resident, *core.cache.waiting)}
+        in_use = {each.model for each in (*core.cache.resident, *core.cache.waiting)}
         fetching_bytes = sum([self._catalogue.get(name).size_bytes for name in core.tiers.fetches])
         short_bytes = sum(self.files.values()) + fetching_bytes - (self._storage.disk_bytes or 0)
         unused = [name for name in self.files if name not in in_use]

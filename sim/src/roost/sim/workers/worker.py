@@ -15,7 +15,9 @@ from functools import partial
 from roost.cluster.catalogue import Catalogue, ModelSpec
 from roost.cluster.errors import ModelInUse, ModelLoadFailed, Preempted, RoostError
 from roost.cluster.memory.victims import NO_PREFERRED_VICTIMS, Victims
+from roost.cluster.models.replica_names import model_of
 from roost.cluster.worker_state import CatalogueModel, DecisionOutcome, ModelFailure, WorkerState
+from roost.placement.decision import Action
 from roost.placement.effects import CommandEffect, LoadEffect, MigrateEffect, RerouteEffect
 from roost.sim.event_queue import EventQueue
 from roost.sim.load.request import SimRequest
@@ -122,7 +124,7 @@ class SimWorker:
         self.is_up = True
         config = self._config
         core = self.core = WorkerCore(
-            self.node_id, self._catalogue, config.capacity, unmeasured_load_s=self._unmeasured_load_s, options_of=config.options.get
+            self.node_id, self._catalogue, config.capacity, unmeasured_load_s=self._unmeasured_load_s, options_of=self._options_of
         )
         # outcomes for a second scheduler, which gets its own reports
         self.second_outcomes = core.add_outcome_buffer() if self._has_second_scheduler else Outcomes()
@@ -172,6 +174,9 @@ class SimWorker:
         catalogue = self.core.catalogue_models()
         return catalogue_without_tiers(catalogue) if self._config.storage.is_hidden else catalogue
 
+    def _options_of(self, name: str) -> ModelOptions | None:
+        return self._config.options.get(model_of(name))
+
     def _unmeasured_load_s(self, spec: ModelSpec) -> float:
         return self._config.load_factor * self._timing.expected_load_s(spec)
 
@@ -208,9 +213,18 @@ class SimWorker:
         now = self._event_queue.now
         self.count_busy()
         need = CacheNeed(required=req.prompt_tokens) if self._config.options else NO_NEED
+        decision = req.decision
         try:
             job = self.core.arrive(
-                req, now, waited_s=now - req.arrival_s, time_left_s=req.time_left_s, max_tokens=req.output_tokens, need=need, step=req.step
+                req,
+                now,
+                waited_s=now - req.arrival_s,
+                time_left_s=req.time_left_s,
+                max_tokens=req.output_tokens,
+                need=need,
+                step=req.step,
+                replica=0 if decision is None else decision.replica,
+                starts_replica=decision is not None and decision.action is not Action.SERVE,
             )
         except RoostError:
             self._perform_effects()
@@ -307,7 +321,8 @@ class SimWorker:
 
     def migrate(self, model: str) -> None:
         """Migrate all of the model's requests to other workers, then unload it."""
-        leaving = [req for job, req in self.active_requests.items() if job.lease.residency.name == model]
+        _, replicas = self.core.commands.replicas_named(model)
+        leaving = [req for job, req in self.active_requests.items() if job.lease.residency.name in replicas]
         for req in leaving:
             if req.job is not None and req.job.granted_at is not None:
                 self._timing.interrupted(req)
@@ -326,7 +341,7 @@ class SimWorker:
         self.count_busy()
         self.all_loads += 1
         self.all_wakes += residency.awake is not None
-        spec = self._catalogue.get(residency.name)
+        spec = self._catalogue.get(residency.model)
         core.lifecycle.loaded(residency, spec.max_parallel, self._event_queue.now, asleep=self._config.storage.asleep(spec))
         self._perform_effects()
 
@@ -342,7 +357,7 @@ class SimWorker:
             return
         self.failed_loads += 1
         self.count_busy()
-        core.lifecycle.failed(residency, ModelLoadFailed(residency.name, "its source is broken"), self._event_queue.now)
+        core.lifecycle.failed(residency, ModelLoadFailed(residency.model, "its source is broken"), self._event_queue.now)
         self._perform_effects()
 
     # --- effects ----------------------------------------------------------------------------------
@@ -413,18 +428,18 @@ class SimWorker:
         if not self.is_up or core is not self.core or residency.stage is not Stage.LOADING:
             return 0.0
         now = residency.load_started_at = self._event_queue.now
-        seconds = self.fails_after_s(residency.name, now)
+        seconds = self.fails_after_s(residency.model, now)
         end = self._loaded if seconds is None else self._load_failed
         if seconds is None and residency.awake is not None:
             seconds = self._config.storage.wake_s
         elif seconds is None:
-            seconds = self._config.load_factor * self._timing.load_s(self._catalogue.get(residency.name))
+            seconds = self._config.load_factor * self._timing.load_s(self._catalogue.get(residency.model))
         self._event_queue.at(now + seconds, end, (core, residency))
         return seconds
 
     def _close(self, residency: Residency) -> None:
         if self.disk is not None:
-            self.disk.touch(residency.name)
+            self.disk.touch(residency.model)
         if residency.awake is None:
             self.core.lifecycle.closed(residency, self._event_queue.now)
         else:

@@ -35,7 +35,7 @@ def check_pools(pools: Sequence[MemoryPool]) -> None:
 
 def check_footprint(footprint: Footprint, field: str, gpu_count: int) -> Footprint:
     """Validate and return a model's host and GPU memory use. Its GPU indexes must be below `gpu_count`. Raises InvalidField."""
-    gpus, gpu_bytes, host_bytes, cards, shares = footprint
+    gpus, gpu_bytes, host_bytes, cards, shares, _ = footprint
     if not 0 <= gpus <= MAX_GPUS:
         raise InvalidField(f"{field}.gpus", f"must be 0-{MAX_GPUS} (got {gpus})")
     if not (_is_size(gpu_bytes) and _is_size(host_bytes)):

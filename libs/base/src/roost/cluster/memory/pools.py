@@ -36,7 +36,8 @@ class Footprint(NamedTuple):
     """How a model's memory is divided: `gpu_bytes` on each of `gpus` GPUs, and `host_bytes` in host RAM.
 
     `cards` lists the indexes of the model's GPUs on its worker. It is empty until they are chosen. If the GPUs hold different amounts,
-    `shares` lists them in the order of `cards`, and `gpu_bytes` is the smallest.
+    `shares` lists them in the order of `cards`, and `gpu_bytes` is the smallest. `avoided` lists the GPUs that may not be chosen, because
+    other replicas of the model have them. It is not reported.
     """
 
     gpus: int
@@ -44,6 +45,7 @@ class Footprint(NamedTuple):
     host_bytes: int
     cards: tuple[int, ...] = ()
     shares: tuple[int, ...] = ()
+    avoided: tuple[int, ...] = ()
 
     @classmethod
     def of(cls, gpu_sizes: Sequence[int], host_bytes: int, cards: tuple[int, ...] = ()) -> Footprint:
@@ -71,7 +73,12 @@ class Holding(NamedTuple):
         footprint = self.footprint
         if footprint is None:
             return self
-        return _new_tuple(Holding, (self.size_bytes, _new_tuple(Footprint, (*footprint[:3], cards, footprint.shares))))
+        return _new_tuple(Holding, (self.size_bytes, _new_tuple(Footprint, (*footprint[:3], cards, footprint.shares, ()))))
+
+    def avoiding(self, cards: tuple[int, ...]) -> Holding:
+        """Return a copy of this memory requirement that may not use the GPUs with these indexes."""
+        footprint = self.footprint
+        return self if footprint is None or footprint.avoided == cards else Holding(self.size_bytes, footprint._replace(avoided=cards))
 
 
 class Eviction(NamedTuple):
@@ -121,7 +128,7 @@ class FreeMemory:
         if footprint.cards:
             return self.fits_on(footprint.cards, wanted)
         gpus = footprint.gpus
-        if footprint.shares:
+        if footprint.shares or footprint.avoided:
             return self.fits_on(self._emptiest(footprint), wanted)
         return not gpus or (gpus <= len(self.cards) and sorted(self.cards)[-gpus] >= footprint.gpu_bytes)
 
@@ -154,7 +161,7 @@ class FreeMemory:
             cards = after.gpus_for(wanted) or ()
         elif footprint is not None and not cards:
             gpu_bytes = footprint.gpu_bytes
-            with_space = [card for card, free_bytes in enumerate(after.cards) if free_bytes >= gpu_bytes]
+            with_space = [card for card in after._allowed(footprint) if after.cards[card] >= gpu_bytes]  # noqa: SLF001
             if len(with_space) > footprint.gpus:
                 with_space = sorted(sorted(with_space, key=self.cards.__getitem__, reverse=True)[: footprint.gpus])
             cards = tuple(with_space)
@@ -166,9 +173,12 @@ class FreeMemory:
                 victims.insert(0, at)
         return _new_tuple(Eviction, (cards, tuple(victims)))
 
+    def _allowed(self, footprint: Footprint) -> list[int]:
+        return [card for card in range(len(self.cards)) if card not in footprint.avoided]
+
     def _emptiest(self, footprint: Footprint) -> tuple[int, ...]:
         """Return the GPUs with the most free memory. The largest share gets the emptiest."""
-        cards, shares = sorted(range(len(self.cards)), key=self.cards.__getitem__, reverse=True)[: footprint.gpus], footprint.shares
+        cards, shares = sorted(self._allowed(footprint), key=self.cards.__getitem__, reverse=True)[: footprint.gpus], footprint.shares
         if not shares:
             return tuple(sorted(cards))
         largest_first = sorted(range(len(shares)), key=shares.__getitem__, reverse=True)

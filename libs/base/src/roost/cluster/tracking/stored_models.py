@@ -8,6 +8,7 @@ from dataclasses import replace
 from typing import Final
 
 from roost.cluster.memory.pools import FreeMemory, Holding
+from roost.cluster.models.replicas import by_replica
 from roost.cluster.models.tiers import (
     HUB_BYTES_PER_S,
     NOTHING_STORED,
@@ -151,8 +152,9 @@ def tier_on(state: WorkerState, model: str, known: CatalogueModel | None, *, is_
 def with_sleepers_evicted(state: WorkerState, sleepers: Sequence[str]) -> WorkerState:
     """Return a copy of a worker's report that counts the memory of models in sleep mode as free, since any load may evict them."""
     freed = FreeMemory(0, 0, [0] * max(0, len(state.pools) - 1))
+    replicas = by_replica(state.models)
     for name in sleepers:
-        stored, status = state.stored[name], state.models.get(name)
+        stored, status = state.stored[name], replicas.get(name)
         footprint = stored.footprint
         is_waking = status is not None and status.size_bytes > 0
         if not is_waking and (footprint is None or all(0 <= card < len(freed.cards) for card in footprint.cards)):

@@ -118,6 +118,7 @@ def write_decision(wire: scheduler_pb2.ScheduleResponse, decision: Decision, pla
     wire.request_id = decision.request_id
     wire.policy = decision.policy
     wire.short_context_tokens = decision.short_context_tokens
+    wire.replica = decision.replica
     if decision.decision_id and not (
         decision.waited_for_load or decision.spare_copies or decision.moves or decision.model or decision.cache_peer
     ):
@@ -155,4 +156,5 @@ def decision_from_wire(wire: scheduler_pb2.ScheduleResponse) -> Decision:
         has_fallback=wire.has_fallback,
         cache_peer=wire.cache_peer,
         short_context_tokens=wire.short_context_tokens,
+        replica=wire.replica,
     )

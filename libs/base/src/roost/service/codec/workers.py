@@ -13,6 +13,7 @@ from typing import Final
 from roost.cluster.conversations import NO_CONVERSATIONS, HeldConversations
 from roost.cluster.errors import InvalidField
 from roost.cluster.memory.pools import MemoryPool
+from roost.cluster.models.replica_names import MAX_REPLICAS_PER_WORKER, number_of, replica_name
 from roost.cluster.models.tiers import NOTHING_STORED, UNMEASURED_RATES, FetchRates, StoredModel
 from roost.cluster.names import MAX_REQUEST_ID, PRIORITIES, check_model_name
 from roost.cluster.report_fields import WIRE_NAMES, scalar_values, state_copier
@@ -98,6 +99,10 @@ def model_to_wire(status: ModelStatus) -> state_pb2.ModelStatus:
         wire.footprint.CopyFrom(footprint_to_wire(status.footprint))
     if status.tasks is not None:
         wire.tasks.CopyFrom(tasks_to_wire(status.tasks))
+    for replica in status.replicas:
+        wire.replicas.append(model_to_wire(replica))
+        wire.replicas[-1].name = status.name
+        wire.replicas[-1].replica = number_of(replica.name)
     return wire
 
 
@@ -121,6 +126,16 @@ def model_from_wire(wire: state_pb2.ModelStatus, pool_count: int = 0) -> ModelSt
 
     `pool_count` is the worker's number of GPUs plus 1 for host RAM. It is 0 without GPUs, and per-device memory use is then ignored.
     """
+    replicas: tuple[ModelStatus, ...] = ()
+    if wire.replicas:
+        numbers = [each.replica for each in wire.replicas]
+        if len(set(numbers)) < len(numbers) or not 1 <= min(numbers) <= max(numbers) <= MAX_REPLICAS_PER_WORKER:
+            raise InvalidField("models.replicas", f"must have different numbers, each 1-{MAX_REPLICAS_PER_WORKER}")
+        replicas = tuple([_status_from_wire(each, replica_name(wire.name, each.replica), pool_count, ()) for each in wire.replicas])
+    return _status_from_wire(wire, wire.name, pool_count, replicas)
+
+
+def _status_from_wire(wire: state_pb2.ModelStatus, name: str, pool_count: int, replicas: tuple[ModelStatus, ...]) -> ModelStatus:
     phase = PHASE_OF.get(wire.phase)
     if phase is None:
         raise InvalidField("models.phase", f"must be MODEL_PHASE_LOADING or MODEL_PHASE_READY (got {wire.phase} for {wire.name[:80]!r})")
@@ -128,7 +143,7 @@ def model_from_wire(wire: state_pb2.ModelStatus, pool_count: int = 0) -> ModelSt
         footprint_from_wire(wire.footprint, "models.footprint", pool_count - 1) if pool_count and wire.HasField("footprint") else None
     )
     return ModelStatus(
-        wire.name,
+        name,
         phase,
         wire.size_bytes,
         wire.in_flight,
@@ -143,6 +158,7 @@ def model_from_wire(wire: state_pb2.ModelStatus, pool_count: int = 0) -> ModelSt
         work_from_wire(wire.work) if wire.HasField("work") else None,
         wire.lone,
         wire.overdue_s,
+        replicas,
     )
 
 

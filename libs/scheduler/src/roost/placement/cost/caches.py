@@ -14,6 +14,7 @@ import math
 from typing import Final
 
 from roost.cluster.conversations import ConversationMatch
+from roost.cluster.models.replica_names import worker_of
 from roost.cluster.prefix import COPY_SHARE, MIN_COPY_S, NO_TEXT, TextBytes, TokenSize
 from roost.cluster.work import ServerSpeeds
 from roost.cluster.worker_state import ModelTiming, WorkerState
@@ -27,7 +28,7 @@ FAST_COPY_BYTES_PER_S: Final = 1.25e9  # 10 Gbit/s; a worker tries any copy that
 
 
 class CacheLocations:
-    """Where one request's prompt is cached. `in_slot`, `in_ram` and `saved` give its length by worker, which may be in several.
+    """Where one request's prompt is cached. `in_slot`, `in_ram` and `saved` give its length by the place of a replica.
 
     `is_cacheable` is false if the model's engine has no prefix cache. `sessions_replica` is a worker that may have the conversation
     although no hash shows it, or "". `longest_on` is the worker with most of the prompt, or "".
@@ -86,10 +87,10 @@ class CacheLocations:
         """Return the cheapest way for a worker with these speeds to get the prompt's known tokens, or None if that is their prefill."""
         if not self.is_cacheable:
             return None
-        node_id = candidate.node_id
+        place = candidate.place
         best = None
-        tokens = self.size.tokens(self.in_slot.get(node_id, NO_TEXT))
-        if (kept_tokens := self.size.tokens(self.in_ram.get(node_id, NO_TEXT))) > tokens:
+        tokens = self.size.tokens(self.in_slot.get(place, NO_TEXT))
+        if (kept_tokens := self.size.tokens(self.in_ram.get(place, NO_TEXT))) > tokens:
             best = CachedPrompt(kept_tokens, speeds.prefill_s(0, kept_tokens), is_saved=True)
         elif tokens:
             best = CachedPrompt(tokens, speeds.prefill_s(0, tokens))
@@ -97,10 +98,11 @@ class CacheLocations:
             tokens = self.size.tokens(length)
             prefill_s = speeds.prefill_s(0, tokens)
             saved_s = prefill_s - tokens * self.kv_token_bytes / RESTORE_BYTES_PER_S
-            if holder != node_id:
+            peer = worker_of(holder)
+            if peer != candidate.node_id:
                 saved_s -= self._copy_s(tokens, prefill_s, candidate.state)
             if saved_s > (0.0 if best is None else best.saved_s):
-                best = CachedPrompt(tokens, saved_s, is_saved=True, peer="" if holder == node_id else holder)
+                best = CachedPrompt(tokens, saved_s, is_saved=True, peer="" if peer == candidate.node_id else peer)
         return best
 
     def with_trial_copy(self, candidate: Candidate, speeds: ServerSpeeds) -> CachedPrompt | None:
@@ -113,9 +115,9 @@ class CacheLocations:
         holder = max(self.saved, key=self.saved.__getitem__)
         tokens = self.size.tokens(self.saved[holder])
         fastest_s = COPY_SETUP_S + tokens * self.kv_token_bytes / FAST_COPY_BYTES_PER_S
-        if holder == candidate.node_id or fastest_s > COPY_SHARE * speeds.prefill_s(own.tokens, tokens):
+        if worker_of(holder) == candidate.node_id or fastest_s > COPY_SHARE * speeds.prefill_s(own.tokens, tokens):
             return cached
-        return CachedPrompt(tokens, own.saved_s, is_saved=True, peer=holder)
+        return CachedPrompt(tokens, own.saved_s, is_saved=True, peer=worker_of(holder))
 
     def _copy_s(self, tokens: int, prefill_s: float, state: WorkerState) -> float:
         """Return the time to copy a conversation to a worker, or infinity if the worker would give the copy up."""

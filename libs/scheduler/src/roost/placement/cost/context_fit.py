@@ -13,6 +13,7 @@ from __future__ import annotations
 
 from typing import Final
 
+from roost.cluster.models.replica_names import worker_of
 from roost.cluster.prefix import TokenSize
 from roost.placement.cost.prospects import Prospects
 from roost.placement.request import PlacementRequest
@@ -31,12 +32,13 @@ def too_short_workers(request: PlacementRequest, excluded: frozenset[str], fleet
     if not probable:
         return probable
     unusable = probable | excluded
-    if not unusable.issuperset(fleet.ready_on(model)):
+    holders = {each.node_id for each in fleet.ready_on(model).values()}
+    if not unusable.issuperset(holders):
         return probable
     least_tokens = min(expected_tokens, SPARSE_TEXT.tokens(request.prefix_bytes))
     certain = contexts.too_short_for(max(request.prompt_tokens, least_tokens))
     if _has_other_worker(fleet, model, unusable):
-        return certain | probable.difference(fleet.ready_on(model))
+        return certain | probable.difference(holders)
     if _has_other_worker(fleet, model, certain | excluded):
         return certain
     exceeded = contexts.too_short_for(request.prompt_tokens)  # a client returns to a worker that it has excluded
@@ -45,7 +47,7 @@ def too_short_workers(request: PlacementRequest, excluded: frozenset[str], fleet
 
 def _has_other_worker(fleet: Fleet, model: str, unusable: frozenset[str]) -> bool:
     """Return whether a worker outside `unusable` has the model, or may load it."""
-    if not (unusable.issuperset(fleet.ready_on(model)) and unusable.issuperset(fleet.loading_on(model))):
+    if not unusable.issuperset(map(worker_of, (*fleet.ready_on(model), *fleet.loading_on(model)))):
         return True
     workers = (each for group in fleet.groups_for(model) for each in group.members if each.node_id not in unusable)
     return fleet.can_add_replica(model) and any(model not in each.state.failing for each in workers)

@@ -144,7 +144,7 @@ class CostModel:
 
         The delay grows with the queues, so a busy cluster swaps models less often.
         """
-        idle_share = min(1.0, forecast.freed_slots / candidate.state.slots) / len(self._fleet)  # share of the whole cluster
+        idle_share = min(1.0, forecast.freed_slots / candidate.host.state.slots) / len(self._fleet)  # share of the whole cluster
         return self._tuning.backlog_cost_weight * self._backlog.for_other_models(model, candidate, self.now) * idle_share * load_s
 
     def request_charge_s(self, candidate: Candidate, model: str, *, loads: bool) -> float:

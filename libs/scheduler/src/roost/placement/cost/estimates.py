@@ -19,6 +19,7 @@ from typing import NamedTuple
 from roost.cluster.catalogue import MAX_MODELS
 from roost.cluster.memory.pools import Holding
 from roost.cluster.model_spec import GGUF_ENGINES, is_external
+from roost.cluster.models.replica_names import model_of
 from roost.cluster.models.tiers import EXTERNAL, WAKE_BYTES_PER_S, StorageTier
 from roost.cluster.tracking.stored_models import has_adapter_loaded, tier_on
 from roost.cluster.tracking.worker_memory import holding_of
@@ -248,6 +249,8 @@ class WaitEstimator:
 
     def model_service_s(self, candidate: Candidate, model: str) -> float:
         """Return the mean run time of one request for the model on the worker: as measured, else the mean of all models, else a default."""
+        if model.endswith(" "):
+            candidate, model = candidate.replica(model), model_of(model)
         services = self.services
         service_s = services.pooled_s(model) if services.undersampled else services.by_model.get(model)
         if service_s and model in self.workloads.typical:
@@ -315,6 +318,8 @@ class WaitEstimator:
 
     def tier(self, candidate: Candidate, model: str) -> StorageTier:
         """Return where the worker would get the model's weights from, such as its memory, its disk, another worker or the hub."""
+        if model.endswith(" "):
+            candidate, model = candidate.replica(model), model_of(model)
         known, state = self._catalogue_entry(candidate, model), candidate.state
         if known is None or not known.download_bytes:
             return tier_on(state, model, known, is_on_peer=False) if model in state.stored or model in state.models else _DISK
@@ -369,7 +374,7 @@ class WaitEstimator:
 
     def unload_s(self, candidate: Candidate, model: str) -> float:
         """Return how long the model takes to release its memory on the worker once it is evicted; 0.0 if never measured."""
-        return candidate.state.timings.get(model, NEVER_MEASURED).unload_time_s
+        return candidate.state.timings.get(model_of(model), NEVER_MEASURED).unload_time_s
 
     def adapter_load_s(self, candidate: Candidate, adapter: str) -> float:
         """Return the time to load a LoRA adapter into its base model on the worker; 0.0 if the adapter is loaded."""
@@ -382,7 +387,8 @@ class WaitEstimator:
 
     def _wake_s(self, candidate: Candidate, model: str) -> float:
         """Return the seconds to wake a model from sleep mode: as measured on this worker, else estimated from the model's size."""
-        return candidate.state.timings.get(model, NEVER_MEASURED).wake_time_s or self.size_bytes(candidate, model) / WAKE_BYTES_PER_S
+        timing = candidate.state.timings.get(model_of(model), NEVER_MEASURED)
+        return timing.wake_time_s or self.size_bytes(candidate, model) / WAKE_BYTES_PER_S
 
     def _fetch_s(self, candidate: Candidate, model: str, tier: StorageTier | None) -> float:
         """Estimate the seconds that the worker needs to download the model's files from another worker or the model hub."""
@@ -398,6 +404,7 @@ class WaitEstimator:
 
     def disk_load_s(self, candidate: Candidate, model: str) -> float:
         """Return the model's load time from disk: as measured on this worker, else on any, else as configured or estimated by size."""
+        model = model_of(model)
         timing = candidate.state.timings.get(model)
         if timing is not None and timing.load_time_s:
             return timing.load_time_s
@@ -406,12 +413,13 @@ class WaitEstimator:
 
     def _memory_s(self, candidate: Candidate, model: str, now: float) -> float:
         """Return the seconds until the worker has enough free memory to load the model."""
+        candidate, model = candidate.host, candidate.name_of(model)
         known = self._catalogue_entry(candidate, model)
         if known is None or not known.size_bytes or not candidate.state.memory_capacity_bytes:
             return 0.0
         if candidate.unpinned_pools:
             pools = candidate.held_pools or candidate.cache_held_pools(self._held_pools(candidate, model))
-            seconds = pools.seconds_until(_holding_on(candidate, known))
+            seconds = pools.seconds_until(_holding_on(candidate, model, known))
             return seconds and max(0.0, seconds - candidate.entry.age_s(now))
         held = candidate.held_memory or candidate.cache_held_memory(self._held_memory(candidate, model))
         if known.size_bytes <= held.free_bytes:
@@ -439,7 +447,7 @@ class WaitEstimator:
     def holding(self, candidate: Candidate, model: str) -> Holding:
         """Return the host and GPU memory that the model would use on the worker; zero if unknown."""
         known = self._catalogue_entry(candidate, model)
-        return Holding(0) if known is None else _holding_on(candidate, known)
+        return Holding(0) if known is None else _holding_on(candidate.host, candidate.name_of(model), known)
 
     def size_bytes(self, candidate: Candidate, model: str) -> int:
         """Return the memory that the model would use on the worker; 0 if unknown."""
@@ -448,7 +456,7 @@ class WaitEstimator:
 
     def _catalogue_entry(self, candidate: Candidate, model: str) -> CatalogueModel | None:
         """Return the model's settings from the worker's list of loadable models, else from the cluster-wide list."""
-        catalogue = candidate.entry.catalogue
+        catalogue, model = candidate.entry.catalogue, model_of(model)
         return (None if catalogue is None else catalogue.models.get(model)) or self._view.model(model)
 
 
@@ -461,11 +469,11 @@ def _has_more_urgent(candidate: Candidate, priority: int) -> bool:
     return any(candidate.state.queue_by_priority[priority + 1 :])
 
 
-def _holding_on(candidate: Candidate, known: CatalogueModel) -> Holding:
-    """Return the host and GPU memory that a model needs on the worker. A model in sleep mode must wake on the same GPUs as before."""
-    wanted, stored = holding_of(known), candidate.state.stored.get(known.name)
+def _holding_on(candidate: Candidate, name: str, known: CatalogueModel) -> Holding:
+    """Return the host and GPU memory that a replica needs on the worker. One in sleep mode must wake on the same GPUs as before."""
+    wanted, stored = holding_of(known), candidate.state.stored.get(name)
     if stored is None or stored.footprint is None or known.footprint is None or len(stored.footprint.cards) != known.footprint.gpus:
-        return wanted
+        return wanted.avoiding(candidate.sibling_cards(name))
     return wanted.on(stored.footprint.cards)
 
 

@@ -1,7 +1,8 @@
 """Predict which models a worker would evict to load another, and how much that would delay other requests.
 
 A worker evicts idle models before busy ones. Beyond that, the prediction assumes the lowest cost per byte first (`--eviction cost-aware`),
-although workers default to LRU. With GPUs, only models on the GPUs or host memory that the new model needs are evicted. Results are cached
+although workers default to LRU. With GPUs, only models on the GPUs or host memory that the new model needs are evicted. Memory belongs to
+the worker, so a further replica's candidate is first replaced by its host, and a victim's name leads back to its own. Results are cached
 until the worker's next report, for at most CACHE_TTL_S.
 """
 
@@ -10,6 +11,7 @@ from __future__ import annotations
 import math
 from collections.abc import Iterable, Iterator, Sequence
 
+from roost.cluster.models.replica_names import model_of
 from roost.cluster.names import MAX_NAMED_VICTIMS
 from roost.cluster.values import value
 from roost.cluster.work import NO_WORK
@@ -57,6 +59,7 @@ class EvictionCosts:
 
     def fits_without_eviction(self, candidate: Candidate, model: str) -> bool:
         """Return whether the model fits on the worker without an eviction."""
+        candidate, model = candidate.host, candidate.name_of(model)
         if candidate.unpinned_pools:
             has_space = self._expected_memory(candidate).free.has_space_for(self.estimates.holding(candidate, model))
             return has_space and not self.shared_ram.lacks_ram(candidate, model)
@@ -64,10 +67,11 @@ class EvictionCosts:
 
     def victims_for(self, candidate: Candidate, model: str, allowed: Iterable[Victim]) -> Sequence[Victim] | None:
         """Return the models that the worker would evict to load `model`, taken in order from `allowed`. None if they free too little."""
+        candidate, model = candidate.host, candidate.name_of(model)
         if self.shared_ram.evicts_for_replica(candidate, model):
             return None
         if candidate.unpinned_pools:
-            return self._expected_memory(candidate).victims_for(self.estimates.holding(candidate, model), allowed)
+            return self._expected_memory(candidate).victims_for(self.estimates.holding(candidate, model), _of_others(allowed, model))
         missing_bytes = self.estimates.size_bytes(candidate, model) - self.free_bytes(candidate)
         if missing_bytes <= 0:
             return ()
@@ -95,11 +99,13 @@ class EvictionCosts:
         """Return the worker's idle models to evict first to fit `model`: those whose replicas elsewhere can carry their traffic."""
         if self.fits_without_eviction(candidate, model):
             return ()
+        candidate = candidate.host
         # models with reservations last
         return tuple(sorted(self._residents(candidate).surplus, key=candidate.reserved.by_model.__contains__))
 
     def may_be_evicted(self, candidate: Candidate, model: str) -> bool:
         """Return whether a loaded model may be evicted to make room for a load that the scheduler has just assigned to this worker."""
+        candidate, model = candidate.host, candidate.name_of(model)
         reserved, models = candidate.reserved, candidate.state.models
         if reserved.by_model.keys() <= models.keys():
             return False
@@ -127,6 +133,7 @@ class EvictionCosts:
 
     def forecast_for(self, candidate: Candidate, model: str) -> EvictionForecast:
         """Return the wait for memory, and the delay to other requests, if the worker evicted models to make room for `model`."""
+        candidate, model = candidate.host, candidate.name_of(model)
         if model in candidate.sleepers and (waking := self._wake_forecast_for(candidate, model)) is not None:
             return waking
         if self.shared_ram.lacks_ram(candidate, model):
@@ -169,7 +176,7 @@ class EvictionCosts:
         victims = self.shared_ram.victims_for(candidate, model, self._eviction_order)
         if victims is None:  # the RAM is held by pins, by its own replica, or by models that reports no longer list
             return EvictionForecast(self.estimates.mixed_service_s(candidate, model), 0.0, 0.0)
-        is_replica = self._fleet.has_ready(model)
+        is_replica = self._fleet.has_ready(model_of(model))
         return combined([self._forecast_eviction(owner, [victim], math.inf, is_replica=is_replica) for owner, victim in victims])
 
     def _wake_forecast_for(self, candidate: Candidate, model: str) -> EvictionForecast | None:
@@ -179,7 +186,7 @@ class EvictionCosts:
         victims = self.victims_for(candidate, model, order)
         if not victims:
             return None
-        forecast = self._forecast_eviction(candidate, victims, math.inf, is_replica=self._fleet.has_ready(model))
+        forecast = self._forecast_eviction(candidate, victims, math.inf, is_replica=self._fleet.has_ready(model_of(model)))
         # Both the number of delayed requests and their wait shrink with the downtime, so the share is squared. A load from disk gets no
         # such discount, because it occupies the GPUs on which the evicted model must wake.
         share = max([self.estimates.downtime_share(candidate, victim.model, model) for victim in victims])
@@ -189,13 +196,13 @@ class EvictionCosts:
 
     def _pooled_forecast_for(self, candidate: Candidate, model: str) -> EvictionForecast:
         """Estimate the delay caused by evicting models so that `model` fits on a GPU worker, allowing for loads already assigned there."""
-        wanted, is_replica = key = self.estimates.holding(candidate, model), self._fleet.has_ready(model)
+        wanted, is_replica = key = self.estimates.holding(candidate, model), self._fleet.has_ready(model_of(model))
         forecasts = self._cache_for(candidate).forecasts
         forecast = forecasts.get(key)
         if forecast is not None:
             return forecast
         expected = self._expected_memory(candidate)
-        victims = expected.victims_for(wanted, self._pooled_order(candidate, expected)) if wanted.size_bytes else []
+        victims = expected.victims_for(wanted, _of_others(self._pooled_order(candidate, expected), model)) if wanted.size_bytes else []
         if victims is None:
             forecast = self._forecast_eviction(candidate, self.victims(candidate), math.inf, is_replica=is_replica)
         elif victims:
@@ -245,12 +252,13 @@ class EvictionCosts:
         holds: tuple[TaskHold, ...] = ()
         for victim in victims:
             missing_bytes -= victim.size_bytes
+            replica, model = candidate.replica(victim.model), model_of(victim.model)
             if is_replica:
-                eviction_s += self._replacement_cost_s(candidate, victim.model)
+                eviction_s += self._replacement_cost_s(replica, model)
             elif victim.cost_s:
-                if (hold := self._hold_on(candidate, victim.model)) is not None:
+                if (hold := self._hold_on(replica, model)) is not None:
                     holds += (hold,)
-                to_others_s, to_self_s = self._delays_s(candidate, victim)
+                to_others_s, to_self_s = self._delays_s(replica, model, victim.cost_s)
                 eviction_s, own_s = eviction_s + to_others_s + to_self_s, own_s + to_self_s
             memory_s = max(memory_s, victim.evictable_in_s)
             freed_slots += victim.busy_slots
@@ -259,16 +267,16 @@ class EvictionCosts:
                 break
         return EvictionForecast(memory_s, eviction_s, freed_slots, unload_s, own_s, holds)
 
-    def _delays_s(self, candidate: Candidate, victim: Victim) -> tuple[float, float]:
+    def _delays_s(self, candidate: Candidate, model: str, cost_s: float) -> tuple[float, float]:
         """Split an eviction's cost into the delay to other users, and the delay to the user who waits for the load.
 
         That user sends nothing meanwhile, and later waits for at most one reload. The bound is smooth, so that the model with the least
         demand is still the cheapest.
         """
-        share = self.demand.others_share(victim.model, self.now, self.estimates.model_service_s(candidate, victim.model))
-        tasks_s = self._tasks_cost_s(candidate, victim.model)
-        rate_s = max(0.0, victim.cost_s - tasks_s)
-        unbounded_s, load_s = (1.0 - share) * rate_s, self.estimates.disk_load_s(candidate, victim.model)
+        share = self.demand.others_share(model, self.now, self.estimates.model_service_s(candidate, model))
+        tasks_s = self._tasks_cost_s(candidate, model)
+        rate_s = max(0.0, cost_s - tasks_s)
+        unbounded_s, load_s = (1.0 - share) * rate_s, self.estimates.disk_load_s(candidate, model)
         return tasks_s + share * rate_s, unbounded_s and unbounded_s * load_s / (unbounded_s + load_s)
 
     def tasks_delay_s(self, holds: Iterable[TaskHold]) -> float:
@@ -285,7 +293,10 @@ class EvictionCosts:
 
     def _hold_on(self, candidate: Candidate, model: str) -> TaskHold | None:
         tasks = self._tasks_on(candidate, model)
-        if tasks is None or self._fleet.ready_on(model).keys() - {candidate.node_id} - self._too_short(candidate, model):
+        if tasks is None:
+            return None
+        too_short = self._too_short(candidate, model)
+        if any(place != candidate.place and each.node_id not in too_short for place, each in self._fleet.ready_on(model).items()):
             return None
         if not (callers := self._expected_callers(candidate, model, tasks)):
             return None
@@ -319,11 +330,15 @@ class EvictionCosts:
                 yield victim._replace(evictable_in_s=self.estimates.model_service_s(candidate, victim.model))
         for model in [name for name in reserved if name not in candidate.state.models] if pending is None else pending:
             usage, load_s = self.usage(candidate, model), self.estimates.full_load_s(candidate, model)
-            size, cost_s = self.estimates.size_bytes(candidate, model), self._eviction_cost_s(candidate, model, usage)
+            size, cost_s = (
+                self.estimates.size_bytes(candidate, model),
+                self._eviction_cost_s(candidate.replica(model), model_of(model), usage),
+            )
             yield _new_tuple(Victim, (True, 0.0, model, size, cost_s, (1.0 + self._tuning.residency_loads) * load_s, _busy_slots(usage)))
 
     def free_bytes(self, candidate: Candidate) -> float:
         """Return the worker's memory that is neither used nor needed by loads just assigned to it; infinite if it has no memory limit."""
+        candidate = candidate.host
         state = candidate.state
         if not state.memory_capacity_bytes:
             return math.inf
@@ -341,7 +356,7 @@ class EvictionCosts:
 
     def victims(self, candidate: Candidate) -> tuple[Victim, ...]:
         """Return the worker's evictable models, in eviction order."""
-        return self._residents(candidate).victims
+        return self._residents(candidate.host).victims
 
     def eviction_cost_s(self, candidate: Candidate, model: str) -> float:
         """Return the expected total delay to other requests if the worker evicts the model."""
@@ -398,13 +413,14 @@ class EvictionCosts:
 
         Replicas whose context is too short for this worker's prompts are not counted. If its own is too short, the rate is 0.
         """
+        candidate, model = candidate.replica(model), model_of(model)
         rate = self.demand.rate(model, self.now)
         replicas = len(self._fleet.ready_on(model))
         if too_short := self._too_short(candidate, model):
             if candidate.node_id in too_short:
                 rate = 0.0
             else:
-                replicas -= len(too_short.intersection(self._fleet.ready_on(model)))
+                replicas -= sum([each.node_id in too_short for each in self._fleet.ready_on(model).values()])
         return ModelUsage(rate, self.estimates.model_service_s(candidate, model), replicas)
 
     def _too_short(self, candidate: Candidate, model: str) -> frozenset[str]:
@@ -447,26 +463,25 @@ class EvictionCosts:
         surplus: list[tuple[float, str]] = []
         busy: list[float] = []
         queued, has_bounds = self.demand.queued_by_model, bool(self._fleet.bounded_models())
-        for model, status in candidate.state.models.items():
-            usage, size = self.usage(candidate, model), status.size_bytes
+        for name, status in candidate.state.models.items():
+            replica, model = candidate.replica(name), model_of(name)
+            usage, size = self.usage(replica, model), status.size_bytes
             busy.append(0.0 if model in candidate.fetching else _busy_slots(usage))
             if status.is_pinned or not size:
                 continue
-            if model in candidate.ready:
-                evictable_in_s = max(0.0, self.resident_until(candidate, model) - self.now) if model in queued else 0.0
+            if status.is_ready:
+                evictable_in_s = max(0.0, self.resident_until(replica, model) - self.now) if model in queued else 0.0
             elif status.gives_way:
                 evictable_in_s = 0.0
             else:
                 evictable_in_s = status.ready_in_s + self._tuning.residency_loads * self.estimates.disk_load_s(candidate, model)
             if status.in_flight or status.queued:
-                evictable_in_s = max(
-                    evictable_in_s, finished_s(status.in_flight, status.queued, usage.service_s, candidate.slots_for(model))
-                )
+                evictable_in_s = max(evictable_in_s, finished_s(status.in_flight, status.queued, usage.service_s, replica.slots_for(model)))
             is_protected = evictable_in_s > 0 or (has_bounds and self._fleet.is_at_min_replicas(model))
-            cost_s = self._eviction_cost_s(candidate, model, usage)
-            victims.append(_new_tuple(Victim, (is_protected, cost_s / size, model, size, cost_s, evictable_in_s, busy[-1])))
+            cost_s = self._eviction_cost_s(replica, model, usage)
+            victims.append(_new_tuple(Victim, (is_protected, cost_s / size, name, size, cost_s, evictable_in_s, busy[-1])))
             if not is_protected and not cost_s and usage.replicas > 1:
-                surplus.append((usage.rate / usage.replicas**2, model))
+                surplus.append((usage.rate / usage.replicas**2, name))
         names = tuple([model for _, model in sorted(surplus)[:MAX_NAMED_VICTIMS]])
         return Residents(self.now, tuple(sorted(victims)), math.fsum(busy), names)
 
@@ -474,6 +489,12 @@ class EvictionCosts:
         """Return the time until which a newly loaded model is protected from eviction, so that it can serve its queue; -inf if unknown."""
         since = candidate.ready_since.get(model)
         return -math.inf if since is None else since + self._tuning.residency_loads * self.estimates.disk_load_s(candidate, model)
+
+
+def _of_others(victims: Iterable[Victim], name: str) -> Iterable[Victim]:
+    """Leave out the other replicas of a replica's own model, since it would only take their place."""
+    model = model_of(name)
+    return (each for each in victims if model_of(each.model) != model or each.model == name)
 
 
 def _busy_slots(usage: ModelUsage) -> float:

@@ -66,7 +66,7 @@ class Prospects:
         cached = None if caches is None else caches.on(candidate, speeds)
         cached_tokens = 0 if cached is None else min(cached.tokens, prompt_tokens)
         sharers = 0 if caches is None else caches.match.branches
-        is_resident = caches is not None and caches.has_last_turn(candidate.node_id)
+        is_resident = caches is not None and caches.has_last_turn(candidate.place)
         running = queued_share(work) * self._running_beside(candidate, model)
         if is_resident and candidate.outstanding == 1 and work.conversations <= 1 and len(candidate.state.models) == 1:
             running = max(0.0, running - 1.0)  # that is its own last turn, whose end has yet to be reported
@@ -84,7 +84,7 @@ class Prospects:
             is_resident,
             size.tokens(caches.match.length) if caches is not None and caches.is_cacheable else 0,
             sharers,
-            caches is not None and caches.sessions_replica == candidate.node_id,
+            caches is not None and caches.sessions_replica == candidate.place,
         )
 
     def prompt_tokens(self, request: PlacementRequest) -> int:
@@ -104,6 +104,7 @@ class Prospects:
         return max(request.prompt_tokens, self.prompt_tokens(request) + answer_tokens)
 
     def _running_beside(self, candidate: Candidate, model: str) -> float:
+        candidate, model = candidate.host, candidate.name_of(model)
         if not (candidate.outstanding or candidate.state.shared_ram_id):
             return 0.0
         wanted = self._estimates.holding(candidate, model).footprint if candidate.state.pools else None

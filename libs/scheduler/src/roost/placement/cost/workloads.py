@@ -11,6 +11,7 @@ import math
 from collections.abc import Callable, Iterable, Sequence
 from typing import Final
 
+from roost.cluster.models.replica_names import model_of
 from roost.cluster.prefix import USUAL_TOKEN_SIZE, TokenSize
 from roost.cluster.work import (
     DECODE_DOUBLING_TOKENS,
@@ -66,19 +67,20 @@ class Workloads:
 
     def learn(self, models: Iterable[str], before: WorkerState | None, after: WorkerState | None) -> None:
         """Replace a worker's measurements of `models` in `before` by those in `after`. None stands for a worker that is not there."""
-        for model in models:
-            changed = self._count(model, before, -1) | self._count(model, after, 1)
+        for name in models:
+            model = model_of(name)
+            changed = self._count(name, before, -1) | self._count(name, after, 1)
             if changed:
                 self._speeds.pop((model, True), None)
                 self._speeds.pop((model, False), None)
                 self._update_typical(model)
 
-    def _count(self, model: str, state: WorkerState | None, sign: int) -> bool:
-        timing = None if state is None else state.timings.get(model)
+    def _count(self, name: str, state: WorkerState | None, sign: int) -> bool:
+        timing = None if state is None else state.timings.get(name)
         if state is None or timing is None or timing.typical is None:
             return False
         for part, weight, numbers in _samples(timing):
-            key = model, part, part != _REQUESTS and bool(state.pools)
+            key = model_of(name), part, part != _REQUESTS and bool(state.pools)
             mean = self._means.get(key)
             if mean is None:
                 mean = self._means[key] = _Mean(len(numbers))

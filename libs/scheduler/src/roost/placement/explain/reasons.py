@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+from roost.cluster.memory.pool_use import gpu_names
 from roost.cluster.models.tiers import StorageTier
 from roost.cluster.tracking.stored_models import has_adapter_loaded
 from roost.placement.cost.turns import TURN_RULE
@@ -66,11 +67,13 @@ def _describe_model(
         moved = " and ".join(_describe_move(move) for move in moves)
         return f"{_describe_replicas(fleet, request)}; migrating {moved} lets {chosen.node_id} load it in about {estimate.load_s:.1f} s"
     if estimate.load_s is None:
-        if not estimate.wait_s:
-            return f"{chosen.node_id} has {request.model} ready, none ahead in queue"
-        return f"{chosen.node_id} has {request.model} ready, {_describe_queue(request, chosen, estimate)}"
+        ahead = _describe_queue(request, chosen, estimate) if estimate.wait_s else "none ahead in queue"
+        return f"{chosen.node_id} has {_describe_ready(chosen, request.model)}, {ahead}"
     if fleet.is_external(request.model):
         return f"{chosen.node_id} {because} and will connect to the server of {request.model}, which needs no load"
+    if chosen.number > 1 or request.model in chosen.replicated:
+        doing = "is loading" if estimate.is_loading else "will load"
+        return f"{chosen.node_id} {because} and {doing} replica {chosen.number} of {request.model}, ready in about {estimate.load_s:.1f} s"
     if len(fleet) == 1 and not fleet.draining():  # there was no choice to explain
         lead = f"{request.model} is not loaded yet; Roost"
     else:
@@ -81,6 +84,13 @@ def _describe_model(
         return f"{lead} is {doing} it, ready in about {estimate.load_s:.1f} s{queue}"
     loads = "load it" if estimate.tier is None else _LOADS_FROM.get(estimate.tier, "load it")
     return f"{lead} will {loads} in about {estimate.load_s:.1f} s{queue}"
+
+
+def _describe_ready(chosen: Candidate, model: str) -> str:
+    if chosen.number == 1 and model not in chosen.replicated:
+        return f"{model} ready"
+    gpus = ", ".join(gpu_names(chosen.state, chosen.state.models[model]))
+    return f"replica {chosen.number} of {model} ready on {gpus}"
 
 
 def _describe_move(move: Move) -> str:
@@ -101,14 +111,14 @@ def _describe_queue(request: PlacementRequest, chosen: Candidate, estimate: Esti
 
 def _describe_replicas(fleet: Fleet, request: PlacementRequest) -> str:
     """Return a phrase such as "2 other workers have gemma ready", for the explanation of a routing decision that loads the model."""
-    holders = fleet.ready_on(request.model)
-    excluded = len(holders.keys() & request.excluded) if request.excluded else 0
+    holders = {each.node_id for each in fleet.ready_on(request.model).values()}
+    excluded = len(holders & request.excluded) if request.excluded else 0
     elsewhere = len(holders) - excluded
     if elsewhere == 1:
         return f"1 other worker has {request.model} ready"
     if elsewhere:
         return f"{elsewhere} other workers have {request.model} ready"
-    if excluded and holders.keys() <= request.lacking_adapter.intersection(fleet.contexts.of(request.model).shorter):
+    if excluded and holders <= request.lacking_adapter.intersection(fleet.contexts.of(request.model).shorter):
         return f"the replicas of {request.model} have too short a context for its prompt"
     if excluded:
         return f"only excluded workers have {request.model} ready"

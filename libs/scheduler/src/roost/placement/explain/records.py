@@ -22,6 +22,7 @@ from roost.placement.decision import Cost, Decision
 from roost.placement.request import PlacementRequest
 from roost.placement.state.candidate import Candidate
 from roost.placement.state.failures import MAX_SKIPPED_RECORDED, SkippedWorker
+from roost.placement.state.replica_entries import replica_entry
 
 DEFAULT_CAPACITY = 1_000  # a record may keep 8 worker states alive, a few kilobytes each
 MAX_CONSIDERED = 8
@@ -42,6 +43,7 @@ class Considered:
     reserved_here: int  # those of them that are for the same model
     cost: Cost | None  # None if the policy computes no costs
     tier: str = ""  # where the worker would get the weights, such as "disk"; empty if unknown
+    replica: int = 0  # its number, if the worker has or would get several of the model
 
 
 @dataclass(frozen=True, slots=True)
@@ -172,7 +174,7 @@ def build_record(raw: RawRecord, outcomes: Iterable[tuple[DecisionOutcome, float
     now, request, result, skipped = raw.decided_at, raw.request, raw.result, raw.skipped
     if isinstance(result, RoostError):
         return DecisionRecord(now, request, result, skipped=skipped)
-    considered = sorted(raw.seen, key=lambda each: _rank(each, result.worker_id))
+    considered = sorted(raw.seen, key=lambda each: _rank(each, result))
     own = [each for each in outcomes if each[0].decision_id == result.decision_id]
     if not own:
         return DecisionRecord(now, request, result, tuple(considered), skipped=skipped)
@@ -181,9 +183,10 @@ def build_record(raw: RawRecord, outcomes: Iterable[tuple[DecisionOutcome, float
     return DecisionRecord(now, request, result, tuple(considered), first.cache_result, settled_at, skipped, prompt_cache=last.prompt_cache)
 
 
-def _rank(considered: Considered, chosen: str) -> tuple[bool, float]:
+def _rank(considered: Considered, chosen: Decision) -> tuple[bool, bool, float]:
     """Return a sort key that puts the chosen worker first and the others by cost."""
-    return (considered.entry.node_id != chosen, 0.0 if considered.cost is None else considered.cost.total_s)
+    is_other_replica = considered.entry.node_id != chosen.worker_id or considered.replica != chosen.replica
+    return (considered.entry.node_id != chosen.worker_id, is_other_replica, 0.0 if considered.cost is None else considered.cost.total_s)
 
 
 def capture_considered(
@@ -199,8 +202,18 @@ def capture_considered(
     seen = []
     for each in priced:
         tier = _READY if model in each.ready else tier_name(each, model)
-        seen.append(Considered(_kept(each.entry), each.reserved.count, each.reserved.by_model.get(model, 0), priced[each][0], tier))
+        seen.append(_considered(each, model, priced[each][0], tier))
     return seen
+
+
+def _considered(candidate: Candidate, model: str, cost: Cost | None, tier: str) -> Considered:
+    entry, reserved = candidate.entry, candidate.reserved
+    if candidate.number == 1 and model not in candidate.replicated:
+        return Considered(_kept(entry), reserved.count, reserved.by_model.get(model, 0), cost, tier)
+    if candidate.number == 1:
+        entry = replica_entry(entry, candidate.state, model, model)
+    count = reserved.by_model.get(model, 0)
+    return Considered(_kept(entry), count, count, cost, tier, candidate.number)
 
 
 def _kept(entry: WorkerEntry) -> WorkerEntry:
@@ -219,7 +232,4 @@ def _capture_cheapest(
         if len(found) >= MAX_CONSIDERED:
             break
         found[each] = costs.get(each)
-    return [
-        Considered(_kept(each.entry), each.reserved.count, each.reserved.by_model.get(model, 0), cost, tier_name(each, model))
-        for each, cost in found.items()
-    ]
+    return [_considered(each, model, cost, tier_name(each, model)) for each, cost in found.items()]

@@ -201,7 +201,7 @@ def _running(fleet: Fleet) -> dict[str, int]:
     """Count the requests running or queued on workers, by model."""
     running: dict[str, int] = {}
     for candidate in fleet.candidates():
-        state = candidate.state
+        state = candidate.entry.state
         if state.busy_slots or state.queue_depth:
             for name, status in state.models.items():
                 if status.in_flight or status.queued:

@@ -13,6 +13,7 @@ import itertools
 from collections.abc import Collection, Iterable, Iterator
 from typing import NamedTuple
 
+from roost.cluster.models.replica_names import model_of
 from roost.placement.cost.memory import Victim
 from roost.placement.plans.destinations import load_destination, slots_elsewhere
 from roost.placement.plans.migration import MAX_WORKERS_CHECKED
@@ -86,6 +87,8 @@ class Defragment(Plan):
         if slots_elsewhere(context, model, excluding=node_id) >= running:
             is_worthwhile = service_s >= self._tuning.migration_margin * self._tuning.migration_pause_s
             return PlannedMigration(node_id, model, f"frees memory for {wanted}") if is_worthwhile else None
+        if model != model_of(model):  # the model's other replicas lack the slots, and will get another if they need it
+            return None
         move_s = context.eviction.estimates.full_load_s(candidate, model) + self._tuning.migration_pause_s
         target = load_destination(context, model, running, excluding=node_id) if service_s >= self._tuning.migration_margin * move_s else ""
         return PlannedLoad(target, model, f"so that it can move off {node_id} and free memory for {wanted}") if target else None

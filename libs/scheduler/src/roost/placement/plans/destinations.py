@@ -2,14 +2,24 @@
 
 from __future__ import annotations
 
+from roost.cluster.models.replica_names import model_of
 from roost.placement.plans.plan import PlanContext
+from roost.placement.state.candidate import Candidate
 
 
 def slots_elsewhere(context: PlanContext, model: str, excluding: str = "") -> int:
     """Count the free slots for the model on all workers that have it ready, except `excluding` and those that have lost their GPU."""
-    fleet = context.fleet
-    others = [other for name, other in fleet.ready_on(model).items() if name != excluding and not fleet.lacks_gpu(name, model)]
-    return sum(max(0, other.free_slots_for(model)) for other in others)
+    model = model_of(model)
+    return _free_slots(context, model, [each for each in context.fleet.ready_on(model).values() if each.node_id != excluding])
+
+
+def slots_beside(context: PlanContext, model: str, place: str) -> int:
+    """Like `slots_elsewhere`, but leave out only one replica, and not its whole worker."""
+    return _free_slots(context, model, [each for each in context.fleet.ready_on(model).values() if each.place != place])
+
+
+def _free_slots(context: PlanContext, model: str, replicas: list[Candidate]) -> int:
+    return sum([max(0, each.free_slots_for(model)) for each in replicas if not context.fleet.lacks_gpu(each.node_id, model)])
 
 
 def load_destination(context: PlanContext, model: str, requests: int, excluding: str = "") -> str:

@@ -78,7 +78,7 @@ class Migration(Plan):
     def _price_migration(self, candidate: Candidate, request: PlacementRequest, now: float) -> Choice | None:
         """Estimate the request's cost on this worker if running streams were migrated to free memory. Return None if they cannot be."""
         model = request.model
-        if candidate.has_or_loads(model):
+        if candidate.has_or_loads(model) or model in candidate.replicated:
             return None
         option = self._option_for(candidate, model, now)
         if option is None:
@@ -133,6 +133,7 @@ class Migration(Plan):
             (other.free_slots_for(model) - promised[name], name)
             for name, other in self._fleet.ready_on(model).items()
             if other is not candidate
+            and other.number == 1
             and not _is_within(self._worker_moved_at, name, self._tuning.migration_worker_cooldown_s, now)
             and not _is_within(self._moved_out_at, (model, name), cooldown_s, now)
         ]

@@ -14,7 +14,7 @@ from roost.placement.state.fleet import Fleet
 
 
 class PlannedLoad(NamedTuple):
-    """A proposal to load a model on a worker. `why` is the reason shown to operators.
+    """A proposal to load a model on a worker. For a further replica, `node_id` is its place. `why` is shown to operators.
 
     If memory is short, the worker first evicts the models in `in_place_of`, by default those with replicas elsewhere. With
     `evicts_no_other`, it skips the load rather than evict any other model.

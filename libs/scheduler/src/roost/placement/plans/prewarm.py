@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection, Iterator
 from itertools import islice
 
+from roost.cluster.models.replica_names import model_of
 from roost.placement.plans.migration import MAX_WORKERS_CHECKED
 from roost.placement.plans.plan import Plan, PlanContext, PlannedAction, PlannedLoad, PlannedMigration
 from roost.placement.state.candidate import Candidate
@@ -56,7 +57,7 @@ class Prewarm(Plan):
         _, costs, forecaster = self._context
         most = forecaster.request_probability(model, now, until) / self._tuning.prewarm_likelihood_ratio
         probabilities = [
-            (forecaster.request_probability(victim.model, now, until), victim.model)
+            (forecaster.request_probability(model_of(victim.model), now, until), victim.model)
             for victim in costs.eviction.victims(candidate)
             if not victim.is_protected
             and victim.model not in candidate.reserved.by_model

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterator
 
-from roost.placement.plans.destinations import slots_elsewhere
+from roost.cluster.models.replica_names import model_of
+from roost.placement.plans.destinations import slots_beside
 from roost.placement.plans.plan import Plan, PlanContext, PlannedAction, PlannedLoad, PlannedMigration
 from roost.placement.state.candidate import Candidate
 
@@ -12,8 +13,9 @@ from roost.placement.state.candidate import Candidate
 class EnforceReplicaBounds(Plan):
     """The `bounds` rule: keep each model's replica count between `min_copies` and `max_copies`, whatever the demand.
 
-    A missing replica is loaded into free memory, or else where it costs least, without disturbing running requests. The least busy excess
-    replica is removed once other workers have slots for its requests. The default policy and the other rules also respect `max_copies`.
+    A missing replica is loaded into free memory, or else where it costs least, without disturbing running requests. Workers with fewer
+    replicas of the model come first. The least busy excess replica is removed once the others have slots for its requests.
+    The default policy and the other rules also respect `max_copies`.
 
     Use bounds for known demand or licence limits. If the minimums together exceed the cluster's memory, those that came first stay.
     """
@@ -35,22 +37,25 @@ class EnforceReplicaBounds(Plan):
                     yield load
             elif 0 < model.max_copies < replicas and fleet.has_ready(model.name):
                 holders = fleet.ready_on(model.name).items()
-                _, running, name = min((not fleet.lacks_gpu(name, model.name), _running(each, model.name), name) for name, each in holders)
-                if slots_elsewhere(self._context, model.name, excluding=name) >= running:
+                _, running, name = min(
+                    (not fleet.lacks_gpu(each.node_id, model.name), _running(each, model.name), name) for name, each in holders
+                )
+                if slots_beside(self._context, model.name, name) >= running:
                     yield PlannedMigration(name, model.name, f"replica count {replicas} is above max_copies ({model.max_copies})")
 
     def _load(self, model: str, why: str) -> PlannedLoad | None:
         """Return the load that evicts least, or None if every worker would have to wait for memory or break another minimum."""
         fleet, eviction = self._context.fleet, self._context.eviction
         options = []
-        for candidate in [each for group in fleet.groups_for(model) for each in group.members if not each.has_or_loads(model)]:
+        for candidate in fleet.loaders(model):
             forecast = eviction.forecast_for(candidate, model)
             victims = self._victims(candidate, model)
             if victims is not None and forecast.memory_s <= 0:
                 is_unwell = model in candidate.state.failing or fleet.lacks_gpu(candidate.node_id, model)
                 is_short = candidate.node_id in fleet.contexts.of(model).shorter
-                rank = is_unwell, bool(victims), forecast.eviction_s, is_short, eviction.utilization(candidate), candidate.node_id
-                options.append((rank, PlannedLoad(candidate.node_id, model, why, victims)))
+                siblings = len(candidate.host.sibling_cards(candidate.name_of(model)))
+                rank = is_unwell, bool(victims), siblings, forecast.eviction_s, is_short, eviction.utilization(candidate), candidate.node_id
+                options.append((rank, PlannedLoad(candidate.place, model, why, victims)))
         return min(options)[1] if options else None
 
     def _victims(self, candidate: Candidate, model: str) -> tuple[str, ...] | None:
@@ -58,7 +63,7 @@ class EnforceReplicaBounds(Plan):
         eviction = self._context.eviction
         if eviction.fits_without_eviction(candidate, model):
             return ()
-        allowed = [each for each in eviction.victims(candidate) if self._may_lose(candidate, each.model)]
+        allowed = [each for each in eviction.victims(candidate) if self._may_lose(candidate.host, model_of(each.model))]
         victims = eviction.victims_for(candidate, model, allowed)
         return None if victims is None else tuple([each.model for each in victims])
 

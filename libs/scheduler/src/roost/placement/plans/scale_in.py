@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterator
 
+from roost.cluster.models.replica_names import model_of
 from roost.placement.autoscaling import WorkersWanted
 from roost.placement.plans.destinations import load_destination, slots_elsewhere
 from roost.placement.plans.plan import Plan, PlanContext, PlannedAction, PlannedLoad, PlannedMigration
@@ -74,9 +75,10 @@ class ScaleIn(Plan):
         models, promised = [], 0
         for status in candidate.state.models.values():
             running = status.in_flight + status.queued
+            replicas = self._context.fleet.ready_on(model_of(status.name)).values()
             if running and not (status.is_ready and slots_elsewhere(self._context, status.name, candidate.node_id) - promised >= running):
                 return []
-            if status.is_ready and len(self._context.fleet.ready_on(status.name)) > 1:
+            if status.is_ready and any(each.node_id != candidate.node_id for each in replicas):
                 models.append(status.name)
                 promised += running
         return [] if candidate.reserved.by_model else models

@@ -61,7 +61,7 @@ def check_queue_wait(
         work_s += _competing_work_s(model, work_s + run_s, fleet, estimates)
     if work_s <= slots * deadline_s:
         return
-    others = [each for group in fleet.groups_for(model) for each in group.members if each.node_id not in holders]
+    others = [*fleet.loading_on(model).values(), *fleet.loaders(model), *fleet.about_to_load(model)]
     added_s = math.fsum([_free_slot_s(each, model, deadline_s, estimates) for each in others])
     if work_s - added_s > slots * deadline_s:
         raise DeadlineImpossible(deadline_s, (work_s - added_s) / slots)

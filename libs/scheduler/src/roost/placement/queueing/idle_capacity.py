@@ -18,6 +18,7 @@ from collections.abc import Iterable, Mapping, Sequence, Sized
 from itertools import chain
 from typing import Final
 
+from roost.cluster.models.replica_names import model_of, worker_of
 from roost.cluster.models.tiers import StorageTier
 from roost.cluster.view import ClusterView
 from roost.cluster.worker_state import DecisionOutcome, ModelStatus
@@ -85,7 +86,7 @@ class IdleCapacity:
         self._seen[worker.node_id] = seen
         for name, had_work, _ in [] if before is None else before[0]:
             if had_work:
-                self._busy_at[name] = now
+                self._busy_at[model_of(name)] = now
         return True
 
     def eligible(self, request: PlacementRequest, now: float, only: Candidate | None = None) -> list[Candidate]:
@@ -98,7 +99,9 @@ class IdleCapacity:
         in_backoff = self._placer.failures.skipped_workers(request, fleet, now)
         self.is_unsettled |= bool(in_backoff)
         skipped = request.excluded.union([each.node_id for each in in_backoff])
-        return [each for each in found if each.node_id not in skipped]
+        workers = [each for each in found if each.node_id not in skipped]
+        further = [each for worker in workers for each in worker.further.values() if request.model in each.state.models]
+        return workers + further
 
     def has_memory_for(self, model: str, workers: Sequence[Candidate], now: float) -> bool:
         """Return whether one of the workers has the model, or could load it once other background work has had its turn."""
@@ -124,7 +127,7 @@ class IdleCapacity:
             return best
         self.is_unsettled |= bool(holders)
         overflow = -sum(free.values())
-        others = [each for each in workers if each not in holders]
+        others = [each for each in workers if each not in holders and model not in each.replicated]
         if (loader := self._worker_for_load(request, others, len(queue.tickets) + overflow, now - queue.since, now)) is not None:
             return loader
         if best is None:
@@ -143,7 +146,7 @@ class IdleCapacity:
         return not status.queued if status is not None else worker.queue_depth <= worker.awaiting_fetch
 
     def _unconfirmed_on(self, worker: Candidate, now: float) -> list[str]:
-        """Return the model of each request that was given to the worker and is not in its reports yet."""
+        """Return the replica of each request that was given to the worker and is not in its reports yet."""
         sent = self._unconfirmed.get(worker.node_id, {})
         for decision_id in [name for name, (_, at) in sent.items() if at < now - self._confirm_s]:
             del sent[decision_id]
@@ -155,12 +158,13 @@ class IdleCapacity:
     def has_replica(self, model: str, excluded: frozenset[str] = frozenset()) -> bool:
         fleet = self._placer.fleet
         sent = (name for name, each in self._unconfirmed.items() if any(one == model for one, _ in each.values()))
-        return any(name not in excluded for name in chain(fleet.ready_on(model), fleet.loading_on(model), sent))
+        return any(worker_of(place) not in excluded for place in chain(fleet.ready_on(model), fleet.loading_on(model), sent))
 
     def _free_slots(self, worker: Candidate, model: str, now: float) -> int:
         """Count the slots that the model has left on the worker. Queued requests make it negative."""
         status, sent = worker.state.models.get(model), self._unconfirmed_on(worker, now)
-        free = worker.slots_for(model) - sent.count(model) - (0 if status is None else status.in_flight + status.queued + status.background)
+        reported = 0 if status is None else status.in_flight + status.queued + status.background
+        free = worker.slots_for(model) - sent.count(worker.name_of(model)) - reported
         return free if worker.state.preempts_background else min(free, worker.state.slots - worker.outstanding - len(sent))
 
     def _prefetch(self, worker: Candidate, model: str) -> int:
@@ -222,19 +226,19 @@ class IdleCapacity:
         return None if victims is None else len(victims)
 
     def _is_protected(self, worker: Candidate, status: ModelStatus, now: float) -> bool:
-        demand, name = self._placer.demand, status.name
+        demand, name = self._placer.demand, model_of(status.name)
         if status.is_protected or status.in_flight or status.queued or name in demand.queued_by_model:
             return True
         return self._placer.fleet.is_at_min_replicas(name) or (not worker.state.preempts_background and demand.is_recent(name, now))
 
     def _has_work(self, worker: Candidate, status: ModelStatus, now: float) -> bool:
         """Return whether a loaded model has background work on the worker, or may get more in a moment."""
-        name = status.name
+        name = model_of(status.name)
         self.is_unsettled = True
-        if status.background or name in self._unconfirmed_on(worker, now):
+        if status.background or status.name in self._unconfirmed_on(worker, now):
             self._busy_at[name] = now
             return True
-        if self._owes_turn(worker, name, now):
+        if self._owes_turn(worker.replica(status.name), name, now):
             return False
         linger_s = LINGER_LOADS * self._placer.estimates.disk_load_s(worker, name)
         lingers_until = self._busy_at.get(name, -math.inf) + linger_s
@@ -260,7 +264,7 @@ class IdleCapacity:
     def place(self, request: PlacementRequest, worker: Candidate, now: float) -> Decision:
         """Give a request to a worker, and count it there until a report confirms it."""
         decision = self._placer.place_background(request, worker, now)
-        self._unconfirmed.setdefault(worker.node_id, {})[decision.decision_id] = request.model, now
+        self._unconfirmed.setdefault(worker.node_id, {})[decision.decision_id] = worker.name_of(request.model), now
         return decision
 
     def confirm(self, node_id: str, outcomes: Iterable[DecisionOutcome] = (), made_before: float = -math.inf) -> None:

@@ -9,11 +9,13 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Final
 
+from roost.cluster.models.replica_names import model_of
 from roost.cluster.worker_state import ModelStatus
 from roost.placement.effects import RerouteEffect
 from roost.placement.placer import Placer
 from roost.placement.plans.plan import PlannedLoad
 from roost.placement.policies.policy import Choice
+from roost.placement.queueing.rerouting import free_sibling_slots
 from roost.placement.request import PlacementRequest
 from roost.placement.state.candidate import Candidate
 from roost.placement.state.failures import exclude_skipped
@@ -41,15 +43,30 @@ class OverdueWork:
         self._checked_at[worker.node_id] = now
         self._placer.advance(now)
         for status in list(worker.state.models.values()):
-            if status.overdue_s and (command := self._command_for(worker, status, now)) is not None:
+            if status.overdue_s and (command := self._command_for(worker.replica(status.name), status, now)) is not None:
                 yield command
 
     def _command_for(self, worker: Candidate, status: ModelStatus, now: float) -> PlannedLoad | RerouteEffect | None:
-        fleet, model = self._placer.fleet, status.name
+        fleet, model = self._placer.fleet, model_of(status.name)
         is_starting = not status.is_ready and status.size_bytes > 0
         is_needed = self._placer.demand.queued(model) or (fleet.is_at_min_replicas(model) and fleet.min_replicas(model))
-        if not (status.queued or (is_starting and is_needed)) or (choice := self._elsewhere(model, now)) is None:
+        if not (status.queued or (is_starting and is_needed)):
             return None
+        if status.queued and (free := free_sibling_slots(fleet, worker, model)):
+            return RerouteEffect(worker.node_id, worker.address_of(model), "it is held up, and another replica is free", free)
+        if (choice := self._elsewhere(model, now)) is None:
+            return self._attempt_on_other_gpus(worker, status) if is_starting else None
+        return self._move_to(choice, worker, status, now)
+
+    def _attempt_on_other_gpus(self, worker: Candidate, status: ModelStatus) -> PlannedLoad | None:
+        fleet, model = self._placer.fleet, model_of(status.name)
+        if fleet.has_ready(model) or not fleet.can_add_replica(model) or (sibling := fleet.loader_on(worker.host, model)) is None:
+            return None
+        return self._second_attempt(worker, status, sibling)
+
+    def _move_to(self, choice: Choice, worker: Candidate, status: ModelStatus, now: float) -> PlannedLoad | RerouteEffect | None:
+        fleet, model = self._placer.fleet, model_of(status.name)
+        is_starting = not status.is_ready and status.size_bytes > 0
         other = choice.candidate
         if not (other.has_or_loads(model) or fleet.can_add_replica(model)):
             return None
@@ -60,12 +77,11 @@ class OverdueWork:
         )
         if not status.queued or fleet.tuning.reroute_load_margin * start_s >= max(status.overdue_s, status.ready_in_s):
             return None
-        return RerouteEffect(
-            worker.node_id, model, f"it is held up here, and {other.node_id} is expected to serve it sooner", status.queued
-        )
+        why = f"it is held up here, and {other.node_id} is expected to serve it sooner"
+        return RerouteEffect(worker.node_id, worker.address_of(model), why, status.queued)
 
     def _second_attempt(self, worker: Candidate, status: ModelStatus, other: Candidate) -> PlannedLoad | None:
-        placer, model = self._placer, status.name
+        placer, model = self._placer, model_of(status.name)
         starts = [each for each in placer.fleet.loading_on(model).values() if each.state.models[model].size_bytes]
         if other.has_or_loads(model) or len(starts) >= MAX_ATTEMPTS:
             return None
@@ -78,14 +94,14 @@ class OverdueWork:
             late_s = MAX_GUESSED_LATE_S
         if status.overdue_s < late_s:
             return None
-        return PlannedLoad(other.node_id, model, f"its start on {worker.node_id} is {status.overdue_s:.0f} s late")
+        return PlannedLoad(other.place, model, f"its start on {worker.node_id} is {status.overdue_s:.0f} s late")
 
     def _elsewhere(self, model: str, now: float) -> Choice | None:
         """Return the policy's choice among the workers on which the model is not held up."""
         placer = self._placer
         holders = {**placer.fleet.ready_on(model), **placer.fleet.loading_on(model)}
         request = PlacementRequest(
-            "", model, excluded=frozenset([name for name, each in holders.items() if each.state.models[model].overdue_s])
+            "", model, excluded=frozenset([each.node_id for each in holders.values() if each.state.models[model].overdue_s])
         )
         choice = placer.choose(exclude_skipped(request, placer.failures.skipped_workers(request, placer.fleet, now)))
         return choice if isinstance(choice, Choice) else None

@@ -16,6 +16,7 @@ from __future__ import annotations
 import math
 from typing import NamedTuple
 
+from roost.cluster.models.replica_names import model_of
 from roost.cluster.worker_state import ModelStatus, WorkerState
 from roost.placement.effects import RerouteEffect
 from roost.placement.placer import Placer
@@ -23,6 +24,7 @@ from roost.placement.policies.policy import Choice
 from roost.placement.request import PlacementRequest
 from roost.placement.state.candidate import Candidate
 from roost.placement.state.failures import exclude_skipped
+from roost.placement.state.fleet import Fleet
 
 MAX_MODELS_CHECKED = 2  # models with the longest queues; each costs as much as a decision
 POLL_INTERVAL_S = 0.05  # one report interval; in a large cluster, updates arrive continuously
@@ -82,26 +84,30 @@ class Rerouter:
         self._tried[best.model] = own.state.models[best.model].queued
         self._acted_on = own.state
         why = f"{best.to} is expected to serve it {best.seconds:.2f} s sooner"
-        return RerouteEffect(self._local_worker, best.model, why, best.requests)
+        return RerouteEffect(self._local_worker, own.replica(best.model).address_of(model_of(best.model)), why, best.requests)
 
     def _gain(self, own: Candidate, status: ModelStatus, now: float) -> _Gain | None:
         """Propose re-routing a model's queued requests from this scheduler's local worker, `own`. Return None if that saves no time."""
-        model = status.name
+        own, model = own.replica(status.name), model_of(status.name)
         local_s = self._local_wait_s(own, model)
-        if local_s <= self._tuning.reroute_pause_s or (choice := self._choose_other_worker(model, now)) is None:
+        if local_s <= self._tuning.reroute_pause_s:
+            return None
+        if free := free_sibling_slots(self._placer.fleet, own, model):
+            return _Gain(local_s, status.name, min(free, status.queued), "another replica here")
+        if (choice := self._choose_other_worker(model, now)) is None:
             return None
         other = choice.candidate
         if model not in other.ready:
             gained_s = local_s - self._tuning.reroute_load_margin * _idle_load_s(choice)
             is_for_slot = status.is_ready or status.queued > own.state.slots
-            return _Gain(gained_s, model, 1, other.node_id) if gained_s > 0 and is_for_slot else None
+            return _Gain(gained_s, status.name, 1, other.node_id) if gained_s > 0 and is_for_slot else None
         free, ahead = other.free_slots_for(model), self._longer_queues(own, other, model)
         unpriced_s = 0.0 if free > 0 else math.inf
         remote_s = unpriced_s if choice.cost is None else choice.cost.start_s
         gained_s = local_s - self._tuning.reroute_pause_s - self._tuning.migration_margin * remote_s
         if gained_s <= 0 or (free <= ahead and other.entry.age_s(now) < self._tuning.reroute_stagger_s * ahead):
             return None
-        return _Gain(gained_s, model, max(1, min(free - ahead, status.queued)), other.node_id)
+        return _Gain(gained_s, status.name, max(1, min(free - ahead, status.queued)), other.node_id)
 
     def _gain_of_load(self, own: Candidate, status: ModelStatus, now: float) -> _Gain | None:
         """Propose re-routing a model's queued requests when the local worker, `own`, is stuck waiting for memory to load that model.
@@ -110,7 +116,7 @@ class Rerouter:
         """
         if status.ready_in_s < self._tuning.reroute_stuck_loads * self._placer.estimates.full_load_s(own, status.name):
             return None
-        choice = self._choose_other_worker(status.name, now)
+        choice = self._choose_other_worker(model_of(status.name), now)
         if choice is None or choice.cost is None or choice.cost.memory_s:
             return None
         gained_s = status.ready_in_s - self._tuning.reroute_load_margin * choice.cost.start_s
@@ -136,6 +142,14 @@ class Rerouter:
         costs = self._placer.plan_context.costs
         cost, _ = costs.of(own, PlacementRequest("", model))
         return cost.queue_s + cost.ahead_s + cost.load_s + cost.memory_s - costs.estimates.model_service_s(own, model) / own.state.slots
+
+
+def free_sibling_slots(fleet: Fleet, replica: Candidate, model: str) -> int:
+    """Count the free slots of the model's other replicas on the same worker, which can take its queued requests without their clients."""
+    if model not in replica.host.replicated:
+        return 0
+    siblings = [each for each in fleet.ready_on(model).values() if each.node_id == replica.node_id and each is not replica]
+    return sum([max(0, each.free_slots_for(model)) for each in siblings])
 
 
 def _idle_load_s(choice: Choice) -> float:

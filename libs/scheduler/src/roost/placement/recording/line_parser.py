@@ -176,6 +176,7 @@ class LineParser:
             bool(fields.get("has_fallback")),
             fields.get("cache_peer", ""),
             short_context_tokens=int(fields.get("short_context_tokens", 0)),
+            replica=int(fields.get("replica", 0)),
         )
 
 

@@ -13,6 +13,7 @@ from typing import Any, Final, Generic, TypeVar, cast
 from roost.cluster.conversations import HeldConversation, HeldConversations, changes_between, check_conversation, with_changes
 from roost.cluster.memory.pool_checks import check_footprint, check_pools
 from roost.cluster.memory.pools import Footprint, MemoryPool
+from roost.cluster.models.replicas import by_model, by_replica
 from roost.cluster.models.tier_checks import check_rates, check_stored
 from roost.cluster.models.tiers import NOTHING_STORED, FetchRates, StorageTier, StoredModel
 from roost.cluster.report_fields import WIRE_NAMES, scalar_values
@@ -94,7 +95,7 @@ def state_to_json(state: WorkerState, before: WorkerState | None) -> Fields:
                 each.max_parallel,
                 *_optional_status_columns(each),
             )
-            for name, each in state.models.items()
+            for name, each in by_replica(state.models).items()
         ]
     if not _is_same(state.timings, known.timings):
         fields["timings"] = [(name, *_timing_to_json(each)) for name, each in state.timings.items()]
@@ -195,7 +196,7 @@ def _models(rows: Json) -> Mapping[str, ModelStatus]:
             overdue_s=overdue_s,
             footprint=None if footprint is None else footprint_from_json(footprint),
         )
-    return models
+    return by_model(models)
 
 
 def _pools(rows: Json) -> tuple[MemoryPool, ...]:

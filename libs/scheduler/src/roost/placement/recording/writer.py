@@ -188,6 +188,8 @@ def _answer(answer: events.Answer) -> Json:
             fields["spare_copies"] = answer.spare_copies
         if answer.cache_peer:
             fields["cache_peer"] = answer.cache_peer
+        if answer.replica:
+            fields["replica"] = answer.replica
         if answer.short_context_tokens:
             fields["short_context_tokens"] = answer.short_context_tokens
         if answer.model:

@@ -6,6 +6,7 @@ from collections.abc import Mapping
 from collections.abc import Set as AbstractSet
 from dataclasses import dataclass
 
+from roost.cluster.models.replica_names import model_of, numbered, place_of, replica_name, split_replica
 from roost.cluster.models.tiers import NOTHING_STORED, StorageTier
 from roost.cluster.tracking.stored_models import names_in, with_sleepers_evicted
 from roost.cluster.tracking.worker_entry import unpinned_memory
@@ -15,11 +16,13 @@ from roost.cluster.view import WorkerEntry
 from roost.cluster.worker_state import ReportDelta, WorkerState
 from roost.placement.cost.memory import EvictionCache, HeldMemory, Residents
 from roost.placement.cost.pooled_memory import ExpectedMemory, HeldPools
+from roost.placement.state.replica_entries import replica_entry, with_each_replica
 from roost.placement.state.reservations import ReservationTotals
 from roost.placement.state.sent_conversations import SentConversations
 
 # Less than 1 request on the largest possible worker (10,000 slots), so that GPU utilization only breaks ties.
 _UTILIZATION_WEIGHT = 1e-5
+_NO_MODELS: AbstractSet[str] = frozenset()
 
 
 @value
@@ -81,9 +84,14 @@ class Candidate:
 
     `queue_depth` counts queued requests, and `outstanding` queued plus running ones. Both include requests still on their way to the
     worker. The `cache_*` methods store derived values until the worker's state changes.
+
+    A worker's record also stands for the first replica of each of its models. Its `state` lists the `further` ones under their own names,
+    because they hold its memory. Each has a record of its own as well, by which requests are priced (`replica_entries.py`). That has the
+    worker's `node_id`, the worker's record as `host`, and its own `number` and `place`.
     """
 
     __slots__ = (
+        "_host",
         "_stored",
         "awaiting_fetch",
         "base_estimate",
@@ -93,6 +101,7 @@ class Candidate:
         "eviction_cache",
         "expected_memory",
         "fetching",
+        "further",
         "group",
         "has_limits",
         "has_overdue",
@@ -103,12 +112,15 @@ class Candidate:
         "loading",
         "max_indexed_key",
         "node_id",
+        "number",
         "outstanding",
+        "place",
         "position",
         "queue_depth",
         "ready",
         "ready_since",
         "remeasured",
+        "replicated",
         "reserved",
         "residents",
         "sent",
@@ -122,9 +134,14 @@ class Candidate:
 
     group: Group
 
-    def __init__(self, entry: WorkerEntry, reserved: ReservationTotals) -> None:
+    def __init__(self, entry: WorkerEntry, reserved: ReservationTotals, host: Candidate | None = None, number: int = 1) -> None:
         self.state = entry.state  # unlike `entry.state`, this counts the memory of sleeping models as free
         self.node_id = entry.state.node_id
+        self._host = host
+        self.number = number
+        self.place = place_of(self.node_id, number)
+        self.further: dict[str, Candidate] = {}  # by replica name; also those that were priced for a load
+        self.replicated: AbstractSet[str] = _NO_MODELS  # the models with a further replica, even a sleeping one
         self.reserved = reserved
         self.ready: AbstractSet[str] = frozenset()
         self.loading: AbstractSet[str] = frozenset()
@@ -152,14 +169,56 @@ class Candidate:
         """Update this worker's record from a newer state report. `delta` lists what changed in the report, if known."""
         before = self.outstanding
         self._apply_report(entry, unpinned, delta)
-        self.group.outstanding += self.outstanding - before
+        if self._host is None:
+            self.group.outstanding += self.outstanding - before
+
+    @property
+    def host(self) -> Candidate:
+        """The record of the whole worker, which has the memory."""
+        return self._host or self
+
+    def name_of(self, model: str) -> str:
+        """Return the name that this record's replica of the model has on `host`."""
+        return model if self._host is None else replica_name(model, self.number)
+
+    def address_of(self, model: str) -> str:
+        """Return the name for a command that applies to this record's replica of the model alone."""
+        return numbered(model, self.number) if self.number > 1 or model in self.replicated else model
+
+    def replica(self, name: str) -> Candidate:
+        """Return the record of one of the worker's replicas, which it may lack."""
+        if not name.endswith(" "):
+            return self
+        found = self.further.get(name)
+        if found is None:
+            model, number = split_replica(name)
+            entry = replica_entry(self.entry, self.state, model, name)
+            found = self.further[name] = Candidate(entry, self.reserved.of_replica(name), self, number)
+            found.group = self.group
+            if name in self.ready_since:
+                found.ready_since[model] = self.ready_since.pop(name)
+        return found
+
+    def sibling_cards(self, name: str) -> tuple[int, ...]:
+        """Return the GPUs of the worker's other replicas of this replica's model."""
+        model = model_of(name)
+        if name == model and model not in self.replicated:
+            return ()
+        state = self.state
+        footprints = [each.footprint for other, each in state.models.items() if other != name and model_of(other) == model]
+        footprints += [state.stored[other].footprint for other in self.sleepers if other != name and model_of(other) == model]
+        return tuple(sorted({card for each in footprints if each is not None for card in each.cards}))
 
     def _apply_report(self, entry: WorkerEntry, unpinned: int, delta: ReportDelta | None) -> None:
-        state, models = entry.state, entry.state.models
+        has_gpus = self._host is None and len(entry.state.pools) > 2
+        state = with_each_replica(entry.state) if has_gpus else entry.state
+        models = state.models
         if state.stored is not NOTHING_STORED or self._stored is not NOTHING_STORED:
             state = self._read_tiers(state)
+        if has_gpus or self.replicated:
+            self.replicated = {model_of(name) for name in (*models, *self.sleepers) if name.endswith(" ")}
         slots = state.slots
-        checks_all = self.has_limits or self.has_unsized or self.has_overdue or slots != self.state.slots
+        checks_all = has_gpus or self.has_limits or self.has_unsized or self.has_overdue or slots != self.state.slots
         to_check = tuple(models) if delta is None or checks_all else delta.changed_models
         self.has_limits = self.has_unsized = self.has_overdue = False
         for name in to_check:
@@ -175,7 +234,7 @@ class Candidate:
         self.entry = entry
         self.unpinned_bytes = unpinned  # memory not used by pinned models; 0 if unknown
         self.state = state
-        if state.pools or self.unpinned_pools:
+        if self._host is None and (state.pools or self.unpinned_pools):
             self.unpinned_pools, self.unusable_bytes = unpinned_pools(state), unusable_memory(entry)
             self.held_pools = self.expected_memory = None
         # Computed lazily by `WaitEstimator`, once per report.
@@ -201,7 +260,8 @@ class Candidate:
         before = self.outstanding
         self.expected_memory = None
         self._count_load()
-        self.group.outstanding += self.outstanding - before
+        if self._host is None:
+            self.group.outstanding += self.outstanding - before
         return self.outstanding < before
 
     def _count_load(self) -> None:
@@ -217,8 +277,11 @@ class Candidate:
         """Count a request that was just assigned to the worker and is not in its state report yet. Faster than recounting all requests."""
         self.queue_depth += 1
         self.outstanding += 1
-        self.group.outstanding += 1
         self.base_estimate = self.eviction_cache = self.base_s = None
+        if self._host is None:
+            self.group.outstanding += 1
+        else:
+            self._host.reserve()
 
     def set_ready(self, ready: AbstractSet[str], *, is_new: bool) -> tuple[AbstractSet[str], AbstractSet[str]]:
         """Set the worker's loaded models, and return the (removed, added) names. `is_new` means that the worker has just joined."""
@@ -239,6 +302,12 @@ class Candidate:
     def restore(self, ready_since: Mapping[str, float]) -> None:
         """Set the time at which each of the worker's models became ready, from a snapshot or from the worker's previous record."""
         self.ready_since = dict(ready_since)
+        for name, replica in self.further.items():
+            replica.ready_since = {model_of(name): self.ready_since.pop(name)} if name in self.ready_since else {}
+
+    def all_ready_since(self) -> Mapping[str, float]:
+        """Return the time at which each of the worker's replicas became ready, for `restore`."""
+        return self.ready_since | {name: at for name, replica in self.further.items() for at in replica.ready_since.values()}
 
     def has_or_loads(self, model: str) -> bool:
         """Return whether the worker has the model, is loading it, or was just sent a request or command that will load it."""
@@ -264,7 +333,7 @@ class Candidate:
 
     def detached_copy(self) -> Candidate:
         """Return a copy of this worker for what-if cost estimates. Values cached on the copy cannot affect real decisions."""
-        other = Candidate(self.entry, self.reserved)
+        other = Candidate(self.entry, self.reserved, self._host, self.number)
         other.ready, other.loading, other.ready_since = self.ready, self.loading, self.ready_since
         other.group = self.group
         return other

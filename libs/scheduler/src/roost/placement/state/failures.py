@@ -134,6 +134,11 @@ class FailureTracker:
             return 0.0
         return earliest_retry_s(skipped_workers, now)
 
+    def is_in_backoff(self, name: str, worker: Candidate) -> bool:
+        """Return whether a worker's failures under this name kept it unused when it last reported."""
+        backoff = self.by_model.get(name, {}).get(worker.node_id)
+        return backoff is not None and worker.entry.received_at < backoff.until
+
     def failing_workers(self, model: str) -> tuple[SkippedWorker, ...]:
         """Return every worker that reports failures for the model, sorted by name, even if its backoff has ended."""
         return _as_skipped(self.by_model.get(model, {}))

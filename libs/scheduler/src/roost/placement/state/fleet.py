@@ -3,26 +3,31 @@
 Each live, non-draining worker has one `Candidate`, in the `Group` of workers that can load the same models. Invariants: `ready_on(model)`
 matches the latest reports; a group's request count (`outstanding`) is the sum over its members. A `FleetListener` is notified when a
 candidate's request count may have decreased, but not when it increased (see `LoadIndex`).
+
+A worker's further replicas of a model have candidates too. They are in `ready_on` and `loading_on`, but in no group, and do not "join".
 """
 
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from collections.abc import Set as AbstractSet
 from itertools import chain
 from typing import Protocol
 
 from roost.cluster.model_spec import is_external
 from roost.cluster.models.known_models import SharedCatalogue
+from roost.cluster.models.replica_names import further_replicas, model_of, replica_name
 from roost.cluster.tracking.worker_entry import unpinned_memory
 from roost.cluster.tracking.worker_memory import fits_unpinned, has_gpu_for, pinned_ram_bytes, unpinned_pools
 from roost.cluster.view import ClusterView, WorkerEntry, fits
 from roost.cluster.worker_state import CatalogueModel, Liveness, ModelPhase, ReportDelta, WorkerState
 from roost.placement.state.candidate import Candidate, Group, GroupKey
 from roost.placement.state.contexts import Contexts
+from roost.placement.state.replica_entries import is_outdated, replica_entry
 from roost.placement.state.reported_conversations import ReportedConversations
 from roost.placement.state.reservations import Reservations
+from roost.placement.state.vacancies import vacancy_on
 from roost.placement.tuning.rules import RuleSwitches
 from roost.placement.tuning.values import Tuning
 
@@ -71,6 +76,7 @@ class Fleet:
         self._ready_on: dict[str, dict[str, Candidate]] = {}
         self._loading_on: dict[str, dict[str, Candidate]] = {}
         self._listeners: list[FleetListener] = []
+        self.is_in_backoff: Callable[[str, Candidate], bool] = _never  # whether a worker's failures under this name keep it unused
         self.contexts = Contexts(self.groups_for)
 
     # --- queries ---
@@ -82,9 +88,34 @@ class Fleet:
             listener.on_joined(candidate)
             for model in sorted(candidate.ready):
                 listener.on_model_ready(candidate, model)
+            for replica in candidate.further.values():
+                for model in replica.ready:
+                    listener.on_model_ready(replica, model)
 
     def get(self, node_id: str) -> Candidate | None:
         return self._candidates.get(node_id)
+
+    def at(self, place: str, model: str) -> Candidate | None:
+        """Return the candidate for a model's replica in this place, which may be vacant. Return None if its worker is not available."""
+        worker = self._candidates.get(place)
+        if worker is not None:
+            return worker
+        node_id, _, number = place.partition("#")
+        worker = self._candidates.get(node_id)
+        return None if worker is None else worker.replica(replica_name(model, int(number)))
+
+    def loader_on(self, worker: Candidate, model: str) -> Candidate | None:
+        """Return the candidate by which to price a load of the model on this worker, or None if it can start no further replica."""
+        if not (worker.has_or_loads(model) or model in worker.replicated):
+            return worker
+        if worker.state.failing and self.is_in_backoff(further_replicas(model), worker):
+            return None
+        return vacancy_on(worker, model)
+
+    def loaders(self, model: str) -> list[Candidate]:
+        """Return the result of `loader_on` for each worker that can load the model, or another replica of it."""
+        found = [self.loader_on(each, model) for group in self.groups_for(model) for each in group.members]
+        return [each for each in found if each is not None]
 
     def candidates(self) -> Iterable[Candidate]:
         """Return all workers that can take new requests, in the order in which they joined."""
@@ -119,7 +150,7 @@ class Fleet:
         return named + [group for group in self._open_groups if fits(size_bytes, group.max_model_bytes) and group not in named]
 
     def ready_on(self, model: str) -> Mapping[str, Candidate]:
-        """Return the available workers that have the model loaded, keyed by worker name."""
+        """Return the model's loaded replicas on available workers, by place. The place of a worker's first replica is its name."""
         return self._ready_on.get(model, _NO_CANDIDATES)
 
     def has_ready(self, model: str) -> bool:
@@ -127,16 +158,16 @@ class Fleet:
         return model in self._ready_on
 
     def loading_on(self, model: str) -> Mapping[str, Candidate]:
-        """Return the available workers that are loading the model, keyed by worker name."""
+        """Return the model's loading replicas on available workers, by place."""
         return self._loading_on.get(model, _NO_CANDIDATES)
 
     def about_to_load(self, model: str) -> Sequence[Candidate]:
-        """Return the workers that were ordered to load the model but have not reported the load yet."""
-        node_ids = self._reservations.about_to_load(model)
-        return [candidate for node_id in node_ids if (candidate := self._candidates.get(node_id)) is not None] if node_ids else ()
+        """Return the model's replicas whose load was ordered, but has not been reported yet."""
+        places = self._reservations.about_to_load(model)
+        return [candidate for place in places if (candidate := self.at(place, model)) is not None] if places else ()
 
     def replica_count(self, model: str) -> int:
-        """Count the available workers that have the model loaded or are loading it."""
+        """Count the model's loaded and loading replicas on available workers."""
         return len(self.ready_on(model)) + len(self.loading_on(model))
 
     def has_one_caller(self, model: str) -> bool:
@@ -150,8 +181,8 @@ class Fleet:
 
     def is_at_min_replicas(self, model: str) -> bool:
         """Return whether evicting a replica would leave the model below its configured minimum replica count."""
-        known = self._view.model(model) if self._view.bounded_models else None
-        return known is not None and self.replica_count(model) <= known.min_copies
+        known = self._view.model(model_of(model)) if self._view.bounded_models else None
+        return known is not None and self.replica_count(known.name) <= known.min_copies
 
     def can_add_replica(self, model: str) -> bool:
         """Return whether the model's configured maximum replica count allows another replica. One without its GPU may be replaced."""
@@ -196,7 +227,9 @@ class Fleet:
     def ready_models_on(self, node_id: str) -> AbstractSet[str]:
         """Return the models that are ready on a worker; empty if the worker cannot take new requests."""
         candidate = self.get(node_id)
-        return frozenset() if candidate is None else candidate.ready
+        if candidate is None:
+            return frozenset()
+        return set(candidate.ready).union(*[each.ready for each in candidate.further.values()]) if candidate.further else candidate.ready
 
     def next_ready_in_s(self, models: Iterable[str]) -> float | None:
         """Return the time until the first load in progress of any of these models ends, or None if none is loading."""
@@ -213,7 +246,7 @@ class Fleet:
 
     def ready_since(self) -> Iterable[tuple[str, Mapping[str, float]]]:
         """Return, for each available worker, the time at which each of its models was first reported as loaded."""
-        return ((name, candidate.ready_since) for name, candidate in self._candidates.items() if candidate.ready_since)
+        return ((name, since) for name, candidate in self._candidates.items() if (since := candidate.all_ready_since()))
 
     # --- updates ---
 
@@ -259,7 +292,15 @@ class Fleet:
     def recount(self, node_id: str) -> None:
         """Recount a worker's requests after some that were routed to it arrived or timed out. Notify listeners if the count fell."""
         candidate = self._candidates.get(node_id)
-        if candidate is not None and candidate.recount():
+        if candidate is None:
+            return
+        self._recount(candidate)
+        for replica in candidate.further.values():
+            if replica.queue_depth != replica.state.queue_depth:
+                self._recount(replica)
+
+    def _recount(self, candidate: Candidate) -> None:
+        if candidate.recount():
             for listener in self._listeners:
                 listener.on_load_decreased(candidate)
 
@@ -278,12 +319,15 @@ class Fleet:
         for listener in self._listeners:
             listener.on_joined(candidate)
         self._set_ready(candidate, is_new=True)
+        if candidate.replicated:
+            self._update_further(candidate, is_new=True)
 
     def _leave(self, candidate: Candidate) -> None:
-        for model in sorted(candidate.ready):
-            self._remove_ready(candidate, model)
-        for model in candidate.loading:
-            _unlist(self._loading_on, model, candidate)
+        for each in (candidate, *candidate.further.values()):
+            for model in sorted(each.ready):
+                self._remove_ready(each, model)
+            for model in each.loading:
+                _unlist(self._loading_on, model, each)
         for listener in self._listeners:
             listener.on_left(candidate)
         del self._candidates[candidate.node_id]
@@ -301,11 +345,13 @@ class Fleet:
     def _update(self, candidate: Candidate, entry: WorkerEntry, delta: ReportDelta | None) -> None:
         """Apply a newer report from a worker that is still available for new requests."""
         unpinned = self._unpinned_bytes(entry.state)
-        same_models = delta is not None and _has_same_models(candidate, entry.state, delta)
+        same_models = (
+            delta is not None and len(entry.state.pools) <= 2 and not candidate.further and _has_same_models(candidate, entry.state, delta)
+        )
         if self._changes_group(candidate, entry, unpinned, same_models=same_models):
             self._leave(candidate)
             moved = Candidate(entry, candidate.reserved)
-            moved.restore(candidate.ready_since)
+            moved.restore(candidate.all_ready_since())
             self._join(moved)
             return
         candidate.update(entry, unpinned, delta)
@@ -313,6 +359,25 @@ class Fleet:
             self._set_ready(candidate, is_new=False)
         for listener in self._listeners:
             listener.on_load_decreased(candidate)
+        if candidate.replicated or candidate.further:
+            self._update_further(candidate, is_new=False)
+
+    def _update_further(self, worker: Candidate, *, is_new: bool) -> None:
+        """Bring the candidates of a worker's further replicas in line with its report, and drop those that nothing refers to."""
+        state = worker.state
+        for name in [each for each in state.models if each.endswith(" ") and each not in worker.further]:
+            self._set_ready(worker.replica(name), is_new=is_new)
+        for name, replica in list(worker.further.items()):
+            model = model_of(name)
+            if is_outdated(replica.state, state, model, name):
+                replica.update(replica_entry(worker.entry, state, model, name), 0, None)
+                self._set_ready(replica, is_new=is_new)
+                for listener in self._listeners:
+                    listener.on_load_decreased(replica)
+            elif replica.queue_depth != replica.state.queue_depth:
+                self._recount(replica)
+            if name not in state.models and not replica.reserved.count:
+                del worker.further[name]
 
     def _set_ready(self, candidate: Candidate, *, is_new: bool) -> None:
         """Update the indexes of which models this worker has loaded or is loading. `is_new` means that it has just joined."""
@@ -320,13 +385,15 @@ class Fleet:
         ready = {name for name, status in models.items() if status.phase is _READY}
         if len(ready) != len(models) or candidate.loading:
             self._set_loading(candidate, models.keys() - ready)
+        if candidate.replicated:
+            ready = {name for name in ready if not name.endswith(" ")}
         if ready == candidate.ready:
             return
         lost, gained = candidate.set_ready(ready, is_new=is_new)
         for model in sorted(lost):  # sorted for reproducibility: set order differs between processes
             self._remove_ready(candidate, model)
         for model in sorted(gained):
-            self._ready_on.setdefault(model, {})[candidate.node_id] = candidate
+            self._ready_on.setdefault(model, {})[candidate.place] = candidate
             for listener in self._listeners:
                 listener.on_model_ready(candidate, model)
 
@@ -335,7 +402,7 @@ class Fleet:
         for model in before - loading:
             _unlist(self._loading_on, model, candidate)
         for model in loading - before:
-            self._loading_on.setdefault(model, {})[candidate.node_id] = candidate
+            self._loading_on.setdefault(model, {})[candidate.place] = candidate
 
     def _remove_ready(self, candidate: Candidate, model: str) -> None:
         for listener in self._listeners:
@@ -408,6 +475,10 @@ def _has_same_models(candidate: Candidate, state: WorkerState, delta: ReportDelt
     return True
 
 
+def _never(_name: str, _worker: Candidate) -> bool:
+    return False
+
+
 def _lacking_gpu(candidate: Candidate) -> tuple[str, ...]:
     catalogue = candidate.entry.catalogue  # a worker whose catalogue changes leaves and joins again
     return () if catalogue is None else catalogue.lacking_gpu
@@ -415,7 +486,7 @@ def _lacking_gpu(candidate: Candidate) -> tuple[str, ...]:
 
 def _unlist(table: dict[str, dict[str, Candidate]], model: str, candidate: Candidate) -> None:
     holders = table[model]
-    del holders[candidate.node_id]
+    del holders[candidate.place]
     if not holders:
         del table[model]
 

@@ -42,7 +42,8 @@ class IndexByGroup(FleetListener):
             del self._indexes[candidate.group]
 
     def on_load_decreased(self, candidate: Candidate) -> None:
-        self._indexes[candidate.group].decrease_key(candidate)
+        if candidate.number == 1:
+            self._indexes[candidate.group].decrease_key(candidate)
 
     def on_model_ready(self, candidate: Candidate, model: str) -> None:
         pass

@@ -6,7 +6,15 @@ from collections import OrderedDict
 from operator import attrgetter
 from typing import Final
 
-from roost.cluster.conversations import MAX_GOSSIPED, NO_CONVERSATIONS, ConversationIndex, HeldConversations, changes_between
+from roost.cluster.conversations import (
+    MAX_GOSSIPED,
+    NO_CONVERSATIONS,
+    ConversationIndex,
+    HeldConversation,
+    HeldConversations,
+    changes_between,
+)
+from roost.cluster.models.replica_names import place_of, split_replica
 from roost.cluster.view import WorkerEntry
 from roost.cluster.worker_state import Liveness
 
@@ -34,7 +42,7 @@ class ReportedConversations:
         if entry is None or entry.liveness is not Liveness.LIVE:
             self._reports.pop(node_id, None)
             for held in self._tables.pop(node_id, NO_CONVERSATIONS).values():
-                self.index.remove(held, node_id)
+                self.index.remove(*_placed(held, node_id))
             return
         reported = entry.state.conversations
         is_unchanged = reported is self._reports.get(node_id)
@@ -45,20 +53,28 @@ class ReportedConversations:
         after = self._tables[node_id] = _longest(reported, share)
         changed, removed = changes_between(before, after)
         for key in removed:
-            self.index.remove(before[key], node_id)
+            held, place = _placed(before[key], node_id)
+            self.index.remove(held, place)
             if key not in reported and len(reported) < MAX_GOSSIPED:  # a full list may have dropped one that the worker still has
-                self._evicted[node_id, before[key].marks[-1]] = entry.received_at
+                self._evicted[place, held.marks[-1]] = entry.received_at
         for held in sorted(changed):
             if held.id in before:
-                self.index.remove(before[held.id], node_id)
-            self.index.add(held, node_id)
-            self._evicted.pop((node_id, held.marks[-1]), None)
+                self.index.remove(*_placed(before[held.id], node_id))
+            placed, place = _placed(held, node_id)
+            self.index.add(placed, place)
+            self._evicted.pop((place, held.marks[-1]), None)
         while len(self._evicted) > MAX_EVICTED:
             self._evicted.popitem(last=False)
 
-    def was_evicted(self, node_id: str, last_mark: int, sent_at: float) -> bool:
+    def was_evicted(self, place: str, last_mark: int, sent_at: float) -> bool:
         """Return whether a worker has reported the loss of a prompt that it was sent at `sent_at`."""
-        return self._evicted.get((node_id, last_mark), sent_at) > sent_at
+        return self._evicted.get((place, last_mark), sent_at) > sent_at
+
+
+def _placed(held: HeldConversation, node_id: str) -> tuple[HeldConversation, str]:
+    """Return a conversation under its model's name, and the place of the replica that has it."""
+    model, number = split_replica(held.model)
+    return (held._replace(model=model), place_of(node_id, number)) if number else (held, node_id)
 
 
 def _longest(conversations: HeldConversations, count: int) -> HeldConversations:

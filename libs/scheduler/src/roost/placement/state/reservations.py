@@ -14,6 +14,8 @@ from collections.abc import Set as AbstractSet
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
+from roost.cluster.models.replica_names import model_of, number_of, place_of
+from roost.cluster.models.replicas import by_replica
 from roost.cluster.names import PRIORITIES
 from roost.cluster.tracking.worker_entry import WorkerEntry, has_restarted
 from roost.cluster.values import value
@@ -47,6 +49,37 @@ class ReservationTotals:
     by_model: dict[str, int] = field(default_factory=dict)
     loads: dict[str, str] = field(default_factory=dict)  # reservation id -> model, for load commands
     work: dict[str, ReservedWork] = field(default_factory=dict)  # by model, if there is any
+    replicas: dict[str, ReservationTotals] = field(default_factory=dict)  # the part for each further replica, by its name
+
+    def of_replica(self, name: str) -> ReservationTotals:
+        """Return the part for one of the worker's further replicas, in which that has its model's name. It is updated in place."""
+        totals = self.replicas.get(name)
+        if totals is None:
+            totals = self.replicas[name] = ReservationTotals()
+        return totals
+
+    def add(self, decision_id: str, reservation: Reservation, model: str) -> None:
+        self.open[decision_id] = reservation
+        self.count += 1
+        if reservation.priority:
+            self.by_priority[reservation.priority] += 1
+        by_model = self.by_model
+        by_model[model] = by_model[model] + 1 if model in by_model else 1
+        if reservation.work is not None:
+            self.add_work(model, reservation.work, 1)
+
+    def remove(self, decision_id: str, model: str) -> None:
+        reservation = self.open.pop(decision_id)
+        self.count -= 1
+        if reservation.priority:
+            self.by_priority[reservation.priority] -= 1
+        by_model = self.by_model
+        if by_model[model] == 1:
+            del by_model[model]
+        else:
+            by_model[model] -= 1
+        if reservation.work is not None:
+            self.add_work(model, reservation.work, -1)
 
     def add_work(self, model: str, work: ReservedWork, sign: int) -> None:
         before = self.work.pop(model, NO_RESERVED_WORK)
@@ -66,7 +99,7 @@ class ReservationTotals:
 
 @value
 class Reservation:
-    """A request assigned to a worker that has not reported it yet. `made_at` is scheduler time, in seconds."""
+    """A request assigned to a worker that has not reported it yet. `model` names the replica. `made_at` is scheduler time."""
 
     node_id: str
     model: str
@@ -82,7 +115,7 @@ class Reservations:
         self._bound_s = bound_s
         self._open: dict[str, Reservation] = {}
         self._totals: dict[str, ReservationTotals] = {}
-        self._about_to_load: dict[str, dict[str, None]] = {}  # model -> workers, in command order
+        self._about_to_load: dict[str, dict[str, None]] = {}  # model -> places, in command order
         self.next_expiry = math.inf  # lower bound on the next expiry; a cheap check for every decision
 
     def open(self) -> tuple[tuple[str, Reservation], ...]:
@@ -105,20 +138,15 @@ class Reservations:
 
         `totals` is that worker's reservation counters. They are looked up if omitted.
         """
-        model, priority = reservation.model, reservation.priority
+        model = reservation.model
         if not self._open:
             self.next_expiry = reservation.made_at + self._bound_s
         self._open[decision_id] = reservation
         if totals is None:
             totals = self.totals(reservation.node_id)
-        totals.open[decision_id] = reservation
-        totals.count += 1
-        if priority:
-            totals.by_priority[priority] += 1
-        by_model = totals.by_model
-        by_model[model] = by_model[model] + 1 if model in by_model else 1
-        if reservation.work is not None:
-            totals.add_work(model, reservation.work, 1)
+        totals.add(decision_id, reservation, model)
+        if model.endswith(" "):
+            totals.of_replica(model).add(decision_id, reservation, model_of(model))
 
     def make_for_load(self, node_id: str, model: str, now: float) -> None:
         """Reserve memory and 1 request slot on a worker ordered to load `model`, until it reports the model. Idempotent."""
@@ -126,10 +154,10 @@ class Reservations:
         if name not in self._open:
             self.make(name, Reservation(node_id, model, 0, now))
             self.totals(node_id).loads[name] = model
-            self._about_to_load.setdefault(model, {})[node_id] = None
+            self._about_to_load.setdefault(model_of(model), {})[place_of(node_id, number_of(model))] = None
 
     def about_to_load(self, model: str) -> Collection[str]:
-        """Return the workers that were ordered to load the model but have not reported the load yet."""
+        """Return the places to which a load of the model was ordered that has not been reported yet."""
         return self._about_to_load.get(model, ())
 
     def restore(self, reservations: Iterable[tuple[str, Reservation]]) -> None:
@@ -145,24 +173,16 @@ class Reservations:
         reservation = self._open.pop(decision_id, None)
         if reservation is None:
             return None
-        node_id, model, priority = reservation.node_id, reservation.model, reservation.priority
+        node_id, model = reservation.node_id, reservation.model
         totals = self._totals[node_id]
-        del totals.open[decision_id]
-        totals.count -= 1
+        totals.remove(decision_id, model)
+        if model.endswith(" "):
+            totals.replicas[model].remove(decision_id, model_of(model))
         if totals.loads and totals.loads.pop(decision_id, None) is not None:
-            workers = self._about_to_load[model]
-            del workers[node_id]
-            if not workers:
-                del self._about_to_load[model]
-        if priority:
-            totals.by_priority[priority] -= 1
-        by_model = totals.by_model
-        if by_model[model] == 1:
-            del by_model[model]
-        else:
-            by_model[model] -= 1
-        if reservation.work is not None:
-            totals.add_work(model, reservation.work, -1)
+            places = self._about_to_load[model_of(model)]
+            del places[place_of(node_id, number_of(model))]
+            if not places:
+                del self._about_to_load[model_of(model)]
         return node_id
 
     def apply_report(self, before: WorkerEntry | None, after: WorkerEntry, *, is_whole: bool) -> None:
@@ -173,7 +193,7 @@ class Reservations:
         """
         state = after.state
         if self._about_to_load:
-            self.drop_loads(state.node_id, state.models, after.received_at)
+            self.drop_loads(state.node_id, by_replica(state.models), after.received_at)
         if is_whole and before is not None and has_restarted(before.state, state):
             self.drop_made_before(state.node_id, math.inf)
         elif state.outcomes:  # drop them before `settle` would, so that fleet listeners are notified only once

@@ -38,6 +38,7 @@ class StateTracker:
         self.fleet = Fleet(view, self.reservations, tuning, self.rules)
         self.estimates = WaitEstimator(view, self.fleet.has_ready, tuning)
         self.failures = FailureTracker()
+        self.fleet.is_in_backoff = self.failures.is_in_backoff
 
     def entry_changed(self, before: WorkerEntry | None, after: WorkerEntry | None, delta: ReportDelta | None) -> None:
         """Update the scheduler's state after a worker's entry in the `ClusterView` changed. `after` is None if it was removed."""
@@ -98,6 +99,7 @@ class StateTracker:
         self.reservations = Reservations(bound_s=self._bound_s)
         self.reservations.restore(reservations)
         self.fleet = Fleet(self._view, self.reservations, self._tuning, self.rules)
+        self.fleet.is_in_backoff = self.failures.is_in_backoff
         self.estimates = WaitEstimator(self._view, self.fleet.has_ready, self._tuning)
         for entry in entries.values():
             self.estimates.learn(None, entry)

@@ -16,6 +16,7 @@ from typing import Final
 
 from roost.cluster.errors import EngineFailed, ModelLoadFailed
 from roost.cluster.model_spec import AdapterFile, ModelSpec
+from roost.cluster.models.replica_names import model_of
 from roost.cluster.models.tiers import StorageTier, StoredModel
 from roost.cluster.sizes import format_size
 from roost.cluster.worker_state import CacheResult
@@ -63,11 +64,11 @@ class AdapterManager:
         """Choose the LoRA adapters with which the model `base` will be started. The adapter named `wanted` gets first priority."""
         async with self._choosing[base.name]:
             self._listed.setdefault(base.name, NO_ADAPTERS)
-            if base.has_file and self._core.cache.find(base.name) is CacheResult.COLD_START:
+            if base.has_file and self._core.cache.find_any(base.name) is CacheResult.COLD_START:
                 await self._choose(base.name, wanted)
 
-    async def acquire(self, spec: ModelSpec) -> AdapterModel | None:
-        """Make a LoRA adapter ready in its loaded base model and return a handle, which the caller must `release`.
+    async def acquire(self, spec: ModelSpec, replica: str = "") -> AdapterModel | None:
+        """Make a LoRA adapter ready in a replica of its base model, by default the first. The caller must `release` the handle.
 
         Return None if the base model's server must restart to add the adapter.
 
@@ -76,10 +77,10 @@ class AdapterManager:
         self._listed.setdefault(spec.base, NO_ADAPTERS)
         try:
             file = await self._file_of(spec, may_download=True)
-            if file is None or (model := self._loaded_base(spec.base)) is None:
+            if file is None or (model := self._loaded_base(replica or spec.base)) is None:
                 raise EngineFailed(spec.name, f"its base model {spec.base} is no longer loaded")
             if (adapter := await model.acquire_adapter(file)) is None:
-                await self._prepare_restart(spec, file)
+                await self._prepare_restart(spec, file, replica or spec.base)
         except ModelLoadFailed as error:
             self._record_failure(error)
             raise
@@ -89,8 +90,8 @@ class AdapterManager:
         return adapter
 
     def is_loaded(self, spec: ModelSpec) -> bool:
-        """Return whether the adapter is ready in its base model."""
-        return (model := self._loaded_base(spec.base)) is not None and spec.name in model.loaded_adapters
+        """Return whether the adapter is ready in any replica of its base model."""
+        return any(spec.name in model.loaded_adapters for model in self._loaded_replicas(spec.base))
 
     async def unload(self, spec: ModelSpec, *, has_changed: bool) -> bool:
         """Unload an adapter that no request uses. Return False if it was not loaded. Raises EngineFailed.
@@ -100,10 +101,9 @@ class AdapterManager:
         self._used.pop(spec.name, None)
         if not has_changed:
             self._unloaded[spec.name] = spec
-        model = self._loaded_base(spec.base)
-        was_loaded = model is not None and await model.unload_adapter(spec.name)
+        were_loaded = [await model.unload_adapter(spec.name) for model in self._loaded_replicas(spec.base)]
         self._update_reports()
-        return was_loaded
+        return any(were_loaded)
 
     async def _file_of(self, spec: ModelSpec, *, may_download: bool) -> AdapterFile | None:
         known = self._used.pop(spec.name, None)
@@ -116,21 +116,22 @@ class AdapterManager:
         self._used[spec.name] = known
         return known[1]
 
-    async def _prepare_restart(self, spec: ModelSpec, file: AdapterFile) -> None:
+    async def _prepare_restart(self, spec: ModelSpec, file: AdapterFile, replica: str) -> None:
         base = self._catalogue.get(spec.base)
         if base.has_file:
             if file.size_bytes > (free_bytes := self._free_bytes(base)):
                 why = f"it takes {format_size(file.size_bytes)}, and {base.name} leaves {format_size(max(0, free_bytes))}"
                 raise ModelLoadFailed(spec.name, f"{why} of the worker's memory; raise --memory")
             async with self._choosing[base.name]:
-                await self._choose(base.name, spec.name)
+                await self._choose(replica, spec.name)
 
-    async def _choose(self, name: str, wanted: str) -> None:
-        """Choose the LoRA adapters that the base model `name` will start with, within its adapter limit and the free memory.
+    async def _choose(self, replica: str, wanted: str) -> None:
+        """Choose the LoRA adapters that a replica of a base model will start with, within its adapter limit and the free memory.
 
         Adapters that requests wait for come first, then the most recently used, then all others.
         """
         self._forget_removed()
+        name = model_of(replica)
         base, chosen = self._catalogue.get(name), list[AdapterFile]()
         limit, free_bytes = int(base.options.get("max_adapters", DEFAULT_START_ADAPTERS)), self._free_bytes(base)
         specs = {spec.name: spec for spec in self._catalogue.adapters_of(name) if self._unloaded.get(spec.name) is not spec}
@@ -140,8 +141,8 @@ class AdapterManager:
                 if file is not None and file.size_bytes <= free_bytes:
                     chosen.append(file)
                     free_bytes -= file.size_bytes
-        if name in self._recipes:
-            self._recipes.set_adapters(name, tuple(chosen))
+        if replica in self._recipes:
+            self._recipes.set_adapters(replica, tuple(chosen))
 
     async def _recheck(self, spec: ModelSpec, base: ModelSpec) -> AdapterFile | None:
         """Return the adapter's file as it is on disk now, or None if it is absent or unusable."""
@@ -154,7 +155,7 @@ class AdapterManager:
 
     def _free_bytes(self, base: ModelSpec) -> int:
         cache = self._core.cache
-        pinned_bytes = sum(each.size_bytes for each in cache.resident if each.is_fixed and each.name != base.name)
+        pinned_bytes = sum(each.size_bytes for each in cache.resident if each.is_fixed and each.model != base.name)
         return cache.budget_bytes - pinned_bytes - base.size_bytes - base.context_bytes
 
     def _forget_removed(self) -> None:
@@ -168,6 +169,9 @@ class AdapterManager:
         model = self._host.model_of(residency) if residency is not None and residency.stage is Stage.READY else None
         return model if isinstance(model, ServesAdapters) else None
 
+    def _loaded_replicas(self, base: str) -> list[ServesAdapters]:
+        return [model for name in self._core.cache.replica_names(base) if (model := self._loaded_base(name)) is not None]
+
     def _record_failure(self, error: ModelLoadFailed) -> None:
         log.warning("adapter_load_failed", model=error.name, why=error.why)
         self._core.failures.load_failed(error.name, error)
@@ -179,8 +183,9 @@ class AdapterManager:
 
     def _update_reports(self) -> None:
         for base, before in self._listed.items():
-            model = self._loaded_base(base)
-            if (loaded := NO_ADAPTERS if model is None else model.loaded_adapters) is not before:
+            tables = [model.loaded_adapters for model in self._loaded_replicas(base)] or [NO_ADAPTERS]
+            loaded = tables[0] if len(tables) == 1 else {name: file for table in tables for name, file in table.items()}
+            if loaded is not before and loaded != before:
                 self._listed[base] = loaded
                 gone = dict.fromkeys(before.keys() - loaded.keys())
                 self._core.set_adapters(gone | {name: StoredModel(StorageTier.READY, file.size_bytes) for name, file in loaded.items()})

@@ -63,6 +63,6 @@ class GpuChanges:
             free.give(residency.holding)
             if residency.is_pinned or free.has_space_for(wanted):
                 free.claim(wanted)
-                self._reconciler.restart(residency.name)
+                self._reconciler.restart(residency.model)
             else:
                 free.give(residency.holding, -1)

@@ -107,7 +107,7 @@ class SavedLoadTimes:
             await asyncio.to_thread(_save_all, unsaved)
 
     def _handle_effect(self, effect: Effect) -> None:
-        if type(effect) is StartLoad and (name := effect.residency.name) in self._keys:
+        if type(effect) is StartLoad and (name := effect.residency.model) in self._keys:
             self._loading[name] = self._keys[name]
 
 

@@ -6,7 +6,6 @@ import asyncio
 from collections.abc import Callable
 from typing import Final
 
-from roost.cluster.worker_state import CacheResult
 from roost.worker.core.memory.resizer import GpuPressure
 from roost.worker.driver import EffectDriver
 from roost.worker.gpu import monitor
@@ -54,7 +53,7 @@ class MemoryReview:
             return
         self._placed_for = state
         for name in list(self._encoders):
-            is_out = cache.get(name) is None and cache.find(name) is CacheResult.COLD_START
+            is_out = not cache.replica_names(name)
             if is_out and (options := self._recipes.options_of(name)) is not None:
                 self._recipes.set_on_cpu(name, is_on_cpu=sizer.least(name, options, self._clock()).is_on_cpu)
 

@@ -52,8 +52,8 @@ async def describe(name: str, file: CatalogueFile, runtime: Runtime, models_dir:
         description.settings.add(key=key, value_json=json.dumps(value), origin=origin)
     if (left_s := runtime.unloads_in_s(entry.base or model)) < math.inf:
         description.unloads_in_s = left_s
-    if (loaded := runtime.core.cache.get(entry.base or model)) is not None:
-        description.memory_bytes = loaded.size_bytes
+    if loaded := runtime.core.cache.replicas(entry.base or model):
+        description.memory_bytes = loaded[0].size_bytes
     if (observed := runtime.host.device_of(entry.base or model)) is not None:
         description.gpu_bytes = observed.gpu_bytes
     description.gpu_problem = runtime.host.devices.problem_of(entry.base or model)

@@ -69,7 +69,7 @@ class ModelFits:
 
     def why_unfit(self, name: str) -> str:
         """Return why every load of a model would fail, or "" if no reason is known."""
-        if name not in self._recipes.running and (refusal := self._host.devices.refusal(name)) is not None:
+        if self._recipes.running_of(name) is None and (refusal := self._host.devices.refusal(name)) is not None:
             return refusal.why
         try:
             return self._why_unfit(self._recipe_of(name))
@@ -134,9 +134,9 @@ class ModelFits:
         damage = await self._why_damaged(name) if name in recipes else ""
         if name not in recipes:  # it may have been removed meanwhile
             return admin_pb2.ModelFit()
-        fit = admin_pb2.ModelFit(is_loaded=name in recipes.running, refusal=self.why_unfit(name) or damage)
+        fit = admin_pb2.ModelFit(is_loaded=recipes.running_of(name) is not None, refusal=self.why_unfit(name) or damage)
         try:
-            recipe = recipes.running.get(name)
+            recipe = recipes.running_of(name)
             if recipe is None or _lacks_file(recipe):  # the load itself may have made the file
                 recipe = self._recipe_of(name)
             if not _lacks_file(recipe):

@@ -8,6 +8,7 @@ from contextlib import suppress
 from typing import Final
 
 from roost.cluster.errors import RoostError, UnknownModel
+from roost.cluster.models.replica_names import further_replicas, model_of, number_of, numbered, replica_name
 from roost.placement.state.failures import backoff_s
 from roost.service.telemetry.logs import get_logger
 from roost.worker.execution.runtime import Runtime
@@ -33,26 +34,27 @@ async def keep_pinned(runtime: Runtime) -> None:
 async def _follow_renames(runtime: Runtime) -> None:
     """Move each pin whose name has become another name of a model to that model."""
     catalogue, pins = runtime.core.catalogue, runtime.pins
-    for name in [name for name in pins.names if name not in catalogue]:
+    for name in [name for name in pins.names if model_of(name) not in catalogue]:
         with suppress(UnknownModel):
-            pins.add(catalogue.get(name).name)
-            pins.discard(name)
+            pins.add(replica_name(catalogue.get(model_of(name)).name, number_of(name)))
+            pins.discard(numbered(model_of(name), number_of(name)))
             await pins.save()
 
 
 async def _keep(runtime: Runtime, name: str) -> None:
     """Keep one model pinned until its pin is removed. Loads back off while the model fails."""
     core, attempts, attempted_at = runtime.core, 0, 0.0
+    model = model_of(name)
     while name in runtime.pins.names:
         resident, waited_s = core.cache.get(name), time.monotonic() - attempted_at
         is_pinned = resident is not None and resident.is_pinned
-        if not is_pinned and name in core.catalogue and not core.is_draining:
+        if not is_pinned and model in core.catalogue and not core.is_draining:
             # A reload or a change of its entry clears the failures, and may have removed their cause.
-            attempts = attempts if name in core.failures.snapshot else 0
+            attempts = attempts if core.failures.snapshot.keys() & {model, further_replicas(model)} else 0
             if waited_s >= backoff_s(attempts):
                 try:
                     await runtime.restore_pin(name)
                 except RoostError as error:
-                    log.warning("pinned_model_not_loaded", model=name, why=str(error), fix=f"to stop trying, run `roost unpin {name}`")
+                    log.warning("pinned_model_not_loaded", model=model, why=str(error), fix=f"to stop trying, run `roost unpin {model}`")
                 attempts, attempted_at = attempts + 1, time.monotonic()
         await asyncio.sleep(CHECK_S)

@@ -46,8 +46,8 @@ class ReadAhead:
             self._read_next(effect.model, is_announced=True)
         elif type(effect) is ReportChange and (self._next or cache.has_waiting):
             head = next(cache.waiting, None)
-            if head is not None and head.name != self._next:
-                self._read_next(head.name)
+            if head is not None and head.model != self._next:
+                self._read_next(head.model)
             elif head is None and (not self._is_announced or any(each.stage is Stage.LOADING for each in cache.resident)):
                 self._read_next("")
 
@@ -64,7 +64,7 @@ class ReadAhead:
                 await self._has_changed.wait()
                 self._has_changed.clear()
                 name = self._next
-                if name in catalogue and cache.get(name) is None and not catalogue.get(name).is_simulated:
+                if name in catalogue and not cache.replicas(name) and not catalogue.get(name).is_simulated:
                     self._stop = threading.Event()
                     held_bytes = sum(each.holding.host_bytes for each in cache.resident)
                     saved = self._conversations.open_latest(name, MAX_CONVERSATIONS)

@@ -10,6 +10,8 @@ from typing import Final
 from roost.cluster import config_entries
 from roost.cluster.errors import EngineFailed, ModelInUse, ModelLoadFailed, RoostError, WorkerDraining
 from roost.cluster.model_spec import ModelSpec
+from roost.cluster.models.differences import differences
+from roost.cluster.models.replica_names import model_of, number_of, numbered
 from roost.cluster.worker_state import CacheResult
 from roost.worker.core.cache.residency import Cause, Stage
 from roost.worker.execution.runtime import Runtime
@@ -50,8 +52,8 @@ class Reconciler:
 
         A model that is still returning from a failed change keeps its turn, or another replica would restart while it is down.
         """
-        name, resident = entry.name, self._core.cache.get(entry.name)
-        is_ready, is_loading = resident is not None and resident.stage is Stage.READY, self._core.cache.find(name) is CacheResult.JOIN
+        name = entry.name
+        is_ready, is_loading = self._is_ready(name), self._core.cache.find_any(name) is CacheResult.JOIN
         is_known, is_returning = name in self._recipes, self._is_at(name, ChangeStage.FAILED) and name in self._tasks
         if name in self._core.catalogue.retired:  # it is added again before it has left, and its old entry is not to be kept
             is_ready = is_loading = False
@@ -63,7 +65,7 @@ class Reconciler:
         if (change := self._changes.pending.get(name)) is None:
             if is_known and entry.base:
                 self._start(name, self._unload_adapter(name))
-            elif self._recipes.restart_cause(name) is not None:
+            elif self._is_outdated(name):
                 self.restart(name)
         elif change.stage is ChangeStage.PREPARING or (change.stage is ChangeStage.WAITING and (is_returning or not waits_for_turn)):
             self._prepare(name)
@@ -98,7 +100,7 @@ class Reconciler:
             case ChangeStage.PREPARING:
                 return config_entries.DOWNLOADING
             case ChangeStage.ON_TRIAL:
-                return config_entries.DRAINING if self._recipes.restart_cause(name) else config_entries.LOADING
+                return config_entries.DRAINING if self._recipes.restart_cause(self._first_replica(name)) else config_entries.LOADING
         return config_entries.FAILED
 
     def _prepare(self, name: str) -> None:
@@ -124,15 +126,14 @@ class Reconciler:
 
     def _try(self, wanted: ModelSpec) -> None:
         name, cache = wanted.name, self._core.cache
-        resident = cache.get(name)
-        if cache.find(name) is CacheResult.COLD_START and (resident is None or resident.stage is not Stage.READY):
+        if cache.find_any(name) is CacheResult.COLD_START and not self._is_ready(name):
             self._changes.complete(name)
             self.restart(name)
             return
         holding = self._recipes.preview(wanted).holding
         if (error := cache.budget.too_large(name, holding)) is not None:
             self._changes.advance(name, ChangeStage.FAILED, str(error))
-        elif not cache.fits_beside_pinned(name, holding):
+        elif not cache.fits_beside_pinned(self._first_replica(name), holding):
             self._changes.advance(name, ChangeStage.FAILED, "it does not fit beside the pinned models")
         else:
             self._changes.advance(name, ChangeStage.ON_TRIAL)
@@ -140,17 +141,31 @@ class Reconciler:
 
     def restart(self, name: str) -> None:
         """Restart a model in memory that no longer runs by its recipe, once its requests have ended."""
-        resident, cause = self._core.cache.get(name), self._recipes.restart_cause(name)
-        if resident is not None and resident.stage is Stage.ASLEEP and cause is not None:
-            self._runtime.host.mark_lost(resident, cause.detail, cause.reason)
-        elif name in self._changes.pending or self._core.cache.find(name) is not CacheResult.COLD_START:
-            self._start(name, self._settle(name))
+        has_dropped = False
+        for sleeper in [each for each in self._core.cache.replicas(name) if each.stage is Stage.ASLEEP]:
+            self._recipes.follow(sleeper.name)
+            if (cause := self._recipes.restart_cause(sleeper.name)) is not None:
+                self._runtime.host.mark_lost(sleeper, cause.detail, cause.reason)
+                has_dropped = True
+        if (name in self._changes.pending and not has_dropped) or self._core.cache.find_any(name) is not CacheResult.COLD_START:
+            self._start(name, self._settle_each(name))
 
-    async def _settle(self, name: str) -> None:
-        """Drain and restart a model until it runs by its recipe. The host sees the result of each load."""
-        while (cause := self._recipes.restart_cause(name)) is not None or self._is_on_trial(name):
+    async def _settle_each(self, name: str) -> None:
+        """Restart a model's replicas one at a time. The first one tries a changed entry, so the others get one that works."""
+        first = self._first_replica(name)
+        await self._settle(first)
+        for replica in self._recipes.running_replicas(name):
+            if replica != first and self._core.cache.find(replica) is not CacheResult.COLD_START:
+                await self._settle(replica)
+
+    async def _settle(self, replica: str) -> None:
+        """Drain and restart a replica until it runs by its model's recipe. The host sees the result of each load."""
+        name = model_of(replica)
+        address = numbered(name, number_of(replica))
+        self._recipes.follow(replica)
+        while (cause := self._recipes.restart_cause(replica)) is not None or self._is_on_trial(name):
             try:
-                await self._runtime.reload(name, cause)
+                await self._runtime.reload(address, cause)
             except WorkerDraining:  # the drain may be called off
                 await asyncio.sleep(RETRY_S)
             except ModelLoadFailed:  # an operator has unloaded it, or it has no settings that work
@@ -162,10 +177,24 @@ class Reconciler:
                     return
                 self._changes.advance(name, ChangeStage.FAILED, str(error))
                 with suppress(RoostError):
-                    await self._runtime.reload(name, self._recipes.restart_cause(name))
+                    await self._runtime.reload(address, self._recipes.restart_cause(replica))
             else:
-                if self._is_on_trial(name) and name in self._recipes.running:
-                    self._changes.load_succeeded(self._recipes.running[name])
+                if self._is_on_trial(name) and replica in self._recipes.running:
+                    self._changes.load_succeeded(self._recipes.running[replica])
+
+    def _first_replica(self, name: str) -> str:
+        """Return the first of a model's replicas that is ready or loading, or else the one that a load would start."""
+        cache = self._core.cache
+        return next((each for each in cache.replica_names(name) if cache.find(each) is not CacheResult.COLD_START), name)
+
+    def _is_ready(self, name: str) -> bool:
+        return any(each.stage is Stage.READY for each in self._core.cache.replicas(name))
+
+    def _is_outdated(self, name: str) -> bool:
+        """Return whether any replica in memory does not run by the model's recipe."""
+        recipes = self._recipes
+        replicas = recipes.running_replicas(name)
+        return any(recipes.restart_cause(each) or differences(recipes[each].entry, recipes[name].entry) for each in replicas)
 
     def _is_on_trial(self, name: str) -> bool:
         return self._is_at(name, ChangeStage.ON_TRIAL)
@@ -195,8 +224,7 @@ class Reconciler:
         return self._recipes[name].entry.has_adapters and bool(self._core.catalogue.adapters_of(name))
 
     def _is_held(self, name: str) -> bool:
-        cache = self._core.cache
-        return cache.get(name) is not None or cache.find(name) is CacheResult.JOIN or name in self._core.tiers.fetches
+        return bool(self._core.cache.replica_names(name)) or name in self._core.tiers.fetches
 
     def _start(self, name: str, work: Coroutine[None, None, None]) -> None:
         self._cancel(name)

@@ -57,7 +57,7 @@ class SpareKeeper:
         if not self._policy.models:
             return
         if type(effect) is Close:
-            self._policy.record_unload(effect.residency.name, is_eviction=effect.is_eviction)
+            self._policy.record_unload(effect.residency.model, is_eviction=effect.is_eviction)
         if type(effect) is Close or type(effect) is StartLoad:
             self._changes += 1
             self._wake.set()
@@ -91,8 +91,8 @@ class SpareKeeper:
         if spares.idle is not None and spares.idle.why_lost:
             await spares.drop()
             self._changes += 1
-        loading = [each.name for each in self._cache.resident if each.stage is Stage.LOADING]
-        waiting = [each.name for each in self._cache.waiting]
+        loading = [each.model for each in self._cache.resident if each.stage is Stage.LOADING]
+        waiting = [each.model for each in self._cache.waiting]
         no_space, idle = self._why_no_space(spares), spares.idle
         seen = (self._changes, loading, waiting[:1], self._policy.requested, no_space, idle, idle and idle.is_ready)
         if seen == self._seen:

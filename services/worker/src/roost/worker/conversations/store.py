@@ -29,7 +29,7 @@ from roost.worker.conversations.misses import EVICTED, EXPIRED, NOT_RESTORED, Pr
 from roost.worker.conversations.returns import FIRST_USE, ConversationUse, ReturnTracker
 from roost.worker.conversations.saved import SavedConversation
 from roost.worker.core.jobs import OpenPrompt
-from roost.worker.core.reporting.conversations import StoredKv
+from roost.worker.core.reporting.conversations import StoredKv, on_replica
 
 UNLOAD_SAVE_S: Final = 20.0  # that saving may delay an unload, beyond the time that a slow disk needs
 MAX_UNLOAD_SAVE_S: Final = MAX_KEEP_S / 2  # a stop waits for the saves, and then for their checksums
@@ -48,6 +48,7 @@ class LiveSlots(Protocol):
     """The slots of a running server."""
 
     model: str
+    replica: str
 
     def cache_fill(self) -> float | None:
         """Return the share of the KV cache that running requests take, or None if their tokens are not counted."""
@@ -125,9 +126,12 @@ class ConversationStore:
         One that is being saved counts, since its slot may be taken already. A copy counts only once it has arrived.
         """
         saved = [each.conversation for each in self._saved if each.file >= 0 or not each.is_copy]
-        idle = [each for server in self.servers for each in server.idle_conversations()]
+        idle = [(each, server.replica) for server in self.servers for each in server.idle_conversations()]
         in_files = [StoredKv(each.turn, each.tokens, is_saved=True) for each in saved if each.turn is not None]
-        return in_files + [StoredKv(each.turn, each.tokens, is_saved=False) for each in idle if each.turn is not None]
+        in_slots = [
+            StoredKv(on_replica(each.turn, replica), each.tokens, is_saved=False) for each, replica in idle if each.turn is not None
+        ]
+        return in_files + in_slots
 
     def open_archive(self) -> None:
         """Take the conversations that an earlier run has kept, and keep all further ones. Raises OSError."""

@@ -29,8 +29,8 @@ def concurrency_of(resident: Iterable[Residency], catalogue: Catalogue) -> Concu
     """Return the slots of a worker with these models. A loading model counts already, so that schedulers can count on it."""
     own_slots, on_cpu = 0, {}
     for each in resident:
-        if each.stage in (Stage.LOADING, Stage.READY) and each.name in catalogue:
-            spec = catalogue.get(each.name)
+        if each.stage in (Stage.LOADING, Stage.READY) and each.model in catalogue:
+            spec = catalogue.get(each.model)
             parallel = each.max_parallel if each.stage is Stage.READY else spec.max_parallel
             if _has_own_slots(spec, each):
                 own_slots += parallel

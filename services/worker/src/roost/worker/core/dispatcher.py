@@ -17,6 +17,7 @@ from roost.worker.core.effects import Grant, Preempt, Ready, Reject
 from roost.worker.core.jobs import Holder, Job, Preload
 from roost.worker.core.memory.options import CacheNeed
 from roost.worker.core.outbox import CoreOutbox
+from roost.worker.core.replicas import least_busy
 from roost.worker.core.slots import Slots
 
 
@@ -57,7 +58,48 @@ class JobDispatcher:
         if self.preloads:
             self._complete_preloads(now)
         self.grant(now)
+        if self.cache.has_replicas and self.slots.queue_depth:
+            self._use_free_siblings(now)
         self.outbox.has_changes = True
+
+    def _use_free_siblings(self, now: float) -> None:
+        """Give the requests that wait for a replica's start or restart the free slots of its siblings."""
+        for residency in [each for each in (*self.cache.waiting, *self.cache.resident) if each.leases and not each.is_serving]:
+            self.start_on_siblings(residency, len(residency.leases), now)
+
+    def start_on_siblings(self, residency: Residency, most: int, now: float) -> int:
+        """Start up to `most` of a replica's queued requests in the free slots of the model's other replicas. Return how many."""
+        siblings = [each for each in self.cache.serving(residency.model) if each.name != residency.name]
+        moved = 0
+        for job in self._movable(residency)[:most] if siblings else ():
+            if not (free := [each for each in siblings if each.is_serving and self.slots.has_slot_for(each)]):
+                break
+            self._move(job, least_busy(free), now)
+            self.grant(now)
+            moved += 1
+        return moved
+
+    def move_to_siblings(self, residency: Residency, now: float) -> None:
+        """Queue the requests of a replica that cannot start at the model's other replicas, if it has any."""
+        for job in self._movable(residency):
+            if serving := [each for each in self.cache.serving(residency.model) if each.name != residency.name]:
+                self._move(job, least_busy(serving), now)
+
+    def _movable(self, residency: Residency) -> list[Job]:
+        holders = [self.holders.get(lease) for lease in residency.leases if not lease.is_running]
+        return sorted([each for each in holders if isinstance(each, Job) and not each.has_begun], key=arrival_order)
+
+    def _move(self, job: Job, target: Residency, now: float) -> None:
+        old = job.lease
+        if old.is_running or old not in self.holders:  # an earlier move has let it start, or got it rejected
+            return
+        del self.holders[old]
+        self.slots.release(job)
+        acquired = self.cache.acquire(target.name, target.size_bytes, now, tenant=old.tenant, priority=old.priority, need=old.need)
+        job.lease, job.replica = acquired.lease, target.name
+        self.holders[job.lease] = job
+        self.slots.admit(job, now, now - (job.waiting_since or job.accepted_at))
+        self.apply_cache_effects((*acquired.effects, *self.cache.release(old, now)))
 
     def grant(self, now: float) -> None:
         """Start the queued requests that can run, and reject those among them that would miss their deadlines."""
@@ -108,7 +150,7 @@ class JobDispatcher:
                 for holder in sorted((self.holders.pop(lease) for lease in effect.leases), key=arrival_order):
                     self.reject(holder, effect.error)
             elif isinstance(effect, HoldReload):
-                preload = Preload(effect.lease.residency.name, 0.0, CacheResult.HIT, effect.lease, next(self.numbers))
+                preload = Preload(effect.lease.residency.model, 0.0, CacheResult.HIT, effect.lease, next(self.numbers))
                 self.holders[effect.lease] = preload
                 self.preloads.append(preload)
             else:
@@ -178,7 +220,7 @@ class JobDispatcher:
 
     def drop_parked(self, name: str, now: float) -> None:
         """Return the background jobs that wait for a model's restart to their schedulers, so that they do not keep it in use."""
-        for job in [each for each in self.slots.waits.parked if each.model == name]:
+        for job in [each for each in self.slots.waits.parked if each.replica == name]:
             self.abort(job, Preempted(), now)
             self.outbox.has_changes = True
 
@@ -199,9 +241,10 @@ class JobDispatcher:
             cause = self._outdated.pop(residency)
             residency.is_outdated = residency.is_growing = False
             if residency.stage is Stage.READY and residency.leases:
-                spec = self._catalogue.get(residency.name)
+                spec = self._catalogue.get(residency.model)
                 self.apply_cache_effects(self.cache.restart(residency, now, cause))
-                self.apply_cache_effects(self.cache.resize(spec.name, Holding(spec.memory_bytes, spec.footprint), now, is_for_next=True))
+                holding = Holding(spec.memory_bytes, spec.footprint)
+                self.apply_cache_effects(self.cache.resize(residency.name, holding, now, is_for_next=True))
 
     def _complete_preloads(self, now: float) -> None:
         ready = [each for each in self.preloads if each.lease.residency.stage is Stage.READY and not each.lease.residency.is_outdated]

@@ -116,6 +116,11 @@ class Job:
     has_failed: bool = False  # its server has rejected or failed it; likewise
     prompt: OpenPrompt | None = None  # unless it is short; set before it runs
     held_id: int = -1  # of its conversation in the worker's reports, once it runs
+    replica: str = ""  # the name of the model's replica that it runs on or waits for; by default the first
+    has_begun: bool = False  # it has gone to that replica's server, so it cannot move to another
+
+    def __post_init__(self) -> None:
+        self.replica = self.replica or self.model
 
     @property
     def rank(self) -> tuple[int, int]:
@@ -140,6 +145,12 @@ class Preload:
     number: int = 0
     is_pinned: bool = False
     adapter: str = ""
+
+    @property
+    def replica(self) -> str:
+        """The name of the replica that it waits for."""
+        name = self.lease.residency.name
+        return self.model if name == self.adapter else name
 
 
 Holder = Job | Preload

@@ -124,8 +124,8 @@ class Slots:
             self._count_background(job, 0, 1)
         else:
             self.queue.push(job, now, waited_s)
-        self._queued[job.model] = self._queued.get(job.model, 0) + 1
-        self._changed[job.model] = None
+        self._queued[job.replica] = self._queued.get(job.replica, 0) + 1
+        self._changed[job.replica] = None
 
     def requeue(self, job: Job, now: float) -> None:
         """Move a running job back to the queue, where it counts as having waited since its arrival."""
@@ -152,7 +152,7 @@ class Slots:
         """Return whether stopping the running `job` would help a request for this model to start."""
         if residency is job.lease.residency:
             return True
-        shares_cpu = job.model in self._cpu_models and residency.name in self._cpu_models
+        shares_cpu = job.replica in self._cpu_models and residency.name in self._cpu_models
         return residency.can_run and (shares_cpu or self.busy >= self.slots)
 
     def try_start(self, job: Job, now: float) -> bool:
@@ -162,7 +162,7 @@ class Slots:
         """
         if (self.queue.depth and not self.is_full) or not self.has_slot_for(job.lease.residency):
             return False
-        if self.waits.waiting and self.waits.is_awaited(job.model):
+        if self.waits.waiting and self.waits.is_awaited(job.replica):
             return False
         self._run(job, now)
         return True
@@ -178,7 +178,7 @@ class Slots:
             self._background_turns.charge(job.turn_of)
             del self.background_queue[job]
             self._count_background(job, 0, -1)
-        _decrement(self._queued, job.model)
+        _decrement(self._queued, job.replica)
         self._run(job, now)
         return job
 
@@ -192,46 +192,46 @@ class Slots:
         return self.has_slot_for(job.lease.residency)
 
     def _run(self, job: Job, now: float) -> None:
-        job.granted_at = job.lease.started_at = self._started_at[job.model] = now
+        job.granted_at = job.lease.started_at = self._started_at[job.replica] = now
         self.busy += 1
         self.waits.started(job)
         if job.is_background:
             self.background_running[job] = None
             self._count_background(job, 1, 0)
-        if job.model in self._cpu_models:
+        if job.replica in self._cpu_models:
             self._cpu_busy += 1
-        self._running[job.model] = self._running.get(job.model, 0) + 1
-        self._changed[job.model] = None
+        self._running[job.replica] = self._running.get(job.replica, 0) + 1
+        self._changed[job.replica] = None
 
     def release(self, job: Job) -> None:
         """Free the slot or queue entry of a finished or cancelled job. Call once per job."""
-        self._changed[job.model] = None
+        self._changed[job.replica] = None
         if job.granted_at is not None:
             self._stop(job)
         elif job in self.background_queue:
             del self.background_queue[job]
             self._count_background(job, 0, -1)
-            _decrement(self._queued, job.model)
+            _decrement(self._queued, job.replica)
         elif self.queue.remove(job):
-            _decrement(self._queued, job.model)
+            _decrement(self._queued, job.replica)
         self.waits.freed(job)
 
     def _stop(self, job: Job) -> None:
         self.busy -= 1
         self.waits.stopped(job)
-        if job.model in self._cpu_models:
+        if job.replica in self._cpu_models:
             self._cpu_busy -= 1
-        _decrement(self._running, job.model)
-        if job.model not in self._running:
-            del self._started_at[job.model]
+        _decrement(self._running, job.replica)
+        if job.replica not in self._running:
+            del self._started_at[job.replica]
         if job.is_background:
             del self.background_running[job]
             self._count_background(job, -1, 0)
 
     def _count_background(self, job: Job, more_running: int, more_queued: int) -> None:
-        running, queued = self.background.pop(job.model, (0, 0))
+        running, queued = self.background.pop(job.replica, (0, 0))
         if any(counts := (running + more_running, queued + more_queued)):
-            self.background[job.model] = counts
+            self.background[job.replica] = counts
 
     def __repr__(self) -> str:
         return f"<Slots {self.busy}/{self.slots} busy, {self.queue.depth}/{self.queue_capacity} waiting>"

@@ -18,12 +18,14 @@ from collections.abc import Callable, Iterator, Mapping
 from collections.abc import Set as AbstractSet
 from contextlib import contextmanager
 from dataclasses import dataclass
+from functools import partial
 from typing import Final
 
 from roost.cluster.catalogue import Catalogue, ModelSpec
 from roost.cluster.conversations import HeldConversation
 from roost.cluster.errors import HandedOver
 from roost.cluster.memory.pools import MemoryPool
+from roost.cluster.models.replica_names import model_of, number_of, numbered, split_replica
 from roost.cluster.models.tiers import StoredModel
 from roost.cluster.prefix import PromptHashes
 from roost.cluster.work import ModelWork
@@ -48,6 +50,7 @@ from roost.worker.core.memory.resizer import ModelResizer
 from roost.worker.core.memory.sizer import SizedModels
 from roost.worker.core.memory.spare_process import SpareProcessPolicy
 from roost.worker.core.outbox import CoreOutbox
+from roost.worker.core.replicas import replica_for
 from roost.worker.core.reporting.conversations import ConversationTracker, KvInventory
 from roost.worker.core.reporting.copy_rate import CopyRate
 from roost.worker.core.reporting.failures import ModelFailures
@@ -119,7 +122,7 @@ class WorkerCore:
             capacity.slots or CPU_SLOTS,
             queue_capacity=capacity.queue_capacity,
             aging_s=capacity.aging_s,
-            service_s=self.times.expected_service_s,
+            service_s=lambda name: self.times.expected_service_s(model_of(name)),
         )
         self.expected = TimeEstimates(catalogue, self.times, unmeasured_load_s)
         victims = EVICTIONS[capacity.eviction](self.expected.load_s, capacity.memory_bytes)
@@ -127,14 +130,14 @@ class WorkerCore:
         self.cache = ModelCache(
             capacity.memory_bytes,
             victims=victims,
-            keeps=lambda name: name in catalogue and catalogue.get(name).is_kept,
+            keeps=self._is_kept,
             pools=capacity.pools,
             max_sleepers=capacity.max_sleepers,
             port_of=lambda name: catalogue.get(name).fixed_port if name in catalogue else 0,
             aging_s=capacity.aging_s,
             protect_s=capacity.protect_s,
             models=SizedModels(catalogue, options_of, self.expected.load_s),
-            tasks_of=self.tasks.unfinished,
+            tasks_of=lambda name, now: self.tasks.unfinished(model_of(name), now),
             remedy_of=remedy_of,
             overdue_after_s=self.expected.overdue_after_s,
         )
@@ -169,9 +172,16 @@ class WorkerCore:
         max_tokens: int = 0,
         need: CacheNeed = NO_NEED,
         step: TaskStep = PLAIN_STEP,
+        replica: int = 0,
+        starts_replica: bool = False,
+        prompt: OpenPrompt | None = None,
     ) -> Job:
-        """Accept a request, or raise why not. See `JobArrivals.arrive`."""
-        return self._arrivals.arrive(request, now, waited_s, time_left_s, max_tokens, need, step)
+        """Accept a request, or raise why not. See `JobArrivals.arrive`, and `replica_for` about the last 3 arguments."""
+        choose = None
+        if replica > 1 or self.cache.has_replicas:
+            find = None if prompt is None else partial(self.conversations.replica_with, prompt)
+            choose = partial(replica_for, self.cache, number=replica, may_start=starts_replica, find_conversation=find)
+        return self._arrivals.arrive(request, now, waited_s, time_left_s, max_tokens, need, step, choose)
 
     def reject_decision(self, decision_id: str) -> None:
         """Queue a notice to the scheduler that a request was rejected on arrival.
@@ -183,8 +193,9 @@ class WorkerCore:
     def begin_turn(self, job: Job, turn: HeldConversation | None, prompt: PromptHashes, now: float) -> None:
         """Have the next report carry the work of a request that has started to run, and its conversation if it has a `turn`."""
         known = KnownPrompt(job.input_bytes) if turn is None else self.conversations.begin(job, turn, prompt)
+        job.has_begun = True
         self.work.begin(job, known, now)
-        self.slots.mark_changed(job.model)
+        self.slots.mark_changed(job.replica)
         if turn is not None:
             self.conversations_changed()
 
@@ -198,7 +209,7 @@ class WorkerCore:
 
     def first_token(self, job: Job, now: float) -> None:
         """Record that a request's prefill is over."""
-        self.slots.mark_changed(job.model)
+        self.slots.mark_changed(job.replica)
         if self.work.first_token(job, now) >= MIN_REPORTED_PREFILL_S:
             self._outbox.has_load_changes = True
 
@@ -238,7 +249,7 @@ class WorkerCore:
                 self.slots.queue.settle(holder, now - holder.granted_at)
             self.slots.release(holder)
             if not holder.is_background:
-                self.statuses.overlaps.ended(holder.model, sum(self.slots.foreground(holder.model)), now, is_ok=is_ok)
+                self.statuses.overlaps.ended(holder.model, self.statuses.requests_of(holder.model), now, is_ok=is_ok)
         else:
             self._dispatcher.preloads.remove(holder)
         self._dispatcher.apply_cache_effects(self.cache.release(holder.lease, now))
@@ -247,7 +258,7 @@ class WorkerCore:
     def _withdraw_turn(self, job: Job, now: float) -> None:
         self.conversations.withdraw(job)
         self.work.end(job, now, is_ok=False, is_beside_background=False)
-        self.slots.mark_changed(job.model)
+        self.slots.mark_changed(job.replica)
         if job.held_id >= 0:
             self.conversations_changed()
 
@@ -267,13 +278,17 @@ class WorkerCore:
     def reroute(self, name: str, requests: int, now: float) -> int:
         """Send up to `requests` of the model's queued requests back to their clients to try other workers, from the head of the queue.
 
-        Return how many were re-routed. Raises UnknownModel.
+        Those that another replica here can start at once go there instead. Return how many were re-routed. Raises UnknownModel.
         """
-        name = self.catalogue.get(name).name
-        jobs = [job for job in self._dispatcher.holders.values() if isinstance(job, Job) and job.model == name]
-        held = self.cache.get(name)
-        is_overdue = held is not None and held.stage is Stage.LOADING and self.expected.remaining_start(held, now).is_overdue
-        waiting = [job for job in jobs if job.granted_at is None and (job.can_reroute or (is_overdue and job.can_leave_overdue_load))]
+        _, replicas = self.commands.replicas_named(name)
+        for residency in [each for each in self.cache.resident if each.name in replicas]:
+            moved = self._dispatcher.start_on_siblings(residency, requests, now)
+            self._outbox.has_changes |= moved > 0
+            requests -= moved
+        jobs = [job for job in self.jobs() if job.replica in replicas and job.granted_at is None]
+        loading = [each for each in self.cache.resident if each.name in replicas and each.stage is Stage.LOADING]
+        overdue = {each.name for each in loading if self.expected.remaining_start(each, now).is_overdue}
+        waiting = [job for job in jobs if job.can_reroute or (job.replica in overdue and job.can_leave_overdue_load)]
         rerouted = sorted(waiting, key=lambda job: (self.slots.ahead(job, now), job.number))[:requests]
         for job in rerouted:
             self._dispatcher.abort(job, HandedOver(self.node_id), now)
@@ -296,7 +311,7 @@ class WorkerCore:
 
     def expect_load(self, name: str) -> None:
         """Pass on a scheduler's notice that the model is to be loaded next. Raises UnknownModel."""
-        spec = self.catalogue.get(name)
+        spec = self.catalogue.get(model_of(name))
         self._outbox.effects.append(ExpectLoad(spec.base or spec.name))
 
     # --- draining and migration ---
@@ -328,15 +343,17 @@ class WorkerCore:
     @contextmanager
     def migrating(self, name: str) -> Iterator[None]:
         """Make the requests for model `name` migrate to other workers while the `with` block unloads it. Raises UnknownModel."""
-        name = self.catalogue.get(name).name
+        model, number = split_replica(name)
+        model = self.catalogue.get(model).name
+        name = numbered(model, number) if number else model
         self._migrating_models[name] += 1
         try:
             yield
         finally:
             self._migrating_models -= Counter((name,))
 
-    def migration_reason(self, name: str, now: float) -> MigrationReason | None:
-        """Return why the model's requests should migrate to another worker, or None if they may finish here."""
+    def migration_reason(self, name: str, now: float, job: Job | None = None) -> MigrationReason | None:
+        """Return why the model's requests, or just `job`, should migrate, or None if they may finish here."""
         if now >= self._migrate_at:
             return MigrationReason.DRAIN
         if not (self._migrating_models or self._leaving) or self.catalogue.resolve_alias(name) not in self.catalogue:
@@ -344,7 +361,8 @@ class WorkerCore:
         spec = self.catalogue.get(name)
         if spec.name in self._leaving:
             return MigrationReason.DRAIN
-        return MigrationReason.UNLOAD if spec.name in self._migrating_models or spec.base in self._migrating_models else None
+        own_replica = "" if job is None else numbered(job.model, number_of(job.replica))
+        return MigrationReason.UNLOAD if self._migrating_models.keys() & {spec.name, spec.base, own_replica} else None
 
     def catalogue_changed(self) -> None:
         """Have the next report carry the list of models."""
@@ -411,6 +429,13 @@ class WorkerCore:
 
     # --- internals ---
 
+    def _is_kept(self, name: str) -> bool:
+        """Return whether a replica is within its model's minimum. The worker does not know of those on other workers."""
+        model = model_of(name)
+        if model not in self.catalogue or not (spec := self.catalogue.get(model)).is_kept:
+            return False
+        return not self.cache.has_replicas or name in self.cache.replica_names(model)[: spec.copies.at_least]
+
     def _cache_lost(self, name: str) -> None:
         self.conversations.unloaded(name)
         self.work.unloaded(name)
@@ -419,7 +444,9 @@ class WorkerCore:
         return self.work.work(name, self.conversations.capacity_tokens(name), now)
 
     def _swap_cost(self, name: str, tokens: int) -> SwapCost:
-        return SwapCost(self.expected.reload_s(name, self.cache.get(name)), self.expected.lost_prefill_s(name, tokens))
+        return SwapCost(
+            self.expected.reload_s(name, next(iter(self.cache.replicas(name)), None)), self.expected.lost_prefill_s(name, tokens)
+        )
 
     def __repr__(self) -> str:
         return f"<WorkerCore {self.node_id}{' draining' if self._dispatcher.is_draining else ''} {self.slots!r} {self.cache!r}>"

@@ -287,23 +287,23 @@ class RequestAttempts:
 
     async def _reconcile(self, run: AdmittedRequest) -> None:
         """Restart the request's model if it does not run by its recipe."""
-        if (cause := self._preparation.restart_cause(run.job.model)) is not None:
+        if (cause := self._preparation.restart_cause(run.job.replica)) is not None:
             await self._restart_for(run, cause)
 
     async def _ready_model(self, run: AdmittedRequest) -> LoadedModel | AdapterModel:
         """Return the model or adapter to send a request to, after any restart for the settings, adapter or mode that it needs."""
         job, recipes = run.job, self._preparation.recipes
-        if recipes.restart_cause(job.model) is not None:
+        if recipes.restart_cause(job.replica) is not None:
             await self._reconcile(run)
         while True:
             if job.adapter and run.adapter is None:
-                run.adapter = await self._preparation.adapters.acquire(self._core.catalogue.get(run.spec.name))
+                run.adapter = await self._preparation.adapters.acquire(self._core.catalogue.get(run.spec.name), job.replica)
                 if run.adapter is None:
                     await self._restart_for(run, lacks_adapter_cause(run.spec.name))
                     continue
             if not boundary.has_modes(base := self._host.model(job)) or (embeds := await base.mode_for(run.engine_input)) is None:
                 return run.adapter or self._host.model(job)
-            recipes.set_embeds(job.model, embeds=embeds)
+            recipes.set_embeds(job.replica, embeds=embeds)
             await self._reconcile(run)
 
     async def _restart_for(self, run: AdmittedRequest, cause: Cause) -> None:

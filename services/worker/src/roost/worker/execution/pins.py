@@ -8,6 +8,7 @@ import threading
 from pathlib import Path
 from typing import Final
 
+from roost.cluster.models.replica_names import model_of, replica_name, split_replica
 from roost.service.files import PRIVATE_FOLDER, make_folder, replace_private
 from roost.service.telemetry.logs import get_logger
 
@@ -22,7 +23,7 @@ def pins_file(folder: Path, node_id: str) -> Path:
 
 
 class SavedPins:
-    """The `names` of the models that should be loaded and pinned, whether or not they are now. Without a `file`, nothing is saved.
+    """The `names` of the replicas that should be loaded and pinned, whether or not they are now. Without a `file`, nothing is saved.
 
     A file that cannot be read counts as empty. The first change renames it to end in `.unreadable`.
     """
@@ -46,7 +47,9 @@ class SavedPins:
         self.names |= {name}
 
     def discard(self, name: str) -> None:
-        self.names -= {name}
+        """Remove the pins of all of a model's replicas, or of the one whose number is in `name`."""
+        model, number = split_replica(name)
+        self.names -= {replica_name(model, number)} if number else {each for each in self.names if model_of(each) == model}
 
     async def save(self) -> None:
         """Write any change to disk. A failure is logged, and the pins still hold until the worker stops."""

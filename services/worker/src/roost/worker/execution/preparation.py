@@ -45,10 +45,11 @@ class ModelPreparation:
             await self.adapters.check(spec)
             spec, adapter = self._core.catalogue.get(spec.base), spec.name
         await self.recipes.sample_files(spec.name)
-        if self._core.cache.find(spec.name) is CacheResult.COLD_START and not self._core.is_draining:
-            cause = self.restart_cause(spec.name)
-            if cause is not None and (sleeper := self._core.cache.get(spec.name)) is not None and sleeper.stage is Stage.ASLEEP:
-                self._host.mark_lost(sleeper, cause.detail, "changed")
+        if self._core.cache.find_any(spec.name) is CacheResult.COLD_START and not self._core.is_draining:
+            self.recipes.check_files(spec.name)
+            for sleeper in [each for each in self._core.cache.replicas(spec.name) if each.stage is Stage.ASLEEP]:
+                if (cause := self.restart_cause(sleeper.name)) is not None:
+                    self._host.mark_lost(sleeper, cause.detail, "changed")
             if (refusal := self._host.devices.refusal(spec.name)) is not None:
                 raise refusal
             await self._checks.check_model(spec)

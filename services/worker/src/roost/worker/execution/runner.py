@@ -113,9 +113,10 @@ class RequestRunner:
             engine_input = self._engine_input(request, spec, origin)
             await self._preparation.preflight(spec, engine_input)
         progress = progress or RequestProgress()
-        job, fit, position = self._admit(request, engine_input, progress)
+        prompt = None if origin.turn is None else OpenPrompt(origin.turn, request.hashes)
+        job, fit, position = self._admit(request, engine_input, progress, prompt)
         job.must_finish = request.must_finish
-        job.prompt = None if origin.turn is None else OpenPrompt(origin.turn, request.hashes)
+        job.prompt = prompt
         job.is_unstreamed = request.http is not None and not request.http.is_stream
         job.can_leave_overdue_load = request.can_leave_overdue_load and not job.is_background
         job.input_bytes = TextBytes(_input_bytes(request))
@@ -153,9 +154,12 @@ class RequestRunner:
         """Count an error against the model if it is at fault, and return the request's result for the metrics."""
         job, request_id = run.job, run.request.request_id
         if isinstance(error, EngineFailed):
-            self._core.failures.request_failed(job.model if error.is_model_lost else run.spec.name, request_id, error, self._clock())
+            residency = job.lease.residency
+            error.has_other_replica = error.is_model_lost and self._core.cache.has_serving_sibling(residency)
+            if not error.has_other_replica:
+                self._core.failures.request_failed(job.model if error.is_model_lost else run.spec.name, request_id, error, self._clock())
             if error.is_model_lost:
-                self._host.mark_lost(job.lease.residency, error.why)
+                self._host.mark_lost(residency, error.why)
         elif isinstance(error, InvalidField | NoCapacity | DeadlineImpossible):  # prompt too long, server busy, too late
             if isinstance(error, NoCapacity) and run.progress.is_granted:  # unusable free slots would attract more requests
                 self._core.failures.request_failed(job.model, request_id, error, self._clock())
@@ -174,7 +178,7 @@ class RequestRunner:
         return progress.running_status(now) or waiting_status(self._core, progress.job, now)
 
     def _admit(
-        self, request: GenerationRequest, engine_input: Input | UpstreamBody, progress: RequestProgress
+        self, request: GenerationRequest, engine_input: Input | UpstreamBody, progress: RequestProgress, prompt: OpenPrompt | None
     ) -> tuple[Job, RequestFit, int]:
         """Queue the request, and start loading its model if needed. Return its job, its needs and its position in the queue."""
         if request.http is not None:
@@ -201,6 +205,9 @@ class RequestRunner:
                 max_tokens=request.max_tokens,
                 need=need,
                 step=step,
+                replica=request.replica,
+                starts_replica=request.starts_replica,
+                prompt=prompt,
             )
         except RoostError:
             self._count_rejection(request.model)

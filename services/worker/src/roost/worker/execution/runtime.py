@@ -10,6 +10,7 @@ from dataclasses import dataclass
 
 from roost.cluster.errors import ChangeRefused, ModelInUse, RoostError, WorkerDraining
 from roost.cluster.memory.victims import NO_PREFERRED_VICTIMS, Victims
+from roost.cluster.models.replica_names import further_replicas, model_of, number_of, numbered, split_replica
 from roost.cluster.worker_state import CacheResult
 from roost.worker.core.cache.residency import Cause
 from roost.worker.core.effects import Effect, ReportChange
@@ -78,19 +79,23 @@ class Runtime:
     async def load(
         self, name: str, *, is_pinned: bool = False, leaving: Victims = NO_PREFERRED_VICTIMS, cause: Cause = _UNNAMED
     ) -> LoadResult:
-        """Load a model and wait until it is ready. Raises UnknownModel, ModelTooLarge, NoCapacity, ModelLoadFailed, WorkerDraining."""
+        """Load a model and wait until it is ready. Raises UnknownModel, ModelTooLarge, NoCapacity, ModelLoadFailed, WorkerDraining.
+
+        Here and below, a `name` with a number stands for that replica.
+        """
         started = self._clock()
-        spec = self.core.catalogue.get(name)
+        spec = self.core.catalogue.get(model_of(name))
         await self.preparation.preflight(spec)
         lacks_adapter = bool(spec.base) and not self.preparation.adapters.is_loaded(spec)
         with self.host.history.loading(spec.base or spec.name, cause):
-            result = await self._wait_loaded(self.core.commands.preload(name, started, is_pinned=is_pinned, leaving=leaving))
-        if is_pinned and (resident := self.core.cache.get(spec.base or spec.name)) is not None and resident.is_pinned:
+            preload = self.core.commands.preload(name, started, is_pinned=is_pinned, leaving=leaving)
+            result = await self._wait_loaded(preload)
+        if is_pinned and (resident := self.core.cache.get(preload.replica)) is not None and resident.is_pinned:
             self.pins.add(resident.name)
             await self.pins.save()
         if spec.base:
-            while (adapter := await self.preparation.adapters.acquire(self.core.catalogue.get(name))) is None:
-                await self.reload(name, lacks_adapter_cause(name))
+            while (adapter := await self.preparation.adapters.acquire(self.core.catalogue.get(spec.name), preload.replica)) is None:
+                await self.reload(numbered(spec.base, number_of(preload.replica)), lacks_adapter_cause(spec.name))
             adapter.release()
         if lacks_adapter and result is CacheResult.HIT:
             result = CacheResult.COLD_START
@@ -98,7 +103,7 @@ class Runtime:
 
     async def reload(self, name: str, cause: Cause | None) -> None:
         """Wait until a model is loaded. With a `cause`, one that is ready first drains and restarts. Raises the errors of `load`."""
-        spec = self.core.catalogue.get(name)
+        spec = self.core.catalogue.get(model_of(name))
         with self.host.history.loading(spec.base or spec.name, cause or _UNNAMED):
             await self._wait_loaded(self.core.commands.preload(name, self._clock(), restart=cause))
 
@@ -107,16 +112,18 @@ class Runtime:
 
         A failure is reported with the worker's state, which is how a scheduler knows to send this worker an unpin or unload of the model.
         """
+        model = model_of(name)
         try:
-            await self.preparation.preflight(self.core.catalogue.get(name))
+            await self.preparation.preflight(self.core.catalogue.get(model))
             if name in self.pins.names:  # it may have been unpinned meanwhile
-                with self.host.history.loading(name, _PINNED):
-                    await self._wait_loaded(self.core.commands.preload(name, self._clock(), is_pinned=True))
+                with self.host.history.loading(model, _PINNED):
+                    await self._wait_loaded(self.core.commands.preload(numbered(model, number_of(name)), self._clock(), is_pinned=True))
         except RoostError as error:
             if name not in self.pins.names or isinstance(error, WorkerDraining):
                 return
-            if name not in self.core.failures.snapshot:
-                self.core.failures.load_failed(name, error)
+            failing = further_replicas(model) if self.core.cache.serving(model) else model
+            if failing not in self.core.failures.snapshot:
+                self.core.failures.load_failed(failing, error)
                 self._driver.dispatch()
             raise
 
@@ -148,7 +155,7 @@ class Runtime:
         while True:
             self._changed.clear()
             try:
-                closing = self.core.commands.unload(name, self._clock(), cause)
+                closing = self.core.commands.unload_replicas(name, self._clock(), cause)
             except ModelInUse:
                 if not when_free:
                     raise
@@ -156,15 +163,14 @@ class Runtime:
                 break
             await self._changed.wait()
         self._driver.dispatch()
-        spec = self.core.catalogue.get(name)
+        model, number = split_replica(name)
+        spec = self.core.catalogue.get(model)
         if not keeps_pin:
-            self.pins.discard(spec.name)
+            self.pins.discard(numbered(spec.name, number) if number else spec.name)
         if spec.base:
             return await self.preparation.adapters.unload(spec, has_changed=cause.reason == "changed")
-        if closing is None:
-            return False
-        await self.host.wait_closed(closing)
-        return True
+        await self.host.wait_closed(*closing)
+        return bool(closing)
 
     def unload_idle(self) -> None:
         """Unload models that have been idle for their `idle_unload_s`, and expired models that nobody needs."""

@@ -10,6 +10,7 @@ from typing import NamedTuple
 from roost.cluster.errors import ModelLoadFailed
 from roost.cluster.gpu_status import ON_CPU, ON_GPU, ON_UNKNOWN, lost_gpu_error
 from roost.cluster.model_spec import engine_kind
+from roost.cluster.models.replica_names import model_of
 from roost.service.telemetry.logs import get_logger
 from roost.worker.core.cache.budget import MemoryBudget
 from roost.worker.core.cache.residency import Residency
@@ -70,7 +71,7 @@ class DeviceChecks:
 
     async def load(self, residency: Residency, recipe: ModelRecipe, load: Callable[[], Awaitable[LoadedModel]]) -> LoadedModel:
         """Load a model through `load`. Raises its errors, or WrongMemoryEstimate if a GPU of its recipe turns out to be lost."""
-        name = residency.name
+        name = residency.model
         if (refusal := self.refusal(name)) is not None:
             raise refusal
         is_for_gpu = self._is_for_gpu(residency, recipe)
@@ -80,7 +81,7 @@ class DeviceChecks:
             raise
         except ModelLoadFailed as error:
             if is_for_gpu and await self._has_lost_gpu(residency, has_failed=True):
-                raise self._replanned(name) from error
+                raise self._replanned(residency.name) from error
             if recipe.lacks_gpu:
                 raise ModelLoadFailed(name, f"its GPU is lost ({self.problem_of(name)}), and on the CPU: {error.why}") from error
             raise
@@ -115,7 +116,7 @@ class DeviceChecks:
 
     async def _close(self, residency: Residency, model: LoadedModel) -> None:
         async def close() -> None:
-            await boundary.close(model, residency.name)
+            await boundary.close(model, residency.model)
 
         with suppress(UnloadFailed):
             await (close() if self._gpus is None else self._gpus.close(residency, close))
@@ -124,4 +125,4 @@ class DeviceChecks:
         """Drop the GPUs that a load was started with, and return the exception that ends it."""
         self._recipes.set_gpu_history(name, replace(self._recipes[name].facts.gpu, started=None))
         self._recipes.refresh(name)
-        return self.refusal(name) or WrongMemoryEstimate(self._recipes[name].holding, is_retry=False)
+        return self.refusal(model_of(name)) or WrongMemoryEstimate(self._recipes[name].holding, is_retry=False)

@@ -163,7 +163,7 @@ class Fetcher:
         changed = {name: files for name, files in found.items() if files != self._files[name] and name not in self._core.tiers.fetches}
         if changed:
             for name, files in changed.items():
-                if files.is_on_disk and self._core.cache.get(name) is None:
+                if files.is_on_disk and not self._core.cache.replicas(name):
                     self._recipes.read_files(name)
             self._set_files(changed)
             self._driver.catalogue_changed()
@@ -201,7 +201,7 @@ class Fetcher:
     def _update_leases(self) -> None:
         """Hold file locks, which prevent deletion, for exactly the models that are loaded, asleep, waiting for memory or downloading."""
         cache = self._core.cache
-        in_use = {residency.name for residency in (*cache.resident, *cache.waiting)} | self._core.tiers.fetches.keys()
+        in_use = {residency.model for residency in (*cache.resident, *cache.waiting)} | self._core.tiers.fetches.keys()
         for key in [key for key in self._leases if key[0] not in in_use]:
             self._leases.pop(key).release()
         for name in in_use:

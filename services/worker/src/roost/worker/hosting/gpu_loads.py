@@ -24,6 +24,7 @@ from roost.worker.engines.sizes import SizesExceedLimits
 from roost.worker.gpu.devices import setup_on
 from roost.worker.gpu.monitor import GpuMonitor, ModelGpuUsage
 from roost.worker.gpu.shares import with_share
+from roost.worker.hosting.log_fields import log_fields
 from roost.worker.recipes.gpu_placement import NO_FILE_YET, after_measurement, after_out_of_memory, after_start
 from roost.worker.recipes.layouts import GpuSpace
 from roost.worker.recipes.model_recipes import ModelRecipes
@@ -80,7 +81,7 @@ class GpuLoads:
         spec, held = recipe.spec, residency.footprint or NO_FILE_YET
         cards, wanted = held.cards, spec.footprint or NO_FILE_YET
         if wanted.gpus != len(cards) or (any(map(gt, wanted.gpu_sizes, held.gpu_sizes)) and not residency.is_retry):  # a new recipe
-            raise WrongMemoryEstimate(self._recipes[spec.name].holding, is_retry=residency.is_retry)
+            raise WrongMemoryEstimate(self._recipes[spec.replica_name].holding, is_retry=residency.is_retry)
         spec = self.on_cards(spec, cards, is_retry=residency.is_retry)
         if not cards:
             if spec.footprint not in (None, NO_FILE_YET):
@@ -90,8 +91,8 @@ class GpuLoads:
         capacities = self._monitor.capacities(cards)
         await self._monitor.sample()
         if not residency.is_retry and any(map(lt, self._monitor.capacities(cards), capacities)):  # another program has just taken memory
-            self._recipes.refresh(spec.name)
-            raise WrongMemoryEstimate(self._recipes[spec.name].holding, is_retry=False)
+            self._recipes.refresh(spec.replica_name)
+            raise WrongMemoryEstimate(self._recipes[spec.replica_name].holding, is_retry=False)
         free_bytes = min(self._monitor.free_bytes(cards)) - self._space.context_bytes
         setup = with_share(spec, spec.gpu_setup or GpuSetup(), free_bytes, is_whole=recipe.takes_whole_gpus)
         return await self._load_on(residency, replace(spec, gpu_setup=setup), cards, load)
@@ -105,7 +106,7 @@ class GpuLoads:
         self, residency: Residency, spec: ModelSpec, cards: tuple[int, ...], load: Callable[[ModelSpec], Awaitable[LoadedModel]]
     ) -> LoadedModel:
         self._set_started(spec)
-        first_line = output.count if (output := self._logs.get(spec.name)) else 0
+        first_line = output.count if (output := self._logs.get(spec.replica_name)) else 0
         usage = ModelGpuUsage(cards, (spec.footprint or NO_FILE_YET).gpu_sizes, partial(self._measured, spec))
         model = None
         try:
@@ -122,22 +123,24 @@ class GpuLoads:
                 await self._monitor.wait_released(usage)
             await self._monitor.sample()
             if isinstance(error, SizesExceedLimits):
-                self._recipes.set_gpu_history(spec.name, replace(self._recipes[spec.name].facts.gpu, started=None))
-            elif isinstance(error, ModelLoadFailed) and self._is_out_of_memory(error.why, spec.name, first_line):
+                self._recipes.set_gpu_history(spec.replica_name, replace(self._recipes[spec.replica_name].facts.gpu, started=None))
+            elif isinstance(error, ModelLoadFailed) and self._is_out_of_memory(error.why, spec.replica_name, first_line):
                 raise self._after_out_of_memory(residency, spec, cards, error) from error
             raise
         names = [self._monitor.reader.cards[gpu].name for gpu in cards]
         setup = spec.gpu_setup or GpuSetup()
-        log.info("model_on_gpus", model=spec.name, gpus=names, layers=setup.layers, expert_tensors_in_ram=len(setup.host_experts))
+        log.info(
+            "model_on_gpus", **log_fields(spec.replica_name), gpus=names, layers=setup.layers, expert_tensors_in_ram=len(setup.host_experts)
+        )
         return model
 
     def _measured(self, started: ModelSpec, peaks: tuple[int, ...], is_complete: bool) -> None:  # noqa: FBT001
-        history = self._recipes[started.name].facts.gpu
-        self._recipes.set_gpu_history(started.name, after_measurement(history, started, peaks, is_complete=is_complete))
+        history = self._recipes[started.replica_name].facts.gpu
+        self._recipes.set_gpu_history(started.replica_name, after_measurement(history, started, peaks, is_complete=is_complete))
 
     def _set_started(self, spec: ModelSpec) -> None:
-        if self._recipes.describes_running(spec.name):
-            self._recipes.set_gpu_history(spec.name, after_start(self._recipes[spec.name].facts.gpu, spec))
+        if self._recipes.describes_running(spec.replica_name):
+            self._recipes.set_gpu_history(spec.replica_name, after_start(self._recipes[spec.replica_name].facts.gpu, spec))
 
     def _is_out_of_memory(self, why: str, name: str, first_line: int) -> bool:
         """Return whether a server ran out of GPU memory, judging by its error `why`, and by its log if that goes beyond `first_line`."""
@@ -152,7 +155,7 @@ class GpuLoads:
         GPUs, gives ModelLoadFailed.
         """
         free_bytes, names = self._record_out_of_memory(spec, cards, was_retry=residency.is_retry)
-        intended = self._recipes[spec.name].spec
+        intended = self._recipes[spec.replica_name].spec
         footprint, space = intended.footprint, self._space
         if residency.is_retry or footprint is None or footprint.gpu_bytes > space.capacity_of(footprint.gpus):
             fix = "raise its `size` or `gpus`, or lower its context length or n_gpu_layers"
@@ -165,7 +168,7 @@ class GpuLoads:
     def _record_out_of_memory(self, spec: ModelSpec, cards: tuple[int, ...], *, was_retry: bool) -> tuple[int, str]:
         """Correct the recipe of a model whose server has ended. Return the least free memory on its GPUs, and their names."""
         free_bytes, names = self._monitor.free_bytes(cards), ", ".join(self._monitor.reader.cards[gpu].name for gpu in cards)
-        self._recipes.set_gpu_history(spec.name, after_out_of_memory(self._recipes[spec.name].facts.gpu, spec, free_bytes))
+        self._recipes.set_gpu_history(spec.replica_name, after_out_of_memory(self._recipes[spec.replica_name].facts.gpu, spec, free_bytes))
         log.warning("gpu_out_of_memory", model=spec.name, gpus=names, free_bytes=min(free_bytes), was_retry=was_retry)
         return min(free_bytes), names
 

@@ -12,6 +12,7 @@ from roost.cluster.redaction import without_secrets
 from roost.service.telemetry.logs import get_logger
 from roost.v1.records_pb2 import ModelEvent
 from roost.worker.core.cache.residency import Cause, Residency
+from roost.worker.hosting.log_fields import log_fields
 from roost.worker.metrics import WorkerMetrics
 
 REQUEST: Final = Cause("request")
@@ -44,13 +45,13 @@ class ModelHistory:
             self._asked.remove((model, cause))
 
     def _cause_of(self, residency: Residency) -> Cause:
-        asked = (cause for model, cause in self._asked if model == residency.name)
+        asked = (cause for model, cause in self._asked if model == residency.model)
         return next(asked, residency.load_cause or REQUEST)
 
     def loaded(self, residency: Residency, max_parallel: int, *, has_slept: bool = False) -> None:
         """Record a load, before the cache is told of it."""
         self._ready.add(residency)
-        self._failed_checks.pop(residency.name, None)
+        self._failed_checks.pop(residency.model, None)
         cause = self._cause_of(residency)
         self._emit(residency, "woke" if has_slept else "loaded", cause, self._clock() - residency.load_started_at, max_parallel)
 
@@ -69,16 +70,16 @@ class ModelHistory:
         """Record that a model which was loaded has freed its memory, or gone to sleep."""
         cause, ready_s = residency.unload_cause or STOPPED, self._clock() - residency.ready_at if residency in self._ready else 0.0
         self._ready.discard(residency)
-        self._metrics.unloaded(residency.name, cause.reason)
+        self._metrics.unloaded(residency.model, cause.reason)
         if residency.is_evicted:
-            self._metrics.evicted(residency.name)
-            get_logger().info("model_evicted", model=residency.name, size_bytes=residency.size_bytes, to_load=cause.detail)
+            self._metrics.evicted(residency.model)
+            get_logger().info("model_evicted", **log_fields(residency.name), size_bytes=residency.size_bytes, to_load=cause.detail)
         else:
-            get_logger().info("model_unloaded", model=residency.name, reason=cause.reason, detail=cause.detail)
+            get_logger().info("model_unloaded", **log_fields(residency.name), reason=cause.reason, detail=cause.detail)
         self._emit(residency, "slept" if is_asleep else "unloaded", cause, ready_s)
 
     def _emit(self, residency: Residency, event: str, cause: Cause, seconds: float, max_parallel: int = 0) -> None:
         detail = without_secrets(cause.detail)[:300].encode("utf-8", "replace").decode()
-        record = ModelEvent(at=time.time(), model=residency.name, event=event, reason=cause.reason, detail=detail, seconds=seconds)
+        record = ModelEvent(at=time.time(), model=residency.model, event=event, reason=cause.reason, detail=detail, seconds=seconds)
         record.size_bytes, record.max_parallel = residency.size_bytes, max_parallel
         self.on_event(record)

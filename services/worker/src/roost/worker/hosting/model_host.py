@@ -12,6 +12,7 @@ from roost.cluster.catalogue import ModelSpec
 from roost.cluster.errors import EngineFailed, ModelLoadFailed
 from roost.cluster.memory.pools import MemoryPool
 from roost.cluster.model_spec import COMMAND, LLAMA_SERVER, engine_kind
+from roost.cluster.models.replica_names import model_of, number_of, numbered
 from roost.cluster.worker_state import CacheResult
 from roost.service.telemetry.logs import get_logger
 from roost.worker.conversations.store import MAX_UNLOAD_SAVE_S
@@ -28,6 +29,7 @@ from roost.worker.gpu.shares import on_unified_memory
 from roost.worker.hosting.device_checks import DeviceChecks, ObservedDevice
 from roost.worker.hosting.gpu_loads import GpuLoads, WrongMemoryEstimate
 from roost.worker.hosting.gpu_turns import GpuTurns
+from roost.worker.hosting.log_fields import log_fields
 from roost.worker.hosting.model_history import ModelHistory
 from roost.worker.hosting.model_sleep import ModelSleep, SleepSignals
 from roost.worker.hosting.ram_sharing import RamSharing
@@ -81,7 +83,7 @@ def _log_cache(residency: Residency, recipe: ModelRecipe) -> None:
     """Log a load whose KV cache has been made smaller for others."""
     if residency.is_frugal and residency.load_cause is not None:
         cache_tokens = recipe.spec.total_context_tokens
-        log.info("spare_memory_returned", model=residency.name, why=residency.load_cause.detail, cache_tokens=cache_tokens)
+        log.info("spare_memory_returned", **log_fields(residency.name), why=residency.load_cause.detail, cache_tokens=cache_tokens)
 
 
 class ModelHost:
@@ -160,8 +162,8 @@ class ModelHost:
         return None if hosted is None else hosted.model
 
     def device_of(self, name: str) -> ObservedDevice | None:
-        """Return where a model was observed to run, or None if it is not loaded."""
-        residency = self._core.cache.get(name)
+        """Return where a model's first replica was observed to run, or None if it is not loaded."""
+        residency = next(iter(self._core.cache.replicas(name)), None)
         hosted = None if residency is None else self._hosted.get(residency.key)
         if residency is None or hosted is None or hosted.model is None:
             return None
@@ -179,13 +181,14 @@ class ModelHost:
     def mark_lost(self, residency: Residency, why: str, reason: str = "crashed") -> None:
         """Mark a loaded model as unusable, for example after its server crashed, so that the model is unloaded. Idempotent."""
         if self._core.lifecycle.lost(residency, self._clock(), Cause(reason, why)):
-            log.warning("model_lost", model=residency.name, why=why)
+            log.warning("model_lost", **log_fields(residency.name), why=why)
         self._driver.dispatch()
 
-    async def wait_closed(self, residency: Residency) -> None:
-        """Wait until a closing model's memory is free. Raises EngineFailed if its server does not unload it."""
-        if why := await asyncio.shield(self._hosted[residency.key].closing):
-            raise EngineFailed(residency.name, f"it was not unloaded: {why}")
+    async def wait_closed(self, *closing: Residency) -> None:
+        """Wait until the memory of closing replicas is free. Raises EngineFailed if a server does not unload its model."""
+        for residency, result in [(each, self._hosted[each.key].closing) for each in closing]:
+            if why := await asyncio.shield(result):
+                raise EngineFailed(residency.model, f"it was not unloaded: {why}")
 
     async def watch_files(self) -> None:
         """Keep stopping the models whose files are written to while they run requests. llama.cpp maps them, so that corrupts output."""
@@ -214,7 +217,7 @@ class ModelHost:
         if residency.is_in_use or self._core.cache.find(name) is not CacheResult.HIT:
             self._core.lifecycle.restart_when_free(residency, self._clock(), Cause("restarted", "it was far above the memory budget"))
         else:
-            self._core.commands.unload(name, self._clock(), Cause("low_memory"))
+            self._core.commands.unload(numbered(residency.model, number_of(name)), self._clock(), Cause("low_memory"))
         self._driver.dispatch()
 
     def discount_download(self, name: str, seconds: float) -> None:
@@ -245,7 +248,7 @@ class ModelHost:
             sleeper.sleep.interrupt.set()
             return
         if self._tasks is None:
-            self._core.lifecycle.failed(residency, ModelLoadFailed(residency.name, "the worker is stopping"), self._clock())
+            self._core.lifecycle.failed(residency, ModelLoadFailed(residency.model, "the worker is stopping"), self._clock())
             return
         hosted = self._hosted[residency.key] = _HostedModel(self._recipes.start(residency.name, residency.option))
         _log_cache(residency, hosted.recipe)
@@ -262,8 +265,8 @@ class ModelHost:
             self._ended(residency)
             return
         except ModelLoadFailed as error:
-            self._metrics.load_ended(residency.name, is_ok=False, seconds=0.0)
-            log.warning("model_load_failed", model=residency.name, why=error.why)
+            self._metrics.load_ended(residency.model, is_ok=False, seconds=0.0)
+            log.warning("model_load_failed", **log_fields(residency.name), why=error.why)
             self.history.load_failed(residency, error.why)
             self._changes.load_failed(hosted.recipe.entry, error.why)
             self._remove(residency, hosted)
@@ -353,16 +356,16 @@ class ModelHost:
         except SizesExceedLimits as error:
             self._recipes.set_size_report(recipe, error.report, has_loaded=False)
             log.info("load_replanned", model=spec.name, reported_bytes=[sum(each) for each in error.report])
-            raise WrongMemoryEstimate(self._recipes[spec.name].holding, is_retry=False) from error
+            raise WrongMemoryEstimate(self._recipes[residency.name].holding, is_retry=False) from error
         except TimeoutError:
-            why, output = f"the load timed out after {self._load_timeout_s:g} s (--load-timeout)", self.logs.get(spec.name)
+            why, output = f"the load timed out after {self._load_timeout_s:g} s (--load-timeout)", self.logs.get(residency.name)
             raise ModelLoadFailed(spec.name, why if output is None else output.with_last_lines(why)) from None
         finally:
             del self._loading[residency]
         elapsed_s = self._clock() - started
-        self._metrics.load_ended(residency.name, is_ok=True, seconds=elapsed_s)
+        self._metrics.load_ended(residency.model, is_ok=True, seconds=elapsed_s)
         sizes = {"slots": spec.max_parallel, "cache_tokens": spec.total_context_tokens} if residency.option is not None else {}
-        log.info("model_loaded", model=residency.name, elapsed_s=round(elapsed_s, 3), size_bytes=residency.size_bytes, **sizes)
+        log.info("model_loaded", **log_fields(residency.name), elapsed_s=round(elapsed_s, 3), size_bytes=residency.size_bytes, **sizes)
         return model
 
     async def _load_within_limits(self, engine: Engine, residency: Residency, recipe: ModelRecipe, spec: ModelSpec) -> LoadedModel:
@@ -382,7 +385,7 @@ class ModelHost:
             if residency.awake is not None and await self._sleep_then_wake(residency, hosted, model):
                 continue
             while (failure := await self._close(residency, hosted.spec, model)) is not None and self._tasks is not None:
-                log.warning("model_unload_failed", model=residency.name, why=str(failure))
+                log.warning("model_unload_failed", **log_fields(residency.name), why=str(failure))
                 hosted.closing.set_result(str(failure))
                 hosted.closing, hosted.end = asyncio.get_running_loop().create_future(), asyncio.Event()
                 self._core.lifecycle.close_failed(residency, self._clock(), is_usable=failure.is_usable)
@@ -397,10 +400,10 @@ class ModelHost:
     async def _watch(self, model: LoadedModel, name: str) -> str:
         """Wait until a ready model is lost, and return why. Meanwhile, follow its server's load."""
         if not isinstance(model, OwnsCache):
-            return await boundary.wait_lost(model, name)
+            return await boundary.wait_lost(model, model_of(name))
         async with task_scope() as tasks:
             reading = tasks.create_task(self.server_loads.follow(model, name), name=f"load of {name}")
-            why = await boundary.wait_lost(model, name)
+            why = await boundary.wait_lost(model, model_of(name))
             reading.cancel()
         return why
 

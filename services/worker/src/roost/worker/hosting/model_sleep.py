@@ -16,6 +16,7 @@ from roost.worker.driver import EffectDriver
 from roost.worker.engines import boundary
 from roost.worker.engines.interface import LoadedModel, Sleepable
 from roost.worker.hosting.gpu_loads import GpuLoads
+from roost.worker.hosting.log_fields import log_fields
 from roost.worker.hosting.model_history import ModelHistory
 from roost.worker.tasks import until
 
@@ -63,11 +64,11 @@ class ModelSleep:
         if kept is None:
             return False
         history.unloaded(residency, is_asleep=True)
-        log.info("model_asleep", model=residency.name, size_bytes=kept.size_bytes)
+        log.info("model_asleep", **log_fields(residency.name), size_bytes=kept.size_bytes)
         core.lifecycle.slept(residency, kept, self._clock())
         self._driver.dispatch()
-        if (why := await until(signals.interrupt, boundary.wait_lost(model, residency.name))) is not None:
-            log.warning("model_lost", model=residency.name, why=why)
+        if (why := await until(signals.interrupt, boundary.wait_lost(model, residency.model))) is not None:
+            log.warning("model_lost", **log_fields(residency.name), why=why)
             core.lifecycle.lost(residency, self._clock(), Cause("crashed", why))
             self._driver.dispatch()
             return False
@@ -76,7 +77,7 @@ class ModelSleep:
         has_woken = await until(signals.stop, self._attempt("model_wake_failed", residency, wake, is_start=True))
         if not has_woken or signals.stop.is_set():
             return False
-        log.info("model_woke", model=residency.name, elapsed_s=round(self._clock() - residency.load_started_at, 3))
+        log.info("model_woke", **log_fields(residency.name), elapsed_s=round(self._clock() - residency.load_started_at, 3))
         history.loaded(residency, model.max_parallel, has_slept=True)
         core.lifecycle.loaded(residency, model.max_parallel, self._clock())
         self._driver.dispatch()
@@ -91,7 +92,9 @@ class ModelSleep:
             async with self._turn(is_start=is_start), asyncio.timeout(self._timeout_s):
                 return await call()
         except TimeoutError:
-            log.warning(event, model=residency.name, why=f"its server did not respond within {self._timeout_s:g} s (--load-timeout)")
+            log.warning(
+                event, **log_fields(residency.name), why=f"its server did not respond within {self._timeout_s:g} s (--load-timeout)"
+            )
         except EngineFailed as error:
-            log.warning(event, model=residency.name, why=error.why)
+            log.warning(event, **log_fields(residency.name), why=error.why)
         return None

@@ -73,7 +73,7 @@ class RamSharing:
             return True
         is_current = self._exchange()
         if self._problem:
-            raise ModelLoadFailed(residency.name, f"the workers' ledger of their shared memory cannot be used: {self._problem}")
+            raise ModelLoadFailed(residency.model, f"the workers' ledger of their shared memory cannot be used: {self._problem}")
         return is_current and not self._ram.is_overcommitted
 
     def _exchange(self) -> bool:

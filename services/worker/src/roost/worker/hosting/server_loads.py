@@ -5,10 +5,12 @@ from __future__ import annotations
 import asyncio
 from typing import Final
 
+from roost.cluster.models.replica_names import model_of
 from roost.service.telemetry.logs import get_logger
 from roost.worker.core.worker_core import WorkerCore
 from roost.worker.engines import boundary
 from roost.worker.engines.interface import OwnsCache, ServerLoad
+from roost.worker.hosting.log_fields import log_fields
 
 POLL_S: Final = 2.0
 
@@ -16,7 +18,7 @@ log = get_logger()
 
 
 class ServerLoads:
-    """`by_model` has the last load of each server that states one. An idle server is not asked."""
+    """`by_model` has the last load of each server that states one, by replica name. An idle server is not asked."""
 
     def __init__(self, core: WorkerCore) -> None:
         self.by_model: dict[str, ServerLoad] = {}
@@ -24,14 +26,14 @@ class ServerLoads:
 
     async def follow(self, model: OwnsCache, name: str) -> None:
         """Follow a ready model's server until cancelled."""
-        tokens = await boundary.cache_tokens(model, name)
+        tokens = await boundary.cache_tokens(model, model_of(name))
         if not tokens:  # it has no metrics
             return
-        log.info("cache_size_read", model=name, server_cache_tokens=tokens)
+        log.info("cache_size_read", **log_fields(name), server_cache_tokens=tokens)
         self._core.conversations.set_capacity(name, tokens)
         try:
             while True:
-                load = await boundary.server_load(model, name) if self._core.slots.running(name) else None
+                load = await boundary.server_load(model, model_of(name)) if self._core.slots.running(name) else None
                 self.by_model[name] = load or ServerLoad()
                 await asyncio.sleep(POLL_S)
         finally:

@@ -57,7 +57,7 @@ class EntryChanges:
     def offer(self, entry: ModelSpec, *, is_ready: bool, is_loading: bool) -> None:
         """Take a new or changed entry. Unless the model is ready, is loading or has a pending change, there is nothing to keep up."""
         name, recipes = entry.name, self._recipes
-        before, running = self.pending.pop(name, None), recipes.running.get(name)
+        before, running = self.pending.pop(name, None), recipes.running_of(name)
         if before is not None:
             worked = before.worked
         elif running is not None and (is_ready or is_loading):

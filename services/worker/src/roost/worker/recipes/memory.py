@@ -101,13 +101,12 @@ def _needs(file: GgufFile, spec: ModelSpec) -> MemoryNeeds:
 def with_memory(spec: ModelSpec, file: GgufFile, budget_bytes: int) -> ModelSpec:
     """Return `spec` with its estimated memory.
 
-    If the weights and the KV cache do not fit, the estimate stays above the budget, so requests for the model are rejected. If they fit
-    but the process overhead does not, the estimate is capped at the budget, so that the model can still load.
+    If the weights and the KV cache fit but the process overhead does not, the estimate is capped at the budget, so that the model can
+    still load. If they do not fit either, it is the least budget that would hold them, which the model's error then states.
     """
     needs = _needs(file, spec)
     memory_bytes = needs.total(spec.max_parallel)
-    if memory_bytes - needs.process <= budget_bytes:
-        memory_bytes = min(memory_bytes, budget_bytes)
+    memory_bytes = max(min(memory_bytes, budget_bytes), memory_bytes - needs.process)
     return replace(spec, size_bytes=needs.weights, context_bytes=max(1, memory_bytes - needs.weights))
 
 

@@ -10,6 +10,7 @@ from typing import Final, Protocol
 from roost.cluster.catalogue import LiveCatalogue
 from roost.cluster.model_spec import DEFAULT_CONTEXT_TOKENS, AdapterFile, ModelSpec
 from roost.cluster.models.differences import differences
+from roost.cluster.models.replica_names import model_of, number_of
 from roost.service.files import Version, version_of
 from roost.service.telemetry.logs import get_logger
 from roost.worker.core.cache.residency import Cause
@@ -40,7 +41,10 @@ MAX_POLLED: Final = 100  # models without a file, at each poll
 
 
 class ModelRecipes:
-    """The wanted recipe of each model, and the one that each model in memory was started with. Only this class writes to `catalogue`."""
+    """The wanted recipe of each model, and the one that each model in memory was started with. Only this class writes to `catalogue`.
+
+    A model's recipe is also that of its first replica. Another gets a copy under its own name, whose facts then go their own way.
+    """
 
     def __init__(self, catalogue: LiveCatalogue, store: ModelStore, ram: RamFacts, machine: Machine) -> None:
         self.catalogue = catalogue
@@ -49,6 +53,7 @@ class ModelRecipes:
         self._store = store
         self._ram = ram
         self._wanted: dict[str, ModelRecipe] = {}
+        self._further: dict[str, set[str]] = {}  # by model: its replicas in `_wanted`, without the first
         self._quantized: dict[str, set[str]] = {}  # the models that are quantized from each model
         self._causes: dict[str, Cause | None] = {}  # of `restart_cause`, which each request asks for
         self._options: dict[str, tuple[ModelSpec, Facts, Machine, ModelOptions]] = {}  # with what they were computed from
@@ -70,7 +75,15 @@ class ModelRecipes:
         return name in self._wanted
 
     def __getitem__(self, name: str) -> ModelRecipe:
-        return self._wanted[name]
+        return self._wanted.get(name) or self._wanted[model_of(name)]
+
+    def running_replicas(self, model: str) -> list[str]:
+        """Return the names of a model's replicas in memory, by number."""
+        return sorted([name for name in self.running if model_of(name) == model], key=number_of)
+
+    def running_of(self, model: str) -> ModelRecipe | None:
+        """Return the recipe that the first of a model's replicas in memory was started with."""
+        return next((self.running[name] for name in self.running_replicas(model)), None)
 
     def quantized_of(self, name: str) -> list[str]:
         """Return the models whose entries in effect are quantized from this one."""
@@ -82,6 +95,7 @@ class ModelRecipes:
 
     def options_of(self, name: str) -> ModelOptions | None:
         """Return the ways in which a GGUF model could start now. Return None for another model, or one whose file has gone."""
+        name = name if name in self._wanted else model_of(name)
         recipe = self._wanted.get(name)
         if recipe is None or recipe.facts.file is None or not self.has_files(name):
             return None
@@ -107,10 +121,30 @@ class ModelRecipes:
             self._unlink(before.entry)
         if entry.quantized_from:
             self._quantized.setdefault(entry.quantized_from[0], set()).add(entry.name)
-        self._set(entry, self._with_files(entry, facts), is_new_entry=True)
+        self._set(entry.name, entry, self._with_files(entry, facts), is_new_entry=True)
+        self._update_replicas(entry)
         if before is not None and (before.entry.source, before.entry.sha256) != (entry.source, entry.sha256) and entry.has_file:
             for name in self.quantized_of(entry.name):
                 self.read_files(name)
+
+    def _update_replicas(self, entry: ModelSpec) -> None:
+        """Pass a model's entry on. Of the servers that must restart for it, only the first gets it now, and the others by `follow`."""
+        later = self.running_replicas(entry.name)[1:]
+        for name in self._further.get(entry.name, ()):
+            if not differences(self._wanted[name].entry, entry):
+                self._set(name, entry, self._wanted[name].facts)
+            elif name not in later:
+                self.follow(name)
+
+    def follow(self, name: str) -> None:
+        """Give a replica its model's present entry and files."""
+        model = model_of(name)
+        source, own = self._wanted[model], self._wanted.get(name)
+        if own is not None and not differences(own.entry, source.entry) and own.facts.versions == source.facts.versions:
+            return
+        facts = with_option(replace(source.facts, gpu=replace(source.facts.gpu, started=None)), None, is_on_cpu=False)
+        self._further.setdefault(model, set()).add(name)
+        self._set(name, source.entry, facts)
 
     def _unlink(self, entry: ModelSpec) -> None:
         if entry.quantized_from:
@@ -121,8 +155,10 @@ class ModelRecipes:
     def remove(self, name: str) -> None:
         """Drop a model that is not in memory."""
         self._unlink(self._wanted.pop(name).entry)
-        self._causes.pop(name, None)
-        self._options.pop(name, None)
+        for each in (name, *self._further.pop(name, ())):
+            self._wanted.pop(each, None)
+            self._causes.pop(each, None)
+            self._options.pop(each, None)
         self._damaged.discard(name)
         self.catalogue.remove(name)
         self._ram.forget(name)
@@ -145,7 +181,7 @@ class ModelRecipes:
         """
         unusable = (recipe for name, recipe in self._wanted.items() if recipe.facts.file is None or name in self._damaged)
         local = (recipe for recipe in unusable if recipe.entry.source.startswith("path:"))
-        lacking = islice((recipe for recipe in local if recipe.entry.has_file), MAX_POLLED)
+        lacking = islice((recipe for recipe in local if recipe.entry.has_file and recipe.spec.replica == 1), MAX_POLLED)
         before = self._polled
         self._polled = {each.entry.name: list(map(version_of, each.facts.versions)) for each in lacking}
         stable = [name for name, versions in self._polled.items() if versions == before.get(name)]
@@ -186,7 +222,7 @@ class ModelRecipes:
         """Read a model's files again. Blocks."""
         if (recipe := self._wanted.get(name)) is not None:
             self._ram.forget(name)
-            self._set(recipe.entry, self._with_files(recipe.entry, recipe.facts), is_new_entry=True)
+            self._set(name, recipe.entry, self._with_files(recipe.entry, recipe.facts), is_new_entry=True)
 
     def _with_files(self, entry: ModelSpec, facts: Facts) -> Facts:
         if entry.base or entry.is_simulated:
@@ -208,37 +244,38 @@ class ModelRecipes:
     def _set_option(self, name: str, cache_tokens: int | None, *, is_on_cpu: bool, spare_tokens: int = 0) -> None:
         recipe = self._wanted[name]
         if (recipe.facts.cache_tokens, recipe.facts.is_on_cpu, recipe.facts.spare_tokens) != (cache_tokens, is_on_cpu, spare_tokens):
-            self._set(recipe.entry, with_option(recipe.facts, cache_tokens, is_on_cpu=is_on_cpu, spare_tokens=spare_tokens))
+            self._set(name, recipe.entry, with_option(recipe.facts, cache_tokens, is_on_cpu=is_on_cpu, spare_tokens=spare_tokens))
 
     def set_weights(self, name: str, size_bytes: int) -> None:
         """Record the size that a model's source states. It decides the number of GPUs of a server whose files are not on disk."""
         if (recipe := self._wanted[name]).facts.weights_bytes != size_bytes:
-            self._set(recipe.entry, replace(recipe.facts, weights_bytes=size_bytes))
+            self._set(name, recipe.entry, replace(recipe.facts, weights_bytes=size_bytes))
 
     def set_adapters(self, name: str, adapters: tuple[AdapterFile, ...]) -> None:
         """Record the LoRA adapters that a model's server must be started with."""
-        self._set(self._wanted[name].entry, replace(self._wanted[name].facts, adapters=adapters))
+        self._set(name, self._wanted[name].entry, replace(self._wanted[name].facts, adapters=adapters))
 
     def set_embeds(self, name: str, *, embeds: bool) -> None:
         """Record whether a model's server must compute embeddings."""
-        self._set(self._wanted[name].entry, replace(self._wanted[name].facts, embeds=embeds))
+        self._set(name, self._wanted[name].entry, replace(self._wanted[name].facts, embeds=embeds))
 
     def set_gpu_history(self, name: str, history: GpuHistory) -> None:
         """Record what a model's loads have shown about its GPU memory."""
         if history != (recipe := self._wanted[name]).facts.gpu:
-            self._set(recipe.entry, replace(recipe.facts, gpu=history))
+            self._set(name, recipe.entry, replace(recipe.facts, gpu=history))
 
     def set_size_report(self, started: ModelRecipe, report: SizeReport, *, has_loaded: bool) -> None:
         """Record what llama.cpp has reported for a load that was `started` with this recipe, unless the model has changed since."""
-        recipe = self._wanted[started.entry.name]
-        if recipe.facts.file is not None and self.restart_cause(recipe.entry.name) is None:
+        name = started.spec.replica_name
+        recipe = self._wanted[name]
+        if recipe.facts.file is not None and self.restart_cause(name) is None:
             reported = after_report(recipe.facts.file, started.spec, report, has_loaded=has_loaded)
-            self._set(recipe.entry, replace(recipe.facts, file=replace(recipe.facts.file, reported=reported)))
+            self._set(name, recipe.entry, replace(recipe.facts, file=replace(recipe.facts.file, reported=reported)))
 
     def refresh(self, name: str) -> None:
         """Take in a new measurement of a model's RAM."""
         if (recipe := self._wanted.get(name)) is not None:
-            self._set(recipe.entry, recipe.facts)
+            self._set(name, recipe.entry, recipe.facts)
 
     def set_machine(self, machine: Machine) -> None:
         """Refresh the recipes of unloaded models as far as they depend on the change, and all if GPUs are lost or back."""
@@ -264,12 +301,16 @@ class ModelRecipes:
         ram = None if entry.base else self._ram.ram_of(settings_for(entry, facts, machine))
         return recipe_for(entry, facts if ram == facts.ram else replace(facts, ram=ram), machine)
 
-    def _set(self, entry: ModelSpec, facts: Facts, *, is_new_entry: bool = False) -> None:
-        name, before = entry.name, self._wanted.get(entry.name)
-        recipe = self._wanted[name] = self._recipe(entry, facts, keeps_gpus=name in self._with_gpus)
+    def _set(self, name: str, entry: ModelSpec, facts: Facts, *, is_new_entry: bool = False) -> None:
+        before = self._wanted.get(name)
+        recipe = self._recipe(entry, facts, keeps_gpus=name in self._with_gpus)
+        if name == entry.name:
+            self.catalogue.put(recipe.spec)
+        else:
+            recipe = replace(recipe, spec=replace(recipe.spec, replica=number_of(name)))
+        self._wanted[name] = recipe
         self._causes.pop(name, None)
-        self.catalogue.put(recipe.spec)
-        if is_new_entry:
+        if is_new_entry and name == entry.name:
             self._damaged.discard(name)
             self._report_quantized(name)
             if DEFAULT_CONTEXT_TOKENS != entry.context_tokens > recipe.spec.context_tokens:
@@ -284,14 +325,15 @@ class ModelRecipes:
 
     def start(self, name: str, option: RunOption | None) -> ModelRecipe:
         """Return the recipe with which a model's load begins now, and remember it. `option` is what the core has chosen, if anything."""
-        self.check_files(name)
+        self.check_files(model_of(name))
+        self.follow(name)
         if option is not None and (options := self.options_of(name)) is not None:
             sizes = options.on_cpu if option.is_on_cpu and options.on_cpu is not None else options.sizes
             tokens = min(option.tokens, sizes.most)
             spare_tokens = option.spare_tokens if tokens == option.tokens else 0
             self._set_option(name, tokens if tokens > sizes.least else None, is_on_cpu=sizes is options.on_cpu, spare_tokens=spare_tokens)
         chosen = self._wanted[name].facts.adapters
-        if (kept := tuple(each for each in chosen if each.name in self and self[each.name].entry.base == name)) != chosen:
+        if (kept := tuple(each for each in chosen if each.name in self and self[each.name].entry.base == model_of(name))) != chosen:
             self.set_adapters(name, kept)  # the file of a removed adapter may be gone
         self._causes.pop(name, None)
         recipe = self.running[name] = self._wanted[name]
@@ -318,7 +360,7 @@ class ModelRecipes:
         self._with_gpus.discard(name)
         recipe, is_lost = self._wanted.get(name), self.machine.has_lost_all_gpus
         if recipe is not None and (is_lost or recipe.spec.footprint is not None or recipe.facts.cache_tokens is not None):
-            self._set(recipe.entry, with_option(recipe.facts, None, is_on_cpu=recipe.facts.is_on_cpu))
+            self._set(name, recipe.entry, with_option(recipe.facts, None, is_on_cpu=recipe.facts.is_on_cpu))
 
     def restart_cause(self, name: str) -> Cause | None:
         """Return why a model in memory must restart to run by its present recipe, or None."""

@@ -11,6 +11,7 @@ from roost.cluster.conversations import describe
 from roost.cluster.embedding import Embedding, Input
 from roost.cluster.errors import InvalidField
 from roost.cluster.limits import GENERATION_ID_BYTES, MAX_PROMPT_BYTES, MAX_WAITED_S, OVERDUE_REROUTE_ATTEMPTS, REROUTE_ATTEMPTS
+from roost.cluster.models.replica_names import MAX_REPLICAS_PER_WORKER
 from roost.cluster.names import check_model_name, check_priority, check_request_id, check_victims, check_worker_name
 from roost.cluster.prefix import NO_HASHES, PromptHashes, check_hashes
 from roost.cluster.values import value
@@ -69,6 +70,8 @@ class GenerationRequest:
     embedding: Embedding | None = None
     spare_copies: tuple[str, ...] = ()
     cache_peer: str = ""
+    replica: int = 0
+    starts_replica: bool = False
     hashes: PromptHashes = NO_HASHES  # `prefix_blocks` and `prefix_bytes`
     session: int = 0
     tenant: Tenant | None = None  # verified against the caller's identity
@@ -101,6 +104,7 @@ class GenerationRequest:
         if not 0 <= self.time_left_s <= MAX_WAITED_S:
             raise InvalidField("time_left_s", f"must be 0 (no deadline) to {MAX_WAITED_S:g} (got {self.time_left_s})")
         _check_attempt(self)
+        _check_replica(self.replica)
         check_victims(self.spare_copies, "spare_copies")
         if self.cache_peer:
             check_worker_name(self.cache_peer, "cache_peer")
@@ -186,6 +190,11 @@ def _check_penalties(request: GenerationRequest) -> None:
             raise InvalidField(name, f"must be {-MAX_PENALTY} to {MAX_PENALTY} (got {penalty})")
     if not (math.isfinite(request.repeat_penalty) and 0.0 <= request.repeat_penalty <= MAX_PENALTY):
         raise InvalidField("repeat_penalty", f"must be above 0.0 and up to {MAX_PENALTY}, or 0 for none (got {request.repeat_penalty})")
+
+
+def _check_replica(replica: int) -> None:
+    if not 0 <= replica <= MAX_REPLICAS_PER_WORKER:
+        raise InvalidField("replica", f"must be 0 (any) to {MAX_REPLICAS_PER_WORKER} (got {replica})")
 
 
 def _check_attempt(request: GenerationRequest) -> None:

@@ -212,7 +212,7 @@ class Deliveries:
         reader_timeout_s = self._reader_timeout_s * (CONTENDED_SHARE if is_contended else 1.0)
         self._kv_transfer.expire()
         for delivery in self._active:
-            if delivery.is_holding and self._runtime.core.migration_reason(delivery.request.model, now) is not None:
+            if delivery.is_holding and self._runtime.core.migration_reason(delivery.request.model, now, delivery.progress.job) is not None:
                 delivery.abort(Preempted())
             elif self._should_migrate(delivery, now):
                 self._migrate(delivery, now)
@@ -244,7 +244,7 @@ class Deliveries:
 
         Also count the attempt in the migration metric, once per request, even if the request cannot move.
         """
-        why = self._runtime.core.migration_reason(delivery.request.model, now)
+        why = self._runtime.core.migration_reason(delivery.request.model, now, delivery.progress.job)
         if why is not None and not delivery.is_migration_counted:
             delivery.is_migration_counted = True
             self._metrics.migrated(why.value, is_handed_over=delivery.can_migrate(why))

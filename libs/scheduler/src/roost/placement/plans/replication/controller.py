@@ -117,7 +117,7 @@ class ReplicaController(Plan):
         if not speed or delay.total_s * speed / (replicas + speed) < self._tuning.free_replica_loads * load_s:
             return None
         why = f"its requests delayed each other by {delay.total_s:.1f} s in {now - delay.since:.1f} s, and a load takes {load_s:.1f} s"
-        return PlannedLoad(target.node_id, model, why, evicts_no_other=True)
+        return PlannedLoad(target.place, model, why, evicts_no_other=True)
 
     def on_deferred(self, request: PlacementRequest, deferral: Deferral, now: float) -> PlannedLoad | None:
         """Load the extra replica that the routing policy proposes for a queued request.
@@ -162,4 +162,4 @@ class ReplicaController(Plan):
     def _in_surplus_memory(self, target: Candidate, model: str, why: str, now: float) -> PlannedLoad:
         self._delays.reset(model, now)
         self._extra.invalidate()
-        return PlannedLoad(target.node_id, model, why, evicts_no_other=True)
+        return PlannedLoad(target.place, model, why, evicts_no_other=True)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Iterable
 
+from roost.cluster.models.replica_names import model_of
 from roost.placement.cost.surplus_memory import SurplusMemory
 from roost.placement.plans.plan import PlanContext
 from roost.placement.request import PlacementRequest
@@ -75,9 +76,8 @@ class ExtraReplicas:
         rate, replicas = eviction.demand.rate(model, now), self._fleet.replica_count(model)
         targets = [
             each
-            for group in self._fleet.groups_for(model)
-            for each in group.members
-            if not (each.node_id in request.excluded or each.node_id == already_chosen or each.reserved.loads or each.has_or_loads(model))
+            for each in self._fleet.loaders(model)
+            if not (each.node_id in request.excluded or each.place == already_chosen or each.host.reserved.loads)
             and (eviction.fits_without_eviction(each, model) or (may_replace and self._may_replace(each, model, rate, replicas)))
             and self._surplus.allows(each, eviction.estimates.size_bytes(each, model), now)
         ]
@@ -101,7 +101,11 @@ class ExtraReplicas:
         )
         if not is_surging and any(eviction.utilization(holder) <= self._tuning.spare_utilization for holder in holders):
             return False  # neither this model nor its neighbors overload its workers
-        covered = [each for each in eviction.costless_victims(candidate) if self._is_covered_elsewhere(each.model, candidate)]
+        covered = [
+            each
+            for each in eviction.costless_victims(candidate)
+            if self._is_covered_elsewhere(model_of(each.model), candidate.host.replica(each.model))
+        ]
         return eviction.victims_for(candidate, model, covered) is not None
 
     def _is_backed_up(self, model: str, candidate: Candidate) -> bool:

@@ -14,6 +14,7 @@ from collections.abc import Iterator
 from itertools import islice
 from typing import NamedTuple
 
+from roost.cluster.models.replica_names import model_of
 from roost.placement.cost.memory import Victim
 from roost.placement.plans.plan import PlanContext, PlannedLoad
 from roost.placement.request import PlacementRequest
@@ -49,15 +50,13 @@ class ModelBalance:
             return None
         hot_worker = min(fleet.ready_on(model).values(), key=self._eviction.utilization)
         busy = self._eviction.utilization(hot_worker)
-        best = min(self._options(request, hot_worker, busy), default=None) if busy >= self._tuning.housing_min_utilization else None
+        best = min(self._options(request, busy), default=None) if busy >= self._tuning.housing_min_utilization else None
         if best is None or best.break_even_s > delay_s:
             return None
         return best.planned._replace(why=f"{hot_worker.node_id} is at {busy:.0%} slot utilization")
 
-    def _options(self, request: PlacementRequest, hot_worker: Candidate, busy: float) -> Iterator[_BalanceOption]:
-        others = (
-            each for each in self._fleet.candidates() if each is not hot_worker and each.node_id not in request.excluded and is_stable(each)
-        )
+    def _options(self, request: PlacementRequest, busy: float) -> Iterator[_BalanceOption]:
+        others = (each for each in self._fleet.loaders(request.model) if each.node_id not in request.excluded and is_stable(each))
         for other in heapq.nsmallest(MAX_CHECKED, others, key=load):
             if other.state.queue_depth:  # utilization assumes equal use of replicas; a worker with a queue is already busy
                 continue
@@ -72,17 +71,17 @@ class ModelBalance:
         remove.
         """
         eviction, model = self._eviction, request.model
-        if candidate.has_or_loads(model) or candidate.group not in self._fleet.groups_for(model) or not self._fleet.can_add_replica(model):
+        if not self._fleet.can_add_replica(model):
             return None
         load_s = eviction.estimates.full_load_s(candidate, model)
-        allowed = (each for each in self._evictable(candidate) if self._may_evict(each.model, request, candidate))
+        allowed = (each for each in self._evictable(candidate) if self._may_evict(model_of(each.model), request, candidate))
         evicted = eviction.victims_for(candidate, model, allowed)
         if evicted is None:
             return None
         plan = eviction.forecast_for(candidate, model)
         return _BalanceOption(
             (load_s + plan.memory_s + plan.eviction_s + plan.freed_slots + plan.unload_s + plan.own_s) / avoided_share,
-            PlannedLoad(candidate.node_id, model, in_place_of=tuple([each.model for each in evicted])),
+            PlannedLoad(candidate.place, model, in_place_of=tuple([each.model for each in evicted])),
         )
 
     def _may_evict(self, resident: str, request: PlacementRequest, candidate: Candidate) -> bool:
@@ -106,5 +105,8 @@ class ModelBalance:
 
 
 def is_stable(candidate: Candidate) -> bool:
-    """Return whether the worker has no pending model loads and no failing models."""
-    return not (candidate.loading or candidate.reserved.loads or candidate.state.failing)
+    """Return whether the worker has no pending model loads and no failing models. With several GPUs, loads may have begun."""
+    host = candidate.host
+    if host.reserved.loads or any(name == model_of(name) for name in host.state.failing):
+        return False
+    return all(host.state.models[name].size_bytes for name in host.loading) if len(host.unpinned_pools) > 2 else not host.loading

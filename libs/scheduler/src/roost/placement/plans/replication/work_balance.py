@@ -12,6 +12,7 @@ import math
 from collections.abc import Sequence
 from typing import Final, NamedTuple
 
+from roost.cluster.models.replica_names import model_of
 from roost.placement.cost.contention import WORK_UTILIZATION, destroyed_s, load_of
 from roost.placement.cost.memory import Victim
 from roost.placement.cost.neighbours import requests_for, shares_cores
@@ -66,8 +67,7 @@ class WorkBalance:
         model, fleet = request.model, self._fleet
         if not fleet.can_add_replica(model):
             return None
-        members = [each for group in fleet.groups_for(model) for each in group.members]
-        others = [each for each in members if is_stable(each) and not each.has_or_loads(model) and each.node_id not in request.excluded]
+        others = [each for each in fleet.loaders(model) if is_stable(each) and each.node_id not in request.excluded]
         self._places.clear()
         losses: dict[str, float] = {}
         own_load = load_of(model, fleet, self._estimates, now)
@@ -84,19 +84,19 @@ class WorkBalance:
             gain = max(own_load.delay(replicas) - own_load.delay(replicas + speed), observed * speed / (replicas + speed))
             for victim in victims:
                 if victim.model not in losses:
-                    losses[victim.model] = self._loss(candidate, victim.model, now)
+                    losses[victim.model] = self._loss(candidate, model_of(victim.model), now)
             loss = math.fsum([losses[victim.model] for victim in victims])
             net_s = self._net_s(candidate, model, victims, gain, loss)
             if net_s > best.net_s:
                 why = f"its requests would wait {gain:.1f} s less each second, and those of the evicted models {loss:.1f} s more"
-                best = _Replacement(net_s, PlannedLoad(candidate.node_id, model, why, tuple([each.model for each in victims])))
+                best = _Replacement(net_s, PlannedLoad(candidate.place, model, why, tuple([each.model for each in victims])))
         return best.planned if best.net_s else None
 
     def _net_s(self, candidate: Candidate, model: str, victims: Sequence[Victim], gain: float, loss: float) -> float:
         window_s = self._eviction.demand.window_s
         drain_s = max([victim.evictable_in_s for victim in victims])
         load_s = self._estimates.full_load_s(candidate, model)
-        lost_s = math.fsum([destroyed_s(candidate, victim.model, self._estimates) for victim in victims])
+        lost_s = math.fsum([destroyed_s(candidate.host.replica(each.model), model_of(each.model), self._estimates) for each in victims])
         return gain * (window_s - drain_s - load_s) - self._tuning.replacement_margin * (loss * window_s + lost_s + load_s)
 
     def _loss(self, candidate: Candidate, model: str, now: float) -> float:
@@ -108,7 +108,10 @@ class WorkBalance:
         return other_load.delay(replicas - 1) - other_load.delay(replicas)
 
     def _evictable(self, candidate: Candidate, request: PlacementRequest, now: float) -> list[Victim]:
-        return [each for each in self._eviction.victims(candidate) if self._may_evict(candidate, each.model, request, now)]
+        host = candidate.host
+        return [
+            each for each in self._eviction.victims(host) if self._may_evict(host.replica(each.model), model_of(each.model), request, now)
+        ]
 
     def _may_evict(self, candidate: Candidate, model: str, request: PlacementRequest, now: float) -> bool:
         fleet = self._fleet
@@ -133,7 +136,7 @@ class WorkBalance:
     def _all_have_places(self, candidate: Candidate, victims: Sequence[Victim], now: float) -> bool:
         """Return whether each victim that must move has another worker to itself."""
         taken: set[str] = set()
-        moving = [each.model for each in victims if self._must_move(candidate, each.model, now)]
+        moving = [model_of(each.model) for each in victims if self._must_move(candidate, model_of(each.model), now)]
         for places in sorted([self._places[model] for model in moving], key=len):
             if not (left := places - taken):
                 return False
@@ -146,13 +149,13 @@ class WorkBalance:
             return self._places[model]
         shorter = self._fleet.contexts.of(model).shorter
         cost_s = self._eviction.eviction_cost_s(holder, model)
-        members = [each for group in self._fleet.groups_for(model) for each in group.members if each is not holder]
+        members = [each for group in self._fleet.groups_for(model) for each in group.members if each is not holder.host]
         places = self._places[model] = set()
         for other in heapq.nsmallest(MAX_CHECKED, members, key=load):
             is_shorter = shorter.get(other.node_id, math.inf) < shorter.get(holder.node_id, math.inf)
             if is_shorter or model in other.state.failing or (holder.state.pools and not other.state.pools):
                 continue
-            idle = [each for each in self._eviction.victims(other) if not each.is_protected and each.model != busy_model]
+            idle = [each for each in self._eviction.victims(other) if not each.is_protected and model_of(each.model) != busy_model]
             victims = self._eviction.victims_for(other, model, idle)
             if victims is not None and self._tuning.replacement_margin * math.fsum([each.cost_s for each in victims]) < cost_s:
                 places.add(other.node_id)
@@ -162,7 +165,7 @@ class WorkBalance:
         """Return whether one of a model's several replicas may go. A tenant may not overload another's model to get more than that has."""
         ready = self._fleet.ready_on(model)
         others = len(ready) - 1
-        if candidate.node_id in heapq.nsmallest(max(1, self._fleet.min_replicas(model)), ready):
+        if candidate.place in heapq.nsmallest(max(1, self._fleet.min_replicas(model)), ready):
             return False
         is_unfair = request.tenant is not None and others <= self.replicas(request.model)
         if is_unfair and load_of(model, self._fleet, self._estimates, now).utilization(others) > WORK_UTILIZATION:

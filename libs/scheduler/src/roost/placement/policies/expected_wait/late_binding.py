@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import math
 
+from roost.cluster.models.replica_names import model_of
 from roost.placement.cost.costs import CostModel
 from roost.placement.cost.turns import TURN_RULE
 from roost.placement.decision import Cost
@@ -33,7 +34,8 @@ class LateBinding:
 
     def deferral(self, request: PlacementRequest, queue_state: QueueState, candidate: Candidate, cost: Cost) -> Deferral | None:
         """Return a Deferral if the request should stay in the scheduler's queue, or None to send it now to the best worker, `candidate`."""
-        if candidate.queue_depth >= MAX_WORKER_QUEUE and not _may_join_long_queue(candidate, request.model, cost):
+        host = candidate.host
+        if host.queue_depth >= MAX_WORKER_QUEUE and not _may_join_long_queue(candidate, request.model, cost):
             return Deferral(self._tuning.lookahead_s, cost)
         if not candidate.has_or_loads(request.model):
             if request.priority and not self._is_ready_for(request) and self._outranks_victims(request, candidate):
@@ -45,7 +47,7 @@ class LateBinding:
             is_due = queue_state.is_due and not (may_be_flood and _has_loads(candidate) and self._fleet.rules.apply("tenant-binding"))
             return None if is_due else self._defer_load(request, queue_state, candidate, cost)
         begins_at_once = not (cost.queue_s or cost.load_s or queue_state.backlog)
-        if queue_state.is_for_load or (begins_at_once and candidate.reserved.by_model.keys() <= candidate.state.models.keys()):
+        if queue_state.is_for_load or (begins_at_once and host.reserved.by_model.keys() <= host.state.models.keys()):
             return None
         deferral = self._defer_for_slot(request, queue_state, candidate, cost)
         return deferral if deferral is not None and self._fleet.rules.apply("late-binding") else None
@@ -66,7 +68,7 @@ class LateBinding:
 
     def _priority_of(self, candidate: Candidate, model: str) -> int:
         """Return the highest priority of the model's recent requests. Its worker also knows that of other schedulers' agents."""
-        priority = self._costs.demand.priority(model, self._costs.now)
+        priority = self._costs.demand.priority(model_of(model), self._costs.now)
         status = candidate.state.models.get(model)
         return priority if status is None or status.tasks is None else max(priority, status.tasks.priority)
 
@@ -162,8 +164,8 @@ class LateBinding:
         lacks_memory = cost.memory_s > self._tuning.lookahead_s
         may_replicate = is_replica and queue_state.can_send_commands and not queue_state.is_for_load
         # Load the replica while the request stays queued, but not behind another load, which it would evict unused.
-        if may_replicate and not (lacks_memory and candidate.loading_into_memory()):
-            return Deferral(self._tuning.lookahead_s, cost, candidate.node_id, rule="queue-replica")
+        if may_replicate and not (lacks_memory and candidate.host.loading_into_memory()):
+            return Deferral(self._tuning.lookahead_s, cost, candidate.place, rule="queue-replica")
         if lacks_memory and (is_replica or not self._may_drain(request.model, queue_state, candidate, cost)):
             return Deferral(cost.memory_s - self._tuning.lookahead_s, cost)
         break_even_s = self._break_even_s(request.model, queue_state, candidate, cost)
@@ -210,7 +212,7 @@ class LateBinding:
     def _is_ready_for(self, request: PlacementRequest) -> bool:
         """Return whether the request's model is loaded on at least one worker that is not on the request's exclusion list."""
         holders = self._fleet.ready_on(request.model)
-        return not holders.keys() <= request.excluded if request.excluded else bool(holders)
+        return any(each.node_id not in request.excluded for each in holders.values())
 
 
 def _may_join_long_queue(candidate: Candidate, model: str, cost: Cost) -> bool:

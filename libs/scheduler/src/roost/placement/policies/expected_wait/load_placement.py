@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import math
 
+from roost.cluster.models.replica_names import worker_of
 from roost.placement.cost.caches import CacheLocations
 from roost.placement.cost.costs import CostModel
 from roost.placement.policies.choice import Best, Considered
@@ -64,10 +65,10 @@ class LoadPlacement:
         seen: list[Candidate] = []
         for listed in self._with_holders(self.shortlist(request), request, caches):
             candidate = self._costs.eviction.loader_for(listed, request) if listed.state.shared_ram_id else listed
+            candidate = candidate and self._fleet.loader_on(candidate, model)
             if (
                 candidate is None
                 or candidate in seen
-                or candidate.has_or_loads(model)
                 or (without_eviction and not self._costs.eviction.fits_without_eviction(candidate, model))
             ):
                 continue
@@ -85,7 +86,7 @@ class LoadPlacement:
         if caches is None:
             return shortlist
         groups = self._fleet.groups_for(request.model)
-        holders = [self._fleet.get(name) for name in caches.holders() if name not in request.excluded]
+        holders = [self._fleet.get(name) for name in map(worker_of, caches.holders()) if name not in request.excluded]
         return [each for each in holders if each is not None and each.group in groups] + shortlist
 
     def shortlist(self, request: PlacementRequest) -> list[Candidate]:
@@ -100,7 +101,7 @@ class LoadPlacement:
             holders = self._ready.get(victim)
             candidate = None if holders is None or victim == request.model else holders.pick_min(self._rng)
             if candidate is not None and candidate.group in groups and candidate.node_id not in request.excluded:
-                found.append(candidate)
+                found.append(candidate.host)
                 if len(found) == most:
                     break
         return found
@@ -112,7 +113,7 @@ class LoadPlacement:
         for node_ids in (storage.asleep.of(model), storage.on_disk.of(model)):
             if node_ids:
                 eligible = least_loaded_among(self._fleet, node_ids, request, self._rng)
-                found += [each for each in eligible if not each.has_or_loads(model)][:MAX_PER_TIER]
+                found += [each for each in eligible if self._fleet.loader_on(each, model)][:MAX_PER_TIER]
         return found
 
     def _victims(self) -> tuple[str, ...]:

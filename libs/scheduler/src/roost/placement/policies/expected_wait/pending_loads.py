@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from itertools import islice
 
+from roost.cluster.models.replica_names import model_of
 from roost.placement.request import PlacementRequest
 from roost.placement.state.candidate import Candidate
 from roost.placement.state.fleet import Fleet
@@ -19,8 +20,8 @@ class PendingLoads:
         self._fleet = fleet
         self._sent: dict[str, list[str]] = {}
         for candidate in fleet.candidates():  # after a restore, rebuild from the reservations
-            for model in candidate.reserved.by_model:
-                self.record(candidate, model)
+            for name in candidate.reserved.by_model:
+                self.record(candidate.replica(name), model_of(name))
 
     def may_have_load(self, model: str) -> bool:
         """Return whether some worker may be loading the model or about to. This quick check can give false positives."""
@@ -29,14 +30,14 @@ class PendingLoads:
     def workers_for(self, request: PlacementRequest) -> Iterator[Candidate]:
         """Yield the workers that are loading the request's model, then those about to, up to MAX_LOADS_CHECKED of each."""
         if loading := self._fleet.loading_on(request.model):
-            yield from islice((each for name, each in loading.items() if name not in request.excluded), MAX_LOADS_CHECKED)
+            yield from islice((each for each in loading.values() if each.node_id not in request.excluded), MAX_LOADS_CHECKED)
         sent = self._sent.get(request.model)
         if sent is not None:
             groups = self._fleet.groups_for(request.model)
-            found = (self._fleet.get(name) for name in sent)
+            found = (self._fleet.at(place, request.model) for place in sent)
             still = [each for each in found if each is not None and each.group in groups and _is_unreported(each, request.model)]
             if still:
-                self._sent[request.model] = [each.node_id for each in still]
+                self._sent[request.model] = [each.place for each in still]
             else:
                 del self._sent[request.model]
             yield from islice((each for each in still if each.node_id not in request.excluded), MAX_LOADS_CHECKED)
@@ -45,8 +46,8 @@ class PendingLoads:
         """Note that the worker was sent a request or command for the model. If it lacks the model, it now counts as about to load it."""
         if model not in candidate.state.models:
             sent = self._sent.setdefault(model, [])
-            if candidate.node_id not in sent:
-                sent.append(candidate.node_id)
+            if candidate.place not in sent:
+                sent.append(candidate.place)
 
 
 def _is_unreported(candidate: Candidate, model: str) -> bool:

@@ -71,7 +71,7 @@ class ReadyReplicas:
 
     def _first_if_as_good(self, best: Best, request: PlacementRequest, considered: Considered) -> Best:
         """Keep a single caller to one replica, which is the same for all schedulers, so that the others can time out."""
-        first = min(considered, key=lambda each: each.node_id)
+        first = min(considered, key=lambda each: each.place)
         cost = considered[first][0]
         is_free = first.outstanding <= (request.model in first.reserved.by_model) + first.state.models[request.model].in_flight
         is_as_good = not cost.queue_s and cost.total_s < best.cost.total_s + self._fleet.tuning.lookahead_s / 2
@@ -91,7 +91,7 @@ class ReadyReplicas:
 
     def _is_at_home(self, best: Best, request: PlacementRequest, caches: CacheLocations) -> bool:
         """Return whether the worker has the request's last turn, and that saves more than another worker is likely to."""
-        if not caches.has_last_turn(best.worker.node_id) or 0 < request.deadline_s < best.cost.own_s:
+        if not caches.has_last_turn(best.worker.place) or 0 < request.deadline_s < best.cost.own_s:
             return False
         cached = caches.on(best.worker, self._costs.prospects.speeds_on(best.worker, request.model))
         return cached is not None and cached.saved_s > best.cost.queue_s + best.cost.first_token_s + best.cost.contention_s

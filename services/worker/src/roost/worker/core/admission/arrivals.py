@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
+
 from roost.cluster.catalogue import Catalogue, ModelSpec
 from roost.cluster.errors import Preempted, RoostError, WorkerDraining
 from roost.cluster.names import BACKGROUND
@@ -54,13 +56,21 @@ class JobArrivals:
         self._times = times
 
     def arrive(  # noqa: C901, PLR0913, PLR0917
-        self, request: IncomingRequest, now: float, waited_s: float, time_left_s: float, max_tokens: int, need: CacheNeed, step: TaskStep
+        self,
+        request: IncomingRequest,
+        now: float,
+        waited_s: float,
+        time_left_s: float,
+        max_tokens: int,
+        need: CacheNeed,
+        step: TaskStep,
+        choose_replica: Callable[[ModelSpec], str] | None = None,
     ) -> Job:
         """Accept a request: queue it, and start loading its model if needed.
 
         `waited_s` is the time already spent queued elsewhere, and `time_left_s` the time until its deadline (0.0: none). `need` sizes the
         load. Raises UnknownModel, WorkerDraining, NoCapacity, DeadlineImpossible, ModelTooLarge or Preempted, and reports that to the
-        scheduler.
+        scheduler. Without `choose_replica`, it goes to the model's first replica.
         """
         slots, cache, tenant = self._slots, self._cache, request.tenant
         priority, is_background = request.priority, request.is_background
@@ -73,12 +83,15 @@ class JobArrivals:
             spec, adapter = self._catalogue.get(request.model), ""
             if spec.base:
                 spec, adapter = self._catalogue.get(spec.base), spec.name
-            self._check_queue(spec.name, adapter, tenant, now, is_background=is_background)
+            replica = spec.name
+            if choose_replica is not None and not self._fetches.must_fetch(adapter or spec.name):
+                replica = choose_replica(spec)
+            self._check_queue(replica, adapter, tenant, now, is_background=is_background)
             deadline = self._deadlines.deadline_for(spec.name, max_tokens, time_left_s, waited_s, now) if time_left_s else None
             if deadline is not None:
-                ahead = self.position(request, now, waited_s=waited_s)
-                self._deadlines.check_arrival(spec.name, deadline, ahead, reversed(self._dispatcher.holders.values()), now)
-            acquired = self._acquire(spec, adapter, request.spare_copies, tenant, priority, need, now)
+                ahead = slots.position(replica, request.requested_priority or request.priority, now, waited_s, request.tenant)
+                self._deadlines.check_arrival(replica, deadline, ahead, reversed(self._dispatcher.holders.values()), now)
+            acquired = self._acquire(spec, replica, adapter, request.spare_copies, tenant, priority, need, now)
         except RoostError:
             self._outbox.record_rejection(request.decision_id)
             raise
@@ -100,6 +113,7 @@ class JobArrivals:
             caller=request.caller,
             is_background=is_background,
             turn_of=request.tenant or NO_TENANT,
+            replica=replica if lease.residency.name == replica else spec.name,
         )
         self._expiry.claim(job.model, job.caller, now)
         job.deadline = deadline
@@ -109,7 +123,7 @@ class JobArrivals:
         if not is_background:
             owner = "" if request.tenant is None else request.tenant.name, job.caller
             job.conversation = self._tasks.begin(job.model, owner, step, job.priority, now - waited_s)
-            self._statuses.overlaps.arrived(job.model, sum(slots.foreground(job.model)), now - waited_s, now)
+            self._statuses.overlaps.arrived(job.model, self._statuses.requests_of(job.model), now - waited_s, now)
         self._dispatcher.holders[lease] = job
         self._outbox.record_outcome(request.decision_id, result)
         if acquired.effects:
@@ -135,6 +149,7 @@ class JobArrivals:
     def _acquire(  # noqa: PLR0913, PLR0917
         self,
         spec: ModelSpec,
+        replica: str,
         adapter: str,
         spare_copies: tuple[str, ...],
         tenant: Tenant | None,
@@ -149,7 +164,7 @@ class JobArrivals:
             return self._fetches.join_fetch(spec, now)
         first_victims = spare_copies and self._cache.evictable_of(spare_copies)  # untrusted: only reorders idle models that are not kept
         return self._cache.acquire(
-            spec.name, spec.memory_bytes, now, first_victims, spec.footprint, tenant=tenant, priority=priority, need=need
+            replica, spec.memory_bytes, now, first_victims, spec.footprint, tenant=tenant, priority=priority, need=need
         )
 
     def _start_or_queue(self, job: Job, found: CacheResult, waited_s: float, now: float) -> None:

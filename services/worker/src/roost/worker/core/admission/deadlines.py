@@ -43,22 +43,22 @@ class DeadlineAdmission:
         """
         return JobDeadline(now + left_s, left_s + waited_s, max_tokens, self._run_times.estimate(model, max_tokens, now))
 
-    def check_arrival(self, model: str, deadline: JobDeadline, ahead: int, newest_first: Iterator[Holder], now: float) -> None:
-        """Raise DeadlineImpossible if a new request is expected to miss its deadline.
+    def check_arrival(self, name: str, deadline: JobDeadline, ahead: int, newest_first: Iterator[Holder], now: float) -> None:
+        """Raise DeadlineImpossible if a new request for the replica `name` is expected to miss its deadline.
 
         Its queueing delay is estimated from `ahead`, the number of requests queued before it, and from `newest_first`, an iterator over the
         worker's running and queued requests.
         """
-        residency = self._cache.get(model)
+        residency = self._cache.get(name)
         if residency is None or residency.stage is not Stage.READY or not deadline.run.high_s:
             return
-        slots, left_s = self._slots, deadline.at - now
+        slots, left_s, model = self._slots, deadline.at - now, residency.model
         if slots.foreground_busy >= slots.slots:
             runnable = sum([slots.foreground(each.name)[1] for each in self._cache.resident if each.stage is Stage.READY])
             wait_s = self._wait_s(min(ahead, runnable), slots.slots, newest_first)
-        elif not residency.can_run and not slots.background.get(model, (0, 0))[0]:  # the model is at its own concurrency limit
-            same_model = (each for each in newest_first if each.model == model)
-            wait_s = self._wait_s(min(ahead, slots.queued(model)), max(1, slots.running(model)), same_model)
+        elif not residency.can_run and not slots.background.get(name, (0, 0))[0]:  # the model is at its own concurrency limit
+            same_model = (each for each in newest_first if each.replica == name)
+            wait_s = self._wait_s(min(ahead, slots.queued(name)), max(1, slots.running(name)), same_model)
         elif _has_queued_too_long(deadline, now):
             raise self._rejection(model, left_s, 0.0, deadline.run.low_s, now)
         else:
@@ -71,8 +71,8 @@ class DeadlineAdmission:
         """Return the error for a queued job that has just been given a slot but would finish too late, or None to run it."""
         slots, left_s = self._slots, deadline.at - now
         deadline.run = self._run_times.estimate(job.model, deadline.max_tokens, now)
-        is_model_full = slots.running(job.model) >= job.lease.residency.max_parallel > 0
-        if (slots.queue_depth and slots.busy >= slots.slots) or (is_model_full and slots.queued(job.model)):
+        is_model_full = slots.running(job.replica) >= job.lease.residency.max_parallel > 0
+        if (slots.queue_depth and slots.busy >= slots.slots) or (is_model_full and slots.queued(job.replica)):
             reserve_s = deadline.run.reserve_s(deadline.timeout_s)
             return self._rejection(job.model, left_s, 0.0, reserve_s, now) if reserve_s > left_s else None
         is_too_late = job.cache_result is CacheResult.HIT and _has_queued_too_long(deadline, now)

@@ -88,7 +88,7 @@ class Evictor:
             else:
                 sleeps = self._max_sleepers > 0 and victim is not holder and may_sleep(self._budget, victim, wanted, [*closing, *victims])
                 effects.append(
-                    self._table.close(victim, is_eviction=True, cause=Cause("low_memory") if head is None else Cause("evicted", head.name))
+                    self._table.close(victim, is_eviction=True, cause=Cause("low_memory") if head is None else Cause("evicted", head.model))
                 )
                 victim.closing_since = now
                 if sleeps:
@@ -229,7 +229,7 @@ class Evictor:
             if not (asleep := [each for each in sleepers if each.stage is Stage.ASLEEP and each.name not in self._table.waiting]):
                 return
             effects.append(
-                self._table.close(min(asleep, key=lambda each: each.last_use), is_eviction=False, cause=Cause("evicted", victim.name))
+                self._table.close(min(asleep, key=lambda each: each.last_use), is_eviction=False, cause=Cause("evicted", victim.model))
             )
         begin_sleep(self._budget, victim)
 

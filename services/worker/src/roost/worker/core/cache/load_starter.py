@@ -16,6 +16,7 @@ import math
 
 from roost.cluster.errors import ModelTooLarge, NoCapacity, Preempted, RoostError
 from roost.cluster.memory.pools import Holding
+from roost.cluster.models.replica_names import model_of
 from roost.cluster.names import BACKGROUND
 from roost.placement.queueing.fairness import Tenant
 from roost.worker.core.cache.evictor import Evictor
@@ -70,6 +71,7 @@ class LoadStarter:
             head, tenant = self._next_load(unblocked, now)
             self._line_up(head, now)
             self._size(head, effects, now)
+            head.footprint = head.holding.avoiding(self._table.sibling_cards(head.name)).footprint
             self._line_up(head, now)  # with its new size
             if self._table.has_priorities and head.urgency == BACKGROUND and not self._evictor.has_free_memory_for(head, now):
                 self._reject(head, Preempted(), effects)
@@ -116,7 +118,13 @@ class LoadStarter:
         if (holder := self._table.port_holder(name)) is not None and holder.is_fixed:
             why = "is pinned" if holder.is_pinned else "could not be unloaded"
             raise NoCapacity(f"{name} needs port {holder.port} (options.port) of {holder.name}, which {why}", PINNED_RETRY_S)
-        if not self._budget.fits_beside(wanted, [each for each in self._table.resident.values() if each.is_fixed]):
+        fixed = [each for each in self._table.resident.values() if each.is_fixed]
+        if siblings := self._table.siblings(name):
+            apart = wanted.avoiding(self._table.sibling_cards(name))
+            are_on_gpus = all(each.cards for each in siblings) and wanted.footprint is not None and wanted.footprint.gpus > 0
+            if not (are_on_gpus and self._budget.fits_beside(apart, fixed)):
+                raise no_gpu_for_replica(name)
+        elif not self._budget.fits_beside(wanted, fixed):
             others_bytes = 0 if self.shared_ram is None else self.shared_ram.place.total_bytes - self._budget.share.most_bytes
             pinned = f"{self._table.pinned_bytes + others_bytes} bytes of the memory budget of {self._budget.budget_bytes} bytes are pinned"
             why = f"{name} takes {wanted.size_bytes} bytes and {pinned}"
@@ -220,6 +228,11 @@ class LoadStarter:
         head.stage, sleeper.stage, sleeper.load_started_at, sleeper.last_use = Stage.GONE, Stage.LOADING, now, head.last_use
         effects.append(StartLoad(sleeper))
         return True
+
+
+def no_gpu_for_replica(name: str) -> NoCapacity:
+    """Return the error for a further replica that has no GPUs of its own."""
+    return NoCapacity(f"another replica of {model_of(name)} needs GPUs that have none of it, and that pins leave free", PINNED_RETRY_S)
 
 
 def _is_weightless(residency: Residency) -> bool:

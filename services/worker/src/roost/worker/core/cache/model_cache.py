@@ -1,8 +1,10 @@
 """Track which models are in memory, which wait for memory and which to evict. Methods do no IO; they return actions for the caller.
 
-A residency is a model's cache entry, from load to unload. A lease is a request's reference to that entry, which prevents eviction. Each
-model has at most one residency with memory, and at most one in the FIFO queue of loads that wait for memory. Invariants:
+A residency is a replica's cache entry, from load to unload. A lease is a request's reference to that entry, which prevents eviction. Each
+replica has at most one residency with memory, and at most one in the FIFO queue of loads that wait for memory. Here, a "model" and its
+`name` stand for one replica; see `roost.cluster.models.replica_names`. Invariants:
 
+- No two replicas of a model share a GPU.
 - Residencies with memory never exceed the budget.
 - Only unpinned residencies without leases are evicted.
 - Each model has at most one running or waiting load; other requests join it.
@@ -23,6 +25,7 @@ from dataclasses import dataclass
 
 from roost.cluster.errors import ModelInUse, NoCapacity, RoostError
 from roost.cluster.memory.pools import Footprint, Holding, MemoryPool
+from roost.cluster.models.replica_names import model_of
 from roost.cluster.names import BACKGROUND
 from roost.cluster.values import value
 from roost.cluster.worker_state import CacheResult
@@ -148,6 +151,35 @@ class ModelCache:
         return self._table.resident.get(name)
 
     @property
+    def has_replicas(self) -> bool:
+        """Whether any model has ever had a second replica."""
+        return self._table.has_replicas
+
+    def replica_names(self, model: str) -> list[str]:
+        """Return the model's replicas that hold memory or wait for it, by number."""
+        return self._table.replica_names(model)
+
+    def replicas(self, model: str) -> list[Residency]:
+        """Return the entries of the model's replicas that hold memory, by number."""
+        resident = self._table.resident
+        return [resident[name] for name in self._table.replica_names(model) if name in resident]
+
+    def serving(self, model: str) -> list[Residency]:
+        """Return the model's replicas on which a new request would wait for nothing but a slot."""
+        return [each for each in self.replicas(model) if each.is_serving]
+
+    def has_serving_sibling(self, residency: Residency) -> bool:
+        """Return whether another replica could take this one's requests."""
+        return self.has_replicas and any(each.name != residency.name for each in self.serving(residency.model))
+
+    def find_any(self, model: str) -> CacheResult:
+        """Return the best result of `find` among the model's replicas."""
+        if not self._table.has_replicas:
+            return self.find(model)
+        found = [self.find(name) for name in self._table.replica_names(model)]
+        return next((result for result in (_HIT, _JOIN) if result in found), _COLD_START)
+
+    @property
     def has_changes(self) -> bool:
         """Whether `take_changed` would return any model."""
         return bool(self._table.changed)
@@ -189,10 +221,11 @@ class ModelCache:
             (each.port or self._table.port_of(each.name)) == port for each in (*staying, *self.waiting)
         ):
             return False
-        return self.budget.fits_now(Holding(size_bytes, footprint), staying, self.waiting)
+        return self.budget.fits_now(Holding(size_bytes, footprint).avoiding(self._table.sibling_cards(name)), staying, self.waiting)
 
     def fits_beside_pinned(self, name: str, wanted: Holding) -> bool:
         """Return whether the model would fit if every other model that can be evicted had gone."""
+        wanted = wanted.avoiding(self._table.sibling_cards(name))
         return self.budget.fits_beside(wanted, [each for each in self.resident if each.is_fixed and each.name != name])
 
     def is_protected(self, residency: Residency, now: float) -> bool:
@@ -313,7 +346,7 @@ class ModelCache:
         holders = [residency for residency in (self._table.resident.get(name), self._table.waiting.get(name)) if residency is not None]
         in_use = sum(len(residency.leases) for residency in holders)
         if in_use:
-            raise ModelInUse(name, in_use)
+            raise ModelInUse(model_of(name), in_use)
         resident = self._table.resident.get(name)
         if resident is None:
             return Unloaded(None, ())

@@ -9,6 +9,7 @@ from typing import NamedTuple
 
 from roost.cluster.errors import RoostError
 from roost.cluster.memory.pools import Footprint, Holding
+from roost.cluster.models.replica_names import model_of
 from roost.cluster.names import BACKGROUND
 from roost.placement.queueing.fairness import Tenant
 from roost.worker.core.memory.options import NO_NEED, CacheNeed, RunOption
@@ -39,7 +40,10 @@ class Cause(NamedTuple):
 
 @dataclass(eq=False, slots=True)
 class Residency:
-    """A model's entry in the worker's model cache, from load to unload. Only `ModelCache` modifies it. Unset timestamps are 0.0."""
+    """A replica's entry in the worker's model cache, from load to unload. Only `ModelCache` modifies it. Unset timestamps are 0.0.
+
+    `name` is the replica's name, which for the first is the model's.
+    """
 
     key: int
     name: str
@@ -82,6 +86,10 @@ class Residency:
     priority_until: float = 0.0
 
     @property
+    def model(self) -> str:
+        return model_of(self.name)
+
+    @property
     def is_in_use(self) -> bool:
         return bool(self.leases)
 
@@ -121,6 +129,11 @@ class Residency:
     @property
     def takes_new_requests(self) -> bool:
         return self.stage is _READY and not self.is_draining
+
+    @property
+    def is_serving(self) -> bool:
+        """Whether a new request would wait for nothing but a slot."""
+        return self.stage is _READY and not (self.is_draining or self.is_outdated)
 
     def __repr__(self) -> str:
         marks = f"{' pinned' if self.is_pinned else ''}{' draining' if self.is_draining else ''}"

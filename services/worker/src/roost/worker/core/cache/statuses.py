@@ -4,14 +4,17 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Iterator, Mapping
+from dataclasses import replace
 from types import MappingProxyType
 
 from roost.cluster.catalogue import Catalogue
+from roost.cluster.models.replica_names import model_of
+from roost.cluster.models.replicas import merged
 from roost.cluster.models.tiers import StorageTier, StoredModel
 from roost.cluster.tracking.change_log import ChangeLog
 from roost.cluster.tracking.table_versions import edited
 from roost.cluster.work import ModelWork
-from roost.cluster.worker_state import MIN_READY_IN_S, ModelPhase, ModelStatus
+from roost.cluster.worker_state import MIN_READY_IN_S, AgentTasks, ModelPhase, ModelStatus
 from roost.placement.tuning.values import DEFAULT_TUNING
 from roost.worker.core.agent_tasks import TaskTracker
 from roost.worker.core.cache.model_cache import ModelCache
@@ -31,7 +34,7 @@ _READY, _LOADING_PHASE, _LOADING_STAGE, _ASLEEP = ModelPhase.READY, ModelPhase.L
 class Statuses:
     """Caches the status of each ready or loading model, and tracks changes, for the worker's reports to schedulers.
 
-    A model that is finishing its last requests before eviction is omitted, unless a reload is already queued.
+    A replica that is finishing its last requests before eviction is omitted, unless a reload is already queued.
     """
 
     def __init__(  # noqa: PLR0913, PLR0917
@@ -56,7 +59,8 @@ class Statuses:
         self._cache = cache
         self._slots = slots
         self._expected = expected
-        self._snapshot: Mapping[str, ModelStatus] = MappingProxyType({})
+        self._snapshot: Mapping[str, ModelStatus] = MappingProxyType({})  # by replica
+        self._by_model: Mapping[str, ModelStatus] = self._snapshot
         self._pending: dict[str, ModelStatus] = {}  # changes for the next snapshot
         self._in_transition: dict[str, Residency] = {}
         self._now = 0.0
@@ -87,12 +91,37 @@ class Statuses:
             removed += [name for name in absent if name not in loading and name in self._snapshot]
             for name in removed:
                 self._count_pinned(self._snapshot[name], None)
-                self.log.changed(name)
+                self.log.changed(model_of(name))
             for status in loading.values():
                 self._set(status)
         if self._pending or removed:
-            self._snapshot, self._pending = edited(self._snapshot, self._pending, removed), {}
-        return self._snapshot
+            self._publish(removed)
+        return self._by_model
+
+    def _publish(self, removed: list[str]) -> None:
+        pending, self._pending = self._pending, {}
+        self._snapshot = edited(self._snapshot, pending, removed)
+        if not self._cache.has_replicas:
+            self._by_model = self._snapshot
+            return
+        siblings: dict[str, list[ModelStatus]] = {model_of(name): [] for name in (*pending, *removed)}
+        for name, status in self._snapshot.items():
+            if (replicas := siblings.get(model_of(name))) is not None:
+                replicas.append(status)
+        changed = {model: merged(replicas) for model, replicas in siblings.items() if replicas}
+        self._by_model = edited(self._by_model, changed, [model for model in siblings if model not in changed])
+
+    def requests_of(self, model: str) -> int:
+        """Count the running and queued requests on all of a model's replicas, without background work."""
+        names = self._cache.replica_names(model) if self._cache.has_replicas else ()
+        return sum([sum(self._slots.foreground(name)) for name in names or (model,)])
+
+    def _share_of(self, name: str, tasks: AgentTasks | None) -> AgentTasks | None:
+        """Return a replica's share of its model's `tasks`."""
+        if tasks is None or not self._cache.has_replicas:
+            return tasks
+        count = max(1, len(self._cache.replica_names(model_of(name))))
+        return replace(tasks, announced=math.ceil(tasks.announced / count), inferred=math.ceil(tasks.inferred / count))
 
     def _update_model(self, name: str) -> bool:
         """Refresh the status that the worker reports to schedulers for one model. Return whether the model accepts new requests."""
@@ -126,7 +155,7 @@ class Statuses:
             own_overdue_s = remaining_s if remaining.is_overdue else 0.0
             waiting_s = max(waiting_s, remaining_s)
             overdue_s = max(overdue_s, own_overdue_s)
-            yield self._status(residency, _LOADING_PHASE, remaining_s, self._catalogue.get(residency.name).max_parallel, own_overdue_s)
+            yield self._status(residency, _LOADING_PHASE, remaining_s, self._catalogue.get(residency.model).max_parallel, own_overdue_s)
         waiting_s += service_s
         for residency in self._cache.waiting:
             sleeper = self._cache.get(residency.name)
@@ -135,7 +164,7 @@ class Statuses:
             blocked_s = max([0.0, *[now - each.running_since for each in residency.blocked_by]])
             if blocked_s:
                 self._recheck(residency.blocked_until)
-            max_parallel = self._catalogue.get(residency.name).max_parallel
+            max_parallel = self._catalogue.get(residency.model).max_parallel
             yield self._status(residency, _LOADING_PHASE, waiting_s + blocked_s, max_parallel, overdue_s + blocked_s)
         for name, fetch in self._tiers.fetches.items():
             if self._catalogue.get(name).base:  # a LoRA adapter has no status
@@ -152,7 +181,7 @@ class Statuses:
             background, is_protected = sum(slots.background.get(name, ())), self._cache.is_protected(residency, self._now)
             if is_protected:  # a load command's hold on the model ends without a change of its status
                 self.recheck_at = min(self.recheck_at, max(self._now + RECHECK_S, residency.recent_until))
-        tasks, changes_at = self._tasks.tasks(name, self._now)
+        tasks, changes_at = self._tasks.tasks(residency.model, self._now)
         work, work_changes_at = self._work_of(name, self._now) if phase is _READY else (None, math.inf)
         self.recheck_at = min(self.recheck_at, changes_at, work_changes_at)
         return ModelStatus(
@@ -167,9 +196,9 @@ class Statuses:
             footprint,
             background,
             is_protected,
-            tasks,
+            self._share_of(name, tasks),
             work,
-            self._is_lone(name, running + queued),
+            self._is_lone(residency.model, self.requests_of(residency.model) if self._cache.has_replicas else running + queued),
             overdue_s,
         )
 
@@ -201,7 +230,7 @@ class Statuses:
         if before is None or before.in_flight != status.in_flight or before != status:
             self._pending[status.name] = status
             self._count_pinned(before, status)
-            self.log.changed(status.name)
+            self.log.changed(model_of(status.name))
 
     def _count_pinned(self, before: ModelStatus | None, after: ModelStatus | None) -> None:
         if before is not None and before.is_pinned:

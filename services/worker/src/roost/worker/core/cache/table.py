@@ -7,13 +7,14 @@ from collections.abc import Callable
 
 from roost.cluster.errors import RoostError
 from roost.cluster.memory.pools import Footprint
+from roost.cluster.models.replica_names import model_of, number_of
 from roost.worker.core.cache.budget import MemoryBudget
 from roost.worker.core.cache.residency import CacheEffect, Cause, Close, HoldReload, Lease, RejectLeases, Residency, Stage, StartLoad
 from roost.worker.core.memory.options import CacheNeed
 
 
 class ResidencyTable:
-    """The cache entries by model name, with the memory budget that the resident ones are charged to."""
+    """The cache entries by replica name, with the memory budget that the resident ones are charged to."""
 
     def __init__(self, budget: MemoryBudget, port_of: Callable[[str], int]) -> None:
         self.budget = budget
@@ -23,16 +24,38 @@ class ResidencyTable:
         self.draining: dict[str, Residency] = {}
         self.changed: dict[str, None] = {}
         self.has_priorities = False  # some lease has had a priority other than 0; until then, nothing needs to compare them
+        self.has_replicas = False  # some model has had a second replica; until then, nothing needs to look for one
         self._keys = itertools.count(1)
 
     @property
     def pinned_bytes(self) -> int:
         return sum(residency.size_bytes for residency in self.resident.values() if residency.is_fixed)
 
+    def replica_names(self, model: str) -> list[str]:
+        """Return the model's replicas that hold memory or wait for it, by number."""
+        if not self.has_replicas:
+            return [model] if model in self.resident or model in self.waiting else []
+        return sorted(
+            {name for name in (*self.resident, *self.waiting) if name.startswith(model) and model_of(name) == model}, key=number_of
+        )
+
+    def siblings(self, name: str) -> list[Residency]:
+        """Return the other replicas of this replica's model that keep their memory. A sleeping one wakes on the GPUs that it had."""
+        model = model_of(name)
+        if name == model and not self.has_replicas:
+            return []
+        staying = [each for each in self.resident.values() if each.stage is not Stage.CLOSING or each.awake is not None]
+        return [each for each in staying if each.name != name and each.model == model]
+
+    def sibling_cards(self, name: str) -> tuple[int, ...]:
+        """Return the GPUs of `siblings`."""
+        return tuple(sorted([card for each in self.siblings(name) for card in each.cards]))
+
     def queue_load(self, name: str, size_bytes: int, in_place_of: tuple[str, ...], footprint: Footprint | None) -> None:
         """Add an entry for the model to the end of the queue of loads that wait for memory."""
         self.waiting[name] = Residency(key=next(self._keys), name=name, size_bytes=size_bytes, in_place_of=in_place_of, footprint=footprint)
         self.changed[name] = None
+        self.has_replicas |= model_of(name) != name
 
     def queue_reload(self, lost: Residency) -> Residency:
         """Queue a new load of a model that requests still wait for, as after a crash. Return the model's new cache entry."""
@@ -71,7 +94,7 @@ class ResidencyTable:
         self.resident[residency.name] = residency
         residency.port = self.port_of(residency.name)
         if residency.footprint is not None:
-            residency.footprint = residency.footprint._replace(cards=cards)
+            residency.footprint = residency.footprint._replace(cards=cards, avoided=())
         self.budget.take(residency)
         residency.stage = Stage.LOADING
         residency.load_started_at = now

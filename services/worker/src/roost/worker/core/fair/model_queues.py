@@ -30,9 +30,9 @@ class ModelQueues:
         """Queue a job that has already waited `waited_s` elsewhere, and give it its ticket. Raises NoCapacity."""
         if self._count >= self._capacity:
             raise NoCapacity(f"{self._capacity} requests are waiting and the queue is full", RETRY_AFTER_S)
-        queue = self._queues.get(job.model)
+        queue = self._queues.get(job.replica)
         if queue is None:
-            queue = self._queues[job.model] = PriorityQueue(capacity=self._capacity, aging_s=self._aging_s)
+            queue = self._queues[job.replica] = PriorityQueue(capacity=self._capacity, aging_s=self._aging_s)
         job.waiting_since = now - waited_s
         job.ticket = queue.push(job, _priority_of(job), now, waited_s)
         self._depths[_priority_of(job)] += 1
@@ -40,7 +40,7 @@ class ModelQueues:
 
     def pop(self, now: float, can_run: Callable[[Job], bool]) -> Job | None:
         """Remove and return the next job for which `can_run` holds, or None."""
-        for model in list(self._queues) if len(self._queues) < 2 else [job.model for job in self._firsts(now)]:
+        for model in list(self._queues) if len(self._queues) < 2 else [job.replica for job in self._firsts(now)]:
             job = self._queues[model].pop(now, can_run)
             if job is not None:
                 self._shares.charge(Tenant(model), self._service_s(model), now)
@@ -54,7 +54,7 @@ class ModelQueues:
 
     def remove(self, job: Job) -> bool:
         """Remove a job. Return False if it was not queued."""
-        queue = self._queues.get(job.model)
+        queue = self._queues.get(job.replica)
         if queue is None or job.ticket is None or not queue.remove(job.ticket):
             return False
         self._count_removed(job)
@@ -68,8 +68,8 @@ class ModelQueues:
 
     def position(self, job: Job, now: float) -> int:
         """Count the jobs that are expected to run before a queued one."""
-        ahead = 0 if job.ticket is None else self._queues[job.model].position(job.ticket, now)
-        return self._with_other_models(ahead, job.model, _priority_of(job), now, now - job.waiting_since)
+        ahead = 0 if job.ticket is None else self._queues[job.replica].position(job.ticket, now)
+        return self._with_other_models(ahead, job.replica, _priority_of(job), now, now - job.waiting_since)
 
     def depth_by_priority(self) -> tuple[int, ...]:
         return tuple(self._depths)
@@ -90,14 +90,14 @@ class ModelQueues:
         """Return each model's next job, in the order in which they go."""
         firsts = [first[1] for queue in self._queues.values() if (first := queue.first(now)) is not None]
         firsts.sort(key=lambda job: job.number)
-        heads = [QueueHead(job.model, _priority_of(job), job.waiting_since) for job in firsts]
+        heads = [QueueHead(job.replica, _priority_of(job), job.waiting_since) for job in firsts]
         return [firsts[at] for at in self._shares.in_turns(heads, now, aging_s=self._aging_s)]
 
     def _count_removed(self, job: Job) -> None:
         self._depths[_priority_of(job)] -= 1
         self._count -= 1
-        if not self._queues[job.model]:
-            del self._queues[job.model]
+        if not self._queues[job.replica]:
+            del self._queues[job.replica]
         if not self._count:
             self._shares = Shares()
 

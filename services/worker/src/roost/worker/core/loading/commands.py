@@ -9,14 +9,17 @@ from roost.cluster.catalogue import Catalogue
 from roost.cluster.errors import ModelInUse, ModelLoadFailed, NoCapacity, WorkerDraining
 from roost.cluster.memory.victims import NO_PREFERRED_VICTIMS, Victims
 from roost.cluster.model_spec import ModelSpec
+from roost.cluster.models.replica_names import number_of, numbered, replica_name, split_replica
 from roost.cluster.worker_state import CacheResult
 from roost.placement.forecast.idle_gaps import COLD_START_LOADS
+from roost.worker.core.cache.load_starter import no_gpu_for_replica
 from roost.worker.core.cache.model_cache import ModelCache
 from roost.worker.core.cache.residency import Cause, Residency, Stage
 from roost.worker.core.dispatcher import JobDispatcher
 from roost.worker.core.jobs import Job, Preload
 from roost.worker.core.loading.expiry import ModelExpiry
 from roost.worker.core.loading.fetches import ModelFetches
+from roost.worker.core.replicas import can_start, replica_for
 
 MAX_PRELOADS = 1_024  # concurrent preloads; several for each model that may wait for memory
 PRELOADS_RETRY_S = 1.0
@@ -51,26 +54,31 @@ class LoadCommands:
 
         The result arrives later through `WorkerCore.effects`, as `Ready` or `Reject`, unless the caller cancels with `WorkerCore.release`.
 
+        - `name`: with a number, the replica to load; otherwise any.
         - `leaving`: which models to evict first, and whether others may be evicted too.
         - `restart`: why to reload the model if it is already loaded.
 
         Raises UnknownModel, WorkerDraining, ModelTooLarge or NoCapacity.
         """
+        name, number = split_replica(name)
         spec, adapter = self._catalogue.get(name), ""
         if spec.base:
             spec, adapter = self._catalogue.get(spec.base), spec.name
         if self._dispatcher.is_draining:
             raise WorkerDraining(self._node_id)
+        replica = replica_name(spec.name, number) if number else replica_for(self._cache, spec)
+        if replica not in self._cache.replica_names(spec.name) and not can_start(self._cache, spec, replica):
+            raise no_gpu_for_replica(replica)
         in_place_of = leaving.in_place_of + self._cache.idle_of(leaving.spare_copies)  # a busy model would block all loads until it is idle
-        if leaving.evicts_no_other and not self._cache.fits(spec.name, spec.memory_bytes, in_place_of, spec.footprint):
+        if leaving.evicts_no_other and not self._cache.fits(replica, spec.memory_bytes, in_place_of, spec.footprint):
             raise NoCapacity(f"the memory planned for {spec.name} is no longer free", PRELOADS_RETRY_S)
         if len(self._dispatcher.preloads) >= MAX_PRELOADS:
             raise NoCapacity(f"{MAX_PRELOADS} load commands are already in progress", PRELOADS_RETRY_S)
-        last_use = resident.last_use if (resident := self._cache.get(spec.name)) else 0
+        last_use = resident.last_use if (resident := self._cache.get(replica)) else 0
         acquired = (
             self._tiers.join(adapter, now)
             if adapter and self._fetches.must_fetch(adapter)
-            else self._fetches.acquire(spec, now, in_place_of)
+            else self._fetches.acquire(spec, now, in_place_of, replica=replica)
         )
         if restart is not None and acquired.result is CacheResult.HIT:
             acquired.lease.is_use, acquired.lease.residency.last_use = False, last_use  # a restart keeps its place in the eviction order
@@ -85,40 +93,56 @@ class LoadCommands:
         return preload
 
     def unload(self, name: str, now: float, cause: Cause | None = None) -> Residency | None:
-        """Start unloading an idle model, even if pinned. Return its model cache entry, or None if the model was not in memory.
+        """Like `unload_replicas`, but return only the first cache entry, or None if the model was not in memory."""
+        return next(iter(self.unload_replicas(name, now, cause)), None)
 
-        If the model is loading only because of load commands, cancel the load and reject them. Raises UnknownModel, ModelInUse.
+    def unload_replicas(self, name: str, now: float, cause: Cause | None = None) -> list[Residency]:
+        """Start unloading an idle model, even if pinned: all its replicas, or the one whose number is in `name`. Return their entries.
+
+        If one is loading only because of load commands, cancel the load and reject them. Raises UnknownModel, ModelInUse.
         """
-        name = self._catalogue.get(name).name
+        name, replicas = self.replicas_named(name)
         if name not in self._catalogue.retired:  # schedulers cannot re-route a removed model's requests
-            self._dispatcher.drop_parked(name, now)
-        if users := sum(holder.adapter == name for holder in self._dispatcher.holders.values()):
+            for replica in replicas:
+                self._dispatcher.drop_parked(replica, now)
+        holders = self._dispatcher.holders.values()
+        if users := sum(holder.adapter == name for holder in holders):
             raise ModelInUse(name, users)
-        self._cancel_preloads(name, now)
-        if (fetch := self._tiers.fetches.get(name)) is not None and fetch.residency.is_in_use:
-            raise ModelInUse(name, len(fetch.residency.leases))
+        self._cancel_preloads(replicas, now)
+        if users := sum(holder.replica in replicas for holder in holders):
+            raise ModelInUse(name, users)
         self._fetches.stop_fetch(name)
-        unloaded = self._cache.unload(name, now, cause)
-        self._dispatcher.apply_cache_effects(unloaded.effects)
+        closing = []
+        for replica in replicas:
+            unloaded = self._cache.unload(replica, now, cause)
+            self._dispatcher.apply_cache_effects(unloaded.effects)
+            closing.append(unloaded.residency)
         self._dispatcher.advance(now)
-        return unloaded.residency
+        return [each for each in closing if each is not None]
+
+    def replicas_named(self, name: str) -> tuple[str, list[str]]:
+        """Return the model that a command names, and the replicas that it applies to. Raises UnknownModel."""
+        name, number = split_replica(name)
+        model = self._catalogue.get(name).name
+        return model, [replica_name(model, number)] if number else self._cache.replica_names(model) or [model]
 
     def unload_idle(self, now: float) -> None:
         """Unload unpinned models that have been idle for long enough, and expired models that nobody needs."""
         self._unload_expired(now)
         for residency in [*self._cache.idle(), *(each for each in self._cache.resident if each.stage is Stage.ASLEEP)]:
-            spec = self._catalogue.get(residency.name)
+            spec = self._catalogue.get(residency.model)
             if now >= self._idle_ends_at(spec, residency.idle_since) and self._cache.find(residency.name) is not CacheResult.JOIN:
                 setting = "idle_unload_s" if spec.idle_unload_s else "--idle-unload"
-                self.unload(residency.name, now, Cause("idle", f"for {spec.idle_unload_s or self.default_idle_s:g} s ({setting})"))
+                cause = Cause("idle", f"for {spec.idle_unload_s or self.default_idle_s:g} s ({setting})")
+                self.unload(numbered(spec.name, number_of(residency.name)), now, cause)
 
     def unloads_at(self, name: str, now: float) -> float:
         """Return when a model in memory is unloaded if no further request comes, or inf. A busy model counts as idle from now."""
-        residency = self._cache.get(name)
-        if residency is None or residency.is_pinned:
+        replicas = self._cache.replicas(name)
+        if not replicas or any(each.is_pinned for each in replicas):
             return math.inf
         spec = self._catalogue.get(name)
-        idle_ends_at = self._idle_ends_at(spec, now if residency.is_in_use else residency.idle_since)
+        idle_ends_at = self._idle_ends_at(spec, max([now if each.is_in_use else each.idle_since for each in replicas]))
         return min(idle_ends_at, self._expires_at(spec)) if name in self.expiry.expired and not spec.is_kept else idle_ends_at
 
     def _idle_ends_at(self, spec: ModelSpec, idle_since: float) -> float:
@@ -145,12 +169,13 @@ class LoadCommands:
 
     def _unload_expired(self, now: float) -> None:
         in_use = {holder.model for holder in self._dispatcher.holders.values()}
-        self.expiry.retain(lambda name: name in in_use or (name in self._catalogue and self._cache.get(name) is not None))
+        self.expiry.retain(lambda name: name in in_use or (name in self._catalogue and bool(self._cache.replicas(name))))
         for name, caller in list(self.expiry.expired.items()):
-            if name in in_use or (residency := self._cache.get(name)) is None or residency.stage is Stage.CLOSING:
+            replicas = [each for each in self._cache.replicas(name) if each.stage is not Stage.CLOSING]
+            if name in in_use or not replicas:
                 continue
             spec = self._catalogue.get(name)
-            if residency.is_pinned or spec.is_kept:
+            if any(each.is_pinned for each in replicas) or spec.is_kept:
                 del self.expiry.expired[name]
             elif now >= self._expires_at(spec):
                 del self.expiry.expired[name]
@@ -158,8 +183,10 @@ class LoadCommands:
 
     def cancel_load(self, name: str, now: float) -> None:
         """Cancel a model's load after its load command was withdrawn, unless a request or another load command is waiting for it."""
-        self._fetches.stop_fetch(self._catalogue.resolve_alias(name))
-        self._dispatcher.apply_cache_effects(self._cache.stop_load(self._catalogue.resolve_alias(name), now))
+        name, number = split_replica(name)
+        model = self._catalogue.resolve_alias(name)
+        self._fetches.stop_fetch(model)
+        self._dispatcher.apply_cache_effects(self._cache.stop_load(replica_name(model, number), now))
         self._dispatcher.advance(now)
 
     def unpin(self, name: str, now: float) -> bool:
@@ -169,13 +196,14 @@ class LoadCommands:
         pinning = [each for each in self._dispatcher.preloads if each.model == name and each.is_pinned]
         for pending in pinning:
             pending.is_pinned = False
-        effects = self._cache.unpin(name, now)
-        self._dispatcher.apply_cache_effects(effects or ())
+        pinned = [each.name for each in self._cache.replicas(name) if each.is_pinned]
+        for replica in pinned:
+            self._dispatcher.apply_cache_effects(self._cache.unpin(replica, now) or ())
         self._dispatcher.advance(now)
-        return effects is not None or bool(pinning)
+        return bool(pinned or pinning)
 
-    def _cancel_preloads(self, name: str, now: float) -> None:
-        if any(isinstance(holder, Job) and holder.model == name for holder in self._dispatcher.holders.values()):
+    def _cancel_preloads(self, replicas: list[str], now: float) -> None:
+        if any(isinstance(holder, Job) and holder.replica in replicas for holder in self._dispatcher.holders.values()):
             return
-        for preload in [each for each in self._dispatcher.preloads if each.model == name]:
-            self._dispatcher.abort(preload, ModelLoadFailed(name, "it was unloaded while it was being loaded"), now)
+        for preload in [each for each in self._dispatcher.preloads if each.replica in replicas]:
+            self._dispatcher.abort(preload, ModelLoadFailed(preload.model, "it was unloaded while it was being loaded"), now)

@@ -7,7 +7,6 @@ from collections.abc import Mapping
 from roost.cluster.catalogue import Catalogue, ModelSpec
 from roost.cluster.errors import RoostError
 from roost.cluster.memory.pools import Holding
-from roost.cluster.worker_state import CacheResult
 from roost.placement.queueing.fairness import Tenant
 from roost.worker.core.cache.model_cache import Acquired, ModelCache
 from roost.worker.core.cache.residency import Residency, StopFetch
@@ -58,21 +57,20 @@ class ModelFetches:
     def must_fetch(self, name: str) -> bool:
         """Return whether a new request for the model must first wait for a download."""
         tiers = self.tiers
-        return (
-            name in tiers.missing and self._cache.get(name) is None and self._cache.find(name) is not CacheResult.JOIN
-        ) or name in tiers.fetches
+        return (name in tiers.missing and not self._cache.replica_names(name)) or name in tiers.fetches
 
     def would_add_fetch(self, name: str) -> bool:
         """Return whether a request for the model would start a download beside another. Background work may not, as few run at once."""
         return bool(self.tiers.fetches) and name not in self.tiers.fetches and self.must_fetch(name)
 
     def acquire(
-        self, spec: ModelSpec, now: float, in_place_of: tuple[str, ...], tenant: Tenant | None = None, priority: int = 0
+        self, spec: ModelSpec, now: float, in_place_of: tuple[str, ...], tenant: Tenant | None = None, priority: int = 0, replica: str = ""
     ) -> Acquired:
         """Take a lease on the model's download if it needs one, else on its cache entry. Raises ModelTooLarge, NoCapacity."""
         if self.must_fetch(spec.name):
             return self.join_fetch(spec, now)
-        return self._cache.acquire(spec.name, spec.memory_bytes, now, in_place_of, spec.footprint, tenant=tenant, priority=priority)
+        name = replica or spec.name
+        return self._cache.acquire(name, spec.memory_bytes, now, in_place_of, spec.footprint, tenant=tenant, priority=priority)
 
     def join_fetch(self, spec: ModelSpec, now: float) -> Acquired:
         """Take a lease on the model's download, starting it if needed. Raises ModelTooLarge, NoCapacity."""

@@ -6,6 +6,7 @@ from collections.abc import Callable
 
 from roost.cluster.errors import RoostError
 from roost.cluster.memory.pools import Holding, MemoryPool
+from roost.cluster.models.replica_names import further_replicas
 from roost.worker.core.cache.model_cache import ModelCache
 from roost.worker.core.cache.residency import Cause, Residency, Stage
 from roost.worker.core.dispatcher import JobDispatcher
@@ -57,10 +58,11 @@ class ModelLifecycle:
         self.loads += 1
         residency.asleep = residency.asleep or asleep  # a measured value stays
         if residency.awake is not None:
-            self._times.woke(residency.name, now - residency.load_started_at, now)
+            self._times.woke(residency.model, now - residency.load_started_at, now)
         elif is_timed:  # false for a model that its server already had in memory
-            self._times.loaded(residency.name, now - residency.load_started_at, spare, now)
-        self._failures.loaded(residency.name)
+            self._times.loaded(residency.model, now - residency.load_started_at, spare, now)
+        self._failures.loaded(residency.model)
+        self._failures.loaded(further_replicas(residency.model))
         self._resizer.loaded(residency)
         self._dispatcher.apply_cache_effects(self._cache.loaded(residency, max_parallel, now))
         self._dispatcher.count_slots()
@@ -68,9 +70,15 @@ class ModelLifecycle:
 
     def failed(self, residency: Residency, error: RoostError, now: float) -> None:
         """Record that a model failed to load, free its memory, and reject the requests and load commands that wait for it."""
-        self._failures.load_failed(residency.name, error)
+        self._failures.load_failed(self._failure_key(residency), error)
+        if self._cache.has_replicas:
+            self._dispatcher.move_to_siblings(residency, now)
         self._dispatcher.apply_cache_effects(self._cache.load_failed(residency, error, now))
         self._dispatcher.advance(now)
+
+    def _failure_key(self, residency: Residency) -> str:
+        """Return the name under which a replica's failure counts. A model that still has a working replica is not failing."""
+        return further_replicas(residency.model) if self._cache.has_serving_sibling(residency) else residency.model
 
     def lost(self, residency: Residency, now: float, cause: Cause | None = None) -> bool:
         """Mark a loaded model as unusable, for example because its server crashed. Return False if it was already marked.
@@ -99,7 +107,7 @@ class ModelLifecycle:
     def _count_eviction(self, residency: Residency, now: float) -> None:
         if residency.is_evicted and residency.has_memory:
             self.evictions += 1
-            self._times.evicted(residency.name, now - residency.closing_since, now)
+            self._times.evicted(residency.model, now - residency.closing_since, now)
 
     def close_failed(self, residency: Residency, now: float, *, is_usable: bool) -> None:
         """Record that unloading a model failed. If `is_usable`, the model serves requests again and is not evicted for now."""

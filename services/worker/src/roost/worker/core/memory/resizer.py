@@ -60,18 +60,18 @@ class ModelResizer:
         running = residency.option
         if running is None:
             return False
-        demand = self._sizer.demand.get(job.model)
+        demand = self._sizer.demand.get(job.replica)
         if demand is not None and demand.outgrown_tokens >= running.tokens:
             need = need.merged(CacheNeed(likely=running.tokens + 1))
-        if demand is not None and demand.waited_s >= MIN_WAITED_S and self._has_waited_long(job.model):
-            wanted = max(demand.awaited_tokens, self._sizer.recent_tokens(job.model, now))
+        if demand is not None and demand.waited_s >= MIN_WAITED_S and self._has_waited_long(job.replica):
+            wanted = max(demand.awaited_tokens, self._sizer.recent_tokens(job.replica, now))
             need = need.merged(CacheNeed(likely=min(2 * running.tokens, wanted)))
         if not (running.is_on_cpu or (need.likely > running.tokens and residency.running == 1)):
             return False
-        options = self._sizer.options_of(job.model)
+        options = self._sizer.options_of(job.replica)
         if options is None or residency.stage is not Stage.READY:
             return False
-        if running.is_on_cpu and not job.is_background and self._is_worth_a_gpu(job.model, options, now):
+        if running.is_on_cpu and not job.is_background and self._is_worth_a_gpu(job.replica, options, now):
             self._dispatcher.restart_for(job, now, Cause("restarted", "to move it from the CPU to a GPU"))
             return True
         return residency.running == 1 and self.grow(job, need._replace(required=0), now)
@@ -120,11 +120,11 @@ class ModelResizer:
         """
         if job.is_background:
             return False
-        self._sizer.demand[job.model].record(tokens, now)
-        if (job.lease.residency.running > 1 and not pauses_others) or self._restart_s(job.model) > max_restart_s:
+        self._sizer.demand[job.replica].record(tokens, now)
+        if (job.lease.residency.running > 1 and not pauses_others) or self._restart_s(job.replica) > max_restart_s:
             return False
         need = CacheNeed(likely=tokens)
-        return self._fits_free_memory(job.model, need, now) and self.grow(job, need, now)
+        return self._fits_free_memory(job.replica, need, now) and self.grow(job, need, now)
 
     def _fits_free_memory(self, name: str, need: CacheNeed, now: float) -> bool:
         options = self._sizer.options_of(name)
@@ -141,10 +141,10 @@ class ModelResizer:
         residency = job.lease.residency
         job.lease.need = job.lease.need.merged(CacheNeed(required=own_tokens))
         if not job.is_background:
-            self._sizer.demand[job.model].record(all_tokens, now)
+            self._sizer.demand[job.replica].record(all_tokens, now)
             need = CacheNeed(own_tokens, all_tokens)
-            is_quick = self._restart_s(job.model) < max_restart_s and self._fits_free_memory(job.model, need, now)
-            is_due = is_quick or self._has_waited_long(job.model)
+            is_quick = self._restart_s(job.replica) < max_restart_s and self._fits_free_memory(job.replica, need, now)
+            is_due = is_quick or self._has_waited_long(job.replica)
             is_first_in_line = not self._waits.has_senior_running(job)
             if is_due and (is_first_in_line or not delays_restart) and self.grow(job, need, now):
                 return
@@ -176,7 +176,7 @@ class ModelResizer:
         residency = job.lease.residency
         if residency.is_outdated and not residency.is_growing:  # the server that has begun the response finishes it
             return False
-        if not (self._waits.is_awaited(job.model) or residency.is_growing):
+        if not (self._waits.is_awaited(job.replica) or residency.is_growing):
             return False
         self._dispatcher.requeue(job, now)
         return True
@@ -184,7 +184,7 @@ class ModelResizer:
     def record_wait(self, job: Job, tokens: int, seconds: float, now: float) -> None:
         """Record that a job's output was held back for this long, because the cache had fewer than `tokens`."""
         if not job.is_background:
-            demand = self._sizer.demand[job.model]
+            demand = self._sizer.demand[job.replica]
             demand.record(tokens, now)
             demand.record_wait(tokens, seconds)
 
@@ -192,17 +192,17 @@ class ModelResizer:
         """Record that a job has been granted again."""
         if job.cache_wait_began_at is not None:
             waited_s = now - max(job.cache_wait_began_at, job.lease.residency.ready_at)
-            self._sizer.demand[job.model].record_wait(job.crowded_need.likely, waited_s)
+            self._sizer.demand[job.replica].record_wait(job.crowded_need.likely, waited_s)
             job.cache_wait_began_at = None
 
     def record_cut(self, job: Job) -> None:
         """Record that the context has ended a response which cannot be continued, so that the model's next request gets a longer one."""
-        self._sizer.demand[job.model].outgrown_tokens = _tokens_of(job.lease.residency)
+        self._sizer.demand[job.replica].outgrown_tokens = _tokens_of(job.lease.residency)
 
     def record_use(self, job: Job, tokens: int, now: float) -> None:
         """Record the length of a finished request."""
         residency = job.lease.residency
-        options = None if residency.option is None else self._sizer.options_of(job.model)
+        options = None if residency.option is None else self._sizer.options_of(job.replica)
         if options is not None and options.on_cpu is not None and residency.option is not None:
             seconds = now - (job.granted_at or job.accepted_at)
             self._sizer.encoders.record(job.model, seconds, tokens, is_on_cpu=residency.option.is_on_cpu)
@@ -210,14 +210,14 @@ class ModelResizer:
             self._sizer.encoders.record_other(job.model)
         if options is None or job.is_background:
             return
-        demand = self._sizer.demand[job.model]
+        demand = self._sizer.demand[job.replica]
         demand.record(min(tokens, _tokens_of(residency)), now)
         if job.lease.need.spare:
             demand.record_agent(job.lease.need, now)
 
     def _growth_for(self, job: Job, need: CacheNeed, now: float) -> _Growth:
         residency = job.lease.residency
-        options = self._sizer.options_of(job.model)
+        options = self._sizer.options_of(job.replica)
         if options is None:
             return _Growth.NEVER
         tokens = max(_tokens_of(residency), options.sizes.least)
@@ -225,13 +225,13 @@ class ModelResizer:
         is_more_urgent = need.required > tokens and not job.was_growth_required
         if wanted <= tokens or (job.outgrown_tokens >= tokens and not is_more_urgent):  # its last restart has gained nothing
             return _Growth.NEVER
-        larger = self._sizer.for_restart(job.model, options, need, now).option
+        larger = self._sizer.for_restart(job.replica, options, need, now).option
         if larger.tokens < wanted or (need.required <= tokens and _leaves_gpus(larger, residency.option)):
             return _Growth.NEVER
         if not job.is_background:
             return _Growth.NOW
         is_used = now < residency.recent_until or residency.urgency != BACKGROUND
-        if not is_used and self._sizer.for_restart(job.model, options, need, now, is_background=True).option.tokens >= wanted:
+        if not is_used and self._sizer.for_restart(job.replica, options, need, now, is_background=True).option.tokens >= wanted:
             return _Growth.NOW
         return _Growth.LATER if need.required > tokens else _Growth.NEVER
 
@@ -278,7 +278,7 @@ class ModelResizer:
         """Wake the jobs whose wait has earned a larger cache. The running responses may go on for minutes without freeing any."""
         for job in self._waits.asleep():
             began_at = job.cache_wait_began_at
-            if began_at is None or job.lease.residency.stage is not Stage.READY or not self._has_waited_long(job.model, now - began_at):
+            if began_at is None or job.lease.residency.stage is not Stage.READY or not self._has_waited_long(job.replica, now - began_at):
                 continue
             if self._growth_for(job, job.crowded_need, now) is _Growth.NOW:
                 self._waits.wake(job)
@@ -294,7 +294,7 @@ class ModelResizer:
             self._dispatcher.restart_idle(residency, now, cause, CacheNeed(required=smaller.tokens), is_frugal=True)
             return True
         is_idle = residency.stage in (Stage.READY, Stage.ASLEEP) and not residency.is_in_use and not residency.is_fixed
-        if not is_idle or any(holder.model == residency.name for holder in self._dispatcher.holders.values()):
+        if not is_idle or any(holder.replica == residency.name for holder in self._dispatcher.holders.values()):
             return False
         unloaded = self._cache.unload(residency.name, now, Cause("low_memory", "another program has filled its GPU"))
         self._dispatcher.apply_cache_effects(unloaded.effects)

@@ -12,6 +12,7 @@ from typing import Final
 from roost.cluster.catalogue import Catalogue
 from roost.cluster.memory.pools import FreeMemory, Holding
 from roost.cluster.models.builtin_models import unlisted_names
+from roost.cluster.models.replica_names import model_of
 from roost.cluster.names import BACKGROUND
 from roost.worker.core.cache.residency import Residency, Stage
 from roost.worker.core.cache.sleep import needs_of
@@ -85,20 +86,24 @@ class ModelSizer:
 
     def recent_tokens(self, name: str, now: float) -> int:
         """Return the cache that the model's recent requests have needed."""
-        demand = self.demand.get(name)
+        demand = self._demand_of(name)
         return 0 if demand is None else demand.tokens(now, self._restart_s(name))
 
     def agent_need(self, name: str, now: float) -> CacheNeed:
         """Return the need of the model's latest agent, or NO_NEED if none has used it lately."""
-        demand = self.demand.get(name)
+        demand = self._demand_of(name)
         return NO_NEED if demand is None else demand.agent_need(now, self._restart_s(name))
+
+    def _demand_of(self, name: str) -> RecentDemand | None:
+        """Return a replica's demand. A new one expects that of its model's first."""
+        return self.demand.get(name) or self.demand.get(model_of(name))
 
     def without_surplus(self, residency: Residency, now: float, *, keeps_tool_call: bool = False) -> RunOption | None:
         """Return the option that an idle model could shrink to, or None if it has no spare cache."""
         running = residency.option
         if running is None or residency.stage is not Stage.READY or residency.is_in_use or residency.is_stuck:
             return None
-        if residency.name in self._catalogue.retired:  # a removed model restarts only to finish a request
+        if residency.model in self._catalogue.retired:  # a removed model restarts only to finish a request
             return None
         options = self.options_of(residency.name)
         if options is None or residency.name in self._table.waiting:
@@ -112,7 +117,8 @@ class ModelSizer:
 
     def forget(self, name: str) -> None:
         """Drop what is known of a model that was removed."""
-        self.demand.pop(name, None)
+        for replica in [each for each in self.demand if model_of(each) == name]:
+            del self.demand[replica]
         self.encoders.forget(name)
 
     def _claim(self, name: str, options: ModelOptions, need: CacheNeed, now: float, *, is_generous: bool = True) -> Claim:
@@ -121,7 +127,7 @@ class ModelSizer:
             return Claim(options, need, is_generous)
         rival = self._rival()
         swap_s = self._restart_s(name) + (self._restart_s(rival) if rival else 0.0)
-        return Claim(options, need, is_generous, self.encoders.is_worth_a_swap(name, swap_s))
+        return Claim(options, need, is_generous, self.encoders.is_worth_a_swap(model_of(name), swap_s))
 
     def _view(self, name: str, options: ModelOptions, now: float, *, is_background: bool = False) -> MemoryView:
         budget = self._table.budget
@@ -131,15 +137,17 @@ class ModelSizer:
             if waiting.name != name:
                 free.claim(self._least_of_waiting(waiting))
         kept = [each for each in others if each.is_fixed or each.name == name]
-        shrinkable = others
+        shrinkable = [each for each in others if each.model != model_of(name) or each.name == name]
         if is_background:
             kept += [each for each in others if each not in kept and self._is_protected(each, now)]
-            shrinkable = [each for each in others if each not in kept]
+            shrinkable = [each for each in shrinkable if each not in kept]
         surpluses = self._surpluses(shrinkable, now, keeps_tool_call=True)
         last_surpluses = self._surpluses(shrinkable, now, keeps_tool_call=False)
         unloaded = self._unloaded(name) if options.start_tokens else []
         has_others = bool(others or self._table.waiting.keys() - {name})
         reclaimable = budget.free_beside(kept, budget.share.background_bytes if is_background else budget.share.most_bytes)
+        for card in self._table.sibling_cards(name):
+            free.cards[card] = reclaimable.cards[card] = 0
         return MemoryView(free, reclaimable, surpluses, unloaded, self._beside_rival(options, free), has_others, last_surpluses)
 
     def _surpluses(self, models: list[Residency], now: float, *, keeps_tool_call: bool) -> list[SurplusCache]:
@@ -163,7 +171,7 @@ class ModelSizer:
         hidden = unlisted_names(self._catalogue.names)
         holdings = []
         for spec in islice(self._catalogue, MAX_UNLOADED + len(hidden)):
-            is_held = spec.name == name or spec.name in table.resident or spec.name in table.waiting
+            is_held = spec.name == name or bool(table.replica_names(spec.name))
             if is_held or spec.base or not spec.memory_bytes or (spec.is_simulated and spec.name in hidden):
                 continue
             holding = Holding(spec.memory_bytes, spec.footprint)

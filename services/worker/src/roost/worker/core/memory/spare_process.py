@@ -43,7 +43,7 @@ class SpareProcessPolicy:
 
     def candidates(self) -> Iterator[str]:
         """Yield the models that may have to start, likeliest first."""
-        waiting = [each.name for each in self._cache.waiting]
+        waiting = [each.model for each in self._cache.waiting]
         likely = list(self.models) if self.do_models_swap() else []
         for name in (*waiting, self.requested, *likely):
             if name not in self.models:

@@ -38,7 +38,7 @@ class CacheWaits:
 
     def is_awaited(self, model: str) -> bool:
         """Return whether a job waits for the model's cache."""
-        return any(job.model == model for job in self.waiting)
+        return any(job.replica == model for job in self.waiting)
 
     def started(self, job: Job) -> None:
         """Record that a job has been granted."""
@@ -47,10 +47,10 @@ class CacheWaits:
     def wait(self, job: Job, *, needs_restart: bool = False) -> None:
         """Record that a job, which is no longer running, has found too little free cache, or a request that delays its restart."""
         self.waiting[job] = needs_restart
-        if any(other.model == job.model for other in self._running):
+        if any(other.replica == job.replica for other in self._running):
             self._asleep[job] = None
         else:  # nobody is left to free any
-            self._wake(job.model)
+            self._wake(job.replica)
 
     def end_wait(self, job: Job) -> bool:
         """Record that a running job has got its space, and return whether it had waited for that."""
@@ -65,18 +65,18 @@ class CacheWaits:
         if self.waiting:
             self.waiting.pop(job, None)
             self._asleep.pop(job, None)
-            self._wake(job.model)
+            self._wake(job.replica)
         if self.parked:
             self.parked.pop(job, None)
 
     def _wake(self, model: str) -> None:
-        self._asleep = {job: None for job in self._asleep if job.model != model}
+        self._asleep = {job: None for job in self._asleep if job.replica != model}
 
     def has_senior_running(self, job: Job) -> bool:
-        return any(other.model == job.model and other.rank > job.rank for other in self._running)
+        return any(other.replica == job.replica and other.rank > job.rank for other in self._running)
 
     def _holds_back(self, waiting: Job, job: Job) -> bool:
-        if waiting.model != job.model or waiting.lease.residency is not job.lease.residency:
+        if waiting.replica != job.replica or waiting.lease.residency is not job.lease.residency:
             return False
         if waiting.rank <= job.rank:
             return False

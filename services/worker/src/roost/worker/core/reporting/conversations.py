@@ -22,8 +22,9 @@ from roost.cluster.conversations import (
     HeldConversations,
     is_next_turn,
 )
+from roost.cluster.models.replica_names import MAX_REPLICATED_NAME, model_of, number_of, replica_name
 from roost.cluster.prefix import MIN_SAVED_TOKENS, PromptHashes, TextBytes
-from roost.worker.core.jobs import Job
+from roost.worker.core.jobs import Job, OpenPrompt
 from roost.worker.core.reporting.cache_capacity import CacheCapacity
 from roost.worker.core.reporting.prompt_sizes import KnownPrompt
 from roost.worker.core.timings import UNMEASURED, MeasuredTimes
@@ -55,7 +56,7 @@ class KvInventory(Protocol):
 class _Entry:
     held: HeldConversation
     turn_id: int  # the id in its last request's own description
-    model: str  # for a LoRA adapter, the base model
+    model: str  # the replica; for a LoRA adapter, of the base model
     is_managed: bool
     job: Job | None  # while its turn runs
     number: int  # of its last turn, among all of the worker's
@@ -84,14 +85,15 @@ class ConversationTracker:
 
     def set_capacity(self, model: str, tokens: int) -> None:
         """Record the size that a loaded model's server states for its cache. With LMCache, it has more than that."""
-        if not self._times.timings.get(model, UNMEASURED).keeps_kv_in_ram:
+        if not self._times.timings.get(model_of(model), UNMEASURED).keeps_kv_in_ram:
             self._capacities[model] = CacheCapacity(tokens)
 
     def begin(self, job: Job, turn: HeldConversation, prompt: PromptHashes) -> KnownPrompt:
         """Record that a request has started to run, and return how much of its prompt the server should have."""
         is_managed = self._managed is not None and self._managed.manages(job.model)
         self._turns += 1
-        entry = _Entry(turn, turn.id, job.model, is_managed, job, self._turns)
+        turn = on_replica(turn, job.replica)
+        entry = _Entry(turn, turn.id, job.replica, is_managed, job, self._turns)
         match = next(self._index.matches(turn.model, turn.tenant, prompt), None)
         if match is not None and match.held.tenant == turn.tenant and is_next_turn(match):
             earlier = entry.earlier = self._entries[match.held.id]
@@ -118,6 +120,15 @@ class ConversationTracker:
         cached = TextBytes(min(turn.prompt_bytes, last.cached_bytes))
         counted_tokens = entry.earlier.prompt_tokens * cached // last.prompt_bytes
         return KnownPrompt(TextBytes(turn.prompt_bytes), cached, counted_tokens, entry.shared_tokens, is_next_turn=True)
+
+    def replica_with(self, prompt: OpenPrompt, replicas: Sequence[str]) -> str:
+        """Return which of a model's replicas has the conversation that a prompt continues, or ""."""
+        lengths = {}
+        for name in replicas:
+            match = next(self._index.matches(on_replica(prompt.turn, name).model, prompt.turn.tenant, prompt.hashes), None)
+            if match is not None and is_next_turn(match):
+                lengths[name] = match.shared_bytes
+        return max(lengths, key=lengths.__getitem__, default="")
 
     def capacity_tokens(self, model: str) -> int:
         """Return the capacity of the cache that a loaded model's server owns, or 0 if that is unknown."""
@@ -149,7 +160,7 @@ class ConversationTracker:
         if entry.is_managed or not is_ok:
             self._add(entry)
             return
-        capacity = self._capacities.setdefault(job.model, CacheCapacity())
+        capacity = self._capacities.setdefault(job.replica, CacheCapacity())
         capacity.record_request()
         if job.cached_tokens >= 0:
             _learn(entry, job.cached_tokens, capacity)
@@ -158,12 +169,12 @@ class ConversationTracker:
         entry.held = entry.held._replace(tokens=tokens)
         entry.own_tokens = max(0, tokens - entry.shared_tokens)
         self._add(entry)
-        self._evict(job.model, capacity.tokens)
+        self._evict(job.replica, capacity.tokens)
 
     def unloaded(self, model: str) -> None:
         """Record that a model has lost its cache."""
         self._capacities.pop(model, None)
-        timing = self._times.timings.get(model, UNMEASURED)
+        timing = self._times.timings.get(model_of(model), UNMEASURED)
         is_kept = timing.keeps_kv_in_ram or timing.kv_token_bytes > 0
         for entry in [each for each in self._entries.values() if each.model == model]:
             if entry.job is not None:
@@ -184,9 +195,11 @@ class ConversationTracker:
 
     def _build_table(self) -> HeldConversations:
         table: dict[int, HeldConversation] = {}
-        ids = {entry.turn_id: key for key, entry in self._entries.items()} if self._inventory else {}
+        entries = self._entries.items() if self._inventory else ()
+        ids = {(entry.turn_id, entry.held.model): key for key, entry in entries}
+        on_any_replica = {entry.turn_id: key for key, entry in entries}
         for turn, tokens, is_saved in self._inventory:
-            key = ids.get(turn.id, turn.id)
+            key = ids.get((turn.id, turn.model), on_any_replica.get(turn.id, turn.id))
             if key in table and table[key].prompt_bytes > turn.prompt_bytes:
                 continue
             table.pop(key, None)
@@ -260,6 +273,12 @@ class ConversationTracker:
         self._used_tokens[entry.model] -= entry.own_tokens
         self._mirrored.pop(entry.held.id, None)
         self._table = None
+
+
+def on_replica(turn: HeldConversation, replica: str) -> HeldConversation:
+    """Return a turn as it is reported from this replica's cache. The name of its model or adapter gets the replica's number."""
+    number = number_of(replica)
+    return turn if number == 1 or len(turn.model) > MAX_REPLICATED_NAME else turn._replace(model=replica_name(turn.model, number))
 
 
 def _replacement_of(job: Job, entry: _Entry | None) -> _Entry | None:

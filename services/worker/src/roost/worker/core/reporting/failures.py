@@ -7,6 +7,7 @@ from collections.abc import Mapping
 from types import MappingProxyType
 
 from roost.cluster.errors import EngineFailed, RoostError
+from roost.cluster.models.replica_names import further_replicas
 from roost.cluster.worker_state import MAX_FAILING, MAX_FAILURE_TEXT, NOTHING_FAILS, ModelFailure
 from roost.placement.state.failures import HALF_OPEN_AFTER, JITTER, backoff_s, strikes
 
@@ -70,8 +71,8 @@ class ModelFailures:
 
     def forget(self, model: str) -> None:
         """Reset the failure counts of a model whose entry has changed."""
-        if model in self.snapshot:
-            self._store(model, NO_FAILURE)
+        for name in self.snapshot.keys() & {model, further_replicas(model)}:
+            self._store(name, NO_FAILURE)
 
     def clear(self) -> None:
         """Reset the failure counts of all models, for example after models.toml was reloaded."""

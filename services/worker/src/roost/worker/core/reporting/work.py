@@ -19,6 +19,7 @@ import math
 from dataclasses import dataclass
 from typing import Final, NamedTuple
 
+from roost.cluster.models.replica_names import model_of
 from roost.cluster.prefix import MIN_SAVED_TOKENS
 from roost.cluster.work import MAX_COUNTED_REQUESTS, MAX_NUMBER, ModelWork, ServerSpeeds, TypicalRequest
 from roost.worker.core.jobs import Job
@@ -68,7 +69,7 @@ class _Request:
 
 
 class _Server:
-    """The requests and measurements of one model."""
+    """The requests and measurements of one replica."""
 
     def __init__(self) -> None:
         self.meter = SpeedMeter()
@@ -139,7 +140,7 @@ class _Server:
 
 
 class WorkTracker:
-    """Measures each model's work, and records its speeds in `times`. Background requests are left out."""
+    """Measures each replica's work, and records its speeds in `times`. Background requests are left out."""
 
     def __init__(self, times: MeasuredTimes) -> None:
         self._times = times
@@ -147,7 +148,7 @@ class WorkTracker:
 
     def begin(self, job: Job, known: KnownPrompt, now: float) -> None:
         """Record that a request has gone to its server."""
-        server = self._server_of(job.model)
+        server = self._server_of(job.replica)
         if job.is_background or job in server.requests:
             return
         is_alone = not server.requests
@@ -175,14 +176,14 @@ class WorkTracker:
 
     def restart(self, job: Job, now: float) -> None:
         """Record that a request goes to its server only now, after a restart of that or the load of an adapter."""
-        server = self._servers.get(job.model)
+        server = self._servers.get(job.replica)
         request = None if server is None else server.requests.get(job)
         if request is not None and request.first_token_at < 0:
             request.began_at = now
 
     def first_token(self, job: Job, now: float) -> float:
         """Record a request's first token. Return the seconds by which that shortens the work ahead."""
-        server = self._servers.get(job.model)
+        server = self._servers.get(job.replica)
         request = None if server is None else server.requests.get(job)
         if server is None or request is None or request.first_token_at >= 0:
             return 0.0
@@ -197,7 +198,7 @@ class WorkTracker:
 
     def end(self, job: Job, now: float, *, is_ok: bool, is_beside_background: bool) -> None:
         """Record that a request has left its server, and learn from it."""
-        server = self._servers.get(job.model)
+        server = self._servers.get(job.replica)
         if server is None or job not in server.requests:
             return
         has_first_token = server.requests[job].first_token_at >= 0
@@ -241,12 +242,12 @@ class WorkTracker:
                 _time_decode(server, request, job, now)
         _count_request(server, prompt, job, is_next_turn=request.known.is_next_turn)
         server.counted_at = now
-        self._times.record_work(job.model, server.meter.speeds, server.typical)
+        self._times.record_work(job.replica, server.meter.speeds, server.typical)
 
     def unloaded(self, model: str) -> None:
         """Forget the resting conversations of a model that has lost its cache."""
         server = self._servers.get(model)
-        timing = self._times.timings.get(model, UNMEASURED)
+        timing = self._times.timings.get(model_of(model), UNMEASURED)
         if server is not None and not (timing.kv_token_bytes or timing.keeps_kv_in_ram):
             server.resting = RestingConversations()
 

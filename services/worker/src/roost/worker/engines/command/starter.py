@@ -163,7 +163,7 @@ class ServerStarter:
         if self.spares is not None and VllmSpeedup.SPARE in speedups and (spare := await self.spares.take(without_key(launch))) is None:
             clock.discount(clock.elapsed_s)
         origin = "" if spare is None else _origin_of(spare.use_by(began_at))
-        output = self._context.logs.begin_run(spec.name, request.line.command[0] + origin)
+        output = self._context.logs.begin_run(spec.replica_name, request.line.command[0] + origin)
         if spare is None:
             ready = ReadyServer(launch.start((*arguments, *connector), output, request.held))
         else:

@@ -165,7 +165,7 @@ class LlamaServerModel(GgufModel, ServesAdapters, ServerOwner):
         if "pooling" not in self._spec.options:
             lend = partial(self._process.lend_file, Path(get_str(ready, "borrowed_path")))
             calls = SlotCalls(self._spec.name, folder, self._client, address, watch, lend)
-            self._slots = ServerSlots(self._spec.name, self._store, calls, _slot_layout(self._spec, header, draft_token_bytes))
+            self._slots = ServerSlots(self._spec.replica_name, self._store, calls, _slot_layout(self._spec, header, draft_token_bytes))
         cache_fingerprint = f"{dialect.fingerprint};speculative={MTP}" if mtp_tokens_of(self._spec) else dialect.fingerprint
         slots = None if self._slots is None else AdapterSlots(self._slots, cache_fingerprint, server.fields)
         self._upstream = OpenAIModel(self._spec, server, self._client, dialect, slots=slots, pool=pool, watch=watch)

@@ -1,0 +1,20 @@
+"""Recognize the command lines of which a worker can run only one at a time."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping, Sequence
+from typing import Final
+
+_CONTAINER_NAME: Final = re.compile(r"--(?:name|cidfile)[= ]+(\S+)")
+_CHOSEN_GPUS: Final = re.compile(r"(?:_VISIBLE_DEVICES[= ]+|--gpus[= ]+\W*device=|--device[= ]+nvidia\.com/gpu=(?!all))(\S+)")
+
+
+def is_single_server(command: Sequence[str], stop_command: Sequence[str], options: Mapping[str, object]) -> bool:
+    """Return whether a second server would take the first one's container name or GPUs, or be stopped with it."""
+    line = " ".join([*command, *[f"{name}={value}" for name, value in options.items() if name.endswith("_VISIBLE_DEVICES")]])
+    if any("{port}" not in name for name in _CONTAINER_NAME.findall(line)):
+        return True
+    if any("{devices}" not in gpus and not gpus.startswith("-") for gpus in _CHOSEN_GPUS.findall(line)):
+        return True
+    return bool(stop_command) and not any("{port}" in word for word in stop_command)
