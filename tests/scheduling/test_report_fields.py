@@ -126,6 +126,7 @@ FULL = WorkerState(
             is_found=True,
             cannot_generate=True,
             lacks_gpu=True,
+            can_replicate=True,
             file_bytes=7,
             why_too_large="it is",
             chosen_aliases=("chosen",),
@@ -209,7 +210,9 @@ def through_gossip():
 def test_the_example_sets_every_field():
     used = [path for path, value, default in leaves(FULL) if value and value != default]
     unset = {path for path, _, _ in leaves(FULL) if not any(f"{each}.".startswith(f"{path}.") for each in used)}
-    assert unset == {"changes", "catalogue.footprint.cards"}  # a hint that is not sent, and a model that is not placed yet
+    never_sent = {"changes", *(f"{owner}.footprint.avoided" for owner in ("models", "catalogue", "stored"))}
+    # A model in the catalogue is not placed yet, and test_replica_reports.py sends replicas.
+    assert unset == never_sent | {"catalogue.footprint.cards", "models.replicas"}
 
 
 @pytest.mark.parametrize(

@@ -75,8 +75,14 @@ def test_a_model_is_charged_its_full_need_or_the_whole_budget(tiny: Path, parall
     recipe = intended(tiny, budget, max_parallel=parallel)
     needs = estimate_file_memory(tiny, recipe)
     assert 1 <= recipe.max_parallel <= parallel
-    assert recipe.memory_bytes in (needs.total(recipe.max_parallel), budget)
+    assert recipe.memory_bytes in (needs.total(recipe.max_parallel), max(budget, needs.total(1) - needs.process))
     assert (recipe.memory_bytes <= budget) == (needs.weights + needs.context <= budget)
+
+
+def test_a_model_that_is_too_large_states_the_least_budget_that_holds_it(tiny: Path) -> None:
+    stated = intended(tiny, 1000).memory_bytes
+    assert intended(tiny, stated).memory_bytes == stated
+    assert intended(tiny, stated - 1).memory_bytes > stated - 1
 
 
 def test_the_catalogue_size_is_used_if_it_exceeds_the_file_size(tiny: Path) -> None:

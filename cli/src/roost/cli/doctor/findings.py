@@ -12,6 +12,8 @@ from roost.client.results import ClusterState, ModelSnapshot, WorkerSnapshot
 from roost.cluster.config_entries import FAILED, ConfigEntry
 from roost.cluster.fingerprints import CPU_TYPE, parts_of
 from roost.cluster.gpu_status import GPU_LOST, remedy_for
+from roost.cluster.models.replica_names import label_of, model_of
+from roost.cluster.models.replicas import labelled
 from roost.cluster.worker_state import CacheCounters, Liveness, WorkerState
 from roost.service.catalogue_file import truncate_names
 from roost.v1.admin_pb2 import GetConfigStatusResponse
@@ -85,14 +87,17 @@ def _check_worker(worker: WorkerSnapshot, wall_s: float) -> Iterator[Finding]:
     if state.queue_depth > MAX_QUEUED_PER_SLOT * state.slots:
         fix = "add workers, or replicas of the busiest models: `roost load MODEL --replicas N`"
         yield warning(f"{state.queue_depth} requests are queued on {name}, which has {state.slots} slots", fix)
-    yield from _check_overdue(state)
+    yield from _check_replicas(state)
 
 
-def _check_overdue(state: WorkerState) -> Iterator[Finding]:
-    for status in [each for each in state.models.values() if each.overdue_s]:
-        place = f"{status.name} on {state.node_id}"
+def _check_replicas(state: WorkerState) -> Iterator[Finding]:
+    for name, failure in state.failing.items():
+        if name != model_of(name):
+            yield warning(f"{label_of(name)} did not start on {state.node_id}: {failure.why}", f"see `roost logs {model_of(name)}`")
+    for label, status in [each for each in labelled(state.models) if each[1].overdue_s]:
+        place = f"{label} on {state.node_id}"
         if not status.is_ready and status.size_bytes:
-            fix = f"see `roost logs {status.name}`; the worker gives up at its --load-timeout"
+            fix = f"see `roost logs {model_of(status.name)}`; the worker gives up at its --load-timeout"
             yield warning(f"the load of {place} has taken {status.overdue_s:.0f} s longer than expected", fix)
         elif status.queued:
             fix = "wait for it, or end a request that runs away with `roost cancel`"

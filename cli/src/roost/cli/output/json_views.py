@@ -7,8 +7,10 @@ from dataclasses import asdict
 from roost.cli.runner import Json
 from roost.client.results import ClusterState, Decision, Generation, ModelSnapshot, PlannedStep, Resumed, WorkerOutcome, WorkerSnapshot
 from roost.cluster.memory.pool_use import PoolUse, gpu_names
+from roost.cluster.models.replica_names import number_of
+from roost.cluster.models.replicas import replicas_of
 from roost.cluster.values import attributes
-from roost.cluster.worker_state import CacheCounters, CacheResult
+from roost.cluster.worker_state import CacheCounters, CacheResult, ModelStatus, WorkerState
 
 
 def decision_json(decision: Decision) -> dict[str, Json]:
@@ -73,10 +75,8 @@ def worker_json(worker: WorkerSnapshot) -> dict[str, Json]:
         "models": [
             {
                 "name": model.name,
-                "phase": model.phase.value,
-                **attributes(model, "size_bytes", "in_flight", "queued", "ready_in_s"),
-                "pinned": model.is_pinned,
-                "gpus": list(gpu_names(state, model)),
+                **_status_json(state, model),
+                "replicas": [{"replica": number_of(each.name), **_status_json(state, each)} for each in replicas_of(model)],
             }
             for model in sorted(state.models.values(), key=lambda model: model.name)
         ],
@@ -92,6 +92,15 @@ def worker_json(worker: WorkerSnapshot) -> dict[str, Json]:
         "cache": asdict(cache),
         "epoch": state.epoch,
         "sequence": state.sequence,
+    }
+
+
+def _status_json(state: WorkerState, status: ModelStatus) -> dict[str, Json]:
+    return {
+        "phase": status.phase.value,
+        **attributes(status, "size_bytes", "in_flight", "queued", "ready_in_s"),
+        "pinned": status.is_pinned,
+        "gpus": list(gpu_names(state, status)),
     }
 
 

@@ -18,10 +18,13 @@ from rich.text import Text
 
 from roost.client.results import ClusterState, ModelSnapshot, PassedOverWorker, PlannedStep, WorkerSnapshot
 from roost.cluster.gpu_status import SKIPPED_FOR_LOST_GPU
+from roost.cluster.memory.pool_use import gpu_names
+from roost.cluster.models.replica_names import label_of
+from roost.cluster.models.replicas import labelled
 from roost.cluster.models.tier_use import fetched_share
 from roost.cluster.models.tiers import StorageTier, StoredModel
 from roost.cluster.names import printable
-from roost.cluster.worker_state import CacheCounters, Liveness, ModelPhase, ModelStatus
+from roost.cluster.worker_state import CacheCounters, Liveness, ModelPhase, ModelStatus, WorkerState
 from roost.service.catalogue_file import truncate_names
 
 PIPED_WIDTH = 200  # wide enough that piped tables do not wrap
@@ -135,7 +138,7 @@ def totals_line(state: ClusterState) -> str:
 def stored_text(stored: Mapping[str, StoredModel]) -> str:
     """Format the first few model names in `stored`, then "and N more". A model that is downloading also shows its progress."""
     names = [
-        f"{name} ({_progress_text(model)})" if model.tier is StorageTier.FETCHING else name
+        f"{name} ({_progress_text(model)})" if model.tier is StorageTier.FETCHING else label_of(name)
         for name, model in islice(stored.items(), _MAX_STORED_NAMES)
     ]
     return ", ".join(names) + (f" and {len(stored) - len(names)} more" if len(stored) > len(names) else "")
@@ -148,8 +151,10 @@ def _progress_text(model: StoredModel) -> str:
     return percent_text(share)
 
 
-def _resident(model: ModelStatus) -> str:
-    text = model.name
+def _resident(label: str, model: ModelStatus, state: WorkerState) -> str:
+    text = label
+    if label != model.name and (gpus := gpu_names(state, model)):
+        text += f" on {'+'.join(gpus)}"
     if model.phase is not ModelPhase.READY:
         text += " (loading, overdue)" if model.overdue_s else " (loading)"
     if model.is_pinned:
@@ -162,7 +167,7 @@ def _resident(model: ModelStatus) -> str:
 
 
 def residents_text(worker: WorkerSnapshot) -> str:
-    names = [_resident(model) for model in sorted(worker.state.models.values(), key=lambda model: model.name)]
+    names = [_resident(label, model, worker.state) for label, model in labelled(worker.state.models)]
     return ", ".join(names) or "-"
 
 

@@ -241,15 +241,16 @@ def price_table(explained: ExplainedDecision) -> Table | None:
 
 def _state_cells(worker: ConsideredWorker, *, is_chosen: bool, has_gpus: bool, has_tiers: bool) -> list[str]:
     used, capacity = worker.memory_used_bytes, worker.memory_capacity_bytes
+    name = f"{worker.worker_id} #{worker.replica} {'+'.join(worker.gpus)}".rstrip() if worker.replica else worker.worker_id
     return [
-        f"{worker.worker_id} (chosen)" if is_chosen else worker.worker_id,
+        f"{name} (chosen)" if is_chosen else name,
         worker.phase.value if worker.phase is not None else "absent",
         *((worker.tier or "-",) if has_tiers else ()),
         str(worker.queue_depth),
         f"{worker.busy_slots}/{worker.slots}",
         *((percent_text(worker.measured_gpu_utilization),) if has_gpus else ()),
         f"{worker.reserved} ({worker.reserved_for_model} for this model)" if worker.reserved else "0",
-        f"{size_text(used)} / {size_text(capacity)}",
+        "-" if worker.replica else f"{size_text(used)} / {size_text(capacity)}",
         f"{worker.view_age_s:.1f} s",
     ]
 

@@ -8,6 +8,7 @@ from typing import NamedTuple
 from roost.cli.output.tables import percent_text, size_text, stored_text
 from roost.client.results import ClusterState, ModelSnapshot, WorkerSnapshot
 from roost.cluster.memory.pool_use import PoolUse, gpu_names
+from roost.cluster.models.replicas import labelled
 from roost.cluster.models.tier_use import tier_uses
 from roost.cluster.worker_state import CacheCounters, Liveness, ModelStatus
 
@@ -89,7 +90,7 @@ def _worker_row(worker: WorkerSnapshot, activity: Activity, *, has_gpus: bool) -
     )
     summary = f"{state.address or 'no address'} · last report {worker.age_s:.1f} s ago · {worker.reservations} reservations"
     tiers = (f"{use.label}: {stored_text(use.models)}" for use in worker.tiers)
-    details = (summary, *(_resident(model, gpu_names(state, model)) for model in models), *tiers)
+    details = (summary, *(_resident(label, each, gpu_names(state, each)) for label, each in labelled(state.models)), *tiers)
     return TopRow(state.node_id, cells, details, is_unhealthy=worker.liveness.value != "live")
 
 
@@ -98,14 +99,15 @@ def _percent(share: float | None) -> Cell:
 
 
 def _names(models: Sequence[ModelStatus]) -> Cell:
-    return Cell(" ".join(model.name if model.is_ready else f"({model.name})" for model in models) or "-", len(models))
+    names = [f"{model.name}*{len(model.replicas)}" if len(model.replicas) > 1 else model.name for model in models]
+    return Cell(" ".join(name if model.is_ready else f"({name})" for name, model in zip(names, models, strict=True)) or "-", len(models))
 
 
-def _resident(model: ModelStatus, gpus: Sequence[str]) -> str:
+def _resident(label: str, model: ModelStatus, gpus: Sequence[str]) -> str:
     phase = "ready" if model.is_ready else f"ready in about {model.ready_in_s:.1f} s"
     pinned = ", pinned" if model.is_pinned else ""
     where = f", on {' '.join(gpus)}" if gpus else ""
-    return f"{model.name}: {phase}{pinned}, {size_text(model.size_bytes)}, {model.in_flight} running, {model.queued} queued{where}"
+    return f"{label}: {phase}{pinned}, {size_text(model.size_bytes)}, {model.in_flight} running, {model.queued} queued{where}"
 
 
 def gpu_rows(state: ClusterState, *, is_one_machine: bool = False) -> list[TopRow]:
@@ -145,7 +147,7 @@ def _model_row(snapshot: ModelSnapshot, workers: Sequence[WorkerSnapshot], *, is
     }
     cells = (
         Cell(name, name),
-        *(Cell(str(count), count) for count in (len(snapshot.ready_on), len(snapshot.loading_on), running, queued)),
+        *(Cell(str(count), count) for count in (snapshot.replicas, len(snapshot.loading_on), running, queued)),
         Cell(size_text(snapshot.model.size_bytes), snapshot.model.size_bytes),
         Cell(str(len(snapshot.passed_over)), len(snapshot.passed_over)),
     )

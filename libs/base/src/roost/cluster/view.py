@@ -321,6 +321,7 @@ class ClusterView:
                 for status in entry.state.models.values():
                     where = found.setdefault(status.name, ResidentModel())
                     (where.ready_on if status.is_ready else where.loading_on).append(node_id)
+                    where.further_replicas += max(0, sum([each.is_ready for each in status.replicas]) - 1)
         for adapter in self.storage.loaded_adapters.models():
             found.setdefault(adapter, ResidentModel(sorted(self.storage.loaded_adapters.of(adapter))))
         for name, base in self._models.variants.items():

@@ -15,6 +15,7 @@ from typing import Final, NamedTuple
 
 from roost.cluster.memory.pool_use import pool_uses
 from roost.cluster.memory.pools import MemoryPool
+from roost.cluster.models.replica_names import label_of, model_of
 from roost.cluster.models.tier_use import TIER_LABELS, fetched_share
 from roost.cluster.models.tiers import StorageTier, StoredModel
 from roost.cluster.worker_state import Liveness
@@ -98,7 +99,7 @@ def build_frame(
 
 def _with_only(worker: ConsoleWorker, visible: frozenset[str]) -> ConsoleWorker:
     models = {name: status for name, status in worker.state.models.items() if name in visible}
-    stored = {name: model for name, model in worker.state.stored.items() if name in visible}
+    stored = {name: model for name, model in worker.state.stored.items() if model_of(name) in visible}
     return worker._replace(state=replace(worker.state, models=models, stored=stored))
 
 
@@ -163,7 +164,7 @@ def _tiers(workers: Sequence[ConsoleWorker]) -> Json:
     for state, liveness, _ in workers:
         if state.stored and liveness is not Liveness.DEAD:
             for name, model in state.stored.items():
-                grouped.setdefault(model.tier, []).append((name, model))
+                grouped.setdefault(model.tier, []).append((label_of(name), model))
     named = MAX_TIER_MODELS if len(workers) == 1 else 0
     return [_tier(label, grouped[tier], named) for tier, label in TIER_LABELS.items() if tier in grouped]
 

@@ -360,10 +360,13 @@ class ModelView(_message.Message):
     PASSED_OVER_FIELD_NUMBER: _builtins.int
     BACKGROUND_QUEUED_FIELD_NUMBER: _builtins.int
     QUEUED_FIELD_NUMBER: _builtins.int
+    FURTHER_REPLICAS_FIELD_NUMBER: _builtins.int
     background_queued: _builtins.int
     """Background requests that wait for it in the scheduler that responded."""
     queued: _builtins.int
     """The other requests that wait for it there."""
+    further_replicas: _builtins.int
+    """Its ready replicas beyond one on each worker of ready_on."""
     @_builtins.property
     def model(self) -> _messages_pb2.CatalogueModel:
         """The model's catalogue entry."""
@@ -389,10 +392,11 @@ class ModelView(_message.Message):
         passed_over: _abc.Iterable[Global___PassedOverWorker] | None = ...,
         background_queued: _builtins.int = ...,
         queued: _builtins.int = ...,
+        further_replicas: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["model", b"model"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["background_queued", b"background_queued", "loading_on", b"loading_on", "model", b"model", "passed_over", b"passed_over", "queued", b"queued", "ready_on", b"ready_on"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["background_queued", b"background_queued", "further_replicas", b"further_replicas", "loading_on", b"loading_on", "model", b"model", "passed_over", b"passed_over", "queued", b"queued", "ready_on", b"ready_on"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -700,6 +704,8 @@ class ConsideredWorker(_message.Message):
     COST_FIELD_NUMBER: _builtins.int
     GPU_SOURCE_FIELD_NUMBER: _builtins.int
     TIER_FIELD_NUMBER: _builtins.int
+    REPLICA_FIELD_NUMBER: _builtins.int
+    GPUS_FIELD_NUMBER: _builtins.int
     worker_id: _builtins.str
     """The worker's name."""
     phase: _messages_pb2.ModelPhase.ValueType
@@ -728,9 +734,15 @@ class ConsideredWorker(_message.Message):
     """The nearest place of the model's weights for this worker: "ready", "asleep", "disk", "fetching", "peer" or "hub"; or
     "external" for a server that runs outside Roost. Empty: not stated.
     """
+    replica: _builtins.int
+    """The number of the replica that the queue, slots and cost are of, if the worker has or would get several. 0: it has one."""
     @_builtins.property
     def cost(self) -> Global___DecisionCost:
         """The request's expected cost on this worker. Absent: the policy does not use costs."""
+
+    @_builtins.property
+    def gpus(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The names of that replica's GPUs. Empty: not chosen yet, or it has one replica."""
 
     def __init__(
         self,
@@ -749,10 +761,12 @@ class ConsideredWorker(_message.Message):
         cost: Global___DecisionCost | None = ...,
         gpu_source: _messages_pb2.GpuSource.ValueType = ...,
         tier: _builtins.str = ...,
+        replica: _builtins.int = ...,
+        gpus: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["cost", b"cost"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["busy_slots", b"busy_slots", "cost", b"cost", "gpu_source", b"gpu_source", "gpu_utilization", b"gpu_utilization", "memory_capacity_bytes", b"memory_capacity_bytes", "memory_used_bytes", b"memory_used_bytes", "phase", b"phase", "queue_depth", b"queue_depth", "reserved", b"reserved", "reserved_for_model", b"reserved_for_model", "slots", b"slots", "tier", b"tier", "view_age_s", b"view_age_s", "worker_id", b"worker_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["busy_slots", b"busy_slots", "cost", b"cost", "gpu_source", b"gpu_source", "gpu_utilization", b"gpu_utilization", "gpus", b"gpus", "memory_capacity_bytes", b"memory_capacity_bytes", "memory_used_bytes", b"memory_used_bytes", "phase", b"phase", "queue_depth", b"queue_depth", "replica", b"replica", "reserved", b"reserved", "reserved_for_model", b"reserved_for_model", "slots", b"slots", "tier", b"tier", "view_age_s", b"view_age_s", "worker_id", b"worker_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -171,7 +171,9 @@ def _model_from_wire(wire: scheduler_pb2.ModelView) -> ModelSnapshot:
         group=group_from_wire(entry),
     )
     passed_over = tuple(map(skipped_worker_from_wire, wire.passed_over))
-    return ModelSnapshot(model, tuple(wire.ready_on), tuple(wire.loading_on), passed_over, wire.background_queued, wire.queued)
+    return ModelSnapshot(
+        model, tuple(wire.ready_on), tuple(wire.loading_on), passed_over, wire.background_queued, wire.queued, wire.further_replicas
+    )
 
 
 def skipped_worker_from_wire(wire: scheduler_pb2.PassedOverWorker) -> PassedOverWorker:

@@ -22,6 +22,7 @@ class ConsideredWorker:
     - `cost`: the worker's routing score, if computed.
     - `tier`: where the model's weights were: "ready" (loaded), "asleep" (in host RAM), "disk", "fetching" (downloading), "peer" (on another
       worker) or "hub". Empty if unknown.
+    - `replica`, `gpus`: if the worker has or would get several replicas of the model, the one that the queue, slots and cost are of.
     """
 
     worker_id: str
@@ -38,6 +39,8 @@ class ConsideredWorker:
     cost: Cost | None
     gpu_source: GpuSource = GpuSource.UNKNOWN
     tier: str = ""
+    replica: int = 0
+    gpus: tuple[str, ...] = ()
 
     @property
     def measured_gpu_utilization(self) -> float | None:
@@ -104,5 +107,10 @@ def explained_from_wire(wire: scheduler_pb2.DecisionRecord) -> ExplainedDecision
 def _considered(wire: scheduler_pb2.ConsideredWorker) -> ConsideredWorker:
     cost = copy_as(Cost, wire.cost) if wire.HasField("cost") else None
     return copy_as(
-        ConsideredWorker, wire, phase=PHASE_OF.get(wire.phase), cost=cost, gpu_source=GPU_SOURCE_OF.get(wire.gpu_source, GpuSource.UNKNOWN)
+        ConsideredWorker,
+        wire,
+        gpus=tuple(wire.gpus),
+        phase=PHASE_OF.get(wire.phase),
+        cost=cost,
+        gpu_source=GPU_SOURCE_OF.get(wire.gpu_source, GpuSource.UNKNOWN),
     )

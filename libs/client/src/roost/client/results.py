@@ -213,6 +213,12 @@ class ModelSnapshot:
     passed_over: tuple[PassedOverWorker, ...] = ()
     background_queued: int = 0  # background requests that wait for it in the scheduler
     queued: int = 0  # the other requests that wait there
+    further_replicas: int = 0  # that are ready, beyond one on each worker of `ready_on`
+
+    @property
+    def replicas(self) -> int:
+        """How many replicas are ready."""
+        return len(self.ready_on) + self.further_replicas
 
     @property
     def names(self) -> tuple[str, ...]:

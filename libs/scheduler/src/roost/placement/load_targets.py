@@ -3,14 +3,24 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable
-from dataclasses import dataclass
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, field
 
 from roost.cluster.errors import InvalidField, ModelLoadFailed, ModelTooLarge, NoWorkers
+from roost.cluster.models.replica_names import model_of, number_of, numbered
+from roost.cluster.models.replicas import by_replica, replicas_of
 from roost.cluster.models.tiers import StorageTier
 from roost.cluster.names import check_model_name, check_worker_name
 from roost.cluster.tracking.stored_models import has_adapter_loaded, names_in, tier_on, with_sleepers_evicted
-from roost.cluster.tracking.worker_memory import has_gpu_for, has_lost_gpu_for, holding_of, pinned_ram_bytes, unusable_memory, unused_memory
+from roost.cluster.tracking.worker_memory import (
+    empty_memory,
+    has_gpu_for,
+    has_lost_gpu_for,
+    holding_of,
+    pinned_ram_bytes,
+    unusable_memory,
+    unused_memory,
+)
 from roost.cluster.view import ClusterView, WorkerEntry, fits
 from roost.placement.rejections import lost_gpu_rejection, size_errors
 
@@ -20,7 +30,7 @@ _NEAREST_FIRST = tuple(StorageTier)
 
 @dataclass(frozen=True, slots=True)
 class LoadRequest:
-    """A request to have `model` ready on `replicas` workers, or on `worker_id` if it is set. Raises InvalidField."""
+    """A request to have `replicas` replicas of `model` ready, or one on `worker_id` if it is set. Raises InvalidField."""
 
     model: str
     replicas: int = 1
@@ -37,16 +47,20 @@ class LoadRequest:
 
 @dataclass(frozen=True, slots=True)
 class LoadTargets:
-    """The workers chosen for an explicit request to load a model: those that need no change, and those that must load. Sorted by name."""
+    """The workers chosen for an explicit request to load a model: those that need no change, and those that must load. Sorted by name.
+
+    `replicas` names what to load on each worker that is to have several.
+    """
 
     unchanged: tuple[str, ...]
     to_load: tuple[str, ...]
+    replicas: Mapping[str, tuple[str, ...]] = field(default_factory=dict)
 
 
 def load_targets(view: ClusterView, request: LoadRequest, reserved: Callable[[str], int], can_reach: Callable[[str], bool]) -> LoadTargets:
     """Choose the workers on which to load a model. Prefer those that have it loaded, then the fastest to load, then the least busy.
 
-    A LoRA adapter goes where its base model would, among the workers that offer the adapter.
+    A worker gets further replicas only once each has one. A LoRA adapter goes where its base model would, among the workers that offer the adapter.
 
     `reserved(worker)` returns how many requests are on their way to the worker; `can_reach(worker)` returns whether it can be sent
     commands. Raises UnknownModel, UnknownWorker, ModelTooLarge, ModelLoadFailed or NoWorkers.
@@ -63,17 +77,50 @@ def load_targets(view: ClusterView, request: LoadRequest, reserved: Callable[[st
     ready.sort(key=lambda entry: (not _is_satisfied(entry, request, base), entry.node_id))
     able.sort(key=lambda entry: _load_preference(view, entry, base, reserved(entry.node_id)))
     able = _within_shared_ram(view, base, ready, able)
-    if len(ready) + len(able) < request.replicas:
-        raise _too_few_workers_error(view, request, ready=len(ready), able=len(able), available=available)
     ranked = ready + able
+    capacities = {entry.node_id: _most_replicas(view, entry, request.model) if can_reach(entry.node_id) else 1 for entry in ranked}
+    if sum(capacities.values()) < request.replicas:
+        further = sum(capacities.values()) - len(ranked)
+        raise _too_few_workers_error(view, request, ready=len(ready), able=len(able), further=further, available=available)
     if any(has_gpu_for(entry, base) for entry in ranked):
         ranked.sort(key=lambda entry: has_lost_gpu_for(entry, base))
     chosen = ranked[: request.replicas]
-    unchanged = {entry.node_id for entry in chosen if _is_satisfied(entry, request, base)}
+    turns = sorted([(turn, at, entry.node_id) for at, entry in enumerate(chosen) for turn in range(capacities[entry.node_id])])
+    counts = Counter([node_id for _, _, node_id in turns[: request.replicas]])
+    replicas = {entry.node_id: _replicas_to_load(entry, request, counts[entry.node_id]) for entry in chosen if counts[entry.node_id] > 1}
+    unchanged = {entry.node_id for entry in chosen if _is_satisfied(entry, request, base) and not replicas.get(entry.node_id)}
     return LoadTargets(
         unchanged=tuple(sorted(unchanged)),
         to_load=tuple(sorted(entry.node_id for entry in chosen if entry.node_id not in unchanged)),
+        replicas=replicas,
     )
+
+
+def _most_replicas(view: ClusterView, entry: WorkerEntry, model: str) -> int:
+    """Count the replicas of the model that a worker could hold beside other models' pins. It is known to be able to hold one."""
+    known, state = view.model_on(entry, model), entry.state
+    if known is None or not known.can_replicate or not state.pools:
+        return 1
+    free = empty_memory(state)
+    for name, status in by_replica(state.models).items():
+        if status.is_pinned and model_of(name) != model:
+            free.give(holding_of(status), -1)
+    count, taken = 0, tuple[int, ...]()
+    while cards := free.gpus_for(holding_of(known).avoiding(taken)):
+        free.give(holding_of(known).on(cards), -1)
+        count += 1
+        taken += cards
+    status = state.models.get(model)
+    return max(1, count, 0 if status is None else len(status.replicas))
+
+
+def _replicas_to_load(entry: WorkerEntry, request: LoadRequest, count: int) -> tuple[str, ...]:
+    """Return the names for the load commands that give a worker `count` replicas."""
+    status = entry.state.models.get(request.model)
+    present = () if status is None else replicas_of(status)
+    done = [number_of(each.name) for each in present if each.is_ready and (each.is_pinned or not request.is_pinned)]
+    numbers = dict.fromkeys([*done, *[number_of(each.name) for each in present], *range(1, count + 1)])
+    return tuple([numbered(request.model, number) for number in list(numbers)[len(done) : count]])
 
 
 def _within_shared_ram(view: ClusterView, model: str, ready: list[WorkerEntry], able: list[WorkerEntry]) -> list[WorkerEntry]:
@@ -118,7 +165,7 @@ def _load_preference(view: ClusterView, entry: WorkerEntry, model: str, reserved
 
 
 def _too_few_workers_error(
-    view: ClusterView, request: LoadRequest, *, ready: int, able: int, available: list[WorkerEntry]
+    view: ClusterView, request: LoadRequest, *, ready: int, able: int, further: int, available: list[WorkerEntry]
 ) -> ModelTooLarge | ModelLoadFailed | NoWorkers:
     errors = size_errors(view, available, request.model)
     if errors and errors[0] is not None and None not in errors:
@@ -127,6 +174,9 @@ def _too_few_workers_error(
     capacities = [entry.state.memory_capacity_bytes for entry in available]
     if known is not None and capacities and not any(fits(known.size_bytes, capacity) for capacity in capacities):
         return ModelTooLarge(request.model, known.size_bytes, max(capacities))
+    if further:
+        most = ready + able + further
+        return NoWorkers(f"{request.replicas} replicas of {request.model} were requested, but the workers' GPUs hold at most {most}")
     return NoWorkers(
         f"{request.model} was requested on {request.replicas} worker(s): {ready} of {len(available)} available worker(s) have it ready and "
         f"{able} more can load it"

@@ -8,6 +8,7 @@ from types import MappingProxyType
 from typing import Final, NamedTuple
 
 from roost.cluster.errors import RoostError, UnknownModel, UnknownRequest
+from roost.cluster.memory.pool_use import gpu_names
 from roost.cluster.names import nearest_names
 from roost.cluster.view import ClusterView, ResidentModel, WorkerEntry
 from roost.cluster.worker_state import CatalogueModel
@@ -114,6 +115,7 @@ def _model_view_to_wire(model: CatalogueModel, residency_of_model: ResidentModel
     return scheduler_pb2.ModelView(
         model=catalogue_model_to_wire(model),
         ready_on=residency_of_model.ready_on,
+        further_replicas=residency_of_model.further_replicas,
         loading_on=residency_of_model.loading_on,
         passed_over=[skipped_worker_to_wire(each, state.now) for each in state.placer.failures.failing_workers(model.name)],
         background_queued=state.background_queued.get(model.name, 0),
@@ -176,4 +178,6 @@ def _considered(each: Considered, record: DecisionRecord) -> scheduler_pb2.Consi
         view_age_s=each.entry.age_s(record.decided_at),
         cost=None if each.cost is None else scheduler_pb2.DecisionCost(**asdict(each.cost)),
         tier=each.tier,
+        replica=each.replica,
+        gpus=gpu_names(state, status) if each.replica and status is not None else (),
     )

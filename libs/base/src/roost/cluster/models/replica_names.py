@@ -59,3 +59,11 @@ def place_of(node_id: str, number: int) -> str:
 def worker_of(place: str) -> str:
     """Return the worker in the result of `place_of`."""
     return place.partition("#")[0]
+
+
+def label_of(name: str) -> str:
+    """Return a name in a worker's tables as people should read it."""
+    model, number = split_replica(name)
+    if model == name:
+        return name
+    return f"{model} #{number}" if number else f"a further replica of {model}"

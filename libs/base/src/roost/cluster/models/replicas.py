@@ -43,6 +43,12 @@ def replicas_of(status: ModelStatus) -> tuple[ModelStatus, ...]:
     return status.replicas or (status,)
 
 
+def labelled(models: Mapping[str, ModelStatus]) -> list[tuple[str, ModelStatus]]:
+    """Return a worker's replicas by model and number, each with the name to show. That has a number if the model has further ones."""
+    ordered = sorted(models.values(), key=lambda each: each.name)
+    return [(f"{each.name} #{number_of(one.name)}" if each.replicas else each.name, one) for each in ordered for one in replicas_of(each)]
+
+
 def by_replica(models: Mapping[str, ModelStatus]) -> Mapping[str, ModelStatus]:
     """Return the statuses of a worker's replicas by replica name. That is `models` itself if each has only its first."""
     for status in models.values():

@@ -84,6 +84,7 @@ class ResidentModel:
 
     ready_on: list[str] = field(default_factory=list)
     loading_on: list[str] = field(default_factory=list)
+    further_replicas: int = 0  # that are ready, beyond one on each worker of `ready_on`
 
 
 def fits(size_bytes: int, capacity_bytes: int) -> bool:

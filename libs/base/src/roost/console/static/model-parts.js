@@ -48,8 +48,9 @@ export function replicaLines(name, state) {
   return [...downloads.map(download), ...replicas.map(replicaLine)];
 }
 
-function replicaLine({ worker, pinned, is_ready: isReady }) {
-  const pin = pinned ? " (pinned)" : "";
+function replicaLine({ worker, pinned, is_ready: isReady, replica, gpus }) {
+  const where = replica ? `, replica ${replica}${gpus.length ? ` on ${gpus.join(" ")}` : ""}` : "";
+  const pin = `${where}${pinned ? " (pinned)" : ""}`;
   if (site.isOneMachine) return make("div", { class: isReady && "state-loaded" }, `${isReady ? "loaded" : "loading"}${pin}`);
   return make("div", {}, `${worker}${isReady ? "" : " (loading)"}${pin}`);
 }

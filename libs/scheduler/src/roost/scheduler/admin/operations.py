@@ -7,11 +7,13 @@ the others. The final error lists the workers that failed, the reasons, and the 
 from __future__ import annotations
 
 import asyncio
+import math
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Protocol
 
 from roost.cluster.errors import CommandFailed, InvalidField, NoCapacity, RoostError, WorkerUnreachable
+from roost.cluster.models.replica_names import model_of
 from roost.cluster.models.tiers import StorageTier
 from roost.cluster.names import check_model_name, check_worker_name
 from roost.cluster.view import WorkerEntry
@@ -74,7 +76,16 @@ class Operations:
         """Load a model and wait until it is ready on all target workers. Raises an error if no suitable workers can be chosen."""
         request = replace(request, model=self._resolve(request.model))
         targets = load_targets(self._scheduler.view, request, self._scheduler.placer.reserved, self._router.__contains__)
-        done = await self._command(targets.to_load, LoadModel(request.model, request.is_pinned, operator=caller_name()), timeout_s)
+        action = LoadModel(request.model, request.is_pinned, operator=caller_name())
+        async with asyncio.TaskGroup() as tasks:
+            running = {
+                worker_id: [
+                    tasks.create_task(self._attempt(worker_id, replace(action, model=name), timeout_s))
+                    for name in targets.replicas.get(worker_id) or (request.model,)
+                ]
+                for worker_id in targets.to_load
+            }
+        done = _results_or_raise({worker_id: _worst([each.result() for each in attempts]) for worker_id, attempts in running.items()})
         return _sort_by_worker([*done, *(OperationResult(worker_id, is_unchanged=True) for worker_id in targets.unchanged)])
 
     async def unload(self, model: str, worker_id: str, timeout_s: float, *, when_free: bool = False) -> list[OperationResult]:
@@ -180,6 +191,11 @@ class Operations:
             self._log.info("command_done", worker_id=worker_id, command=action.kind, elapsed_s=round(outcome.elapsed_s, 3))
 
 
+def _worst(outcomes: list[OperationResult | RoostError]) -> OperationResult | RoostError:
+    """Return a worker's result for several commands: an error if there is one, or else that of the slowest."""
+    return max(outcomes, key=lambda each: math.inf if isinstance(each, RoostError) else each.elapsed_s)
+
+
 def _results_or_raise(attempts: Attempts) -> list[OperationResult]:
     """Return each worker's result if an admin action succeeded on all workers. Otherwise raise one error that covers all failures."""
     failures = {worker_id: outcome for worker_id, outcome in sorted(attempts.items()) if isinstance(outcome, RoostError)}
@@ -207,13 +223,13 @@ def _summarize_failures(failures: Mapping[str, RoostError]) -> tuple[str, str]:
 
 def _holds(entry: WorkerEntry, model: str) -> bool:
     """Return whether the worker has the model in any form other than files on disk: loaded, loading, sleeping or downloading."""
-    stored = entry.state.stored.get(model)
-    return model in entry.state.models or (stored is not None and stored.tier is not StorageTier.DISK)
+    stored = [each for name, each in entry.state.stored.items() if model_of(name) == model]
+    return model in entry.state.models or any(each.tier is not StorageTier.DISK for each in stored)
 
 
 def _may_await_pin(entry: WorkerEntry, model: str) -> bool:
     """Return whether the worker may hold a pin of the model that its report does not show, because the model has failed or cannot load."""
-    return model in entry.state.failing
+    return model in map(model_of, entry.state.failing)
 
 
 def _is_affected(entry: WorkerEntry, action: UnloadModel | UnpinModel, base: str) -> bool:

@@ -12,11 +12,13 @@ from roost.client import RoostClient
 from roost.client.results import WorkerSnapshot
 from roost.cluster.errors import InvalidField
 from roost.cluster.gpu_status import GPU_LOST, GpuStatus, describe_device, remedy_for
-from roost.cluster.memory.pool_use import pool_uses
+from roost.cluster.memory.pool_use import gpu_names, pool_uses
 from roost.cluster.models.hub_choice import names_of
+from roost.cluster.models.replica_names import number_of
+from roost.cluster.models.replicas import replicas_of
 from roost.cluster.models.sources import hub_file, hub_source
 from roost.cluster.models.tiers import StorageTier
-from roost.cluster.worker_state import Liveness, ModelPhase, WorkerState
+from roost.cluster.worker_state import Liveness, WorkerState
 from roost.console.admin_relay import AdminCall
 from roost.console.view_model import natural_key
 from roost.gateway.admin.bodies import Json, body_of, flag_of, limit_of, text_of
@@ -48,9 +50,12 @@ class WorkerRoutes:
         replicas: dict[str, list[Json]] = {}
         downloads: dict[str, list[Json]] = {}
         for state in (each.state for each in await self._workers() if each.liveness is not Liveness.DEAD):
-            for name, status in state.models.items():
-                replica = {"worker": state.node_id, "is_ready": status.phase is ModelPhase.READY, "pinned": status.is_pinned}
-                replicas.setdefault(name, []).append(replica)
+            for name, model in state.models.items():
+                for status in replicas_of(model):
+                    replica: dict[str, Json] = {"worker": state.node_id, "is_ready": status.is_ready, "pinned": status.is_pinned}
+                    if model.replicas:
+                        replica |= {"replica": number_of(status.name), "gpus": list(gpu_names(state, status))}
+                    replicas.setdefault(name, []).append(replica)
             for name, stored in state.stored.items():
                 if stored.tier is StorageTier.FETCHING:
                     download = {"worker": state.node_id, "done_bytes": stored.done_bytes, "size_bytes": stored.size_bytes}

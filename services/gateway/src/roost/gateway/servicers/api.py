@@ -161,7 +161,7 @@ def _model(snapshot: ModelSnapshot) -> wire.Model:
         name=model.name,
         aliases=shown_names(model)[1:],
         context_tokens=model.context_tokens,
-        ready_replicas=len(snapshot.ready_on),
+        ready_replicas=snapshot.replicas,
         base=model.base,
         members=() if model.group is None else model.group.models,
     )

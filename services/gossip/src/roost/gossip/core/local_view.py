@@ -11,6 +11,7 @@ from dataclasses import dataclass, field
 from typing import Protocol
 
 from roost.cluster.errors import InvalidField, NoCapacity
+from roost.cluster.models.replicas import by_replica
 from roost.cluster.tracking.worker_entry import WorkerEntry
 from roost.cluster.worker_state import Liveness
 from roost.gossip.core.remote_worker import ReadRecord, RemoteReport, RemoteWorker
@@ -185,10 +186,11 @@ class LocalView:
         except InvalidField:
             self._counters.count("records_invalid")
             report = None
-        models = {} if other.report is None else other.report.state.models
-        if report is None or report.state.models != models:
+        models = {} if other.report is None else by_replica(other.report.state.models)
+        reported = {} if report is None else by_replica(report.state.models)
+        if report is None or reported != models:
             other.reported_at = now
-            loading = {} if report is None else {name: status for name, status in report.state.models.items() if status.ready_in_s}
+            loading = {name: status for name, status in reported.items() if status.ready_in_s}
             since = other.loading_since
             other.loading_since = {name: since[name] if models.get(name) == status else now for name, status in loading.items()}
         other.report, other.has_catalogue_in_view = report, other.has_catalogue_in_view and _has_same_catalogue(other.report, report)

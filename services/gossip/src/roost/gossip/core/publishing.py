@@ -8,6 +8,8 @@ from collections.abc import Set as AbstractSet
 
 from roost.cluster.conversations import MAX_GOSSIPED, NO_CONVERSATIONS, HeldConversations
 from roost.cluster.memory.pools import MemoryPool
+from roost.cluster.models.replica_names import model_of
+from roost.cluster.models.replicas import by_replica
 from roost.cluster.report_fields import gossiped_values
 from roost.cluster.worker_state import CacheCounters, CatalogueModel, Liveness, ModelTiming, WorkerState
 from roost.gossip.core.conversation_records import ConversationRecords
@@ -17,6 +19,7 @@ from roost.gossip.core.records import (
     COUNTERS,
     DEMAND,
     MODEL,
+    REPLICA,
     SIDECAR,
     STORED,
     TIMING,
@@ -27,6 +30,7 @@ from roost.gossip.core.records import (
     pool_records,
     published_pool,
     records_of,
+    replica_records,
 )
 from roost.gossip.protocol.counters import Counters
 from roost.gossip.protocol.state.cold_state import MAX_COLD_KEYS, StateTooLarge
@@ -39,6 +43,7 @@ ReportWithLiveness = tuple[WorkerState, Liveness]
 COUNTERS_EVERY_S = 5.0  # cache counters are only displayed; scheduling does not use them
 TIMINGS_EVERY_S = 2.0  # after the first measurement; a mean of a few requests moves by 10% several times a second
 READINGS_EVERY_S = 10.0  # a GPU's utilisation and other programs' use are only displayed; scheduling uses its capacity
+REPLICA_REQUESTS_EVERY_S = 0.5
 DEMAND_EVERY_S = 2.0  # request rates are averaged over 30 s
 MAX_OTHER_KEYS = MAX_COLD_KEYS - MAX_GOSSIPED - 128  # beside conversations; deleted keys count for a while, and need the rest
 WITHDRAWN_FOR_S = 150.0  # conversations that did not fit are tried again once their tombstones have gone
@@ -58,11 +63,11 @@ class ModelsInUse:
     def update(self, state: WorkerState, now: float) -> AbstractSet[str]:
         """Apply a worker report and return the models to publish as in use."""
         idle_since: dict[str, float] = {}
-        for name, status in state.models.items():
+        for name, status in by_replica(state.models).items():
             if not status.is_ready:
                 continue
             if status.in_flight or status.queued:
-                if name in self._idle_since or not _has_short_requests(state, name):
+                if name in self._idle_since or not _has_short_requests(state, model_of(name)):
                     idle_since[name] = math.inf
             elif name in self._idle_since:
                 at = min(now, self._idle_since[name])
@@ -76,6 +81,24 @@ def _has_short_requests(state: WorkerState, model: str) -> bool:
     """Return whether the model's measured service time is below SHORT_REQUEST_S."""
     timing = state.timings.get(model)
     return timing is not None and 0.0 < timing.service_time_s < SHORT_REQUEST_S
+
+
+class ReplicaRequests:
+    """Throttles gossip about how a worker's requests are divided among the replicas of one model. The load record has only their total."""
+
+    def __init__(self) -> None:
+        self.counts: Mapping[str, int] = {}
+        self._counted_at = -math.inf
+
+    def update(self, state: WorkerState, now: float) -> bool:
+        """Apply a worker report, and return whether `counts` has changed."""
+        if now - self._counted_at < REPLICA_REQUESTS_EVERY_S:
+            return False
+        before = self.counts
+        self.counts = {each.name: each.in_flight + each.queued for status in state.models.values() for each in status.replicas}
+        if self.counts != before:
+            self._counted_at = now
+        return self.counts != before
 
 
 class PublishedPools:
@@ -123,6 +146,7 @@ class Publisher:
         self._models_in_use = ModelsInUse()
         self._in_use: AbstractSet[str] = frozenset()
         self._pools = PublishedPools()
+        self._replica_requests = ReplicaRequests()
         self._conversations = ConversationRecords()
         self._conversations_from = -math.inf
 
@@ -142,10 +166,13 @@ class Publisher:
         is_recount_due = now - self._counted_at >= COUNTERS_EVERY_S and (self._last is None or self._counts != state.cache)
         is_retiming_due = now - self._timed_at >= TIMINGS_EVERY_S and self._timings != state.timings
         is_due = self._pools.update(state.pools, now) or is_recount_due or is_retiming_due or self._in_use != before
+        is_due |= self._replica_requests.update(state, now)
         if self._last is not None and not is_due and _has_same_records(self._last, (state, liveness)):
             return
         wanted = records_of(state, liveness, self._catalogue, self._in_use)
         wanted.update(pool_records(self._pools.pools))
+        if liveness is not Liveness.DEAD:
+            wanted.update(replica_records(state, self._in_use, self._replica_requests.counts))
         if is_recount_due or COUNTERS not in self._published:
             self._counted_at, self._counts = now, state.cache
         else:
@@ -155,7 +182,9 @@ class Publisher:
         else:
             wanted.update({key: published for key, published in self._published.items() if key in wanted and _is_measured(published)})
         self._last = state, liveness
-        droppable = (TIMING, STORED, CATALOGUE, MODEL) if state.stored else (TIMING, CATALOGUE, MODEL)
+        droppable: tuple[str, ...] = (TIMING, STORED, CATALOGUE, MODEL) if state.stored else (TIMING, CATALOGUE, MODEL)
+        if self._replica_requests.counts:
+            droppable = (*droppable[:-1], REPLICA, MODEL)
         for count in range(len(droppable) + 1):
             dropped = droppable[:count]
             kept = {key: value for key, value in wanted.items() if not key.startswith(dropped)} if dropped else wanted

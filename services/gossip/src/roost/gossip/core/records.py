@@ -14,6 +14,8 @@ from typing import Any, Final
 from roost.cluster.conversations import HeldConversation
 from roost.cluster.errors import InvalidField
 from roost.cluster.memory.pools import MemoryPool
+from roost.cluster.models.replica_names import model_of
+from roost.cluster.models.replicas import replicas_of
 from roost.cluster.models.tiers import UNMEASURED_RATES, FetchRates, StorageTier, StoredModel
 from roost.cluster.report_fields import gossiped_values
 from roost.cluster.values import value
@@ -45,8 +47,10 @@ POOL: Final = "p/"
 STORED: Final = "k/"
 RATES: Final = "r"
 CONVERSATION: Final = "v/"
+REPLICA: Final = "e/"  # only for a model with further replicas, whose MODEL record adds them up for older sidecars
 
 MAX_PUBLISHED_MODELS: Final = 500  # per worker; with timings, failures and as many tombstones, about half of a member's key limit
+MAX_PUBLISHED_REPLICAS: Final = 128
 MAX_PUBLISHED_TIMINGS: Final = 64
 MAX_PUBLISHED_FAILURES: Final = 32
 MAX_FAILURE_TEXT: Final = 80  # characters, so at most 320 of a record's 512 bytes
@@ -154,9 +158,16 @@ def records_of(
         records.update((STORED + name, state.stored[name]) for name in _stored_to_publish(state.stored))
     if state.fetch_rates != UNMEASURED_RATES:
         records[RATES] = state.fetch_rates
-    timings = [name for name in state.timings if name in state.models] + [name for name in state.timings if name not in state.models]
+    timings = sorted(state.timings, key=lambda name: model_of(name) not in state.models)
     records.update((TIMING + name, state.timings[name]) for name in timings[:MAX_PUBLISHED_TIMINGS])
     return records
+
+
+def replica_records(state: WorkerState, in_use: AbstractSet[str], requests: Mapping[str, int]) -> dict[str, Record]:
+    """Return the records of the replicas of models that have further ones. Their `in_flight` is their count in `requests`."""
+    replicas = [replica for status in _models_to_publish(state) for replica in status.replicas][:MAX_PUBLISHED_REPLICAS]
+    statuses = [published_status(each, in_use, state.slots) for each in replicas]
+    return {REPLICA + each.name: replace(each, in_flight=requests.get(each.name) or each.in_flight) for each in statuses}
 
 
 def pool_records(pools: Sequence[MemoryPool]) -> dict[str, Record]:
@@ -193,7 +204,7 @@ def _failures_to_publish(state: WorkerState) -> list[tuple[str, ModelFailure]]:
 
 def published_status(status: ModelStatus, in_use: AbstractSet[str], slots: int) -> ModelStatus:
     """Return a model's status in the form that is gossiped. Request counts change too fast, so `in_flight` is reduced to 0 or 1."""
-    ready_in_s, in_flight = round(status.ready_in_s, 1), int(status.name in in_use)
+    ready_in_s, in_flight = round(status.ready_in_s, 1), int(any(each.name in in_use for each in replicas_of(status)))
     return ModelStatus(
         status.name,
         status.phase,

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from itertools import islice
@@ -11,6 +12,8 @@ from roost.cluster.conversations import NO_CONVERSATIONS, HeldConversation
 from roost.cluster.errors import InvalidField
 from roost.cluster.memory.pool_checks import MAX_POOLS, check_pools
 from roost.cluster.memory.pools import Footprint, FreeMemory, Holding, MemoryPool
+from roost.cluster.models.replica_names import model_of
+from roost.cluster.models.replicas import by_model, by_replica
 from roost.cluster.models.tiers import NOTHING_STORED, UNMEASURED_RATES, FetchRates, StorageTier, StoredModel
 from roost.cluster.names import check_model_name
 from roost.cluster.report_fields import GOSSIPED, state_copier
@@ -36,6 +39,7 @@ from roost.gossip.core.records import (
     MODEL,
     POOL,
     RATES,
+    REPLICA,
     STORED,
     TIMING,
     WORKER,
@@ -54,6 +58,7 @@ _KINDS: Final[dict[str, type]] = {
     WORKER: WorkerRecord,
     COUNTERS: CountersRecord,
     MODEL: ModelStatus,
+    REPLICA: ModelStatus,
     TIMING: ModelTiming,
     CATALOGUE: CatalogueModel,
     FAILING: ModelFailure,
@@ -77,18 +82,35 @@ class RemoteReport:
     def with_load(self, load: Load, *, timestamp: float, loading_for_s: Mapping[str, float], has_catalogue: bool = True) -> WorkerState:
         """Return the remote worker's full state, by adding its latest queue depth, busy slots and GPU utilization (`load`).
 
-        `loading_for_s` says how long each loading model has been seen loading. With `has_catalogue=False`, the result omits the list of
+        `loading_for_s` says how long each loading replica has been seen loading. With `has_catalogue=False`, the result omits the list of
         available models, which the scheduler already has.
         """
         state = self.state
         # requests queued despite a free slot must be waiting for a model load, or for a model at its own limit
         models, blocked = state.models, load.queue_depth if load.busy_slots < state.slots else 0
-        if loading_for_s:
+        if any(each.replicas for each in models.values()):
+            models = _with_replicas_now(models, load, loading_for_s)
+        elif loading_for_s:
             models = _advance_loads(models, loading_for_s, blocked)
         elif blocked:
             models = _with_full_models(models, load.busy_slots, blocked)
         catalogue = state.catalogue if has_catalogue else None
         return _with_load(state, models, load.queue_depth, load.busy_slots, load.gpu_utilization, load.is_draining, timestamp, catalogue)
+
+
+def _with_replicas_now(models: Mapping[str, ModelStatus], load: Load, loading_for_s: Mapping[str, float]) -> Mapping[str, ModelStatus]:
+    """Bring the models of a worker with further replicas up to date. Those have their own counts, which the newer total bounds."""
+    replicas = by_replica(models)
+    if loading_for_s:
+        replicas = _advance_loads(replicas, loading_for_s, 0)
+    counted = {each.name: each.in_flight for status in models.values() for each in status.replicas}
+    share = min(1.0, (load.busy_slots + load.queue_depth) / max(1, sum(counted.values())))
+    current = dict(replicas)
+    for name, count in counted.items():
+        status, requests = replicas[name], math.ceil(share * count)
+        running = min(requests, status.max_parallel or requests) if status.is_ready else 0
+        current[name] = replace(status, in_flight=running, queued=requests - running)
+    return by_model(current)
 
 
 def _advance_loads(models: Mapping[str, ModelStatus], by_s: Mapping[str, float], waiting: int) -> Mapping[str, ModelStatus]:
@@ -211,6 +233,9 @@ class RemoteWorker:
         models, failing = cast("dict[str, ModelStatus]", self._tables[MODEL]), cast("dict[str, ModelFailure]", self._tables[FAILING])
         counters = self._tables[COUNTERS].get("")
         pools = self._pools(worker.pools) if worker.pools else ()
+        if replicas := cast("dict[str, ModelStatus]", self._tables[REPLICA]):
+            replicated = set(map(model_of, replicas))
+            models = {name: status for name, status in models.items() if name not in replicated} | replicas
         placed = _models_with_known_gpus(models, len(pools))
         stored = _stored_with_known_gpus(cast("dict[str, StoredModel]", self._tables[STORED]), len(pools))
         sleeping = [model for name, model in stored.items() if model.tier is StorageTier.ASLEEP and name not in models]
@@ -222,7 +247,7 @@ class RemoteWorker:
         is_complete = worker.catalogue_models == len(self._catalogue) and worker.pools == len(pools)
         return WorkerState(
             self._node_id,
-            placed,
+            by_model(placed),
             **dict(zip(GOSSIPED, worker.scalars, strict=True)),
             memory_used_bytes=sum([model.size_bytes for model in in_memory]),
             timings=cast("dict[str, ModelTiming]", self._tables[TIMING]),

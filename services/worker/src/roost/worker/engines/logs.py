@@ -6,6 +6,7 @@ import re
 from collections import deque
 from typing import Final
 
+from roost.cluster.models.replica_names import split_replica
 from roost.cluster.redaction import without_secrets
 
 MAX_LINES: Final = 2_000  # per model
@@ -16,13 +17,19 @@ ERROR_LINE_CHARACTERS: Final = 200
 
 _LINE_END: Final = re.compile(rb"\r\n|[\r\n]")  # a progress bar ends its updates with \r
 _LEAK_REPORT: Final = re.compile(r"nanobind: | - leaked | - \.\.\. skipped|See https://nanobind")  # Triton prints it last, after the cause
+_OF_FURTHER_REPLICA: Final = re.compile(r"\[replica \d+\] ")
 _TERMINAL_CODE: Final = re.compile(r"\x1b\[[0-?]*[ -/]*[@-~]|[\x00-\x08\x0b-\x1f\x7f-\x9f]")
 
 
 class ModelLog:
-    """The last MAX_LINES lines of one model's processes, without terminal codes and the secrets of URLs. Lines are numbered from 0."""
+    """The last MAX_LINES lines of one model's processes, without terminal codes and the secrets of URLs. Lines are numbered from 0.
 
-    def __init__(self) -> None:
+    A further replica has a log of its own, whose lines also go to that of its `model`, with its `number`.
+    """
+
+    def __init__(self, model: ModelLog | None = None, number: int = 1) -> None:
+        self._model = model
+        self._prefix = f"[replica {number}] ".encode()
         self._lines: deque[str] = deque(maxlen=MAX_LINES)
         self._partial = b""
         self._run_start = 0
@@ -48,6 +55,8 @@ class ModelLog:
         if text := _TERMINAL_CODE.sub("", line.decode("utf-8", "replace")).rstrip():
             self._lines.append(text)
             self.count += 1
+            if self._model is not None:
+                self._model._append(self._prefix + text.encode())  # noqa: SLF001
 
     def since(self, number: int) -> list[str]:
         """Return the buffered log lines from line `number` on."""
@@ -56,7 +65,7 @@ class ModelLog:
     def of_last_run(self) -> list[str]:
         """Return the buffered log lines of the model's most recent server process."""
         self.write(b"\n")
-        return self.since(self._run_start)
+        return [line for line in self.since(self._run_start) if not _OF_FURTHER_REPLICA.match(line)]
 
     def with_last_lines(self, why: str) -> str:
         """Append the current process's last lines, if it wrote any, to the error message `why`."""
@@ -69,16 +78,23 @@ class ModelLogs:
 
     def __init__(self) -> None:
         self._logs: dict[str, ModelLog] = {}
+        self._further: dict[str, dict[int, ModelLog]] = {}  # by model and number
 
-    def begin_run(self, model: str, program: str) -> ModelLog:
-        """Record in the model's log that a new server process, running `program`, starts. Return the log, creating it if needed."""
+    def begin_run(self, replica: str, program: str) -> ModelLog:
+        """Record in a replica's log that a new server process, running `program`, starts. Return the log, creating it if needed."""
+        model, number = split_replica(replica)
         log = self._logs.pop(model) if model in self._logs else ModelLog()
         self._logs[model] = log
         if len(self._logs) > MAX_MODELS:
-            del self._logs[next(iter(self._logs))]
+            oldest = next(iter(self._logs))
+            del self._logs[oldest]
+            self._further.pop(oldest, None)
+        if number > 1:
+            log = self._further.setdefault(model, {}).setdefault(number, ModelLog(log, number))
         log.begin_run(program)
         return log
 
-    def get(self, model: str) -> ModelLog | None:
-        """Return the model's log, or None if no process of the model has run lately."""
-        return self._logs.get(model)
+    def get(self, name: str) -> ModelLog | None:
+        """Return the log of a model or a further replica, or None if no process of it has run lately."""
+        model, number = split_replica(name)
+        return self._further.get(model, {}).get(number) if number > 1 else self._logs.get(model)
