@@ -60,7 +60,8 @@ class LoadTargets:
 def load_targets(view: ClusterView, request: LoadRequest, reserved: Callable[[str], int], can_reach: Callable[[str], bool]) -> LoadTargets:
     """Choose the workers on which to load a model. Prefer those that have it loaded, then the fastest to load, then the least busy.
 
-    A worker gets further replicas only once each has one. A LoRA adapter goes where its base model would, among the workers that offer the adapter.
+    A worker gets further replicas only once each has one.
+    A LoRA adapter goes where its base model would, among the workers that offer the adapter.
 
     `reserved(worker)` returns how many requests are on their way to the worker; `can_reach(worker)` returns whether it can be sent
     commands. Raises UnknownModel, UnknownWorker, ModelTooLarge, ModelLoadFailed or NoWorkers.

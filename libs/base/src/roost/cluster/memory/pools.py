@@ -9,6 +9,7 @@ from collections.abc import Iterable, Sequence
 from typing import Final, NamedTuple
 
 from roost.cluster.errors import MORE_MEMORY, ModelTooLarge
+from roost.cluster.memory.card_choice import CardPreference
 from roost.cluster.sizes import format_size
 
 HOST: Final = "host"
@@ -76,9 +77,11 @@ class Holding(NamedTuple):
         return _new_tuple(Holding, (self.size_bytes, _new_tuple(Footprint, (*footprint[:3], cards, footprint.shares, ()))))
 
     def avoiding(self, cards: tuple[int, ...]) -> Holding:
-        """Return a copy of this memory requirement that may not use the GPUs with these indexes."""
+        """Return a copy of this memory requirement that may not use the GPUs with these indexes either."""
         footprint = self.footprint
-        return self if footprint is None or footprint.avoided == cards else Holding(self.size_bytes, footprint._replace(avoided=cards))
+        if footprint is None or not cards:
+            return self
+        return Holding(self.size_bytes, footprint._replace(avoided=tuple(sorted({*footprint.avoided, *cards}))))
 
 
 class Eviction(NamedTuple):
@@ -89,17 +92,23 @@ class Eviction(NamedTuple):
 
 
 class FreeMemory:
-    """One worker's free bytes (in total, on the host and per GPU), for trying out loads and evictions. Counts may be negative."""
+    """One worker's free bytes (in total, on the host and per GPU), for trying out loads and evictions. Counts may be negative.
 
-    __slots__ = ("cards", "host", "total")
+    Without a `preference`, a model gets the GPUs with the most free memory.
+    """
+
+    __slots__ = ("cards", "host", "preference", "total")
 
     def __init__(self, total: int, host: int, cards: list[int]) -> None:
         self.total = total
         self.host = host
         self.cards = cards
+        self.preference: CardPreference | None = None
 
     def copy(self) -> FreeMemory:
-        return FreeMemory(self.total, self.host, self.cards.copy())
+        other = FreeMemory(self.total, self.host, self.cards.copy())
+        other.preference = self.preference
+        return other
 
     def give(self, held: Holding, times: int = 1) -> None:
         """Add a model's memory to the free byte counts, to simulate evicting it. Pass `times=-1` to simulate loading it instead."""
@@ -133,10 +142,16 @@ class FreeMemory:
         return not gpus or (gpus <= len(self.cards) and sorted(self.cards)[-gpus] >= footprint.gpu_bytes)
 
     def gpus_for(self, wanted: Holding) -> tuple[int, ...] | None:
-        """Return the indexes of GPUs on which a model fits without an eviction, or None. Prefers the GPUs with most free memory."""
+        """Return the indexes of GPUs on which a model fits without an eviction, or None."""
         if not self.has_space_for(wanted):
             return None
-        return () if wanted.footprint is None else wanted.footprint.cards or self._emptiest(wanted.footprint)
+        footprint = wanted.footprint
+        if footprint is None or footprint.cards:
+            return () if footprint is None else footprint.cards
+        if self.preference is None or footprint.shares:
+            return self._emptiest(footprint)
+        with_space = [card for card in self._allowed(footprint) if self.cards[card] >= footprint.gpu_bytes]
+        return tuple(sorted(self.preference.best_first(with_space, self.cards, footprint.gpu_bytes)[: footprint.gpus]))
 
     def eviction_for(self, wanted: Holding, candidates: Iterable[Holding]) -> Eviction | None:
         """Choose GPUs for a new model and the loaded models (`candidates`) to evict, or return None if evicting all is not enough.

@@ -57,7 +57,7 @@ class CostModel:
         self.eviction = eviction
         self.estimates = eviction.estimates
         self.demand = eviction.demand
-        self.prospects = Prospects(fleet, eviction.estimates)
+        self.prospects = Prospects(fleet, eviction)
         self._fleet = fleet
         self._backlog = Backlog(eviction.demand)
 

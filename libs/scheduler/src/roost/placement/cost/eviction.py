@@ -11,6 +11,7 @@ from __future__ import annotations
 import math
 from collections.abc import Iterable, Iterator, Sequence
 
+from roost.cluster.memory.pools import Footprint
 from roost.cluster.models.replica_names import model_of
 from roost.cluster.names import MAX_NAMED_VICTIMS
 from roost.cluster.values import value
@@ -20,7 +21,7 @@ from roost.placement.cost.contention import destroyed_s, load_of
 from roost.placement.cost.demand import eviction_delay_s, swap_delay_s
 from roost.placement.cost.estimates import WaitEstimator
 from roost.placement.cost.memory import EvictionCache, EvictionForecast, Residents, Victim
-from roost.placement.cost.pooled_memory import ExpectedMemory
+from roost.placement.cost.pooled_memory import ExpectedMemory, preference_of
 from roost.placement.cost.queueing_theory import drain_s, finished_s, mean_waiting
 from roost.placement.cost.shared_ram import SharedRamCosts, combined
 from roost.placement.cost.turns import TaskHold
@@ -65,13 +66,19 @@ class EvictionCosts:
             return has_space and not self.shared_ram.lacks_ram(candidate, model)
         return self.estimates.size_bytes(candidate, model) <= self.free_bytes(candidate)
 
-    def victims_for(self, candidate: Candidate, model: str, allowed: Iterable[Victim]) -> Sequence[Victim] | None:
-        """Return the models that the worker would evict to load `model`, taken in order from `allowed`. None if they free too little."""
+    def victims_for(
+        self, candidate: Candidate, model: str, allowed: Iterable[Victim], avoided: tuple[int, ...] = ()
+    ) -> Sequence[Victim] | None:
+        """Return the models that the worker would evict to load `model`, taken in order from `allowed`. None if they free too little.
+
+        The model may not use the GPUs in `avoided`.
+        """
         candidate, model = candidate.host, candidate.name_of(model)
         if self.shared_ram.evicts_for_replica(candidate, model):
             return None
         if candidate.unpinned_pools:
-            return self._expected_memory(candidate).victims_for(self.estimates.holding(candidate, model), _of_others(allowed, model))
+            wanted = self.estimates.holding(candidate, model).avoiding(avoided)
+            return self._expected_memory(candidate).victims_for(wanted, _of_others(allowed, model))
         missing_bytes = self.estimates.size_bytes(candidate, model) - self.free_bytes(candidate)
         if missing_bytes <= 0:
             return ()
@@ -82,6 +89,15 @@ class EvictionCosts:
             if missing_bytes <= 0:
                 return chosen
         return None
+
+    def likely_footprint(self, candidate: Candidate, model: str) -> Footprint | None:
+        """Return the memory that a load would take. Among several GPUs, it has those that the worker would choose, if none must evict."""
+        wanted, host = self.estimates.holding(candidate, model), candidate.host
+        if len(host.unpinned_pools) <= 2:
+            return wanted.footprint
+        expected = self._expected_memory(host)
+        placed = expected.placed.get(candidate.name_of(model))
+        return (placed or wanted.on(expected.free.gpus_for(wanted) or ())).footprint
 
     def costless_victims(self, candidate: Candidate) -> list[Victim]:
         """Return the worker's idle models whose eviction is expected to delay no request, in eviction order."""
@@ -207,7 +223,9 @@ class EvictionCosts:
             forecast = self._forecast_eviction(candidate, self.victims(candidate), math.inf, is_replica=is_replica)
         elif victims:
             forecast = self._forecast_eviction(candidate, [*expected.evicted.values(), *victims], math.inf, is_replica=is_replica)
-        elif expected.evicted and wanted.size_bytes:  # it fits, but waits its turn behind the pending loads
+        elif (
+            expected.evicted and wanted.size_bytes and len(candidate.unpinned_pools) == 2
+        ):  # it fits, but waits its turn behind the pending loads
             forecast = EvictionForecast(max([each.evictable_in_s for each in expected.evicted.values()]), 0.0, 0.0)
         else:
             forecast = NO_EVICTION
@@ -222,6 +240,8 @@ class EvictionCosts:
             if candidate.fetching:
                 waiting = [each for each in waiting if self.estimates.needs_memory_soon(candidate, each.name)]
             expected = candidate.cache_expected_memory(ExpectedMemory(candidate.state, has_waiting_loads=bool(waiting)))
+            if len(candidate.unpinned_pools) > 2 and (catalogue := candidate.entry.catalogue) is not None:
+                expected.free.preference = preference_of(candidate.state, catalogue.models, candidate.sleepers)
             for status in waiting if len(waiting) < 2 else sorted(waiting, key=lambda each: each.ready_in_s):
                 self._add_load(candidate, expected, status.name)
         for model in candidate.reserved.by_model:

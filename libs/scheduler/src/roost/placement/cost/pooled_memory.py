@@ -5,12 +5,15 @@ The GPUs and the models to evict are chosen by the same code (`FreeMemory`) as o
 
 from __future__ import annotations
 
-from collections.abc import Callable, Container, Iterable, Iterator
+from collections.abc import Callable, Container, Iterable, Iterator, Mapping
+from itertools import islice
 from operator import itemgetter
 
+from roost.cluster.memory.card_choice import MAX_ABSENT, CardPreference, card_preference
 from roost.cluster.memory.pools import Footprint, FreeMemory, Holding
+from roost.cluster.models.replica_names import model_of
 from roost.cluster.tracking.worker_memory import empty_memory, holding_of, unused_memory
-from roost.cluster.worker_state import ModelStatus, WorkerState
+from roost.cluster.worker_state import CatalogueModel, ModelStatus, WorkerState
 from roost.placement.cost.memory import Victim
 
 _BY_TIME = itemgetter(0)
@@ -66,11 +69,11 @@ class ExpectedMemory:
 class HeldPools:
     """Predicts when a worker will have enough host and GPU memory to load another model. Idle models' memory counts as free.
 
-    Model loads get memory first come, first served, even across GPUs. The models in `fetching` are still downloading, so they do not
+    Model loads get a GPU's memory first come, first served. The models in `fetching` are still downloading, so they do not
     compete for memory yet.
     """
 
-    __slots__ = ("_free", "_releases", "_start_s")
+    __slots__ = ("_awaited", "_free", "_releases", "_start_s")
 
     def __init__(
         self,
@@ -83,6 +86,7 @@ class HeldPools:
         self._free = empty_memory(state)
         self._releases: list[tuple[float, Holding]] = []  # seconds after the report, soonest first
         self._start_s = 0.0  # when the last waiting load gets its memory
+        self._awaited: tuple[int, ...] = ()  # the GPUs whose memory those loads wait for
         waiting: list[tuple[float, str]] = []
         listed = 0
         for status in state.models.values():
@@ -112,6 +116,7 @@ class HeldPools:
             seconds, held = releases.pop(0)
             self._start_s = max(self._start_s, seconds)
             free.give(held)
+            self._awaited += () if held.footprint is None else held.footprint.cards
         if (cards := free.gpus_for(wanted)) is not None:
             placed = wanted.on(cards)
             free.give(placed, -1)
@@ -121,13 +126,24 @@ class HeldPools:
     def seconds_until(self, wanted: Holding) -> float:
         """Return the seconds until the worker has memory for a new model. If it never will, return when its last busy model finishes."""
         if self._free.has_space_for(wanted):
-            return self._start_s
+            may_pass = bool(self._awaited) and wanted.footprint is not None and self._free.has_space_for(wanted.avoiding(self._awaited))
+            return 0.0 if may_pass else self._start_s
         free, until_s = self._free.copy(), 0.0
         for until_s, held in self._releases:  # noqa: B007  # the last one is the result
             free.give(held)
             if free.has_space_for(wanted):
                 break
         return max(self._start_s, until_s)
+
+
+def preference_of(state: WorkerState, catalogue: Mapping[str, CatalogueModel], sleepers: Iterable[str]) -> CardPreference:
+    """Return how a worker chooses among its GPUs. `state` lists each replica."""
+    placed = [(each.footprint.cards, each) for each in state.models.values() if each.footprint is not None]
+    running = [(cards, max(each.in_flight + each.queued + each.background, not each.is_ready)) for cards, each in placed]
+    held = set(map(model_of, (*state.models, *sleepers)))
+    listed = islice(catalogue.values(), MAX_ABSENT)
+    absent = [each.footprint.gpu_sizes for each in listed if each.footprint is not None and each.name not in held and not each.base]
+    return card_preference([pool.capacity_bytes for pool in state.pools[1:]], running, absent)
 
 
 def _unlisted_as_free(state: WorkerState) -> FreeMemory:

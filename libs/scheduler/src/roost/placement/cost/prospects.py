@@ -8,7 +8,7 @@ from roost.cluster.prefix import BLOCK_BYTES, TextBytes
 from roost.cluster.work import NO_WORK, ModelWork, ServerSpeeds, TypicalRequest
 from roost.cluster.worker_state import ModelStatus, WorkerState
 from roost.placement.cost.caches import CacheLocations
-from roost.placement.cost.estimates import WaitEstimator
+from roost.placement.cost.eviction import EvictionCosts
 from roost.placement.cost.neighbours import running_beside
 from roost.placement.cost.work import Prospect, queued_share
 from roost.placement.cost.workloads import UNMEASURED_TURN_TOKENS, scaled
@@ -22,7 +22,9 @@ SHORT_PROMPT: Final = TextBytes(BLOCK_BYTES // 2)  # a prompt without hashes is 
 class Prospects:
     """Builds prospects. Stateless."""
 
-    def __init__(self, fleet: Fleet, estimates: WaitEstimator) -> None:
+    def __init__(self, fleet: Fleet, eviction: EvictionCosts) -> None:
+        estimates = eviction.estimates
+        self._eviction = eviction
         self._fleet = fleet
         self._tuning = fleet.tuning
         self._estimates = estimates
@@ -107,7 +109,9 @@ class Prospects:
         candidate, model = candidate.host, candidate.name_of(model)
         if not (candidate.outstanding or candidate.state.shared_ram_id):
             return 0.0
-        wanted = self._estimates.holding(candidate, model).footprint if candidate.state.pools else None
+        status = candidate.state.models.get(model)
+        is_placed = status is not None and status.footprint is not None
+        wanted = self._eviction.likely_footprint(candidate, model) if candidate.state.pools and not is_placed else None
         return running_beside(self._fleet, candidate, model, wanted)
 
 

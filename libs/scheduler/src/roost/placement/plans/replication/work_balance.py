@@ -1,7 +1,7 @@
 """Find the worker on which another replica would remove the most delay, beyond what its load and its evictions cost.
 
 The gain and the losses are rates (`cost/contention.py`), taken over one demand window. The last replica of a model in use is replaced only
-if that model has a place on another worker, because its next request would otherwise take the machine back. Of several replicas, the
+if that model has a place on another worker or GPU, because its next request would otherwise take the machine back. Of several replicas, the
 first by name always stay, so that replacements which do not yet know of each other cannot take them all.
 """
 
@@ -9,10 +9,11 @@ from __future__ import annotations
 
 import heapq
 import math
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from typing import Final, NamedTuple
 
 from roost.cluster.models.replica_names import model_of
+from roost.placement.cost.card_evictions import victims_by_card
 from roost.placement.cost.contention import WORK_UTILIZATION, destroyed_s, load_of
 from roost.placement.cost.memory import Victim
 from roost.placement.cost.neighbours import requests_for, shares_cores
@@ -39,7 +40,7 @@ class WorkBalance:
         self._costs = context.costs
         self._eviction = context.eviction
         self._estimates = context.costs.estimates
-        self._places: dict[str, set[str]] = {}  # the workers to which a model could move, during one search
+        self._places: dict[str, set[tuple[str, int]]] = {}  # the workers and GPUs to which a model could move, during one search
 
     def replicas(self, model: str) -> int:
         """Count the model's replicas, with those that are on their way."""
@@ -76,8 +77,7 @@ class WorkBalance:
         present = sum([requests_for(each, model) for each in fleet.ready_on(model).values()])
         observed = min(present - own_load.requests, delayed_s / self._eviction.demand.window_s)
         best = _Replacement(0.0, PlannedLoad("", model))
-        for candidate in heapq.nsmallest(MAX_CHECKED, others, key=load):
-            victims = self._eviction.victims_for(candidate, model, self._evictable(candidate, request, now))
+        for candidate, victims in self._options(heapq.nsmallest(MAX_CHECKED, others, key=load), request, now):
             if not victims or not self._all_have_places(candidate, victims, now):
                 continue
             speed = self.relative_speed(candidate, model)
@@ -91,6 +91,12 @@ class WorkBalance:
                 why = f"its requests would wait {gain:.1f} s less each second, and those of the evicted models {loss:.1f} s more"
                 best = _Replacement(net_s, PlannedLoad(candidate.place, model, why, tuple([each.model for each in victims])))
         return best.planned if best.net_s else None
+
+    def _options(self, loaders: list[Candidate], request: PlacementRequest, now: float) -> Iterator[tuple[Candidate, Sequence[Victim]]]:
+        """Yield the models that a replica would replace on each worker, or on each of its GPUs."""
+        for candidate in loaders:
+            for victims in victims_by_card(self._eviction, candidate, request.model, self._evictable(candidate, request, now)).values():
+                yield candidate, victims
 
     def _net_s(self, candidate: Candidate, model: str, victims: Sequence[Victim], gain: float, loss: float) -> float:
         window_s = self._eviction.demand.window_s
@@ -134,8 +140,8 @@ class WorkBalance:
         return active_share * demand.rate(model, now) * demand.window_s > 1.0
 
     def _all_have_places(self, candidate: Candidate, victims: Sequence[Victim], now: float) -> bool:
-        """Return whether each victim that must move has another worker to itself."""
-        taken: set[str] = set()
+        """Return whether each victim that must move has another worker or GPU to itself."""
+        taken: set[tuple[str, int]] = set()
         moving = [model_of(each.model) for each in victims if self._must_move(candidate, model_of(each.model), now)]
         for places in sorted([self._places[model] for model in moving], key=len):
             if not (left := places - taken):
@@ -143,22 +149,27 @@ class WorkBalance:
             taken.add(min(left))
         return True
 
-    def _places_for(self, holder: Candidate, model: str, busy_model: str) -> set[str]:
-        """Return the like workers that have memory for a model, if need be in place of idle ones that are needed less."""
+    def _places_for(self, holder: Candidate, model: str, busy_model: str) -> set[tuple[str, int]]:
+        """Return the like workers and their GPUs that have memory for a model, if need be in place of idle ones that are needed less."""
         if model in self._places:
             return self._places[model]
         shorter = self._fleet.contexts.of(model).shorter
         cost_s = self._eviction.eviction_cost_s(holder, model)
-        members = [each for group in self._fleet.groups_for(model) for each in group.members if each is not holder.host]
+        members = [each for group in self._fleet.groups_for(model) for each in group.members]
+        own = holder.state.models[model].footprint
         places = self._places[model] = set()
         for other in heapq.nsmallest(MAX_CHECKED, members, key=load):
             is_shorter = shorter.get(other.node_id, math.inf) < shorter.get(holder.node_id, math.inf)
             if is_shorter or model in other.state.failing or (holder.state.pools and not other.state.pools):
                 continue
+            is_own = other is holder.host
+            if is_own and (own is None or len(other.unpinned_pools) <= 2):
+                continue
             idle = [each for each in self._eviction.victims(other) if not each.is_protected and model_of(each.model) != busy_model]
-            victims = self._eviction.victims_for(other, model, idle)
-            if victims is not None and self._tuning.replacement_margin * math.fsum([each.cost_s for each in victims]) < cost_s:
-                places.add(other.node_id)
+            avoided = own.cards if is_own and own is not None else ()
+            for card, victims in victims_by_card(self._eviction, holder if is_own else other, model, idle, avoided).items():
+                if self._tuning.replacement_margin * math.fsum([each.cost_s for each in victims]) < cost_s:
+                    places.add((other.node_id, card))
         return places
 
     def _is_spare(self, candidate: Candidate, model: str, request: PlacementRequest, now: float) -> bool:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Sequence
 
 from roost.cluster.errors import ModelTooLarge
+from roost.cluster.memory.card_choice import CardPreference
 from roost.cluster.memory.pools import FreeMemory, Holding, MemoryPool, too_large
 from roost.worker.core.cache.ram_division import NOT_SHARED, RamShare
 from roost.worker.core.cache.residency import Residency, Stage
@@ -111,9 +112,18 @@ class MemoryBudget:
         eviction = self._free(closing, self.share.soon_bytes).eviction_for(wanted, [each.holding for each in candidates])
         return () if eviction is None else eviction.cards
 
-    def gpus_for(self, wanted: Holding) -> tuple[int, ...] | None:
+    def gpus_for(self, wanted: Holding, preference: CardPreference | None = None) -> tuple[int, ...] | None:
         """Choose GPUs for a model that needs the memory `wanted`. Return their indexes, () for a CPU model, or None if it does not fit."""
-        return self._free((), self.share.now_bytes).gpus_for(wanted)
+        free = self._free((), self.share.now_bytes)
+        free.preference = preference
+        return free.gpus_for(wanted)
+
+    def lacks_only_gpus(self, loads: Sequence[Holding]) -> bool:
+        """Return whether these loads together would compete for nothing but GPU memory."""
+        host_bytes = sum([each.host_bytes for each in loads])
+        gpu_bytes = sum([pool.capacity_bytes for pool in self._limits[1:]])
+        has_host_space = host_bytes <= self._free((), self.share.now_bytes).host
+        return has_host_space and self._taken.host + host_bytes + gpu_bytes <= self.budget_bytes
 
     def victims(self, wanted: Holding, closing: Iterable[Residency], candidates: Sequence[Residency], share: RamShare) -> list[Residency]:
         """Choose which models to evict so that a new model fits. `wanted` is the memory that the new model needs.

@@ -155,10 +155,11 @@ class Evictor:
         turn_ends_at = victim.ready_at + DEFAULT_TUNING.turn_loads * (tasks.reload_s + tasks.prefill_s)
         return now < turn_ends_at < head.must_start_at
 
-    def likely_gpus(self, wanted: Holding, now: float) -> tuple[int, ...]:
-        """Return the GPUs that a load would probably get. A scheduler or a tenant's share may choose other victims."""
+    def likely_gpus(self, wanted: Holding, now: float, in_place_of: tuple[str, ...] = ()) -> tuple[int, ...]:
+        """Return the GPUs that a load would probably get. A tenant's share may choose other victims."""
         closing = [each for each in self._table.resident.values() if each.stage is Stage.CLOSING and not each.is_stuck]
-        return self._budget.gpus_after(wanted, closing, sorted(self._victims(now), key=lambda each: not each.is_draining))
+        candidates = sorted(self._victims(now), key=lambda each: (each.name not in in_place_of, not each.is_draining))
+        return self._budget.gpus_after(wanted, closing, candidates)
 
     def is_protected(self, residency: Residency, now: float) -> bool:
         """Return whether background work must leave the model in memory: other requests use it, did so lately, or it is kept."""

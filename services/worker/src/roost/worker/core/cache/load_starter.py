@@ -4,6 +4,7 @@ Loads do not starve. If evicting idle models cannot free enough memory for the h
 current requests (at most queue capacity + slots) and accept no more. The load at position n (from 0) thus gets its memory within n + 1
 rounds, each lasting at most one load plus those requests. New requests for a draining model join the end of the queue.
 A load for a higher priority overtakes the head of the queue, whose priority then rises by 1 for every `aging_s`.
+A load may pass those that wait for memory if it needs only other GPUs than they will get.
 A load whose victim has an overdue request cannot begin anyway. Meanwhile the victim goes on serving, and other loads pass.
 
 Once requests have tenants, `FairLoads` reorders the queue between tenants and limits what each load may evict.
@@ -71,7 +72,7 @@ class LoadStarter:
             head, tenant = self._next_load(unblocked, now)
             self._line_up(head, now)
             self._size(head, effects, now)
-            head.footprint = head.holding.avoiding(self._table.sibling_cards(head.name)).footprint
+            self._keep_off(head, ())
             self._line_up(head, now)  # with its new size
             if self._table.has_priorities and head.urgency == BACKGROUND and not self._evictor.has_free_memory_for(head, now):
                 self._reject(head, Preempted(), effects)
@@ -80,12 +81,56 @@ class LoadStarter:
                 draining = self._free_memory_for(head, tenant, effects, now)
                 if self._is_blocked(head, now):
                     continue
-                return draining
-            started = self._table.resident.get(head.name)
-            if self.fair is not None and tenant is not None and started is not None and started.stage is Stage.LOADING:
-                self.fair.charge(started, tenant, now)
+                return draining | self._pass(head, unblocked, effects, now)
+            self._charge(head, tenant, now)
         self._line_up(None, now)
         return self._evictor.free_memory(Holding(0), None, None, effects, now) if self._budget.is_exceeded else set()
+
+    def _pass(self, head: Residency, waiting: dict[str, Residency], effects: list[CacheEffect], now: float) -> set[str]:
+        """Serve the loads behind `head` on the GPUs that it does not wait for. Return the models that drain for them."""
+        draining: set[str] = set()
+        if len(self._budget.pools) <= 2 or (self.shared_ram is not None and self.shared_ram.is_contended):
+            return draining
+        passed, taken = [head], self._cards_awaited_by(head, now)
+        left = {name: each for name, each in waiting.items() if each is not head and self._table.waiting.get(name) is each}
+        while left and taken:
+            load, tenant = self._next_load(left, now)
+            del left[load.name]
+            self._keep_off(load, taken)
+            if not self._may_pass(load, passed):
+                continue
+            self._size(load, effects, now)
+            self._keep_off(load, taken)
+            if not self._may_pass(load, passed):
+                continue
+            if self._advance(load, effects, now):
+                self._charge(load, tenant, now)
+            else:
+                draining |= self._free_memory_for(load, tenant, effects, now)
+                passed.append(load)
+                taken += self._cards_awaited_by(load, now)
+        return draining
+
+    def _cards_awaited_by(self, load: Residency, now: float) -> tuple[int, ...]:
+        resident = self._table.resident.get(load.name)
+        wanted = needs_of(load, resident)
+        return self._evictor.likely_gpus(wanted, now, load.in_place_of) + (() if resident is None else resident.cards)
+
+    def _may_pass(self, load: Residency, passed: list[Residency]) -> bool:
+        if load.footprint is None or not load.footprint.gpus or load.name in self._table.resident or load.urgency == BACKGROUND:
+            return False
+        fixed = [each for each in self._table.resident.values() if each.is_fixed]
+        return self._budget.lacks_only_gpus([each.holding for each in (*passed, load)]) and self._budget.fits_beside(load.holding, fixed)
+
+    def _keep_off(self, load: Residency, cards: tuple[int, ...]) -> None:
+        """Let a load use any GPUs but these, and those of its model's other replicas."""
+        if load.footprint is not None:
+            load.footprint = load.footprint._replace(avoided=(*self._table.sibling_cards(load.name), *cards))
+
+    def _charge(self, load: Residency, tenant: Tenant | None, now: float) -> None:
+        started = self._table.resident.get(load.name)
+        if self.fair is not None and tenant is not None and started is not None and started.stage is Stage.LOADING:
+            self.fair.charge(started, tenant, now)
 
     def _is_blocked(self, waiting: Residency, now: float) -> bool:
         if not waiting.blocked_by:
@@ -199,8 +244,9 @@ class LoadStarter:
             return True
         if resident is not None:
             return resident.stage is Stage.ASLEEP and self._wake(resident, head, effects, now)
-        if self._table.port_holder(head.name) is not None or (cards := self._budget.gpus_for(head.holding)) is None:
+        if self._table.port_holder(head.name) is not None or self._budget.gpus_for(head.holding) is None:
             return False
+        cards = self._budget.gpus_for(head.holding, None if self._sizer is None else self._sizer.card_preference(head.name)) or ()
         effects.append(self._table.start_load(head, cards, now))
         return True
 

@@ -60,7 +60,7 @@ class ResidencyTable:
     def queue_reload(self, lost: Residency) -> Residency:
         """Queue a new load of a model that requests still wait for, as after a crash. Return the model's new cache entry."""
         fresh = Residency(key=next(self._keys), name=lost.name, size_bytes=lost.size_bytes, last_use=lost.last_use)
-        fresh.footprint = None if lost.footprint is None else lost.footprint._replace(cards=())
+        fresh.footprint = None if lost.footprint is None else lost.footprint._replace(cards=(), avoided=())
         fresh.recent_until, fresh.priority, fresh.priority_until = lost.recent_until, lost.priority, lost.priority_until
         self.changed[lost.name] = None
         return self.waiting.setdefault(lost.name, fresh)

@@ -7,9 +7,9 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from functools import reduce
 from itertools import islice
-from typing import Final
 
 from roost.cluster.catalogue import Catalogue
+from roost.cluster.memory.card_choice import MAX_ABSENT, CardPreference, card_preference
 from roost.cluster.memory.pools import FreeMemory, Holding
 from roost.cluster.models.builtin_models import unlisted_names
 from roost.cluster.models.replica_names import model_of
@@ -21,8 +21,6 @@ from roost.worker.core.memory.choice import Claim, MemoryChoice, MemoryView, Sur
 from roost.worker.core.memory.demand import NEXT_TURN_SHARE, RecentDemand
 from roost.worker.core.memory.encoders import EncoderWork
 from roost.worker.core.memory.options import NO_NEED, CacheNeed, ModelOptions, RunOption
-
-MAX_UNLOADED: Final = 64  # models that a generous start leaves space for
 
 
 @dataclass(frozen=True, slots=True)
@@ -166,11 +164,20 @@ class ModelSizer:
         required = max((lease.need.required for lease in waiting.leases), default=0)
         return options.sizes.covering(required).holding
 
+    def card_preference(self, name: str) -> CardPreference | None:
+        """Return what decides among the GPUs that have space for a load, or None if the worker has at most one."""
+        table = self._table
+        if len(table.budget.pools) <= 2:
+            return None
+        running = [(each.cards, max(len(each.leases), each.stage is Stage.LOADING)) for each in table.resident.values()]
+        absent = [each.footprint.gpu_sizes for each in self._unloaded(model_of(name)) if each.footprint is not None]
+        return card_preference([pool.capacity_bytes for pool in table.budget.pools[1:]], running, absent)
+
     def _unloaded(self, name: str) -> list[Holding]:
         table = self._table
         hidden = unlisted_names(self._catalogue.names)
         holdings = []
-        for spec in islice(self._catalogue, MAX_UNLOADED + len(hidden)):
+        for spec in islice(self._catalogue, MAX_ABSENT + len(hidden)):
             is_held = spec.name == name or bool(table.replica_names(spec.name))
             if is_held or spec.base or not spec.memory_bytes or (spec.is_simulated and spec.name in hidden):
                 continue
