@@ -11,7 +11,10 @@ LONG_CONTEXT = 131_072
 
 @dataclass(frozen=True)
 class Machine:
-    """`spaces` is the number of models that fit. It starts with the models in `warm`, and keeps those in `pinned`."""
+    """`spaces` is the number of models that fit. It starts with the models in `warm`, and keeps those in `pinned`.
+
+    `cards` divides the spaces among its GPUs.
+    """
 
     slowness: float = 1.0
     spaces: int = 1
@@ -19,11 +22,15 @@ class Machine:
     context_tokens: int = LONG_CONTEXT
     warm: tuple[str, ...] = ()
     pinned: tuple[str, ...] = ()
+    cards: tuple[int, ...] = ()
 
 
 @dataclass(frozen=True)
 class Model:
-    """A provider's model takes any number of requests at once, and thinks unseen for `thinking_s`. The others prefill in order."""
+    """A provider's model takes any number of requests at once, and thinks unseen for `thinking_s`. The others prefill in order.
+
+    On a machine with cards, it takes a space on each of `gpus`.
+    """
 
     name: str
     kind: str = LOCAL
@@ -32,6 +39,7 @@ class Model:
     reports_cached: bool = True
     min_copies: int = 0
     thinking_s: float = 0.0
+    gpus: int = 1
 
 
 @dataclass(frozen=True)
@@ -122,7 +130,28 @@ def draw_cluster(seed):
             models[at] = replace(models[at], min_copies=1)
     rng.shuffle(machines)
     plane = "gossip" if load_s < 20 and rng.random() < 0.2 else "central"
-    return Scenario(seed, tuple(machines), tuple(models), plane=plane, noise=rng.choice((0.0, 0.3)))
+    scenario = Scenario(seed, tuple(machines), tuple(models), plane=plane, noise=rng.choice((0.0, 0.3)))
+    return with_cards(scenario) if rng.random() < 0.5 else scenario
+
+
+def draw_cards(rng):
+    return tuple(rng.choice((1, 1, 2, 3)) for _ in range(rng.choice((1, 2, 2, 3, 4, 8))))
+
+
+def with_cards(scenario):
+    """Give the fast machines 1-8 unequal GPUs. One model may need two, if a machine with the longest context can always hold it."""
+    rng = Random(f"cards {scenario.seed}")
+    machines = []
+    for machine in scenario.machines:
+        cards = draw_cards(rng) if machine.slowness < 10.0 else ()
+        machines.append(
+            replace(machine, cards=cards, spaces=sum(cards), pinned=machine.pinned if sum(cards) > 1 else ()) if cards else machine
+        )
+    models = list(scenario.models)
+    if any(len(each.cards) > 2 and each.context_tokens == LONG_CONTEXT for each in machines) and rng.random() < 0.5:
+        models[1] = replace(models[1], gpus=2)
+        machines = [replace(each, warm=(), pinned=()) if "b" in each.warm and each.cards else each for each in machines]
+    return replace(scenario, machines=tuple(machines), models=tuple(models))
 
 
 def draw_caller(rng, scenario, model, requests):

@@ -6,6 +6,7 @@ from random import Random
 
 from roost.cluster.catalogue import Catalogue, ModelSpec
 from roost.cluster.errors import InvalidField, ModelInUse
+from roost.cluster.memory.pools import HOST, Footprint, MemoryPool
 from roost.cluster.model_spec import ReplicaBounds
 from roost.placement.inputs import CatalogueChanged
 from roost.sim.batching.server import BatchingServer
@@ -20,6 +21,7 @@ from roost.sim.request_log import RequestLog
 from roost.sim.workers.batching_timing import BatchingTiming
 from roost.sim.workers.models import MODEL_BYTES, speeds_of
 from roost.sim.workers.worker import SimWorker, SimWorkerConfig
+from roost.worker.core.cache.residency import Stage
 from roost.worker.core.cache.shared_ram import RamPlace
 from roost.worker.core.worker_core import Capacity
 from tests.scheduling.fleets.drawn import AGENT, CHAT, DOCUMENTS, EMBEDDINGS, ENDLESS, PICTURES, PROVIDER, UPLOAD, Caller
@@ -145,11 +147,13 @@ class Ledger:
 def spec_on(machine, model):
     if model.kind == PROVIDER:
         return ModelSpec(model.name, "openai", "http://provider.test/v1#m", context_tokens=0, max_parallel=64)
+    gpus = model.gpus if machine.cards else 1
     return ModelSpec(
         model.name,
         "simulated",
         "published",
-        size_bytes=MODEL_BYTES,
+        size_bytes=gpus * MODEL_BYTES,
+        footprint=Footprint(gpus, MODEL_BYTES, 0) if machine.cards else None,
         context_tokens=machine.context_tokens,
         max_parallel=machine.parallel,
         copies=ReplicaBounds(model.min_copies),
@@ -185,7 +189,9 @@ class Fleet:
 
     def _worker(self, number):
         machine = self.scenario.machines[number]
-        config = SimWorkerConfig(Capacity(machine.spaces * MODEL_BYTES, 0, 256), machine.warm, pinned=frozenset(machine.pinned))
+        cards = [MemoryPool(f"gpu{at}", spaces * MODEL_BYTES) for at, spaces in enumerate(machine.cards)]
+        capacity = Capacity(machine.spaces * MODEL_BYTES, 0, 256, pools=(MemoryPool(HOST, 0), *cards) if cards else ())
+        config = SimWorkerConfig(capacity, machine.warm, pinned=frozenset(machine.pinned))
         catalogue = Catalogue([spec_on(machine, model) for model in self.scenario.models])
         worker = SimWorker(f"w{number}", number, config, catalogue, self.servers[number], self.events)
         worker.fails_after_s = lambda model, now: self._start(number, model, now)
@@ -193,6 +199,13 @@ class Fleet:
 
     def _start(self, number, model, now):
         """Record a start, and return when it times out if it hangs."""
+        placed = [
+            (each.model, card)
+            for each in self.workers[number].core.cache.resident
+            if each.is_serving or each.stage is Stage.LOADING
+            for card in each.cards
+        ]
+        assert len(set(placed)) == len(placed), f"two replicas share a GPU: {placed}\n{self.scenario}"
         if self.scenario.model(model).kind != PROVIDER:
             self.loads.append((now, number, model))
         hang = self._due(model, is_start=True)
@@ -297,7 +310,7 @@ class Fleet:
         return [each for each in self.calls if each.caller is caller]
 
     def replicas(self, model):
-        return sum(worker.core.cache.get(model) is not None for worker in self.workers)
+        return sum(len(worker.core.cache.replicas(model)) for worker in self.workers)
 
     def lone_s(self, call, number):
         """Return the time of a request on an idle machine that has its model, but none of its prompt."""
@@ -313,6 +326,7 @@ class Schedulers(SchedulerFactory):
     def __init__(self, scenario):
         super().__init__("expected-wait", scenario.seed)
         machine = max(scenario.machines, key=lambda each: each.context_tokens)
+        machine = replace(machine, cards=())
         self._own = tuple(spec_on(machine, model).to_catalogue_model() for model in scenario.models if model.min_copies)
 
     def coordinator(self, view, name, reservation_bound_s):

@@ -25,6 +25,7 @@ from tests.scheduling.fleets.drawn import (
     Machine,
     Mishap,
     draw_caller,
+    draw_cards,
     draw_cluster,
     draw_machine,
     draw_model,
@@ -101,8 +102,10 @@ class IdleWatch:
 
     def _could_take(self, fleet, worker, call):
         machine = fleet.scenario.machines[worker.number]
-        kept = [each for each in worker.core.cache.resident if each.is_pinned or fleet.scenario.model(each.name).min_copies]
-        return 4 * call.req.prompt_tokens < machine.context_tokens and len(kept) < machine.spaces
+        kept = [each for each in worker.core.cache.resident if each.is_pinned or fleet.scenario.model(each.model).min_copies]
+        with_space = [spaces > sum(card in each.cards for each in kept) for card, spaces in enumerate(machine.cards)]
+        fits = sum(with_space) >= fleet.scenario.model(call.req.model).gpus if machine.cards else len(kept) < machine.spaces
+        return 4 * call.req.prompt_tokens < machine.context_tokens and fits
 
 
 def test_nobody_waits_beside_an_idle_worker(seed):
@@ -152,7 +155,9 @@ def test_an_idle_cluster_comes_to_rest(seed):
     assert all(at_s < fleet.quiet_since + settled_s for at_s, *_ in fleet.loads), f"loads {fleet.loads}\n{scenario}"
     kept = {each.name for each in models if each.min_copies}
     pinned = {name for machine in scenario.machines for name in machine.pinned}
-    if len(kept - pinned) <= sum(machine.spaces - len(machine.pinned) for machine in scenario.machines):
+    if sum(scenario.model(name).gpus for name in kept - pinned) <= sum(
+        machine.spaces - len(machine.pinned) for machine in scenario.machines
+    ):
         assert all(map(fleet.replicas, kept)), f"loads {fleet.loads}\n{scenario}"
 
 
@@ -162,7 +167,9 @@ def test_an_idle_cluster_comes_to_rest(seed):
 def test_an_upload_waits_and_lets_a_chat_pass(seed):
     """No chunk fails. The chat waits for at most 3 rounds of the slots, and 3 s."""
     scenario, embedder = with_model(draw_cluster(seed), EMBEDDER)
-    machines = [replace(each, spaces=2, warm=("a", embedder.name), pinned=("a",), slowness=30.0) for each in scenario.machines[:2]]
+    machines = [
+        replace(each, spaces=2, cards=(), warm=("a", embedder.name), pinned=("a",), slowness=30.0) for each in scenario.machines[:2]
+    ]
     models = [replace(each, min_copies=0) for each in scenario.models]
     chat = Caller(CHAT, "a", 6, 60, 1.0, begins_s=3.0)
     upload = Caller(UPLOAD, embedder.name, 1500 if seed % 6 == 0 else 300, 400, 0.001)
@@ -177,7 +184,7 @@ def test_an_upload_waits_and_lets_a_chat_pass(seed):
 def test_an_endless_answer_does_not_stop_its_models_other_callers(seed):
     """They wait for at most 12 of their own answers, 2 load times and 20 s, although another model waits for the memory."""
     scenario = draw_cluster(seed)
-    machine = replace(scenario.machines[0], spaces=1, parallel=max(4, scenario.machines[0].parallel), warm=("a",), pinned=())
+    machine = replace(scenario.machines[0], spaces=1, cards=(), parallel=max(4, scenario.machines[0].parallel), warm=("a",), pinned=())
     models = [replace(each, min_copies=0) for each in scenario.models]
     chat = Caller(CHAT, "a", 8, 60, 20.0, begins_s=40.0)
     others = Caller(CHAT, "a", 3, 60, 0.0), Caller(ENDLESS, "a", 1, 60, 0.0, 30.0), Caller(CHAT, "b", 1, 60, 0.0, 35.0)
@@ -206,6 +213,20 @@ def test_another_machine_does_no_harm(seed):
     own_s = fmean(max(after.lone_s(call, -1), after.lone_s(call, call.worker) * (callers[call.req.model] == 1)) for call in after.calls)
     before_s, after_s = (fmean(call.seconds for call in fleet.calls) for fleet in (before, after))
     assert after_s < 2 * before_s + scenario.load_s / 2 + own_s, f"{after_s:.1f} s, not {before_s:.1f} s\n{larger}"
+
+
+def test_one_worker_with_all_gpus_is_about_as_good_as_a_worker_for_each(seed):
+    """Nothing fails. The mean time is at most 1.5 times as long, plus a quarter of a load time."""
+    rng, scenario = Random(seed), draw_cluster(seed)
+    cards = (*draw_cards(rng), 1)[:8]
+    box = Machine(slowness=rng.choice((1.0, 3.0)), spaces=sum(cards), parallel=rng.choice((4, 16)), cards=cards)
+    models = tuple(draw_model(rng, name, LOCAL, min(scenario.load_s, 20.0)) for name in "abcd"[: rng.randint(1, 4)])
+    scenario = with_callers(replace(scenario, machines=(box,), models=models), count=rng.choice((4, 12, 24)), requests=10)
+    divided = replace(scenario, machines=tuple(replace(box, spaces=spaces, cards=(spaces,)) for spaces in cards))
+    one, several = Fleet(scenario).play(), Fleet(divided).play()
+    assert_all_answered(one)
+    one_s, several_s = (fmean(call.seconds for call in fleet.calls) for fleet in (one, several))
+    assert one_s < 1.5 * several_s + scenario.load_s / 4, f"{one_s:.1f} s, not {several_s:.1f} s\n{scenario}"
 
 
 def test_workers_that_share_a_machine_load_about_as_often_as_one_worker(seed):

@@ -14,6 +14,7 @@ from typing import NamedTuple
 from roost.cluster.errors import RoostError
 from roost.cluster.view import ClusterView
 from roost.cluster.worker_state import DecisionOutcome
+from roost.placement.cost.card_evictions import first_victims
 from roost.placement.cost.context_fit import too_short_workers
 from roost.placement.cost.costs import CostModel
 from roost.placement.cost.demand import Demand
@@ -426,7 +427,7 @@ class Placer:
         if estimate.load_s is not None:
             action, is_join = _COLD_START, estimate.is_loading or request.model in chosen.reserved.by_model
             if cost is not None and not is_join:
-                spare_copies = self._eviction.surplus_replicas(chosen, request.model)
+                spare_copies = first_victims(self._eviction, chosen, request.model)
         if moves:
             action = _MIGRATE
         records = self.records

@@ -11,6 +11,7 @@ from collections.abc import Callable, Collection
 from roost.cluster.memory.victims import Victims
 from roost.cluster.models.replica_names import model_of, worker_of
 from roost.placement.config import SchedulerConfig
+from roost.placement.cost.card_evictions import first_victims
 from roost.placement.decision import Decision
 from roost.placement.effects import CommandEffect, LoadEffect, MigrateEffect, ReadAheadEffect
 from roost.placement.placer import Placer
@@ -152,7 +153,7 @@ class Planner:
     def _start_load(self, load: PlannedLoad, now: float) -> None:
         context = self._placer.plan_context
         target = context.fleet.at(load.node_id, load.model)
-        spare_copies = () if load.in_place_of or target is None else context.eviction.surplus_replicas(target, load.model)
+        spare_copies = () if load.in_place_of or target is None else first_victims(context.eviction, target, load.model)
         self._placer.record_load_command(load.node_id, load.model, now)
         victims = Victims(load.in_place_of, spare_copies, load.evicts_no_other)
         self._emit(LoadEffect(*self._address(load.node_id, load.model), load.why, victims))

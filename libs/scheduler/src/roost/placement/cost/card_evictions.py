@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Sequence
 
+from roost.cluster.names import MAX_NAMED_VICTIMS
 from roost.placement.cost.eviction import EvictionCosts
 from roost.placement.cost.memory import Victim
 from roost.placement.state.candidate import Candidate
@@ -27,3 +29,14 @@ def victims_by_card(
         options = {card: tuple([other for other in cards if other != card]) for card in usable}
     found = {card: eviction.victims_for(candidate, model, allowed, others) for card, others in options.items()}
     return {card: victims for card, victims in found.items() if victims is not None}
+
+
+def first_victims(eviction: EvictionCosts, candidate: Candidate, model: str) -> tuple[str, ...]:
+    """Return the idle models that a worker should evict first for a load: those on its cheapest GPU, and then the spare replicas."""
+    spare = eviction.surplus_replicas(candidate, model)
+    if len(candidate.host.unpinned_pools) <= 2 or eviction.fits_without_eviction(candidate, model):
+        return spare
+    idle = [each for each in eviction.victims(candidate) if not each.is_protected]
+    options = victims_by_card(eviction, candidate, model, idle).values()
+    cheapest = min(options, key=lambda victims: math.fsum([each.cost_s for each in victims]), default=())
+    return tuple(dict.fromkeys([*[each.model for each in cheapest], *spare]))[:MAX_NAMED_VICTIMS]
