@@ -11,6 +11,7 @@ docs/simulator.md. Each part draws its clusters from the seed, and prints the ge
 - `text`: the same prefill with 2 to 4 bytes a token, on servers that report `cached_tokens` and on those that do not.
 - `empty`: the mean step from an empty cluster, after 5 load times, against loaded everywhere.
 - `gossip`: the mean step with sidecars against a coordinator.
+- `box`: the mean step from empty, on one worker with 4 or 8 GPUs, against a worker for each GPU.
 - `chats`: the mean TTFT on each Mooncake trace against LMetric's rule.
 - `models`: the agents' 6 models, one to a worker; the mean step against the best fixed split. `shift` swaps two models' demand halfway.
 """
@@ -31,9 +32,10 @@ from typing import Final, NamedTuple
 
 from work.clusters import AGENTS, CHATS, Cluster, Outcome, Setup, best_split, draw_clusters, simulate
 
-PARTS: Final = ("agents", "table", "text", "empty", "gossip", "chats", "models", "shift")
+PARTS: Final = ("agents", "table", "text", "empty", "gossip", "box", "chats", "models", "shift")
 TABLE_SEEDS: Final = 4
 TOKEN_BYTES: Final = (2.0, 3.0, 4.0)
+BOX_GPUS: Final = (4, 8)
 MODEL_WORKERS: Final = (8, 12, 16)
 
 
@@ -60,10 +62,11 @@ def comparisons(
             yield Comparison("table, from empty", cluster, "step_s", run(cluster, Setup(is_empty=True)), run(cluster, Setup()))
     elif part == "text":
         yield from text_comparisons(table, run)
+    elif part == "box":
+        yield from box_comparisons(agents, run)
     elif part == "chats":
-        for trace in CHATS:
-            for cluster in draw_clusters(trace, options.clusters // 2, options.seed):
-                yield Comparison(trace, cluster, "ttft_s", run(cluster, Setup()), run(cluster, Setup(is_lmetric=True)))
+        for cluster in [each for trace in CHATS for each in draw_clusters(trace, options.clusters // 2, options.seed)]:
+            yield Comparison(cluster.trace, cluster, "ttft_s", run(cluster, Setup()), run(cluster, Setup(is_lmetric=True)))
     elif part in ("models", "shift"):
         setup = Setup(is_empty=True, has_models=True, shifts=part == "shift")
         for drawn, workers in zip(agents, MODEL_WORKERS, strict=False):
@@ -75,6 +78,14 @@ def comparisons(
         peer = Setup(is_lmetric=part == "agents")
         for cluster in agents:
             yield Comparison(part, cluster, "step_s", run(cluster, ours), run(cluster, peer))
+
+
+def box_comparisons(agents: list[Cluster], run: Callable[..., Future[Outcome]]) -> Iterator[Comparison]:
+    """Start the runs of equal GPUs, as one worker and as a worker for each."""
+    for drawn, gpus in zip(agents, cycle(BOX_GPUS)):
+        cluster = replace(drawn, workers=gpus, inequality=1.0)
+        box, workers = (run(cluster, Setup(is_empty=True, gpus_per_worker=each)) for each in (gpus, 1))
+        yield Comparison("box", cluster, "step_s", box, workers)
 
 
 def text_comparisons(table: list[Cluster], run: Callable[..., Future[Outcome]]) -> Iterator[Comparison]:

@@ -14,6 +14,7 @@ from statistics import fmean
 from typing import Final, NamedTuple
 from unittest.mock import patch
 
+from roost.cluster.memory.pools import HOST, Footprint, MemoryPool
 from roost.sim import Reports, Simulation
 from roost.sim.batching.server import BATCHING_SLOTS, BatchingServer
 from roost.sim.load.replay import ReplaySource
@@ -79,6 +80,7 @@ class Setup(NamedTuple):
     has_models: bool = False
     shifts: bool = False  # the most and the least requested model change places halfway
     split: tuple[str, ...] | None = None
+    gpus_per_worker: int = 0  # the cluster's workers become GPUs, with this many in a worker; 0 for workers without any
 
 
 class Outcome(NamedTuple):
@@ -133,12 +135,17 @@ def simulate(folder: Path, cluster: Cluster, setup: Setup) -> Outcome:
     configs = [SimWorkerConfig(capacity, () if setup.is_empty else names[:1])] * cluster.workers
     if setup.split is not None:
         configs = [SimWorkerConfig(capacity, (name,), pinned=frozenset({name})) for name in setup.split]
+    models = named_models(names, BATCHING_SLOTS)
+    if gpus := setup.gpus_per_worker:
+        pools = MemoryPool(HOST, 0), *[MemoryPool(f"gpu{number}", MODEL_BYTES) for number in range(gpus)]
+        configs = [SimWorkerConfig(Capacity(gpus * MODEL_BYTES, 0, QUEUE_CAPACITY, pools=pools))] * (cluster.workers // gpus)
+        models = [replace(each, footprint=Footprint(1, MODEL_BYTES, 0)) for each in models]
     simulation = Simulation(
-        workers=cluster.workers,
+        workers=len(configs),
         trace=trace,
-        models=named_models(names, BATCHING_SLOTS),
+        models=models,
         configs=configs,
-        server=cluster.servers,
+        server=cluster.servers[: len(configs)],
         load=LOAD_S,
         plane=setup.plane,
         policy="least-loaded" if setup.is_lmetric else "expected-wait",
@@ -146,7 +153,7 @@ def simulate(folder: Path, cluster: Cluster, setup: Setup) -> Outcome:
         reports=Reports(),
         seed=cluster.seed,
     )
-    peer = LMetric(simulation.machines, cluster.servers, Random(cluster.seed))
+    peer = LMetric(simulation.machines, cluster.servers[: len(configs)], Random(cluster.seed))
     with ExitStack() as patches:
         if setup.is_lmetric:
             patches.enter_context(peer.routing())

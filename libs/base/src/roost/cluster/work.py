@@ -60,7 +60,9 @@ class ServerSpeeds(NamedTuple):
 
     def decode_s(self, requests: float, batch_tokens: float) -> float:
         """Return the time of a step that decodes one token for each of `requests`."""
-        return self.step_s + self.token_s * max(0.0, requests - 1) + self.read_s * read_tokens(requests, batch_tokens)
+        if requests <= 1:
+            return self.step_s + self.read_s * batch_tokens
+        return self.step_s + self.token_s * (requests - 1) + self.read_s * read_tokens(requests, batch_tokens)
 
 
 class TypicalRequest(NamedTuple):

@@ -132,8 +132,11 @@ class WaitEstimator:
         return self._of_ready(candidate, request)
 
     def _of_ready(self, candidate: Candidate, request: PlacementRequest) -> Estimate:
+        status = candidate.state.models[request.model]
+        overdue_s, own = status.overdue_s, status.in_flight + status.queued + candidate.reserved.by_model.get(request.model, 0)
+        if own < status.max_parallel and candidate.outstanding < candidate.state.slots and candidate.state.busy_slots and not overdue_s:
+            return FREE_SLOT
         estimate = self._for_slot(candidate, request)
-        overdue_s = candidate.state.models[request.model].overdue_s
         if overdue_s:
             return replace(estimate, wait_s=estimate.wait_s + overdue_s, guessed_s=overdue_s)
         return estimate

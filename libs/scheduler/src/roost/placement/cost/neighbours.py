@@ -5,6 +5,8 @@ A device is a GPU, or a machine's CPU, which several workers may share. A model 
 
 from __future__ import annotations
 
+from collections.abc import Set as AbstractSet
+
 from roost.cluster.memory.pools import Footprint
 from roost.cluster.worker_state import ModelStatus
 from roost.placement.state.candidate import Candidate
@@ -23,6 +25,32 @@ def running_beside(fleet: Fleet, candidate: Candidate, model: str, wanted: Footp
     is_on_cpu = footprint is None or not footprint.gpus
     workers = fleet.sharing_ram_with(candidate) if is_on_cpu else (candidate,)
     return sum([_count(each, _shares(fleet, each, model, footprint)) for each in workers if each.outstanding])
+
+
+def requests_if_alone(worker: Candidate, name: str) -> int:
+    """Return the result of `running_beside` quickly for a replica that has its GPUs to itself, and -1 for any other."""
+    models, reserved = worker.state.models, worker.reserved.by_model
+    if len(worker.unpinned_pools) <= 2 or name not in _unshared(worker) or not reserved.keys() <= models.keys():
+        return -1
+    status = models[name]
+    return status.in_flight + status.queued + reserved.get(name, 0)
+
+
+def _unshared(worker: Candidate) -> AbstractSet[str]:
+    """Return the replicas that have their GPUs to themselves, if the report has each one's requests. Gossip does not."""
+    if worker.unshared is not None:
+        return worker.unshared
+    state = worker.state
+    first_user: dict[int, str] = {}
+    shared: set[str] = set()
+    requests = 0
+    for name, status in state.models.items():
+        requests += status.in_flight + status.queued
+        for card in () if status.footprint is None else status.footprint.cards:
+            if first_user.setdefault(card, name) is not name:
+                shared.update((name, first_user[card]))
+    is_exact = requests == state.busy_slots + state.queue_depth
+    return worker.cache_unshared(set(first_user.values()) - shared if is_exact else set())
 
 
 def requests_for(candidate: Candidate, model: str) -> float:

@@ -9,7 +9,7 @@ from roost.cluster.work import NO_WORK, ModelWork, ServerSpeeds, TypicalRequest
 from roost.cluster.worker_state import ModelStatus, WorkerState
 from roost.placement.cost.caches import CacheLocations
 from roost.placement.cost.eviction import EvictionCosts
-from roost.placement.cost.neighbours import running_beside
+from roost.placement.cost.neighbours import requests_if_alone, running_beside
 from roost.placement.cost.work import Prospect, queued_share
 from roost.placement.cost.workloads import UNMEASURED_TURN_TOKENS, scaled
 from roost.placement.request import PlacementRequest
@@ -20,7 +20,7 @@ SHORT_PROMPT: Final = TextBytes(BLOCK_BYTES // 2)  # a prompt without hashes is 
 
 
 class Prospects:
-    """Builds prospects. Stateless."""
+    """Builds prospects."""
 
     def __init__(self, fleet: Fleet, eviction: EvictionCosts) -> None:
         estimates = eviction.estimates
@@ -29,6 +29,7 @@ class Prospects:
         self._tuning = fleet.tuning
         self._estimates = estimates
         self._workloads = estimates.workloads
+        self._last_lengths: tuple[PlacementRequest, TypicalRequest, float, float] | None = None  # a decision prices several replicas
 
     def has_work(self, request: PlacementRequest) -> bool:
         """Return whether the request's time can be told from its tokens. If not, only the workers' slots are priced."""
@@ -38,12 +39,23 @@ class Prospects:
 
     def speeds_on(self, candidate: Candidate, model: str) -> ServerSpeeds:
         """Return the speeds to expect of a worker. Until any has been measured, a CPU is taken to be slower than a GPU beside it."""
-        speeds = self._workloads.speeds_on(candidate.state, model)
+        speeds = self._measured_speeds(candidate, model)
         if model in self._workloads.typical or candidate.state.pools:
             return speeds
         if not (self._fleet.has_gpus_and_cpus and self._estimates.runs_locally(model)):
             return speeds
         return scaled(speeds, self._tuning.cpu_slowdown_factor, self._tuning.cpu_slowdown_factor)
+
+    def _measured_speeds(self, candidate: Candidate, model: str) -> ServerSpeeds:
+        """Return `Workloads.speeds_on`, which stays the same until some worker reports new speeds for the model."""
+        pooled = self._workloads.pooled_speeds(model, is_gpu=bool(candidate.state.pools))
+        timing = candidate.state.timings.get(model)
+        known = candidate.speeds.get(model)
+        if known is None or known[0] is not pooled or known[1] is not timing:
+            if timing is None:
+                return pooled
+            known = candidate.speeds[model] = pooled, timing, self._workloads.speeds_on(candidate.state, model)
+        return known[2]
 
     def typical_of(self, candidate: Candidate, model: str) -> TypicalRequest:
         """Return the model's typical request. Until a worker has reported it, its response fills the service time."""
@@ -59,11 +71,10 @@ class Prospects:
         model = request.model
         speeds = self.speeds_on(candidate, model)
         typical = self.typical_of(candidate, model)
-        size = self._workloads.token_size(model)
-        prompt_tokens = self.prompt_tokens(request) or typical.prompt_tokens
-        if typical.answer_tokens >= 1.0 and not (request.prefix or request.input_bytes or request.prompt_tokens):
-            prompt_tokens = min(prompt_tokens, size.tokens(SHORT_PROMPT))
-        answer_tokens = max(1.0, min(request.max_tokens or typical.answer_tokens, typical.answer_tokens))
+        last = self._last_lengths
+        if last is None or last[0] is not request or last[1] is not typical:
+            last = self._last_lengths = self._lengths(request, typical)
+        _, _, prompt_tokens, answer_tokens = last
         work = _work_on(candidate, model, speeds, prompt_tokens, now)
         cached = None if caches is None else caches.on(candidate, speeds)
         cached_tokens = 0 if cached is None else min(cached.tokens, prompt_tokens)
@@ -84,10 +95,17 @@ class Prospects:
             cached_tokens,
             0.0 if cached is None else cached.saved_s,
             is_resident,
-            size.tokens(caches.match.length) if caches is not None and caches.is_cacheable else 0,
+            caches.size.tokens(caches.match.length) if caches is not None and caches.is_cacheable else 0,
             sharers,
             caches is not None and caches.sessions_replica == candidate.place,
         )
+
+    def _lengths(self, request: PlacementRequest, typical: TypicalRequest) -> tuple[PlacementRequest, TypicalRequest, float, float]:
+        """Return the arguments, followed by the expected tokens of the prompt and of the response."""
+        prompt_tokens = self.prompt_tokens(request) or typical.prompt_tokens
+        if typical.answer_tokens >= 1.0 and not (request.prefix or request.input_bytes or request.prompt_tokens):
+            prompt_tokens = min(prompt_tokens, self._workloads.token_size(request.model).tokens(SHORT_PROMPT))
+        return request, typical, prompt_tokens, max(1.0, min(request.max_tokens or typical.answer_tokens, typical.answer_tokens))
 
     def prompt_tokens(self, request: PlacementRequest) -> int:
         """Return the length of the request's prompt or input, or 0 if it is short or unknown."""
@@ -106,9 +124,12 @@ class Prospects:
         return max(request.prompt_tokens, self.prompt_tokens(request) + answer_tokens)
 
     def _running_beside(self, candidate: Candidate, model: str) -> float:
-        candidate, model = candidate.host, candidate.name_of(model)
+        if candidate.number > 1:
+            candidate, model = candidate.host, candidate.name_of(model)
         if not (candidate.outstanding or candidate.state.shared_ram_id):
             return 0.0
+        if (alone := requests_if_alone(candidate, model)) >= 0:
+            return alone
         status = candidate.state.models.get(model)
         is_placed = status is not None and status.footprint is not None
         wanted = self._eviction.likely_footprint(candidate, model) if candidate.state.pools and not is_placed else None

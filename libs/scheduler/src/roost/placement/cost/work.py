@@ -44,7 +44,7 @@ class Prospect(NamedTuple):
 
 def queued_share(work: ModelWork) -> float:
     """Return how far a server's requests delay each other: 1.0 if it takes them in order, and 0.0 for a provider."""
-    return max(0.0, 1.0 - work.parallel_share)
+    return 1.0 - work.parallel_share if work.parallel_share < 1.0 else 0.0
 
 
 def ahead_s(prospect: Prospect) -> float:

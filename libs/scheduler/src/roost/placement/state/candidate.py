@@ -13,7 +13,8 @@ from roost.cluster.tracking.worker_entry import unpinned_memory
 from roost.cluster.tracking.worker_memory import unpinned_pools, unusable_memory
 from roost.cluster.values import value
 from roost.cluster.view import WorkerEntry
-from roost.cluster.worker_state import ReportDelta, WorkerState
+from roost.cluster.work import ServerSpeeds
+from roost.cluster.worker_state import ModelTiming, ReportDelta, WorkerState
 from roost.placement.cost.memory import EvictionCache, HeldMemory, Residents
 from roost.placement.cost.pooled_memory import ExpectedMemory, HeldPools
 from roost.placement.state.replica_entries import replica_entry, with_each_replica
@@ -126,9 +127,11 @@ class Candidate:
         "sent",
         "service_time_s",
         "sleepers",
+        "speeds",
         "state",
         "unpinned_bytes",
         "unpinned_pools",
+        "unshared",
         "unusable_bytes",
     )
 
@@ -147,6 +150,7 @@ class Candidate:
         self.loading: AbstractSet[str] = frozenset()
         self.ready_since: dict[str, float] = {}  # scheduler time at which each model was seen to become ready
         self.position = 0
+        self.speeds: dict[str, tuple[ServerSpeeds, ModelTiming, ServerSpeeds]] = {}  # cached by `Prospects`, after what they rest on
         self.sent: dict[str, SentConversations] = {}  # by model, while the worker reports no work for it
         # For the per-model indexes: the `base_s` last used as each model's key (the stored key is at most this), and their maximum.
         self.indexed_keys: dict[str, float] = {}
@@ -242,6 +246,7 @@ class Candidate:
         self.blocked_requests: int | None = None
         self.held_memory: HeldMemory | None = None
         self.residents: Residents | None = None  # computed lazily by `EvictionCosts`
+        self.unshared: AbstractSet[str] | None = None  # computed lazily by `requests_if_alone`
         self._count_load()
 
     def _read_tiers(self, state: WorkerState) -> WorkerState:
@@ -363,6 +368,10 @@ class Candidate:
     def cache_residents(self, residents: Residents) -> Residents:
         self.residents = residents
         return residents
+
+    def cache_unshared(self, names: AbstractSet[str]) -> AbstractSet[str]:
+        self.unshared = names
+        return names
 
     def cache_base_estimate(self, estimate: Estimate) -> Estimate:
         self.base_estimate = estimate

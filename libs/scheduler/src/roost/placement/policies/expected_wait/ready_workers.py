@@ -9,6 +9,7 @@ import math
 from collections.abc import Callable
 
 from roost.placement.cost.estimates import WaitEstimator
+from roost.placement.cost.neighbours import requests_if_alone
 from roost.placement.request import PlacementRequest
 from roost.placement.state.candidate import DEPENDS_ON_MODEL, Candidate
 from roost.placement.state.fleet import Fleet
@@ -41,7 +42,7 @@ class ReadyWorkerKeys:
                 indexed_key = base_s
             else:
                 wait_s = estimates.ready_wait_s(candidate, request)
-                base_s = indexed_key = wait_s + LOAD_WEIGHT_S * candidate.outstanding / candidate.state.slots
+                base_s = indexed_key = wait_s + LOAD_WEIGHT_S * _load(candidate, model)
                 if candidate.base_estimate is DEPENDS_ON_MODEL:
                     indexed_key = UNBOUNDED_KEY
                 else:
@@ -72,3 +73,10 @@ class ReadyWorkerKeys:
             candidate.cache_max_indexed_key(base_s)  # `key` raises it again if needed
         candidate.cache_base_key(base_s)
         return lowered
+
+
+def _load(candidate: Candidate, model: str) -> float:
+    """Return the requests for each slot: of the model's replica if that has its GPUs to itself, and else of the worker."""
+    if candidate.base_estimate is DEPENDS_ON_MODEL and (requests := requests_if_alone(candidate, model)) >= 0:
+        return requests / candidate.slots_for(model)
+    return candidate.outstanding / candidate.state.slots
