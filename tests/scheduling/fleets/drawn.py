@@ -40,6 +40,7 @@ class Model:
     min_copies: int = 0
     thinking_s: float = 0.0
     gpus: int = 1
+    max_copies: int = 0
 
 
 @dataclass(frozen=True)

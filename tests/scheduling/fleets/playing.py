@@ -156,7 +156,7 @@ def spec_on(machine, model):
         footprint=Footprint(gpus, MODEL_BYTES, 0) if machine.cards else None,
         context_tokens=machine.context_tokens,
         max_parallel=machine.parallel,
-        copies=ReplicaBounds(model.min_copies),
+        copies=ReplicaBounds(model.min_copies, model.max_copies),
     )
 
 
@@ -327,7 +327,7 @@ class Schedulers(SchedulerFactory):
         super().__init__("expected-wait", scenario.seed)
         machine = max(scenario.machines, key=lambda each: each.context_tokens)
         machine = replace(machine, cards=())
-        self._own = tuple(spec_on(machine, model).to_catalogue_model() for model in scenario.models if model.min_copies)
+        self._own = tuple(spec_on(machine, model).to_catalogue_model() for model in scenario.models if model.min_copies or model.max_copies)
 
     def coordinator(self, view, name, reservation_bound_s):
         return self._with_minimums(super().coordinator(view, name, reservation_bound_s))

@@ -103,3 +103,27 @@ def test_a_slow_first_start_is_not_repeated_in_place_of_a_model_in_use():
 )
 def test_a_rare_seed(rule, seed):
     rule(seed)
+
+
+BOX = Machine(spaces=4, parallel=4, cards=(1, 1, 1, 1))
+
+
+@pytest.mark.parametrize("plane", ["central", "gossip"])
+def test_a_minimum_spreads_over_workers_and_then_over_their_gpus(plane):
+    chat = Caller(CHAT, "a", 1, 60, 0.0, begins_s=60.0)
+    fleet = Fleet(Scenario(0, (BOX, BOX), (Model("a", min_copies=5),), (chat,), plane=plane)).play()
+    assert sorted(len(each.core.cache.replicas("a")) for each in fleet.workers) == [2, 3]
+    assert len(fleet.loads) == 5
+
+
+def test_a_maximum_counts_the_replicas_of_one_worker():
+    callers = tuple(Caller(AGENT, "a", 10, 9000, 0.0) for _ in range(24))
+    assert len(Fleet(Scenario(0, (BOX,), (Model("a"),), callers)).play().loads) == 4
+    assert len(Fleet(Scenario(0, (BOX,), (Model("a", max_copies=2),), callers)).play().loads) == 2
+
+
+def test_a_hung_start_gets_a_second_attempt_on_another_gpu():
+    callers = Caller(CHAT, "a", 1, 60, 0.0), Caller(CHAT, "a", 1, 60, 0.0, begins_s=51.0)
+    fleet = Fleet(Scenario(0, (BOX,), (Model("a"),), callers, (Mishap("a", 50.0, math.inf, is_start=True),))).play()
+    assert fleet.calls[-1].is_answered
+    assert fleet.calls[-1].seconds < 30.0

@@ -1,0 +1,157 @@
+"""Several replicas of one model on a worker's stand-in GPUs, with real server processes."""
+
+import asyncio
+import json
+import os
+import signal
+
+import pytest
+from gpu_worker import CARD, gpu_worker, holders, preset, seen_by, server
+from server_worker import eventually
+from stand_in_gpus import StandInGpus
+
+from roost.cluster.errors import EngineFailed, ModelLoadFailed, NoCapacity, UnknownModel
+from roost.cluster.memory.victims import Victims
+from roost.cluster.models.replica_names import further_replicas, numbered
+from roost.cluster.models.replicas import replicas_of
+from roost.worker.requests.generation import GenerationRequest, NumberedToken
+
+
+@pytest.fixture
+def gpus(tmp_path, monkeypatch):
+    return StandInGpus(tmp_path / "gpus", [CARD] * 2, llama_cpp=False).install(monkeypatch)
+
+
+async def ask(running, model="m", prompt="hello", **fields):
+    events = running.runtime.generate(GenerationRequest(model=model, prompt=prompt, **fields))
+    return json.loads("".join([event.text async for event in events if isinstance(event, NumberedToken)]))
+
+
+async def load_both(running, model="m", **options):
+    await asyncio.gather(*[running.runtime.load(numbered(model, number), **options) for number in (1, 2)])
+    return [(await ask(running, model, replica=number))["pid"] for number in (1, 2)]
+
+
+def replicas(running, model="m"):
+    status = running.reporter.state().models.get(model)
+    return () if status is None else replicas_of(status)
+
+
+async def test_each_replica_has_its_own_gpu_and_the_report_adds_them_up(tmp_path, gpus):
+    async with gpu_worker(tmp_path, server("m", tmp_path, 20)) as running:
+        first, second = await load_both(running)
+        assert sorted(holders(gpus), key=lambda each: second in each) == [{first}, {second}]
+        status = running.reporter.state().models["m"]
+        assert sorted(status.footprint.cards) == [0, 1]
+        assert status.max_parallel == 2 * status.replicas[0].max_parallel
+        assert any(line.startswith("[replica 2] ") for line in running.runtime.host.logs.get("m").since(0))
+        with pytest.raises(NoCapacity):
+            await running.runtime.load(numbered("m", 3))
+        with pytest.raises(UnknownModel):
+            await ask(running, numbered("m", 2))
+
+        assert await running.runtime.unload(numbered("m", 1))
+        assert (await ask(running, replica=1))["pid"] == second
+        assert await running.runtime.unload("m")
+        assert holders(gpus) == [set(), set()]
+    assert not gpus.failures()
+
+
+async def test_only_a_scheduler_that_has_priced_the_load_adds_a_replica(tmp_path, gpus):
+    async with gpu_worker(tmp_path, server("m", tmp_path, 20)) as running:
+        await asyncio.gather(*[ask(running, replica=number) for number in (0, 0, 2, 2)])
+        assert len(replicas(running)) == 1
+        await ask(running, replica=2, starts_replica=True)
+        await eventually(lambda: [len(each) for each in holders(gpus)] == [1, 1])
+
+
+@pytest.mark.parametrize(
+    "more", ["options.port = 1", 'stop_command = ["true", "m"]', 'args = ["--name=m"]', 'options.env.CUDA_VISIBLE_DEVICES = "0"']
+)
+async def test_a_server_that_two_would_collide_with_stays_single(tmp_path, gpus, more):
+    async with gpu_worker(tmp_path, server("m", tmp_path, 20, more=more) + server("n", tmp_path, 20)) as running:
+        assert {each.name: each.can_replicate for each in running.runtime.core.catalogue_models() if each.name in "mn"} == {
+            "m": False,
+            "n": True,
+        }
+        with pytest.raises(NoCapacity):
+            await running.runtime.load(numbered("m", 2))
+
+
+async def test_a_crash_leaves_the_model_healthy_and_its_sibling_serves(tmp_path, gpus):
+    async with gpu_worker(tmp_path, server("m", tmp_path, 20)) as running:
+        _, second = await load_both(running)
+        with pytest.raises(EngineFailed) as raised:
+            await ask(running, prompt="crash", replica=1)
+        assert raised.value.has_other_replica
+        assert (await ask(running, replica=1))["pid"] == second
+        assert not running.reporter.state().failing
+
+
+async def test_the_requests_of_a_replica_that_fails_to_start_go_to_its_sibling(tmp_path, gpus):
+    failure = tmp_path / "failure"
+    async with gpu_worker(tmp_path, server("m", tmp_path, 20, f"fail_once={failure}")) as running:
+        first = (await ask(running))["pid"]
+        failure.write_text("broken")
+        with pytest.raises(ModelLoadFailed):
+            await running.runtime.load(numbered("m", 2))
+        assert set(running.reporter.state().failing) == {further_replicas("m")}
+        assert (await ask(running, replica=2))["pid"] == first
+
+
+async def test_a_replica_sleeps_and_wakes_on_its_own(tmp_path, gpus):
+    entries = "".join(preset(name, tmp_path, "vllm", 'size = "55MB"\noptions.sleep = true') for name in "mn")
+    async with gpu_worker(tmp_path, entries) as running:
+        first, second = await load_both(running)
+        await running.runtime.load("n", leaving=Victims((numbered("m", 2),)))
+        assert [each.name for each in replicas(running)] == ["m"]
+        assert (await seen_by(running, "m"))["pid"] == first
+        await running.runtime.load(numbered("m", 2))
+        assert (await ask(running, replica=2))["pid"] == second
+    assert not gpus.failures()
+
+
+async def test_a_changed_entry_restarts_one_replica_at_a_time(tmp_path, gpus):
+    async with gpu_worker(tmp_path, server("m", tmp_path, 20)) as running:
+        before = await load_both(running)
+        ready_counts = set()
+        running.runtime.subscribe(lambda: ready_counts.add(len(running.runtime.core.cache.serving("m"))))
+        (tmp_path / "models.toml").write_text(server("m", tmp_path, 20, "changed"))
+        await running.reload()
+        await eventually(lambda: len(running.runtime.core.cache.serving("m")) == 2 and set().union(*holders(gpus)).isdisjoint(before))
+        assert ready_counts == {1, 2}
+        assert ["changed" in json.dumps(await ask(running, replica=number)) for number in (1, 2)] == [True, True]
+
+
+async def test_an_entry_that_fails_to_load_leaves_the_other_replica_alone(tmp_path, gpus):
+    failure = tmp_path / "failure"
+    failure.write_text("broken")
+    async with gpu_worker(tmp_path, server("m", tmp_path, 20)) as running:
+        first, second = await load_both(running)
+        (tmp_path / "models.toml").write_text(server("m", tmp_path, 20, f"fail_once={failure}"))
+        await running.reload()
+        await eventually(lambda: len(running.runtime.core.cache.serving("m")) == 2 and first not in set().union(*holders(gpus)))
+        assert (await ask(running, replica=2))["pid"] == second
+        assert "fail_once" not in json.dumps(await ask(running, replica=1))
+
+
+async def test_pinned_replicas_return_after_a_crash_and_a_restart(tmp_path, gpus):
+    settings = {"state_dir": tmp_path / "state"}
+    async with gpu_worker(tmp_path, server("m", tmp_path, 20), **settings) as running:
+        _, second = await load_both(running, is_pinned=True)
+        os.kill(second, signal.SIGKILL)
+        await eventually(lambda: second not in set().union(*holders(gpus)) and all(holders(gpus)))
+    async with gpu_worker(tmp_path, server("m", tmp_path, 20), **settings) as running:
+        await eventually(lambda: [each.is_pinned for each in replicas(running)] == [True, True])
+        assert running.runtime.unpin("m")
+        assert not running.runtime.pins.names
+        assert not any(each.is_pinned for each in replicas(running))
+
+
+async def test_a_removed_model_loses_all_its_replicas(tmp_path, gpus):
+    async with gpu_worker(tmp_path, server("m", tmp_path, 20)) as running:
+        await load_both(running)
+        (tmp_path / "models.toml").write_text(server("n", tmp_path, 20))
+        await running.reload()
+        await eventually(lambda: "m" not in running.runtime.core.catalogue)
+        assert holders(gpus) == [set(), set()]
