@@ -49,6 +49,12 @@ def in_gossip(folder, models):
         cluster.stop()
 
 
+def servers(gpus):
+    """Return the processes that use only one card, by card. Without NVML, the process that reads the GPUs uses both."""
+    first, second = holders(gpus)
+    return [first - second, second - first]
+
+
 def converse(http, seed, turns, first_words=800):
     """Return the prompt tokens that the servers have computed for a conversation, and those that a perfect cache would have."""
     rng, computed, tokens = Random(seed), 0, 0
@@ -83,17 +89,17 @@ def test_conversations_keep_to_their_replicas_and_survive_the_loss_of_one(tmp_pa
     models.write_text(f'[models.m]\nsource = "path:{write_tiny_gguf(tmp_path / "m.gguf", trained=8192, only_words=True)}"\n')
     with start(tmp_path, models) as (http, roost):
         converse(http, "lone", 3)
-        assert sorted(map(len, holders(gpus))) == [0, 1]
+        assert sorted(map(len, servers(gpus))) == [0, 1]
 
         roost("load", "m", "--replicas", "2")
         with ThreadPoolExecutor(4) as pool:
             computed, least = map(sum, zip(*pool.map(lambda seed: converse(http, seed, 8), range(4)), strict=True))
-        assert computed <= 1.5 * least  # a replica that restarts for a larger cache may lose one conversation
+        assert computed <= 1.35 * least  # a replica that restarts for a larger cache may lose one conversation
         (worker,) = json.loads(roost("state", "--json"))["workers"]
         assert sorted(each["gpus"] for each in worker["models"][0]["replicas"]) == [["gpu0"], ["gpu1"]]
         assert "[replica 2]" in roost("logs", "m")
 
-        for lines in stream_through_kills(http, holders(gpus)[1]):
+        for lines in stream_through_kills(http, servers(gpus)[1]):
             assert lines[-1] == "data: [DONE]"
             assert not any('"error"' in line for line in lines), lines[-2:]
     assert not gpus.failures()

@@ -4,6 +4,7 @@
 | in a slot of the worker   | nothing                               |
 | kept in the worker's RAM  | nothing, also after a model load      |
 | saved on the worker       | a restore, also after a model load    |
+| in its other replica      | a save, then a restore                |
 | saved on another worker   | a copy, then a restore                |
 | nowhere                   | their prefill                         |
 """
@@ -101,6 +102,8 @@ class CacheLocations:
             peer = worker_of(holder)
             if peer != candidate.node_id:
                 saved_s -= self._copy_s(tokens, prefill_s, candidate.state)
+            elif holder != place and holder in self.in_slot:
+                saved_s -= COPY_SETUP_S + tokens * self.kv_token_bytes / RESTORE_BYTES_PER_S
             if saved_s > (0.0 if best is None else best.saved_s):
                 best = CachedPrompt(tokens, saved_s, is_saved=True, peer="" if peer == candidate.node_id else peer)
         return best

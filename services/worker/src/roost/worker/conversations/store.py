@@ -18,7 +18,7 @@ from concurrent.futures import Future
 from pathlib import Path
 from typing import Final, Protocol
 
-from roost.cluster.prefix import COPY_SHARE, MAX_KEEP_S, MIN_COPY_S, SAVED_FOR_S
+from roost.cluster.prefix import COPY_SHARE, MAX_KEEP_S, MIN_COPY_S, MIN_SAVED_TOKENS, SAVED_FOR_S
 from roost.service.telemetry.logs import get_logger
 from roost.worker.conversations.archive import VERSION, ConversationArchive, Index, archive_root, remove_expired
 from roost.worker.conversations.disk_speed import DiskSpeed
@@ -71,6 +71,12 @@ def save_limit_s(size_bytes: int) -> float:
 def copy_limit_s(tokens: int, token_s: float) -> float:
     """Return how long a request may wait for a copy that saves the prefill of `tokens`. `token_s` is 0.0 if it has not been measured."""
     return max(MIN_COPY_S, COPY_SHARE * tokens * (token_s or UNMEASURED_TOKEN_S))
+
+
+def is_continued(held: Conversation, wanted: Conversation) -> bool:
+    """Return whether the prompt `wanted` continues a conversation, and gains enough from it over the `wanted.tokens` that it has."""
+    shared = held.shared_tokens(wanted.owner, wanted.text)
+    return held.tokens - MIN_SAVED_TOKENS < shared >= wanted.tokens + MIN_SAVED_TOKENS
 
 
 class ConversationStore:

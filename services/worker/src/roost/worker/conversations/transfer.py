@@ -17,7 +17,7 @@ from zlib_ng import zlib_ng
 
 from roost.cluster.errors import InvalidField, NoCapacity, RoostError, StateGone
 from roost.cluster.names import check_model_name
-from roost.cluster.prefix import MIN_COPY_S, MIN_SAVED_TOKENS, TOKEN_BYTES
+from roost.cluster.prefix import MIN_COPY_S, TOKEN_BYTES
 from roost.service.codec.conversations import conversation_from_wire, conversation_to_wire
 from roost.service.errors import from_rpc_error
 from roost.service.peer_network import address_for_worker
@@ -30,7 +30,7 @@ from roost.worker.conversations.files import close_later, wait_closed
 from roost.worker.conversations.matching import MAX_TEXT_BYTES, Conversation, Owner
 from roost.worker.conversations.returns import FIRST_USE, ConversationUse
 from roost.worker.conversations.saved import SavedConversation
-from roost.worker.conversations.store import UNLOAD_SAVE_S, ConversationStore, copy_limit_s, save_limit_s
+from roost.worker.conversations.store import UNLOAD_SAVE_S, ConversationStore, copy_limit_s, is_continued, save_limit_s
 from roost.worker.core.reporting.copy_rate import CopyRate
 from roost.worker.timeouts import cpu_slowdown, scaled_timeout
 
@@ -72,14 +72,9 @@ class ConversationTransfer:
         A mere common prefix is not enough, so that nobody can read a conversation by knowing its system prompt.
         """
         wanted = _from_wire(request.wanted)
-
-        def is_continued(held: Conversation) -> bool:
-            shared = held.shared_tokens(wanted.owner, wanted.text)
-            return held.tokens - MIN_SAVED_TOKENS < shared >= wanted.tokens + MIN_SAVED_TOKENS
-
         for server in list(self._store.servers):
-            await server.save_idle(is_continued)
-        continued = [each for each in self._store if is_continued(each.conversation)]
+            await server.save_idle(lambda held: is_continued(held, wanted))
+        continued = [each for each in self._store if is_continued(each.conversation, wanted)]
         saved = max(continued, key=lambda each: each.conversation.tokens, default=None)
         if saved is None:
             raise StateGone(self._name)

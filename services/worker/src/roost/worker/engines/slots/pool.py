@@ -9,7 +9,7 @@ from typing import Final
 from roost.cluster.model_spec import MAX_CONTEXT_TOKENS
 from roost.worker.conversations.matching import LONG_PREFILL_BYTES, MAX_TEXT_BYTES, Conversation, Owner
 from roost.worker.conversations.returns import ConversationUse
-from roost.worker.conversations.store import UNMEASURED_TOKEN_S
+from roost.worker.conversations.store import UNMEASURED_TOKEN_S, is_continued
 from roost.worker.engines.slots.claims import claim_for_inputs, claim_for_response, must_take_turns
 from roost.worker.engines.slots.counting import count_prompt
 from roost.worker.engines.slots.leases import Slot
@@ -81,12 +81,19 @@ class AdapterSlots:
         return returns.begin_turn(prompt.owner, prompt.text, user.caller, time.monotonic(), is_background=user.is_background)
 
     async def _fetch(self, prompt: Conversation, peer: str, use: ConversationUse) -> None:
-        """Copy a prompt's conversation from the worker that has more of it."""
+        """Copy a prompt's conversation from the worker or the other replica that has more of it."""
         slots, owner, text = self._slots, prompt.owner, prompt.text
-        if text and peer and self.saves:
-            live = [each.shared_tokens(owner, text) for each in slots.idle_conversations()]
-            wanted = Conversation(owner, text, tokens=max(slots.store.best(owner, text)[1], *live, 0))
+        replicas = [each for each in slots.store.servers if each is not slots and each.model == slots.model]
+        if not (text and (peer or replicas) and self.saves):
+            return
+        live = [each.shared_tokens(owner, text) for each in slots.idle_conversations()]
+        wanted = Conversation(owner, text, tokens=max(slots.store.best(owner, text)[1], *live, 0))
+        if peer:
             await slots.store.fetch(peer, wanted, slots.token_s, self._token_bytes, ConversationUse(is_background=use.is_background))
+            return
+        for replica in replicas:
+            if any(is_continued(each, wanted) for each in replica.idle_conversations()):
+                await replica.save_idle(lambda held: is_continued(held, wanted))
 
     async def _take(self, prompt: Conversation, origin: RequestOrigin, response: SegmentedResponse, *, is_pinned: bool) -> Slot | Shortage:
         slots = self._slots
