@@ -189,3 +189,15 @@ def test_only_the_conversations_of_a_worker_that_has_ended_count_as_left(tmp_pat
     assert has_conversations(root)
     monkeypatch.setattr(type(root), "glob", Mock(side_effect=PermissionError))
     assert not has_conversations(root)
+
+
+async def test_an_earlier_turn_stays_while_another_replica_is_about_to_restore_it(saving):
+    earlier = finish(saving, begin(saving, "a", GB))
+    replica = Mock(files_to_restore=lambda: [earlier])
+    saving.servers.add(replica)
+    finish(saving, begin(saving, "a", GB))
+    assert await saving.is_intact(earlier)
+
+    saving.servers.remove(replica)
+    latest = finish(saving, begin(saving, "a", GB))
+    assert list(saving) == [latest]

@@ -174,8 +174,11 @@ class ConversationStore:
             return []
         files = list(self._saved)
         needed = needed_by(self._open_prompts(), files)
-        needed += [file for server in self.servers for file in server.files_to_restore() if isinstance(file, SavedConversation)]
+        needed += self._files_to_restore()
         return choose_victims(files, needed, Newcomer(conversation, use), excess_bytes, excess_files)
+
+    def _files_to_restore(self) -> list[SavedConversation]:
+        return [file for server in self.servers for file in server.files_to_restore() if isinstance(file, SavedConversation)]
 
     def _capacity(self) -> int:
         """Return the most bytes that the files may take: the budget, or less on a full disk."""
@@ -231,8 +234,9 @@ class ConversationStore:
             close_later(file)
             self.drop(saved)
             return
+        needed = self._files_to_restore()  # another replica may be about to read an earlier turn
         for other in self:
-            if other.file >= 0 and saved.conversation.replaces(other.conversation):
+            if other.file >= 0 and saved.conversation.replaces(other.conversation) and other not in needed:
                 self.drop(other)
         self.reserved_bytes -= saved.size_bytes
         saved.size_bytes = size_bytes
