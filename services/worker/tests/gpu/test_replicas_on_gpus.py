@@ -14,6 +14,7 @@ from roost.cluster.errors import EngineFailed, ModelLoadFailed, NoCapacity, Unkn
 from roost.cluster.memory.victims import Victims
 from roost.cluster.models.replica_names import further_replicas, numbered
 from roost.cluster.models.replicas import replicas_of
+from roost.cluster.models.single_servers import is_single_server
 from roost.worker.requests.generation import GenerationRequest, NumberedToken
 
 
@@ -76,6 +77,30 @@ async def test_a_server_that_two_would_collide_with_stays_single(tmp_path, gpus,
         }
         with pytest.raises(NoCapacity):
             await running.runtime.load(numbered("m", 2))
+
+
+@pytest.mark.parametrize(
+    ("line", "is_single"),
+    [
+        ("vllm serve m --port {port} --master-port 29500", True),  # vllm#43206
+        ("env VLLM_PORT=40000 vllm serve m --port {port}", True),  # gpustack#4312
+        ("sglang --port {port} --dist-init-addr 127.0.0.1:5000", True),
+        ("docker run -p {port}:8000 -p 127.0.0.1:9090:9090 image", True),
+        ("docker run -p 127.0.0.1:{port}:8000 image", False),
+        ("docker run -p {port}:8000 image --port 8000", False),
+        ("vllm serve m --port {port} --top-p 1 --metrics-port 0", False),
+    ],
+)
+def test_any_fixed_port_of_the_host_keeps_a_server_single(line, is_single):
+    assert is_single_server(line.split(), (), {}) is is_single
+
+
+async def test_replicas_on_several_gpus_share_none(tmp_path, monkeypatch):  # gpustack#3647
+    gpus = StandInGpus(tmp_path / "gpus", [CARD] * 4, llama_cpp=False).install(monkeypatch)
+    async with gpu_worker(tmp_path, server("m", tmp_path, 20, more="gpus = 2")) as running:
+        first, second = await load_both(running)
+        assert sorted(pid for each in holders(gpus) for pid in each) == sorted([first, second] * 2)
+        assert all(len(each) == 1 for each in holders(gpus))
 
 
 async def test_a_crash_leaves_the_model_healthy_and_its_sibling_serves(tmp_path, gpus):
