@@ -147,6 +147,14 @@ def test_a_lost_worker_gets_one_unload_for_each_model_that_it_held(records):
     assert [(each.worker, each.model, each.seconds) for each in records.events() if each.reason == "worker_lost"] == [("w", "b", 2.5)]
 
 
+def test_a_lost_worker_gets_an_unload_for_each_replica_that_was_left(records):
+    steps = [(0, "loaded", 9), (1, "loaded", 9), (2, "loaded", 9), (3, "unloaded", 2), (4, "load_failed", 1)]
+    records.add(events=[wire.ModelEvent(at=NOW + at, worker="w", model="a", event=event, seconds=seconds) for at, event, seconds in steps])
+    for _ in range(2):
+        records.run(record_writes.record_lost, lost_at={"w": NOW + 5})
+    assert sorted(each.seconds for each in records.events() if each.reason == "worker_lost") == [3, 5]
+
+
 def test_a_worker_that_was_only_cut_off_keeps_its_models_in_the_history(records):
     records.add(events=[wire.ModelEvent(at=NOW - 100, worker="w", model="m", event="loaded")])
     records.run(record_writes.record_lost, lost_at={"w": NOW - 50})

@@ -15,6 +15,7 @@ from hang_timeout import HANG_TIMEOUT_S
 from local_cluster import LocalCluster
 from serve_process import serving
 from stand_in_gpus import StandInGpus
+from stub_hub import stub_hub
 from tiny_gguf import write_tiny_gguf
 from unique_ports import free_port
 
@@ -103,3 +104,27 @@ def test_conversations_keep_to_their_replicas_and_survive_the_loss_of_one(tmp_pa
             assert lines[-1] == "data: [DONE]"
             assert not any('"error"' in line for line in lines), lines[-2:]
     assert not gpus.failures()
+
+
+def test_commands_count_and_show_the_replicas_of_a_model_that_must_be_downloaded(tmp_path, monkeypatch):
+    gpus = StandInGpus(tmp_path / "gpus", [CARD] * 2).install(monkeypatch)
+    file = write_tiny_gguf(tmp_path / "m.gguf")
+    models = tmp_path / "models.toml"
+    with stub_hub() as hub:
+        hub.files["/m.gguf"] = file.read_bytes()
+        bounded = f'[models.few]\nsource = "path:{file}"\nmax_copies = 1\n[models.many]\nsource = "path:{file}"\nmin_copies = 3\n'
+        models.write_text(f'[models.m]\nsource = "{hub.address}/m.gguf"\n{bounded}')
+        with serving(tmp_path, models, ROOST_COORDINATOR_PLANS="copies") as server:
+            server.roost("load", "m", "--replicas", "2")
+            assert list(map(len, servers(gpus))) == [1, 1]
+            server.roost("generate", "m", "ba", "--max-tokens", "2", "--request-id", "mine")
+            assert " #" in server.roost("explain", "mine")
+            rows = [line for line in server.roost("top", "--gpus", "--once").splitlines() if line.startswith("gpu")]
+            assert sorted(row.split()[-1] for row in rows) == ["#1", "#2"]
+            assert "max_copies" in server.roost("load", "few", "--replicas", "2", code=5)
+
+            server.roost("load", "many")
+            assert "min_copies" in server.roost("doctor")
+            while not (steps := json.loads(server.roost("plan", "bounds", "--do", "--json"))["steps"]):
+                pass
+            assert [(each["worker_id"], each["model"], each.get("failure") or "") for each in steps] == [("worker-1", "many", "")]

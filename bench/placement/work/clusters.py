@@ -139,7 +139,7 @@ def simulate(folder: Path, cluster: Cluster, setup: Setup) -> Outcome:
     if gpus := setup.gpus_per_worker:
         pools = MemoryPool(HOST, 0), *[MemoryPool(f"gpu{number}", MODEL_BYTES) for number in range(gpus)]
         configs = [SimWorkerConfig(Capacity(gpus * MODEL_BYTES, 0, QUEUE_CAPACITY, pools=pools))] * (cluster.workers // gpus)
-        models = [replace(each, footprint=Footprint(1, MODEL_BYTES, 0)) for each in models]
+        models = tuple(replace(each, footprint=Footprint(1, MODEL_BYTES, 0)) for each in models)
     simulation = Simulation(
         workers=len(configs),
         trace=trace,

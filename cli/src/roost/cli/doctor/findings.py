@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import enum
 from collections import Counter, defaultdict
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from functools import partial
 from typing import Final, NamedTuple
 
-from roost.client.results import ClusterState, ModelSnapshot, WorkerSnapshot
+from roost.client.results import ClusterState, ModelForecast, ModelSnapshot, WorkerSnapshot
 from roost.cluster.config_entries import FAILED, ConfigEntry
 from roost.cluster.fingerprints import CPU_TYPE, parts_of
 from roost.cluster.gpu_status import GPU_LOST, remedy_for
@@ -92,8 +92,11 @@ def _check_worker(worker: WorkerSnapshot, wall_s: float) -> Iterator[Finding]:
 
 def _check_replicas(state: WorkerState) -> Iterator[Finding]:
     for name, failure in state.failing.items():
-        if name != model_of(name):
-            yield warning(f"{label_of(name)} did not start on {state.node_id}: {failure.why}", f"see `roost logs {model_of(name)}`")
+        if name != (model := model_of(name)):
+            yield warning(
+                f"{label_of(name)} did not start on {state.node_id}: {failure.why}",
+                f"see `roost logs {model}`; `roost unpin {model}` ends the attempts of a pin",
+            )
     for label, status in [each for each in labelled(state.models) if each[1].overdue_s]:
         place = f"{label} on {state.node_id}"
         if not status.is_ready and status.size_bytes:
@@ -126,6 +129,14 @@ def _check_model(snapshot: ModelSnapshot, workers: Sequence[WorkerSnapshot]) -> 
     elif size and capacities and 0 < max(capacities) < size and min(capacities) > 0:
         problem = f"{name} needs {size / 1e9:.1f} GB of memory, and at most {max(capacities) / 1e9:.1f} GB is offered"
         yield broken(problem, "raise --memory, or use a smaller quantization")
+
+
+def check_minimums(forecasts: Iterable[ModelForecast]) -> Iterator[Finding]:
+    """Report the models that have some replicas, but fewer than their minimum."""
+    for each in forecasts:
+        if 0 < each.copies_held < each.min_copies:
+            problem = f"{each.model} has {each.copies_held} of its {each.min_copies} replicas (min_copies)"
+            yield warning(problem, "add workers or GPUs, or lower min_copies")
 
 
 def _check_evictions(workers: Sequence[WorkerSnapshot]) -> Iterator[Finding]:

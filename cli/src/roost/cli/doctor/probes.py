@@ -24,13 +24,14 @@ from roost.cli.doctor.findings import (
     check_agreement,
     check_engines,
     check_keys,
+    check_minimums,
     check_overcommit,
     check_state,
     check_versions,
     warning,
 )
 from roost.cli.doctor.monitoring import GRAFANA_TOKEN_VARIABLE, check_grafana, check_prometheus
-from roost.client.results import ClusterState, WorkerSnapshot
+from roost.client.results import ClusterState, ModelForecast, WorkerSnapshot
 from roost.client.transport.targets import parse_schedulers, parse_target
 from roost.cluster.errors import InvalidField, RoostError
 from roost.cluster.worker_state import Liveness
@@ -86,7 +87,8 @@ async def run_checks(
     # On the peer network, this command has a container of its own, whose limit is not the workers'.
     machine_bytes = physical_memory_bytes() if is_on_peer_network() else machine_memory_bytes()
     overcommitted = check_overcommit(fullest, LOOPBACK | {socket.gethostname()}, machine_bytes)
-    of_state = (*check_state(fullest, time.time()), *check_agreement(views), *overcommitted)
+    minimums = check_minimums(await _fetch_forecasts(connection, timeout_s))
+    of_state = (*check_state(fullest, time.time()), *minimums, *check_agreement(views), *overcommitted)
     for finding in (*of_state, *check_versions(await fetch_versions(connection, fullest.workers, gateways, timeout_s))):
         yield finding
     live = sum(worker.liveness is Liveness.LIVE for worker in fullest.workers)
@@ -176,6 +178,14 @@ async def fetch_fingerprints(workers: Sequence[WorkerSnapshot], tls: TlsFiles | 
     return dict(
         await asyncio.gather(*(fetch(worker) for worker in live if any(replica_counts[name] > 1 for name in worker.state.ready_models)))
     )
+
+
+async def _fetch_forecasts(connection: Connection, timeout_s: float) -> Sequence[ModelForecast]:
+    try:
+        async with connection.client(timeout_s=timeout_s) as client:
+            return await client.forecast()
+    except RoostError:  # such as a role that may not read them
+        return ()
 
 
 async def _check_gossip_keys(connection: Connection, timeout_s: float) -> AsyncGenerator[Finding]:

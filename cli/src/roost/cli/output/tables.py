@@ -155,6 +155,8 @@ def _resident(label: str, model: ModelStatus, state: WorkerState) -> str:
     text = label
     if label != model.name and (gpus := gpu_names(state, model)):
         text += f" on {'+'.join(gpus)}"
+    if label != model.name and (model.in_flight or model.queued):
+        text += f" ({model.in_flight} running, {model.queued} queued)"
     if model.phase is not ModelPhase.READY:
         text += " (loading, overdue)" if model.overdue_s else " (loading)"
     if model.is_pinned:

@@ -125,13 +125,13 @@ def load(
     model: Model,
     *,
     connection: Connection,
-    replicas: Annotated[int | None, typer.Option("--replicas", metavar="N", help="Number of replicas; default 1.")] = None,
+    replicas: Annotated[int | None, typer.Option("--replicas", metavar="N", help="Least number of replicas; default 1.")] = None,
     worker: Worker = "",
     pin: Annotated[bool, typer.Option("--pin", metavar="", help="Protect the model from eviction.")] = False,
     timeout: LongTimeout = DEFAULT_TIMEOUT_S,
     as_json: AsJson = False,
 ) -> None:
-    """Load MODEL on one or more workers and wait until it is ready. Ctrl-C cancels the load."""
+    """Load MODEL on one or more workers or GPUs, and wait until it is ready. Ctrl-C cancels the load."""
     if replicas is not None and worker:
         raise typer.BadParameter("give --replicas or --worker, not both")
     if replicas is not None and replicas < 1:

@@ -110,8 +110,9 @@ def explain(
             console.print(without_workers(rows) if is_one_machine else rows)
             return
         for number, decision in enumerate(decisions, 1):
-            console.print(describe_decision(decision, number, len(decisions), is_one_machine=is_one_machine), soft_wrap=True)
-            if decision.considered and not is_one_machine:
+            had_no_choice = is_one_machine and not any(each.replica for each in decision.considered)
+            console.print(describe_decision(decision, number, len(decisions), is_one_machine=had_no_choice), soft_wrap=True)
+            if decision.considered and not had_no_choice:
                 console.print(candidates_table(decision))
                 console.print(price_table(decision) or "")
 
@@ -226,7 +227,7 @@ def candidates_table(explained: ExplainedDecision) -> Table:
 
 def price_table(explained: ExplainedDecision) -> Table | None:
     """Build a table of the terms of the cheapest workers' prices, without those that are 0 for all. None if the policy has no price."""
-    costs = {each.worker_id: each.cost for each in explained.considered if each.cost is not None}
+    costs = {_name_of(each): each.cost for each in explained.considered if each.cost is not None}
     names = list(costs)[:MAX_PRICED]
     if not names:
         return None
@@ -239,9 +240,13 @@ def price_table(explained: ExplainedDecision) -> Table | None:
     return result_table
 
 
+def _name_of(worker: ConsideredWorker) -> str:
+    return f"{worker.worker_id} #{worker.replica} {'+'.join(worker.gpus)}".rstrip() if worker.replica else worker.worker_id
+
+
 def _state_cells(worker: ConsideredWorker, *, is_chosen: bool, has_gpus: bool, has_tiers: bool) -> list[str]:
     used, capacity = worker.memory_used_bytes, worker.memory_capacity_bytes
-    name = f"{worker.worker_id} #{worker.replica} {'+'.join(worker.gpus)}".rstrip() if worker.replica else worker.worker_id
+    name = _name_of(worker)
     return [
         f"{name} (chosen)" if is_chosen else name,
         worker.phase.value if worker.phase is not None else "absent",

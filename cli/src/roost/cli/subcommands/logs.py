@@ -63,7 +63,7 @@ def logs(
     """Show the output of a model's server process, also after it has crashed or been unloaded.
 
     Each worker keeps a model's last 2,000 lines in memory. With several workers, each line starts with the worker's name. Those of a
-    worker's second replica start with [replica 2]. Needs the operator role, because a server's output may quote prompts.
+    worker's second replica start with "replica 2" in brackets. Needs the operator role, because a server's output may quote prompts.
     """
 
     async def main() -> ExitCode:

@@ -8,7 +8,7 @@ from typing import NamedTuple
 from roost.cli.output.tables import percent_text, size_text, stored_text
 from roost.client.results import ClusterState, ModelSnapshot, WorkerSnapshot
 from roost.cluster.memory.pool_use import PoolUse, gpu_names
-from roost.cluster.models.replicas import labelled
+from roost.cluster.models.replicas import labelled, replica_on
 from roost.cluster.models.tier_use import tier_uses
 from roost.cluster.worker_state import CacheCounters, Liveness, ModelStatus
 
@@ -118,17 +118,18 @@ def gpu_rows(state: ClusterState, *, is_one_machine: bool = False) -> list[TopRo
 def _gpu_row(worker: WorkerSnapshot, use: PoolUse, position: int, *, is_one_machine: bool) -> TopRow:
     pool, node_id = use.pool, worker.state.node_id
     order = f"{node_id} {position:02}"  # by name, gpu10 would come before gpu2
+    here = [(*replica_on(status, position - 1), size_bytes) for status, size_bytes in use.models]
     cells = (
         Cell(pool.name if is_one_machine else f"{node_id} {pool.name}", order),
         _percent(pool.utilization),
         *(Cell(size_text(size_bytes), size_bytes) for size_bytes in (pool.used_bytes, pool.capacity_bytes, pool.other_bytes)),
-        _names([status for status, _ in use.models]),
+        Cell(" ".join(label if status.is_ready else f"({label})" for label, status, _ in here) or "-", len(here)),
     )
     details = (
         f"{pool.device or 'unknown device'} · {size_text(pool.total_bytes)} in total",
         *(
-            f"{status.name}: {size_text(size_bytes)} here, {status.in_flight} running, {status.queued} queued"
-            for status, size_bytes in use.models
+            f"{label}: {size_text(size_bytes)} here, {status.in_flight} running, {status.queued} queued"
+            for label, status, size_bytes in here
         ),
     )
     return TopRow(order, cells, details, is_unhealthy=worker.liveness.value != "live")

@@ -83,6 +83,9 @@ def load_targets(view: ClusterView, request: LoadRequest, reserved: Callable[[st
     if sum(capacities.values()) < request.replicas:
         further = sum(capacities.values()) - len(ranked)
         raise _too_few_workers_error(view, request, ready=len(ready), able=len(able), further=further, available=available)
+    known = view.model(base)
+    if known is not None and request.replicas > len(ranked) and 0 < known.max_copies < request.replicas:
+        raise NoWorkers(f"{request.replicas} replicas of {request.model} were requested, but its max_copies is {known.max_copies}")
     if any(has_gpu_for(entry, base) for entry in ranked):
         ranked.sort(key=lambda entry: has_lost_gpu_for(entry, base))
     chosen = ranked[: request.replicas]
@@ -95,6 +98,19 @@ def load_targets(view: ClusterView, request: LoadRequest, reserved: Callable[[st
         to_load=tuple(sorted(entry.node_id for entry in chosen if entry.node_id not in unchanged)),
         replicas=replicas,
     )
+
+
+def unsized_gpu_workers(view: ClusterView, request: LoadRequest) -> list[str]:
+    """Return the workers with several GPUs that must download a model before they can say how many replicas they hold."""
+    names = []
+    for entry in view.entries.values() if request.replicas > 1 else ():
+        known = view.model_on(entry, request.model)
+        if known is None or known.can_replicate or known.base or len(entry.state.pools) <= 2 or not entry.is_available:
+            continue
+        tier = tier_on(entry.state, request.model, known, is_on_peer=False)
+        if tier in (StorageTier.HUB, StorageTier.FETCHING) and view.can_load(entry.node_id, request.model):
+            names.append(entry.node_id)
+    return sorted(names)[: request.replicas]
 
 
 def _most_replicas(view: ClusterView, entry: WorkerEntry, model: str) -> int:
@@ -111,8 +127,8 @@ def _most_replicas(view: ClusterView, entry: WorkerEntry, model: str) -> int:
         free.give(holding_of(known).on(cards), -1)
         count += 1
         taken += cards
-    status = state.models.get(model)
-    return max(1, count, 0 if status is None else len(status.replicas))
+    held = state.models.get(model)
+    return max(1, count, 0 if held is None else len(held.replicas))
 
 
 def _replicas_to_load(entry: WorkerEntry, request: LoadRequest, count: int) -> tuple[str, ...]:
@@ -180,5 +196,20 @@ def _too_few_workers_error(
         return NoWorkers(f"{request.replicas} replicas of {request.model} were requested, but the workers' GPUs hold at most {most}")
     return NoWorkers(
         f"{request.model} was requested on {request.replicas} worker(s): {ready} of {len(available)} available worker(s) have it ready and "
-        f"{able} more can load it"
+        f"{able} more can load it{_limit_on_gpus(view, available, request)}"
     )
+
+
+def _limit_on_gpus(view: ClusterView, available: list[WorkerEntry], request: LoadRequest) -> str:
+    """Return a sentence on why the first worker with several GPUs holds no further replica, or ""."""
+    for entry in available if request.replicas > 1 else ():
+        known = view.model_on(entry, request.model)
+        if known is None or len(entry.state.pools) <= 2:
+            continue
+        if not known.can_replicate:
+            return ". A worker runs it only once, because it is on the CPU, or its entry fixes a port, a container name or its GPUs"
+        pinned = sorted([name for name, status in entry.state.models.items() if status.is_pinned and name != request.model])
+        if pinned:
+            return f". Pins take its GPUs ({', '.join(pinned)}); free some with `roost unpin`"
+        return ". A worker's GPUs hold it only once"
+    return ""

@@ -9,7 +9,7 @@ import math
 from collections.abc import Callable, Collection
 
 from roost.cluster.memory.victims import Victims
-from roost.cluster.models.replica_names import model_of, worker_of
+from roost.cluster.models.replica_names import model_of
 from roost.placement.config import SchedulerConfig
 from roost.placement.cost.card_evictions import first_victims
 from roost.placement.decision import Decision
@@ -119,7 +119,7 @@ class Planner:
     def start_migrations(self, decision: Decision) -> None:
         """Order the worker chosen for a request to move running streams elsewhere, if the decision requires that to free memory."""
         for model in dict.fromkeys(move.model for move in decision.moves):
-            self._emit(MigrateEffect(*self._address(decision.worker_id, model), decision.reason))
+            self._emit(MigrateEffect(*self._placer.fleet.address(decision.worker_id, model), decision.reason))
 
     def _on_wait(self, request: PlacementRequest, choice: Choice | Deferral, backlog: int, now: float) -> None:
         for plan in self._wait_listeners:
@@ -148,7 +148,7 @@ class Planner:
             if isinstance(step, PlannedLoad):
                 self._start_load(step, now)
             else:
-                self._emit(MigrateEffect(*self._address(step.node_id, step.model), step.why))
+                self._emit(MigrateEffect(*self._placer.fleet.address(step.node_id, step.model), step.why))
 
     def _start_load(self, load: PlannedLoad, now: float) -> None:
         context = self._placer.plan_context
@@ -156,9 +156,4 @@ class Planner:
         spare_copies = () if load.in_place_of or target is None else first_victims(context.eviction, target, load.model)
         self._placer.record_load_command(load.node_id, load.model, now)
         victims = Victims(load.in_place_of, spare_copies, load.evicts_no_other)
-        self._emit(LoadEffect(*self._address(load.node_id, load.model), load.why, victims))
-
-    def _address(self, place: str, name: str) -> tuple[str, str]:
-        """Return the worker for a command about one replica, and the name by which that worker tells it from its siblings."""
-        replica = self._placer.fleet.at(place, name)
-        return (worker_of(place), name) if replica is None else (replica.node_id, replica.address_of(name))
+        self._emit(LoadEffect(*self._placer.fleet.address(load.node_id, load.model), load.why, victims))

@@ -13,7 +13,10 @@ from typing import Final
 import grpc
 
 from roost.cluster.errors import NoCapacity, RoostError, WorkerUnreachable
-from roost.cluster.view import ClusterView
+from roost.cluster.models.replica_names import replica_name, split_replica
+from roost.cluster.models.replicas import by_replica
+from roost.cluster.view import ClusterView, WorkerEntry
+from roost.cluster.worker_state import ModelStatus
 from roost.gossip.gossip_events import GossipEvents
 from roost.gossip.local_worker import LocalWorker
 from roost.gossip.protocol.node import Node
@@ -125,12 +128,18 @@ def _is_visible(view: ClusterView, worker_id: str, action: Action) -> bool:
     if isinstance(action, Drain):
         return entry.state.is_draining is not action.is_resume
     if isinstance(action, LoadModel):
-        status = entry.state.models.get(action.model)
+        status = _status_of(entry, action.model)
         return status is not None and status.is_ready and (status.is_pinned or not action.is_pinned)
     if isinstance(action, UnpinModel):
         status = entry.state.models.get(action.model)
         return status is None or not status.is_pinned
-    return isinstance(action, Cancel | RerouteRequests | ReadModelAhead) or action.model not in entry.state.models
+    return isinstance(action, Cancel | RerouteRequests | ReadModelAhead) or _status_of(entry, action.model) is None
+
+
+def _status_of(entry: WorkerEntry, name: str) -> ModelStatus | None:
+    """Return the status of the model or the replica that a command names."""
+    model, number = split_replica(name)
+    return by_replica(entry.state.models).get(replica_name(model, number)) if number else entry.state.models.get(name)
 
 
 def _to_roost_error(worker_id: str, address: str, action: Action, error: grpc.aio.AioRpcError) -> RoostError:

@@ -49,6 +49,12 @@ def labelled(models: Mapping[str, ModelStatus]) -> list[tuple[str, ModelStatus]]
     return [(f"{each.name} #{number_of(one.name)}" if each.replicas else each.name, one) for each in ordered for one in replicas_of(each)]
 
 
+def replica_on(status: ModelStatus, card: int) -> tuple[str, ModelStatus]:
+    """Return a model's replica on the GPU with this index, as `labelled` does."""
+    on_card = [(label, each) for label, each in labelled({status.name: status}) if each.footprint and card in each.footprint.cards]
+    return on_card[0] if on_card else (status.name, status)
+
+
 def by_replica(models: Mapping[str, ModelStatus]) -> Mapping[str, ModelStatus]:
     """Return the statuses of a worker's replicas by replica name. That is `models` itself if each has only its first."""
     for status in models.values():

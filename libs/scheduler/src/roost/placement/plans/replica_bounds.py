@@ -37,8 +37,14 @@ class EnforceReplicaBounds(Plan):
                     yield load
             elif 0 < model.max_copies < replicas and fleet.has_ready(model.name):
                 holders = fleet.ready_on(model.name).items()
-                _, running, name = min(
-                    (not fleet.lacks_gpu(each.node_id, model.name), _running(each, model.name), name) for name, each in holders
+                _, _, running, name = min(
+                    (
+                        each.state.models[model.name].is_pinned,
+                        not fleet.lacks_gpu(each.node_id, model.name),
+                        _running(each, model.name),
+                        name,
+                    )
+                    for name, each in holders
                 )
                 if slots_beside(self._context, model.name, name) >= running:
                     yield PlannedMigration(name, model.name, f"replica count {replicas} is above max_copies ({model.max_copies})")

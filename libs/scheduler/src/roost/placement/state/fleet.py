@@ -17,7 +17,7 @@ from typing import Protocol
 
 from roost.cluster.model_spec import is_external
 from roost.cluster.models.known_models import SharedCatalogue
-from roost.cluster.models.replica_names import further_replicas, model_of, replica_name
+from roost.cluster.models.replica_names import further_replicas, model_of, replica_name, worker_of
 from roost.cluster.tracking.worker_entry import unpinned_memory
 from roost.cluster.tracking.worker_memory import fits_unpinned, has_gpu_for, pinned_ram_bytes, unpinned_pools
 from roost.cluster.view import ClusterView, WorkerEntry, fits
@@ -94,6 +94,11 @@ class Fleet:
 
     def get(self, node_id: str) -> Candidate | None:
         return self._candidates.get(node_id)
+
+    def address(self, place: str, name: str) -> tuple[str, str]:
+        """Return the worker for a command about one replica, and the name by which that worker tells it from its siblings."""
+        replica = self.at(place, name)
+        return (worker_of(place), name) if replica is None else (replica.node_id, replica.address_of(name))
 
     def at(self, place: str, model: str) -> Candidate | None:
         """Return the candidate for a model's replica in this place, which may be vacant. Return None if its worker is not available."""

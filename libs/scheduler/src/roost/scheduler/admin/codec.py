@@ -9,6 +9,7 @@ from typing import Final
 
 from roost.cluster.errors import InvalidField, RoostError
 from roost.cluster.memory.victims import Victims
+from roost.cluster.models.replica_names import model_of, worker_of
 from roost.cluster.names import check_model_name, check_victims
 from roost.cluster.values import attributes
 from roost.placement.forecast.forecaster import Forecast
@@ -141,8 +142,8 @@ def planned_to_wire(planned: PlanStepResult) -> coordinator_pb2.PlannedStep:
     (plan, step, is_on), outcome = planned.proposal, planned.outcome
     return coordinator_pb2.PlannedStep(
         plan=plan,
-        worker_id=step.node_id,
-        model=step.model,
+        worker_id=worker_of(step.node_id),
+        model=model_of(step.model),
         action=coordinator_pb2.PLANNED_ACTION_LOAD if isinstance(step, PlannedLoad) else coordinator_pb2.PLANNED_ACTION_MOVE,
         reason=step.why,
         automatic=is_on,

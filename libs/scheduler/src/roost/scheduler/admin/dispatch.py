@@ -11,6 +11,7 @@ from collections.abc import Callable
 from typing import Final
 
 from roost.cluster.errors import NoCapacity, RoostError
+from roost.cluster.models.log_fields import log_fields
 from roost.placement.effects import CommandEffect, LoadEffect, MigrateEffect, ReadAheadEffect, RerouteEffect
 from roost.scheduler.admin.commands import Action, LoadModel, ReadModelAhead, RerouteRequests, UnloadModel
 from roost.scheduler.admin.operations import CommandRouter
@@ -37,7 +38,7 @@ class CommandDispatcher:
             self._pending.add(key)
             self._queue.put_nowait(effect)
         self._log_method(effect)(
-            f"{_event_prefix(effect)}_wanted", worker_id=effect.node_id, model=effect.model, is_sent=is_sent, why=effect.why
+            f"{_event_prefix(effect)}_wanted", worker_id=effect.node_id, **log_fields(effect.model), is_sent=is_sent, why=effect.why
         )
 
     async def run(self, commands: CommandRouter) -> None:
@@ -54,7 +55,7 @@ class CommandDispatcher:
                 self._log_rejection(effect, result.message, is_expected=result.reason == NoCapacity.reason and _may_lose_race(effect))
             else:
                 self._log_method(effect)(
-                    f"{_event_prefix(effect)}_ended", worker_id=effect.node_id, model=model, elapsed_s=round(result.elapsed_s, 3)
+                    f"{_event_prefix(effect)}_ended", worker_id=effect.node_id, **log_fields(model), elapsed_s=round(result.elapsed_s, 3)
                 )
         except RoostError as error:
             self._log_rejection(effect, str(error))
@@ -67,7 +68,7 @@ class CommandDispatcher:
 
     def _log_rejection(self, effect: CommandEffect, why: str, *, is_expected: bool = False) -> None:
         log_method = self._log.info if is_expected else self._log.warning
-        log_method(f"{_event_prefix(effect)}_refused", worker_id=effect.node_id, model=effect.model, why=why)
+        log_method(f"{_event_prefix(effect)}_refused", worker_id=effect.node_id, **log_fields(effect.model), why=why)
 
 
 def _action(effect: CommandEffect) -> Action:

@@ -9,17 +9,18 @@ from __future__ import annotations
 import asyncio
 import math
 from collections.abc import Iterable, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, replace
-from typing import Protocol
+from typing import Final, Protocol
 
-from roost.cluster.errors import CommandFailed, InvalidField, NoCapacity, RoostError, WorkerUnreachable
+from roost.cluster.errors import CommandFailed, InvalidField, NoCapacity, NoWorkers, RoostError, WorkerUnreachable
 from roost.cluster.models.replica_names import model_of
 from roost.cluster.models.tiers import StorageTier
 from roost.cluster.names import check_model_name, check_worker_name
 from roost.cluster.view import WorkerEntry
 from roost.cluster.worker_state import Liveness
 from roost.placement.forecast.forecaster import Forecast
-from roost.placement.load_targets import LoadRequest, load_targets
+from roost.placement.load_targets import LoadRequest, LoadTargets, load_targets, unsized_gpu_workers
 from roost.placement.plans.background import COOLDOWN_S, MAX_PER_MINUTE, Proposal
 from roost.placement.plans.plan import PlannedAction, PlannedLoad
 from roost.placement.plans.registry import plan_factory
@@ -29,6 +30,8 @@ from roost.scheduler.shell import DeciderShell
 from roost.service.auth.callers import caller_name
 from roost.service.errors import status_of
 from roost.service.telemetry.logs import Logger
+
+REPORT_WAIT_S: Final = 2.0  # for a worker's report of a model that it has just loaded
 
 
 class CommandRouter(Protocol):
@@ -75,7 +78,16 @@ class Operations:
     async def load(self, request: LoadRequest, timeout_s: float) -> list[OperationResult]:
         """Load a model and wait until it is ready on all target workers. Raises an error if no suitable workers can be chosen."""
         request = replace(request, model=self._resolve(request.model))
-        targets = load_targets(self._scheduler.view, request, self._scheduler.placer.reserved, self._router.__contains__)
+        try:
+            targets = self._targets(request)
+        except NoWorkers:
+            if not (unsized := unsized_gpu_workers(self._scheduler.view, request)):
+                raise
+            await self._command(unsized, LoadModel(request.model, operator=caller_name()), timeout_s)
+            with suppress(TimeoutError):
+                async with asyncio.timeout(REPORT_WAIT_S):
+                    await self._scheduler.changes.until(lambda: not unsized_gpu_workers(self._scheduler.view, request))
+            targets = self._targets(request)
         action = LoadModel(request.model, request.is_pinned, operator=caller_name())
         async with asyncio.TaskGroup() as tasks:
             running = {
@@ -87,6 +99,9 @@ class Operations:
             }
         done = _results_or_raise({worker_id: _worst([each.result() for each in attempts]) for worker_id, attempts in running.items()})
         return _sort_by_worker([*done, *(OperationResult(worker_id, is_unchanged=True) for worker_id in targets.unchanged)])
+
+    def _targets(self, request: LoadRequest) -> LoadTargets:
+        return load_targets(self._scheduler.view, request, self._scheduler.placer.reserved, self._router.__contains__)
 
     async def unload(self, model: str, worker_id: str, timeout_s: float, *, when_free: bool = False) -> list[OperationResult]:
         """Unload a model from one worker, or from all live workers if `worker_id` is empty. Raises UnknownModel, UnknownWorker."""
@@ -161,8 +176,9 @@ class Operations:
             return NoCapacity(
                 f"rate limited: this step ran in the last {COOLDOWN_S:g} s, or {MAX_PER_MINUTE} steps ran in a minute", COOLDOWN_S
             )
-        action = LoadModel(step.model) if isinstance(step, PlannedLoad) else UnloadModel(step.model, migrates=True)
-        return await self._attempt(step.node_id, action, timeout_s)
+        worker_id, name = self._scheduler.placer.fleet.address(step.node_id, step.model)
+        action = LoadModel(name) if isinstance(step, PlannedLoad) else UnloadModel(name, migrates=True)
+        return await self._attempt(worker_id, action, timeout_s)
 
     async def _command(self, worker_ids: Iterable[str], action: Action, timeout_s: float) -> list[OperationResult]:
         async with asyncio.TaskGroup() as tasks:

@@ -10,7 +10,7 @@ from operator import attrgetter
 from typing import Any, Final
 
 from google.protobuf.message import Message
-from sqlalchemy import Connection, Table, Text, func, select
+from sqlalchemy import Connection, Table, Text, select
 from sqlalchemy.dialects import postgresql, sqlite
 
 from roost.coordinator.database.schema import COUNTS, KEY_TOKENS, MODEL_EVENTS, REQUESTS, SOURCES, USAGE
@@ -104,19 +104,29 @@ def _add(connection: Connection, table: Table, rows: Sequence[Row], summed: Iter
 
 
 def record_lost(connection: Connection, lost_at: Mapping[str, float]) -> None:
-    """Record an unload for each model that a worker still had when it was lost. `lost_at` has that time, by worker."""
-    events, lost = MODEL_EVENTS.c, []
-    for worker, at in lost_at.items():
-        last = select(events.model, func.max(events.at).label("at")).where(events.worker == worker, events.at <= at).group_by(events.model)
-        latest = last.subquery()
-        joined = MODEL_EVENTS.join(latest, (events.model == latest.c.model) & (events.at == latest.c.at))
-        held = select(MODEL_EVENTS).select_from(joined).where(events.worker == worker, events.event.in_(("loaded", "woke")))
-        lost += [
-            ModelEvent(at=at, worker=worker, model=row.model, event="unloaded", reason="worker_lost", seconds=at - row.at)
-            for row in connection.execute(held)
-        ]
+    """Record an unload for each replica that a worker still had when it was lost. `lost_at` has that time, by worker."""
+    lost = [
+        ModelEvent(at=at, worker=worker, model=model, event="unloaded", reason="worker_lost", seconds=at - loaded_at)
+        for worker, at in lost_at.items()
+        for model, times in _open_loads(connection, worker, at).items()
+        for loaded_at in times
+    ]
     if lost:
         connection.execute(MODEL_EVENTS.insert(), _rows(MODEL_EVENTS, lost, max(lost_at.values())))
+
+
+def _open_loads(connection: Connection, worker: str, until: float) -> dict[str, list[float]]:
+    """Return when each replica that a worker still had was loaded, by model. An unload's `seconds` lead back to its load."""
+    events = MODEL_EVENTS.c
+    rows = select(events.model, events.event, events.at, events.seconds).where(events.worker == worker, events.at <= until)
+    loads: dict[str, list[float]] = {}
+    for model, event, at, seconds in connection.execute(rows.order_by(events.at)):
+        times = loads.setdefault(model, [])
+        if event in ("loaded", "woke"):
+            times.append(at)
+        elif times and event != "load_failed" and (seconds or len(times) == 1):
+            times.remove(min([(abs(at - seconds - each), each) for each in times])[1])
+    return loads
 
 
 def record_returned(connection: Connection, started_at: Mapping[str, float]) -> None:

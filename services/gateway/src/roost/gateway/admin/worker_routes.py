@@ -52,7 +52,7 @@ class WorkerRoutes:
         for state in (each.state for each in await self._workers() if each.liveness is not Liveness.DEAD):
             for name, model in state.models.items():
                 for status in replicas_of(model):
-                    replica: dict[str, Json] = {"worker": state.node_id, "is_ready": status.is_ready, "pinned": status.is_pinned}
+                    replica: dict[str, object] = {"worker": state.node_id, "is_ready": status.is_ready, "pinned": status.is_pinned}
                     if model.replicas:
                         replica |= {"replica": number_of(status.name), "gpus": list(gpu_names(state, status))}
                     replicas.setdefault(name, []).append(replica)

@@ -26,6 +26,7 @@ async def keep_pinned(runtime: Runtime) -> None:
         while True:
             keepers = {name: task for name, task in keepers.items() if not task.done()}
             await _follow_renames(runtime)
+            await _follow_single_models(runtime)
             for name in sorted(runtime.pins.names - keepers.keys()):
                 keepers[name] = tasks.create_task(_keep(runtime, name), name="pinned model")
             await asyncio.sleep(CHECK_S)
@@ -38,6 +39,18 @@ async def _follow_renames(runtime: Runtime) -> None:
         with suppress(UnknownModel):
             pins.add(replica_name(catalogue.get(model_of(name)).name, number_of(name)))
             pins.discard(numbered(model_of(name), number_of(name)))
+            await pins.save()
+
+
+async def _follow_single_models(runtime: Runtime) -> None:
+    """Give the first replica the pin of another that is gone, if the model can now have only one."""
+    core, pins = runtime.core, runtime.pins
+    for name in sorted(pins.names):
+        model = model_of(name)
+        is_orphaned = model not in pins.names and name not in core.cache.replica_names(model)
+        if is_orphaned and model in core.catalogue and not core.catalogue.get(model).can_replicate:
+            pins.add(model)
+            pins.discard(name)
             await pins.save()
 
 

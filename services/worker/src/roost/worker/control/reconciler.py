@@ -130,10 +130,11 @@ class Reconciler:
             self._changes.complete(name)
             self.restart(name)
             return
-        holding = self._recipes.preview(wanted).holding
+        recipe = self._recipes.preview(wanted)
+        holding = recipe.holding
         if (error := cache.budget.too_large(name, holding)) is not None:
             self._changes.advance(name, ChangeStage.FAILED, str(error))
-        elif not cache.fits_beside_pinned(self._first_replica(name), holding):
+        elif not cache.can_restart_as(self._first_replica(name), holding, is_single=not recipe.spec.can_replicate):
             self._changes.advance(name, ChangeStage.FAILED, "it does not fit beside the pinned models")
         else:
             self._changes.advance(name, ChangeStage.ON_TRIAL)

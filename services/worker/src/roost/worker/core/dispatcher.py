@@ -94,12 +94,17 @@ class JobDispatcher:
         if old.is_running or old not in self.holders:  # an earlier move has let it start, or got it rejected
             return
         del self.holders[old]
-        self.slots.release(job)
         acquired = self.cache.acquire(target.name, target.size_bytes, now, tenant=old.tenant, priority=old.priority, need=old.need)
-        job.lease, job.replica = acquired.lease, target.name
+        job.lease = acquired.lease
         self.holders[job.lease] = job
-        self.slots.admit(job, now, now - (job.waiting_since or job.accepted_at))
+        self.queue_at(job, target, now)
         self.apply_cache_effects((*acquired.effects, *self.cache.release(old, now)))
+
+    def queue_at(self, job: Job, target: Residency, now: float) -> None:
+        """Move a queued job to the queue of another replica, on which it has taken a lease."""
+        self.slots.release(job)
+        job.replica = target.name
+        self.slots.admit(job, now, now - (job.waiting_since or job.accepted_at))
 
     def grant(self, now: float) -> None:
         """Start the queued requests that can run, and reject those among them that would miss their deadlines."""

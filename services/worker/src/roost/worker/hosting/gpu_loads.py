@@ -13,6 +13,7 @@ from typing import Final
 from roost.cluster.errors import ModelLoadFailed
 from roost.cluster.memory.pools import Footprint, Holding, MemoryPool
 from roost.cluster.model_spec import GpuSetup, ModelSpec
+from roost.cluster.models.log_fields import log_fields
 from roost.cluster.sizes import format_size
 from roost.service.telemetry.logs import get_logger
 from roost.worker.core.cache.residency import Residency
@@ -24,7 +25,6 @@ from roost.worker.engines.sizes import SizesExceedLimits
 from roost.worker.gpu.devices import setup_on
 from roost.worker.gpu.monitor import GpuMonitor, ModelGpuUsage
 from roost.worker.gpu.shares import with_share
-from roost.worker.hosting.log_fields import log_fields
 from roost.worker.recipes.gpu_placement import NO_FILE_YET, after_measurement, after_out_of_memory, after_start
 from roost.worker.recipes.layouts import GpuSpace
 from roost.worker.recipes.model_recipes import ModelRecipes

@@ -8,11 +8,11 @@ from contextlib import contextmanager
 from typing import Final
 
 from roost.cluster.errors import ModelLoadFailed
+from roost.cluster.models.log_fields import log_fields
 from roost.cluster.redaction import without_secrets
 from roost.service.telemetry.logs import get_logger
 from roost.v1.records_pb2 import ModelEvent
 from roost.worker.core.cache.residency import Cause, Residency
-from roost.worker.hosting.log_fields import log_fields
 from roost.worker.metrics import WorkerMetrics
 
 REQUEST: Final = Cause("request")

@@ -12,6 +12,7 @@ from roost.cluster.catalogue import ModelSpec
 from roost.cluster.errors import EngineFailed, ModelLoadFailed
 from roost.cluster.memory.pools import MemoryPool
 from roost.cluster.model_spec import COMMAND, LLAMA_SERVER, engine_kind
+from roost.cluster.models.log_fields import log_fields
 from roost.cluster.models.replica_names import model_of, number_of, numbered
 from roost.cluster.worker_state import CacheResult
 from roost.service.telemetry.logs import get_logger
@@ -29,7 +30,6 @@ from roost.worker.gpu.shares import on_unified_memory
 from roost.worker.hosting.device_checks import DeviceChecks, ObservedDevice
 from roost.worker.hosting.gpu_loads import GpuLoads, WrongMemoryEstimate
 from roost.worker.hosting.gpu_turns import GpuTurns
-from roost.worker.hosting.log_fields import log_fields
 from roost.worker.hosting.model_history import ModelHistory
 from roost.worker.hosting.model_sleep import ModelSleep, SleepSignals
 from roost.worker.hosting.ram_sharing import RamSharing

@@ -10,13 +10,13 @@ from functools import partial
 from typing import TypeVar
 
 from roost.cluster.errors import EngineFailed
+from roost.cluster.models.log_fields import log_fields
 from roost.service.telemetry.logs import get_logger
 from roost.worker.core.cache.residency import Cause, Residency
 from roost.worker.driver import EffectDriver
 from roost.worker.engines import boundary
 from roost.worker.engines.interface import LoadedModel, Sleepable
 from roost.worker.hosting.gpu_loads import GpuLoads
-from roost.worker.hosting.log_fields import log_fields
 from roost.worker.hosting.model_history import ModelHistory
 from roost.worker.tasks import until
 

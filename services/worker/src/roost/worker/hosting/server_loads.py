@@ -5,12 +5,12 @@ from __future__ import annotations
 import asyncio
 from typing import Final
 
+from roost.cluster.models.log_fields import log_fields
 from roost.cluster.models.replica_names import model_of
 from roost.service.telemetry.logs import get_logger
 from roost.worker.core.worker_core import WorkerCore
 from roost.worker.engines import boundary
 from roost.worker.engines.interface import OwnsCache, ServerLoad
-from roost.worker.hosting.log_fields import log_fields
 
 POLL_S: Final = 2.0
 

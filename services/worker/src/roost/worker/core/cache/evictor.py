@@ -69,7 +69,10 @@ class Evictor:
                 candidates = fair
         holder = None if head is None else self._table.port_holder(head.name)
         displaced = [] if holder is None or holder.stage is Stage.CLOSING else [holder]
-        others = sorted([each for each in candidates if each is not holder], key=lambda each: named.get(each.name, math.inf))
+        displaced += [] if head is None else head.displaced_siblings
+        others = sorted(
+            [each for each in candidates if each is not holder and each not in displaced], key=lambda each: named.get(each.name, math.inf)
+        )
         victims = self._budget.victims(wanted, [*closing, *displaced], others, self._budget.share)
         victims += [
             each for each in displaced if each.stage is not Stage.LOADING or each.urgency == BACKGROUND
@@ -86,7 +89,9 @@ class Evictor:
                 self._table.set_draining(victim, is_draining=True)
                 draining.add(victim.name)
             else:
-                sleeps = self._max_sleepers > 0 and victim is not holder and may_sleep(self._budget, victim, wanted, [*closing, *victims])
+                sleeps = (
+                    self._max_sleepers > 0 and victim not in displaced and may_sleep(self._budget, victim, wanted, [*closing, *victims])
+                )
                 effects.append(
                     self._table.close(victim, is_eviction=True, cause=Cause("low_memory") if head is None else Cause("evicted", head.model))
                 )

@@ -72,6 +72,7 @@ class LoadStarter:
             head, tenant = self._next_load(unblocked, now)
             self._line_up(head, now)
             self._size(head, effects, now)
+            head.displaced_siblings = self._siblings_in_the_way(head, now)
             self._keep_off(head, ())
             self._line_up(head, now)  # with its new size
             if self._table.has_priorities and head.urgency == BACKGROUND and not self._evictor.has_free_memory_for(head, now):
@@ -119,13 +120,29 @@ class LoadStarter:
     def _may_pass(self, load: Residency, passed: list[Residency]) -> bool:
         if load.footprint is None or not load.footprint.gpus or load.name in self._table.resident or load.urgency == BACKGROUND:
             return False
+        if load.is_restart and self._table.siblings(load.name):  # it may have to displace them
+            return False
         fixed = [each for each in self._table.resident.values() if each.is_fixed]
         return self._budget.lacks_only_gpus([each.holding for each in (*passed, load)]) and self._budget.fits_beside(load.holding, fixed)
+
+    def _siblings_in_the_way(self, load: Residency, now: float) -> tuple[Residency, ...]:
+        """Return the replicas that a restart leaves no room for, as after a change of the entry or for a longer context."""
+        siblings = self._table.siblings(load.name) if load.is_restart else []
+        if not siblings:
+            return ()
+        if self._sizer is not None and not self._sizer.can_replicate(load.model):
+            return tuple([each for each in siblings if not each.is_fixed])
+        is_background = load.urgency == BACKGROUND
+        kept = [
+            each for each in self._table.resident.values() if each.is_fixed or (is_background and self._evictor.is_protected(each, now))
+        ]
+        anywhere = None if load.footprint is None else load.footprint._replace(avoided=())
+        return self._table.siblings_to_displace(load.name, Holding(load.size_bytes, anywhere), kept)
 
     def _keep_off(self, load: Residency, cards: tuple[int, ...]) -> None:
         """Let a load use any GPUs but these, and those of its model's other replicas."""
         if load.footprint is not None:
-            load.footprint = load.footprint._replace(avoided=(*self._table.sibling_cards(load.name), *cards))
+            load.footprint = load.footprint._replace(avoided=(*self._table.sibling_cards(load.name, load.displaced_siblings), *cards))
 
     def _charge(self, load: Residency, tenant: Tenant | None, now: float) -> None:
         started = self._table.resident.get(load.name)
@@ -156,24 +173,24 @@ class LoadStarter:
         head.displaced = tuple(dict.fromkeys((*head.displaced, *share.displaced)))
         return self._evictor.free_memory(needs_of(head, self._table.resident.get(head.name)), head, tenant, effects, now)
 
-    def check_fit(self, name: str, wanted: Holding) -> None:
-        """Raise ModelTooLarge or NoCapacity if no eviction could free the memory `wanted` and the model's port."""
-        if (error := self._budget.too_large(name, wanted)) is not None:
+    def check_fit(self, name: str, wanted: Holding, leaving: tuple[Residency, ...] = ()) -> None:
+        """Raise ModelTooLarge or NoCapacity if no eviction could free the memory `wanted` and the port. The siblings `leaving` will go."""
+        if (error := self._budget.too_large(model_of(name), wanted)) is not None:
             raise error
         if (holder := self._table.port_holder(name)) is not None and holder.is_fixed:
             why = "is pinned" if holder.is_pinned else "could not be unloaded"
-            raise NoCapacity(f"{name} needs port {holder.port} (options.port) of {holder.name}, which {why}", PINNED_RETRY_S)
+            raise NoCapacity(f"{model_of(name)} needs port {holder.port} (options.port) of {holder.model}, which {why}", PINNED_RETRY_S)
         fixed = [each for each in self._table.resident.values() if each.is_fixed]
-        if siblings := self._table.siblings(name):
-            apart = wanted.avoiding(self._table.sibling_cards(name))
+        if siblings := [each for each in self._table.siblings(name) if each not in leaving]:
+            apart = wanted.avoiding(self._table.sibling_cards(name, leaving))
             are_on_gpus = all(each.cards for each in siblings) and wanted.footprint is not None and wanted.footprint.gpus > 0
             if not (are_on_gpus and self._budget.fits_beside(apart, fixed)):
                 raise no_gpu_for_replica(name)
         elif not self._budget.fits_beside(wanted, fixed):
             others_bytes = 0 if self.shared_ram is None else self.shared_ram.place.total_bytes - self._budget.share.most_bytes
             pinned = f"{self._table.pinned_bytes + others_bytes} bytes of the memory budget of {self._budget.budget_bytes} bytes are pinned"
-            why = f"{name} takes {wanted.size_bytes} bytes and {pinned}"
-            if stuck := ", ".join(each.name for each in self._table.resident.values() if each.is_stuck):
+            why = f"{model_of(name)} takes {wanted.size_bytes} bytes and {pinned}"
+            if stuck := ", ".join(each.model for each in self._table.resident.values() if each.is_stuck):
                 why += f", or held by {stuck}, whose unload failed"
             if self.shared_ram is not None and (others := self.shared_ram.describe_fixed()):
                 why += f". Other workers share that memory: {'; '.join(others)}"
@@ -191,7 +208,7 @@ class LoadStarter:
         if head.option is not None and not head.is_retry:  # a retry has reserved whole GPUs
             head.size_bytes, head.footprint = head.option.holding
         priority = min(0, head.urgency)
-        cause = Cause("restarted", f"to give its spare memory to {head.name}")
+        cause = Cause("restarted", f"to give its spare memory to {head.model}")
         for surplus in choice.shrunk:
             head.is_frugal = True
             need = CacheNeed(required=surplus.smaller.tokens)
@@ -236,15 +253,15 @@ class LoadStarter:
             head.stage = Stage.GONE
             return True
         try:
-            self.check_fit(head.name, head.holding)
+            self.check_fit(head.name, head.holding, head.displaced_siblings)
             if resident is not None and resident.is_stuck:
-                raise NoCapacity(f"{head.name} cannot be loaded again until its failed unload has ended", PINNED_RETRY_S)  # noqa: TRY301
+                raise NoCapacity(f"{head.model} cannot be loaded again until its failed unload has ended", PINNED_RETRY_S)  # noqa: TRY301
         except (NoCapacity, ModelTooLarge) as error:
             self._reject(head, error, effects)
             return True
         if resident is not None:
             return resident.stage is Stage.ASLEEP and self._wake(resident, head, effects, now)
-        if self._table.port_holder(head.name) is not None or self._budget.gpus_for(head.holding) is None:
+        if head.displaced_siblings or self._table.port_holder(head.name) is not None or self._budget.gpus_for(head.holding) is None:
             return False
         cards = self._budget.gpus_for(head.holding, None if self._sizer is None else self._sizer.card_preference(head.name)) or ()
         effects.append(self._table.start_load(head, cards, now))
@@ -278,7 +295,7 @@ class LoadStarter:
 
 def no_gpu_for_replica(name: str) -> NoCapacity:
     """Return the error for a further replica that has no GPUs of its own."""
-    return NoCapacity(f"another replica of {model_of(name)} needs GPUs that have none of it, and that pins leave free", PINNED_RETRY_S)
+    return NoCapacity(f"no GPU is left for another replica of {model_of(name)}: each has one, or is too small, or pinned", PINNED_RETRY_S)
 
 
 def _is_weightless(residency: Residency) -> bool:

@@ -228,6 +228,15 @@ class ModelCache:
         wanted = wanted.avoiding(self._table.sibling_cards(name))
         return self.budget.fits_beside(wanted, [each for each in self.resident if each.is_fixed and each.name != name])
 
+    def can_restart_as(self, name: str, wanted: Holding, *, is_single: bool) -> bool:
+        """Like `fits_beside_pinned`, for a replica that may displace its unpinned siblings. With `is_single`, all must leave."""
+        siblings = self._table.siblings(name)
+        leaving = [each for each in siblings if not each.is_fixed]
+        if is_single and leaving != siblings:
+            return False
+        wanted = wanted.avoiding(self._table.sibling_cards(name, leaving))
+        return self.budget.fits_beside(wanted, [each for each in self.resident if each.is_fixed and each.name != name])
+
     def is_protected(self, residency: Residency, now: float) -> bool:
         """Return whether background work must leave the model in memory."""
         return self._evictor.is_protected(residency, now)
@@ -464,6 +473,7 @@ class ModelCache:
         if residency.leases:
             fresh = self._table.queue_reload(residency)
             fresh.size_bytes, fresh.footprint = holding
+            fresh.is_restart = residency.is_restart
             fresh.is_retry, fresh.is_pinned = is_retry, fresh.is_pinned or residency.is_pinned
             move_leases(list(residency.leases), residency, fresh)
             self._table.waiting = {fresh.name: fresh, **self._table.waiting}

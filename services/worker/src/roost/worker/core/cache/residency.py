@@ -67,6 +67,8 @@ class Residency:
     is_frugal: bool = False  # memory is being shared out, so its load takes no more than it needs
     is_for_agents: bool = False  # an agent had come when that option was chosen
     load_cause: Cause | None = None  # of a restart that no caller waits for
+    is_restart: bool = False  # it replaces a running server, so it may take the GPUs of its model's other replicas
+    displaced_siblings: tuple[Residency, ...] = ()  # those that must leave before it starts
     is_stuck: bool = False  # its last unload failed
     port: int = 0  # the fixed port that its server listens on, or 0
     last_use: int = 0

@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import itertools
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 
 from roost.cluster.errors import RoostError
-from roost.cluster.memory.pools import Footprint
+from roost.cluster.memory.pools import Footprint, Holding
 from roost.cluster.models.replica_names import model_of, number_of
 from roost.worker.core.cache.budget import MemoryBudget
 from roost.worker.core.cache.residency import CacheEffect, Cause, Close, HoldReload, Lease, RejectLeases, Residency, Stage, StartLoad
@@ -47,9 +47,17 @@ class ResidencyTable:
         staying = [each for each in self.resident.values() if each.stage is not Stage.CLOSING or each.awake is not None]
         return [each for each in staying if each.name != name and each.model == model]
 
-    def sibling_cards(self, name: str) -> tuple[int, ...]:
-        """Return the GPUs of `siblings`."""
-        return tuple(sorted([card for each in self.siblings(name) for card in each.cards]))
+    def sibling_cards(self, name: str, leaving: Collection[Residency] = ()) -> tuple[int, ...]:
+        """Return the GPUs of `siblings`, without those `leaving`."""
+        return tuple(sorted([card for each in self.siblings(name) if each not in leaving for card in each.cards]))
+
+    def siblings_to_displace(self, name: str, wanted: Holding, kept: list[Residency]) -> tuple[Residency, ...]:
+        """Return the fewest siblings, last first, whose GPUs a replica needs to grow to `wanted`. Return none if that cannot help."""
+        movable = sorted([each for each in self.siblings(name) if each not in kept], key=lambda each: -number_of(each.name))
+        for count in range(len(movable) + 1 if movable else 0):
+            if self.budget.fits_beside(wanted.avoiding(self.sibling_cards(name, movable[:count])), kept):
+                return tuple(movable[:count])
+        return ()
 
     def queue_load(self, name: str, size_bytes: int, in_place_of: tuple[str, ...], footprint: Footprint | None) -> None:
         """Add an entry for the model to the end of the queue of loads that wait for memory."""
@@ -69,6 +77,7 @@ class ResidencyTable:
         """Return the action that stops a model without running requests, and queue its next load for the others. It keeps its pin."""
         fresh = self.queue_reload(residency)
         fresh.is_pinned |= residency.is_pinned
+        fresh.is_restart = True
         move_leases(list(residency.leases), residency, fresh)
         return self.close(residency, is_eviction=False, cause=cause)
 

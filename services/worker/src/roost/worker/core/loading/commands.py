@@ -109,7 +109,7 @@ class LoadCommands:
         if users := sum(holder.adapter == name for holder in holders):
             raise ModelInUse(name, users)
         self._cancel_preloads(replicas, now)
-        if users := sum(holder.replica in replicas for holder in holders):
+        if users := sum(holder.lease.residency.name in replicas for holder in holders):
             raise ModelInUse(name, users)
         self._fetches.stop_fetch(name)
         closing = []

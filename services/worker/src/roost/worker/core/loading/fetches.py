@@ -11,8 +11,10 @@ from roost.placement.queueing.fairness import Tenant
 from roost.worker.core.cache.model_cache import Acquired, ModelCache
 from roost.worker.core.cache.residency import Residency, StopFetch
 from roost.worker.core.dispatcher import JobDispatcher, arrival_order
+from roost.worker.core.jobs import Job
 from roost.worker.core.loading.lifecycle import ModelLifecycle
 from roost.worker.core.outbox import CoreOutbox
+from roost.worker.core.replicas import replica_for
 from roost.worker.core.tiers import ModelFiles, Tiers
 
 
@@ -87,7 +89,9 @@ class ModelFetches:
         """Request the base model, loading it if needed, for each request whose LoRA adapter has just finished downloading."""
         for holder in sorted([self._dispatcher.holders.pop(lease) for lease in fetched.leases], key=arrival_order):
             try:
-                acquired = self.acquire(self._catalogue.get(holder.model), now, (), holder.lease.tenant, holder.lease.priority)
+                spec = self._catalogue.get(holder.model)
+                replica = replica_for(self._cache, spec)
+                acquired = self.acquire(spec, now, (), holder.lease.tenant, holder.lease.priority, replica)
             except RoostError as error:
                 self._dispatcher.reject(holder, error)
             else:
@@ -95,5 +99,7 @@ class ModelFetches:
                 acquired.lease.need = holder.lease.need
                 acquired.lease.tenant, holder.lease = holder.lease.tenant, acquired.lease
                 self._dispatcher.holders[acquired.lease] = holder
+                if isinstance(holder, Job) and holder.replica != acquired.lease.residency.name:
+                    self._dispatcher.queue_at(holder, acquired.lease.residency, now)
                 self._dispatcher.apply_cache_effects(acquired.effects)
         fetched.leases.clear()

@@ -54,7 +54,7 @@ class ModelSizer:
         need = reduce(CacheNeed.merged, (lease.need for lease in head.leases), NO_NEED)
         is_generous = not (head.is_frugal or head.is_retry)
         claim = self._claim(head.name, options, need, now, is_generous=is_generous)
-        view = self._view(head.name, options, now, is_background=head.urgency == BACKGROUND)
+        view = self._view(head.name, options, now, need.required if head.is_restart else 0, is_background=head.urgency == BACKGROUND)
         if head.displaced and self._could_return(head.displaced, options.sizes.covering(need.required), view):
             claim = claim._replace(need=claim.need._replace(ample=0), is_generous=False)
         choice = choose(claim, view)
@@ -73,7 +73,7 @@ class ModelSizer:
     def for_restart(self, name: str, options: ModelOptions, need: CacheNeed, now: float, *, is_background: bool = False) -> MemoryChoice:
         """Choose for a loaded model, as if it restarted now."""
         claim = self._claim(name, options, need, now)
-        return choose(claim, self._view(name, options, now, is_background=is_background))
+        return choose(claim, self._view(name, options, now, need.required, is_background=is_background))
 
     def least(self, name: str, options: ModelOptions, now: float) -> RunOption:
         """Return the option with the least cache, on the device that the model would get now."""
@@ -113,6 +113,10 @@ class ModelSizer:
         smaller = sizes.covering(tokens)
         return smaller if smaller.tokens < running.tokens else None
 
+    def can_replicate(self, model: str) -> bool:
+        """Return whether the model's present entry allows several replicas."""
+        return self._catalogue.get(model).can_replicate
+
     def forget(self, name: str) -> None:
         """Drop what is known of a model that was removed."""
         for replica in [each for each in self.demand if model_of(each) == name]:
@@ -127,7 +131,8 @@ class ModelSizer:
         swap_s = self._restart_s(name) + (self._restart_s(rival) if rival else 0.0)
         return Claim(options, need, is_generous, self.encoders.is_worth_a_swap(model_of(name), swap_s))
 
-    def _view(self, name: str, options: ModelOptions, now: float, *, is_background: bool = False) -> MemoryView:
+    def _view(self, name: str, options: ModelOptions, now: float, required: int = 0, *, is_background: bool = False) -> MemoryView:
+        """Return the memory as a load sees it. Its siblings keep their GPUs, unless a cache of `required` tokens needs them."""
         budget = self._table.budget
         others = [each for each in self._table.resident.values() if _stays_beside(each, name)]
         free = budget.free_beside(others, budget.share.now_bytes)
@@ -144,7 +149,8 @@ class ModelSizer:
         unloaded = self._unloaded(name) if options.start_tokens else []
         has_others = bool(others or self._table.waiting.keys() - {name})
         reclaimable = budget.free_beside(kept, budget.share.background_bytes if is_background else budget.share.most_bytes)
-        for card in self._table.sibling_cards(name):
+        leaving = self._table.siblings_to_displace(name, options.sizes.covering(required).holding, kept) if required else ()
+        for card in self._table.sibling_cards(name, leaving):
             free.cards[card] = reclaimable.cards[card] = 0
         return MemoryView(free, reclaimable, surpluses, unloaded, self._beside_rival(options, free), has_others, last_surpluses)
 

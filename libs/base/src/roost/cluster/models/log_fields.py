@@ -1,4 +1,4 @@
-"""Name a replica in the worker's log."""
+"""Name a replica in a log."""
 
 from __future__ import annotations
 
