@@ -669,8 +669,8 @@ class ScheduleResponse(_message.Message):
 
     @_builtins.property
     def spare_copies(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """If the load needs memory: up to 16 models on the chosen worker to evict first, because other workers have replicas. Pass them to
-        Worker.Generate. Empty: none.
+        """If the load needs memory: up to 16 models on the chosen worker to evict first, because they have other replicas or cost least. Pass
+        them to Worker.Generate. Empty: none.
         """
 
     def __init__(
