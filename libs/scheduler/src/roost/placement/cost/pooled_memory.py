@@ -126,7 +126,8 @@ class HeldPools:
     def seconds_until(self, wanted: Holding) -> float:
         """Return the seconds until the worker has memory for a new model. If it never will, return when its last busy model finishes."""
         if self._free.has_space_for(wanted):
-            may_pass = bool(self._awaited) and wanted.footprint is not None and self._free.has_space_for(wanted.avoiding(self._awaited))
+            is_on_gpus = wanted.footprint is not None and wanted.footprint.gpus > 0
+            may_pass = bool(self._awaited) and is_on_gpus and self._free.has_space_for(wanted.avoiding(self._awaited))
             return 0.0 if may_pass else self._start_s
         free, until_s = self._free.copy(), 0.0
         for until_s, held in self._releases:  # noqa: B007  # the last one is the result
