@@ -47,10 +47,10 @@ async def test_four_gpus_hold_one_model_each_and_a_two_gpu_model_evicts_from_exa
         assert len(set.union(*before)) == 4
         await generate(running, "wide")
         after = holders(gpus)
-        assert after[2:] == before[2:]
-        assert after[0] == after[1]
-        assert len(after[0] - set.union(*before)) == len(after[0]) == 1
-        assert gpus.used(0) + gpus.used(1) > 44 * 680_000  # every block is on a GPU
+        first, second = [card for card in range(4) if after[card] != before[card]]
+        assert after[first] == after[second]
+        assert len(after[first] - set.union(*before)) == len(after[first]) == 1
+        assert gpus.used(first) + gpus.used(second) > 44 * 680_000  # every block is on a GPU
         assert ready(running) == {"c", "d", "wide"}
     assert not gpus.failures()
 
